@@ -25,7 +25,7 @@ use crate::auth::{AccessKeyError, AccessKeys, ContinuationTokens, ReconnectionTo
 use crate::config::{Config, Listener, Overrides, Scheme, Secret};
 use crate::demo::{self, Demo};
 use crate::edge::{self, Admission, Edge, FaultInjector, HttpRoutes, Tls, TlsError};
-use crate::engine::{Engine, FatalError};
+use crate::engine::{Engine, EngineOptions, FatalError};
 use crate::events::{WebhookConfigError, Webhooks};
 use crate::identity::{Authenticator, AuthenticatorError};
 use crate::reload::Watcher;
@@ -201,9 +201,10 @@ impl Gateway {
         let identity = Authenticator::new(&config, access_keys.clone(), &storage.reconnection_secret)?;
         let counters = Arc::<Counters>::default();
         let events = Webhooks::new(&config, access_keys.clone(), Arc::clone(&counters))?;
-        let handlers = Arc::new(events.clone());
+        let options =
+            EngineOptions { event_handlers: Arc::new(events.clone()), counters, ..Default::default() };
         let store = Arc::clone(&storage.store);
-        let engine = Engine::with_event_handlers(Arc::clone(&config), store, boot, handlers, counters);
+        let engine = Engine::with_options(Arc::clone(&config), store, boot, options);
         Ok(Self {
             config,
             access_keys,

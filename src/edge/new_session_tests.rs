@@ -10,7 +10,8 @@ use crate::auth::{AccessKeys, ReconnectionTokens};
 use crate::config::{Config, HubOverrides};
 use crate::edge::{Admission, Edge, HttpRoutes, Listeners, listen, serve};
 use crate::engine::{
-    ConnectRequest, ConnectedEvent, Engine, EventError, EventHandlers, HandlerResponse, UserEvent,
+    ConnectRequest, ConnectedEvent, Engine, EngineOptions, EventError, EventHandlers, HandlerResponse,
+    UserEvent,
 };
 use crate::store::MemoryStore;
 
@@ -81,13 +82,8 @@ fn edge(mut config: Config) -> (Edge, HandlerEvents) {
     let application = FakeHandlers { calls, disconnects: disconnects_tx, changes: watch::Sender::new(0) };
     let config = Arc::new(config);
     let store = Arc::new(MemoryStore::default());
-    let engine = Engine::with_event_handlers(
-        Arc::clone(&config),
-        store,
-        BootId(1),
-        Arc::new(application),
-        Arc::default(),
-    );
+    let options = EngineOptions { event_handlers: Arc::new(application), ..EngineOptions::default() };
+    let engine = Engine::with_options(Arc::clone(&config), store, BootId(1), options);
     let edge = Edge {
         config,
         identity: AccessKeys::new("a key of at least thirty-two bytes", None).unwrap().into(),

@@ -42,46 +42,41 @@ struct BootClockState {
     start_time: Time,
     started_at: Instant,
     has_warned: AtomicBool,
-    /// The time offsets of hubs whose logs were ahead of this clock. A reopened hub keeps its offset.
-    hub_offsets: Mutex<HashMap<HubName, HubTime>>,
+    /// The times of hubs whose logs were ahead of this clock. A reopened hub keeps its lead.
+    hub_times: Mutex<HashMap<HubName, HubTime>>,
 }
 
 impl BootClock {
     /// Starts a boot clock at the wall clock time `wall_time`.
     pub(super) fn start(wall_time: Time) -> Self {
-        let state = BootClockState {
+        Self(Arc::new(BootClockState {
             start_time: wall_time,
             started_at: Instant::now(),
             has_warned: AtomicBool::new(false),
-            hub_offsets: Mutex::default(),
-        };
-        Self(Arc::new(state))
+            hub_times: Mutex::default(),
+        }))
     }
 
     pub(super) fn now(&self) -> Time {
         self.0.start_time.plus_ms(u64::try_from(self.0.started_at.elapsed().as_millis()).unwrap_or(u64::MAX))
     }
 
+    /// Returns the time base for a hub that is being opened. It is never behind that of an earlier opening.
     fn hub_time(&self, hub: &HubName, last_log_time: Time) -> HubTime {
-        let mut hub_offsets = self.0.hub_offsets.lock();
-        let previous = hub_offsets.get(hub).copied().unwrap_or_default();
+        let mut hub_times = self.0.hub_times.lock();
+        let previous = hub_times.get(hub).copied().unwrap_or_default();
         let time = HubTime::start(self.now(), last_log_time);
         if previous.ahead_ms() >= time.ahead_ms() {
             return previous;
         }
-        hub_offsets.insert(hub.clone(), time);
+        hub_times.insert(hub.clone(), time);
         time
     }
 
     /// Creates the clock of a hub that is being opened. It is not valid until [`HubClock::start`] is called.
-    pub(super) fn hub(&self, hub: &HubName) -> HubClock {
-        let state = HubClockState {
-            hub: hub.clone(),
-            boot: self.clone(),
-            time: OnceLock::new(),
-            advanced_ms: AtomicU64::new(0),
-        };
-        HubClock(Arc::new(state))
+    pub(super) fn hub_clock(&self, hub: &HubName) -> HubClock {
+        let (hub, boot) = (hub.clone(), self.clone());
+        HubClock(Arc::new(HubClockState { hub, boot, time: OnceLock::new(), advanced_ms: AtomicU64::new(0) }))
     }
 }
 
@@ -105,7 +100,7 @@ impl HubClock {
         time.at(self.0.boot.now()).plus_ms(self.0.advanced_ms.load(Ordering::Relaxed))
     }
 
-    /// Advances the clock to `log`, the latest timestamp in a log that other gateways also write.
+    /// Advances the clock to `log_time`, the latest timestamp in a log that other gateways also write.
     pub(super) fn advance_to(&self, log_time: Time) {
         let Some(time) = self.0.time.get() else { return };
         let ahead_ms = log_time.0.saturating_sub(time.at(self.0.boot.now()).0);
@@ -117,7 +112,7 @@ impl HubClock {
     /// Returns a clock that belongs to no real hub.
     #[cfg(test)]
     pub(crate) fn for_test() -> Self {
-        BootClock::start(wall_clock()).hub(&HubName::new("test").unwrap_or_else(|_| unreachable!()))
+        BootClock::start(wall_clock()).hub_clock(&HubName::new("test").unwrap_or_else(|_| unreachable!()))
     }
 
     /// Starts the clock once the existing log has been folded, and returns the current hub time. `last_log_time` is
@@ -130,8 +125,8 @@ impl HubClock {
                 tracing::warn!(
                     %hub,
                     ahead_seconds = time.ahead_ms() / 1000,
-                    "the wall clock is behind what the hub's log says: the hub goes on from its log's time, and so does \
-                     any other that is ahead; tokens and certificates go by the wall clock"
+                    "the wall clock is behind the hub's log: this hub, and any other whose log is ahead, continues \
+                     from its log's time. Tokens and certificates still use the wall clock"
                 );
             }
             time
@@ -155,7 +150,7 @@ mod tests {
         for (wall_time, last_log_time, expected_start) in
             [(5_000, 0, 5_000), (5_000, 5_000, 5_000), (5_000, 90_000_000_000, 90_000_000_000)]
         {
-            let clock = BootClock::start(Time(wall_time)).hub(&hub());
+            let clock = BootClock::start(Time(wall_time)).hub_clock(&hub());
             assert_eq!(clock.start(Time(last_log_time)), Time(expected_start));
             tokio::time::advance(Duration::from_millis(1_234)).await;
             assert_eq!(clock.now(), Time(expected_start + 1_234));
@@ -165,7 +160,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn hub_time_advances_to_log_time_but_never_goes_back() {
-        let clock = BootClock::start(Time(5_000)).hub(&hub());
+        let clock = BootClock::start(Time(5_000)).hub_clock(&hub());
         clock.start(Time(0));
         for (log, now) in [(1_000, 5_000), (5_000 + FOLLOW_SLACK_MS, 5_000), (9_000, 9_000), (6_000, 9_000)] {
             clock.advance_to(Time(log));
@@ -179,17 +174,17 @@ mod tests {
     async fn a_hub_opened_later_uses_the_boot_clock() {
         let boot = BootClock::start(Time(5_000));
         tokio::time::advance(Duration::from_secs(60)).await;
-        assert_eq!(boot.hub(&hub()).start(Time(0)), Time(65_000));
+        assert_eq!(boot.hub_clock(&hub()).start(Time(0)), Time(65_000));
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_reopened_hub_keeps_its_time_offset() {
         let boot = BootClock::start(Time(5_000));
-        assert_eq!(boot.hub(&hub()).start(Time(1_000_000)), Time(1_000_000));
+        assert_eq!(boot.hub_clock(&hub()).start(Time(1_000_000)), Time(1_000_000));
         tokio::time::advance(Duration::from_secs(60)).await;
         for expected in [1_060_000, 3_060_000] {
             // Nothing has been written to the hub's log in the meantime.
-            assert_eq!(boot.hub(&hub()).start(Time(1_000_000)), Time(expected));
+            assert_eq!(boot.hub_clock(&hub()).start(Time(1_000_000)), Time(expected));
             tokio::time::advance(Duration::from_secs(2_000)).await;
         }
     }

@@ -1,12 +1,12 @@
 //! The interface to the application's event handlers. The `events` module implements it with webhooks.
 
-use futures_util::future::{BoxFuture, FutureExt};
+use futures_util::future::{BoxFuture, FutureExt, ready};
 use oncewire_protocol::hub::{ConnectedEvent, EventError, HandlerResponse, UserEvent};
 use oncewire_protocol::log::{Disconnected, HandlerState};
 use oncewire_protocol::wire::{ConnectionId, GroupName, HubName, UserId};
 use tokio::sync::watch;
 
-/// The application's event handlers. Each call looks up the hub in the current configuration.
+/// The application's event handlers. Each call looks up the hub's handlers in the current configuration.
 pub trait EventHandlers: Send + Sync + 'static {
     /// Returns a receiver that changes when the handler configuration is replaced.
     fn config_changes(&self) -> watch::Receiver<u64>;
@@ -56,31 +56,20 @@ pub struct ConnectRequest {
     pub headers: Vec<(String, Vec<String>)>,
     /// The subprotocols that the client offers, in its order.
     pub subprotocols: Vec<String>,
-    /// The TLS certificate whose key the client owns, in DER.
+    /// The client's TLS certificate, in DER.
     pub certificate: Option<Vec<u8>>,
 }
 
 impl ConnectRequest {
     /// Returns the total size of the contents, in bytes.
     pub fn size_bytes(&self) -> usize {
-        let Self {
-            hub,
-            connection_id,
-            user_id,
-            roles,
-            groups,
-            claims,
-            query,
-            headers,
-            subprotocols,
-            certificate,
-        } = self;
-        let entries = claims.iter().chain(query).chain(headers);
+        let entries = self.claims.iter().chain(&self.query).chain(&self.headers);
         let texts = entries.flat_map(|(name, values)| [name].into_iter().chain(values));
-        let texts = texts.chain(roles).chain(subprotocols).map(String::len);
-        let names = [hub.as_str(), connection_id.as_str(), user_id.as_ref().map_or("", |user| user.as_str())];
-        let names = names.into_iter().chain(groups.iter().map(|group| group.as_str()));
-        texts.chain(names.map(str::len)).chain(certificate.iter().map(Vec::len)).sum()
+        let texts = texts.chain(&self.roles).chain(&self.subprotocols).map(String::len);
+        let user_id = self.user_id.as_ref().map_or("", UserId::as_str);
+        let names = [self.hub.as_str(), self.connection_id.as_str(), user_id];
+        let names = names.into_iter().chain(self.groups.iter().map(GroupName::as_str));
+        texts.chain(names.map(str::len)).chain(self.certificate.iter().map(Vec::len)).sum()
     }
 }
 
@@ -99,6 +88,13 @@ pub struct ConnectResponse {
     pub state: Option<HandlerState>,
 }
 
+/// Accepts a session with the user, roles and groups of its token.
+impl From<ConnectRequest> for ConnectResponse {
+    fn from(ConnectRequest { user_id, roles, groups, .. }: ConnectRequest) -> Self {
+        Self { user_id, roles, groups, subprotocol: None, state: None }
+    }
+}
+
 /// The reason that a `connect` event did not accept a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ConnectError {
@@ -106,7 +102,7 @@ pub enum ConnectError {
     #[error("the event handler refused the connection with status {0}")]
     Refused(u16),
     /// The handler could not be reached, or its response was invalid.
-    #[error("the event handler gave no valid answer")]
+    #[error("the event handler gave no valid response")]
     Failed,
     /// The handler failed with this HTTP status, which is passed on to the client.
     #[error("the event handler failed with status {0}")]
@@ -117,13 +113,8 @@ pub enum ConnectError {
 }
 
 /// The implementation for an application without event handlers.
+#[derive(Default)]
 pub struct NoEventHandlers(watch::Sender<u64>);
-
-impl Default for NoEventHandlers {
-    fn default() -> Self {
-        Self(watch::Sender::new(0))
-    }
-}
 
 impl EventHandlers for NoEventHandlers {
     fn config_changes(&self) -> watch::Receiver<u64> {
@@ -139,9 +130,7 @@ impl EventHandlers for NoEventHandlers {
     }
 
     fn connect(&self, request: ConnectRequest) -> BoxFuture<'static, Result<ConnectResponse, ConnectError>> {
-        let ConnectRequest { user_id, roles, groups, .. } = request;
-        std::future::ready(Ok(ConnectResponse { user_id, roles, groups, subprotocol: None, state: None }))
-            .boxed()
+        ready(Ok(request.into())).boxed()
     }
 
     fn connected(&self, _: &HubName, _: ConnectedEvent) {}
@@ -151,10 +140,10 @@ impl EventHandlers for NoEventHandlers {
         _: &HubName,
         _: UserEvent,
     ) -> BoxFuture<'static, Result<HandlerResponse, EventError>> {
-        std::future::ready(Err(EventError::NoHandler)).boxed()
+        ready(Err(EventError::NoHandler)).boxed()
     }
 
     fn disconnected(&self, _: &HubName, _: Disconnected) -> BoxFuture<'static, bool> {
-        std::future::ready(true).boxed()
+        ready(true).boxed()
     }
 }

@@ -14,8 +14,8 @@ pub enum FatalError {
     Store(#[from] StoreError),
     /// This hub's log declares this boot gone.
     #[error(
-        "the cluster went on without this gateway (hub {0}): it did not answer for too long, or another one was started \
-         under its node_name. Its clients resume on the other gateways. Start it again"
+        "the cluster went on without this gateway (hub {0}): it did not respond for too long, or another \
+         one was started with its node_name. Its clients resume on the other gateways. Start it again"
     )]
     DeclaredGone(HubName),
     /// Another gateway with this name is running.
@@ -28,30 +28,26 @@ pub enum FatalError {
     #[error("this machine's clock is {:+.1} s off that of NATS: run NTP on all gateways and NATS servers", *.0 as f64 / 1000.0)]
     ClockSkew(i64),
     /// A hub contains data from a newer version of the gateway. The string describes the data.
-    #[error("newer gateways have written to the hub {0}, and this one can't read that ({1}): upgrade it")]
+    #[error(
+        "newer gateways have written to the hub {0}, and this one can't read their data ({1}): upgrade it"
+    )]
     VersionTooOld(HubName, String),
 }
 
 /// Records the first fatal error and lets tasks wait for it. Cheap to clone.
-#[derive(Clone)]
-pub(super) struct FatalErrors(watch::Sender<Option<FatalError>>);
-
-impl Default for FatalErrors {
-    fn default() -> Self {
-        Self(watch::Sender::new(None))
-    }
-}
+#[derive(Clone, Default)]
+pub(crate) struct FatalErrors(watch::Sender<Option<FatalError>>);
 
 impl FatalErrors {
     /// Reports a store error if it is fatal.
-    pub(super) fn report_if_fatal(&self, error: &StoreError) {
+    pub(crate) fn report_if_fatal(&self, error: &StoreError) {
         if error.is_fatal() {
             self.raise(error.clone());
         }
     }
 
     /// Reports any error as fatal. Only the first report is kept.
-    pub(super) fn raise(&self, error: impl Into<FatalError>) {
+    pub(crate) fn raise(&self, error: impl Into<FatalError>) {
         self.0.send_if_modified(|first_error| {
             let is_first = first_error.is_none();
             first_error.get_or_insert(error.into());
@@ -60,26 +56,25 @@ impl FatalErrors {
     }
 
     /// Returns a guard that reports a fatal error if the task holding it panics.
-    pub(super) fn panic_guard(&self) -> PanicGuard {
+    pub(crate) fn panic_guard(&self) -> PanicGuard {
         PanicGuard(self.clone())
     }
 
     /// Waits for the first fatal error.
-    pub(super) async fn wait(&self) -> FatalError {
+    pub(crate) async fn wait(&self) -> FatalError {
         let mut receiver = self.0.subscribe();
         loop {
             if let Some(error) = receiver.borrow_and_update().clone() {
                 return error;
             }
-            if receiver.changed().await.is_err() {
-                std::future::pending::<()>().await;
-            }
+            // This can't fail, because `self` holds the sender.
+            let _ = receiver.changed().await;
         }
     }
 }
 
 /// Reports a fatal error if it is dropped during a panic.
-pub(super) struct PanicGuard(FatalErrors);
+pub(crate) struct PanicGuard(FatalErrors);
 
 impl Drop for PanicGuard {
     fn drop(&mut self) {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::future::{FutureExt, try_join_all};
-use oncewire::engine::{Action, Engine};
+use oncewire::engine::{Action, Engine, EngineOptions};
 use oncewire::gateway::nats_settings;
 use oncewire::store::NatsStore;
 use oncewire_protocol::hub::CheckpointConfig;
@@ -18,7 +18,8 @@ use crate::support::*;
 async fn engine_in_this_process(cluster: &Cluster, checkpoints: CheckpointConfig) -> Engine {
     let config = Arc::new(cluster.config());
     let store = Arc::new(NatsStore::connect(nats_settings(&config), BootId(1)).await.unwrap());
-    Engine::with_checkpoint_limits(config, store, BootId(1), checkpoints)
+    let options = EngineOptions { checkpoint_config: checkpoints, ..EngineOptions::default() };
+    Engine::with_options(config, store, BootId(1), options)
 }
 
 fn hub_stream(cluster: &Cluster) -> Value {

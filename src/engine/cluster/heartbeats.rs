@@ -1,5 +1,5 @@
 //! The cluster task: writes and reads heartbeats, probes other gateways, tracks this gateway's membership
-//! state, and discovers new hubs.
+//! state, discovers new hubs, and restarts hubs whose lost log has been removed.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -9,12 +9,12 @@ use futures_util::future::join_all;
 use futures_util::stream::StreamExt;
 use oncewire_protocol::cluster::{Evacuation, EvacuationScope, PROBE_INTERVAL_MS};
 use oncewire_protocol::log::{Body, BootId, Heartbeat, NodeStatus, Proposer, RECORD_VERSION, Record, Time};
+use oncewire_protocol::wire::HubName;
 use tokio::time::{sleep, timeout};
 
-use super::lost_hubs::restart_lost_hubs;
 use super::{CLOCK_SKEW_MS_MAX, CLOCK_SKEW_MS_WARNING, MembershipState, Node};
 use crate::engine::{Engine, FatalError, HubCounts, wall_clock};
-use crate::store::{ProbeResult, Tail};
+use crate::store::{ProbeResult, StoreError, Tail};
 use crate::telemetry::LogThrottle;
 
 /// The polling interval of the task's loops.
@@ -23,6 +23,8 @@ const TICK: Duration = Duration::from_millis(50);
 const HUB_DISCOVERY_INTERVAL_MAX: Duration = Duration::from_secs(30);
 /// The minimum interval between those searches.
 const HUB_DISCOVERY_INTERVAL_MIN: Duration = Duration::from_secs(2);
+/// The interval between checks of the hubs whose logs have lost history.
+const LOST_HUB_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 impl Engine {
     /// Runs this gateway's cluster membership until the future is dropped, or until a fatal error, which is
@@ -63,7 +65,7 @@ impl ClusterTask<'_> {
             never = self.write_heartbeats(health) => Ok(never),
             never = self.probe_peers() => Ok(never),
             never = self.discover_hubs() => Ok(never),
-            never = restart_lost_hubs(self.engine) => Ok(never),
+            never = self.restart_lost_hubs() => Ok(never),
         }
     }
 
@@ -74,16 +76,13 @@ impl ClusterTask<'_> {
             if let Some(number) = next_number {
                 let status = node_status(&self.engine.hub_counts(), health(), self.node.clock_skew_ms());
                 let status = NodeStatus { secret_fingerprint: Some(self.secret_fingerprint), ..status };
-                let body = Body::Heartbeat(Box::new(Heartbeat {
-                    node: name.clone(),
-                    record_version: RECORD_VERSION,
-                    number,
-                    status,
-                }));
+                let heartbeat =
+                    Heartbeat { node: name.clone(), record_version: RECORD_VERSION, number, status };
+                let body = Body::Heartbeat(Box::new(heartbeat));
                 let key = Proposer::first_key(self.engine.0.boot);
                 let record = Record { key, time: wall_clock(), sequence_ack: None, body };
                 if let Err(error) = cluster.log().append(vec![Arc::new(record)]).await {
-                    tracing::debug!(%error, "a beat was not stored");
+                    tracing::debug!(%error, "a heartbeat was not stored");
                     liveness.lock().on_heartbeat_failed(clock.now());
                 }
             }
@@ -95,11 +94,8 @@ impl ClusterTask<'_> {
         while let Some(batch) = tail.next().await {
             for (_, record) in batch? {
                 if let Body::Heartbeat(heartbeat) = &record.body {
-                    self.node.roster.lock().record_heartbeat(
-                        self.engine.0.clock.now(),
-                        record.time,
-                        heartbeat,
-                    );
+                    let now = self.engine.0.clock.now();
+                    self.node.roster.lock().record_heartbeat(now, record.time, heartbeat);
                     self.handle_heartbeat(record.key.append.boot, heartbeat).await?;
                 }
             }
@@ -127,8 +123,8 @@ impl ClusterTask<'_> {
     async fn probe_peers(self) -> Infallible {
         let Node { cluster, liveness, probe_rounds, .. } = self.node;
         loop {
-            let (pause, boots) =
-                (sleep(Duration::from_millis(PROBE_INTERVAL_MS)), liveness.lock().probe_targets());
+            let pause = sleep(Duration::from_millis(PROBE_INTERVAL_MS));
+            let boots = liveness.lock().probe_targets();
             let probes = boots.into_iter().map(|boot| async move {
                 let is_absent = cluster.probe(boot).await == ProbeResult::NoResponders;
                 liveness.lock().on_probe_result(self.engine.0.clock.now(), boot, is_absent);
@@ -143,7 +139,7 @@ impl ClusterTask<'_> {
         let Self { engine, node, .. } = self;
         let (close_seconds, retention_seconds) = engine.0.config.evacuation_seconds();
         let mut evacuation = Evacuation::new(close_seconds, retention_seconds);
-        let skew_throttle = LogThrottle::new("the clock is apart from that of NATS", "");
+        let skew_throttle = LogThrottle::new("the clock differs from that of NATS", "");
         let secret_throttle = LogThrottle::new("gateways have different reconnection secrets", "");
         while node.liveness.lock().heartbeats() == 0 {
             sleep(TICK).await;
@@ -166,7 +162,7 @@ impl ClusterTask<'_> {
             }
             if engine.has_secret_mismatch() && secret_throttle.should_log(Instant::now()) {
                 tracing::warn!(
-                    "sessions can't move: gateways have different reconnection secrets. Look at `oncewire cluster status`"
+                    "sessions can't move: gateways have different reconnection secrets. See `oncewire cluster status`"
                 );
             }
             // No other gateway can take the clients while NATS is out of space, so that time does not count
@@ -174,8 +170,8 @@ impl ClusterTask<'_> {
             if node.cluster.is_out_of_space() {
                 out_of_space_at = now;
             }
-            if let Some(order) = evacuation.poll(now, isolated_since.map(|since| since.max(out_of_space_at)))
-            {
+            let isolated_since = isolated_since.map(|since| since.max(out_of_space_at));
+            if let Some(order) = evacuation.poll(now, isolated_since) {
                 if order == EvacuationScope::All {
                     tracing::warn!(
                         "still isolated: closing all sockets, so that their clients try another gateway"
@@ -194,11 +190,11 @@ impl ClusterTask<'_> {
         }
         match (self.node.membership.send_replace(membership), membership) {
             (_, MembershipState::Isolated) if self.node.cluster.is_out_of_space() => tracing::warn!(
-                "not ready: the storage of NATS is so full that heartbeats fail. Look at \
+                "not ready: the storage of NATS is so full that heartbeats fail. See \
                  `oncewire cluster status`"
             ),
             (_, MembershipState::Isolated) => tracing::warn!(
-                "isolated, and not ready: NATS can't be reached, or has no quorum. Look at `oncewire cluster status`"
+                "isolated, and not ready: NATS can't be reached, or has no quorum. See `oncewire cluster status`"
             ),
             (_, MembershipState::ClockSkewed) => {
                 tracing::warn!("not ready: the clock is too far from that of NATS")
@@ -216,18 +212,44 @@ impl ClusterTask<'_> {
     async fn discover_hubs(self) -> Infallible {
         loop {
             sleep(HUB_DISCOVERY_INTERVAL_MIN).await;
-            let _ = timeout(
-                HUB_DISCOVERY_INTERVAL_MAX - HUB_DISCOVERY_INTERVAL_MIN,
-                self.node.discovery_needed.notified(),
-            )
-            .await;
+            let remaining = HUB_DISCOVERY_INTERVAL_MAX - HUB_DISCOVERY_INTERVAL_MIN;
+            let _ = timeout(remaining, self.node.discovery_needed.notified()).await;
             if let Err(error) = self.engine.start_stored_hubs().await {
                 tracing::debug!(%error, "the cluster's hubs could not be listed");
             }
         }
     }
+
+    /// Puts hubs that have lost history back in service after an operator has removed their logs.
+    async fn restart_lost_hubs(self) -> Infallible {
+        loop {
+            sleep(LOST_HUB_CHECK_INTERVAL).await;
+            for hub in self.engine.lost_hubs() {
+                if let Err(error) = self.restart_if_removed(&hub).await {
+                    tracing::debug!(%hub, %error, "a hub is still out of service");
+                }
+            }
+        }
+    }
+
+    async fn restart_if_removed(self, hub: &HubName) -> Result<(), StoreError> {
+        let store = &self.engine.0.store;
+        // Opening a hub that was removed would create it.
+        let exists = store.exists(hub).await?;
+        if exists {
+            store.open(hub).await?;
+        }
+        store.close_hub(hub, Time::default()).await?;
+        self.engine.remove_lost_hub(hub);
+        tracing::info!(%hub, "the lost log was removed: the hub accepts new sessions again");
+        if exists {
+            self.engine.start_stored_hub(hub.clone());
+        }
+        Ok(())
+    }
 }
 
+/// Sums the statistics of all hubs into the status for a heartbeat.
 fn node_status(hubs: &[HubCounts], health: &str, clock_skew_ms: i64) -> NodeStatus {
     let (version, health) = (env!("CARGO_PKG_VERSION").to_owned(), health.to_owned());
     let mut status =

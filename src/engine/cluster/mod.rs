@@ -2,12 +2,11 @@
 //! heartbeats, probes and timers.
 //!
 //! ```text
-//! cluster log <--heartbeats--> beats.rs --> Liveness <-- peers.rs (per hub) --Input::Gone--> first shard
-//!                                 '--> Standing --> health, upgrades, hub starts
+//! cluster log <--heartbeats--> heartbeats.rs --> Liveness <-- peers.rs (per hub) --DeclareGone--> first shard
+//!                                  '--> MembershipState --> health, upgrades, hub starts
 //! ```
 
 mod heartbeats;
-mod lost_hubs;
 mod peers;
 mod roster;
 
@@ -31,7 +30,7 @@ pub const CLOCK_SKEW_MS_WARNING: u64 = 2_000;
 const CLOCK_SKEW_MS_MAX: u64 = 10_000;
 /// The maximum number of resumes waiting to learn whether their hub exists. Further ones get 503. Anybody can
 /// send one without a valid token, and each occupies a pending handshake slot.
-const UNKNOWN_HUB_RECOVERIES_MAX: usize = 64;
+const UNKNOWN_HUB_LOOKUPS_MAX: usize = 64;
 
 /// After this many of its own heartbeats, a gateway has received one from every other running gateway.
 const DISCOVERY_HEARTBEATS: u64 = 3;
@@ -65,7 +64,7 @@ pub struct NodeCounts {
     pub clock_skew_ms: i64,
 }
 
-/// State shared by the cluster tasks.
+/// This gateway as a member (a *node*) of its cluster. Shared by the cluster tasks.
 pub(super) struct Node {
     pub(super) name: NodeName,
     cluster: Arc<dyn Cluster>,
@@ -77,7 +76,7 @@ pub(super) struct Node {
     evacuation_orders: watch::Sender<EvacuationScope>,
     /// Notified when another gateway serves more hubs than this one.
     discovery_needed: Notify,
-    pub(super) unknown_hub_recoveries: Semaphore,
+    pub(super) unknown_hub_lookups: Semaphore,
 }
 
 impl Node {
@@ -91,7 +90,7 @@ impl Node {
             probe_rounds: watch::Sender::new(()),
             evacuation_orders: watch::Sender::new(EvacuationScope::All),
             discovery_needed: Notify::new(),
-            unknown_hub_recoveries: Semaphore::new(UNKNOWN_HUB_RECOVERIES_MAX),
+            unknown_hub_lookups: Semaphore::new(UNKNOWN_HUB_LOOKUPS_MAX),
         }
     }
 
@@ -155,12 +154,8 @@ impl Engine {
     /// a standalone gateway.
     pub async fn wait_until_joined(&self) {
         if let Some(node) = &self.0.node {
-            // The sender lives as long as the engine.
-            let _ = node
-                .membership
-                .subscribe()
-                .wait_for(|membership| *membership != MembershipState::Joining)
-                .await;
+            // This can't fail, because the sender lives as long as the engine.
+            let _ = node.membership.subscribe().wait_for(|state| *state != MembershipState::Joining).await;
         }
     }
 
@@ -179,12 +174,7 @@ impl Engine {
     /// Returns this gateway's cluster statistics, or `None` on a standalone gateway.
     pub fn node_counts(&self) -> Option<NodeCounts> {
         let (node, membership) = (self.0.node.as_ref()?, self.membership()?);
-        let heartbeats = node.liveness.lock().heartbeats();
-        Some(NodeCounts {
-            name: node.name.clone(),
-            membership,
-            heartbeats,
-            clock_skew_ms: node.clock_skew_ms(),
-        })
+        let (heartbeats, clock_skew_ms) = (node.liveness.lock().heartbeats(), node.clock_skew_ms());
+        Some(NodeCounts { name: node.name.clone(), membership, heartbeats, clock_skew_ms })
     }
 }

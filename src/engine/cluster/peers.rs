@@ -21,9 +21,12 @@ const ABSENT_PEERS_TIMEOUT: Duration = Duration::from_secs(10);
 const ABSENT_PEERS_PROBE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A snapshot of a hub's gateways, collected from its shards.
+#[derive(Default)]
 struct Peers {
     /// The live gateways in start order. The first is the leader.
     live_nodes: Vec<NodeCheckpoint>,
+    /// For each shard, the gateway whose release of a session has been awaited the longest, and the offset at
+    /// which that wait started.
     awaited_releases: Vec<(BootId, Offset)>,
     ownership: HolderCounts,
 }
@@ -33,17 +36,14 @@ impl Engine {
     pub(in crate::engine) async fn watch_peers(self, name: HubName, hub: HubHandle) {
         let (Some(node), Some(log)) = (&self.0.node, &hub.0.shared_log) else { return };
         let _guard = self.0.fatal_errors.panic_guard();
-        let (mut watch, mut probe_rounds) = (HubFailureDetector::default(), node.probe_rounds.subscribe());
+        let (mut detector, mut probe_rounds) = (HubFailureDetector::default(), node.probe_rounds.subscribe());
         probe_rounds.mark_changed();
         while probe_rounds.changed().await.is_ok() {
-            let is_caught_up = !watch.has_pending_release() || hub.catch_up().await.is_ok();
+            let is_caught_up = !detector.has_pending_release() || hub.catch_up().await.is_ok();
             let Ok(Peers { live_nodes, awaited_releases, ownership }) = hub.peers().await else { return };
             let boots: Vec<_> = live_nodes.iter().map(|peer| peer.boot).collect();
-            let suspects = watch.check(
-                &mut node.liveness.lock(),
-                &boots,
-                if is_caught_up { &awaited_releases } else { &[] },
-            );
+            let awaited_releases = if is_caught_up { &awaited_releases[..] } else { &[] };
+            let suspects = detector.check(&mut node.liveness.lock(), &boots, awaited_releases);
             for (boot, suspicion) in suspects {
                 let peer = live_nodes.iter().find(|peer| peer.boot == boot).map(|peer| peer.name.as_str());
                 let reason = suspicion_label(suspicion);
@@ -124,11 +124,9 @@ impl HubHandle {
         let mut live_nodes = self.query_shard(&self.0.shards[0], Shard::nodes).await?;
         live_nodes.retain(|node| node.is_live);
         live_nodes.sort_unstable_by_key(|node| node.joined_offset);
-        let mut peers =
-            Peers { live_nodes, awaited_releases: Vec::new(), ownership: HolderCounts::default() };
-        for (ownership, awaited_releases) in
-            self.query_all_shards(|shard| (shard.holder_counts(), shard.oldest_awaited_release())).await?
-        {
+        let mut peers = Peers { live_nodes, ..Peers::default() };
+        let query = |shard: &Shard| (shard.holder_counts(), shard.oldest_awaited_release());
+        for (ownership, awaited_releases) in self.query_all_shards(query).await? {
             peers.awaited_releases.extend(awaited_releases);
             peers.ownership.local += ownership.local;
             peers.ownership.remote += ownership.remote;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use oncewire_protocol::cluster::HEARTBEAT_INTERVAL_MS;
 use oncewire_protocol::log::{Heartbeat, NodeName, NodeStatus, Time};
 
-use crate::engine::throughput::{Throughput, ThroughputMeter};
+use crate::engine::{Throughput, ThroughputMeter};
 
 /// A gateway is reported as silent after this many milliseconds without a heartbeat.
 const SILENT_AFTER_MS: u64 = 4 * HEARTBEAT_INTERVAL_MS;
@@ -36,38 +36,32 @@ pub(super) struct Roster {
     listened_ms: u64,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct RosterEntry {
     received_at: Time,
+    /// The value of `Roster::listened_ms` at `received_at`.
     listened_ms: u64,
     status: NodeStatus,
     meter: ThroughputMeter,
     throughput: Throughput,
 }
 
+impl RosterEntry {
+    fn is_silent(&self, now: Time) -> bool {
+        now >= self.received_at.plus_ms(SILENT_AFTER_MS)
+    }
+}
+
 impl Roster {
     /// Records a heartbeat. `now` is from this gateway's clock, and `sent_at` from the sender's.
-    pub(super) fn record_heartbeat(
-        &mut self,
-        now: Time,
-        sent_at: Time,
-        Heartbeat { node, status, .. }: &Heartbeat,
-    ) {
+    pub(super) fn record_heartbeat(&mut self, now: Time, sent_at: Time, heartbeat: &Heartbeat) {
         self.listened_ms += now.0.saturating_sub(self.last_heartbeat_at.0).min(HEARTBEAT_INTERVAL_MS);
         self.last_heartbeat_at = now;
         self.nodes.retain(|_, entry| self.listened_ms < entry.listened_ms + REMOVE_AFTER_MS);
-        let mut meter = self.nodes.get(node).map(|entry| entry.meter).unwrap_or_default();
-        let throughput = meter.update(sent_at, status.messages_in, status.messages_out);
-        self.nodes.insert(
-            node.clone(),
-            RosterEntry {
-                received_at: now,
-                listened_ms: self.listened_ms,
-                status: status.clone(),
-                meter,
-                throughput,
-            },
-        );
+        let entry = self.nodes.entry(heartbeat.node.clone()).or_default();
+        (entry.received_at, entry.listened_ms) = (now, self.listened_ms);
+        entry.status = heartbeat.status.clone();
+        entry.throughput = entry.meter.update(sent_at, entry.status.messages_in, entry.status.messages_out);
     }
 
     pub(super) fn has_secret_mismatch(&self) -> bool {
@@ -80,9 +74,7 @@ impl Roster {
     /// Returns true if a gateway that is not silent serves more hubs than the named one.
     pub(super) fn has_peer_with_more_hubs(&self, now: Time, name: &NodeName) -> bool {
         let own_hubs = self.nodes.get(name).map_or(0, |entry| entry.status.hubs);
-        self.nodes
-            .values()
-            .any(|entry| entry.status.hubs > own_hubs && now < entry.received_at.plus_ms(SILENT_AFTER_MS))
+        self.nodes.values().any(|entry| entry.status.hubs > own_hubs && !entry.is_silent(now))
     }
 
     pub(super) fn reports(&self, now: Time) -> Vec<NodeReport> {
@@ -90,7 +82,7 @@ impl Roster {
             name: name.clone(),
             status: entry.status.clone(),
             throughput: entry.throughput,
-            is_silent: now >= entry.received_at.plus_ms(SILENT_AFTER_MS),
+            is_silent: entry.is_silent(now),
         });
         reports.collect()
     }

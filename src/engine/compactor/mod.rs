@@ -3,6 +3,10 @@
 //! An in-memory log needs no checkpoints. Everything that all shards have read can be trimmed, because
 //! sessions hold the messages that they still need.
 
+mod storage_monitor;
+
+pub(super) use storage_monitor::StorageMonitor;
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,8 +17,8 @@ use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::storage_monitor::{StorageMonitor, Trimmer};
-use super::{EngineState, FatalErrors, HubClock};
+use super::fatal::FatalErrors;
+use super::{EngineState, HubClock};
 use crate::store::{Log, StoreError};
 use crate::telemetry::{Counters, LogThrottle};
 
@@ -23,13 +27,13 @@ const TRIM_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The compactor of a hub's log. Shared by the hub's shards.
 pub(super) struct Compactor {
-    log: Arc<dyn Log>,
+    pub log: Arc<dyn Log>,
     strategy: Strategy,
     trim_state: Mutex<TrimState>,
-    /// Incremented to wake idle shards, such as when a checkpoint round starts.
-    wakeups: watch::Sender<u64>,
+    /// Changed to wake idle shards, such as when a checkpoint round starts.
+    wakeups: watch::Sender<()>,
     fatal_errors: FatalErrors,
-    clock: HubClock,
+    pub clock: HubClock,
     write_failure_throttle: LogThrottle,
     trim_failure_throttle: LogThrottle,
     counters: Arc<Counters>,
@@ -47,6 +51,7 @@ enum Strategy {
 #[derive(Default)]
 struct TrimState {
     is_in_flight: bool,
+    /// The offset for the next trim, if one is waiting.
     pending: Option<Offset>,
     /// The highest trim offset requested so far.
     highest_requested: Option<Offset>,
@@ -55,22 +60,10 @@ struct TrimState {
     term: Offset,
 }
 
-impl Trimmer for Compactor {
-    fn set_pressure(&self, pressure: StoragePressure) {
-        if let Strategy::Checkpointed(checkpointer) = &self.strategy
-            && checkpointer.set_pressure(pressure)
-        {
-            // Wakes the shards.
-            self.wakeups.send_modify(|wakeups| *wakeups += 1);
-        }
-    }
-}
-
 impl Compactor {
     pub(super) fn new(
         log: Arc<dyn Log>,
         checkpointer: Checkpointer,
-        shard_count: u16,
         clock: HubClock,
         hub: &HubName,
         engine: &EngineState,
@@ -78,27 +71,34 @@ impl Compactor {
         let strategy = if log.is_persistent() {
             Strategy::Checkpointed(Box::new(checkpointer))
         } else {
-            Strategy::InMemory(Mutex::new(vec![None; usize::from(shard_count)]))
+            Strategy::InMemory(Mutex::new(vec![None; usize::from(engine.config.hub_shards)]))
         };
-        let wakeups = watch::Sender::new(0);
-        let subject = || format!("hub {hub}");
-        let write_failure_throttle = LogThrottle::new("checkpoints could not be written", subject());
-        let trim_failure_throttle = LogThrottle::new("the log could not be trimmed", subject());
-        let trim_state = Mutex::default();
         let compactor = Arc::new(Self {
             log,
             strategy,
-            trim_state,
-            wakeups,
+            trim_state: Mutex::default(),
+            wakeups: watch::Sender::default(),
             fatal_errors: engine.fatal_errors.clone(),
             clock,
-            write_failure_throttle,
-            trim_failure_throttle,
+            write_failure_throttle: LogThrottle::new(
+                "checkpoints could not be written",
+                format!("hub {hub}"),
+            ),
+            trim_failure_throttle: LogThrottle::new("the log could not be trimmed", format!("hub {hub}")),
             counters: Arc::clone(&engine.counters),
             storage: Arc::clone(&engine.storage),
         });
-        engine.storage.register(&(compactor.clone() as Arc<dyn Trimmer>));
+        engine.storage.register(&compactor);
         compactor
+    }
+
+    /// Sets the storage pressure, which decides how early the log is trimmed.
+    fn set_pressure(&self, pressure: StoragePressure) {
+        if let Strategy::Checkpointed(checkpointer) = &self.strategy
+            && checkpointer.set_pressure(pressure)
+        {
+            self.wakeups.send_replace(());
+        }
     }
 
     /// Reports a failed append or checkpoint write, so that a lack of space leads to a trim.
@@ -106,13 +106,8 @@ impl Compactor {
         self.storage.on_write_error(self, error);
     }
 
-    /// Returns the hub's clock.
-    pub(super) fn clock(&self) -> &HubClock {
-        &self.clock
-    }
-
     /// Returns a receiver that changes when shards must call `step`, such as when a round starts.
-    pub(super) fn wakeups(&self) -> watch::Receiver<u64> {
+    pub(super) fn wakeups(&self) -> watch::Receiver<()> {
         self.wakeups.subscribe()
     }
 
@@ -125,7 +120,7 @@ impl Compactor {
                 let was_in_round = checkpointer.is_in_round();
                 let step = checkpointer.step(self.clock.now(), shard);
                 if checkpointer.is_in_round() && !was_in_round {
-                    self.wakeups.send_modify(|wakeups| *wakeups += 1);
+                    self.wakeups.send_replace(());
                 }
                 step
             }
@@ -149,9 +144,8 @@ impl Compactor {
         term: Offset,
         changes: Vec<CheckpointChange>,
     ) {
-        let ends_round = changes
-            .iter()
-            .any(|change| matches!(change, CheckpointChange::Save { key: CheckpointKey::Hub, .. }));
+        let saves_hub = |change| matches!(change, &CheckpointChange::Save { key: CheckpointKey::Hub, .. });
+        let ends_round = changes.iter().any(saves_hub);
         let changes = changes.into_iter().map(CheckpointChange::with_string_key).collect();
         let (metrics, started_at) = (&self.counters.metrics, Instant::now());
         let outcome = self.log.checkpoint(term, changes).await;
@@ -170,7 +164,7 @@ impl Compactor {
         let trim_offset = checkpointer.on_write_done(self.clock.now(), shard, outcome.is_ok());
         if outcome.is_err() {
             // Wake the other shards, so that they drop the changes they were about to write.
-            self.wakeups.send_modify(|wakeups| *wakeups += 1);
+            self.wakeups.send_replace(());
         }
         if let Some(before) = trim_offset {
             self.trim_state.lock().term = term;
@@ -219,9 +213,9 @@ impl Compactor {
             };
             let term = trim_state.term;
             drop(trim_state);
-            let (trim_records, remove_old_sets) =
-                (self.log.trim(before), self.log.delete_checkpoints_before(term));
-            let mut trim = async move { trim_records.await.and(remove_old_sets.await) }.boxed();
+            let trim_records = self.log.trim(before);
+            let delete_checkpoints = self.log.delete_checkpoints_before(term);
+            let mut trim = async move { trim_records.await.and(delete_checkpoints.await) }.boxed();
             match trim.as_mut().now_or_never() {
                 Some(outcome) => self.on_trim_done(&outcome),
                 None => {

@@ -1,7 +1,6 @@
 //! The handle through which the edge connects a socket to its session.
 
-use std::future::{Future, poll_fn};
-use std::sync::Arc;
+use std::future::poll_fn;
 use std::task::Poll;
 
 use futures_util::future::{BoxFuture, FutureExt};
@@ -9,16 +8,17 @@ use oncewire_protocol::driver::socket::submit;
 use oncewire_protocol::hub::{Attachment, Input, SocketEnd};
 use oncewire_protocol::session::Request;
 use oncewire_protocol::wire::UserId;
-use tokio::sync::mpsc;
+use tokio::sync::mpsc::error::TrySendError;
 
-use super::HubClock;
-use super::counts::{LiveCounts, SocketCountGuard};
-use super::shard::{AttachReply, ShardMessage};
+use super::HubState;
+use crate::engine::HubClock;
+use crate::engine::shard::{AttachReply, Inbox, ShardMessage};
+use crate::engine::stats::SocketCountGuard;
 
 /// An attached socket. Dropping it without [`AttachedSocket::close`] counts as a lost socket.
 pub struct AttachedSocket {
     attachment: Attachment,
-    shard: mpsc::Sender<ShardMessage>,
+    shard: Inbox,
     clock: HubClock,
     user_id: Option<UserId>,
     is_closed: bool,
@@ -28,12 +28,11 @@ pub struct AttachedSocket {
 impl AttachedSocket {
     pub(super) fn new(
         AttachReply { attachment, user_id }: AttachReply,
-        shard: mpsc::Sender<ShardMessage>,
-        clock: HubClock,
-        counts: &Arc<LiveCounts>,
+        shard: Inbox,
+        hub: &HubState,
     ) -> Self {
-        let _count_guard = SocketCountGuard::new(counts);
-        Self { attachment, shard, clock, user_id, is_closed: false, _count_guard }
+        let _count_guard = SocketCountGuard::new(&hub.counts);
+        Self { attachment, shard, clock: hub.clock.clone(), user_id, is_closed: false, _count_guard }
     }
 
     /// Returns the session's user id.
@@ -81,13 +80,13 @@ impl AttachedSocket {
         let _ = self.shard.send(ShardMessage::Input(self.closed_input(end))).await;
     }
 
-    /// Sends a command to the shard. If the inbox is full, returns a future that finishes the send; it is
+    /// Sends a message to the shard. If the inbox is full, returns a future that finishes the send; it is
     /// boxed because this is rare and would enlarge every socket's task. A closed inbox is ignored, because a
     /// shard's sockets end with it.
-    fn send(&self, command: ShardMessage) -> Option<BoxFuture<'_, ()>> {
-        match self.shard.try_send(command) {
-            Ok(()) | Err(mpsc::error::TrySendError::Closed(_)) => None,
-            Err(mpsc::error::TrySendError::Full(command)) => Some(self.shard.send(command).map(drop).boxed()),
+    fn send(&self, message: ShardMessage) -> Option<BoxFuture<'_, ()>> {
+        match self.shard.try_send(message) {
+            Ok(()) | Err(TrySendError::Closed(_)) => None,
+            Err(TrySendError::Full(message)) => Some(self.shard.send(message).map(drop).boxed()),
         }
     }
 
@@ -101,15 +100,12 @@ impl Drop for AttachedSocket {
         if self.is_closed {
             return;
         }
-        let command = ShardMessage::Input(self.closed_input(SocketEnd::Lost));
-        match self.shard.try_send(command) {
-            Ok(()) | Err(mpsc::error::TrySendError::Closed(_)) => {}
-            Err(mpsc::error::TrySendError::Full(command)) => {
-                let shard = self.shard.clone();
-                if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-                    runtime.spawn(async move { shard.send(command).await });
-                }
-            }
+        let message = ShardMessage::Input(self.closed_input(SocketEnd::Lost));
+        if let Err(TrySendError::Full(message)) = self.shard.try_send(message)
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            let shard = self.shard.clone();
+            runtime.spawn(async move { shard.send(message).await });
         }
     }
 }

@@ -7,20 +7,57 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use futures_util::future::join_all;
 use oncewire_protocol::hub::{self, Action, CommandError, CommandId, CommandOutcome, Member, Shard};
 use oncewire_protocol::log::{Audience, IdempotencyKey, Offset, Permission, Refusal, Selection};
 use oncewire_protocol::wire::{ConnectionId, GroupName};
-use tokio::sync::{mpsc, oneshot};
 
-use super::HubHandle;
-use super::shard::{Query, ShardMessage};
+use super::{HubHandle, request};
+use crate::engine::shard::{Inbox, ShardMessage};
 use crate::traces::SpanIds;
 
 /// A command is costly if its filter evaluates more than this many values per session.
-pub(super) const CHEAP_FILTER_VALUES_MAX: usize = 8;
+pub(crate) const CHEAP_FILTER_COST_MAX: usize = 8;
 /// A command is costly if it names more than this many groups.
-pub(super) const CHEAP_GROUPS_MAX: usize = 100;
+pub(crate) const CHEAP_GROUPS_MAX: usize = 100;
+
+/// The target of an application command.
+pub enum CommandTarget {
+    /// The hub exists.
+    Hub(HubHandle),
+    /// The hub does not exist. A command does not create it, because there is no session to affect.
+    NoHub,
+}
+
+impl CommandTarget {
+    /// Executes an application command; see [`HubHandle::execute`].
+    ///
+    /// # Errors
+    /// Fails if the command is refused or can't be stored.
+    pub async fn execute(
+        &self,
+        action: Action,
+        idempotency_key: Option<IdempotencyKey>,
+    ) -> Result<CommandOutcome, CommandError> {
+        match self {
+            Self::Hub(hub) => hub.execute(action, idempotency_key).await,
+            Self::NoHub => result_without_sessions(&action),
+        }
+    }
+}
+
+/// Returns the result of a command on a hub without sessions.
+fn result_without_sessions(action: &Action) -> Result<CommandOutcome, CommandError> {
+    match action {
+        Action::ChangeRule { .. } => Err(CommandError::UnknownConnection),
+        Action::Refuse(refusal) => Err((*refusal).into()),
+        Action::Add { selection, .. } => match selection.audience {
+            Audience::Connection(_) => Err(CommandError::UnknownConnection),
+            Audience::User(_) => Err(CommandError::UnknownUser),
+            Audience::All | Audience::Group(_) => Ok(CommandOutcome::Executed),
+        },
+        Action::Send(_) | Action::Remove { .. } | Action::Close { .. } => Ok(CommandOutcome::Executed),
+    }
+}
 
 impl HubHandle {
     /// Executes an application command. Returns once it has taken effect, which a restart does not undo.
@@ -52,7 +89,7 @@ impl HubHandle {
     ) -> Result<CommandOutcome, CommandError> {
         let guard = Arc::clone(&self.0.costly_command_lock).lock_owned().await;
         let hub = self.clone();
-        // Use a task, so that a caller that disconnects does not release the lock early.
+        // Use a task, so that a caller that is cancelled does not release the lock early.
         let task = tokio::spawn(SpanIds::scope(SpanIds::current(), async move {
             let _guard = guard;
             hub.execute_on_shard(action, idempotency_key).await
@@ -79,22 +116,15 @@ impl HubHandle {
                 Err(error) => {
                     // Limits must not fail a duplicate: the original request may have used up the capacity.
                     let key = idempotency_key.ok_or(error)?;
-                    let is_duplicate = self
-                        .query_shard(shard, move |shard| shard.is_duplicate_request(&key, shard.time()))
-                        .await?;
-                    is_duplicate.then_some(action).ok_or(error)?
+                    let is_duplicate = move |shard: &Shard| shard.is_duplicate_request(&key, shard.time());
+                    self.query_shard(shard, is_duplicate).await?.then_some(action).ok_or(error)?
                 }
             },
             _ => action,
         };
-        let command = CommandId(self.next_id());
-        let (reply, reply_rx) = oneshot::channel();
-        let command = hub::Command { id: command, idempotency_key, action };
-        shard
-            .send(ShardMessage::Command(Box::new(command), SpanIds::current(), reply))
-            .await
-            .map_err(|_| CommandError::Unavailable)?;
-        let (outcome, applied) = reply_rx.await.map_err(|_| CommandError::Unavailable)?;
+        let command = Box::new(hub::Command { id: CommandId(self.next_id()), idempotency_key, action });
+        let (outcome, applied) =
+            request(shard, |reply| ShardMessage::Command(command, SpanIds::current(), reply)).await?;
         if let Some(Offset(applied)) = applied {
             self.0.acked_offset.fetch_max(applied, Ordering::AcqRel);
         }
@@ -111,16 +141,11 @@ impl HubHandle {
     }
 
     async fn any_session_matches(&self, audience: Audience) -> Result<bool, CommandError> {
-        let results = match &audience {
-            Audience::Connection(id) => {
-                let shard = self.shard_of(id);
-                vec![self.query_shard(shard, move |shard| shard.has_session_in(&audience)).await?]
-            }
-            Audience::All | Audience::Group(_) | Audience::User(_) => {
-                self.query_all_shards(move |shard| shard.has_session_in(&audience)).await?
-            }
-        };
-        Ok(results.contains(&true))
+        if let Audience::Connection(id) = &audience {
+            let shard = self.shard_of(id);
+            return self.query_shard(shard, move |shard| shard.has_session_in(&audience)).await;
+        }
+        Ok(self.query_all_shards(move |shard| shard.has_session_in(&audience)).await?.contains(&true))
     }
 
     /// Returns true if the session has `permission` for `group`.
@@ -157,7 +182,7 @@ impl HubHandle {
     }
 
     /// Makes later queries wait until everything that any gateway has acknowledged so far is applied.
-    pub(super) async fn catch_up(&self) -> Result<(), CommandError> {
+    pub(in crate::engine) async fn catch_up(&self) -> Result<(), CommandError> {
         if let Some(log) = &self.0.shared_log {
             let Offset(end) = log.fetch_end().await.map_err(|_| CommandError::Unavailable)?;
             self.0.acked_offset.fetch_max(end.saturating_sub(1), Ordering::AcqRel);
@@ -189,11 +214,7 @@ impl HubHandle {
 
     /// Returns the shard that proposes a command: the target connection's shard if there is one, and
     /// otherwise a shard that is the same for all duplicates of the request.
-    fn shard_for(
-        &self,
-        action: &Action,
-        idempotency_key: Option<&IdempotencyKey>,
-    ) -> &mpsc::Sender<ShardMessage> {
+    fn shard_for(&self, action: &Action, idempotency_key: Option<&IdempotencyKey>) -> &Inbox {
         let connection_id = match action {
             Action::ChangeRule { connection_id, .. } => Some(connection_id),
             Action::Send(message) => connection_of(&message.selection),
@@ -212,39 +233,18 @@ impl HubHandle {
         };
         &self.0.shards[idempotency_key.map_or(0, shard_index)]
     }
-
-    pub(super) async fn query_all_shards<T: Send + 'static>(
-        &self,
-        query: impl Fn(&Shard) -> T + Clone + Send + 'static,
-    ) -> Result<Vec<T>, CommandError> {
-        let queries = self.0.shards.iter().map(|shard| self.query_shard(shard, query.clone()));
-        join_all(queries).await.into_iter().collect()
-    }
-
-    pub(super) async fn query_shard<T: Send + 'static>(
-        &self,
-        shard: &mpsc::Sender<ShardMessage>,
-        query: impl FnOnce(&Shard) -> T + Send + 'static,
-    ) -> Result<T, CommandError> {
-        let (reply, reply_rx) = oneshot::channel();
-        let run = Box::new(move |shard: &Shard| drop(reply.send(query(shard))));
-        let not_before = Some(Offset(self.0.acked_offset.load(Ordering::Acquire)));
-        let command = ShardMessage::Query(Query { not_before, run });
-        shard.send(command).await.map_err(|_| CommandError::Unavailable)?;
-        reply_rx.await.map_err(|_| CommandError::Unavailable)
-    }
 }
 
 /// Returns true if the action may take a long time for each of many sessions.
 fn is_costly(action: &Action) -> bool {
-    let (selection, groups) = match action {
+    let (selection, group_count) = match action {
         Action::Send(message) => (&message.selection, 0),
         Action::Close { selection, .. } => (selection, 0),
         Action::Add { selection, groups } | Action::Remove { selection, groups } => (selection, groups.len()),
         Action::ChangeRule { .. } | Action::Refuse(_) => return false,
     };
-    let values = selection.filter.as_ref().map_or(0, |filter| filter.cost());
-    values > CHEAP_FILTER_VALUES_MAX || groups > CHEAP_GROUPS_MAX
+    let filter_cost = selection.filter.as_ref().map_or(0, |filter| filter.cost());
+    filter_cost > CHEAP_FILTER_COST_MAX || group_count > CHEAP_GROUPS_MAX
 }
 
 fn connection_of(selection: &Selection) -> Option<&ConnectionId> {

@@ -83,17 +83,15 @@ impl HubHandle {
             // Sums are complete only up to the name that every shard has reached. Later groups are read
             // again.
             cursor = next_cursors.into_iter().min();
-            let complete_groups = member_counts
-                .into_iter()
-                .take_while(|(group, _)| cursor.as_ref().is_none_or(|end| group <= end));
-            complete_groups.for_each(|(group, count)| visit(group, count));
+            member_counts.retain(|group, _| cursor.as_ref().is_none_or(|end| group <= end));
+            member_counts.into_iter().for_each(|(group, count)| visit(group, count));
             if cursor.is_none() {
                 return Ok(());
             }
         }
     }
 
-    /// Returns a session's summary and its first groups, or `None` if there is no such session.
+    /// Returns a session's summary and the first page of its groups, or `None` if there is no such session.
     ///
     /// # Errors
     /// Fails if the hub is unavailable.
@@ -101,7 +99,7 @@ impl HubHandle {
         &self,
         connection_id: ConnectionId,
     ) -> Result<Option<(SessionSummary, Vec<GroupName>)>, CommandError> {
-        self.query_shard(self.shard_of(&connection_id), move |shard| shard.describe_session(&connection_id))
-            .await
+        let shard = self.shard_of(&connection_id);
+        self.query_shard(shard, move |shard| shard.describe_session(&connection_id)).await
     }
 }

@@ -12,18 +12,18 @@ use std::time::Instant;
 
 use oncewire_protocol::wire::HubName;
 
-use super::Principal;
 use crate::config::{Config, Store};
+use crate::engine::Principal;
 
 /// The descriptors of an open hub on disk: its directory, metadata, high-water mark and active segment, and
 /// two for sealed segments and files that are being created.
 const DISK_HUB_DESCRIPTORS: usize = 6;
 /// Descriptors that are never available to hubs, however low the limit is.
 const NON_HUB_DESCRIPTORS: u64 = 64;
-/// The memory of an open hub without its sessions, roughly. The default limit lets hubs take as much as
-/// messages.
+/// The memory of an open hub without its sessions, roughly. By default, hubs may use as much memory
+/// as `message_memory_bytes_max` allows for messages.
 const HUB_BYTES: u64 = 256 * 1024;
-/// Memory never lowers the limit below this.
+/// The lowest limit that is derived from memory.
 const OPEN_HUBS_MIN: usize = 256;
 /// A hub with more principals than this is charged to nobody, and is not evicted while it has sessions.
 const PRINCIPALS_PER_HUB_MAX: usize = 4;
@@ -35,7 +35,7 @@ pub fn descriptor_limit() -> Option<u64> {
     rlimit::Resource::NOFILE.get_soft().ok().filter(|max| *max != rlimit::INFINITY)
 }
 
-/// Returns true if a principal that has `hubs_per_principal` hubs may take one of the `free_slots` ones.
+/// Returns true if a principal that holds `held_hubs` hubs may take one of the `free_slots`.
 pub(super) fn is_within_fair_share(held_hubs: usize, free_slots: usize) -> bool {
     free_slots > held_hubs / HUBS_PER_FREE_SLOT
 }
@@ -60,8 +60,7 @@ impl OpenHubs {
     /// too.
     pub(super) fn new(config: &Config, descriptors_max: Option<u64>) -> Self {
         let descriptors_per_hub = if config.store == Store::Disk { DISK_HUB_DESCRIPTORS } else { 0 };
-        let saturating_usize =
-            |saturating_usize: u64| usize::try_from(saturating_usize).unwrap_or(usize::MAX);
+        let saturating_usize = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
         let by_descriptors = descriptors_max.and_then(|max| {
             saturating_usize(max.saturating_sub(NON_HUB_DESCRIPTORS) / 3 * 2).checked_div(descriptors_per_hub)
         });
@@ -103,7 +102,7 @@ impl OpenHubs {
         self.principals.remove(hub);
     }
 
-    /// Records that a principal uses an open hub. That counts until the hub is closed.
+    /// Records that a principal uses an open hub. The charge stays until the hub is closed.
     pub(super) fn charge(&mut self, hub: &HubName, principal: Principal) {
         match self.principals.get_mut(hub) {
             Some(Some(principals)) if principals.contains(&principal) => {}
@@ -115,7 +114,7 @@ impl OpenHubs {
         }
     }
 
-    /// Records that an open hub has many principals, or unknown ones.
+    /// Charges an open hub to nobody, because it has many principals or unknown ones.
     pub(super) fn clear_charges(&mut self, hub: &HubName) {
         for principal in self.principals.get_mut(hub).and_then(Option::take).unwrap_or_default() {
             match self.hubs_per_principal.get_mut(&principal) {
@@ -144,10 +143,10 @@ impl OpenHubs {
             return None;
         }
         let victims = self.principals.iter().filter_map(|(hub, principals)| {
-            let smallest_share =
-                principals.iter().flatten().map(|user| self.hub_count_of(Some(*user))).min().unwrap_or(0);
+            let shares = principals.iter().flatten().map(|principal| self.hub_count_of(Some(*principal)));
+            let smallest_share = shares.min().unwrap_or(0);
             let is_larger = principal.is_some() && smallest_share > own_hubs + 1;
-            // A large principal must not get new hubs by closing its own, or it could fill the disk with
+            // A principal with many hubs must not get new hubs by closing its own, or it could fill the disk with
             // them.
             let candidate =
                 candidate(hub).filter(|hub| is_larger || hub.is_empty && own_hubs < HUBS_PER_FREE_SLOT)?;

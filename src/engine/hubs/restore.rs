@@ -7,7 +7,7 @@ use oncewire_protocol::hub::{CheckpointConfig, CheckpointLoader, RestoredHub, Sh
 use oncewire_protocol::log::{BootId, CheckpointError};
 use oncewire_protocol::session::MemoryBudget;
 
-use super::HubUnavailable;
+use crate::engine::HubUnavailable;
 use crate::store::Log;
 
 /// Restores a hub's shards to the state in its checkpoints. The messages that sessions still hold are read
@@ -17,7 +17,7 @@ use crate::store::Log;
 /// Fails if the log can't be read or the checkpoints do not match it.
 pub async fn restore(
     log: &dyn Log,
-    settings: &ShardConfig,
+    config: &ShardConfig,
     shard_count: u16,
     boot: BootId,
     budget: &Arc<MemoryBudget>,
@@ -30,9 +30,9 @@ pub async fn restore(
             loader.load(&key, checkpoint.covers, checkpoint.bytes)?;
         }
     }
-    let (settings, budget, end) = (settings.clone(), Arc::clone(budget), log.fetch_end().await?);
+    let (config, budget, end) = (config.clone(), Arc::clone(budget), log.fetch_end().await?);
     let mut resolver =
-        run_blocking(move || loader.into_resolver(&settings, shard_count, boot, &budget, end)).await?;
+        run_blocking(move || loader.into_resolver(&config, shard_count, boot, &budget, end)).await?;
     if let Some(first) = resolver.first_missing_offset() {
         let mut tail = log.tail(first);
         while let Some(missing_offset) = resolver.first_missing_offset() {

@@ -1,16 +1,23 @@
-//! Starts the hubs that are already in the store. Each is live or reported as damaged before the gateway is
-//! ready.
+//! Starts hubs in the background, and records the outcome in the registry. Each hub that is already in the store
+//! is live or reported as damaged before the gateway is ready.
 
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use oncewire_protocol::log::CheckpointError;
+use oncewire_protocol::log::Time;
 use oncewire_protocol::wire::HubName;
 use tokio::sync::oneshot;
 
-use super::{Engine, HubUnavailable};
-use crate::store::{StoreError, StoreErrorCause};
+use super::{Entry, Phase, Transition};
+use crate::engine::{Engine, FatalError, HubUnavailable};
+use crate::store::StoreError;
 
+/// The advice that is logged for a hub that can't start because it is damaged.
+const DAMAGED_HUB_ADVICE: &str = "check it with `oncewire log verify`. Then restore it from a backup, or empty \
+                                  it with `oncewire log new-epoch --hub NAME`";
+/// The most closed hubs that one storage check reopens to trim their logs.
+const REOPENED_HUBS_MAX: usize = 8;
 /// The delay before retrying a stored hub whose start failed with a transient error.
 const START_RETRY_DELAY: Duration = Duration::from_secs(10);
 
@@ -25,62 +32,7 @@ impl StartingHubs {
     }
 }
 
-impl HubUnavailable {
-    /// Returns true if the error is permanent: retries fail until the stored data is repaired.
-    pub fn is_permanent(&self) -> bool {
-        match self {
-            Self::Checkpoint(_) => true,
-            Self::Log(error) => matches!(
-                error.cause,
-                StoreErrorCause::Damaged { .. }
-                    | StoreErrorCause::HistoryLost { .. }
-                    | StoreErrorCause::UnknownVersion { .. }
-                    | StoreErrorCause::Trimmed { .. }
-            ),
-            Self::Starting | Self::Isolated | Self::TooManyLookups | Self::TooMany(_) => false,
-        }
-    }
-
-    /// Returns true if the hub's log has lost history.
-    pub(super) fn is_lost(&self) -> bool {
-        matches!(self, Self::Log(error) if error.is_history_lost())
-    }
-
-    /// Returns true if the hub only lacks storage space.
-    pub(super) fn is_storage_full(&self) -> bool {
-        matches!(self, Self::Log(error) if error.is_full())
-    }
-
-    /// Returns true if the error is caused by the process shutting down.
-    pub(super) fn is_shutdown(&self) -> bool {
-        matches!(self, Self::Log(error) if error.cause == StoreErrorCause::Closed)
-    }
-
-    /// Returns true if the hub contains data from a newer version of the gateway that this one can't read.
-    pub(super) fn is_newer_version(&self) -> bool {
-        match self {
-            Self::Log(error) => matches!(error.cause, StoreErrorCause::UnknownVersion { .. }),
-            other => matches!(other, Self::Checkpoint(CheckpointError::UnknownVersion { .. })),
-        }
-    }
-
-    fn is_transient(&self) -> bool {
-        let is_fatal = matches!(self, Self::Log(error) if error.is_fatal());
-        !is_fatal && !self.is_shutdown() && !self.is_permanent()
-    }
-}
-
 impl Engine {
-    /// Returns true if no gateway can resume the sessions of a hub that failed with `error`.
-    ///
-    /// In a cluster, other gateways may still serve a hub that this one can't read. A single gateway has no
-    /// such peers.
-    pub(super) fn are_sessions_lost(&self, error: &HubUnavailable) -> bool {
-        let is_served_elsewhere =
-            || self.0.node.as_ref().is_some_and(|node| node.may_lack_hubs(self.0.clock.now()));
-        error.is_lost() || error.is_permanent() && !error.is_newer_version() && !is_served_elsewhere()
-    }
-
     /// Starts all stored hubs in the background. Call it before accepting sockets, because these hubs are
     /// known to exist only once it has returned.
     ///
@@ -91,38 +43,159 @@ impl Engine {
         Ok(StartingHubs(hubs.into_iter().filter_map(|hub| self.start_stored_hub(hub)).collect()))
     }
 
-    /// Returns true if another gateway has created this locally unknown hub. In that case, also registers and
-    /// starts it.
-    pub(super) async fn find_in_cluster(&self, hub: &HubName) -> Result<bool, HubUnavailable> {
-        if self.is_isolated() {
-            return Err(HubUnavailable::Isolated);
-        }
-        if self.0.node.is_none() || !self.0.store.exists(hub).await? {
-            return Ok(false);
-        }
-        self.start_stored_hub(hub.clone());
-        Ok(true)
-    }
-
     /// Starts a stored hub in the background, retrying after transient errors. Returns a receiver that
     /// completes after the first attempt, or `None` if the hub is already known.
-    pub(super) fn start_stored_hub(&self, hub: HubName) -> Option<oneshot::Receiver<()>> {
+    pub(in crate::engine) fn start_stored_hub(&self, hub: HubName) -> Option<oneshot::Receiver<()>> {
         if !self.register_stored_hub(&hub) {
             return None;
         }
         let engine = self.clone();
         let (started_tx, started_rx) = oneshot::channel();
         tokio::spawn(async move {
-            let mut pending_tx = Some(started_tx);
-            loop {
-                let outcome = engine.retry_start(&hub).await;
-                drop(pending_tx.take());
-                match outcome {
-                    Err(error) if error.is_transient() => tokio::time::sleep(START_RETRY_DELAY).await,
-                    Ok(()) | Err(_) => return,
-                }
+            // This lookup waits for the start, retries one that failed, and does not reset the hub's idle time.
+            let mut outcome = engine.hub_with_sessions(&hub).await.map(drop);
+            drop(started_tx);
+            while outcome.is_err_and(|error| error.is_transient()) {
+                tokio::time::sleep(START_RETRY_DELAY).await;
+                outcome = engine.hub_with_sessions(&hub).await.map(drop);
             }
         });
         Some(started_rx)
     }
+
+    /// Registers a hub that is already in the store, and starts it in the background. Returns false if the
+    /// hub was already known.
+    fn register_stored_hub(&self, name: &HubName) -> bool {
+        let mut hubs = self.0.hubs.lock();
+        if hubs.entries.contains_key(name) {
+            return false;
+        }
+        let is_shutting_down = hubs.is_shutting_down;
+        let entry = hubs.entries.entry(name.clone()).or_insert_with(|| Entry::new(self.0.boot, false));
+        if is_shutting_down {
+            entry.phase = Phase::Failed;
+        } else {
+            drop(self.spawn_start(name, entry, false));
+        }
+        true
+    }
+
+    /// Returns true if a hub could not be started for lack of storage space.
+    pub(in crate::engine) fn has_hub_waiting_for_space(&self) -> bool {
+        self.0.hubs.lock().entries.values().any(Entry::is_waiting_for_space)
+    }
+
+    /// Starts some hubs that are closed or had no space to start, because only an open hub can trim its log.
+    /// A closed hub is reopened once after each use.
+    pub(in crate::engine) fn reopen_hubs_to_trim(&self) {
+        let mut hubs = self.0.hubs.lock();
+        if hubs.is_shutting_down {
+            return;
+        }
+        let candidates = hubs.entries.iter_mut().filter(|(_, entry)| match entry.phase {
+            Phase::Closed => entry.reopened_at.is_none_or(|at| at < entry.last_used_at),
+            Phase::Failed => entry.is_waiting_for_space(),
+            Phase::Busy(_) | Phase::Live(_) => false,
+        });
+        for (name, entry) in candidates.take(REOPENED_HUBS_MAX) {
+            entry.reopened_at = Some(Instant::now());
+            drop(self.spawn_start(name, entry, false));
+        }
+    }
+
+    /// Starts a hub in the background. If `is_used` is true, the start resets its idle time.
+    pub(super) fn spawn_start(&self, name: &HubName, entry: &mut Entry, is_used: bool) -> Transition {
+        self.spawn_transition(name, entry, |engine, name| engine.start_hub(name, is_used))
+    }
+
+    /// Starts a closed hub for a command of the application, within the limit on open hubs.
+    pub(super) async fn reopen_hub(self, name: HubName) -> Result<(), HubUnavailable> {
+        self.wait_for_capacity(&name, false).await.inspect_err(|_| self.set_phase(&name, Phase::Closed))?;
+        self.start_hub(name, true).await
+    }
+
+    /// Starts a hub and records the outcome in its entry.
+    async fn start_hub(self, name: HubName, is_used: bool) -> Result<(), HubUnavailable> {
+        self.wait_for_capacity(&name, true).await?;
+        let launch_args = |entry: &Entry| (entry.boot, Arc::clone(&entry.duplicate_requests));
+        let launch_args = self.0.hubs.lock().entries.get(&name).map(launch_args);
+        let (boot, duplicate_requests) = launch_args.ok_or(HubUnavailable::Starting)?;
+        let result = self.launch_hub(&name, boot, duplicate_requests).await;
+        let principals = match &result {
+            Ok((handle, _)) => handle.principals().await,
+            Err(error) => {
+                self.raise_if_fatal(&name, error);
+                None
+            }
+        };
+        let mut hubs = self.0.hubs.lock();
+        match principals {
+            Some(principals) => principals.into_iter().for_each(|principal| hubs.charge(&name, principal)),
+            None if result.is_ok() => hubs.open.clear_charges(&name),
+            None => hubs.open.remove(&name),
+        }
+        let Some(entry) = hubs.entries.get_mut(&name) else { return Err(HubUnavailable::Starting) };
+        match result {
+            Ok((handle, empty_since)) => {
+                entry.is_new = false;
+                entry.failure = None;
+                entry.last_used_at = to_instant(handle.0.clock.now(), empty_since.filter(|_| !is_used));
+                entry.phase = Phase::Live(handle);
+                Ok(())
+            }
+            Err(error) => {
+                if error.is_shutdown() {
+                    entry.phase = Phase::Failed;
+                } else if entry.is_new && !error.is_permanent() {
+                    if self.0.start_failure_throttle.should_log(Instant::now()) {
+                        tracing::warn!(hub = %name, %error, "a hub can't be started");
+                    } else {
+                        tracing::debug!(hub = %name, %error, "a hub can't be started");
+                    }
+                    hubs.remove(&name);
+                } else {
+                    entry.phase = Phase::Failed;
+                    entry.record_failure(&name, &error);
+                }
+                Err(error)
+            }
+        }
+    }
+
+    /// Reports a failed start as fatal if its cause affects more than this hub.
+    fn raise_if_fatal(&self, name: &HubName, error: &HubUnavailable) {
+        if self.0.node.is_some() && error.is_newer_version() {
+            self.0.fatal_errors.raise(FatalError::VersionTooOld(name.clone(), error.to_string()));
+        } else if let HubUnavailable::Log(error) = error {
+            self.0.fatal_errors.report_if_fatal(error);
+        }
+    }
+}
+
+impl Entry {
+    fn is_waiting_for_space(&self) -> bool {
+        self.failure.as_ref().is_some_and(HubUnavailable::is_storage_full)
+    }
+
+    /// Records a failed start. Only the first of consecutive failures is logged as an error.
+    fn record_failure(&mut self, hub: &HubName, error: &HubUnavailable) {
+        if self.failure.replace(error.clone()).is_none() {
+            let advice = match error {
+                _ if error.is_history_lost() => "see the error for the remedy",
+                _ if error.is_permanent() => DAMAGED_HUB_ADVICE,
+                _ => "the start will be retried",
+            };
+            tracing::error!(%hub, %error, "a hub can't be started, and its clients are refused: {advice}");
+        } else {
+            tracing::debug!(%hub, %error, "a hub still can't be started");
+        }
+    }
+}
+
+/// Converts the hub time `since` to an `Instant`, given the current hub time `now`. `None` means now.
+fn to_instant(now: Time, since: Option<Time>) -> Instant {
+    let elapsed = Duration::from_millis(since.map_or(0, |since| now.0.saturating_sub(since.0)));
+    let instant_now = Instant::now();
+    // The subtraction can fail if the machine's uptime is shorter than `elapsed`.
+    instant_now.checked_sub(elapsed).unwrap_or(instant_now)
 }

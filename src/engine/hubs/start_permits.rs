@@ -7,11 +7,12 @@ use std::sync::{Arc, Weak};
 
 use tokio::sync::Semaphore;
 
-use super::Principal;
+use crate::engine::Principal;
 
 /// The most hubs that one principal starts at the same time.
 const STARTS_MAX: usize = 4;
-/// The most clients of one principal that hold or wait for a permit. Each occupies one of the listener's pending handshakes.
+/// The most clients of one principal that hold or wait for a permit. Each occupies one of the listener's
+/// pending handshakes.
 const CLIENTS_MAX: usize = 512;
 
 /// One semaphore for each principal that is starting a hub.

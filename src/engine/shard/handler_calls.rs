@@ -15,10 +15,10 @@ use oncewire_protocol::wire::{ConnectionId, HubName};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use super::EventHandlers;
+use crate::engine::EventHandlers;
 
 /// The maximum number of `disconnected` notifications in flight. The rest are queued without a task.
-pub(super) const NOTIFICATIONS_IN_FLIGHT_MAX: usize = 256;
+pub(crate) const NOTIFICATIONS_IN_FLIGHT_MAX: usize = 256;
 /// The backoff after a failed notification. It doubles with each further failure.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 /// The maximum backoff.
@@ -64,14 +64,13 @@ impl HandlerCalls {
     }
 
     /// Waits for task results, a configuration change or the end of the backoff. Appends up to `count_max`
-    /// results to `results_rx`.
+    /// results to `results`.
     pub(super) async fn wait(&mut self, results: &mut Vec<CallResult>, count_max: usize) {
-        let backoff_until =
-            self.backoff.map(|(_, until)| until).filter(|_| !self.queued_notifications.is_empty());
+        let retry_at = self.backoff.map(|(_, until)| until).filter(|_| !self.queued_notifications.is_empty());
         tokio::select! {
             _ = self.results_rx.recv_many(results, count_max) => {}
             Ok(()) = self.config_changes.changed() => self.config_changes.mark_changed(),
-            () = tokio::time::sleep_until(backoff_until.unwrap_or_else(Instant::now)), if backoff_until.is_some() => {}
+            () = tokio::time::sleep_until(retry_at.unwrap_or_else(Instant::now)), if retry_at.is_some() => {}
         }
     }
 
@@ -97,9 +96,7 @@ impl HandlerCalls {
         let mut notified_ids = Vec::new();
         for result in results.drain(..) {
             match result {
-                CallResult::UserEvent(call, result) => {
-                    inputs.push(Input::CallDone { call, response: result })
-                }
+                CallResult::UserEvent(call, response) => inputs.push(Input::CallDone { call, response }),
                 CallResult::Notified(connection_id) => {
                     self.notifications_in_flight -= 1;
                     self.backoff = None;
@@ -131,7 +128,7 @@ impl HandlerCalls {
         self.backoff = Some((delay, now + delay));
     }
 
-    pub(super) fn call(&self, call: CallId, event: UserEvent) {
+    pub(super) fn send_user_event(&self, call: CallId, event: UserEvent) {
         let response = AssertUnwindSafe(self.handlers.user_event(&self.hub, event)).catch_unwind();
         let results_tx = self.results_tx.clone();
         tokio::spawn(async move {
@@ -141,11 +138,11 @@ impl HandlerCalls {
         });
     }
 
-    pub(super) fn connected(&self, connected: ConnectedEvent) {
+    pub(super) fn notify_connected(&self, connected: ConnectedEvent) {
         self.handlers.connected(&self.hub, connected);
     }
 
-    pub(super) fn disconnected(&mut self, disconnected: Disconnected) {
+    pub(super) fn queue_disconnected(&mut self, disconnected: Disconnected) {
         self.queued_notifications.push_back(disconnected);
         self.start_notifications();
     }

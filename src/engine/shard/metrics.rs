@@ -8,39 +8,35 @@ use oncewire_protocol::hub::{CommandId, Shard, Stats};
 use oncewire_protocol::log::{AppendKey, FailureCertainty, Record, Time};
 use oncewire_protocol::wire::ErrorName;
 
-use super::counts::LiveCounts;
+use super::HubContext;
 use crate::store::RecordPage;
-use crate::telemetry::{AckResult, Counters};
-use crate::traces::{MessageTracer, SpanIds};
+use crate::telemetry::{AckResult, AppendFailure, Counters};
+use crate::traces::SpanIds;
 
 /// Records the metrics and traces of one shard.
 pub(super) struct ShardMetrics {
     counters: Arc<Counters>,
-    hub_counts: Arc<LiveCounts>,
-    traces: Option<MessageTracer>,
+    hub: Arc<HubContext>,
     /// The number of records in the appends that are in flight.
     queued_records: usize,
 }
 
-/// The measurement of an append in flight.
+/// The start time and size of an append in flight.
 pub(super) struct TimedAppend {
     started_at: Instant,
     records: usize,
+    /// The keys of its records that are traced.
     sampled_keys: Vec<AppendKey>,
 }
 
 impl ShardMetrics {
-    pub(super) fn new(
-        counters: Arc<Counters>,
-        hub_counts: Arc<LiveCounts>,
-        traces: Option<MessageTracer>,
-    ) -> Self {
-        Self { counters, hub_counts, traces, queued_records: 0 }
+    pub(super) fn new(counters: Arc<Counters>, hub: Arc<HubContext>) -> Self {
+        Self { counters, hub, queued_records: 0 }
     }
 
     /// Links the record that the shard just proposed for `command` to the span of its request.
     pub(super) fn on_command(&self, shard: &Shard, command: CommandId, span: Option<SpanIds>) {
-        if let Some((traces, span)) = self.traces.as_ref().zip(span)
+        if let Some((traces, span)) = self.hub.traces.as_ref().zip(span)
             && let Some(key) = shard.last_proposed_key(command)
         {
             traces.link_request(&key, span);
@@ -51,13 +47,19 @@ impl ShardMetrics {
         self.queued_records += records.len();
         self.counters.metrics.append_queue.observe(self.queued_records as f64);
         let sampled_keys =
-            self.traces.as_ref().map(|traces| traces.on_append_start(records)).unwrap_or_default();
+            self.hub.traces.as_ref().map(|traces| traces.on_append_start(records)).unwrap_or_default();
         TimedAppend { started_at: Instant::now(), records: records.len(), sampled_keys }
     }
 
     pub(super) fn on_append_end(&mut self, append: TimedAppend, outcome: Result<(), FailureCertainty>) {
-        if let (Some(traces), Err(certainty)) = (&self.traces, outcome) {
-            traces.on_append_failed(&append.sampled_keys, certainty);
+        if let Err(certainty) = outcome {
+            self.counters.appends_failed.inc(match certainty {
+                FailureCertainty::Definite => AppendFailure::Definite,
+                FailureCertainty::Indefinite => AppendFailure::Indefinite,
+            });
+            if let Some(traces) = &self.hub.traces {
+                traces.on_append_failed(&append.sampled_keys, certainty);
+            }
         }
         self.queued_records -= append.records;
         self.counters.metrics.append_seconds.observe(append.started_at.elapsed().as_secs_f64());
@@ -81,12 +83,12 @@ impl ShardMetrics {
             ack_floors,
             throttled,
             ended_for_rate,
-            ended_for_rollback: rolled_back,
+            ended_for_rollback,
             acks_succeeded,
             acks_failed,
         } = stats;
         let Counters { metrics, acks, .. } = &*self.counters;
-        self.hub_counts.add_messages(incoming.messages, outgoing.messages);
+        self.hub.counts.add_messages(incoming.messages, outgoing.messages);
         metrics.messages_in.inc_by(incoming.messages);
         metrics.bytes_in.inc_by(incoming.bytes);
         metrics.messages_out.inc_by(outgoing.messages);
@@ -95,7 +97,7 @@ impl ShardMetrics {
         metrics.ack_floor_updates.inc_by(ack_floors);
         metrics.throttled.inc_by(throttled);
         metrics.rate_limited.inc_by(ended_for_rate);
-        metrics.rolled_back.inc_by(rolled_back);
+        metrics.rolled_back.inc_by(ended_for_rollback);
         acks.add(AckResult::Success, acks_succeeded);
         for (error, count) in acks_failed {
             acks.add(ack_result(error), count);

@@ -4,38 +4,47 @@
 //! inbox --inputs--> Shard --records--> Log --tail--> Shard --pushes--> outboxes --wakes--> writers
 //!                    ^---- failed appends, timers ----'
 //! ```
-//! A log that appends within the call is served without a task switch: its records are folded in the same turn.
+//! A *turn* is one iteration of the task's loop. If an append completes without waiting, its records are folded
+//! in the same turn.
+
+pub(super) mod handler_calls;
+mod metrics;
 
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::future::poll_fn;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::future::{BoxFuture, FutureExt};
+use futures_util::future::{BoxFuture, FutureExt, OptionFuture};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use oncewire_protocol::driver::{AppendHandle, ReplaySummary, ShardDriver, ShardOutput};
 use oncewire_protocol::hub::{
     self, Attachment, CommandError, CommandId, CommandOutcome, Input, OpenError, OpenId, Shard, SocketEnd,
 };
-use oncewire_protocol::log::{Disconnected, FailureCertainty, NodeCheckpoint, Offset, Record};
-use oncewire_protocol::wire::UserId;
+use oncewire_protocol::log::{Disconnected, NodeCheckpoint, Offset, Record};
+use oncewire_protocol::wire::{HubName, UserId};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::compactor::Compactor;
-use super::counts::LiveCounts;
-use super::handler_calls::HandlerCalls;
-use super::metrics::{ShardMetrics, TimedAppend};
-use super::rate_limits::RateLimitWatcher;
-use super::replay::ShardReplay;
-use super::session_ends::SessionEndReporter;
-use super::{FatalError, FatalErrors, HubClock};
+use super::fatal::FatalErrors;
+use super::stats::{LiveCounts, SessionEndReporter, ShardReplay};
+use super::{Engine, EngineState, FatalError, HubClock};
+use crate::config::Config;
 use crate::store::{Log, RecordPage, StoreError, Tail};
-use crate::telemetry::{AppendFailure, LogThrottle};
-use crate::traces::SpanIds;
+use crate::telemetry::LogThrottle;
+use crate::traces::{self, MessageTracer, SpanIds};
+use handler_calls::HandlerCalls;
+use metrics::{ShardMetrics, TimedAppend};
 
+/// The capacity of a shard's inbox. Senders wait while it is full.
+pub(super) const INBOX_INPUTS_MAX: usize = 1024;
 /// The maximum number of inputs taken from the inbox in one turn, before writers are woken.
 pub(super) const TURN_INPUTS_MAX: usize = 256;
+
+/// The sending side of a shard's inbox. The shard ends when all senders are dropped.
+pub(super) type Inbox = mpsc::Sender<ShardMessage>;
 
 /// A message in a shard's inbox.
 pub(super) enum ShardMessage {
@@ -54,8 +63,8 @@ pub(super) enum ShardMessage {
 
 /// A socket's attachment and the user id of its session.
 pub(super) struct AttachReply {
-    pub(super) attachment: Attachment,
-    pub(super) user_id: Option<UserId>,
+    pub attachment: Attachment,
+    pub user_id: Option<UserId>,
 }
 
 /// The result of a command, and the offset up to which the shard had applied the log by then.
@@ -63,67 +72,77 @@ pub(super) type CommandReply = (Result<CommandOutcome, CommandError>, Option<Off
 
 /// A read-only query that runs once the shard has applied the log up to `not_before`.
 pub(super) struct Query {
-    pub(super) not_before: Option<Offset>,
-    pub(super) run: Box<dyn FnOnce(&Shard) + Send>,
+    pub not_before: Option<Offset>,
+    pub run: Box<dyn FnOnce(&Shard) + Send>,
 }
 
 /// A shard's summary of the existing log, and the gateways named in that log.
 pub(super) type ReplayedShard = (ReplaySummary, Vec<NodeCheckpoint>);
 
-/// The channels through which a shard reports the progress of its start.
-pub(super) struct StartReporter {
-    /// Notified once the existing log is folded, or of the error that prevents it.
-    pub(super) folded_tx: Option<oneshot::Sender<Result<ReplayedShard, StoreError>>>,
-    /// Notified of the session count once the shard accepts sockets, or of the error that prevents it.
-    pub(super) live_tx: Option<oneshot::Sender<Result<usize, StoreError>>>,
-    /// Receives the next offset to fold whenever a `NodeStarted` of this boot was ignored as stale and none
-    /// has taken effect yet.
-    pub(super) stale_start_tx: watch::Sender<Offset>,
-    /// Tracks the replay progress.
-    pub(super) replay: ShardReplay,
-}
-
-impl StartReporter {
-    /// Reports `error` to the task that waits for the start. Returns false if the start had already finished.
-    fn fail(&mut self, error: &StoreError) -> bool {
-        let Some(live_tx) = self.live_tx.take() else { return false };
-        let _ = match self.folded_tx.take() {
-            Some(folded_tx) => folded_tx.send(Err(error.clone())).is_ok(),
-            None => live_tx.send(Err(error.clone())).is_ok(),
-        };
-        true
-    }
-}
-
-/// A finished append: the driver's handle for it, its measurement and its result.
+/// A finished append: the driver's handle for it, its timing and its result.
 type AppendDone = (AppendHandle, TimedAppend, Result<(), StoreError>);
 
-/// The logging and metrics sinks of a shard.
-pub(super) struct ShardTelemetry {
-    pub(super) session_ends: Arc<SessionEndReporter>,
-    pub(super) counts: Arc<LiveCounts>,
-    pub(super) append_failure_throttle: LogThrottle,
-    pub(super) metrics: ShardMetrics,
+/// A shard whose task has been spawned. An error during the start is sent to the first receiver that still waits.
+pub(super) struct StartingShard {
+    pub inbox: Inbox,
+    /// Completes once the existing log is folded.
+    pub folded_rx: oneshot::Receiver<Result<ReplayedShard, StoreError>>,
+    /// Completes with the session count once the shard accepts sockets.
+    pub live_rx: oneshot::Receiver<Result<usize, StoreError>>,
+}
+
+/// The state that the shards of one hub share.
+pub(super) struct HubContext {
+    name: HubName,
+    log: Arc<dyn Log>,
+    clock: HubClock,
+    compactor: Arc<Compactor>,
+    pub counts: Arc<LiveCounts>,
+    /// The offset that this boot's next `NodeStarted` record must report as seen. It advances whenever such a
+    /// record is ignored as stale, until one takes effect.
+    pub seen_offset: watch::Sender<Offset>,
+    session_ends: SessionEndReporter,
+    append_failure_throttle: LogThrottle,
+    traces: Option<MessageTracer>,
+}
+
+impl HubContext {
+    /// Creates the context of a hub whose log currently ends at `end`.
+    pub(super) fn new(name: &HubName, compactor: Arc<Compactor>, end: Offset, engine: &EngineState) -> Self {
+        Self {
+            name: name.clone(),
+            log: Arc::clone(&compactor.log),
+            clock: compactor.clock.clone(),
+            compactor,
+            counts: Arc::default(),
+            seen_offset: watch::Sender::new(end),
+            session_ends: SessionEndReporter::new(name, engine),
+            append_failure_throttle: LogThrottle::new("appends to the log failed", format!("hub {name}")),
+            traces: traces::tracer().map(|tracer| MessageTracer::new(tracer, name)),
+        }
+    }
 }
 
 /// The task of one shard. The driver makes the decisions, and the task provides I/O and timers.
 pub(super) struct ShardTask {
     driver: ShardDriver,
-    start: StartReporter,
+    hub: Arc<HubContext>,
+    /// The senders for [`StartingShard`]. Each is taken when it is used.
+    folded_tx: Option<oneshot::Sender<Result<ReplayedShard, StoreError>>>,
+    live_tx: Option<oneshot::Sender<Result<usize, StoreError>>>,
+    replay: ShardReplay,
     calls: HandlerCalls,
-    rate_limits: RateLimitWatcher,
-    log: Arc<dyn Log>,
+    config: watch::Receiver<Arc<Config>>,
     tail: Tail,
     inbox: mpsc::Receiver<ShardMessage>,
-    compactor: Arc<Compactor>,
-    clock: HubClock,
     /// The checkpoint write in flight, if any.
     checkpoint_write: Option<BoxFuture<'static, ()>>,
-    compactor_wakeups: watch::Receiver<u64>,
+    compactor_wakeups: watch::Receiver<()>,
     fatal_errors: FatalErrors,
-    telemetry: ShardTelemetry,
+    metrics: ShardMetrics,
     /// This shard's current contribution to the hub's session count.
     reported_sessions: usize,
+    /// The log throttle for `disconnected` events that are dropped because too many are pending.
     notifications_full_throttle: LogThrottle,
     appends: FuturesUnordered<BoxFuture<'static, AppendDone>>,
     pending_opens: HashMap<OpenId, oneshot::Sender<Result<AttachReply, OpenError>>>,
@@ -139,37 +158,37 @@ pub(super) struct ShardTask {
 }
 
 impl ShardTask {
-    /// Creates the task of a shard that folds the log starting at `from`. All existing records are before
-    /// `end`.
-    #[expect(clippy::too_many_arguments, reason = "each is a part of the shard")]
-    pub(super) fn new(
-        shard: Shard,
-        (from, end): (Offset, Offset),
-        start: StartReporter,
-        calls: HandlerCalls,
-        rate_limits: RateLimitWatcher,
-        log: Arc<dyn Log>,
-        inbox: mpsc::Receiver<ShardMessage>,
-        compactor: Arc<Compactor>,
-        fatal_errors: FatalErrors,
-        telemetry: ShardTelemetry,
-    ) -> Self {
-        Self {
-            driver: ShardDriver::new(shard, from, end, log.is_persistent()),
-            start,
-            calls,
-            rate_limits,
-            tail: log.tail(from),
-            log,
-            inbox,
-            compactor_wakeups: compactor.wakeups(),
-            clock: compactor.clock().clone(),
-            compactor,
+    /// Spawns the task of a restored shard. `replay` is the part of the existing log that it has yet to fold.
+    pub(super) fn spawn(
+        engine: &Engine,
+        hub: &Arc<HubContext>,
+        mut shard: Shard,
+        replay: Range<Offset>,
+    ) -> StartingShard {
+        if let Some(traces) = &hub.traces {
+            shard.set_observer(Box::new(traces.clone()));
+        }
+        let (inbox, inbox_rx) = mpsc::channel(INBOX_INPUTS_MAX);
+        let ((folded_tx, folded_rx), (live_tx, live_rx)) = (oneshot::channel(), oneshot::channel());
+        let mut config = engine.current_config().subscribe();
+        // Make the shard receive the initial rate limits as a change.
+        config.mark_changed();
+        let task = Self {
+            driver: ShardDriver::new(shard, replay.start, replay.end, hub.log.is_persistent()),
+            hub: Arc::clone(hub),
+            folded_tx: Some(folded_tx),
+            live_tx: Some(live_tx),
+            replay: engine.0.replay_progress.register(replay.start, replay.end),
+            calls: HandlerCalls::new(hub.name.clone(), Arc::clone(engine.event_handlers())),
+            config,
+            tail: hub.log.tail(replay.start),
+            inbox: inbox_rx,
             checkpoint_write: None,
-            fatal_errors,
-            telemetry,
+            compactor_wakeups: hub.compactor.wakeups(),
+            fatal_errors: engine.0.fatal_errors.clone(),
+            metrics: ShardMetrics::new(Arc::clone(engine.counters()), Arc::clone(hub)),
             reported_sessions: 0,
-            notifications_full_throttle: LogThrottle::new("ends that the application was not told of", ""),
+            notifications_full_throttle: LogThrottle::new("`disconnected` events were dropped", ""),
             appends: FuturesUnordered::new(),
             pending_opens: HashMap::new(),
             pending_commands: HashMap::new(),
@@ -177,16 +196,30 @@ impl ShardTask {
             drain_waiters: Vec::new(),
             is_gone: false,
             stopped_tx: None,
-        }
+        };
+        let (engine, name, counts) = (Arc::downgrade(&engine.0), hub.name.clone(), Arc::clone(&hub.counts));
+        tokio::spawn(async move {
+            if let Some((loss, engine)) = task.run().await.zip(engine.upgrade()) {
+                Engine(engine).mark_hub_lost(&name, &counts, loss).await;
+            }
+        });
+        StartingShard { inbox, folded_rx, live_rx }
     }
 
     /// Runs until the hub is closed, all inbox senders are dropped, or the log fails permanently. An error
     /// during the start is sent to the task that waits for it, which reports it.
     ///
     /// Returns the error if the log of a running hub has lost history. That ends this hub only.
-    pub(super) async fn run(mut self) -> Option<StoreError> {
+    async fn run(mut self) -> Option<StoreError> {
         let _guard = self.fatal_errors.panic_guard();
-        let error = self.drive().await.err().filter(|error| !self.start.fail(error))?;
+        let error = self.drive().await.err()?;
+        if let Some(live_tx) = self.live_tx.take() {
+            match self.folded_tx.take() {
+                Some(folded_tx) => drop(folded_tx.send(Err(error))),
+                None => drop(live_tx.send(Err(error))),
+            }
+            return None;
+        }
         if error.is_history_lost() {
             self.driver.abandon();
             return Some(error);
@@ -203,38 +236,29 @@ impl ShardTask {
         let mut messages = Vec::with_capacity(TURN_INPUTS_MAX);
         let mut call_results = Vec::new();
         loop {
-            let deadline = self.driver.poll_timeout(self.compactor.poll_timeout(self.driver.shard()));
-            let timeout = deadline.map(|at| Duration::from_millis(at.0.saturating_sub(self.clock.now().0)));
-            let wants_turn = self.driver.needs_turn();
-            let checkpoint_write = async {
-                match &mut self.checkpoint_write {
-                    Some(write) => write.await,
-                    None => std::future::pending().await,
-                }
-            };
+            let HubContext { compactor, clock, .. } = &*self.hub;
+            let deadline = self.driver.poll_timeout(compactor.poll_timeout(self.driver.shard()));
+            let timeout = deadline.map(|at| Duration::from_millis(at.0.saturating_sub(clock.now().0)));
+            let needs_turn = self.driver.needs_turn();
             tokio::select! {
                 biased;
-                Some(batch) = self.tail.next(), if self.driver.accepts_records() => {
-                    self.apply_batch(batch?);
-                }
+                Some(batch) = self.tail.next(), if self.driver.accepts_records() => self.apply_batch(batch?),
                 Some(result) = self.appends.next() => self.on_append_done(result),
-                () = checkpoint_write => self.on_checkpoint_written(),
+                Some(()) = OptionFuture::from(self.checkpoint_write.as_mut()) => self.on_checkpoint_written(),
                 received = self.inbox.recv_many(&mut messages, TURN_INPUTS_MAX) => {
                     if received == 0 {
                         return Ok(());
                     }
                 }
                 () = self.calls.wait(&mut call_results, TURN_INPUTS_MAX) => {}
-                () = poll_fn(|context| self.driver.poll_acknowledged(context)) => {
-                    self.driver.handle(self.clock.now(), Input::Acknowledged);
-                }
+                () = poll_fn(|context| self.driver.poll_acknowledged(context)) => self.handle(Input::Acknowledged),
                 Ok(()) = self.compactor_wakeups.changed() => {}
-                () = tokio::time::sleep(timeout.unwrap_or_default()), if timeout.is_some() && !wants_turn => {}
+                () = tokio::time::sleep(timeout.unwrap_or_default()), if timeout.is_some() && !needs_turn => {}
                 // Last branch, so it runs only when nothing else is ready.
-                () = tokio::task::yield_now(), if wants_turn => {}
+                () = tokio::task::yield_now(), if needs_turn => {}
             }
-            if self.log.is_shared() {
-                self.clock.advance_to(self.driver.shard().time());
+            if self.hub.log.is_shared() {
+                self.hub.clock.advance_to(self.driver.shard().time());
             }
             // Poll on every turn, or a log that always has new records would starve the inbox.
             while messages.len() < TURN_INPUTS_MAX
@@ -242,23 +266,21 @@ impl ShardTask {
             {
                 messages.push(message);
             }
-            if let Some(rate_limits) = self.rate_limits.poll_change() {
-                self.driver.handle(self.clock.now(), rate_limits);
-            }
+            self.apply_rate_limits();
             messages.drain(..).for_each(|message| self.handle_message(message));
             self.apply_handler_config();
             for input in self.calls.take_inputs(&mut call_results, TURN_INPUTS_MAX) {
-                self.driver.handle(self.clock.now(), input);
+                self.handle(input);
             }
-            self.driver.run_due_work(self.clock.now());
+            self.driver.run_due_work(self.hub.clock.now());
             self.execute_outputs()?;
             self.run_ready_queries();
             self.driver.end_turn();
             let stats = self.driver.take_stats();
             if stats.ended_for_rollback > 0 {
-                self.telemetry.session_ends.warn_of_rollback();
+                self.hub.session_ends.warn_of_rollback();
             }
-            self.telemetry.metrics.on_turn_end(stats);
+            self.metrics.on_turn_end(stats);
             self.step_checkpoint();
             if self.driver.is_drained() {
                 for drained_tx in self.drain_waiters.drain(..) {
@@ -271,14 +293,18 @@ impl ShardTask {
         }
     }
 
+    fn handle(&mut self, input: Input) {
+        self.driver.handle(self.hub.clock.now(), input);
+    }
+
     fn apply_batch(&mut self, batch: RecordPage) {
         if let Some((last, _)) = batch.last() {
-            self.start.replay.advance_to(*last);
+            self.replay.advance_to(*last);
         }
-        let now = self.clock.now();
+        let now = self.hub.clock.now();
         // Records replayed during a start are old, and must not count as lag.
         if self.driver.shard().is_live() {
-            self.telemetry.metrics.on_records(now, &batch);
+            self.metrics.on_records(now, &batch);
         }
         self.driver.handle(now, Input::Records(batch));
     }
@@ -287,7 +313,16 @@ impl ShardTask {
     /// other input.
     fn apply_handler_config(&mut self) {
         if let Some(input) = self.calls.poll_config_change() {
-            self.driver.handle(self.clock.now(), input);
+            self.handle(input);
+        }
+    }
+
+    /// Passes the rate limits to the shard if the configuration has been reloaded. A reload does not wake the
+    /// task, because the limits matter only when a request arrives or becomes due.
+    fn apply_rate_limits(&mut self) {
+        if self.config.has_changed().unwrap_or(false) {
+            let limits = self.config.borrow_and_update().rate_limits(self.hub.name.as_str());
+            self.handle(Input::SetRateLimits(Box::new(limits)));
         }
     }
 
@@ -297,10 +332,10 @@ impl ShardTask {
         if self.checkpoint_write.as_mut().is_some_and(|write| write.now_or_never().is_some()) {
             self.on_checkpoint_written();
         }
-        if let Some(changes) = self.driver.checkpoint_step(|shard| self.compactor.step(shard)) {
+        if let Some(changes) = self.driver.checkpoint_step(|shard| self.hub.compactor.step(shard)) {
             let (shard, term) = (self.driver.shard().id().index, self.driver.shard().term());
-            self.checkpoint_write =
-                Some(Arc::clone(&self.compactor).write_checkpoint(shard, term, changes).boxed());
+            let write = Arc::clone(&self.hub.compactor).write_checkpoint(shard, term, changes);
+            self.checkpoint_write = Some(write.boxed());
         }
     }
 
@@ -319,35 +354,30 @@ impl ShardTask {
     }
 
     fn handle_message(&mut self, message: ShardMessage) {
-        let input = match message {
-            ShardMessage::Input(input) => input,
+        match message {
+            ShardMessage::Input(input) => self.handle(input),
             ShardMessage::Open(open_id, input, reply) => {
                 self.pending_opens.insert(open_id, reply);
-                input
+                self.handle(input);
             }
             ShardMessage::Command(command, span, reply) => {
                 let id = command.id;
                 self.pending_commands.insert(id, reply);
-                self.driver.handle(self.clock.now(), Input::Command(command));
-                return self.telemetry.metrics.on_command(self.driver.shard(), id, span);
+                self.handle(Input::Command(command));
+                self.metrics.on_command(self.driver.shard(), id, span);
             }
-            ShardMessage::Query(query) => return self.queries.push(query),
+            ShardMessage::Query(query) => self.queries.push(query),
             ShardMessage::IsIdle(reply) => {
                 // Finish compaction first, because a closed hub does not trim its log.
-                let is_idle = self.driver.is_idle() && self.compactor.is_idle(self.driver.shard());
+                let is_idle = self.driver.is_idle() && self.hub.compactor.is_idle(self.driver.shard());
                 let _ = reply.send(is_idle);
-                return;
             }
-            ShardMessage::Stop(stopped_tx) => {
-                self.stopped_tx = Some(stopped_tx);
-                return;
-            }
+            ShardMessage::Stop(stopped_tx) => self.stopped_tx = Some(stopped_tx),
             ShardMessage::Drain(drained_tx) => {
                 self.drain_waiters.push(drained_tx);
-                return self.driver.drain(self.clock.now());
+                self.driver.drain(self.hub.clock.now());
             }
-        };
-        self.driver.handle(self.clock.now(), input);
+        }
     }
 
     /// Executes the driver's outputs until none are left.
@@ -357,22 +387,22 @@ impl ShardTask {
             self.update_session_count();
             let Some(output) = self.driver.poll_output() else { return Ok(()) };
             match output {
-                ShardOutput::Replayed(folded) => {
-                    if let Some(sender) = self.start.folded_tx.take() {
-                        let _ = sender.send(Ok((folded, self.driver.shard().nodes())));
+                ShardOutput::Replayed(summary) => {
+                    if let Some(sender) = self.folded_tx.take() {
+                        let _ = sender.send(Ok((summary, self.driver.shard().nodes())));
                     }
                 }
                 ShardOutput::Live => {
-                    if let Some(sender) = self.start.live_tx.take() {
+                    if let Some(sender) = self.live_tx.take() {
                         let _ = sender.send(Ok(self.driver.shard().session_count()));
                     }
                 }
                 ShardOutput::Append(append_handle, records) => self.append(append_handle, records)?,
                 ShardOutput::Opened(open_id, outcome) => self.on_opened(open_id, outcome),
-                ShardOutput::Call(call, event) => self.calls.call(call, *event),
-                ShardOutput::Connected(connected) => self.calls.connected(*connected),
-                ShardOutput::Disconnected(disconnected) => self.disconnected(*disconnected),
-                ShardOutput::Ended(ended) => self.telemetry.session_ends.report(&ended),
+                ShardOutput::Call(call, event) => self.calls.send_user_event(call, *event),
+                ShardOutput::Connected(connected) => self.calls.notify_connected(*connected),
+                ShardOutput::Disconnected(disconnected) => self.on_disconnected(*disconnected),
+                ShardOutput::Ended(ended) => self.hub.session_ends.report(&ended),
                 ShardOutput::CommandDone(command, outcome) => {
                     if let Some(reply) = self.pending_commands.remove(&command) {
                         let _ = reply.send((outcome, self.driver.shard().applied_offset()));
@@ -386,9 +416,10 @@ impl ShardTask {
 
     fn on_stale_start(&self) {
         let shard = self.driver.shard();
-        let is_waiting = self.start.folded_tx.is_none() && !shard.is_live();
-        if let Some(applied) = shard.applied_offset().filter(|_| is_waiting) {
-            self.start.stale_start_tx.send_replace(Offset(applied.0 + 1));
+        // All shards validate a `NodeStarted` record identically, so only the first one reports.
+        let should_report = shard.id().index == 0 && self.folded_tx.is_none() && !shard.is_live();
+        if let Some(applied) = shard.applied_offset().filter(|_| should_report) {
+            self.hub.seen_offset.send_replace(Offset(applied.0 + 1));
         }
     }
 
@@ -396,12 +427,12 @@ impl ShardTask {
     /// longer listens for fatal errors.
     fn on_declared_gone(&mut self) {
         self.is_gone = true;
-        self.fatal_errors.raise(FatalError::DeclaredGone(self.telemetry.session_ends.hub().clone()));
+        self.fatal_errors.raise(FatalError::DeclaredGone(self.hub.name.clone()));
     }
 
     fn append(&mut self, append_handle: AppendHandle, records: Vec<Arc<Record>>) -> Result<(), StoreError> {
-        let timing = self.telemetry.metrics.on_append_start(&records);
-        let mut append = self.log.append(records);
+        let timing = self.metrics.on_append_start(&records);
+        let mut append = self.hub.log.append(records);
         match append.as_mut().now_or_never() {
             Some(outcome) => self.on_append_done((append_handle, timing, outcome)),
             None => self.appends.push(append.map(move |outcome| (append_handle, timing, outcome)).boxed()),
@@ -417,20 +448,20 @@ impl ShardTask {
     fn update_session_count(&mut self) {
         let sessions = self.driver.shard().session_count();
         if sessions != self.reported_sessions {
-            self.telemetry.counts.update_sessions(self.reported_sessions, sessions);
+            self.hub.counts.update_sessions(self.reported_sessions, sessions);
             self.reported_sessions = sessions;
         }
     }
 
-    fn disconnected(&mut self, disconnected: Disconnected) {
+    fn on_disconnected(&mut self, disconnected: Disconnected) {
         let shard = self.driver.shard();
         if !shard.has_notification_capacity() && self.notifications_full_throttle.should_log(Instant::now()) {
             tracing::warn!(
-                untold = shard.pending_notifications(),
-                "the application does not take `disconnected` events: it is not told of sessions that end from now on"
+                pending_notifications = shard.pending_notifications(),
+                "too many `disconnected` events are pending: none is sent for sessions that end from now on"
             );
         }
-        self.calls.disconnected(disconnected);
+        self.calls.queue_disconnected(disconnected);
     }
 
     fn on_opened(&mut self, open_id: OpenId, outcome: Result<Attachment, OpenError>) {
@@ -441,8 +472,7 @@ impl ShardTask {
         });
         if let Err(Ok(AttachReply { attachment, .. })) = reply.send(outcome) {
             // The caller was cancelled in the meantime.
-            let lost = Input::SocketClosed { session: attachment.session, end: SocketEnd::Lost };
-            self.driver.handle(self.clock.now(), lost);
+            self.handle(Input::SocketClosed { session: attachment.session, end: SocketEnd::Lost });
         }
     }
 
@@ -451,20 +481,16 @@ impl ShardTask {
             self.report_append_failure(error);
         }
         let outcome = outcome.map_err(|error| error.certainty);
-        self.telemetry.metrics.on_append_end(timing, outcome);
-        self.driver.append_done(self.clock.now(), append_handle, outcome);
+        self.metrics.on_append_end(timing, outcome);
+        self.driver.append_done(self.hub.clock.now(), append_handle, outcome);
     }
 
     fn report_append_failure(&self, error: &StoreError) {
         self.fatal_errors.report_if_fatal(error);
-        self.compactor.on_write_error(error);
+        self.hub.compactor.on_write_error(error);
         let certainty = error.certainty;
-        self.telemetry.session_ends.counters().appends_failed.inc(match certainty {
-            FailureCertainty::Definite => AppendFailure::Definite,
-            FailureCertainty::Indefinite => AppendFailure::Indefinite,
-        });
-        if self.telemetry.append_failure_throttle.should_log(Instant::now()) {
-            tracing::warn!(%error, ?certainty, "appends fail; those that may have succeeded are tried again");
+        if self.hub.append_failure_throttle.should_log(Instant::now()) {
+            tracing::warn!(%error, ?certainty, "appends fail; those that may have succeeded are retried");
         } else {
             tracing::debug!(%error, ?certainty, "an append failed");
         }

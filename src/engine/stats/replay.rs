@@ -21,21 +21,21 @@ impl ReplayProgress {
     }
 
     /// Registers a shard that replays the offsets `from..end`.
-    pub(super) fn register(self: &Arc<Self>, from: Offset, end: Offset) -> ShardReplay {
+    pub(crate) fn register(self: &Arc<Self>, from: Offset, end: Offset) -> ShardReplay {
         self.total.fetch_add(end.0.saturating_sub(from.0), Relaxed);
         ShardReplay { progress: Arc::clone(self), remaining: from.0..end.0 }
     }
 }
 
 /// The replay of one shard.
-pub(super) struct ShardReplay {
+pub(crate) struct ShardReplay {
     progress: Arc<ReplayProgress>,
     remaining: Range<u64>,
 }
 
 impl ShardReplay {
     /// Records that the shard has read its log up to and including `last`.
-    pub(super) fn advance_to(&mut self, last: Offset) {
+    pub(crate) fn advance_to(&mut self, last: Offset) {
         let next = self.remaining.end.min(last.0 + 1);
         if next > self.remaining.start {
             self.progress.replayed.fetch_add(next - self.remaining.start, Relaxed);

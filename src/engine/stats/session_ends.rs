@@ -1,17 +1,59 @@
-//! Logs and counts the ends of a hub's sessions, with throttled warnings for slow clients and evictions.
+//! Logs and counts ended sessions, and keeps the most recent ones in memory for operators.
 
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Instant;
 
 use oncewire_protocol::hub::SessionEnded;
-use oncewire_protocol::log::EndReason;
-use oncewire_protocol::wire::HubName;
+use oncewire_protocol::log::{EndReason, Time};
+use oncewire_protocol::wire::{ConnectionId, HubName};
+use parking_lot::Mutex;
 
-use super::recent_ends::RecentSessionEnds;
-use crate::telemetry::{Counters, LabelValue as _, LogThrottle, SessionEnd};
+use crate::engine::{EngineState, wall_clock};
+use crate::telemetry::{Counters, LabelValue as _, LogThrottle, SessionEnd, truncate_with_ellipsis};
+
+/// The number of entries kept per reason, so that common reasons do not push out rare ones.
+const ENDS_PER_REASON_MAX: usize = 100;
+/// User ids, which have no length limit of their own, are truncated to this many bytes for display.
+pub const USER_BYTES_SHOWN_MAX: usize = 256;
+
+/// A session that has ended.
+#[derive(Debug, Clone)]
+pub struct EndedSession {
+    /// The wall clock time at which the session ended.
+    pub ended_at: Time,
+    /// The session's hub.
+    pub hub: HubName,
+    /// The session's connection id.
+    pub connection_id: ConnectionId,
+    /// The session's user id, truncated to [`USER_BYTES_SHOWN_MAX`].
+    pub user: Option<String>,
+    /// The reason that the session ended.
+    pub reason: SessionEnd,
+}
+
+/// Recently ended sessions, by reason. Clones share the history.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct RecentSessionEnds(Arc<Mutex<BTreeMap<usize, VecDeque<EndedSession>>>>);
+
+impl RecentSessionEnds {
+    fn add(&self, hub: &HubName, ended: &SessionEnded, reason: SessionEnd) {
+        let user = ended.user_id.as_ref().map(|id| truncate_with_ellipsis(id.as_str(), USER_BYTES_SHOWN_MAX));
+        let (hub, connection_id) = (hub.clone(), ended.connection_id.clone());
+        let entry = EndedSession { ended_at: wall_clock(), hub, connection_id, user, reason };
+        let mut by_reason = self.0.lock();
+        let entries = by_reason.entry(reason.index()).or_default();
+        entries.truncate(ENDS_PER_REASON_MAX - 1);
+        entries.push_front(entry);
+    }
+
+    pub(crate) fn snapshot(&self) -> Vec<EndedSession> {
+        self.0.lock().values().flatten().cloned().collect()
+    }
+}
 
 /// Reports ended sessions. Shared by a hub's shards.
-pub(super) struct SessionEndReporter {
+pub(crate) struct SessionEndReporter {
     hub: HubName,
     counters: Arc<Counters>,
     overflow_throttle: LogThrottle,
@@ -22,29 +64,21 @@ pub(super) struct SessionEndReporter {
 }
 
 impl SessionEndReporter {
-    pub(super) fn new(
-        hub: HubName,
-        counters: Arc<Counters>,
-        eviction_throttle: LogThrottle,
-        recent_ends: RecentSessionEnds,
-    ) -> Self {
-        let overflow_throttle =
-            LogThrottle::new("sessions ended since their outbox was full", format!("hub {hub}"));
-        let rollback_throttle =
-            LogThrottle::new("sessions ended for an unknown sequence id", format!("hub {hub}"));
-        Self { hub, counters, overflow_throttle, rollback_throttle, eviction_throttle, recent_ends }
+    pub(crate) fn new(hub: &HubName, engine: &EngineState) -> Self {
+        let throttle = |description| LogThrottle::new(description, format!("hub {hub}"));
+        Self {
+            hub: hub.clone(),
+            counters: Arc::clone(&engine.counters),
+            overflow_throttle: throttle("sessions ended because their outbox was full"),
+            rollback_throttle: throttle("sessions ended for an unknown sequence id"),
+            eviction_throttle: engine.eviction_throttle.clone(),
+            recent_ends: engine.recent_ends.clone(),
+        }
     }
 
-    pub(super) fn hub(&self) -> &HubName {
-        &self.hub
-    }
-
-    pub(super) fn counters(&self) -> &Counters {
-        &self.counters
-    }
-
-    /// Logs a failed resume check. Any client can cause one, so it must not affect the hub.
-    pub(super) fn warn_of_rollback(&self) {
+    /// Warns that a client acknowledged a sequence id that was never assigned (R12). Any client can do that, so it
+    /// must not affect the hub.
+    pub(crate) fn warn_of_rollback(&self) {
         if self.rollback_throttle.should_log(Instant::now()) {
             tracing::warn!(
                 hub = %self.hub,
@@ -55,7 +89,7 @@ impl SessionEndReporter {
         }
     }
 
-    pub(super) fn report(&self, ended: &SessionEnded) {
+    pub(crate) fn report(&self, ended: &SessionEnded) {
         let SessionEnded { connection_id, user_id, reason } = ended;
         let (label, closed_by) = classify_end(*reason);
         self.counters.sessions_ended.inc(label);
@@ -67,8 +101,8 @@ impl SessionEndReporter {
         match label {
             SessionEnd::OutboxFull if self.overflow_throttle.should_log(now) => tracing::warn!(
                 %hub, %connection_id, user,
-                "a session is ended: more than outbox_messages_max or outbox_bytes_max waits for its client, which reads \
-                 or acknowledges too slowly"
+                "a session is ended: its outbox exceeds outbox_messages_max or outbox_bytes_max, because its \
+                 client reads or acknowledges too slowly"
             ),
             SessionEnd::Evicted if self.eviction_throttle.should_log(now) => tracing::warn!(
                 %hub, %connection_id, user,

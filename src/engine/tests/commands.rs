@@ -4,7 +4,7 @@ use oncewire_protocol::filter::Filter;
 use oncewire_protocol::log::{Audience, Selection, Sent};
 
 use super::*;
-use crate::engine::commands::{CHEAP_FILTER_VALUES_MAX, CHEAP_GROUPS_MAX};
+use crate::engine::handle::commands::{CHEAP_FILTER_COST_MAX, CHEAP_GROUPS_MAX};
 
 /// A send to everybody, with a filter that computes so many values.
 fn filtered_send(values: usize) -> Action {
@@ -42,8 +42,8 @@ async fn count_appended_commands(action: Action) -> u64 {
 
 #[tokio::test(start_paused = true)]
 async fn costly_commands_are_appended_one_at_a_time() {
-    assert_eq!(count_appended_commands(filtered_send(CHEAP_FILTER_VALUES_MAX)).await, 4);
-    assert_eq!(count_appended_commands(filtered_send(CHEAP_FILTER_VALUES_MAX + 1)).await, 1);
+    assert_eq!(count_appended_commands(filtered_send(CHEAP_FILTER_COST_MAX)).await, 4);
+    assert_eq!(count_appended_commands(filtered_send(CHEAP_FILTER_COST_MAX + 1)).await, 1);
     assert_eq!(count_appended_commands(add_to_groups(CHEAP_GROUPS_MAX)).await, 4);
     assert_eq!(count_appended_commands(add_to_groups(CHEAP_GROUPS_MAX + 1)).await, 1);
 }

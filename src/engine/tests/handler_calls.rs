@@ -9,6 +9,7 @@ use oncewire_protocol::wire::EventName;
 use tokio::sync::watch;
 
 use super::*;
+use crate::engine::shard::handler_calls::NOTIFICATIONS_IN_FLIGHT_MAX;
 use crate::engine::{ConnectError, ConnectRequest, ConnectResponse, EventHandlers};
 
 /// Longer than anything here takes on a busy machine.
@@ -94,7 +95,8 @@ impl FakeApplication {
 
     pub(super) fn engine(&self, store: Arc<dyn Store>, boot: u128) -> Engine {
         let config = Arc::new(Config { hub_shards: 1, ..Config::default() });
-        Engine::with_event_handlers(config, store, BootId(boot), self.handlers(), Arc::default())
+        let options = EngineOptions { event_handlers: self.handlers(), ..EngineOptions::default() };
+        Engine::with_options(config, store, BootId(boot), options)
     }
 
     async fn next_call(&mut self) -> HandlerCall {
@@ -232,12 +234,12 @@ async fn disconnected_events_in_flight_are_limited() {
     let mut application = FakeApplication::new(true);
     let hub =
         application.engine(Arc::new(MemoryStore::default()), 1).get_or_create_hub(&hub_name()).await.unwrap();
-    let sessions = crate::engine::handler_calls::NOTIFICATIONS_IN_FLIGHT_MAX + 3;
+    let sessions = NOTIFICATIONS_IN_FLIGHT_MAX + 3;
     for n in 0..sessions {
         open(&hub, &format!("s{n}"), &[]).await.close(SocketEnd::ClosedNormally).await;
     }
     let mut result_senders = Vec::new();
-    while result_senders.len() < crate::engine::handler_calls::NOTIFICATIONS_IN_FLIGHT_MAX {
+    while result_senders.len() < NOTIFICATIONS_IN_FLIGHT_MAX {
         result_senders.push(application.next_disconnected().await.1);
     }
     while let Ok(call) = application.calls.try_recv() {
@@ -246,7 +248,7 @@ async fn disconnected_events_in_flight_are_limited() {
     for result_tx in result_senders {
         result_tx.send(true).unwrap();
     }
-    for _ in crate::engine::handler_calls::NOTIFICATIONS_IN_FLIGHT_MAX..sessions {
+    for _ in NOTIFICATIONS_IN_FLIGHT_MAX..sessions {
         application.next_disconnected().await;
     }
 }
@@ -256,7 +258,7 @@ async fn failing_disconnected_events_do_not_block_others() {
     let mut application = FakeApplication::new(true);
     let hub =
         application.engine(Arc::new(MemoryStore::default()), 1).get_or_create_hub(&hub_name()).await.unwrap();
-    let sessions = crate::engine::handler_calls::NOTIFICATIONS_IN_FLIGHT_MAX + 1;
+    let sessions = NOTIFICATIONS_IN_FLIGHT_MAX + 1;
     for n in 0..sessions {
         open(&hub, &format!("s{n}"), &[]).await.close(SocketEnd::ClosedNormally).await;
     }
@@ -270,10 +272,7 @@ async fn failing_disconnected_events_do_not_block_others() {
         }
         attempts += 1;
     };
-    assert!(
-        attempts <= crate::engine::handler_calls::NOTIFICATIONS_IN_FLIGHT_MAX,
-        "its turn comes before theirs comes again"
-    );
+    assert!(attempts <= NOTIFICATIONS_IN_FLIGHT_MAX, "its turn comes before theirs comes again");
     result_tx.send(true).unwrap();
     assert_eq!(last.reason, "");
     let (retried, result_tx) = application.next_disconnected().await;

@@ -25,8 +25,9 @@ fn config() -> Config {
 }
 
 fn engine_with_store(store: Arc<dyn Store>, boot: u128, config: Config, retention: HubRetention) -> Engine {
-    let checkpoints = CheckpointConfig { idle_delay_ms: 0, ..CheckpointConfig::default() };
-    Engine::with_limits(Arc::new(config), store, BootId(boot), checkpoints, retention)
+    let checkpoint_config = CheckpointConfig { idle_delay_ms: 0, ..CheckpointConfig::default() };
+    let options = EngineOptions { checkpoint_config, hub_retention: retention, ..EngineOptions::default() };
+    Engine::with_options(Arc::new(config), store, BootId(boot), options)
 }
 
 async fn engine(directory: &TempDir, boot: u128, config: Config, retention: HubRetention) -> Engine {
@@ -304,22 +305,16 @@ async fn the_idle_time_of_a_hub_survives_a_restart() {
 
 #[tokio::test]
 async fn a_hub_with_a_pending_disconnected_event_stays_open() {
-    let mut application = super::calls::FakeApplication::new(true);
+    let mut application = super::handler_calls::FakeApplication::new(true);
     let directory = TempDir::new().unwrap();
     let handlers = application.handlers();
     let store = Arc::new(store(directory.path()).await);
-    let checkpoints = CheckpointConfig::default();
-    let (config, boot, now) = (Arc::new(config()), BootId(1), wall_clock());
-    let engine = Engine::from_parts(
-        config,
-        store,
-        boot,
-        now,
-        checkpoints,
-        REMOVE_IMMEDIATELY,
-        handlers,
-        Arc::default(),
-    );
+    let options = EngineOptions {
+        event_handlers: handlers,
+        hub_retention: REMOVE_IMMEDIATELY,
+        ..EngineOptions::default()
+    };
+    let engine = Engine::with_options(Arc::new(config()), store, BootId(1), options);
     run_one_session(&engine, "one").await;
     let (ended, result_tx) = application.next_disconnected().await;
     assert_eq!(ended.subject.identity.connection_id, ConnectionId::new("one"));
@@ -400,7 +395,7 @@ async fn back_up(store: &Arc<EmbeddedStore>, backup_dir: &std::path::Path) {
 #[tokio::test(flavor = "multi_thread")]
 async fn starting_from_a_backup_ends_sessions_and_keeps_hub_state() {
     let directory = TempDir::new().unwrap();
-    let mut application = super::calls::FakeApplication::new(true);
+    let mut application = super::handler_calls::FakeApplication::new(true);
     let original = Arc::new(store(directory.path()).await);
     let engine = application.engine(Arc::clone(&original) as Arc<dyn Store>, 1);
     let hub = engine.get_or_create_hub(&hub_name()).await.unwrap();
@@ -429,7 +424,7 @@ async fn starting_from_a_backup_ends_sessions_and_keeps_hub_state() {
     drop((log, interrupted));
 
     for boot in [8, 9] {
-        let mut application = super::calls::FakeApplication::new(true);
+        let mut application = super::handler_calls::FakeApplication::new(true);
         let backup_store = Arc::new(store(backup_dir.path()).await);
         let engine = application.engine(Arc::clone(&backup_store) as Arc<dyn Store>, boot);
         engine.start_stored_hubs().await.unwrap();

@@ -1,38 +1,31 @@
 //! The engine over logs that are slow and that fail, without sockets.
 
 use std::future::poll_fn;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::StreamExt;
-use oncewire_protocol::hub::Shard;
-use oncewire_protocol::hub::SocketEnd;
+use oncewire_protocol::hub::{Attachment, OpenError, Shard, SocketEnd};
 use oncewire_protocol::log::{Body, FailureCertainty, Offset, Permission, Record, SessionIdentity};
 use oncewire_protocol::session::{Request, SharedOutbox, TransmitStatus};
 use oncewire_protocol::wire::{
-    AckError, Downstream, ErrorName, FrameKind, GroupName, Message, Metadata, Payload, PayloadKind,
-    ReconnectionToken, SequenceId, ServerMessage, Upstream, decode_downstream,
+    AckError, ConnectionId, Downstream, ErrorName, FrameKind, GroupName, Message, Metadata, Payload,
+    PayloadKind, ReconnectionToken, SequenceId, ServerMessage, Subprotocol, Upstream, decode_downstream,
 };
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, mpsc, oneshot};
 
-use oncewire_protocol::hub::Attachment;
-
+use super::shard::INBOX_INPUTS_MAX;
 use super::*;
 use crate::store::{Interceptor, Log, MemoryStore, StoreErrorCause, Tail, intercept};
 
-#[path = "application_tests.rs"]
-mod application;
-#[path = "calls_tests.rs"]
-mod calls;
-#[path = "hubs_tests.rs"]
+mod commands;
+mod handler_calls;
 mod hubs;
-#[path = "kept_tests.rs"]
-mod kept;
-#[path = "restart_tests.rs"]
 mod restart;
+mod stored_hubs;
 
 /// A store whose appends wait for permits and fail as told.
 struct TestStore {

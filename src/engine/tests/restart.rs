@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use oncewire_protocol::hub::CheckpointConfig;
-use oncewire_protocol::log::Audience;
+use oncewire_protocol::log::{Audience, CheckpointError};
 use tempfile::TempDir;
 
 use super::*;
@@ -45,12 +45,8 @@ pub(super) async fn store(directory: &Path) -> EmbeddedStore {
 
 async fn engine(directory: &Path, boot: u128, hub_shards: u16) -> Engine {
     let config = Arc::new(Config { hub_shards, ..Config::default() });
-    Engine::with_checkpoint_limits(
-        config,
-        Arc::new(store(directory).await),
-        BootId(boot),
-        FREQUENT_CHECKPOINTS,
-    )
+    let options = EngineOptions { checkpoint_config: FREQUENT_CHECKPOINTS, ..EngineOptions::default() };
+    Engine::with_options(config, Arc::new(store(directory).await), BootId(boot), options)
 }
 
 /// The hub once it has started.
@@ -224,16 +220,12 @@ async fn a_hub_continues_from_log_time_when_the_wall_clock_is_earlier() {
     let engine = async |boot: u128, wall: Time| {
         let config = Arc::new(Config { session_retention_seconds: 1, ..Config::default() });
         let store = Arc::new(store(directory.path()).await);
-        Engine::from_parts(
-            config,
-            store,
-            BootId(boot),
-            wall,
-            FREQUENT_CHECKPOINTS,
-            HubRetention::default(),
-            Arc::new(NoEventHandlers::default()),
-            Arc::default(),
-        )
+        let options = EngineOptions {
+            checkpoint_config: FREQUENT_CHECKPOINTS,
+            start_time: wall,
+            ..EngineOptions::default()
+        };
+        Engine::with_options(config, store, BootId(boot), options)
     };
     let wall = wall_clock();
     let first = engine(1, wall.plus_ms(AHEAD_MS)).await;

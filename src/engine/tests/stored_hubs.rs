@@ -156,3 +156,15 @@ async fn a_trim_that_did_not_reach_the_store_is_retried() {
         assert_eq!(log.bounds().await.unwrap().first > Offset(0), is_trimmed);
     }
 }
+
+#[tokio::test]
+async fn a_hub_that_has_lost_history_no_longer_counts_as_open() {
+    let engine = engine(0, StoreErrorCause::Injected);
+    let hub = engine.get_or_create_hub(&hub_name()).await.unwrap();
+    assert!(engine.hub_descriptors() > 0);
+    let loss = StoreError { certainty: FailureCertainty::Definite, cause: StoreErrorCause::Injected };
+    engine.mark_hub_lost(&hub_name(), &hub.0.counts, loss).await;
+    assert_eq!(engine.hub_descriptors(), 0);
+    engine.remove_lost_hub(&hub_name());
+    assert_eq!((engine.known_hub_count(), engine.hub_descriptors()), (0, 0));
+}

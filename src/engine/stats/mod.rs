@@ -1,5 +1,15 @@
-//! Per-hub statistics for monitoring. They are updated incrementally, so reading them scans no sessions and
+//! Statistics for monitoring. A hub's counts are updated incrementally, so reading them scans no sessions and
 //! waits for no shard.
+
+mod replay;
+mod session_ends;
+mod throughput;
+
+pub use replay::ReplayProgress;
+pub(super) use replay::ShardReplay;
+pub use session_ends::{EndedSession, USER_BYTES_SHOWN_MAX};
+pub(super) use session_ends::{RecentSessionEnds, SessionEndReporter};
+pub use throughput::{Throughput, ThroughputMeter};
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -8,8 +18,6 @@ use oncewire_protocol::hub::HolderCounts;
 use oncewire_protocol::log::NodeName;
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
-
-use super::Engine;
 
 /// A snapshot of a hub's statistics.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,29 +47,12 @@ pub struct HubClusterCounts {
     pub silent_nodes: Vec<NodeName>,
     /// True if this gateway is the hub's leader.
     pub is_leader: bool,
-    /// Session counts by ownership.
+    /// The session counts by holder.
     pub ownership: HolderCounts,
     /// The number of records that this gateway has not read yet.
     pub lag_records: u64,
     /// True if this gateway is connected to a server from which it can read the log.
     pub is_connected: bool,
-}
-
-impl Engine {
-    /// Returns the statistics of all live and closed hubs, sorted by name. A closed hub has no sessions.
-    pub fn hub_counts(&self) -> Vec<HubCounts> {
-        let mut hubs = self.counts_by_hub();
-        hubs.sort_unstable_by(|(a, ..), (b, ..)| a.cmp(b));
-        let counts = hubs.into_iter().map(|(hub, live_counts, duplicate_requests)| {
-            let cluster = live_counts.as_ref().and_then(|live_counts| live_counts.cluster.lock().clone());
-            let (messages_in, messages_out) =
-                live_counts.as_ref().map_or((0, 0), |live_counts| live_counts.messages());
-            let (sessions, sockets) =
-                live_counts.map_or((0, 0), |live_counts| live_counts.sessions_and_sockets());
-            HubCounts { hub, sessions, sockets, duplicate_requests, messages_in, messages_out, cluster }
-        });
-        counts.collect()
-    }
 }
 
 /// The counters that the shards and sockets of a live hub share.
@@ -75,16 +66,20 @@ pub(super) struct LiveCounts {
 }
 
 impl LiveCounts {
-    fn sessions_and_sockets(&self) -> (usize, usize) {
-        (self.sessions.load(Ordering::Relaxed), self.sockets.load(Ordering::Relaxed))
+    pub(super) fn snapshot(&self, hub: HubName, duplicate_requests: u64) -> HubCounts {
+        HubCounts {
+            hub,
+            sessions: self.sessions.load(Ordering::Relaxed),
+            sockets: self.sockets.load(Ordering::Relaxed),
+            duplicate_requests,
+            messages_in: self.messages_in.load(Ordering::Relaxed),
+            messages_out: self.messages_out.load(Ordering::Relaxed),
+            cluster: self.cluster.lock().clone(),
+        }
     }
 
     pub(super) fn has_sessions(&self) -> bool {
         self.sessions.load(Ordering::Relaxed) > 0
-    }
-
-    fn messages(&self) -> (u64, u64) {
-        (self.messages_in.load(Ordering::Relaxed), self.messages_out.load(Ordering::Relaxed))
     }
 
     pub(super) fn add_messages(&self, incoming: u64, outgoing: u64) {
@@ -129,13 +124,17 @@ mod tests {
     #[test]
     fn session_counts_sum_across_shards_and_sockets_count_until_dropped() {
         let counts = Arc::new(LiveCounts::default());
+        let sessions_and_sockets = || {
+            let snapshot = counts.snapshot(HubName::new("chat").unwrap(), 0);
+            (snapshot.sessions, snapshot.sockets)
+        };
         counts.update_sessions(0, 5);
         counts.update_sessions(0, 2);
         counts.update_sessions(5, 1);
         let (first, second) = (SocketCountGuard::new(&counts), SocketCountGuard::new(&counts));
-        assert_eq!(counts.sessions_and_sockets(), (3, 2));
+        assert_eq!(sessions_and_sockets(), (3, 2));
         drop(first);
-        assert_eq!(counts.sessions_and_sockets(), (3, 1));
+        assert_eq!(sessions_and_sockets(), (3, 1));
         drop(second);
     }
 }

@@ -1,0 +1,189 @@
+//! Enforces the limits on hubs, and evicts an open hub so that another can open.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use oncewire_protocol::log::{Audience, Selection};
+use oncewire_protocol::wire::HubName;
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::open_hubs::{EvictionCandidate, is_within_fair_share};
+use super::{HubRegistry, Phase, Transition};
+use crate::engine::{Action, Engine, HubHandle, HubUnavailable, Principal};
+use crate::telemetry::Eviction;
+
+/// The `Retry-After` value, in seconds, for a request that is refused because of a limit on hubs.
+pub const TOO_MANY_HUBS_RETRY_SECONDS: u64 = 60;
+/// The most hubs that one client tries to evict before it is refused.
+const EVICTION_ATTEMPTS_MAX: usize = 8;
+/// The time allowed for the sessions of an evicted hub to end. If it expires, the hub stays open.
+const EVICTION_TIMEOUT: Duration = Duration::from_secs(1);
+/// The reason that the clients of an evicted hub are given.
+const EVICTION_REASON: &str = "The gateway has too many open hubs.";
+
+impl Engine {
+    /// Waits until `principal` may start another hub. Returns `None` if the hub is open already. Hold the
+    /// permit until [`Engine::get_or_create_hub_for`] has returned.
+    ///
+    /// # Errors
+    /// [`HubUnavailable::Starting`] if too many clients of the principal are waiting.
+    pub async fn acquire_start_permit(
+        &self,
+        name: &HubName,
+        principal: Principal,
+    ) -> Result<Option<OwnedSemaphorePermit>, HubUnavailable> {
+        let semaphore = match &mut *self.0.hubs.lock() {
+            hubs if hubs.needs_opening(name) => {
+                hubs.start_permits.semaphore_for(principal).ok_or(HubUnavailable::Starting)?
+            }
+            _ => return Ok(None),
+        };
+        Ok(semaphore.acquire_owned().await.ok())
+    }
+
+    /// Records that `principal` has a session in a hub. The caller must hold a handle of the hub.
+    pub fn charge_hub(&self, name: &HubName, principal: Principal) {
+        self.0.hubs.lock().charge(name, principal);
+    }
+
+    /// Returns the number of descriptors that are set aside for the open hubs.
+    pub fn hub_descriptors(&self) -> usize {
+        self.0.hubs.lock().open.descriptors()
+    }
+
+    /// Checks that `principal` may open a hub, and closes another hub if that is needed and fair. Returns the
+    /// number of descriptors that opening it will take, which is 0 if it is open.
+    ///
+    /// # Errors
+    /// [`HubUnavailable::TooMany`] if the remaining capacity is reserved for smaller principals, or no hub
+    /// can be closed.
+    pub async fn ensure_hub_capacity(
+        &self,
+        name: &HubName,
+        principal: Principal,
+    ) -> Result<usize, HubUnavailable> {
+        let mut attempts = 0..EVICTION_ATTEMPTS_MAX;
+        loop {
+            let eviction = {
+                let mut hubs = self.0.hubs.lock();
+                if !hubs.needs_opening(name) {
+                    return Ok(0);
+                }
+                if !hubs.entries.contains_key(name) {
+                    self.check_fair_share(&hubs, principal)?;
+                }
+                if hubs.open.has_capacity(Some(principal)) {
+                    return Ok(hubs.open.descriptors_per_hub());
+                }
+                let eviction = attempts.next().and_then(|_| self.start_eviction(&mut hubs, Some(principal)));
+                eviction.ok_or(HubUnavailable::TooMany(hubs.open.max()))?
+            };
+            eviction.await?;
+        }
+    }
+
+    /// Refuses a principal that has created many hubs when `hubs_max` is nearly reached. An evicted hub still
+    /// exists, so eviction can't free this capacity.
+    fn check_fair_share(&self, hubs: &HubRegistry, principal: Principal) -> Result<(), HubUnavailable> {
+        let config = &self.0.config;
+        let max = if self.0.node.is_some() { Some(config.cluster_hubs_max()) } else { config.hubs_max };
+        let Some(max) = max else { return Ok(()) };
+        let free = max.saturating_sub(hubs.entries.len());
+        let created_count = || hubs.entries.values().filter(|entry| entry.creator == Some(principal)).count();
+        // At the limit itself the store decides, because a cluster may have this hub already.
+        let is_allowed = free == 0
+            || is_within_fair_share(hubs.entries.len(), free)
+            || is_within_fair_share(created_count(), free);
+        if is_allowed { hubs.check_limit() } else { Err(HubUnavailable::TooMany(max)) }
+    }
+
+    /// Waits for capacity to open a stored hub that no client is opening, such as at startup, and counts it
+    /// as open. If no other hub can be closed, the hub is opened beyond the limit if it `may_have_sessions`,
+    /// and is refused otherwise.
+    pub(super) async fn wait_for_capacity(
+        &self,
+        name: &HubName,
+        may_have_sessions: bool,
+    ) -> Result<(), HubUnavailable> {
+        let queue = {
+            let hubs = self.0.hubs.lock();
+            if hubs.open.contains(name) {
+                return Ok(());
+            }
+            Arc::clone(&hubs.start_queue)
+        };
+        let _guard = queue.lock().await;
+        let mut attempts = 0..EVICTION_ATTEMPTS_MAX;
+        loop {
+            let transition = {
+                let mut hubs = self.0.hubs.lock();
+                let must_wait =
+                    !hubs.open.has_capacity(None) && !hubs.is_shutting_down && !attempts.is_empty();
+                let eviction = must_wait.then(|| self.start_eviction(&mut hubs, None)).flatten();
+                let eviction = eviction.inspect(|_| attempts.start += 1);
+                match eviction.or_else(|| must_wait.then(|| hubs.any_transition()).flatten()) {
+                    Some(transition) => transition,
+                    None if may_have_sessions || hubs.open.has_capacity(None) => {
+                        hubs.open.insert(name);
+                        return Ok(());
+                    }
+                    None => return Err(HubUnavailable::TooMany(hubs.open.max())),
+                }
+            };
+            // The transition logs its own errors.
+            let _ = transition.await;
+        }
+    }
+
+    /// Starts to close a hub so that `principal` can open one. Returns `None` if no hub may be closed.
+    fn start_eviction(&self, hubs: &mut HubRegistry, principal: Option<Principal>) -> Option<Transition> {
+        if hubs.is_shutting_down || self.0.node.is_some() {
+            return None;
+        }
+        let (name, EvictionCandidate { is_empty, .. }) = hubs.open.select_victim(principal, |name| {
+            let entry = hubs.entries.get(name)?;
+            let handle = entry.live_handle().filter(|handle| handle.is_only_handle())?;
+            Some(EvictionCandidate {
+                is_empty: !handle.0.counts.has_sessions(),
+                last_used_at: entry.last_used_at,
+            })
+        })?;
+        let entry = hubs.entries.get_mut(&name)?;
+        let handle = entry.live_handle()?.clone();
+        if !is_empty {
+            self.0.counters.evictions.inc(Eviction::Hub);
+            if hubs.eviction_throttle.should_log(Instant::now()) {
+                tracing::warn!(
+                hub = %name, "a hub is evicted: too many hubs are open, and its users hold the most hubs"
+                                );
+            }
+        }
+        Some(self.spawn_transition(&name, entry, |engine, name| engine.evict_hub(name, handle, !is_empty)))
+    }
+
+    /// Closes a hub that has no other handle, without the usual idle period. The hub stays open if it does
+    /// not become empty in time.
+    async fn evict_hub(
+        self,
+        name: HubName,
+        hub: HubHandle,
+        has_sessions: bool,
+    ) -> Result<(), HubUnavailable> {
+        let close_sessions = async {
+            let selection = Selection::unfiltered(Audience::All);
+            let close = Action::Close { selection, reason: EVICTION_REASON.to_owned() };
+            (!has_sessions || hub.execute(close, None).await.is_ok()) && hub.wait_until_empty().await
+        };
+        let is_empty = tokio::time::timeout(EVICTION_TIMEOUT, close_sessions).await.unwrap_or(false);
+        if let Some(entry) = self.0.hubs.lock().entries.get_mut(&name).filter(|_| has_sessions || !is_empty) {
+            // If the hub stays open, this makes the next eviction try another one.
+            entry.last_used_at = Instant::now();
+        }
+        if is_empty {
+            let is_in_memory = !hub.0.is_persistent;
+            return self.close_empty_hub(name, hub, is_in_memory).await;
+        }
+        self.set_phase(&name, Phase::Live(hub));
+        Ok(())
+    }
+}

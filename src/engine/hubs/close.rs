@@ -1,0 +1,165 @@
+//! Closes hubs that are idle and empty, and removes hubs that have long been unused.
+
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use oncewire_protocol::log::Time;
+use oncewire_protocol::wire::HubName;
+
+use super::Phase;
+use crate::engine::{Engine, HubHandle, HubUnavailable};
+use crate::store::StoreError;
+
+/// The interval between sweeps for hubs to close or remove.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(15);
+/// The maximum number of hubs that one sweep closes or removes. The rest wait for the next sweep.
+pub const HUBS_PER_SWEEP_MAX: usize = 256;
+
+/// The retention periods of unused hubs.
+#[derive(Debug, Clone, Copy)]
+pub struct HubRetention {
+    /// The idle time after which a hub without sessions is closed.
+    pub close_after: Duration,
+    /// The idle time after which a hub without sessions is removed. If the hub's idempotency window is
+    /// longer, that applies instead.
+    pub remove_after: Duration,
+}
+
+impl Default for HubRetention {
+    fn default() -> Self {
+        Self { close_after: Duration::from_secs(60), remove_after: Duration::from_secs(24 * 60 * 60) }
+    }
+}
+
+impl Engine {
+    /// Periodically closes idle, empty hubs and removes those that have long been unused. Never returns.
+    pub async fn run_hub_sweeper(self) {
+        loop {
+            tokio::time::sleep(SWEEP_INTERVAL).await;
+            self.sweep_hubs().await;
+        }
+    }
+
+    /// Runs one sweep, which closes or removes up to `HUBS_PER_SWEEP_MAX` hubs. It does not block hubs in
+    /// use.
+    pub async fn sweep_hubs(&self) {
+        let retention = self.0.hub_retention;
+        let (mut closes, mut removals) = (Vec::new(), Vec::new());
+        {
+            let mut hubs = self.0.hubs.lock();
+            if hubs.is_shutting_down || self.0.node.is_some() {
+                return;
+            }
+            for (name, entry) in &mut hubs.entries {
+                if closes.len() + removals.len() == HUBS_PER_SWEEP_MAX {
+                    break;
+                }
+                let idle_time = entry.last_used_at.elapsed();
+                match &entry.phase {
+                    // An in-memory log is dropped with its shards, so such a hub can only be removed, not
+                    // closed.
+                    Phase::Live(handle)
+                        if !handle.0.is_persistent && idle_time < self.removal_delay(name) => {}
+                    Phase::Live(handle) if idle_time >= retention.close_after && handle.is_only_handle() => {
+                        closes.push(self.close_if_idle(name.clone(), handle.clone(), entry.last_used_at));
+                    }
+                    Phase::Closed if idle_time >= self.removal_delay(name) => {
+                        removals.push(self.spawn_transition(name, entry, Self::remove_hub));
+                    }
+                    _ => {}
+                }
+            }
+        }
+        join_all(closes).await;
+        join_all(removals).await;
+    }
+
+    /// Returns the idle time after which a hub is removed. It is at least the hub's idempotency window.
+    pub(super) fn removal_delay(&self, name: &HubName) -> Duration {
+        let window = self.0.config.hub(name.as_str()).idempotency_window_seconds;
+        self.0.hub_retention.remove_after.max(Duration::from_secs(window))
+    }
+
+    /// Returns the time since the hub was last used.
+    fn idle_time(&self, name: &HubName) -> Duration {
+        self.0.hubs.lock().entries.get(name).map_or(Duration::ZERO, |entry| entry.last_used_at.elapsed())
+    }
+
+    /// Closes a hub if it is idle, has no other handle, and has not been used since `last_used_at`.
+    async fn close_if_idle(&self, name: HubName, handle: HubHandle, last_used_at: Instant) {
+        // Check before marking the hub busy: most candidates are not idle, and their callers should not wait.
+        let is_idle = handle.is_idle().await;
+        drop(handle);
+        let transition = {
+            let mut hubs = self.0.hubs.lock();
+            let is_shutting_down = hubs.is_shutting_down;
+            let Some(entry) = hubs.entries.get_mut(&name) else { return };
+            if !is_idle {
+                entry.last_used_at = Instant::now();
+                return;
+            }
+            let may_close = entry.last_used_at == last_used_at && !is_shutting_down;
+            let handle = entry.live_handle().filter(|handle| may_close && handle.is_only_handle());
+            let Some(handle) = handle.cloned() else { return };
+            self.spawn_transition(&name, entry, |engine, name| engine.close_hub(name, handle))
+        };
+        // The transition logs its own errors.
+        let _ = transition.await;
+    }
+
+    /// Closes a hub that has no other handle if it is still idle, and removes it if it has long been empty.
+    async fn close_hub(self, name: HubName, handle: HubHandle) -> Result<(), HubUnavailable> {
+        let should_remove = self.idle_time(&name) >= self.removal_delay(&name);
+        if !handle.is_idle().await {
+            self.set_phase(&name, Phase::Live(handle));
+            return Ok(());
+        }
+        self.close_empty_hub(name, handle, should_remove).await
+    }
+
+    /// Stops the shards of an empty hub, and then closes its log or removes it.
+    pub(super) async fn close_empty_hub(
+        self,
+        name: HubName,
+        handle: HubHandle,
+        should_remove: bool,
+    ) -> Result<(), HubUnavailable> {
+        let idle_ms = self.idle_time(&name).as_millis() as u64;
+        let empty_since = Time(handle.0.clock.now().0.saturating_sub(idle_ms));
+        handle.stop_shards().await;
+        if should_remove {
+            return self.remove_hub(name).await;
+        }
+        match self.0.store.close_hub(&name, empty_since).await {
+            Ok(()) => {
+                tracing::info!(hub = %name, "hub closed: it has no session");
+                self.set_phase(&name, Phase::Closed);
+            }
+            Err(error) => {
+                self.report_store_error(&name, &error, "a hub was not closed cleanly");
+                self.set_phase(&name, Phase::Failed);
+            }
+        }
+        Ok(())
+    }
+
+    async fn remove_hub(self, name: HubName) -> Result<(), HubUnavailable> {
+        match self.0.store.remove(&name).await {
+            Ok(()) => {
+                tracing::info!(hub = %name, "hub removed: it has long been unused");
+                self.0.hubs.lock().remove(&name);
+            }
+            Err(error) => {
+                self.report_store_error(&name, &error, "a hub could not be removed");
+                // The removal is retried after another full retention period.
+                self.set_phase(&name, Phase::Closed);
+            }
+        }
+        Ok(())
+    }
+
+    fn report_store_error(&self, name: &HubName, error: &StoreError, message: &str) {
+        tracing::warn!(hub = %name, %error, "{message}");
+        self.0.fatal_errors.report_if_fatal(error);
+    }
+}

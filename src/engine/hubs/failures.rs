@@ -1,0 +1,79 @@
+//! Hubs that are out of service: those whose stored data is damaged, and those whose log has lost history.
+
+use std::sync::Arc;
+
+use futures_util::future::OptionFuture;
+use oncewire_protocol::wire::HubName;
+
+use super::{Entry, Phase};
+use crate::engine::stats::LiveCounts;
+use crate::engine::{Engine, HubUnavailable};
+use crate::store::StoreError;
+
+impl Engine {
+    /// Returns the sorted names of the hubs that are out of service because their stored data is damaged or
+    /// unreadable.
+    pub fn damaged_hubs(&self) -> Vec<HubName> {
+        // A cluster counts only permanent failures. Otherwise a stream that briefly has no leader would take
+        // all gateways out of the load balancer at once.
+        self.failed_hubs(|error| (self.0.node.is_none() && !error.is_storage_full()) || error.is_permanent())
+    }
+
+    /// Returns true if the gateway has damaged hubs, but no other gateway of its cluster serves any of them.
+    pub fn is_damage_cluster_wide(&self) -> bool {
+        let errors: Vec<_> =
+            self.0.hubs.lock().entries.values().filter_map(Entry::permanent_failure).collect();
+        self.0.node.is_some()
+            && !errors.is_empty()
+            && errors.iter().all(|error| self.are_sessions_lost(error))
+    }
+
+    /// Returns true if no gateway can resume the sessions of a hub that failed with `error`.
+    ///
+    /// In a cluster, other gateways may still serve a hub that this one can't read. A single gateway has no
+    /// such peers.
+    pub(super) fn are_sessions_lost(&self, error: &HubUnavailable) -> bool {
+        let is_served_elsewhere =
+            || self.0.node.as_ref().is_some_and(|node| node.may_lack_hubs(self.0.clock.now()));
+        error.is_history_lost() || error.is_permanent() && !error.is_newer_version() && !is_served_elsewhere()
+    }
+
+    /// Takes a running hub out of service. Does nothing if the hub has been restarted since `counts`
+    /// was created for it.
+    pub(in crate::engine) async fn mark_hub_lost(
+        &self,
+        name: &HubName,
+        counts: &Arc<LiveCounts>,
+        loss: StoreError,
+    ) {
+        let transition = self.0.hubs.lock().entries.get(name).and_then(Entry::transition);
+        OptionFuture::from(transition).await;
+        let hubs = &mut *self.0.hubs.lock();
+        if let Some(entry) = hubs.entries.get_mut(name)
+            && entry.live_handle().is_some_and(|handle| Arc::ptr_eq(&handle.0.counts, counts))
+        {
+            tracing::error!(hub = %name, error = %loss, "a hub is out of service, and its sessions are closed");
+            (entry.phase, entry.failure) = (Phase::Failed, Some(loss.into()));
+            hubs.open.remove(name);
+        }
+    }
+
+    /// Returns the hubs that are out of service because their logs have lost history.
+    pub(in crate::engine) fn lost_hubs(&self) -> Vec<HubName> {
+        self.failed_hubs(HubUnavailable::is_history_lost)
+    }
+
+    /// Unregisters one of [`Engine::lost_hubs`] after its log has been removed.
+    pub(in crate::engine) fn remove_lost_hub(&self, name: &HubName) {
+        self.0.hubs.lock().remove(name);
+    }
+
+    /// Returns the sorted names of the hubs that are out of service with an error that matches `predicate`.
+    fn failed_hubs(&self, predicate: impl Fn(&HubUnavailable) -> bool) -> Vec<HubName> {
+        let hubs = self.0.hubs.lock();
+        let failed = hubs.entries.iter().filter(|(_, entry)| entry.failure.as_ref().is_some_and(&predicate));
+        let mut names: Vec<_> = failed.map(|(name, _)| name.clone()).collect();
+        names.sort_unstable();
+        names
+    }
+}

@@ -1,0 +1,193 @@
+//! Finds a hub by name. Depending on the caller, a hub that is closed or unknown is started or created.
+
+use std::time::Instant;
+
+use oncewire_protocol::wire::HubName;
+
+use super::{Entry, Phase, Transition};
+use crate::engine::{CommandTarget, Engine, HubHandle, HubUnavailable, Principal};
+
+/// The purpose of a hub lookup, which decides whether the hub is started or created.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LookupMode {
+    /// Find existing sessions. A closed hub is not started.
+    SkipClosed,
+    /// Use the hub if it exists, and start it if it is closed.
+    StartClosed,
+    /// Use the hub, and create or start it if necessary.
+    CreateOrStart,
+}
+
+/// The result of a hub lookup.
+enum LookupResult {
+    Live(HubHandle),
+    Busy(Transition),
+    /// The hub is unknown or closed, so it has no sessions here.
+    Empty,
+}
+
+impl Engine {
+    /// Returns a hub, creating and starting it if necessary.
+    ///
+    /// # Errors
+    /// Fails if the hub is unavailable, or if it is new and the limit on hubs has been reached.
+    pub async fn get_or_create_hub(&self, name: &HubName) -> Result<HubHandle, HubUnavailable> {
+        self.find_hub(name, LookupMode::CreateOrStart).await?.ok_or(HubUnavailable::Starting)
+    }
+
+    /// Like [`Engine::get_or_create_hub`], and charges the hub to `principal`. Call [`Engine::ensure_hub_capacity`]
+    /// just before.
+    ///
+    /// # Errors
+    /// See [`Engine::get_or_create_hub`].
+    pub async fn get_or_create_hub_for(
+        &self,
+        name: &HubName,
+        principal: Principal,
+    ) -> Result<HubHandle, HubUnavailable> {
+        // Charge the hub before it has started. Otherwise one burst could take all capacity.
+        self.lookup(name, LookupMode::CreateOrStart)?;
+        self.charge_hub(name, principal);
+        let handle = self.get_or_create_hub(name).await?;
+        // Charge it again, in case it was closing above. It can't be evicted while the handle exists.
+        self.charge_hub(name, principal);
+        Ok(handle)
+    }
+
+    /// Returns a hub that may have sessions, or `None` if it is closed or does not exist.
+    ///
+    /// # Errors
+    /// Fails if the hub exists but is unavailable.
+    pub async fn hub_with_sessions(&self, name: &HubName) -> Result<Option<HubHandle>, HubUnavailable> {
+        self.find_hub(name, LookupMode::SkipClosed).await
+    }
+
+    /// Returns the hub in which to resume a session, or `None` if the session definitely does not exist.
+    ///
+    /// A resume never creates a hub. A hub that has lost history has no sessions, so its clients are closed
+    /// with 1008 (R10).
+    ///
+    /// # Errors
+    /// Fails if the hub is unavailable, or the store can't determine whether it exists.
+    pub async fn hub_to_recover(&self, name: &HubName) -> Result<Option<HubHandle>, HubUnavailable> {
+        match self.find_for_resume(name).await {
+            Err(error) if self.are_sessions_lost(&error) => Ok(None),
+            result => result,
+        }
+    }
+
+    async fn find_for_resume(&self, name: &HubName) -> Result<Option<HubHandle>, HubUnavailable> {
+        let Some(node) = &self.0.node else { return self.try_get_hub(name) };
+        let is_unknown = !self.0.hubs.lock().entries.contains_key(name);
+        let permit = is_unknown.then(|| node.unknown_hub_lookups.try_acquire());
+        let _permit = permit.transpose().map_err(|_| HubUnavailable::TooManyLookups)?;
+        self.hub_with_sessions(name).await
+    }
+
+    /// Returns a locally known hub that may have sessions, without waiting. Returns `None` if it is closed or
+    /// unknown.
+    ///
+    /// # Errors
+    /// Fails if the hub exists but is not live yet. A start that failed is retried in the background.
+    pub fn try_get_hub(&self, name: &HubName) -> Result<Option<HubHandle>, HubUnavailable> {
+        match self.lookup(name, LookupMode::SkipClosed)? {
+            LookupResult::Live(handle) => Ok(Some(handle)),
+            LookupResult::Busy(_) => Err(HubUnavailable::Starting),
+            LookupResult::Empty => Ok(None),
+        }
+    }
+
+    /// Returns the target of an application command. Never creates a hub, but starts a closed one, because
+    /// the command may be a duplicate that its log remembers.
+    ///
+    /// # Errors
+    /// Fails if the hub exists but is unavailable.
+    pub async fn command_target(&self, name: &HubName) -> Result<CommandTarget, HubUnavailable> {
+        let hub = self.find_hub(name, LookupMode::StartClosed).await?;
+        Ok(hub.map_or(CommandTarget::NoHub, CommandTarget::Hub))
+    }
+
+    /// Checks that a session could start in a hub, without creating the hub.
+    ///
+    /// # Errors
+    /// Fails if the hub is unavailable, or if it is new and the limit on hubs has been reached.
+    pub async fn check_admission(&self, name: &HubName) -> Result<(), HubUnavailable> {
+        if self.is_isolated() {
+            return Err(HubUnavailable::Isolated);
+        }
+        if self.hub_with_sessions(name).await?.is_some() {
+            return Ok(());
+        }
+        let hubs = self.0.hubs.lock();
+        if hubs.entries.contains_key(name) { Ok(()) } else { hubs.check_limit() }
+    }
+
+    /// Looks up a hub, and waits while it is busy. Returns `None` if it has no sessions on any gateway.
+    async fn find_hub(&self, name: &HubName, mode: LookupMode) -> Result<Option<HubHandle>, HubUnavailable> {
+        loop {
+            match self.lookup(name, mode)? {
+                LookupResult::Live(handle) => return Ok(Some(handle)),
+                LookupResult::Busy(transition) => transition.await?,
+                LookupResult::Empty if self.find_in_cluster(name).await? => {}
+                LookupResult::Empty => return Ok(None),
+            }
+        }
+    }
+
+    /// Returns true if another gateway has created this locally unknown hub. In that case, also registers and
+    /// starts it.
+    async fn find_in_cluster(&self, hub: &HubName) -> Result<bool, HubUnavailable> {
+        if self.is_isolated() {
+            return Err(HubUnavailable::Isolated);
+        }
+        if self.0.node.is_none() || !self.0.store.exists(hub).await? {
+            return Ok(false);
+        }
+        self.start_stored_hub(hub.clone());
+        Ok(true)
+    }
+
+    /// Looks up a hub. Depending on `mode`, creates it or starts it if it is closed. Retries a failed start.
+    fn lookup(&self, name: &HubName, mode: LookupMode) -> Result<LookupResult, HubUnavailable> {
+        let hubs = &mut *self.0.hubs.lock();
+        if !hubs.entries.contains_key(name) {
+            if mode != LookupMode::CreateOrStart {
+                return Ok(LookupResult::Empty);
+            }
+            hubs.check_limit()?;
+        }
+        let entry = hubs.entries.entry(name.clone()).or_insert_with(|| Entry::new(self.0.boot, true));
+        match &entry.phase {
+            Phase::Live(handle) => {
+                if mode != LookupMode::SkipClosed {
+                    entry.last_used_at = Instant::now();
+                }
+                Ok(LookupResult::Live(handle.clone()))
+            }
+            Phase::Busy(transition) => Ok(LookupResult::Busy(transition.clone())),
+            Phase::Closed if mode == LookupMode::SkipClosed => Ok(LookupResult::Empty),
+            Phase::Closed | Phase::Failed if hubs.is_shutting_down => Err(HubUnavailable::Starting),
+            Phase::Closed | Phase::Failed => {
+                if let Some(error) = entry.permanent_failure() {
+                    return Err(error);
+                }
+                if mode == LookupMode::CreateOrStart {
+                    hubs.open.insert(name);
+                }
+                if mode == LookupMode::StartClosed && matches!(entry.phase, Phase::Closed) {
+                    return Ok(LookupResult::Busy(self.spawn_transition(name, entry, Self::reopen_hub)));
+                }
+                Ok(LookupResult::Busy(self.spawn_start(name, entry, mode != LookupMode::SkipClosed)))
+            }
+        }
+    }
+
+    /// Waits for any start or close in progress, and returns the hub if it is then live.
+    pub(super) async fn live_hub_after_transition(&self, name: &HubName) -> Option<HubHandle> {
+        if let Ok(LookupResult::Busy(transition)) = self.lookup(name, LookupMode::SkipClosed) {
+            // The transition logs its own errors.
+            let _ = transition.await;
+        }
+        self.try_get_hub(name).ok().flatten()
+    }
+}

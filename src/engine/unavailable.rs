@@ -1,0 +1,75 @@
+//! The error for a hub that can't be used, and its classification.
+
+use oncewire_protocol::log::CheckpointError;
+
+use crate::store::{StoreError, StoreErrorCause};
+
+/// The reason that a hub can't be used now. The request may be retried, unless the error
+/// [is permanent](Self::is_permanent).
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum HubUnavailable {
+    /// The hub's log can't be used.
+    #[error("the hub's log is not available: {0}")]
+    Log(#[from] StoreError),
+    /// The hub's checkpoints can't be used.
+    #[error("the hub cannot be restored: {0}")]
+    Checkpoint(#[from] CheckpointError),
+    /// The hub can't be created or opened, because this limit on hubs has been reached.
+    #[error("the limit of {0} hubs is reached")]
+    TooMany(usize),
+    /// The hub exists, but its sessions have not been restored yet.
+    #[error("the hub is starting")]
+    Starting,
+    /// The gateway is cut off from its cluster.
+    #[error("the gateway is cut off from its cluster")]
+    Isolated,
+    /// Too many resumes are waiting to learn whether their hubs exist.
+    #[error("too many lookups of unknown hubs are in flight")]
+    TooManyLookups,
+}
+
+impl HubUnavailable {
+    /// Returns true if the error is permanent: retries fail until the stored data is repaired.
+    pub fn is_permanent(&self) -> bool {
+        match self {
+            Self::Checkpoint(_) => true,
+            Self::Log(error) => matches!(
+                error.cause,
+                StoreErrorCause::Damaged { .. }
+                    | StoreErrorCause::HistoryLost { .. }
+                    | StoreErrorCause::UnknownVersion { .. }
+                    | StoreErrorCause::Trimmed { .. }
+            ),
+            Self::Starting | Self::Isolated | Self::TooManyLookups | Self::TooMany(_) => false,
+        }
+    }
+
+    /// Returns true if the hub's log has lost history.
+    pub(super) fn is_history_lost(&self) -> bool {
+        matches!(self, Self::Log(error) if error.is_history_lost())
+    }
+
+    /// Returns true if the hub only lacks storage space.
+    pub(super) fn is_storage_full(&self) -> bool {
+        matches!(self, Self::Log(error) if error.is_full())
+    }
+
+    /// Returns true if the error is caused by the process shutting down.
+    pub(super) fn is_shutdown(&self) -> bool {
+        matches!(self, Self::Log(error) if error.cause == StoreErrorCause::Closed)
+    }
+
+    /// Returns true if the hub contains data from a newer version of the gateway that this one can't read.
+    pub(super) fn is_newer_version(&self) -> bool {
+        match self {
+            Self::Log(error) => matches!(error.cause, StoreErrorCause::UnknownVersion { .. }),
+            other => matches!(other, Self::Checkpoint(CheckpointError::UnknownVersion { .. })),
+        }
+    }
+
+    /// Returns true if a later start of the hub may succeed.
+    pub(super) fn is_transient(&self) -> bool {
+        let is_fatal = matches!(self, Self::Log(error) if error.is_fatal());
+        !is_fatal && !self.is_shutdown() && !self.is_permanent()
+    }
+}
