@@ -1,25 +1,21 @@
-//! The HTTP client for every request that Oncewire makes.
+//! The HTTP client for every request that Oncewire makes: `reqwest`, with fixed timeouts and size limits.
 //!
-//! It handles connection pooling, TLS, HTTP version negotiation and response size limits. It does not follow
-//! redirects, and retries are left to the caller. Errors never contain a URL, a header or a body.
+//! It does not follow redirects, and retries are left to the caller. Errors never contain a URL, a header or a
+//! body.
 
 use std::collections::HashMap;
+use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::{Request, Response};
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
-use hyper::body::Incoming;
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::{TokioExecutor, TokioTimer};
+use http_body_util::{BodyExt, LengthLimitError, Limited};
+use reqwest::{Body, Client, ClientBuilder, NoProxy, Proxy, redirect, retry};
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
-use tokio_rustls::rustls::version::{TLS12, TLS13};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use url::Url;
 
@@ -28,13 +24,16 @@ const HEADERS_BYTES_MAX: u32 = 32 * 1024;
 /// Maximum number of headers in an HTTP/1 response.
 const HEADERS_MAX: usize = 200;
 
-/// Timeout for connecting, shared among all addresses of the host.
+/// Timeout for connecting, including the TLS handshake. It is shared among all addresses of the host.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for which an idle connection stays in the pool. Node.js closes idle connections after 5 seconds, and
 /// a request sent at that moment is lost and must be retried.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Time after which a connection to an unresponsive peer is closed, so that its requests can be retried.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The hosts that are never reached through a proxy, in the syntax of `NO_PROXY`. A name includes its subdomains.
+const LOOPBACK_HOSTS: &str = "localhost, 127.0.0.0/8, ::1, ::ffff:127.0.0.0/104";
 
 /// An error creating an HTTP client.
 #[derive(Debug, thiserror::Error)]
@@ -43,13 +42,14 @@ pub enum ClientError {
     #[error("tls_ca: no certificate can be read from {}: it must be in PEM", .0.display())]
     BadCaFile(PathBuf),
     /// The system has no trusted CA certificates.
-    #[error(
-        "the system trusts no authority for https: install its certificates (ca-certificates), or set tls_ca"
-    )]
+    #[error("the system has no trusted CA certificates: install them (ca-certificates), or set tls_ca")]
     NoSystemRoots,
-    /// rustls rejected the TLS configuration.
-    #[error("can't set up TLS: {0}")]
-    Setup(#[from] tokio_rustls::rustls::Error),
+    /// The named environment variable is not a valid proxy URL.
+    #[error("{0} must be a URL such as http://proxy:3128")]
+    BadProxy(&'static str),
+    /// rustls or reqwest rejected its configuration.
+    #[error("can't set up the HTTP client: {0}")]
+    Setup(String),
 }
 
 /// The server can't be reached, or the connection was lost. Another attempt may succeed.
@@ -67,6 +67,12 @@ impl NetworkError {
     }
 }
 
+impl From<reqwest::Error> for NetworkError {
+    fn from(error: reqwest::Error) -> Self {
+        Self::new(&error.without_url())
+    }
+}
+
 /// An error fetching a complete response.
 #[derive(Debug, thiserror::Error)]
 pub enum FetchError {
@@ -77,10 +83,10 @@ pub enum FetchError {
     #[error(transparent)]
     Network(#[from] NetworkError),
     /// [`Limits::timeout`] has passed.
-    #[error("no answer in {} s", .0.as_secs_f32())]
+    #[error("no response in {} s", .0.as_secs_f32())]
     TimedOut(Duration),
     /// The body is larger than [`Limits::body_bytes_max`].
-    #[error("the answer is larger than {0} bytes")]
+    #[error("the response is larger than {0} bytes")]
     TooLarge(usize),
 }
 
@@ -95,40 +101,73 @@ pub struct Limits {
 
 /// An HTTP client with a connection pool. Clones share the pool.
 #[derive(Clone)]
-pub struct HttpClient(Client<HttpsConnector<HttpConnector>, Full<Bytes>>);
+pub struct HttpClient(Client);
+
+/// Omits the settings, because a proxy's URL may contain a password.
+impl fmt::Debug for HttpClient {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("HttpClient(..)")
+    }
+}
 
 impl HttpClient {
-    /// Creates a client that trusts the CAs in the PEM file `tls_ca`, or else the system's. If `is_https` is
-    /// false, no CAs are loaded, so the client also works on a system that has none.
+    /// Creates a client that connects directly, and trusts the CAs in the PEM file `tls_ca`, or else the system's.
+    /// If `is_https` is false, no CAs are loaded, so the client also works on a system that has none.
     ///
     /// # Errors
     /// Fails if `is_https` is true and no CA certificates can be loaded.
     pub fn new(is_https: bool, tls_ca: Option<&Path>) -> Result<Self, ClientError> {
-        let tls = if is_https { tls_config(tls_ca)? } else { tls_config_with_roots(RootCertStore::empty())? };
-        let mut tcp = HttpConnector::new();
-        tcp.enforce_http(false);
-        tcp.set_nodelay(true);
-        tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        tcp.set_keepalive(Some(UNRESPONSIVE_TIMEOUT));
+        Self::build(Client::builder().no_proxy(), is_https, tls_ca)
+    }
+
+    /// Like [`HttpClient::new`], but uses the proxies in the environment variables `HTTP_PROXY` and
+    /// `HTTPS_PROXY`, except for loopback hosts and those in `NO_PROXY`.
+    ///
+    /// # Errors
+    /// Also fails if one of the proxy URLs is invalid.
+    pub fn with_env_proxies(is_https: bool, tls_ca: Option<&Path>) -> Result<Self, ClientError> {
+        let read_env = |name: &str| {
+            let value = std::env::var(name).or_else(|_| std::env::var(name.to_lowercase()));
+            value.ok().filter(|value| !value.is_empty())
+        };
+        let no_proxy = read_env("NO_PROXY").unwrap_or_default();
+        // reqwest's `*` matches only names, but users expect it to match addresses too.
+        let no_proxy = if no_proxy == "*" { "*, 0.0.0.0/0, ::/0" } else { &no_proxy };
+        let direct_hosts = NoProxy::from_string(&format!("{LOOPBACK_HOSTS}, {no_proxy}"));
+        let mut builder = Client::builder().no_proxy();
+        for (name, proxy) in [
+            ("HTTP_PROXY", read_env("HTTP_PROXY").map(Proxy::http)),
+            ("HTTPS_PROXY", read_env("HTTPS_PROXY").map(Proxy::https)),
+        ] {
+            if let Some(proxy) = proxy.transpose().map_err(|_| ClientError::BadProxy(name))? {
+                builder = builder.proxy(proxy.no_proxy(direct_hosts.clone()));
+            }
+        }
+        Self::build(builder, is_https, tls_ca)
+    }
+
+    fn build(builder: ClientBuilder, is_https: bool, tls_ca: Option<&Path>) -> Result<Self, ClientError> {
+        let mut tls =
+            if is_https { tls_config(tls_ca)? } else { tls_config_with_roots(RootCertStore::empty())? };
+        tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         #[cfg(target_os = "linux")]
-        tcp.set_tcp_user_timeout(Some(UNRESPONSIVE_TIMEOUT));
-        let https = HttpsConnectorBuilder::new()
-            .with_tls_config(tls)
-            .https_or_http()
-            .enable_all_versions()
-            .wrap_connector(tcp);
-        let client = Client::builder(TokioExecutor::new())
-            .timer(TokioTimer::new())
-            .pool_timer(TokioTimer::new())
+        let builder = builder.tcp_user_timeout(UNRESPONSIVE_TIMEOUT);
+        let client = builder
+            .tls_backend_preconfigured(tls)
+            .redirect(redirect::Policy::none())
+            .retry(retry::never())
+            .connect_timeout(CONNECT_TIMEOUT)
+            .tcp_keepalive(UNRESPONSIVE_TIMEOUT)
+            .tcp_keepalive_interval(None)
+            .tcp_keepalive_retries(None)
             .pool_idle_timeout(IDLE_TIMEOUT)
-            .http1_max_buf_size(HEADERS_BYTES_MAX as usize)
             .http1_max_headers(HEADERS_MAX)
             .http2_max_header_list_size(HEADERS_BYTES_MAX)
             .http2_adaptive_window(true)
             .http2_keep_alive_interval(UNRESPONSIVE_TIMEOUT / 2)
             .http2_keep_alive_timeout(UNRESPONSIVE_TIMEOUT / 2)
-            .build(https);
-        Ok(Self(client))
+            .build();
+        client.map(Self).map_err(|error| ClientError::Setup(error.to_string()))
     }
 
     /// Like [`fetch`](Self::fetch), for a `GET` without headers.
@@ -146,28 +185,31 @@ impl HttpClient {
         request: Request<Bytes>,
         limits: Limits,
     ) -> Result<Response<Bytes>, FetchError> {
+        let Limits { timeout, body_bytes_max } = limits;
         let exchange = async {
-            let (head, body) = self.send(request.map(Full::new)).await?.into_parts();
-            match Limited::new(body, limits.body_bytes_max).collect().await {
+            let (head, body) = self.send(request).await?.into_parts();
+            match Limited::new(body, body_bytes_max).collect().await {
                 Ok(body) => Ok(Response::from_parts(head, body.to_bytes())),
-                Err(error) if error.is::<LengthLimitError>() => {
-                    Err(FetchError::TooLarge(limits.body_bytes_max))
-                }
+                Err(error) if error.is::<LengthLimitError>() => Err(FetchError::TooLarge(body_bytes_max)),
                 Err(error) => Err(NetworkError::new(&*error).into()),
             }
         };
-        tokio::time::timeout(limits.timeout, exchange)
-            .await
-            .map_err(|_| FetchError::TimedOut(limits.timeout))?
+        tokio::time::timeout(timeout, exchange).await.map_err(|_| FetchError::TimedOut(timeout))?
     }
 
     /// Sends a request once and waits for the response head. The caller must enforce a timeout and a body
     /// limit.
     ///
     /// # Errors
-    /// Fails on a network error.
-    pub async fn send(&self, request: Request<Full<Bytes>>) -> Result<Response<Incoming>, NetworkError> {
-        self.0.request(request).await.map_err(|error| NetworkError::new(&error))
+    /// Fails on a network error, or if the response's headers are too large.
+    pub async fn send(&self, request: Request<Bytes>) -> Result<Response<Body>, NetworkError> {
+        let response = self.0.execute(request.try_into()?).await?;
+        // reqwest has no setting for this limit in HTTP/1. It stops reading a head at about 400 KiB.
+        let header_sizes = response.headers().iter().map(|(name, value)| name.as_str().len() + value.len());
+        if header_sizes.sum::<usize>() > HEADERS_BYTES_MAX as usize {
+            return Err(NetworkError("the response's headers are too large".to_owned()));
+        }
+        Ok(response.into())
     }
 }
 
@@ -176,7 +218,7 @@ impl HttpClient {
 pub struct ClientCache(HashMap<(bool, Option<PathBuf>), HttpClient>);
 
 impl ClientCache {
-    /// Like [`HttpClient::new`], but reuses a cached client with the same arguments.
+    /// Like [`HttpClient::with_env_proxies`], but reuses a cached client with the same arguments.
     pub fn get_or_create(
         &mut self,
         is_https: bool,
@@ -186,7 +228,7 @@ impl ClientCache {
         if let Some(client) = self.0.get(&key) {
             return Ok(client.clone());
         }
-        let client = HttpClient::new(is_https, tls_ca)?;
+        let client = HttpClient::with_env_proxies(is_https, tls_ca)?;
         self.0.insert(key, client.clone());
         Ok(client)
     }
@@ -220,7 +262,8 @@ fn load_roots(tls_ca: Option<&Path>) -> Result<RootCertStore, ClientError> {
 
 fn tls_config_with_roots(roots: RootCertStore) -> Result<ClientConfig, ClientError> {
     Ok(ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
-        .with_protocol_versions(&[&TLS13, &TLS12])?
+        .with_safe_default_protocol_versions()
+        .map_err(|error| ClientError::Setup(error.to_string()))?
         .with_root_certificates(roots)
         .with_no_client_auth())
 }
@@ -253,6 +296,33 @@ mod tests {
             get("HTTP/1.1 302 Found\r\nlocation: /a\r\ncontent-length: 4\r\n\r\n1234", LIMITS).await.unwrap();
         assert_eq!((redirect.status().as_u16(), &redirect.body()[..]), (302, &b"1234"[..]));
         assert!(matches!(get("HTTP/1.1 200 OK\r\n\r\n12345", LIMITS).await, Err(FetchError::TooLarge(4))));
+    }
+
+    #[tokio::test]
+    async fn the_size_and_number_of_headers_are_limited() {
+        let limit = HEADERS_BYTES_MAX as usize;
+        for (count, value_bytes, is_accepted) in [
+            (1, limit - 100, true),
+            (1, limit, false),
+            (1, 1 << 20, false),
+            (HEADERS_MAX, 1, true),
+            (HEADERS_MAX + 1, 1, false),
+        ] {
+            let headers = format!("x: {}\r\n", "v".repeat(value_bytes)).repeat(count);
+            let response = get(format!("HTTP/1.1 204 No Content\r\n{headers}\r\n").leak(), LIMITS).await;
+            assert_eq!(response.is_ok(), is_accepted, "{count} headers of {value_bytes} bytes");
+        }
+    }
+
+    #[tokio::test]
+    async fn errors_do_not_contain_the_url() {
+        let client = HttpClient::new(false, None).unwrap();
+        for url in
+            ["http://127.0.0.1:1/s3cret?s3cret", "https://127.0.0.1:1/s3cret", "ftp://127.0.0.1/s3cret"]
+        {
+            let error = client.get(&url.parse().unwrap(), LIMITS).await.unwrap_err();
+            assert!(!format!("{error} {error:?}").contains("s3cret"), "{error:?}");
+        }
     }
 
     #[tokio::test]

@@ -34,16 +34,12 @@ fn is_gzipped(headers: &HeaderMap) -> Result<bool, ExchangeError> {
     let mut names = names.filter(|name| !name.is_empty() && !name.eq_ignore_ascii_case(b"identity"));
     match (names.next(), names.next()) {
         (None, _) => Ok(false),
-        (Some(encoding), None)
-            if encoding.eq_ignore_ascii_case(b"gzip") || encoding.eq_ignore_ascii_case(b"x-gzip") =>
-        {
-            Ok(true)
-        }
+        (Some(name), None) if matches!(&name.to_ascii_lowercase()[..], b"gzip" | b"x-gzip") => Ok(true),
         _ => Err(ExchangeError::UnknownEncoding),
     }
 }
 
-/// Decompresses in pieces and stops at the size limit, because a small body can expand to a huge one.
+/// Decompresses in chunks and stops at the size limit, because a small body can expand to a huge one.
 fn gunzip(body: &[u8], reservation: &mut ResponseReservation) -> Result<Bytes, ExchangeError> {
     let mut output = Vec::new();
     let mut reader = MultiGzDecoder::new(body);
@@ -116,7 +112,7 @@ mod tests {
         }
         for broken in [&b"hello"[..], &body[..body.len() - 1], &[&body[..], b"x"].concat()] {
             let error = read(&["gzip"], broken).await.unwrap_err();
-            assert!(error.contains("not what its content encoding says"), "{broken:?}: {error}");
+            assert!(error.contains("does not match its content encoding"), "{broken:?}: {error}");
         }
     }
 

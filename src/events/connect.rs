@@ -83,33 +83,21 @@ pub(super) fn parse_response(
     let user_id = match overrides.user_id {
         None => request.user_id,
         Some(user_id) if user_id.is_empty() => None,
-        Some(user_id) => {
-            // The user id must fit in a header, because every later event sends it in one.
-            if user_id.contains(char::is_control) || user_id.len() > USER_ID_BYTES_MAX {
-                return Err(InvalidResponse::UserId);
-            }
-            Some(UserId::new(&user_id))
+        // The user id must fit in a header, because every later event sends it in one.
+        Some(user_id) if user_id.contains(char::is_control) || user_id.len() > USER_ID_BYTES_MAX => {
+            return Err(InvalidResponse::UserId);
         }
+        Some(user_id) => Some(UserId::new(&user_id)),
     };
-    let groups = match overrides.groups {
-        Some(groups) if !groups.is_empty() => groups
-            .iter()
-            .map(|group| GroupName::new(group))
-            .collect::<Result<_, _>>()
-            .map_err(|_| InvalidResponse::Group)?,
-        Some(_) | None => request.groups,
-    };
+    let groups = overrides.groups.iter().flatten().map(|group| GroupName::new(group));
+    let groups = groups.collect::<Result<Vec<_>, _>>().map_err(|_| InvalidResponse::Group)?;
+    let groups = if groups.is_empty() { request.groups } else { groups };
     let subprotocol = overrides.subprotocol.filter(|subprotocol| !subprotocol.is_empty());
     if !subprotocol.iter().all(|subprotocol| is_token(subprotocol)) {
         return Err(InvalidResponse::Subprotocol);
     }
-    Ok(ConnectResponse {
-        user_id,
-        roles: overrides.roles.unwrap_or(request.roles),
-        groups,
-        subprotocol,
-        state,
-    })
+    let roles = overrides.roles.unwrap_or(request.roles);
+    Ok(ConnectResponse { user_id, roles, groups, subprotocol, state })
 }
 
 fn parse_body(body: &[u8]) -> Result<ConnectResponseBody, InvalidResponse> {
@@ -118,11 +106,10 @@ fn parse_body(body: &[u8]) -> Result<ConnectResponseBody, InvalidResponse> {
         None => Ok(ConnectResponseBody::default()),
         // Serde would accept an array as the struct's fields in order.
         Some(b'[') => Err(InvalidResponse::ConnectBody),
-        Some(_) => {
-            let overrides: Option<ConnectResponseBody> =
-                serde_json::from_slice(body).map_err(|_| InvalidResponse::ConnectBody)?;
-            Ok(overrides.unwrap_or_default())
-        }
+        Some(_) => match serde_json::from_slice::<Option<ConnectResponseBody>>(body) {
+            Ok(overrides) => Ok(overrides.unwrap_or_default()),
+            Err(_) => Err(InvalidResponse::ConnectBody),
+        },
     }
 }
 

@@ -3,8 +3,8 @@
 
 use axum::http::{HeaderMap, Request, StatusCode};
 use bytes::{Bytes, BytesMut};
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::body::Incoming;
+use http_body_util::{BodyExt, Limited};
+use reqwest::Body;
 
 use super::memory::{BudgetExhausted, RESPONSE_BYTES_MAX, ResponseReservation};
 use super::request::BadHeader;
@@ -26,13 +26,13 @@ pub(super) enum ExchangeError {
     #[error(transparent)]
     OutOfMemory(#[from] BudgetExhausted),
     /// The response body exceeds the size limit.
-    #[error("the answer is larger than {RESPONSE_BYTES_MAX} bytes")]
+    #[error("the response is larger than {RESPONSE_BYTES_MAX} bytes")]
     TooLarge,
     /// The response has an unsupported content encoding.
-    #[error("the answer's content encoding is not gzip, or not gzip alone")]
+    #[error("the response has a content encoding other than a single gzip")]
     UnknownEncoding,
     /// The response body can't be decompressed.
-    #[error("the answer is not what its content encoding says")]
+    #[error("the response's body does not match its content encoding")]
     BadEncoding,
 }
 
@@ -48,11 +48,10 @@ pub(super) struct HttpResponse {
 /// Sends a request once and reads the response, charging its body to `reservation`. Redirects are not followed.
 pub(super) async fn send(
     client: &HttpClient,
-    request: Request<Full<Bytes>>,
+    request: Request<Bytes>,
     mut reservation: ResponseReservation,
 ) -> Result<HttpResponse, ExchangeError> {
-    let response = client.send(request).await?;
-    let (parts, body) = response.into_parts();
+    let (parts, body) = client.send(request).await?.into_parts();
     let body = if parts.status.is_success() {
         read_body(body, &mut reservation).await?
     } else {
@@ -63,13 +62,10 @@ pub(super) async fn send(
     Ok(HttpResponse { status: parts.status, headers: parts.headers, body, reservation })
 }
 
-async fn read_body(
-    mut body: Incoming,
-    reservation: &mut ResponseReservation,
-) -> Result<Bytes, ExchangeError> {
+async fn read_body(mut body: Body, reservation: &mut ResponseReservation) -> Result<Bytes, ExchangeError> {
     let mut buffer = BytesMut::new();
     while let Some(frame) = body.frame().await {
-        let Ok(data) = frame.map_err(|error| NetworkError::new(&error))?.into_data() else { continue };
+        let Ok(data) = frame.map_err(NetworkError::from)?.into_data() else { continue };
         let total_bytes = buffer.len() + data.len();
         if total_bytes > RESPONSE_BYTES_MAX {
             return Err(ExchangeError::TooLarge);

@@ -6,19 +6,15 @@ use std::time::{Duration, Instant};
 
 use axum::http::header::{AUTHORIZATION, COOKIE};
 use axum::http::{HeaderValue, Method, Request, Uri};
-use bytes::Bytes;
-use futures_util::FutureExt;
-use http_body_util::Full;
 use oncewire_protocol::wire::HubName;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::WebhookConfigError;
 use super::compression::decompress;
-use super::cookies::CookieJars;
 use super::exchange::{self, ExchangeError, HttpResponse};
 use super::memory::EventReservation;
 use super::metrics::CallMetrics;
-use super::request::{BadHeader, Event, SenderContext};
+use super::request::{Event, SenderContext};
 use super::retry::{is_retryable, send_with_retries};
 use super::validation::{ValidationRequest, Validator};
 use crate::config::{EventHandler, EventUrl, Secret, SystemEvent};
@@ -28,10 +24,10 @@ use crate::traces::SpanIds;
 
 /// The event name in the URL of the validation request, which asks a handler for permission to send events.
 const VALIDATION_EVENT: &str = "validate";
-/// The maximum number of `connected_permits` notifications in flight per handler, and likewise of `disconnected_permits`
+/// The maximum number of `connected` notifications in flight per handler, and likewise of `disconnected`
 /// ones. They have their own limits so that they don't delay events that clients wait for.
 const NOTIFICATIONS_IN_FLIGHT_MAX: usize = 128;
-/// The maximum number of pending `connected_permits` notifications. Further ones are dropped.
+/// The maximum number of pending `connected` notifications. Further ones are dropped.
 const CONNECTED_PENDING_MAX: usize = 10_000;
 
 /// The concurrency permit and memory reservation of an event. Both are released on drop.
@@ -47,28 +43,32 @@ pub(super) struct Handler {
     client: HttpClient,
     context: Arc<SenderContext>,
     authorization: Option<HeaderValue>,
+    /// `None` if abuse protection is off.
     validator: Option<Validator>,
     retry_delays: Vec<Duration>,
     timeout: Duration,
     /// Limits the in-flight events that clients wait for: `connect` and user events.
     request_permits: Arc<Semaphore>,
+    /// Limits the `connected` notifications that are waiting or in flight.
     connected_queue_permits: Arc<Semaphore>,
+    /// Limits the `connected` notifications in flight.
     connected_permits: Semaphore,
+    /// Limits the `disconnected` notifications in flight.
     disconnected_permits: Semaphore,
     failure_throttle: LogThrottle,
 }
 
 /// The reason that an event got no response.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum DeliveryError {
+enum DeliveryError {
     /// The handler has not given permission to send events (abuse protection).
-    #[error("the event handler does not allow requests of this gateway")]
+    #[error("the event handler does not allow requests from this gateway")]
     NotAllowed,
     /// No valid URL can be built for the event.
     #[error("the event's URL is too long")]
     BadUrl,
     /// The timeout, which covers all attempts, expired.
-    #[error("no answer in {} s", .0.as_secs())]
+    #[error("no response in {} s", .0.as_secs())]
     TimedOut(Duration),
     /// The last attempt failed.
     #[error(transparent)]
@@ -77,7 +77,7 @@ pub(super) enum DeliveryError {
 
 impl DeliveryError {
     /// Returns the metric label for this failure.
-    pub(super) fn label(&self) -> EventFailure {
+    fn label(&self) -> EventFailure {
         match self {
             Self::NotAllowed => EventFailure::NotAllowed,
             Self::Exchange(ExchangeError::OutOfMemory(_)) => EventFailure::Busy,
@@ -92,23 +92,12 @@ impl DeliveryError {
 
     /// Returns true if a retry can't succeed.
     fn is_permanent(&self) -> bool {
-        match self {
-            Self::BadUrl
-            | Self::Exchange(
-                ExchangeError::TooLarge
-                | ExchangeError::InvalidRequest(_)
-                | ExchangeError::UnknownEncoding
-                | ExchangeError::BadEncoding,
-            ) => true,
-            Self::NotAllowed
-            | Self::TimedOut(_)
-            | Self::Exchange(ExchangeError::Network(_) | ExchangeError::OutOfMemory(_)) => false,
-        }
+        matches!(self.label(), EventFailure::InvalidResponse | EventFailure::InvalidRequest)
     }
 }
 
 impl Handler {
-    /// Creates a handler client without contacting the handler. `key` names its configuration section in
+    /// Creates a handler client without contacting the handler. `config_key` names its configuration section in
     /// errors.
     pub(super) fn new(
         settings: &EventHandler,
@@ -119,41 +108,38 @@ impl Handler {
     ) -> Result<Self, WebhookConfigError> {
         let bad_url = || WebhookConfigError::BadUrl { key: config_key.to_owned() };
         let url = settings.url_template.for_hub(hub.as_str()).map_err(|_| bad_url())?;
-        let uri = |event: &str| Uri::try_from(url.for_event(event)).map_err(|_| bad_url());
-        let validation_uri = uri(VALIDATION_EVENT)?;
+        let validation_uri = Uri::try_from(url.for_event(VALIDATION_EVENT)).map_err(|_| bad_url())?;
         let client = clients
             .get_or_create(url.is_https(), settings.tls_ca.as_deref())
             .map_err(|source| WebhookConfigError::Client { key: config_key.to_owned(), source })?;
-        let retry_delays: Vec<_> =
-            settings.retry_after_seconds.iter().copied().map(Duration::from_secs).collect();
-        let validator = settings.abuse_protection.then(|| {
-            let request = ValidationRequest {
-                client: client.clone(),
-                uri: validation_uri,
-                retry_delays: retry_delays.clone(),
-            };
-            build_validator(request, Arc::clone(context), hub.clone(), settings.url_template.to_string())
-        });
+        let retry_delays =
+            Vec::from_iter(settings.retry_after_seconds.iter().copied().map(Duration::from_secs));
+        let validation = ValidationRequest {
+            client: client.clone(),
+            uri: validation_uri.clone(),
+            retry_delays: retry_delays.clone(),
+            context: Arc::clone(context),
+        };
+        let masked_url = settings.url_template.to_string();
+        let failure_throttle =
+            LogThrottle::new("an event handler call failed", format!("hub {hub}, handler {masked_url}"));
         let notifications_max = NOTIFICATIONS_IN_FLIGHT_MAX.min(settings.requests_max);
         Ok(Self {
             settings: settings.clone(),
             hub: hub.clone(),
-            fixed_uri: url.is_fixed().then(|| uri(VALIDATION_EVENT)).transpose()?,
+            fixed_uri: url.is_fixed().then_some(validation_uri),
             url,
             client,
             context: Arc::clone(context),
             authorization: settings.bearer_token.as_ref().and_then(authorization_header),
-            validator,
+            validator: settings.abuse_protection.then(|| validation.into_validator(hub.clone(), masked_url)),
             retry_delays,
             timeout: Duration::from_secs(settings.timeout_seconds),
             request_permits: Arc::new(Semaphore::new(settings.requests_max)),
             connected_queue_permits: Arc::new(Semaphore::new(CONNECTED_PENDING_MAX)),
             connected_permits: Semaphore::new(notifications_max),
             disconnected_permits: Semaphore::new(notifications_max),
-            failure_throttle: LogThrottle::new(
-                "an event handler fails",
-                format!("hub {hub}, handler {}", settings.url_template),
-            ),
+            failure_throttle,
         })
     }
 
@@ -175,14 +161,19 @@ impl Handler {
     /// Reserves capacity for an event of size `bytes` that a client waits for. Reports a failure and returns
     /// `None` if there is no capacity.
     pub(super) fn try_reserve(&self, event: &str, bytes: usize) -> Option<EventPermit> {
-        self.try_reserve_from(&self.request_permits, event, bytes, "requests_max events are under way")
+        self.try_reserve_from(&self.request_permits, event, bytes, "requests_max events are in flight")
     }
 
-    /// Reserves capacity for a `connected_permits` notification. Reports a failure and returns `None` if there is
+    /// Reserves capacity for a `connected` notification. Reports a failure and returns `None` if there is
     /// none.
     pub(super) fn try_reserve_connected(&self, bytes: usize) -> Option<EventPermit> {
         let event = SystemEvent::Connected.name();
-        self.try_reserve_from(&self.connected_queue_permits, event, bytes, "too many sessions begin")
+        self.try_reserve_from(
+            &self.connected_queue_permits,
+            event,
+            bytes,
+            "too many connected events are pending",
+        )
     }
 
     fn try_reserve_from(
@@ -192,47 +183,43 @@ impl Handler {
         bytes: usize,
         busy_reason: &str,
     ) -> Option<EventPermit> {
-        let Ok(permit) = Arc::clone(permits).try_acquire_owned() else {
-            self.report_failure(
-                event,
-                EventFailure::Busy,
-                &format_args!("{busy_reason}: it is not asked or told of others"),
-            );
-            return None;
+        let reason = match Arc::clone(permits).try_acquire_owned() {
+            Ok(permit) => match self.context.memory.try_reserve_event(bytes) {
+                Some(reservation) => return Some((permit, reservation)),
+                None => "the memory budget for events is exhausted",
+            },
+            Err(_) => busy_reason,
         };
-        let Some(reservation) = self.context.memory.try_reserve_event(bytes) else {
-            let failure = "events take up all the memory that they may: it is not asked or told of others";
-            self.report_failure(event, EventFailure::Busy, &failure);
-            return None;
-        };
-        Some((permit, reservation))
+        self.report_failure(event, EventFailure::Busy, &format_args!("{reason}: the event is not sent"));
+        None
     }
 
-    /// Sends an event to the handler, with the configured retries.
-    pub(super) async fn send(
-        &self,
-        event: &Event<'_>,
-        jars: &CookieJars,
-    ) -> Result<HttpResponse, DeliveryError> {
-        self.deliver(event, jars, &self.retry_delays).await
+    /// Sends an event that a client waits for, with the configured retries. Reports a failure and returns `None` if
+    /// there is no response.
+    pub(super) async fn send(&self, event: &Event<'_>) -> Option<HttpResponse> {
+        let outcome = self.deliver(event, &self.retry_delays).await;
+        outcome.inspect_err(|failure| self.report_failure(event.kind.name(), failure.label(), failure)).ok()
     }
 
-    /// Sends a `connected_permits` notification, after waiting for a concurrency permit.
-    pub(super) async fn notify_connected(&self, event: &Event<'_>, jars: &CookieJars) {
+    /// Sends a `connected` notification with the configured retries, after waiting for a concurrency permit.
+    pub(super) async fn notify_connected(&self, event: &Event<'_>) {
+        self.notify(event, &self.connected_permits, &self.retry_delays).await;
+    }
+
+    /// Makes one attempt to send a `disconnected` notification, after waiting for a concurrency permit. Returns
+    /// false if it must be retried.
+    ///
+    /// Unlike other events it reserves no memory. The hub limits its pending notifications, and a flood of other
+    /// events must not keep them from being delivered.
+    pub(super) async fn notify_disconnected(&self, event: &Event<'_>) -> bool {
+        self.notify(event, &self.disconnected_permits, &[]).await
+    }
+
+    /// Sends a notification and reports a failure. Returns false if it failed and a later attempt may succeed.
+    async fn notify(&self, event: &Event<'_>, permits: &Semaphore, retry_delays: &[Duration]) -> bool {
         // The semaphore is never closed.
-        let _permit = self.connected_permits.acquire().await;
-        match self.send(event, jars).await {
-            Ok(response) if response.status.is_success() => {}
-            Ok(response) => self.report_failure(event.kind.name(), EventFailure::Status, &response.status),
-            Err(failure) => self.report_failure(event.kind.name(), failure.label(), &failure),
-        }
-    }
-
-    /// Makes one attempt to send a `disconnected_permits` notification, after waiting for a concurrency permit.
-    /// Returns false if it must be retried.
-    pub(super) async fn notify_disconnected(&self, event: &Event<'_>, jars: &CookieJars) -> bool {
-        let _permit = self.disconnected_permits.acquire().await;
-        match self.deliver(event, jars, &[]).await {
+        let _permit = permits.acquire().await;
+        match self.deliver(event, retry_delays).await {
             Ok(response) if response.status.is_success() => true,
             Ok(response) => {
                 self.report_failure(event.kind.name(), EventFailure::Status, &response.status);
@@ -250,9 +237,9 @@ impl Handler {
         self.context.counters.events_failed.inc(cause);
         let (hub, handler) = (&self.hub, &self.settings.url_template);
         if self.failure_throttle.should_log(Instant::now()) {
-            tracing::warn!(%hub, %handler, event, %failure, "an event handler fails");
+            tracing::warn!(%hub, %handler, event, %failure, "an event handler call failed");
         } else {
-            tracing::debug!(%hub, %handler, event, %failure, "an event handler fails");
+            tracing::debug!(%hub, %handler, event, %failure, "an event handler call failed");
         }
     }
 
@@ -261,28 +248,14 @@ impl Handler {
     async fn deliver(
         &self,
         event: &Event<'_>,
-        jars: &CookieJars,
         retry_delays: &[Duration],
     ) -> Result<HttpResponse, DeliveryError> {
-        let uri = match &self.fixed_uri {
-            Some(uri) => uri.clone(),
-            None => {
-                Uri::try_from(self.url.for_event(event.kind.name())).map_err(|_| DeliveryError::BadUrl)?
-            }
-        };
+        let uri = self.fixed_uri.clone().or_else(|| self.url.for_event(event.kind.name()).try_into().ok());
+        let uri = uri.ok_or(DeliveryError::BadUrl)?;
         let session = (event.hub.clone(), event.connection_id.clone());
         let metrics = CallMetrics::start(event);
-        let send = || {
-            let request =
-                self.build_request(event, uri.clone(), jars.header(&session, &uri), metrics.as_parent());
-            async {
-                let started_at = Instant::now();
-                let outcome =
-                    exchange::send(&self.client, request?, self.context.memory.response_reservation()).await;
-                self.log_attempt(event.kind.name(), started_at, &outcome);
-                outcome
-            }
-        };
+        let jars = &self.context.jars;
+        let send = || self.attempt(event, uri.clone(), jars.header(&session, &uri), metrics.as_parent());
         let delivery = async {
             if let Some(validator) = &self.validator
                 && !validator.is_allowed().await
@@ -291,9 +264,8 @@ impl Handler {
             }
             Ok(decompress(send_with_retries(retry_delays, send).await?).await?)
         };
-        let outcome = tokio::time::timeout(self.timeout, delivery)
-            .await
-            .unwrap_or(Err(DeliveryError::TimedOut(self.timeout)));
+        let outcome = tokio::time::timeout(self.timeout, delivery).await;
+        let outcome = outcome.unwrap_or(Err(DeliveryError::TimedOut(self.timeout)));
         let status = outcome.as_ref().map(|response| response.status).map_err(DeliveryError::label);
         metrics.finish(&self.context.counters.metrics, status);
         let response = outcome?;
@@ -303,27 +275,14 @@ impl Handler {
         Ok(response)
     }
 
-    fn log_attempt(&self, event: &str, started_at: Instant, outcome: &Result<HttpResponse, ExchangeError>) {
-        let (hub, handler) = (&self.hub, &self.settings.url_template);
-        let elapsed_ms = started_at.elapsed().as_millis() as u64;
-        match outcome {
-            Ok(response) => {
-                let status = response.status.as_u16();
-                tracing::debug!(%hub, %handler, event, status, elapsed_ms, "event handler called");
-            }
-            Err(error) => {
-                tracing::debug!(%hub, %handler, event, %error, elapsed_ms, "event handler called");
-            }
-        }
-    }
-
-    fn build_request(
+    /// Sends one request for an event, and logs the outcome at debug level.
+    async fn attempt(
         &self,
         event: &Event<'_>,
         uri: Uri,
         cookie: Option<HeaderValue>,
         span: Option<SpanIds>,
-    ) -> Result<Request<Full<Bytes>>, BadHeader> {
+    ) -> Result<HttpResponse, ExchangeError> {
         let mut headers = event.headers(&self.context)?;
         if let Some(authorization) = &self.authorization {
             headers.insert(AUTHORIZATION, authorization.clone());
@@ -334,11 +293,18 @@ impl Handler {
         if let Some(span) = span {
             span.write_header(&mut headers);
         }
-        let mut request = Request::new(Full::new(event.body.clone()));
+        let mut request = Request::new(event.body.clone());
         *request.method_mut() = Method::POST;
         *request.uri_mut() = uri;
         *request.headers_mut() = headers;
-        Ok(request)
+        let started_at = Instant::now();
+        let outcome = exchange::send(&self.client, request, self.context.memory.response_reservation()).await;
+        let elapsed_ms = started_at.elapsed().as_millis() as u64;
+        let (hub, handler, event) = (&self.hub, &self.settings.url_template, event.kind.name());
+        let status = outcome.as_ref().ok().map(|response| response.status.as_u16());
+        let error = outcome.as_ref().err().map(tracing::field::display);
+        tracing::debug!(%hub, %handler, event, status, error, elapsed_ms, "event handler called");
+        outcome
     }
 }
 
@@ -347,43 +313,4 @@ fn authorization_header(bearer_token: &Secret) -> Option<HeaderValue> {
     let mut value = HeaderValue::try_from(format!("Bearer {}", bearer_token.expose())).ok()?;
     value.set_sensitive(true);
     Some(value)
-}
-
-/// Creates the abuse protection check, which sends the validation request and logs refusals.
-fn build_validator(
-    request: ValidationRequest,
-    context: Arc<SenderContext>,
-    hub: HubName,
-    handler: String,
-) -> Validator {
-    let subject = format!("hub {hub}, handler {handler}");
-    let refusal_throttle = LogThrottle::new("an event handler gives no leave to send it events", subject);
-    let shared = Arc::new((request, context, hub, handler, refusal_throttle));
-    Validator::new(move || {
-        let shared = Arc::clone(&shared);
-        async move {
-            let (request, context, hub, handler, refusal_throttle) = &*shared;
-            let started_at = Instant::now();
-            let outcome = request.validate(context).await;
-            let elapsed_ms = started_at.elapsed().as_millis() as u64;
-            match &outcome {
-                Ok(status) => {
-                    let status = status.as_u16();
-                    tracing::debug!(%hub, %handler, status, elapsed_ms, "event handler validated");
-                }
-                Err(refusal) if refusal_throttle.should_log(Instant::now()) => {
-                    tracing::warn!(
-                        %hub, %handler, %refusal, elapsed_ms, "an event handler gives no leave to send it events"
-                    );
-                }
-                Err(refusal) => {
-                    tracing::debug!(
-                        %hub, %handler, %refusal, elapsed_ms, "an event handler gives no leave to send it events"
-                    );
-                }
-            }
-            outcome.is_ok()
-        }
-        .boxed()
-    })
 }

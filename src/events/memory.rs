@@ -35,11 +35,11 @@ pub(super) struct EventMemory {
 
 /// The memory budget for responses is exhausted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("answers of event handlers take up all the memory that they may; this one is dropped")]
+#[error("the memory budget for responses of event handlers is exhausted: the response is dropped")]
 pub(super) struct BudgetExhausted;
 
 /// The memory reservation of an event. It is released on drop.
-pub(super) struct EventReservation(#[expect(dead_code, reason = "held")] OwnedSemaphorePermit);
+pub(super) type EventReservation = OwnedSemaphorePermit;
 
 impl EventMemory {
     /// Derives both budgets from `message_memory_bytes_max`.
@@ -60,9 +60,9 @@ impl EventMemory {
     /// Reserves memory for an event of size `bytes`, or returns `None` if too little is free. An event that
     /// exceeds the whole budget reserves all of it, so it is admitted only when no other is in flight.
     pub(super) fn try_reserve_event(&self, bytes: usize) -> Option<EventReservation> {
-        let units = units_of(EVENT_OVERHEAD_BYTES.saturating_add(bytes.saturating_mul(COPIES_PER_EVENT)))
-            .min(self.event_budget_units);
-        Arc::clone(&self.event_budget).try_acquire_many_owned(units).ok().map(EventReservation)
+        let total_bytes = EVENT_OVERHEAD_BYTES.saturating_add(bytes.saturating_mul(COPIES_PER_EVENT));
+        let units = units_of(total_bytes).min(self.event_budget_units);
+        Arc::clone(&self.event_budget).try_acquire_many_owned(units).ok()
     }
 
     /// Returns an empty reservation for a response.

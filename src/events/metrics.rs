@@ -8,7 +8,7 @@ use super::request::{Event, EventKind};
 use crate::telemetry::{EventFailure, LabelValue as _, Metrics};
 use crate::traces::{self, Span, SpanIds, SpanKind};
 
-/// The measurement of a handler call in flight.
+/// The start time and span of a handler call in flight.
 pub(super) struct CallMetrics {
     /// The metric label. All user events share one, because clients choose their names.
     event_label: &'static str,
@@ -27,7 +27,7 @@ impl CallMetrics {
         let span = span.map(|mut span| {
             span.set_attribute("oncewire.hub", event.hub.to_string());
             span.set_attribute("oncewire.connection_id", event.connection_id.to_string());
-            span.error = Some("the call was given up");
+            span.error = Some("the call was cancelled");
             Box::new(span)
         });
         Self { event_label: label, started_at: Instant::now(), span }

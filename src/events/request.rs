@@ -14,6 +14,7 @@ use time::OffsetDateTime;
 use uuid::Uuid;
 use xxhash_rust::xxh3::Xxh3;
 
+use super::cookies::CookieJars;
 use super::memory::EventMemory;
 use crate::auth::AccessKeys;
 use crate::config::SystemEvent;
@@ -23,33 +24,21 @@ use crate::telemetry::Counters;
 pub(super) const REQUEST_ORIGIN: HeaderName = HeaderName::from_static("webhook-request-origin");
 /// The version of the event format. The official middleware ignores requests without it.
 pub(super) const AWPS_VERSION: HeaderName = HeaderName::from_static("ce-awpsversion");
+/// The version of both CloudEvents and the event format.
 pub(super) const VERSION: HeaderValue = HeaderValue::from_static("1.0");
 /// The connection state that handlers set for a session. Used in both requests and responses.
 pub(super) const CONNECTION_STATE: HeaderName = HeaderName::from_static("ce-connectionstate");
 /// The prefix of headers that carry metadata. The rest of the name is the key.
 pub(super) const METADATA_PREFIX: &str = "x-webpubsub-metadata-";
 
-const SPEC_VERSION: HeaderName = HeaderName::from_static("ce-specversion");
-const TYPE: HeaderName = HeaderName::from_static("ce-type");
-const SOURCE: HeaderName = HeaderName::from_static("ce-source");
-const ID: HeaderName = HeaderName::from_static("ce-id");
-const TIME: HeaderName = HeaderName::from_static("ce-time");
-const CONNECTION_ID: HeaderName = HeaderName::from_static("ce-connectionid");
-const HUB: HeaderName = HeaderName::from_static("ce-hub");
-const EVENT_NAME: HeaderName = HeaderName::from_static("ce-eventname");
-const USER_ID: HeaderName = HeaderName::from_static("ce-userid");
-const SUBPROTOCOL: HeaderName = HeaderName::from_static("ce-subprotocol");
-const SIGNATURE: HeaderName = HeaderName::from_static("ce-signature");
-const REQUEST_ID: HeaderName = HeaderName::from_static("x-ms-client-request-id");
-
 /// The initial capacity of the header map, which is enough for most events.
 const HEADERS_CAPACITY: usize = 24;
 
 /// Content types of request bodies.
 pub(super) const JSON: &str = "application/json";
-pub(super) const TEXT: &str = "text/plain; charset=utf-8";
-pub(super) const BINARY: &str = "application/octet-stream";
-pub(super) const PROTOBUF: &str = "application/x-protobuf";
+const TEXT: &str = "text/plain; charset=utf-8";
+const BINARY: &str = "application/octet-stream";
+const PROTOBUF: &str = "application/x-protobuf";
 
 /// The kind and name of an event.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -83,11 +72,13 @@ pub(super) struct SenderContext {
     pub counters: Arc<Counters>,
     /// The memory budgets for events and responses.
     pub memory: EventMemory,
+    /// The cookies that handlers have set for each session.
+    pub jars: CookieJars,
 }
 
 /// The named header has an invalid value. A retry can't succeed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the header {0} can't hold its value")]
+#[error("the value of the header {0} is invalid")]
 pub(super) struct BadHeader(&'static str);
 
 impl SystemEvent {
@@ -139,42 +130,42 @@ impl<'a> Event<'a> {
     /// Returns the request headers, which are the same for every attempt.
     pub(super) fn headers(&self, context: &SenderContext) -> Result<HeaderMap, BadHeader> {
         let connection_id = self.connection_id.as_str();
-        let kind = match self.kind {
+        let event_type = match self.kind {
             EventKind::System(event) => format!("azure.webpubsub.sys.{}", event.name()),
             EventKind::User(name) => format!("azure.webpubsub.user.{name}"),
         };
         let mut headers = HeaderMap::with_capacity(HEADERS_CAPACITY);
-        headers.insert(SPEC_VERSION, VERSION);
+        headers.insert("ce-specversion", VERSION);
         headers.insert(AWPS_VERSION, VERSION);
-        headers.insert(TYPE, ascii_header("ce-type", kind)?);
-        headers
-            .insert(SOURCE, ascii_header("ce-source", format!("/hubs/{}/client/{connection_id}", self.hub))?);
-        headers.insert(ID, ascii_header("ce-id", self.id.to_string())?);
-        headers.insert(TIME, ascii_header("ce-time", timestamp(self.time).ok_or(BadHeader("ce-time"))?)?);
-        headers.insert(CONNECTION_ID, ascii_header("ce-connectionId", connection_id)?);
-        headers.insert(HUB, ascii_header("ce-hub", self.hub.as_str())?);
-        headers.insert(EVENT_NAME, ascii_header("ce-eventName", self.kind.name())?);
-        headers.insert(
-            SIGNATURE,
-            ascii_header("ce-signature", context.access_keys.event_signature(connection_id))?,
-        );
+        for (name, value) in [
+            ("ce-type", event_type),
+            ("ce-source", format!("/hubs/{}/client/{connection_id}", self.hub)),
+            ("ce-id", self.id.to_string()),
+            ("ce-time", timestamp(self.time).ok_or(BadHeader("ce-time"))?),
+            ("ce-connectionid", connection_id.to_owned()),
+            ("ce-hub", self.hub.to_string()),
+            ("ce-eventname", self.kind.name().to_owned()),
+            ("ce-signature", context.access_keys.event_signature(connection_id)),
+            ("x-ms-client-request-id", self.request_id()),
+        ] {
+            headers.insert(name, ascii_header(name, value)?);
+        }
         headers.insert(REQUEST_ORIGIN, context.origin.clone());
-        headers.insert(REQUEST_ID, ascii_header("x-ms-client-request-id", self.request_id())?);
         headers.insert(CONTENT_TYPE, HeaderValue::from_static(self.content_type));
         if let Some(user_id) = self.user_id.filter(|user_id| !user_id.as_str().is_empty()) {
             // Send the raw UTF-8 bytes, which is how handlers read this header.
             let value = HeaderValue::from_bytes(user_id.as_str().as_bytes());
-            headers.insert(USER_ID, value.map_err(|_| BadHeader("ce-userId"))?);
+            headers.insert("ce-userid", value.map_err(|_| BadHeader("ce-userId"))?);
         }
         if let Some(subprotocol) = self.subprotocol.filter(|subprotocol| !subprotocol.is_empty()) {
-            headers.insert(SUBPROTOCOL, ascii_header("ce-subprotocol", subprotocol)?);
+            headers.insert("ce-subprotocol", ascii_header("ce-subprotocol", subprotocol.to_owned())?);
         }
         if let Some(HandlerState(state)) = self.state {
             let value = HeaderValue::from_maybe_shared(state.clone());
             headers.insert(CONNECTION_STATE, value.map_err(|_| BadHeader("ce-connectionState"))?);
         }
         for (key, value) in self.metadata.into_iter().flat_map(Metadata::iter) {
-            let error = BadHeader("x-webpubsub-metadata-");
+            let error = BadHeader(METADATA_PREFIX);
             let name = format!("{METADATA_PREFIX}{key}");
             let name = HeaderName::from_bytes(name.as_bytes()).map_err(|_| error)?;
             headers.append(name, HeaderValue::from_str(value).map_err(|_| error)?);
@@ -210,12 +201,8 @@ pub(super) fn content_type(kind: PayloadKind) -> &'static str {
     }
 }
 
-fn ascii_header(name: &'static str, value: impl Into<String>) -> Result<HeaderValue, BadHeader> {
-    let value = value.into();
-    if !value.is_ascii() {
-        return Err(BadHeader(name));
-    }
-    HeaderValue::try_from(value).map_err(|_| BadHeader(name))
+fn ascii_header(name: &'static str, value: String) -> Result<HeaderValue, BadHeader> {
+    HeaderValue::try_from(value).ok().filter(|value| value.as_bytes().is_ascii()).ok_or(BadHeader(name))
 }
 
 /// Formats a time as RFC 3339, in UTC and whole seconds.
@@ -238,7 +225,13 @@ mod tests {
     fn sender_context() -> SenderContext {
         let access_keys = AccessKeys::new("0123456789abcdef0123456789abcdef", Some(OLD_KEY)).unwrap();
         let origin = HeaderValue::from_static("gateway.example.net");
-        SenderContext { origin, access_keys, counters: Arc::default(), memory: EventMemory::new(1 << 30) }
+        SenderContext {
+            origin,
+            access_keys,
+            counters: Arc::default(),
+            memory: EventMemory::new(1 << 30),
+            jars: CookieJars::default(),
+        }
     }
 
     fn subject() -> EventSubject {

@@ -17,10 +17,13 @@ const STATE_BYTES_MAX: usize = 8 * 1024;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum InvalidResponse {
     /// The body's content type is not supported for messages.
-    #[error("the answer's content type is none of text/plain, application/json and application/octet-stream")]
+    #[error(
+        "the response's content type must be text/plain, application/json, application/octet-stream or \
+         application/x-protobuf"
+    )]
     ContentType,
     /// The body does not match its content type.
-    #[error("the answer's body is not what its content type says")]
+    #[error("the response's body does not match its content type")]
     Body,
     /// The metadata headers are invalid.
     #[error("{METADATA_PREFIX}: {0}")]
@@ -29,16 +32,16 @@ pub(super) enum InvalidResponse {
     #[error("ce-connectionState is larger than {STATE_BYTES_MAX} bytes")]
     StateTooLarge,
     /// The body of a `connect` response can't be parsed.
-    #[error("the answer to connect is not JSON, or not of the right shape")]
+    #[error("the response to connect is not a JSON object with the expected fields")]
     ConnectBody,
     /// The user id is invalid.
-    #[error("the answer to connect names a user with a control character, or with more than 64 KiB")]
+    #[error("the user id in the response to connect has a control character or exceeds 64 KiB")]
     UserId,
     /// A group name is invalid.
-    #[error("the answer to connect names a group as none can be called")]
+    #[error("the response to connect has an invalid group name")]
     Group,
     /// The subprotocol name is invalid.
-    #[error("the answer to connect names a subprotocol as none can be called")]
+    #[error("the response to connect has an invalid subprotocol name")]
     Subprotocol,
 }
 
@@ -83,20 +86,13 @@ fn parse_payload(headers: &HeaderMap, body: Bytes) -> Result<Payload, InvalidRes
     };
     let value = value.to_str().map_err(|_| InvalidResponse::ContentType)?;
     let media_type = value.split(';').next().unwrap_or_default().trim();
-    let is_type = |name: &str| media_type.eq_ignore_ascii_case(name);
-    if is_type("application/json") {
-        return Payload::json(strip_bom(body)).ok_or(InvalidResponse::Body);
+    match media_type.to_ascii_lowercase().as_str() {
+        "application/json" => Payload::json(strip_bom(body)).ok_or(InvalidResponse::Body),
+        "text/plain" => Payload::text(body).ok_or(InvalidResponse::Body),
+        "application/octet-stream" => Ok(Payload { kind: PayloadKind::Binary, bytes: body }),
+        "application/x-protobuf" => Ok(Payload { kind: PayloadKind::Any, bytes: body }),
+        _ => Err(InvalidResponse::ContentType),
     }
-    if is_type("text/plain") {
-        return Payload::text(body).ok_or(InvalidResponse::Body);
-    }
-    if is_type("application/octet-stream") {
-        return Ok(Payload { kind: PayloadKind::Binary, bytes: body });
-    }
-    if is_type("application/x-protobuf") {
-        return Ok(Payload { kind: PayloadKind::Any, bytes: body });
-    }
-    Err(InvalidResponse::ContentType)
 }
 
 /// Strips the UTF-8 byte order mark that some applications put before their JSON.

@@ -29,14 +29,13 @@ impl Routes {
             let hub = HubName::new(name).map_err(|_| WebhookConfigError::BadHub { hub: name.clone() })?;
             let mut handlers = Vec::new();
             for (index, settings) in hub_config.event_handlers.iter().enumerate() {
-                let handler = match previous.find_by_settings(&hub, settings) {
+                handlers.push(match previous.find_by_settings(&hub, settings) {
                     Some(handler) => Arc::clone(handler),
                     None => {
                         let key = format!("hubs.{name:?}.event_handlers[{index}]");
                         Arc::new(Handler::new(settings, &hub, &key, context, &mut clients)?)
                     }
-                };
-                handlers.push(handler);
+                });
             }
             if !handlers.is_empty() {
                 hubs.insert(hub, handlers);
@@ -56,13 +55,13 @@ impl Routes {
     }
 
     /// Returns the first handler that accepts the user event `name`.
-    pub(super) fn user_event_handler(&self, hub: &HubName, name: &str) -> Option<&Arc<Handler>> {
-        self.handlers_of(hub).iter().find(|handler| handler.accepts_user_event(name))
+    pub(super) fn user_event_handler(&self, hub: &HubName, name: &str) -> Option<Arc<Handler>> {
+        self.handlers_of(hub).iter().find(|handler| handler.accepts_user_event(name)).cloned()
     }
 
     /// Returns the first handler that accepts this system event.
-    pub(super) fn system_event_handler(&self, hub: &HubName, event: SystemEvent) -> Option<&Arc<Handler>> {
-        self.handlers_of(hub).iter().find(|handler| handler.accepts_system_event(event))
+    pub(super) fn system_event_handler(&self, hub: &HubName, event: SystemEvent) -> Option<Arc<Handler>> {
+        self.handlers_of(hub).iter().find(|handler| handler.accepts_system_event(event)).cloned()
     }
 
     /// Returns true if the hub has at least one handler.

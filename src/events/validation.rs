@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use axum::http::{HeaderMap, HeaderName, Method, Request, StatusCode, Uri};
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
-use http_body_util::Full;
+use futures_util::future::{BoxFuture, FutureExt};
+use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -19,6 +19,7 @@ use super::exchange::{self, HttpResponse};
 use super::request::{AWPS_VERSION, REQUEST_ORIGIN, SenderContext, VERSION};
 use super::retry::send_with_retries;
 use crate::http::HttpClient;
+use crate::telemetry::LogThrottle;
 
 /// Time for which a successful validation is cached.
 const VALIDATION_TTL: Duration = Duration::from_secs(60);
@@ -27,15 +28,18 @@ const BACKOFF_SECONDS_MAX: u64 = 60;
 /// Timeout for one validation request, including its retries.
 const VALIDATION_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The log message for a failed validation.
+const VALIDATION_FAILED: &str = "an event handler failed webhook validation";
+
 const ALLOWED_ORIGIN: HeaderName = HeaderName::from_static("webhook-allowed-origin");
 
 /// The reason a validation failed. Each message starts with the name that Azure Web PubSub uses for that
 /// cause.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ValidationError {
+enum ValidationError {
     /// The response does not list this gateway in `WebHook-Allowed-Origin`.
     #[error(
-        "AbuseProtectionResponseMissingAllowedOrigin: the answer ({1}) has no WebHook-Allowed-Origin that names {0}"
+        "AbuseProtectionResponseMissingAllowedOrigin: the response ({1}) has no WebHook-Allowed-Origin that names {0}"
     )]
     MissingAllowedOrigin(String, StatusCode),
     /// The response status is not 2xx.
@@ -51,41 +55,69 @@ pub(super) struct ValidationRequest {
     pub client: HttpClient,
     pub uri: Uri,
     pub retry_delays: Vec<Duration>,
+    pub context: Arc<SenderContext>,
 }
 
 impl ValidationRequest {
+    /// Creates a validator that sends this request and logs the outcome. `handler` is the handler's URL with its
+    /// secrets masked.
+    pub(super) fn into_validator(self, hub: HubName, handler: String) -> Validator {
+        let throttle = LogThrottle::new(VALIDATION_FAILED, format!("hub {hub}, handler {handler}"));
+        let shared = Arc::new((self, hub, handler, throttle));
+        Validator::new(move || {
+            let shared = Arc::clone(&shared);
+            async move {
+                let (request, hub, handler, throttle) = &*shared;
+                let started_at = Instant::now();
+                let outcome = request.validate().await.map(|status| status.as_u16());
+                let elapsed_ms = started_at.elapsed().as_millis() as u64;
+                match &outcome {
+                    Ok(status) => {
+                        tracing::debug!(%hub, %handler, status, elapsed_ms, "event handler validated")
+                    }
+                    Err(refusal) if throttle.should_log(std::time::Instant::now()) => {
+                        tracing::warn!(%hub, %handler, %refusal, elapsed_ms, "{VALIDATION_FAILED}");
+                    }
+                    Err(refusal) => {
+                        tracing::debug!(%hub, %handler, %refusal, elapsed_ms, "{VALIDATION_FAILED}")
+                    }
+                }
+                outcome.is_ok()
+            }
+            .boxed()
+        })
+    }
+
     /// Validates the handler with `OPTIONS`, falling back to `GET` on a 404. Returns the successful status.
-    pub(super) async fn validate(&self, context: &SenderContext) -> Result<StatusCode, ValidationError> {
-        let mut response = self.send(Method::OPTIONS, context).await?;
+    async fn validate(&self) -> Result<StatusCode, ValidationError> {
+        let mut response = self.send(Method::OPTIONS).await?;
         if response.status == StatusCode::NOT_FOUND {
-            response = self.send(Method::GET, context).await?;
+            response = self.send(Method::GET).await?;
         }
         if !response.status.is_success() {
             return Err(ValidationError::InvalidStatusCode(response.status));
         }
-        let origin = context.origin.to_str().unwrap_or_default();
+        let origin = self.context.origin.to_str().unwrap_or_default();
         if !is_origin_allowed(&response.headers, origin) {
             return Err(ValidationError::MissingAllowedOrigin(origin.to_owned(), response.status));
         }
         Ok(response.status)
     }
 
-    async fn send(&self, method: Method, context: &SenderContext) -> Result<HttpResponse, ValidationError> {
+    async fn send(&self, method: Method) -> Result<HttpResponse, ValidationError> {
         let send = || {
-            let mut request = Request::new(Full::new(Bytes::new()));
+            let mut request = Request::new(Bytes::new());
             *request.method_mut() = method.clone();
             *request.uri_mut() = self.uri.clone();
-            request.headers_mut().insert(REQUEST_ORIGIN, context.origin.clone());
+            request.headers_mut().insert(REQUEST_ORIGIN, self.context.origin.clone());
             request.headers_mut().insert(AWPS_VERSION, VERSION);
-            exchange::send(&self.client, request, context.memory.response_reservation())
+            exchange::send(&self.client, request, self.context.memory.response_reservation())
         };
-        match tokio::time::timeout(VALIDATION_TIMEOUT, send_with_retries(&self.retry_delays, send)).await {
-            Ok(Ok(response)) => Ok(response),
-            Ok(Err(error)) => Err(ValidationError::Failed(error.to_string())),
-            Err(_) => {
-                Err(ValidationError::Failed(format!("no answer in {} s", VALIDATION_TIMEOUT.as_secs())))
-            }
-        }
+        let timed_out =
+            |_| ValidationError::Failed(format!("no response in {} s", VALIDATION_TIMEOUT.as_secs()));
+        let outcome =
+            tokio::time::timeout(VALIDATION_TIMEOUT, send_with_retries(&self.retry_delays, send)).await;
+        outcome.map_err(timed_out)?.map_err(|error| ValidationError::Failed(error.to_string()))
     }
 }
 
@@ -94,11 +126,8 @@ impl ValidationRequest {
 fn is_origin_allowed(headers: &HeaderMap, host: &str) -> bool {
     let lines = headers.get_all(ALLOWED_ORIGIN).iter().filter_map(|line| line.to_str().ok());
     let is_host = |origin: &str| {
-        let prefix = origin.get(..host.len()).filter(|start| start.eq_ignore_ascii_case(host));
-        prefix.is_some_and(|_| {
-            let port = &origin[host.len()..];
-            port.is_empty() || port.strip_prefix(':').is_some_and(is_port)
-        })
+        let Some((name, port)) = origin.split_at_checked(host.len()) else { return false };
+        name.eq_ignore_ascii_case(host) && (port.is_empty() || port.strip_prefix(':').is_some_and(is_port))
     };
     lines.flat_map(|line| line.split(',')).map(str::trim).any(|origin| origin == "*" || is_host(origin))
 }
@@ -129,8 +158,8 @@ enum Outcome {
 }
 
 impl Validator {
-    /// Creates a gate that calls `validate` to validate the handler.
-    pub(super) fn new(validate: impl Fn() -> BoxFuture<'static, bool> + Send + Sync + 'static) -> Self {
+    /// Creates a validator that calls `validate` to validate the handler.
+    fn new(validate: impl Fn() -> BoxFuture<'static, bool> + Send + Sync + 'static) -> Self {
         Self { validate: Box::new(validate), state: Arc::default() }
     }
 
@@ -183,8 +212,8 @@ impl State {
             self.last_outcome = Some(Outcome::Allowed { since: now });
         } else {
             self.backoff_seconds = (self.backoff_seconds * 2).clamp(1, BACKOFF_SECONDS_MAX);
-            self.last_outcome =
-                Some(Outcome::Refused { until: now + Duration::from_secs(self.backoff_seconds) });
+            let until = now + Duration::from_secs(self.backoff_seconds);
+            self.last_outcome = Some(Outcome::Refused { until });
         }
     }
 }
@@ -195,12 +224,11 @@ mod tests {
     use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
     use axum::http::HeaderValue;
-    use futures_util::FutureExt;
     use futures_util::future::join_all;
 
     use super::*;
 
-    /// A gate whose handler responds after one second.
+    /// A validator whose handler responds after one second.
     struct Fixture {
         validator: Validator,
         validations: Arc<AtomicUsize>,
@@ -228,7 +256,7 @@ mod tests {
             self.validations.load(Ordering::SeqCst)
         }
 
-        /// Returns the gate's decision for one event and the time it took, in milliseconds.
+        /// Returns the validator's decision for one event and the time it took, in milliseconds.
         async fn event(&self) -> (bool, u128) {
             let start = Instant::now();
             (self.validator.is_allowed().await, start.elapsed().as_millis())

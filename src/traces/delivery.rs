@@ -20,8 +20,8 @@ pub(super) fn trace_delivery(
     receiver: &SessionIdentity,
 ) -> Option<Box<dyn DeliveryObserver>> {
     let permit = tracer.delivery_slots.try_acquire().ok()?;
-    let ((transmitted_tx, transmitted_rx), (acknowledged_tx, acknowledged_rx)) =
-        (oneshot::channel(), oneshot::channel());
+    let (transmitted_tx, transmitted_rx) = oneshot::channel();
+    let (acknowledged_tx, acknowledged_rx) = oneshot::channel();
     let mut deliver_span = tracer.child_span(fold_span, "deliver");
     deliver_span.set_attribute("oncewire.connection_id", receiver.connection_id.to_string());
     let is_reliable = receiver.subprotocol.is_reliable();
@@ -50,6 +50,7 @@ async fn end_span(mut span: Span, time_rx: oneshot::Receiver<SystemTime>) -> Opt
     span.ended_at
 }
 
+/// Sends the times of a delivery to the task that owns its spans.
 #[derive(Debug)]
 struct DeliveryTimestamps {
     transmitted_tx: Option<oneshot::Sender<SystemTime>>,

@@ -25,7 +25,7 @@ use super::tracer::{Span, Tracer};
 pub(super) const RECORDS_MAX: usize = 1024;
 
 /// The error that a span carries until its record is read back from the log.
-const NOT_READ_BACK: Option<&str> = Some("the record was not seen to take effect");
+const NOT_READ_BACK: Option<&str> = Some("the record was not read back from the log");
 
 /// The message tracer of one hub, shared by its shards. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -53,12 +53,8 @@ impl MessageTracer {
         // Unlike `LruCache::new`, this does not preallocate the table.
         let mut records = LruCache::unbounded();
         records.resize(NonZero::new(RECORDS_MAX).unwrap_or(NonZero::<usize>::MIN));
-        Self {
-            tracer,
-            hub: hub.clone(),
-            seed: xxh3_64(hub.as_str().as_bytes()),
-            records: Arc::new(Mutex::new(records)),
-        }
+        let seed = xxh3_64(hub.as_str().as_bytes());
+        Self { tracer, hub: hub.clone(), seed, records: Arc::new(Mutex::new(records)) }
     }
 
     /// Links the record with this key to the span of the sampled REST request that produced it.
@@ -130,11 +126,8 @@ impl Observer for MessageTracer {
             }
             None => (self.sample_publish(record, hash)?, None),
         };
-        Some(Box::new(FoldSpan {
-            tracer: self.tracer,
-            span: self.tracer.child_span(parent, "fold"),
-            _publish,
-        }))
+        let span = self.tracer.child_span(parent, "fold");
+        Some(Box::new(FoldSpan { tracer: self.tracer, span, _publish }))
     }
 }
 
@@ -144,6 +137,7 @@ fn take_span(slot: &mut Option<Span>, error: Option<&'static str>) -> Option<Spa
     slot.take()
 }
 
+/// The span of one shard's fold of a record. It is the parent of the deliveries.
 struct FoldSpan {
     tracer: &'static Tracer,
     span: Span,

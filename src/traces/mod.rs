@@ -1,7 +1,7 @@
 //! OpenTelemetry tracing: sampling, the spans of a message, the `traceparent` header and OTLP export.
 //!
-//! Tracing is set up once per process, and is off unless `traces_url` is set. No span contains a token, a
-//! key, a payload, or the name of a user, group or event.
+//! Tracing is set up once per process, and is off unless a collector is configured. No span contains a
+//! token, a key, a payload, or the name of a user, group or event.
 //!
 //! ```text
 //! publish, or rest send
@@ -31,18 +31,18 @@ pub use tracer::{QUEUED_SPANS_MAX, Span, Tracer};
 
 use crate::config::Config;
 use crate::telemetry::Counters;
-use collector::Collector;
 
 static TRACER: OnceLock<Tracer> = OnceLock::new();
 
-/// Starts tracing if `traces_url` is set. Call it inside the runtime, before the gateway starts serving.
+/// Starts tracing if `traces_url` or `OTEL_EXPORTER_OTLP_ENDPOINT` is set. Call it inside the runtime, before
+/// the gateway starts serving.
 ///
 /// # Errors
 /// Fails if the collector's settings are invalid. An unreachable collector is not an error.
 pub fn start(config: &Config, counters: &Arc<Counters>) -> Result<(), CollectorError> {
-    let Some(url) = &config.traces_url else { return Ok(()) };
-    let collector = Collector::new(url, config, Arc::clone(counters))?;
-    TRACER.get_or_init(|| Tracer::new(collector, config.traces_sample_one_in, Arc::clone(counters)));
+    if let Some(exporter) = collector::exporter(config)? {
+        TRACER.get_or_init(|| Tracer::new(exporter, config.traces_sample_one_in, Arc::clone(counters)));
+    }
     Ok(())
 }
 
@@ -51,7 +51,7 @@ pub fn start(config: &Config, counters: &Arc<Counters>) -> Result<(), CollectorE
 /// # Errors
 /// The same as for [`start`].
 pub fn check(config: &Config) -> Result<(), CollectorError> {
-    config.traces_url.iter().try_for_each(|url| Collector::new(url, config, Arc::default()).map(drop))
+    collector::exporter(config).map(drop)
 }
 
 /// Returns the process's tracer, or `None` if tracing is off.
@@ -63,6 +63,6 @@ pub fn tracer() -> Option<&'static Tracer> {
 pub async fn shutdown() {
     if let Some(tracer) = tracer() {
         // Ignore a failure, because the process is exiting.
-        let _ = tokio::task::spawn_blocking(|| tracer.shut_down()).await;
+        let _ = tokio::task::spawn_blocking(|| tracer.shutdown()).await;
     }
 }

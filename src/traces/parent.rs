@@ -34,9 +34,8 @@ impl SpanIds {
 
     /// Sets the `traceparent` header to this span, marked as sampled.
     pub fn write_header(self, headers: &mut HeaderMap) {
-        if let Ok(value) =
-            HeaderValue::try_from(format!("00-{:032x}-{:016x}-01", self.trace_id, self.span_id))
-        {
+        let value = format!("00-{:032x}-{:016x}-01", self.trace_id, self.span_id);
+        if let Ok(value) = HeaderValue::try_from(value) {
             headers.insert(HEADER, value);
         }
     }

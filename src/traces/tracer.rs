@@ -35,6 +35,7 @@ pub struct Tracer {
     processor: BatchSpanProcessor,
     /// The free slots in the processor's queue. They are tracked here so that dropped spans can be counted.
     queue_slots: Arc<Semaphore>,
+    /// Limits the deliveries that are traced concurrently.
     pub(super) delivery_slots: Semaphore,
     sample_one_in: u64,
     counters: Arc<Counters>,
@@ -51,17 +52,14 @@ impl Tracer {
             .with_max_queue_size(QUEUED_SPANS_MAX)
             .with_max_export_batch_size(EXPORT_SPANS_MAX)
             .with_scheduled_delay(EXPORT_DELAY);
-        let processor = BatchSpanProcessor::new(
-            SlotReleaser { exporter, queue_slots: Arc::clone(&queue_slots) },
-            batch_config.build(),
-        );
-        Self {
-            processor,
-            queue_slots,
-            delivery_slots: Semaphore::new(DELIVERIES_MAX),
-            sample_one_in,
-            counters,
-        }
+        let exporter = CountingExporter {
+            exporter,
+            queue_slots: Arc::clone(&queue_slots),
+            counters: Arc::clone(&counters),
+        };
+        let processor = BatchSpanProcessor::new(exporter, batch_config.build());
+        let delivery_slots = Semaphore::new(DELIVERIES_MAX);
+        Self { processor, queue_slots, delivery_slots, sample_one_in, counters }
     }
 
     /// Starts a new trace and returns its root span, or `None` if the trace is not sampled.
@@ -120,7 +118,7 @@ impl Tracer {
     }
 
     /// Blocks until the queue is exported, or for [`SHUTDOWN_TIMEOUT`].
-    pub(super) fn shut_down(&self) {
+    pub(super) fn shutdown(&self) {
         if let Err(error) = self.processor.shutdown_with_timeout(SHUTDOWN_TIMEOUT) {
             tracing::warn!(%error, "the last spans were not exported");
         }
@@ -168,15 +166,9 @@ impl Drop for Span {
             return self.tracer.counters.spans.inc(SpanResult::QueueFull);
         };
         permit.forget();
-        let SpanIds { trace_id, span_id } = self.ids;
+        let (trace_id, span_id) = (self.ids.trace_id.into(), self.ids.span_id.into());
         self.tracer.processor.on_end(SpanData {
-            span_context: SpanContext::new(
-                trace_id.into(),
-                span_id.into(),
-                TraceFlags::SAMPLED,
-                false,
-                TraceState::NONE,
-            ),
+            span_context: SpanContext::new(trace_id, span_id, TraceFlags::SAMPLED, false, TraceState::NONE),
             parent_span_id: self.parent_span_id.into(),
             parent_span_is_remote: self.kind == SpanKind::Server && self.parent_span_id != 0,
             span_kind: self.kind.clone(),
@@ -193,18 +185,21 @@ impl Drop for Span {
     }
 }
 
-/// An exporter wrapper that frees the spans' queue slots when their export finishes.
+/// An exporter wrapper that counts the exported spans, and frees their queue slots.
 #[derive(Debug)]
-struct SlotReleaser<E> {
+struct CountingExporter<E> {
     exporter: E,
     queue_slots: Arc<Semaphore>,
+    counters: Arc<Counters>,
 }
 
-impl<E: SpanExporter> SpanExporter for SlotReleaser<E> {
+impl<E: SpanExporter> SpanExporter for CountingExporter<E> {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
         let span_count = batch.len();
         let outcome = self.exporter.export(batch).await;
         self.queue_slots.add_permits(span_count);
+        let result = if outcome.is_ok() { SpanResult::Exported } else { SpanResult::ExportFailed };
+        self.counters.spans.add(result, span_count as u64);
         outcome
     }
 }

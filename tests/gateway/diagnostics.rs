@@ -46,6 +46,12 @@ impl LoggedGateway {
             .await
     }
 
+    /// Starts it with these extra environment variables.
+    pub async fn start_with_env(variables: &[(&str, &str)], config: &str) -> Self {
+        Self::start_by(config, async |arguments| GatewayProcess::start_with_env(variables, arguments).await)
+            .await
+    }
+
     pub async fn start_by(config: &str, start: impl AsyncFnOnce(&[&str]) -> GatewayProcess) -> Self {
         let directory = TempDir::new().unwrap();
         let file = directory.path().join("oncewire.toml");
@@ -194,9 +200,9 @@ async fn slow_clients_log_one_warning_and_then_a_count() {
     }
     gateway.wait_for_metric("oncewire_sessions_ended_total{reason=\"outbox_full\"} 3").await;
     let lines = gateway.stop().await;
-    let warning = lines.find_one("WARN", "a session is ended: more than outbox_messages_max");
+    let warning = lines.find_one("WARN", "a session is ended: its outbox exceeds outbox_messages_max");
     assert!(warning["user"].as_str().unwrap().starts_with("slow"), "{warning}");
-    let end = lines.find_one("WARN", "sessions ended since their outbox was full");
+    let end = lines.find_one("WARN", "sessions ended because their outbox was full");
     assert_eq!((&end["count"], &end["subject"]), (&json!(3), &json!("hub chat")), "{end}");
     assert!(end["seconds"].is_u64(), "{end}");
     let closed: Vec<_> = lines.find_all("DEBUG", "socket ended");
@@ -216,7 +222,7 @@ async fn an_evicted_session_is_logged_and_counted() {
     gateway.wait_for_metric("oncewire_sessions_ended_total{reason=\"evicted\"} 1").await;
     let lines = gateway.stop().await;
     assert_eq!(lines.find_one("WARN", "a session is ended: message_memory_bytes_max")["user"], "away");
-    assert_eq!(lines.find_one("WARN", "sessions ended since memory was short")["count"], 1);
+    assert_eq!(lines.find_one("WARN", "sessions evicted to free memory")["count"], 1);
 }
 
 #[cfg(feature = "fault-injection")]
@@ -257,7 +263,7 @@ async fn an_event_that_no_handler_takes_is_one_warning_with_the_reason() {
     assert_eq!(raw.expect_close_reason(1011).await, "No event handler of the hub takes this event.");
     gateway.wait_for_metric("oncewire_events_failed_total{reason=\"no_handler\"} 4").await;
     let lines = gateway.stop().await;
-    let warnings = lines.find_all("WARN", "no event handler takes an event");
+    let warnings = lines.find_all("WARN", "an event matches no event handler");
     assert_eq!(warnings.len(), 2, "one for each hub: {warnings:#?}");
     for (warning, hub, event, reason) in [
         (warnings[0], "chat", "unknown", "user_event_pattern"),
@@ -294,7 +300,7 @@ async fn a_failing_connect_handler_is_logged_and_reported_to_the_client() {
     gateway.wait_for_metric("oncewire_events_failed_total{reason=\"not_allowed\"} 1").await;
     gateway.wait_for_metric("oncewire_upgrades_refused_total{reason=\"handler_failed\"} 4").await;
     let lines = gateway.stop().await;
-    let warnings = lines.find_all("WARN", "an event handler fails");
+    let warnings = lines.find_all("WARN", "an event handler call failed");
     let first = warnings.iter().find(|fields| fields["hub"] == "chat").unwrap();
     assert_eq!(
         (&first["event"], &first["failure"]),
@@ -304,7 +310,7 @@ async fn a_failing_connect_handler_is_logged_and_reported_to_the_client() {
         .iter()
         .filter(|fields| fields["count"] == 3 && fields["subject"].as_str().unwrap().contains("chat"));
     assert_eq!(ended.count(), 1, "{warnings:#?}");
-    let validation = lines.find_all("WARN", "an event handler gives no leave to send it events")[0];
+    let validation = lines.find_all("WARN", "an event handler failed webhook validation")[0];
     let refusal = validation["refusal"].as_str().unwrap();
     assert!(refusal.contains("200 OK") && refusal.contains("no WebHook-Allowed-Origin"), "{refusal}");
     let calls = lines.find_all("DEBUG", "event handler called");

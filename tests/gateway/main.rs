@@ -65,6 +65,7 @@ mod memory;
 mod metrics;
 mod ordering;
 mod origins;
+mod outbound_proxy;
 mod payloads;
 mod permissions;
 mod process;

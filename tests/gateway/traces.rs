@@ -5,7 +5,11 @@ use std::time::UNIX_EPOCH;
 use data_encoding::HEXLOWER;
 use oncewire_protocol::hub::OBSERVED_RECEIVERS_MAX;
 use oncewire_protocol::session::OBSERVED_DELIVERIES_MAX;
+use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
+use opentelemetry_proto::tonic::common::v1::any_value::Value;
+use prost::Message as _;
 use serde_json::json;
+use tokio::net::TcpListener;
 
 use crate::diagnostics::LoggedGateway;
 use crate::rest::signed_at;
@@ -162,8 +166,85 @@ async fn a_collector_that_refuses_is_one_warning_and_is_counted() {
     ann.cut();
     assert_eq!(
         told.stop().await.find_one("WARN", "spans are dropped")["error"],
-        "the collector answered 401 Unauthorized"
+        "the collector responded with 401 Unauthorized"
     );
+}
+
+/// Starts a gateway with these environment variables, and publishes one message.
+async fn publish_with_env(variables: &[(&str, &str)], config: &str) -> LoggedGateway {
+    let gateway = LoggedGateway::start_with_env(variables, &format!("hub_shards = 1\n{config}")).await;
+    let mut ann = gateway.session(RELIABLE, &Token::user("ann")).await;
+    ann.request_ok(publish("g", 1, "x")).await;
+    ann.cut();
+    gateway
+}
+
+/// Returns an attribute of the resource in the collector's first export.
+fn resource_attribute(collector: &Collector, key: &str) -> Option<Value> {
+    let mut export = ExportTraceServiceRequest::decode(collector.exports.lock()[0].clone()).unwrap();
+    let attributes = export.resource_spans.remove(0).resource?.attributes;
+    attributes.into_iter().find(|attribute| attribute.key == key)?.value?.value
+}
+
+#[tokio::test]
+async fn the_standard_otel_variables_configure_the_export() {
+    for (variable, path) in
+        [("OTEL_EXPORTER_OTLP_ENDPOINT", "/"), ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "/v1/traces")]
+    {
+        let collector = Collector::start().await;
+        let variables = [
+            (variable, &*format!("http://{}{path}", collector.address)),
+            ("OTEL_EXPORTER_OTLP_HEADERS", "authorization=Bearer%20s3cret"),
+            ("OTEL_SERVICE_NAME", "chat-gateway"),
+            ("OTEL_RESOURCE_ATTRIBUTES", "service.name=ignored,region=north"),
+        ];
+        let _gateway = publish_with_env(&variables, "traces_sample_one_in = 1").await;
+        collector.wait_for(1, "publish").await;
+        for (key, value) in [("service.name", "chat-gateway"), ("region", "north")] {
+            assert_eq!(resource_attribute(&collector, key), Some(Value::StringValue(value.to_owned())));
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_configuration_overrides_the_otel_variables() {
+    let collector = Collector::start().await;
+    let variables = [
+        ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "http://127.0.0.1:1/v1/traces"),
+        ("OTEL_EXPORTER_OTLP_HEADERS", "authorization=wrong"),
+        ("OTEL_SDK_DISABLED", "true"),
+    ];
+    let _gateway = publish_with_env(&variables, &collector.settings(1)).await;
+    collector.wait_for(1, "publish").await;
+    assert_eq!(
+        resource_attribute(&collector, "service.name"),
+        Some(Value::StringValue("oncewire".to_owned()))
+    );
+}
+
+#[tokio::test]
+async fn otel_sdk_disabled_overrides_an_endpoint_in_the_environment() {
+    let collector = Collector::start().await;
+    let variables = [
+        ("OTEL_EXPORTER_OTLP_ENDPOINT", &*format!("http://{}", collector.address)),
+        ("OTEL_EXPORTER_OTLP_HEADERS", "authorization=Bearer%20s3cret"),
+        ("OTEL_SDK_DISABLED", "true"),
+    ];
+    // A stop exports all finished spans.
+    publish_with_env(&variables, "traces_sample_one_in = 1").await.stop().await;
+    assert!(collector.exports.lock().is_empty());
+}
+
+#[tokio::test]
+async fn the_otel_timeout_applies_to_a_collector_that_never_responds() {
+    let silent_collector = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let variables = [
+        ("OTEL_EXPORTER_OTLP_ENDPOINT", &*format!("http://{}", silent_collector.local_addr().unwrap())),
+        ("OTEL_EXPORTER_OTLP_TIMEOUT", "250"),
+    ];
+    let gateway = publish_with_env(&variables, "traces_sample_one_in = 1").await;
+    gateway.wait_for_metric("oncewire_spans_total{result=\"export_failed\"} 3").await;
+    assert_eq!(gateway.stop().await.find_one("WARN", "spans are dropped")["error"], "no response in 0.25 s");
 }
 
 #[test]

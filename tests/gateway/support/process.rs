@@ -44,6 +44,13 @@ impl GatewayProcess {
             .await
     }
 
+    /// Starts it with the in-memory store and these extra environment variables.
+    pub async fn start_with_env(variables: &[(&str, &str)], arguments: &[&str]) -> Self {
+        let exports: String =
+            variables.iter().map(|(name, value)| format!("export {name}='{value}' && ")).collect();
+        Self::start_limited(&exports, "memory", arguments).await
+    }
+
     async fn start_limited(limit: &str, store: &str, arguments: &[&str]) -> Self {
         let mut child = Command::new("sh")
             .args(["-c", &format!("{limit}exec \"$0\" \"$@\""), env!("CARGO_BIN_EXE_oncewire"), "serve"])

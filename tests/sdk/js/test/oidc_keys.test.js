@@ -101,8 +101,8 @@ test("a gateway starts beside broken issuers, says what is wrong with each, and 
   await good.setFaults(keySet(DOCUMENT_BYTES_MAX));
   const broken = new Map();
   for (const [said, faults] of Object.entries({
-    "key set: the answer is larger": () => keySet(DOCUMENT_BYTES_MAX + 1),
-    "discovery document: the answer is larger": () => ({ [DISCOVERY]: { isEndless: true } }),
+    "key set: the response is larger": () => keySet(DOCUMENT_BYTES_MAX + 1),
+    "discovery document: the response is larger": () => ({ [DISCOVERY]: { isEndless: true } }),
     "status 302": () => ({ "/jwks": { status: 302, headers: { location: `${good.url}/jwks` } } }),
     "key set is not JSON": () => ({ "/jwks": { body: "[".repeat(100_000) } }),
     "document is not JSON": () => ({ [DISCOVERY]: { body: "<html>" } }),
