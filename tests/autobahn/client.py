@@ -1,8 +1,8 @@
-"""Runs cases of the Autobahn suite against a server; for CPython 2.7, started by run.py.
+"""Runs Autobahn cases against a server. Needs CPython 2.7, and is started by run.py.
 
-Arguments: the folder that the suite is installed in, and a JSON object with `url`, `cases` and `exclude`, the latter
-lists of patterns such as `9.*`. Prints a JSON object for each case as it ends; what the suite itself has to say goes to
-standard error.
+Arguments: the suite's installation directory, and a JSON object with `url`, `cases` and `exclude`. The last two are
+lists of patterns such as `9.*`. Prints one JSON object per finished case. The suite's own output goes to standard
+error.
 """
 
 from __future__ import print_function
@@ -19,12 +19,12 @@ os.dup2(2, 1)
 from autobahntestsuite import fuzzing  # noqa: E402
 from twisted.internet import reactor  # noqa: E402
 
-# The suite gives a server up after a second or so, which says nothing on a machine that stood still for as long.
+# The suite's timeouts are about a second, which is too short for a machine that may stall.
 PATIENCE_FACTOR = 30
 PATIENCE_SECONDS = 60
 TIMEOUTS = ("openHandshakeTimeout", "closeHandshakeTimeout", "serverConnectionDropTimeout")
 
-# Between the parts of a message, to see whether the server fails before it has the whole; costs this much in each run.
+# Scales the pause between fragments, which shows whether the server fails early. It lengthens every run.
 PAUSE_FACTOR = 3
 
 
@@ -55,7 +55,7 @@ def stretch(name, factor):
 
 stretch("killAfter", PATIENCE_FACTOR)
 stretch("continueLater", PAUSE_FACTOR)
-# What a case sent and received would be kept for the reports.
+# Disables the wire log, which is only needed for reports.
 fuzzing.FuzzingProtocol.createWirelog = property(lambda protocol: False, lambda protocol, value: None)
 
 Factory(**json.loads(sys.argv[2]))

@@ -1,12 +1,12 @@
-"""Judges the gateway's framing from outside, with the Autobahn suite of WebSocket cases.
+"""Checks the gateway's WebSocket framing with the Autobahn test suite.
 
-Each case is a raw client that publishes to a group that it is in itself, and so gets its own messages back: an echo
-server, as the suite wants one. There are two runs, each against a gateway of its own: with the limit on messages raised
-all cases but those of compression, which is not offered; with the default limit also without those whose messages are
-larger. All that differs from the expected results fails, better results too; they are in the files beside this one,
-which `--update` writes anew.
+The suite expects an echo server, so each case is a raw client that publishes to a group that it has joined. There
+are two runs, each with its own gateway. One raises the message size limit and runs all cases except compression,
+which is not supported. The other has the default limit and also skips cases with larger messages. Any difference
+from the expected results fails, even an improvement. They are in the files next to this one, which `--update`
+rewrites.
 
-The suite is code for CPython 2.7. Where there is none, nothing is judged, and this says so and succeeds.
+The suite needs CPython 2.7. Without it, this script prints a notice and succeeds.
 """
 
 import argparse
@@ -28,7 +28,7 @@ REQUIREMENTS = HERE / "requirements.txt"
 ACCESS_KEY = "autobahn-tests-access-key-0123456789abcdef"
 GROUP = "echo"
 
-# How long a run may take before it is given up: a safety net, and no measurement.
+# Timeout of a run. It only guards against hangs.
 PATIENCE_SECONDS = 900.0
 
 COMPRESSION = ["12.*", "13.*"]
@@ -62,7 +62,7 @@ def install(python: str) -> None:
     shutil.rmtree(SUITE, ignore_errors=True)
     command = [python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-warn-script-location"]
     command += ["--no-deps", "--target", str(SUITE), "--requirement", str(REQUIREMENTS)]
-    # Its warnings are about its own age.
+    # Silences deprecation warnings about Python 2.7.
     subprocess.run(command, check=True, env={**os.environ, "PYTHONWARNINGS": "ignore"})
     shutil.copyfile(REQUIREMENTS, stamp)
 
@@ -104,12 +104,12 @@ class Gateway:
         return f"{done.stdout.strip()}&webpubsub_mode=sendToGroup&group={GROUP}"
 
     def log(self) -> str:
-        """What it has logged so far."""
+        """Returns the gateway's log so far."""
         self._log.seek(0)
         return self._log.read()
 
     def stop(self) -> None:
-        """Ends it gracefully; fails if it ended badly or had logged that something is broken."""
+        """Stops the gateway gracefully. Fails if it exited badly or logged an error."""
         self._process.terminate()
         try:
             code = self._process.wait(60)
@@ -143,7 +143,7 @@ def measure(python: str, toml: str, exclude: list[str]) -> dict[str, dict]:
 
 
 def summary(result: dict) -> str:
-    """What is compared: how the case went, how the socket closed, and the gateway's close code."""
+    """Summarizes a case for comparison: its outcome, how the socket closed, and the gateway's close code."""
     return f"{result['behavior']} {result['behaviorClose']} {result['remoteCloseCode'] or '-'}"
 
 
@@ -154,7 +154,7 @@ def expectations(file: Path) -> dict[str, list[str]]:
 
 
 def compare(file: Path, results: dict[str, dict]) -> list[str]:
-    """All differences, one in a line."""
+    """Returns the differences, one per line."""
     expected = expectations(file)
     differences = []
     for case in [*results, *(expected.keys() - results.keys())]:
@@ -168,7 +168,7 @@ def compare(file: Path, results: dict[str, dict]) -> list[str]:
 
 
 def update(file: Path, results: dict[str, dict]) -> None:
-    """Writes the results as what is expected; lines that allow them stay as they are, and so does the comment."""
+    """Saves the results as the expected ones. Lines that already match are kept, and so is the comment."""
     known = expectations(file)
     comment = [line for line in file.read_text().splitlines() if line.startswith("#")]
     lines = [

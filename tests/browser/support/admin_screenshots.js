@@ -14,7 +14,7 @@ const [folder] = process.argv.slice(2);
 const USERS = ["ada", "grace", "edsger", "barbara", "donald", "radia", "leslie", "margaret", "alan", "frances", "tony"];
 const GROUPS = ["lobby", "support", "room/berlin", "room/lagos"];
 
-/** Half a minute of clients that come, publish, fall behind and go. */
+/** Simulates half a minute of clients that connect, publish, lag and disconnect. */
 async function live(gateways) {
   const clients = [];
   for (let step = 0; step < 64; step++) {

@@ -18,7 +18,7 @@ const FLAGS = [
   "--disable-sync",
 ];
 
-/** Chromium's own words for a connection that a test broke on purpose. */
+/** Chromium's error messages for a connection that a test broke on purpose. */
 const BROKEN_CONNECTION = /^(WebSocket connection to '.*' failed|Failed to load resource: net::ERR_)/;
 
 /** In a cluster the page repeats a request until it reaches the gateway that has a socket. The others answer 404. */

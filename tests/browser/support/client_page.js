@@ -1,6 +1,4 @@
-/**
- * A page of the gateway's origin that has the protobuf client's module and nothing else to do.
- */
+/** A page on the gateway's origin that loads only the protobuf client's module. */
 import { bundle } from "./bundle.js";
 
 let code;

@@ -1,6 +1,4 @@
-/**
- * A real `oncewire dev` with a self-signed certificate, and what it says of the faults that it was asked for.
- */
+/** Runs `oncewire dev` with a self-signed certificate, and reads its trace of injected faults. */
 import assert from "node:assert/strict";
 import { createHash, X509Certificate } from "node:crypto";
 import { mkdtemp, rm, writeFile } from "node:fs/promises";
@@ -39,17 +37,17 @@ export class DevGateway {
     return gateway;
   }
 
-  /** `leave` is called before the gateway is stopped, so that nobody sees it go. */
+  /** Registers `leave` to run before the gateway is stopped, so that clients do not see the shutdown. */
   welcome(leave) {
     this.guests.push(leave);
   }
 
-  /** Where the page is. */
+  /** The origin of the demo page. */
   get origin() {
     return `https://127.0.0.1:${this.port}`;
   }
 
-  /** `host:port`, as a proxy wants it. */
+  /** `host:port`, for use as a proxy target. */
   get address() {
     return `127.0.0.1:${this.port}`;
   }
@@ -93,7 +91,7 @@ export class DevGateway {
     if (event.fields?.fault !== undefined) this.events.push(event);
   }
 
-  /** Asks as the page does, and returns the answer's text. */
+  /** Sends a request as the page does, and returns the response text. */
   #ask(method, where, body) {
     const headers = { "content-type": "application/json", origin: this.origin };
     const options = { method, headers, ca: this.certificate, agent: false };

@@ -48,7 +48,7 @@ export class LabPage {
     return until(`the gateway of ${participant}`, () => this.page.getAttribute(card, "data-node"));
   }
 
-  /** Who a publisher is in its messages. */
+  /** The id that a publisher puts in its messages. */
   publisherId(participant) {
     return this.page.getAttribute(`[data-participant="${participant}"]`, "data-publisher");
   }
@@ -57,7 +57,7 @@ export class LabPage {
     return this.page.getAttribute("#gateway", "data-boot");
   }
 
-  /** All that the page says about the latest fault. */
+  /** The page's full description of the latest fault. */
   async story() {
     return (await this.page.textContent(".incidents li")).replaceAll("\u00a0", " ");
   }
@@ -81,7 +81,7 @@ export class LabPage {
     return this.page.selectOption("#rate", String(perSecond));
   }
 
-  /** Waits until the page has judged its latest incident, and returns the story. */
+  /** Waits until the page has evaluated its latest incident, and returns the description. */
   async judged() {
     await this.page.waitForSelector('.story-box:is([data-state="good"], [data-state="bad"], [data-state="failed"])');
     return this.story();
@@ -90,7 +90,7 @@ export class LabPage {
   /** Stops publishing and waits until everything was acknowledged and delivered as far as the page knows. */
   async settle() {
     await this.setRate(0);
-    // What was due before is published and counted by then.
+    // After these refreshes, all messages that were already due have been published and counted.
     const refreshes = async () => Number(await this.page.getAttribute(".lab", "data-refreshes"));
     const before = await refreshes();
     await until("fresh counters", async () => (await refreshes()) >= before + 2);
@@ -101,7 +101,7 @@ export class LabPage {
     });
   }
 
-  /** The page's own verdict is spotless. */
+  /** Asserts that the page reports no delivery errors. */
   async assertSpotless() {
     for (const name of ["lost", "duplicated", "out-of-order"]) {
       assert.equal(await this.total(name), 0, `${name}: ${await this.story()}`);

@@ -11,7 +11,7 @@ export class Observer {
   /** Joins `group` at `gateway`; it ends before the gateway is stopped. */
   static async join(gateway, group) {
     const observer = new Observer();
-    /** Numbers as they came, by publisher. */
+    /** The received numbers in order of arrival, by publisher. */
     observer.numbers = new Map();
     observer.errors = [];
     const onLine = (stream, line) => {

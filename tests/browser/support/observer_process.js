@@ -1,6 +1,6 @@
 /**
- * The process behind `observer.js`: takes the page's origin and a group, writes what it is given as lines of JSON, and
- * ends when its input does.
+ * The child process of `observer.js`. Takes the page's origin and a group, prints received messages as JSON lines,
+ * and exits at the end of its input.
  */
 import { WebPubSubClient } from "@azure/web-pubsub-client";
 

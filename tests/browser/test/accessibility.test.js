@@ -1,6 +1,4 @@
-/**
- * The page for everybody: axe finds nothing, the keyboard reaches and works everything, nothing is wider than a phone.
- */
+/** Accessibility: axe reports no violations, everything works by keyboard, and nothing is wider than a phone. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
@@ -33,7 +31,7 @@ async function show(page, gateway, view) {
 
 for (const colorScheme of ["light", "dark"]) {
   for (const [name, viewport] of Object.entries(SIZES)) {
-    test(`axe has nothing to say, ${colorScheme}, ${name}`, async (t) => {
+    test(`axe reports no violations, ${colorScheme}, ${name}`, async (t) => {
       const gateway = await DevGateway.start(t, { store: "memory" });
       const browser = await Browser.launch(gateway, { colorScheme, viewport });
       for (const view of ["lab", "chat"]) {
@@ -52,7 +50,7 @@ for (const colorScheme of ["light", "dark"]) {
   }
 }
 
-test("the keyboard alone", async (t) => {
+test("the page can be operated with the keyboard alone", async (t) => {
   const gateway = await DevGateway.start(t, { store: "memory" });
   const browser = await Browser.launch(gateway, { reducedMotion: "reduce" });
   const page = await browser.page();

@@ -69,7 +69,7 @@ test("an operator signs in, finds a slow client and closes it, by keyboard alone
   await page.waitForSelector("#key");
 });
 
-test("hostile names stay text, and each view suits axe and the screen, light and dark, desktop and phone", async (t) => {
+test("hostile names are rendered as text, and each view passes axe and fits the screen in every theme and size", async (t) => {
   const gateway = await AdminGateway.start(t);
   const name = `<img src=x>\u202e${"W".repeat(300)}`;
   await publish(await gateway.client(name, [HOSTILE, "W".repeat(1000)]), HOSTILE);
@@ -91,7 +91,7 @@ test("hostile names stay text, and each view suits axe and the screen, light and
   }
   await check("#key");
   await signIn(page, ADMIN_KEY);
-  // Nothing may change while axe looks.
+  // Pause updates while axe runs.
   await page.click("#pause");
   await until("all lists", async () => (await page.locator("table:visible").count()) >= 3);
   await check(".tile");

@@ -27,7 +27,7 @@ function ticks(page, text) {
   return page.locator(".sayings .mine", { hasText: text }).locator(".ticks");
 }
 
-test("ticks go from acknowledged to received when somebody else has the message", async (t) => {
+test("a message's ticks change from acknowledged to received when another user gets it", async (t) => {
   const gateway = await DevGateway.start(t);
   const browser = await Browser.launch(gateway);
   const ada = await enter(browser, gateway, "Ada", "lobby");
@@ -46,7 +46,7 @@ test("ticks go from acknowledged to received when somebody else has the message"
   assert.equal(await ada.locator(".sayings .theirs span").textContent(), "I am.");
 });
 
-test("a second tab enters under another name, and gets what was written in a tunnel", async (t) => {
+test("a second tab joins under another name, and receives messages written during a stall", async (t) => {
   const gateway = await DevGateway.start(t);
   const browser = await Browser.launch(gateway);
   const zoe = await enter(browser, gateway, "Zoe", "train");

@@ -1,6 +1,6 @@
 /**
- * The protobuf client where the gateway or the browser fails it, with a socket and a storage that do so when told:
- * neither can be had from real ones.
+ * Tests how the protobuf client handles gateway and browser failures. It uses a fake socket and a fake storage,
+ * because real ones can't be made to fail on demand.
  */
 import assert from "node:assert/strict";
 import { test } from "node:test";
@@ -74,7 +74,7 @@ async function scene(t, { storage = new FakeStorage(), refusedOpens = 0 } = {}) 
 
 const text = { kind: "text", text: "hello" };
 
-test("what the gateway could not store is sent again once, in order, and nothing else", async (t) => {
+test("only requests that the gateway failed to store are resent, once and in order", async (t) => {
   const { client, hear, publishes } = await scene(t);
   const sends = [1, 2, 3, 4].map(() => client.send("room", text));
   for (const ackId of [4, 2, 1]) hear(notStored(ackId));
@@ -86,7 +86,7 @@ test("what the gateway could not store is sent again once, in order, and nothing
   await Promise.all(sends);
 });
 
-test("a sequence id that could not be kept is not acknowledged before it is", async (t) => {
+test("a sequence id is not acknowledged until it has been saved", async (t) => {
   const { client, storage, hear, said } = await scene(t);
   const acknowledged = () => said.filter(({ kind }) => kind === "sequenceAck").map(({ sequenceId }) => sequenceId);
   hear(message(1));
@@ -101,7 +101,7 @@ test("a sequence id that could not be kept is not acknowledged before it is", as
   assert.equal(client.pendingRequests, 0);
 });
 
-test("a full storage stops neither the start nor an ack", async (t) => {
+test("full storage blocks neither startup nor acks", async (t) => {
   const full = new FakeStorage();
   full.isFull = true;
   const { client, storage, hear } = await scene(t, { storage: full });
@@ -113,7 +113,7 @@ test("a full storage stops neither the start nor an ack", async (t) => {
   assert.deepEqual(await joined, { ackId: 1, isDuplicate: false });
 });
 
-test("a socket that can't be made is tried again", async (t) => {
+test("the client retries when creating a socket fails", async (t) => {
   const { client } = await scene(t, { refusedOpens: 2 });
   assert.equal(client.connectionId, "c");
 });

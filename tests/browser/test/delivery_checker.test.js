@@ -21,11 +21,11 @@ function check(numbers, finalizedUpTo) {
 
 const spotless = { duplicated: 0, outOfOrder: 0, gaps: 0, lost: 0 };
 
-test("numbers in order are spotless", () => {
+test("numbers in order produce no errors", () => {
   assert.deepEqual(check([1, 2, 3], 3), { ...spotless, delivered: 3 });
 });
 
-test("a skipped number is a gap, and a loss once all is healed", () => {
+test("a skipped number counts as a gap, and as lost after finalization", () => {
   assert.deepEqual(check([1, 4]), { ...spotless, delivered: 2, gaps: 2 });
   assert.deepEqual(check([1, 4], 4), { ...spotless, delivered: 2, lost: 2 });
   assert.deepEqual(check([2], 2), { ...spotless, delivered: 1, lost: 1 }, "the first one counts too");
@@ -49,7 +49,7 @@ test("publishers are checked separately, from the first number that a late subsc
   assert.deepEqual([next.gaps, next.outOfOrder, next.duplicated], [0, 1, 1], "a stored checker goes on");
 });
 
-test("what was not acknowledged is no loss, whether it comes or not", () => {
+test("an unacknowledged message never counts as lost", () => {
   const checker = new DeliveryChecker();
   checker.expectAfter("p", 0);
   checker.record("p", 1);
@@ -70,7 +70,7 @@ test("all publishers can be finalized, including those that have left", () => {
   assert.deepEqual([checker.lost, checker.gaps], [2, 0]);
 });
 
-test("a wide gap is counted at once, and what lies too far ahead is ignored", () => {
+test("a wide gap is counted at once, and numbers too far ahead are ignored", () => {
   const checker = new DeliveryChecker();
   checker.record("p", 1);
   assert.equal(checker.record("p", 1_000_001), "ahead");
@@ -82,7 +82,7 @@ test("a wide gap is counted at once, and what lies too far ahead is ignored", ()
   assert.ok(!checker.isTracking("constructor"));
 });
 
-test("anything else that is stored is no checker", () => {
+test("invalid stored state is not restored as a checker", () => {
   for (const text of ["", "null", "{}", '{"publishers":{}}', '{"publishers":[["p",{}]]}']) assert.equal(parseChecker(text), undefined);
   assert.equal(parseChecker(JSON.stringify(new DeliveryChecker().state)).delivered, 0);
 });

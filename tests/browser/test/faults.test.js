@@ -97,7 +97,7 @@ test("the tour is three presses of Enter, and fits the first screen of a phone",
   await assertAgreement(lab, observer);
 });
 
-test("a flood", async (t) => {
+test("a flood loses and duplicates nothing", async (t) => {
   const { observer, lab } = await scene(t);
   await lab.press("flood");
   assert.match(await lab.judged(), /^2,000 messages were sent .* 0 lost · 0 duplicated$/);
@@ -128,7 +128,7 @@ test("the gateway is killed in a flood", async (t) => {
   await assertAgreement(lab, observer);
 });
 
-test("the page says so when a gateway that keeps nothing was killed", async (t) => {
+test("the page reports the loss when a gateway without durability is killed", async (t) => {
   const { gateway, lab } = await scene(t, { durability: "memory", breaksConnections: true });
   await until("the gateway's boot id", () => lab.boot());
   const participants = [...PUBLISHERS, ...SUBSCRIBERS];

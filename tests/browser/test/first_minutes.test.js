@@ -1,6 +1,4 @@
-/**
- * What somebody meets who has just opened the page: on a phone, after a reload, in a second tab.
- */
+/** Regression tests for a new visitor's first minutes: on a phone, after a reload, and in a second tab. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
@@ -15,7 +13,7 @@ async function scene(t, options) {
   return { gateway, browser };
 }
 
-test("after a reload a publisher had more acknowledged than sent", async (t) => {
+test("after a reload a publisher does not show more acknowledged than sent", async (t) => {
   const { gateway, browser } = await scene(t);
   const lab = await LabPage.open(browser, gateway.origin, "lab-sent");
   await until("a few messages", async () => (await lab.counter("P2", "acked")) > 3);
@@ -29,7 +27,7 @@ test("after a reload a publisher had more acknowledged than sent", async (t) => 
   assert.ok((await lab.counter("P2", "sent")) > before, "what the earlier page sent counts");
 });
 
-test("on a phone the outcome of a press was out of sight", async (t) => {
+test("on a phone the outcome of a button press is visible", async (t) => {
   const { gateway, browser } = await scene(t, { viewport: { width: 390, height: 844 }, breaksConnections: true });
   const lab = await LabPage.open(browser, gateway.origin, "lab-phone");
   await lab.press("cut");
@@ -44,7 +42,7 @@ test("on a phone the outcome of a press was out of sight", async (t) => {
   assert.ok(story.bottom <= button.top, "the story does not lie over the button");
 });
 
-test("a disabled button did not say why", async (t) => {
+test("a disabled button explains why it is disabled", async (t) => {
   const { gateway, browser } = await scene(t);
   const lab = await LabPage.open(browser, gateway.origin, "lab-buttons");
   await lab.aim("S1");
@@ -56,7 +54,7 @@ test("a disabled button did not say why", async (t) => {
   assert.ok(await robbed.isEnabled());
 });
 
-test("the page named another process than the log", async (t) => {
+test("the page and the log name the same process", async (t) => {
   const { gateway, browser } = await scene(t);
   const lab = await LabPage.open(browser, gateway.origin, "lab-process");
   const logged = () => gateway.lines.filter((line) => line.startsWith("{")).map((line) => JSON.parse(line).fields);
@@ -64,7 +62,7 @@ test("the page named another process than the log", async (t) => {
   await until("the process", async () => (await lab.page.textContent("#gateway")).includes(`process ${pid},`));
 });
 
-test("two tabs had one name, and a reload left the room", async (t) => {
+test("two tabs get different names, and a reload stays in the room", async (t) => {
   const { gateway, browser } = await scene(t);
   const user = (page) => page.inputValue("#chat-user");
   const isIn = (page) => page.waitForSelector('.room-state[data-open="true"]');
@@ -79,7 +77,7 @@ test("two tabs had one name, and a reload left the room", async (t) => {
   assert.equal(await user(first), name);
   assert.match(await first.textContent(".room-state"), new RegExp(`${name} in workshop`));
 
-  // A duplicate of the tab has a copy of what it keeps.
+  // A duplicated tab gets a copy of the session storage.
   const kept = await first.evaluate(() => Object.entries(sessionStorage));
   const second = await browser.page();
   await second.addInitScript((entries) => entries.forEach(([key, value]) => sessionStorage.setItem(key, value)), kept);

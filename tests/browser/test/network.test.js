@@ -14,7 +14,7 @@ import { Observer } from "../support/observer.js";
 
 const GROUP = "lab-network";
 
-test("offline and back", async (t) => {
+test("clients resume after the network goes offline and comes back", async (t) => {
   const gateway = await DevGateway.start(t);
   const proxy = await ProxyProcess.start(t).open(gateway);
   const browser = await Browser.launch(gateway, { breaksConnections: true });

@@ -18,7 +18,7 @@ test("a page of another origin gets no token and breaks nothing", async (t) => {
   const server = http.createServer((_, response) => response.setHeader("content-type", "text/html").end("<h1>evil</h1>"));
   await new Promise((resolve) => server.listen(0, "127.0.0.1", resolve));
   t.after(() => server.close());
-  // What the browser says of its tries is no error of ours.
+  // The browser's errors for this page are expected, so they are not collected.
   const foreign = await browser.context.newPage();
   await foreign.goto(`http://127.0.0.1:${server.address().port}/`);
   const ask = (path, body, options) =>
@@ -41,7 +41,7 @@ test("a page of another origin gets no token and breaks nothing", async (t) => {
     ["/demo/restart", {}],
   ];
   for (const [path, body] of asks) {
-    // Asked with a preflight, which is not answered; and without one, which tells the page nothing and does nothing.
+    // With a preflight, the preflight is refused. Without one, the request has no effect and an opaque response.
     const json = { headers: { "content-type": "application/json" } };
     assert.equal(await ask(path, body, json), "refused", path);
     assert.equal(await ask(path, body, { mode: "no-cors" }), "opaque", path);

@@ -1,6 +1,4 @@
-/**
- * Anybody may publish to a room's group: what is not the chat's is ignored.
- */
+/** Anyone can publish to a room's group, so the chat must ignore payloads that are not its own. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
@@ -14,12 +12,12 @@ const { parsePayload, NAME_CHARACTERS_MAX, RECEIPT_IDS_MAX, TEXT_CHARACTERS_MAX 
 const say = { id: "1", from: "ann", text: "x".repeat(TEXT_CHARACTERS_MAX) };
 const receipt = { by: "x".repeat(NAME_CHARACTERS_MAX), ids: Array(RECEIPT_IDS_MAX).fill("1") };
 
-test("the chat's own messages are read, up to their bounds", () => {
+test("chat payloads are parsed, up to their size limits", () => {
   assert.deepEqual(parsePayload({ say, more: 1 }), { say });
   assert.deepEqual(parsePayload({ receipt }), { receipt });
 });
 
-test("anything else is none", () => {
+test("other payloads are ignored", () => {
   const foreign = [undefined, null, 1, "say", [], {}, { say: null }, { say: 1 }, { receipt: null }, { receipt: { by: "ann" } }];
   foreign.push({ say: { ...say, from: 1 } }, { say: { ...say, text: `${say.text}x` } });
   foreign.push({ receipt: { ...receipt, by: `${receipt.by}x` } }, { receipt: { ...receipt, ids: [...receipt.ids, "1"] } });

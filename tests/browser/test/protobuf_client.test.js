@@ -1,6 +1,4 @@
-/**
- * The protobuf client's own promises: its limits, on both sides of them, and how it tells that a session ended.
- */
+/** Tests the protobuf client's limits at their boundaries, and how it reports the end of a session. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
@@ -33,7 +31,7 @@ async function scene(t, options) {
   return { gateway, browser, origin, page, unplug, plug: () => proxy.refuse(0) };
 }
 
-test("as many requests wait as the client keeps, not one more", async (t) => {
+test("the number of pending requests is limited", async (t) => {
   const { page, unplug, plug } = await scene(t);
   await unplug();
   const refused = await page.evaluate(async () => {
@@ -50,7 +48,7 @@ test("as many requests wait as the client keeps, not one more", async (t) => {
   assert.deepEqual(heard, [...Array.from({ length: max }, (_, number) => `${number}`), "after"]);
 });
 
-test("the characters of what waits are bounded", async (t) => {
+test("the total length of pending requests is limited", async (t) => {
   const { page, unplug, plug } = await scene(t);
   await unplug();
   const [failures, kept, max] = await page.evaluate(async () => {
@@ -62,7 +60,7 @@ test("the characters of what waits are bounded", async (t) => {
     const large = "x".repeat(500_000);
     while (REQUEST_CHARACTERS_MAX - kept() > 700_000) waiting.push(client.send("room", text(large)));
     const failures = [];
-    // The first that fits, coming from those that are too long, fills it to the last character.
+    // Shortens the request until it fits, which fills the limit exactly.
     for (let length = Math.floor(((REQUEST_CHARACTERS_MAX - kept()) / 4) * 3); ; length--) {
       const before = kept();
       const sent = client.send("room", text("x".repeat(length)));
@@ -80,7 +78,7 @@ test("the characters of what waits are bounded", async (t) => {
   await page.evaluate(() => Promise.all(waiting));
 });
 
-test("a storage that others have filled takes no request, and is usable when there is room again", async (t) => {
+test("requests fail while storage is full, and succeed again when space is freed", async (t) => {
   const { page } = await scene(t);
   const [refused, heard] = await page.evaluate(async () => {
     let size = 1 << 22;
@@ -100,7 +98,7 @@ test("a storage that others have filled takes no request, and is usable when the
   assert.deepEqual(heard, ["room again"]);
 });
 
-test("a session that the gateway refuses is replaced, and what waited is said to be uncertain", async (t) => {
+test("a refused session is replaced, and its pending requests are reported as uncertain", async (t) => {
   // The certificate is kept, and sessions are not.
   const { gateway, page, unplug, plug } = await scene(t, { durability: "memory" });
   const before = await page.evaluate(() => client.connectionId);
@@ -120,7 +118,7 @@ test("a session that the gateway refuses is replaced, and what waited is said to
   assert.deepEqual(heard, ["in the new session"], "the group was joined again");
 });
 
-test("a page that was loaded again is told what waits, and settles it", async (t) => {
+test("a reloaded page learns of its pending requests and completes them", async (t) => {
   const { browser, origin, page, unplug, plug } = await scene(t);
   const before = await page.evaluate(() => client.connectionId);
   await unplug();
@@ -148,7 +146,7 @@ test("a page that was loaded again is told what waits, and settles it", async (t
   assert.deepEqual(await next.evaluate(() => heard), ["one", "two"]);
 });
 
-test("without locks nobody can tell who owns a session, so none is taken up", async (t) => {
+test("without Web Locks no stored session is resumed, because its owner is unknown", async (t) => {
   const { page } = await scene(t);
   const [before, resumed, after] = await page.evaluate(async () => {
     const other = openClient("tester", { locks: undefined });
@@ -159,7 +157,7 @@ test("without locks nobody can tell who owns a session, so none is taken up", as
   assert.notEqual(after, before);
 });
 
-test("what a stopped client had waiting fails, and its session is over", async (t) => {
+test("stopping a client fails its pending requests and ends its session", async (t) => {
   const { page, unplug, plug } = await scene(t);
   await unplug();
   const [before, failure, kept] = await page.evaluate(async () => {
@@ -180,7 +178,7 @@ test("what a stopped client had waiting fails, and its session is over", async (
   assert.notEqual(after, before);
 });
 
-test("a group that was left sends nothing more", async (t) => {
+test("no messages arrive from a group after leaving it", async (t) => {
   const { page } = await scene(t);
   const heard = await page.evaluate(async () => {
     await client.send("room", text("in"));

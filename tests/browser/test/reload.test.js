@@ -1,6 +1,6 @@
 /**
- * A page that is loaded again: the protobuf client takes its session up, the official client can't; and two tabs
- * never share one session.
+ * After a reload the protobuf client resumes its session, which the official client can't. Two tabs never share a
+ * session.
  */
 import assert from "node:assert/strict";
 import { test } from "node:test";
@@ -42,7 +42,7 @@ test("a reload in the middle of a burst resumes the protobuf sessions", async (t
   assert.match(officialSession, /^a new one/);
   assert.match(session, /^the same/);
   assert.deepEqual([missed, duplicated], ["0", "0"]);
-  // The burst was on its way when the page went.
+  // The burst was in flight when the page unloaded.
   assert.match(unanswered, /^[1-9]\d* sent again, all answered$/);
 
   await lab.settle();

@@ -8,7 +8,7 @@ import { repositoryFile } from "../../sdk/js/support/processes.js";
 import { assertImageWorks } from "../support/chroot.js";
 import { build } from "../support/dockerfile.js";
 
-test("the Dockerfile's steps make an image that works", async (t) => {
+test("the Dockerfile's steps build a working image", async (t) => {
   const folder = repositoryFile("target/operations/dockerfile");
   await rm(folder, { recursive: true, force: true });
   await assertImageWorks(t, await build(t, folder));

@@ -1,6 +1,4 @@
-/**
- * What scripts/package has built: each package is unpacked or installed, and started.
- */
+/** Unpacks or installs each package that scripts/package built, and starts it. */
 import assert from "node:assert/strict";
 import { existsSync, readFileSync } from "node:fs";
 import { cp } from "node:fs/promises";

@@ -67,7 +67,7 @@ export class GatewayContainer extends Container {
     });
   }
 
-  /** One with this configuration file and the key of the tests. */
+  /** Creates a container with this configuration file and the test key. */
   static configured(t, toml, { env, ...rest } = {}) {
     env = { ONCEWIRE_ACCESS_KEY: ACCESS_KEY, ONCEWIRE_CONFIG: "/oncewire.toml", ...env };
     return this.create(t, { env, files: { "/oncewire.toml": toml }, volumes: ["/data"], ...rest });
@@ -83,7 +83,7 @@ export class GatewayContainer extends Container {
     await this.daemon.until("its health check", async () => (await this.health()).code === 0);
   }
 
-  /** SIGTERM, a clean end, and a new start. */
+  /** Sends SIGTERM, expects a clean exit, and starts it again. */
   async restart() {
     const { daemon } = this;
     assert.deepEqual(await daemon.stop(), { code: 0, signal: null }, daemon.lines.slice(-50).join("\n"));

@@ -17,7 +17,7 @@ export function watchReconnects(via) {
   return times;
 }
 
-/** The most of these times in any one second. */
+/** The largest number of these timestamps within any one second. */
 function peakPerSecond(times) {
   let first = 0;
   return times.reduce((peak, time, index) => {

@@ -70,7 +70,7 @@ export class SampleProxy {
     await this.daemon.until("a gateway behind it", async () => (await statusOf(`${this.endpoint}/api/health`)) === 200);
   }
 
-  /** All that it has logged. */
+  /** Returns the proxy's log. */
   async log() {
     return this.daemon.lines.join("\n") + (await readFile(`${this.folder}/log`, "utf8"));
   }

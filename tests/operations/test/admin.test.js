@@ -1,6 +1,4 @@
-/**
- * The admin API of real gateways: who is let in, what it shows, and closing a connection.
- */
+/** The admin API of real gateways: authentication, responses, and closing a connection. */
 import assert from "node:assert/strict";
 import { writeFile } from "node:fs/promises";
 import http from "node:http";
@@ -14,7 +12,7 @@ import { Daemon, run } from "../support/programs.js";
 
 const bearer = (key) => ({ authorization: `Bearer ${key}` });
 
-test("only the admin key in its header opens the API, and only on the admin listener", async (t) => {
+test("the API accepts only the admin key in its header, and only on the admin listener", async (t) => {
   const gateway = await AdminGateway.start(t, { toml: 'allowed_origins = ["*"]\nlog = "trace"' });
   const ada = await gateway.client("ada");
   const one = `hubs/chat/connections/${ada.id}`;
@@ -46,7 +44,7 @@ test("a new key in its file replaces the old one without a restart", async (t) =
   assert.equal((await gateway.ask("overview")).status, 401);
 });
 
-test("a key that protects nothing is refused at the start", async () => {
+test("an ineffective admin key is refused at startup", async () => {
   const serve = ["serve", "--store", "memory", "--listen", "127.0.0.1:0", "--access-key", ACCESS_KEY, "--admin-key"];
   for (const [args, said] of [
     [[...serve, "k".repeat(31), "--admin-listen", "127.0.0.1:0"], /at least 32/],
@@ -60,7 +58,7 @@ test("a key that protects nothing is refused at the start", async () => {
   }
 });
 
-test("dev asks for no key, refuses a name that somebody points at loopback, and keeps its port over a kill", async (t) => {
+test("dev needs no key, refuses DNS rebinding, and keeps its port after a kill", async (t) => {
   const dev = new Daemon(t, binary("oncewire"), ["dev", "--listen", "127.0.0.1:0", "--store", "memory"]);
   const [, page] = await dev.says(/^admin page: +(\S+)/);
   const status = (host) => new Promise((resolve, reject) => {
@@ -72,7 +70,7 @@ test("dev asks for no key, refuses a name that somebody points at loopback, and 
   assert.equal(await status("localhost"), 200);
 });
 
-test("it shows hubs, connections, groups, outboxes, throughput and ended sessions", async (t) => {
+test("the API shows hubs, connections, groups, outboxes, throughput and ended sessions", async (t) => {
   const gateway = await AdminGateway.start(t, { toml: "outbox_messages_max = 10\nhub_shards = 3\nsession_retention_seconds = 3600" });
   const [ada, zoe] = [await gateway.client("Ada L", ["lobby"]), await gateway.client("zoe", ["lobby", HOSTILE])];
   await gateway.client("x".repeat(257), [], "other");
@@ -105,7 +103,7 @@ test("it shows hubs, connections, groups, outboxes, throughput and ended session
   });
 });
 
-test("any gateway of a cluster shows all of it, and closes a connection of another one", async (t) => {
+test("any gateway shows the whole cluster, and can close a connection on another gateway", async (t) => {
   const [one, two] = await AdminGateway.cluster(t, ["one", "two"]);
   const ada = await two.client("ada", ["lobby"]);
   await until("the other gateway's figures", async () => {

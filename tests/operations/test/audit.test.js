@@ -28,7 +28,7 @@ async function authorizationOf(gateway, call) {
   return authorization;
 }
 
-test("each change has a line with who, from where, what and the outcome; questions, sends and strangers have none", async (t) => {
+test("changes are logged with caller, address, operation and outcome; reads, sends and unauthenticated requests are not", async (t) => {
   const gateway = await AdminGateway.start(t, { args: [...JSON_LOG, "--secondary-key", SECONDARY_ACCESS_KEY] });
   const [service, { id }] = [serviceOf(gateway), await gateway.client("ada")];
   await service.group("lobby").addUser("ada");
@@ -50,7 +50,7 @@ test("each change has a line with who, from where, what and the outcome; questio
   ]);
 });
 
-test("sends are logged on request, no line has a payload or a token, and no name forges a line", async (t) => {
+test("sends are logged if enabled, no line has a payload or a token, and names cannot forge a line", async (t) => {
   const gateway = await AdminGateway.start(t, { toml: 'log = "info,oncewire::audit=debug"' });
   const service = serviceOf(gateway);
   await service.sendToAll("a secret payload");
@@ -66,7 +66,7 @@ test("sends are logged on request, no line has a payload or a token, and no name
   assert.doesNotMatch(lines.join(""), /secret|eyJ|[\p{Cc}\p{Cf}]/u);
 });
 
-test("a request that is given up half way leaves a line too", async (t) => {
+test("a request that the caller abandons is still logged", async (t) => {
   const gateway = await AdminGateway.start(t, { toml: "request_timeout_seconds = 1", args: JSON_LOG });
   const authorization = await authorizationOf(gateway, (service) => service.addConnectionsToGroups(["g"], "userId eq 'ada'"));
   const options = { method: "POST", headers: { authorization, "content-type": "application/json" }, agent: false };
@@ -74,7 +74,7 @@ test("a request that is given up half way leaves a line too", async (t) => {
   assert.deepEqual((await audited(gateway)).map(({ action, outcome }) => [action, outcome]), [["add_to_group", "unknown"]]);
 });
 
-test("a copy of the data names the local user who asked for it", async (t) => {
+test("a backup is logged with the local user who requested it", async (t) => {
   const folder = await temporaryFolder(t);
   const [data, copy] = [["--data-dir", `${folder}/data`], `${folder}/copy`];
   const gateway = await AdminGateway.start(t, { args: [...data, "--log-format", "json"] });
@@ -82,7 +82,7 @@ test("a copy of the data names the local user who asked for it", async (t) => {
   assert.deepEqual(await audited(gateway), [{ message: "audit", caller: `uid:${process.getuid()}`, action: "backup", object: copy, outcome: "success" }]);
 });
 
-test("padding pushed a token's real roles out of the line", async (t) => {
+test("padding cannot push a token's real roles out of the audit line", async (t) => {
   const gateway = await AdminGateway.start(t, { args: JSON_LOG });
   const authorization = await authorizationOf(gateway, ({ client }) => client.webPubSub.generateClientToken("chat"));
   const query = `${`role=${"x".repeat(1000)}&`.repeat(60)}role=webpubsub.sendToGroup&group=board`;

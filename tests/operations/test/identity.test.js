@@ -11,7 +11,7 @@ import { binary } from "../../sdk/js/support/processes.js";
 import { AdminGateway } from "../support/admin.js";
 import { run } from "../support/programs.js";
 
-test("without local_auth, each gateway accepts the tokens of the other, and a session outlasts the key that opened it", async (t) => {
+test("without local_auth, gateways accept each other's tokens, and a session outlives the key that opened it", async (t) => {
   const issuer = await Issuer.start();
   const gateways = await AdminGateway.cluster(t, ["a", "b"], `local_auth = false\n${issuer.toml('for = ["rest", "clients"]\nhubs = ["Chat"]')}`);
   for (const { daemon } of gateways) await keysFetched(daemon, issuer);

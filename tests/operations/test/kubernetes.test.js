@@ -88,7 +88,7 @@ test("the chart passes helm's lint, and says which values are wrong", needs("hel
   }
 });
 
-test("the plain manifests are what the chart gives", needs("helm"), async (t) => {
+test("the plain manifests match the chart's output", needs("helm"), async (t) => {
   const folder = await temporaryFolder(t);
   const env = { PATH: `${path.dirname(program("helm"))}:${process.env.PATH}` };
   await run(repositoryFile("deploy/kubernetes/generate"), [folder], { env });

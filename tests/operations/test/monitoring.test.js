@@ -19,7 +19,7 @@ import { Daemon, defer, needs, ownAddress, run, temporaryFolder } from "../suppo
 const sample = (name) => readFileSync(repositoryFile(`deploy/monitoring/${name}`), "utf8");
 const LIBFAKETIME = readdirSync("/usr/lib").map((name) => `/usr/lib/${name}/faketime/libfaketime.so.1`).find(existsSync);
 
-/** Waits until `condition()` is truthy, and returns its value. It asks seldom, because each attempt is work. */
+/** Waits until `condition()` is truthy, and returns its value. Polls slowly, because each attempt is expensive. */
 async function poll(what, condition) {
   for (let attempts = 0; attempts < 300; attempts++) {
     const value = await condition();
@@ -29,14 +29,14 @@ async function poll(what, condition) {
   assert.fail(`timed out: ${what}`);
 }
 
-/** Starts a program that is killed after the test: most of these are in no state to stop in good order. */
+/** Starts a program that is killed after the test, because most of these can't shut down cleanly. */
 function startDoomed(t, [name, ...args], env) {
   const daemon = new Daemon(t, name, args, { env });
   defer(t, () => daemon.stop("SIGKILL"));
   return daemon;
 }
 
-/** `inside` is a command that runs the gateway's own. */
+/** `inside` is a wrapper command that runs the gateway. */
 async function startGateway(t, toml, { inside = [], env } = {}) {
   const [host, config] = [ownAddress(), `${await temporaryFolder(t)}/oncewire.toml`];
   const instance = `${host}:31081`;
@@ -67,7 +67,7 @@ async function startHandler(t, status) {
     user_event_pattern = "*"\nabuse_protection = false\nretry_after_seconds = []`;
 }
 
-/** Returns a function that asks it a query. */
+/** Starts Prometheus, and returns a function that runs a query. */
 async function startPrometheus(t, instances) {
   const [address, folder] = [`${ownAddress()}:31090`, await temporaryFolder(t)];
   const config = sample("prometheus.yml").replace('["127.0.0.1:7081"]', JSON.stringify(instances));
@@ -95,8 +95,8 @@ function ask(client, request) {
 }
 
 /**
- * Each sets a gateway up and returns it with the causes of alerts. A cause runs again and again from the first scrape until
- * its alert fires. A text in its place says why it is skipped.
+ * Each function sets up a gateway and returns it with the causes of its alerts. A cause runs repeatedly from the
+ * first scrape until its alert fires. A string in place of a cause is the reason for skipping it.
  */
 const TROUBLES = {
   // First, because an isolation takes longest to show.
@@ -124,7 +124,7 @@ const TROUBLES = {
     const gateway = await startGateway(t, 'store = "memory"\nconnections_max = 60\nmessage_memory_bytes_max = 4000000');
     const hoarder = await gateway.connect(["g"]);
     for (let more = 0; more < 59; more++) await gateway.connect();
-    // Each is held twice: as it came, and as JSON.
+    // Each message is held twice: in its original form and as JSON.
     for (let sent = 0; sent < 34; sent++) await ask(hoarder, publish("x".repeat(50_000)));
     const { pid } = gateway.daemon.child;
     await run("prlimit", [`--pid=${pid}`, `--nofile=${readdirSync(`/proc/${pid}/fd`).length + 10}`]);
@@ -226,7 +226,7 @@ test("Prometheus with the samples", needs("prometheus", "promtool", "prlimit", "
     return (await query("max_over_time(up[1h]) == 1")).length === instances.length;
   });
 
-  await t.test("each alert fires by its cause", { concurrency: true }, async (t) => {
+  await t.test("each alert fires when its cause occurs", { concurrency: true }, async (t) => {
     const causes = troubles.flatMap(([gateway, causes]) => Object.entries(causes).map((cause) => [...cause, gateway]));
     assert.deepEqual(causes.map(([name]) => name).sort(), sample("alerts.yml").match(/(?<=alert: Oncewire)\w+/g).sort());
     await Promise.all(causes.map(([name, cause, gateway]) =>
@@ -236,7 +236,7 @@ test("Prometheus with the samples", needs("prometheus", "promtool", "prlimit", "
       }))));
   });
 
-  await t.test("a healthy gateway fires none", async () => {
+  await t.test("a healthy gateway fires no alert", async () => {
     const ofThisMachine = ["Down", "AppendsSlow", "DiskAlmostFull"];
     assert.deepEqual((await fired(healthy)).filter((name) => !ofThisMachine.includes(name)), []);
   });

@@ -23,7 +23,7 @@ listener.bind(sys.argv[1])
 print("bound")
 while True: print(listener.recv(4096).decode())`;
 
-test("systemd finds no mistake in the unit, and an exposure of at most 2.0", needs("systemd-analyze"), async (t) => {
+test("systemd-analyze finds no error in the unit, and an exposure of at most 2.0", needs("systemd-analyze"), async (t) => {
   const file = `${await temporaryFolder(t)}/oncewire.service`;
   await writeFile(file, UNIT.replaceAll("/usr/bin/oncewire", binary("oncewire")));
   // An unknown key is only a warning.

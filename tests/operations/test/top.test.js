@@ -12,7 +12,7 @@ import { Daemon, needs, run, temporaryFolder } from "../support/programs.js";
 
 const top = (args, key = ADMIN_KEY) => run(binary("oncewire"), ["top", ...args], { env: { ONCEWIRE_ADMIN_KEY: key }, check: false });
 
-test("without a terminal it prints once, and no name brings a control character along", async (t) => {
+test("without a terminal, top prints once and emits no control characters from names", async (t) => {
   const gateway = await AdminGateway.start(t, { toml: "outbox_messages_max = 10" });
   const ada = await gateway.client("ada\u202e", ["lobby", HOSTILE, "\x1b[2J\x9b\n"]);
   await gateway.client("zoe", [], "other");
@@ -24,7 +24,7 @@ test("without a terminal it prints once, and no name brings a control character 
   assert.doesNotMatch(stdout, /zoe|(?!\n)[\p{Cc}\p{Cf}]/u);
 });
 
-test("its errors say what to do", async (t) => {
+test("top's error messages say how to fix the problem", async (t) => {
   const [gateway, off] = [await AdminGateway.start(t), await AdminGateway.start(t, { key: null })];
   for (const [url, key, code, said] of [
     [gateway.admin, "", 2, /set ONCEWIRE_ADMIN_KEY/],
@@ -39,7 +39,7 @@ test("its errors say what to do", async (t) => {
   }
 });
 
-test("in a terminal it follows the gateway, and puts the terminal back however it ends", needs("tmux"), async (t) => {
+test("in a terminal, top updates live and restores the terminal however it exits", needs("tmux"), async (t) => {
   const gateway = await AdminGateway.start(t);
   const server = ["-u", "-f", "/dev/null", "-S", path.join(await temporaryFolder(t), "tmux")];
   const daemon = new Daemon(t, "tmux", [...server, "-D"]);

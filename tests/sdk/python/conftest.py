@@ -41,13 +41,13 @@ def proxies():
 
 @pytest.fixture
 def proxy(proxies, gateway):
-    """A proxy before the gateway."""
+    """A proxy in front of the gateway."""
     return proxies.open(gateway)
 
 
 @pytest.fixture(params=list(CLIENTS))
 def kind(request):
-    """Which of the two clients a test is about."""
+    """Selects the synchronous or the asynchronous client."""
     return request.param
 
 

@@ -1,28 +1,28 @@
 /**
- * The application behind a gateway's event handlers, as a test plays it: the requests come to a real process
- * (`support/application_process.js`), what it answers is said here.
+ * Controls the application behind a gateway's event handlers. A real process (`support/application_process.js`)
+ * receives the requests, and the test chooses the responses through this module.
  */
 import assert from "node:assert/strict";
 
 import { repositoryFile, startCommand } from "./processes.js";
 import { until, within } from "./waiting.js";
 
-/** Answers to `connect`; `grant` is the body, absent for none. */
+/** A response that accepts a `connect` event. `grant` is the optional body. */
 export const accept = (grant, more) => ({ success: grant === undefined ? [] : [grant], ...more });
 
-/** Answers to a user event; without arguments there is no reply. */
+/** A response to a user event. Without arguments there is no reply. */
 export const reply = (data, dataType, more) => ({ success: [Buffer.isBuffer(data) ? { base64: data.toString("base64") } : data, dataType], ...more });
 
-/** Answers to either: no. */
+/** A response that refuses a `connect` or user event. */
 export const refuse = (code, text, more) => ({ fail: [code, text], ...more });
 
-/** Only the named kinds. */
+/** A filter for events of this kind. */
 export const ofKind = (kind) => (event) => event.kind === kind;
 
 export class Application {
   /**
-   * Starts one for these hubs, to be stopped after the gateway, which would wait for it else. Events of a hub that ends in `!`
-   * are answered at once, and counted.
+   * Starts an application for these hubs. Stop it after the gateway, which would otherwise wait for it. Events of a
+   * hub whose name ends in `!` are answered at once, and counted.
    */
   static async start(...hubs) {
     const application = new Application();
@@ -54,7 +54,7 @@ export class Application {
     `;
   }
 
-  /** Forgets what was, at the beginning of a test: sessions of an earlier one may still be heard of. */
+  /** Clears recorded state at the start of a test. Events from an earlier test's sessions may still arrive. */
   forget() {
     for (const { context } of this.events) this.past.add(context.connectionId);
     this.events.length = 0;
@@ -65,8 +65,8 @@ export class Application {
   }
 
   /**
-   * Says how events of a hub are answered from now on: by default with success. `answer` is an answer, or a function of the
-   * event that gives one, perhaps later.
+   * Sets the response to a hub's events; the default is success. `answer` is a response, or a possibly async
+   * function from the event to a response.
    */
   answer(hub, kind, answer) {
     this.answers[`${hub}/${kind}`] = answer;
@@ -91,7 +91,7 @@ export class Application {
     return this.counted[hub] ?? {};
   }
 
-  /** From now on all events are answered 503, or not any more; `turnedAway` has their headers. */
+  /** Sets whether all events are answered with 503. `turnedAway` collects their headers. */
   setDown(down) {
     this.#say({ down });
   }
@@ -102,7 +102,7 @@ export class Application {
     this.process = undefined;
     child.stdin.end();
     const end = await within("the application's end", ended);
-    // The middleware says so of notes that are not its own.
+    // The middleware logs this for connection state that it did not write.
     const errors = this.errors.filter((line) => !line.startsWith("Unexpected state format"));
     assert.deepEqual([end, errors], [{ code: 0, signal: null }, []], "the application ended badly");
   }
@@ -125,7 +125,7 @@ export class Application {
   }
 }
 
-/** A gate that what comes through waits at until it is opened. */
+/** Blocks callers until it is opened. */
 export class Gate {
   constructor() {
     this.waiting = 0;

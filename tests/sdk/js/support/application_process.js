@@ -1,8 +1,8 @@
 /**
- * An application: Express with the official middleware, in a process of its own. It tells each request in a line of JSON,
- * and answers an event as a later line says: `support/application.js` holds the other end.
+ * An Express application with the official middleware, in its own process. It prints each request as a JSON line,
+ * and reads the response from a later input line. `support/application.js` controls it.
  *
- * The arguments are its hubs. One that ends in `!` is answered at once, and only counted.
+ * The arguments are its hubs. Events of a hub that ends in `!` are answered at once, and only counted.
  */
 import { AsyncLocalStorage } from "node:async_hooks";
 import readline from "node:readline";
@@ -19,7 +19,7 @@ const waiting = new Map();
 const counts = {};
 let lastId = 0;
 
-/** What the middleware does not show: the request and the response as they are on the wire. */
+/** The raw request and response, which the middleware does not expose. */
 const exchange = new AsyncLocalStorage();
 
 function say(line) {
@@ -30,7 +30,7 @@ function encoded(data) {
   return Buffer.isBuffer(data) ? { base64: data.toString("base64") } : data;
 }
 
-/** Tells an event; answers it when told how. */
+/** Reports an event to the test, and responds as the test instructs. */
 function tell(hub, kind, request, response) {
   const { context, ...rest } = request;
   const { http, answer } = exchange.getStore();

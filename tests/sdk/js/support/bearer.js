@@ -1,6 +1,4 @@
-/**
- * What a gateway answers to a token that the test supplies.
- */
+/** Helpers that check the gateway's response to a token that the test supplies. */
 import WebSocket from "ws";
 
 import { until } from "./waiting.js";

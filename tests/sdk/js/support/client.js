@@ -1,5 +1,5 @@
 /**
- * Official clients with the habits that tests need: a fresh token from the official server SDK, all events recorded,
+ * Wraps the official client for tests: it gets a fresh token from the server SDK, records all events, and is
  * stopped after the test.
  */
 import assert from "node:assert/strict";
@@ -16,7 +16,7 @@ export const ALL_GROUPS = ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"];
 /** No retries by the SDK: each of them would take a new ack id unless the caller gave one. */
 export const NO_RETRIES = { messageRetryOptions: { maxRetries: 0 } };
 
-/** A client URL from the official server SDK, for whoever listens at `endpoint`. */
+/** A client URL for `endpoint`, from the official server SDK. */
 export async function clientUrl(endpoint, { hub = "chat", key = ACCESS_KEY, ...claims } = {}) {
   const service = new WebPubSubServiceClient(`Endpoint=${endpoint};AccessKey=${key};Version=1.0;`, hub, {
     allowInsecureConnection: true,
@@ -98,8 +98,8 @@ export class Client {
   }
 
   /**
-   * Repeats a request under the same ack id until it is done: what an application does that wants exactly once.
-   * Returns the last result with the number of tries and the names of the errors that acks carried.
+   * Retries a request with the same ack id until it succeeds, as an application does for exactly-once delivery.
+   * Returns the last result, the number of attempts, and the error names from the acks.
    */
   async persist(request) {
     const errors = [];
@@ -122,7 +122,7 @@ export class Client {
     return this.persist(() => this.send(group, text, { ...options, ackId }));
   }
 
-  /** What was delivered of one group. */
+  /** The texts received from one group. */
   texts(group) {
     return this.messages.filter((message) => message.group === group).map((message) => message.data);
   }

@@ -70,7 +70,7 @@ export class Gateway {
     const [, endpoint] = /^Endpoint=([^;]+);AccessKey=/.exec(this.connectionString) ?? [];
     assert.ok(endpoint, `the connection string of the Azure shape: ${this.connectionString}`);
     const told = new URL(endpoint);
-    // A public URL is told in place of the address that is listened on.
+    // If a public URL is set, the gateway prints it instead of the listen address.
     if (told.hostname === "127.0.0.1") this.port = Number(told.port);
     else await until("where the gateway listens", () => this.port);
     this.endpoint = `${this.secured ? "https" : "http"}://127.0.0.1:${this.port}`;
@@ -87,7 +87,7 @@ export class Gateway {
     return { NODE_EXTRA_CA_CERTS: certificate, SSL_CERT_FILE: certificate };
   }
 
-  /** `host:port`, as a proxy wants it. */
+  /** `host:port`, for use as a proxy target. */
   get address() {
     return `127.0.0.1:${this.port}`;
   }
@@ -108,7 +108,7 @@ export class Gateway {
     assert.deepEqual(broken, [], "the gateway logged errors");
   }
 
-  /** Ends the gateway without any warning. */
+  /** Kills the gateway. */
   async kill() {
     const { child, ended } = this.process;
     this.process = undefined;

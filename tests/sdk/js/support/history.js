@@ -1,6 +1,4 @@
-/**
- * Writes what a test asked for and saw as a history, and lets the independent checker judge it.
- */
+/** Records a test's requests and observations as a history, and validates it with the independent checker. */
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
 import { mkdtemp, rm, writeFile } from "node:fs/promises";
@@ -20,12 +18,12 @@ export class History {
     this.events.push(event);
   }
 
-  /** Everything that had to arrive at these sessions has arrived. */
+  /** Records that these sessions have received all their messages. */
   quiesced(clients) {
     this.push({ event: "quiesced", connections: clients.map((client) => client.connectionId) });
   }
 
-  /** Fails unless the checker finds nothing wrong; returns how often it judged what, by name. */
+  /** Runs the checker and fails on any violation. Returns the number of checks, by name. */
   async judge() {
     const folder = await mkdtemp(path.join(os.tmpdir(), "oncewire-history-"));
     const file = path.join(folder, "history.jsonl");
@@ -41,7 +39,7 @@ export class History {
   }
 }
 
-/** Records one client that keeps one session: what it sees at once, what it asks for through the methods below. */
+/** Records one client with one session. Received events are recorded automatically, requests by the methods below. */
 export class Recorder {
   constructor(history, client, hub) {
     Object.assign(this, { history, client, early: [] });

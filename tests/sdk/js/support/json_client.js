@@ -1,6 +1,6 @@
 /**
- * A client of the JSON subprotocols on the public WebSocket library alone, for what the official one does not show: single
- * frames, the answer to a handshake, a session that is taken up again by hand.
+ * A JSON subprotocol client built directly on `ws`. It exposes what the official client hides: single frames, the
+ * handshake response, and manual resumption.
  */
 import assert from "node:assert/strict";
 
@@ -11,7 +11,7 @@ import { until, within } from "./waiting.js";
 export const JSON_SUBPROTOCOL = "json.webpubsub.azure.v1";
 export const RELIABLE_SUBPROTOCOL = "json.reliable.webpubsub.azure.v1";
 
-/** How a handshake ends that is refused: `{ status, body }`. */
+/** Attempts a handshake that must be refused, and returns `{ status, body }`. */
 export async function refusal(url, offer = [JSON_SUBPROTOCOL], options = {}) {
   const socket = new WebSocket(url, offer, options);
   const answer = new Promise((resolve, reject) => {
@@ -39,7 +39,7 @@ export class JsonClient {
     return client;
   }
 
-  /** What `connected` says, when it has come. */
+  /** Waits for the `connected` frame and returns it. */
   async connected() {
     const isConnected = (frame) => frame.type === "system" && frame.event === "connected";
     return until("connected", () => this.frames.find(isConnected));
@@ -74,13 +74,13 @@ export class JsonClient {
     await until("pongs", () => this.pongs > pongs && this.of("pong").length > frames);
   }
 
-  /** Loses the socket without a word. */
+  /** Drops the socket without a close frame. */
   async lose() {
     this.socket.terminate();
     await this.closed();
   }
 
-  /** Takes the session up again on a new socket, once the gateway can tell whether there is one. */
+  /** Resumes the session on a new socket, and waits until the gateway has shown whether it still exists. */
   async recover() {
     const { connectionId, reconnectionToken } = await this.connected();
     const url = new URL(this.url);

@@ -27,7 +27,7 @@ class Page {
     return found[0].text;
   }
 
-  /** The blocks that need a test and that none has asked for. docs_pages.test.js checks all TOML. */
+  /** The blocks that need a test but have none. docs_pages.test.js checks all TOML. */
   leftOut() {
     const needsTest = ({ excuse, language }) => !excuse && !["text", "toml"].includes(language);
     return this.blocks.filter((one) => needsTest(one) && !this.#taken.has(one)).map(({ text }) => `${this.file}: ${text}`);

@@ -8,7 +8,7 @@ import { fileURLToPath } from "node:url";
 
 const repository = path.resolve(path.dirname(fileURLToPath(import.meta.url)), "../../../..");
 
-/** Where cargo put a binary of the workspace; `ONCEWIRE_BIN_DIR` names another folder. */
+/** The path of a workspace binary. `ONCEWIRE_BIN_DIR` overrides the directory. */
 export function binary(name) {
   const target = process.env.CARGO_TARGET_DIR ?? path.join(repository, "target");
   return path.join(process.env.ONCEWIRE_BIN_DIR ?? path.join(target, "debug"), name);

@@ -1,6 +1,4 @@
-/**
- * A client of the protobuf subprotocols that knows them from the schema alone, on public libraries.
- */
+/** A protobuf subprotocol client, written from the schema alone with public libraries. */
 import assert from "node:assert/strict";
 
 import protobuf from "protobufjs";
@@ -38,14 +36,14 @@ export class ProtobufClient {
     return client;
   }
 
-  /** Loses the socket without a word. */
+  /** Drops the socket without a close frame. */
   async lose() {
     const closed = new Promise((resolve) => this.socket.once("close", resolve));
     this.socket.terminate();
     await within("the end of the socket", closed);
   }
 
-  /** Takes the session up again on a new socket. */
+  /** Resumes the session on a new socket. */
   async recover() {
     const url = new URL(this.url);
     url.searchParams.set("awps_connection_id", this.connected.connectionId);

@@ -9,7 +9,7 @@ import { PATIENCE_MS, within } from "./waiting.js";
 export const UP = "client_to_server";
 export const DOWN = "server_to_client";
 
-/** The ways to end a connection of which the client hears, with or without the server. */
+/** The kinds of cut that the client notices, whether or not the server does. */
 export const CUTS = ["cut_rst", "cut_fin", "client_dies"];
 
 export class ProxyProcess {
@@ -31,7 +31,7 @@ export class ProxyProcess {
     return proxies;
   }
 
-  /** Opens a proxy before `gateway`. */
+  /** Opens a proxy in front of `gateway`. */
   async open(gateway) {
     const { proxy, address } = await this.ask({ do: "open", upstream: gateway.address });
     return new Proxy(this, proxy, address);
@@ -61,7 +61,7 @@ export class Proxy {
     Object.assign(this, { process, proxy, address });
   }
 
-  /** What a client dials instead of the gateway. */
+  /** The endpoint that clients connect to instead of the gateway's. */
   get endpoint() {
     return `http://${this.address}`;
   }
@@ -84,7 +84,7 @@ export class Proxy {
     return this.ask({ do: "random", random });
   }
 
-  /** Strikes all connections now. */
+  /** Injects a fault into all open connections. */
   strike(action) {
     return this.ask({ do: "strike", action });
   }

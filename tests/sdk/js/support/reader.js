@@ -1,6 +1,6 @@
 /**
- * Somebody who reads the documentation and does what it says, in an empty folder. Instead of installing, cargo, npm and pip
- * take what the tests have installed; they fail for packages that the tests don't know.
+ * Simulates a user who follows the documentation in an empty directory. cargo, npm and pip are replaced by stubs
+ * that use the packages installed for the tests, and fail for any other package.
  */
 import assert from "node:assert/strict";
 import { execFile, spawn } from "node:child_process";
@@ -15,16 +15,16 @@ import { page } from "./pages.js";
 import { binary, python, repositoryFile } from "./processes.js";
 import { until, within } from "./waiting.js";
 
-/** The port that the documentation speaks of. The tests take free ones in its place. */
+/** The port in the documentation. The tests replace it with free ones. */
 const DOCUMENTED_PORT = "7080";
 const DOCUMENTED_TLS_PORT = "8443";
 
 export const KEY_OF_DEV = "oncewire-development-key-for-loopback-only";
 
-/** How long a sample may take that downloads and compiles. */
+/** Timeout for a sample that downloads and compiles. */
 export const BUILD_PATIENCE_MS = 900_000;
 
-/** Runs `dev`, and tells how to kill the process that serves. */
+/** Runs `dev`, and returns a way to kill the serving process. */
 export async function dev(reader, more = "") {
   const commands = page("docs/start/install.md").block("sh", "oncewire dev");
   const running = reader.run(commands.replace("oncewire dev", `oncewire dev${more}`));
@@ -44,7 +44,7 @@ export async function freePort() {
 }
 
 export class Reader {
-  /** In an empty folder, which is gone after test `t`. */
+  /** Starts in an empty directory, which is removed after test `t`. */
   static async start(t) {
     const reader = new Reader();
     reader.test = t;
@@ -59,7 +59,7 @@ export class Reader {
     return reader;
   }
 
-  /** Makes a command of a shell script. */
+  /** Installs a shell script as a command. */
   async command(name, script) {
     const file = path.join(this.commands, name);
     await writeFile(file, `#!/bin/sh\nset -eu\n${script}\n`);
@@ -111,7 +111,7 @@ export class Reader {
         if (line === undefined && child.exitCode !== null) assert.fail(`${pattern} in\n${lines.concat(errors).join("\n")}`);
         return line;
       });
-    /** Waits until it has ended well. */
+    /** Waits for a successful exit. */
     const done = async (timeoutMs) => {
       const code = await within(`the end of\n${text}`, ended, timeoutMs);
       assert.equal(code, 0, `${text}\n${lines.concat(errors).join("\n")}`);
@@ -123,12 +123,12 @@ export class Reader {
   }
 }
 
-/** What the documented commands are here. */
+/** The scripts that stand in for the documented commands. */
 function commands(reader) {
   const nodeModules = repositoryFile("tests/sdk/js/node_modules");
   const gateway = binary("oncewire");
   return {
-    // `dev` and `token` have a default, which is taken by whoever else runs tests.
+    // `dev` and `token` have a default port, which other test runs may be using.
     oncewire: `case "$1" in
 dev) export ONCEWIRE_LISTEN=127.0.0.1:${reader.port} ONCEWIRE_TLS_LISTEN=127.0.0.1:${reader.tlsPort} ;;
 client|send|listen) export ONCEWIRE_LISTEN=127.0.0.1:${reader.port} ;;

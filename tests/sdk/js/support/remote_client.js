@@ -1,6 +1,6 @@
 /**
- * An official client in a process of its own, which it is told what to do through: one JSON object in a line, as
- * `support/participant.py` of the Python tests describes them.
+ * An official client in its own process, controlled through JSON lines. `support/participant.py` of the Python
+ * tests describes them.
  */
 import assert from "node:assert/strict";
 import path from "node:path";

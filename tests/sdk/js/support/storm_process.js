@@ -1,10 +1,10 @@
 /**
- * Many reliable sessions of one process, on the public WebSocket library alone. The arguments are a client URL and how many;
- * then each line is a command, answered by one line:
+ * Runs many reliable sessions in one process, directly on `ws`. The arguments are a client URL and the number of
+ * sessions. Each input line is a command, and gets one line in response:
  *
- * * `lose`: loses all sockets without a word
- * * `recover`: takes all sessions up again; answers how many are alive
- * * `close`: closes all sockets, and so ends the sessions
+ * * `lose`: drops all sockets without a close frame
+ * * `recover`: resumes all sessions, and prints how many are alive
+ * * `close`: closes all sockets, which ends the sessions
  */
 import readline from "node:readline";
 
@@ -12,7 +12,7 @@ import WebSocket from "ws";
 
 const [url, count] = process.argv.slice(2);
 const SUBPROTOCOL = "json.reliable.webpubsub.azure.v1";
-/** Handshakes at a time. */
+/** The number of concurrent handshakes. */
 const WIDTH = 200;
 
 async function inParallel(items, work) {

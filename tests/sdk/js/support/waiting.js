@@ -1,18 +1,13 @@
-/**
- * Waiting for conditions. Timeouts are a safety net for noisy machines; no test passes or fails by how long a thing took.
- */
+/** Waits for conditions. Timeouts only guard against hangs: no test depends on timing. */
 import assert from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
 
 export { sleep };
 
-/** How long anything may take before its test gives up. */
+/** The default timeout of a wait. */
 export const PATIENCE_MS = 60_000;
 
-/**
- * Patience is counted in turns of the event loop, so that a machine that stands still for a minute, and the processes
- * under test with it, does not use it up.
- */
+/** Timeouts are counted in timer ticks, so that a stall of the whole machine does not use them up. */
 const TURN_MS = 100;
 
 /** The promise's value, or a failure that says what was awaited. */

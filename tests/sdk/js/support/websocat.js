@@ -1,4 +1,6 @@
-/** As much of websocat as the documentation uses: lines of standard input go out as texts, what comes is printed. */
+/**
+ * The subset of websocat that the documentation uses: sends input lines as text messages, and prints received ones.
+ */
 import readline from "node:readline";
 import { parseArgs } from "node:util";
 

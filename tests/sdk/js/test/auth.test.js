@@ -1,6 +1,4 @@
-/**
- * Access tokens: who gets in, and that everybody else gets a 401 before the upgrade.
- */
+/** Access tokens: valid ones are accepted, and all others get a 401 before the upgrade. */
 import assert from "node:assert/strict";
 import { createRequire } from "node:module";
 import { test } from "node:test";
@@ -34,7 +32,7 @@ test("tokens of the server SDK are accepted, signed with either key", async (t) 
   await Client.connect(t, gateway, { token: { key: SECONDARY_ACCESS_KEY } });
 });
 
-test("the audience is the host that the client dialled, or with a public URL that one", async (t) => {
+test("the audience must be the host that the client dialled, or the public URL if one is set", async (t) => {
   const proxies = ProxyProcess.start(t);
   const dialled = await Gateway.start(t);
   await Client.connect(t, dialled);
@@ -43,7 +41,7 @@ test("the audience is the host that the client dialled, or with a public URL tha
   const gateway = await Gateway.start(t, { toml: 'public_urls = ["https://chat.example.com/wps"]\n' });
   const proxy = await proxies.open(gateway);
   await refused(t, gateway, urlWith(gateway, { aud: `http://${gateway.address}/client/hubs/chat` }));
-  // What a server SDK with the public URL in its connection string makes, by whatever way it comes in.
+  // A server SDK with the public URL in its connection string creates these audiences. They work on any route.
   for (const path of ["/client/hubs/chat", "/wps/client/hubs/chat"]) {
     const url = new URL(await clientUrl("https://chat.example.com/wps"));
     assert.equal(url.pathname, "/wps/client/hubs/chat");
@@ -74,7 +72,7 @@ test("bad tokens get a 401", async (t) => {
   }
 });
 
-test("expiry and not-before are kept with 5 minutes of skew", async (t) => {
+test("expiry and not-before are enforced with 5 minutes of clock skew", async (t) => {
   const gateway = await Gateway.start(t);
   await Client.connect(t, gateway, { url: urlWith(gateway, { exp: now() - 240 }) });
   await Client.connect(t, gateway, { url: urlWith(gateway, { nbf: now() + 240 }) });
@@ -82,7 +80,7 @@ test("expiry and not-before are kept with 5 minutes of skew", async (t) => {
   await refused(t, gateway, urlWith(gateway, { nbf: now() + 360 }));
 });
 
-test("a client whose first token was refused gets in with the next one", async (t) => {
+test("a client whose first token was refused connects with the next one", async (t) => {
   const gateway = await Gateway.start(t);
   const client = await Client.connect(t, gateway, { reconnectRetryOptions: { retryDelayInMs: 1 } });
   // The service forgets the session when it restarts, and the first new tokens are bad.

@@ -1,6 +1,4 @@
-/**
- * Client certificates: who gets through the TLS handshake, and what the `connect` handler is told.
- */
+/** Client certificates: which pass the TLS handshake, and what the `connect` handler receives. */
 import assert from "node:assert/strict";
 import { X509Certificate } from "node:crypto";
 import { once } from "node:events";
@@ -47,20 +45,20 @@ async function resumes(gateway, maxVersion) {
   return isReused();
 }
 
-test("off: no certificate is asked for, and TLS sessions are resumed", async (t) => {
+test("off: no certificate is requested, and TLS sessions are resumed", async (t) => {
   const gateway = await start(t, "off");
   assert.deepEqual(await told(gateway, ann), []);
   assert.equal(await resumes(gateway), true);
 });
 
-test("optional without authorities: the handler gets any certificate, but not one that is only appended", async (t) => {
+test("optional without CAs: the handler gets any certificate, but not one that is only appended", async (t) => {
   const gateway = await start(t, "optional");
   assert.deepEqual(await told(gateway), []);
   assert.deepEqual(await told(gateway, { ...stranger, cert: stranger.cert + ann.cert }), only(stranger));
 });
 
 for (const mode of ["optional", "required"]) {
-  test(`${mode} with authorities: only their client certificates pass, on every connection`, async (t) => {
+  test(`${mode} with CAs: only certificates that they issued are accepted, on every connection`, async (t) => {
     const gateway = await start(t, mode, authority.file);
     const intermediate = certificate("intermediate", { by: authority, isAuthority: true });
     const bob = certificate("bob", { by: intermediate });
@@ -77,7 +75,7 @@ for (const mode of ["optional", "required"]) {
   });
 }
 
-test("a changed file of authorities is used without a restart, and a broken one is not", async (t) => {
+test("a changed CA file is loaded without a restart, and an invalid one is ignored", async (t) => {
   const old = certificate("old", { isAuthority: true });
   const bob = certificate("bob", { by: old });
   const gateway = await start(t, "required", old.file);

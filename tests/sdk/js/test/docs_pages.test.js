@@ -62,7 +62,7 @@ test("the summary lists each page", () => {
   assert.deepEqual(listed.toSorted(), pages.map(({ file }) => file).toSorted());
 });
 
-test("no code block hides from the tests by its indentation or its fence", () => {
+test("no code block escapes testing through its indentation or fence", () => {
   assert.deepEqual(pages.filter(({ prose }) => /```|~~~/.test(prose)).map(({ file }) => file), []);
 });
 
@@ -78,7 +78,7 @@ test("each TOML block is a valid configuration", async (t) => {
   }
 });
 
-test("the references of configuration and command line are what the code gives", async () => {
+test("the configuration and command line references match the generated output", async () => {
   await promisify(execFile)(process.execPath, [repositoryFile("docs/reference/generate.mjs"), "--check"]);
 });
 

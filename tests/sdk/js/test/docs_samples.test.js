@@ -32,7 +32,7 @@ const HANDLERS = page("docs/event-handlers.md");
 const DEPLOY = page("docs/operations/deploy.md");
 const TLS = page("docs/operations/tls.md");
 
-/** Somebody who has installed and pasted the clients and servers of both languages. */
+/** Sets up a reader who has installed the SDKs and pasted the clients and servers of both languages. */
 async function withPrograms(t) {
   const reader = await Reader.start(t);
   await reader.run(JAVASCRIPT.block("sh", "npm install")).done();
@@ -61,14 +61,14 @@ const CLIENTS = {
   Python: () => PYTHON.block("sh", "python client.py", "token --hub"),
 };
 
-/** What a client has printed; that of Python in the order of the sequence ids that it prints first. */
+/** A client's output. Python's is sorted by the sequence id at the start of each line. */
 function printed(language, { lines }) {
   if (language !== "Python") return lines;
   const parts = lines.map((line) => /^(\d+) (.*)$/.exec(line));
   return parts.sort(([, a], [, b]) => Number(a) - Number(b)).map(([, , text]) => text);
 }
 
-/** What it has said of itself: the SDK of Python says more on standard error. */
+/** A client's own status messages, without the Python SDK's other output on standard error. */
 function said({ errors }) {
   return errors.filter((line) => /^(a new session|not sent)/.test(line));
 }
@@ -104,7 +104,7 @@ for (const [language, command] of Object.entries(CLIENTS)) {
     assert.deepEqual(said(client), [], "all of it was one session");
   });
 
-  test(`the ${language} client says that its session is a new one, and goes on in it`, async (t) => {
+  test(`the ${language} client reports a new session and continues in it`, async (t) => {
     const { reader, client } = await withClientAlone(t, command());
     await rm(path.join(reader.folder, "data"), { recursive: true });
     await dev(reader);
@@ -114,7 +114,7 @@ for (const [language, command] of Object.entries(CLIENTS)) {
     assert.deepEqual(said(client), ["a new session: what was published while there was none is missing"]);
   });
 
-  test(`the ${language} client refuses a line that would end its session again and again, and sends the longest good one`, async (t) => {
+  test(`the ${language} client rejects a line that would repeatedly end its session, and sends the longest valid one`, async (t) => {
     const reader = await withPrograms(t);
     await dev(reader);
     const client = reader.run(command());
@@ -125,7 +125,7 @@ for (const [language, command] of Object.entries(CLIENTS)) {
     assert.deepEqual(printed(language, client), [`lobby ${longest}`, "lobby after"]);
   });
 
-  test(`the ${language} client ends with its input, also while the gateway is away`, async (t) => {
+  test(`the ${language} client exits at the end of its input, even while the gateway is down`, async (t) => {
     const { client } = await withClientAlone(t, command());
     client.child.stdin.end();
     assert.equal(await within("the client's end", client.ended), 0, client.errors.join("\n"));
@@ -152,7 +152,7 @@ test("calls of the JavaScript guide's publish() that overlap keep their order ov
   assert.deepEqual(client.lines, ["first", ...lines].map((text) => `lobby ${text}`));
 });
 
-test("the commands that dev prints go on when the gateway is killed, and nothing is missing or comes twice", async (t) => {
+test("the commands that dev prints survive a gateway kill without loss or duplicates", async (t) => {
   const reader = await Reader.start(t);
   const gateway = await dev(reader);
   const listener = reader.runPrinted(await gateway.printed(/ listen lobby/));
@@ -180,7 +180,7 @@ test("the guide to the command line", async (t) => {
   await reader.run(guide.block("sh", "oncewire man"), { env: { HOME: reader.home } }).done();
 });
 
-test("the key that serve is given stays the same from start to start", async (t) => {
+test("the key given to serve stays the same across restarts", async (t) => {
   const reader = await Reader.start(t);
   const random = 'console.log(require("node:crypto").randomBytes(48).toString("base64"))';
   await reader.substitute("openssl", `exec "${process.execPath}" -e '${random}'`);
@@ -197,7 +197,7 @@ test("the key that serve is given stays the same from start to start", async (t)
   assert.match(url, /^wss:\/\/chat\.example\.com\/client\/hubs\/chat\?access_token=/);
 });
 
-test("a raw client publishes what it is given", async (t) => {
+test("a raw client publishes its input", async (t) => {
   const reader = await Reader.start(t);
   const gateway = await dev(reader);
   const client = reader.run(PROTOCOLS.block("sh", "webpubsub_mode"));
@@ -208,7 +208,7 @@ test("a raw client publishes what it is given", async (t) => {
   await client.printed(/^of the server$/);
 });
 
-test("the frames to paste get the answers that the page shows", async (t) => {
+test("the sample frames get the documented responses", async (t) => {
   const reader = await Reader.start(t);
   await dev(reader);
   const client = reader.run(PROTOCOLS.block("sh", "--protocol"));
@@ -233,7 +233,7 @@ test("a REST request without an SDK reaches a client", async (t) => {
   await client.printed(/^hello over REST$/);
 });
 
-test("a copy is made while the gateway runs", async (t) => {
+test("a backup is created while the gateway runs", async (t) => {
   const reader = await Reader.start(t);
   const gateway = await dev(reader);
   const service = new WebPubSubServiceClient(gateway.connectionString, "chat", { allowInsecureConnection: true });
@@ -243,7 +243,7 @@ test("a copy is made while the gateway runs", async (t) => {
   assert.match(told.at(-1), /backed up to .*backups\/monday/);
 });
 
-test("clients and servers trust the certificate of dev --tls, and serve takes one of its own", async (t) => {
+test("clients and servers trust the certificate of dev --tls, and serve accepts a supplied certificate", async (t) => {
   const reader = await withPrograms(t);
   const gateway = await dev(reader, " --tls");
   for (const tool of ["keytool", "curl"]) await reader.substitute(tool, ":");
@@ -267,7 +267,7 @@ test("clients and servers trust the certificate of dev --tls, and serve takes on
   assert.match(await serving.printed(/^(connection string|ready): /), /https:\/\/127\.0\.0\.1:/);
 });
 
-test("the file with settings is one, with a key put in", async (t) => {
+test("the sample settings file is valid once a key is filled in", async (t) => {
   const reader = await Reader.start(t);
   const settings = DEPLOY.block("toml", "access_key").replaceAll("…", "a-key-of-these-tests-0123456789abcdef");
   await reader.paste("oncewire.toml", settings);
@@ -292,7 +292,7 @@ test("a server sends with the token of an identity provider", async (t) => {
   assert.match(url, /^wss:.*access_token=ey/);
 });
 
-test("a request with the two headers is executed once", async (t) => {
+test("a request with the two repeatability headers is executed once", async (t) => {
   const gateway = await Gateway.start(t);
   const lines = REST.block("http", "Repeatability-Request-ID").trim().split("\n");
   const customHeaders = Object.fromEntries(lines.map((line) => line.split(": ")));
@@ -309,7 +309,7 @@ test("a request with the two headers is executed once", async (t) => {
   assert.deepEqual(statuses.slice(-2), ["202 accepted", "202 accepted"]);
 });
 
-test("the commands of the repository are there", async () => {
+test("the documented repository commands exist", async () => {
   const { stdout } = await promisify(execFile)(repositoryFile(README.block("sh", "tests/run").trim()), ["--list"]);
   assert.match(stdout, /^sdk-js$/m);
   // events_example.test.js runs what these two run, on ports that are free.
@@ -319,7 +319,7 @@ test("the commands of the repository are there", async () => {
   assert.deepEqual(example.scripts, { start: "node server.js", chat: "node client.js" });
 });
 
-test("no code is left out; docs/architecture/testing.md has the rules", () => {
+test("every code block is tested; docs/architecture/testing.md has the rules", () => {
   // tests/sdk/go and tests/sdk/java check the same for their pages.
   const elsewhere = [page("docs/start/go.md"), page("docs/start/java.md")];
   assert.deepEqual(pages.filter((one) => !elsewhere.includes(one)).flatMap((one) => one.leftOut()), []);

@@ -1,6 +1,6 @@
 /**
- * The application's say in who may begin a session, and as what: `connect`, asked of a real Express with the official
- * middleware. The numbers in the names are the points of the event checklist that a test covers.
+ * The `connect` event, with which the application accepts and configures sessions. Uses Express with the official
+ * middleware. Numbers in test titles refer to the event checklist.
  */
 import assert from "node:assert/strict";
 import { createHmac } from "node:crypto";
@@ -68,7 +68,7 @@ async function groupsOf(client, ...groups) {
   return client.messages.slice(before).map(({ group }) => group);
 }
 
-test("the handler learns what the client brings, but not its token (1)", async (t) => {
+test("the handler receives the client's connection details, but not its token (1)", async (t) => {
   const claims = { sub: "ann", role: ["r1", "r2"], tenant: "t", level: 7, admin: true, "webpubsub.group": "g" };
   const url = urlWith(claims, { room: "7", Access_Token: "other" });
   url.searchParams.append("room", "8");
@@ -115,7 +115,7 @@ test("the handler learns what the client brings, but not its token (1)", async (
   assert.match(sent["content-type"], /^application\/json/);
 });
 
-test("what was accepted as it is begins as its token says (2)", async (t) => {
+test("a session accepted without changes gets the settings of its token (2)", async (t) => {
   const client = await connectGranted(t, undefined);
   assert.equal(client.connections[0].userId, "ann");
   assert.deepEqual(await groupsOf(client, "token", "other"), ["token"]);
@@ -127,14 +127,14 @@ test("what was accepted as it is begins as its token says (2)", async (t) => {
   assert.equal("ce-connectionstate" in connected.wire, false);
 });
 
-test("null leaves everything as it is (6)", async (t) => {
+test("null fields in the response change nothing (6)", async (t) => {
   const client = await connectGranted(t, { userId: null, roles: null, groups: null, subprotocol: null, more: 1 });
   assert.equal(client.connections[0].userId, "ann");
   assert.deepEqual(await groupsOf(client, "token"), ["token"]);
   assert.ok(await mayPublish(client, "any"));
 });
 
-test("user, roles, groups and state are what the handler says (6, 11)", async (t) => {
+test("the handler sets user, roles, groups and state (6, 11)", async (t) => {
   application.answer("chat", "connect", accept(
     { userId: "bob", roles: ["webpubsub.sendToGroup.a"], groups: ["x", "y"] },
     { state: { room: "x", n: 1 } },
@@ -148,7 +148,7 @@ test("user, roles, groups and state are what the handler says (6, 11)", async (t
   assert.equal(connected.context.userId, "bob");
 });
 
-test("an empty user is none, no roles are none, and no groups are the token's (6)", async (t) => {
+test("an empty user or role list clears it, and an empty group list keeps the token's groups (6)", async (t) => {
   const client = await connectGranted(t, { userId: "", roles: [], groups: [] });
   assert.ok(!client.connections[0].userId);
   assert.equal(await mayPublish(client, "any"), false);
@@ -157,7 +157,7 @@ test("an empty user is none, no roles are none, and no groups are the token's (6
   assert.equal("ce-userid" in connected.wire, false);
 });
 
-test("a refusal has the handler's status and none of its words, and nothing follows (2, 7)", async (t) => {
+test("a refusal has the handler's status but not its body, and no further events follow (2, 7)", async (t) => {
   for (const status of [400, 401, 403, 404, 429, 503]) {
     application.answer("chat", "connect", refuse(status, "the secret reason"));
     const answer = await refusal(urlWith({ sub: "ann" }));
@@ -172,7 +172,7 @@ test("a refusal has the handler's status and none of its words, and nothing foll
   assert.equal(application.of("chat").length, 6 + 3, "nothing of those that were refused");
 });
 
-test("an answer that is not valid is refused with 500", async () => {
+test("an invalid handler response refuses the client with 500", async () => {
   const invalid = [
     { groups: [" "] },
     { groups: [null] },
@@ -190,19 +190,19 @@ test("an answer that is not valid is refused with 500", async () => {
   }
 });
 
-test("a handler that can't be reached refuses with 500", async () => {
+test("an unreachable handler refuses the client with 500", async () => {
   const url = await clientUrl(gateway.endpoint, { hub: "dead" });
   assert.equal((await refusal(url)).status, 500);
 });
 
-test("a bad token and bad parameters come before the handler", async () => {
+test("a bad token or bad parameters are refused before the handler is called", async () => {
   assert.equal((await refusal(urlWith({ exp: 1 }))).status, 401);
   assert.equal((await refusal(urlWith({ sub: "ann" }, { webpubsub_mode: "nonsense" }))).status, 400);
   assert.equal((await refusal(urlWith({ sub: "a\r\nce-hub: other" }))).status, 401, "it could not stand in a header (16)");
   assert.equal(application.of("chat").length, 0);
 });
 
-test("a user in any script reaches the handler as UTF-8 (16)", async (t) => {
+test("a non-ASCII user id reaches the handler as UTF-8 (16)", async (t) => {
   const client = await JsonClient.connect(t, urlWith({ sub: "Åse 王" }));
   assert.equal((await client.connected()).userId, "Åse 王");
   const [connect] = await application.seen("chat", 1, "connect");
@@ -222,7 +222,7 @@ test("the handler chooses the subprotocol", async (t) => {
   await application.seen("chat", 3, "connected");
 });
 
-test("a subprotocol of the application's own makes a raw client", async (t) => {
+test("a custom subprotocol makes the client a raw client", async (t) => {
   application.answer("chat", "connect", accept({ subprotocol: "mine" }));
   application.answer("chat", "user", reply("back", "text"));
   const client = await RawClient.connect(t, gateway, undefined, { userId: "ann" }, ["other", "mine"]);
@@ -236,7 +236,7 @@ test("a subprotocol of the application's own makes a raw client", async (t) => {
   assert.deepEqual([message.context.eventName, message.data], ["message", "there"]);
 });
 
-test("a client without a token is asked about where the hub lets it in", async (t) => {
+test("a client without a token reaches the handler if the hub allows anonymous clients", async (t) => {
   application.answer("open", "connect", accept({ userId: "guest-7", roles: ALL_GROUPS }));
   const url = `${gateway.endpoint.replace("http", "ws")}/client/hubs/open`;
   const client = await Client.connect(t, gateway, { url, protocol: WebPubSubJsonProtocol() });
@@ -245,7 +245,7 @@ test("a client without a token is asked about where the hub lets it in", async (
   assert.deepEqual(connect.claims, {});
 });
 
-test("a slow handler holds up nobody else", async (t) => {
+test("a slow handler does not delay other clients", async (t) => {
   const gate = new Gate();
   application.answer("chat", "connect", async ({ context }) => {
     if (context.userId === "slow") await gate.pass();
@@ -261,7 +261,7 @@ test("a slow handler holds up nobody else", async (t) => {
   await starting;
 });
 
-test("a client that was accepted after it had left is told to be over, once", async (t) => {
+test("a client that is accepted after it has left causes one disconnected event", async (t) => {
   const gate = new Gate();
   application.answer("chat", "connect", () => gate.pass().then(() => accept(undefined, { state: { n: 1 } })));
   const socket = new WebSocket(urlWith({ sub: "ann" }));

@@ -33,7 +33,7 @@ function run(t, script, args, env) {
   return { ...started, lines, printed };
 }
 
-test("two people chat, also across a crash, and one who may not come in does not", async (t) => {
+test("two users chat, even across a crash, and an unauthorized user is refused", async (t) => {
   const port = await freePort();
   const configured = await readFile(repositoryFile(`${folder}/oncewire.toml`), "utf8");
   assert.match(configured, /127\.0\.0\.1:3000\//);
@@ -57,7 +57,7 @@ test("two people chat, also across a crash, and one who may not come in does not
   assert.deepEqual(ann.lines, ["you are in lobby", "ann: hello", "(that was number 1)", "ann: still there?", "(that was number 2)", "bob: yes"]);
   assert.deepEqual(carol.lines, ["you are in attic"]);
 
-  // The server has published it, and may not have got to answer when the gateway is gone.
+  // The server has published the message, but may not have responded before the gateway is killed.
   ann.child.stdin.write("boom\n");
   await bob.printed("ann: boom");
   await gateway.kill();

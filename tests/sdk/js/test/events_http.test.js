@@ -1,6 +1,6 @@
 /**
- * The gateway as an HTTP client of the application: validation, attempts, redirects, a handler that is gone, a changed
- * configuration. The numbers in the names are the points of the event checklist that a test covers.
+ * The gateway as an HTTP client of the application: validation, retries, redirects, unreachable handlers and
+ * configuration changes. Numbers in test titles refer to the event checklist.
  */
 import assert from "node:assert/strict";
 import { writeFile } from "node:fs/promises";
@@ -89,7 +89,7 @@ test("a redirect is a failure, and not followed", async (t) => {
   assert.deepEqual([other.events, other.preflights], [[], []]);
 });
 
-test("a changed configuration holds for what comes, not for what is under way; an invalid one not at all (17)", async (t) => {
+test("a changed configuration applies to new events but not those in flight, and an invalid one is ignored (17)", async (t) => {
   const file = path.join(gateway.folder, "oncewire.toml");
   const gate = new Gate();
   application.answer("moved", "user", ({ data }) => (data === "under way" ? gate.pass().then(() => reply("old", "text")) : reply()));
@@ -116,7 +116,7 @@ test("a changed configuration holds for what comes, not for what is under way; a
   assert.equal(application.of("moved").length, before);
 });
 
-test("a handler that is gone fails its events alone, until it is back", async (t) => {
+test("an unreachable handler fails only its own events, until it is back", async (t) => {
   const gone = await Application.start("gone");
   t.after(() => gone.stop());
   const file = path.join(gateway.folder, "oncewire.toml");

@@ -1,6 +1,6 @@
 /**
- * What the application hears of a session's life: one beginning and one end, whatever becomes of its sockets and of the
- * gateway. The numbers in the names are the points of the event checklist that a test covers.
+ * Lifecycle events: the application gets one start and one end per session, whatever happens to its sockets and the
+ * gateway. Numbers in test titles refer to the event checklist.
  */
 import assert from "node:assert/strict";
 import { after, beforeEach, test } from "node:test";
@@ -48,7 +48,7 @@ function send(client, ackId, data = "x") {
   return client.ack(ackId);
 }
 
-test("a drop that is recovered tells the application nothing, and its notes stay (10, 11)", async (t) => {
+test("a recovered connection causes no event and keeps its state (10, 11)", async (t) => {
   application.answer("chat", "connect", accept(undefined, { state: { n: 1 } }));
   const client = await connectJson(t);
   for (let round = 1; round <= 3; round++) {
@@ -62,7 +62,7 @@ test("a drop that is recovered tells the application nothing, and its notes stay
   assert.deepEqual(heardOf(client.connectionId), ["connect", "connected", "user", "user", "user", "disconnected"]);
 });
 
-test("an event that is being handled when the socket is lost goes on, and its reply is there after the recovery", async (t) => {
+test("an event in flight survives the loss of the socket, and its reply arrives after the recovery", async (t) => {
   const gate = new Gate();
   application.answer("chat", "user", () => gate.pass().then(() => reply("done", "text")));
   const client = await connectJson(t);
@@ -78,7 +78,7 @@ test("an event that is being handled when the socket is lost goes on, and its re
   assert.deepEqual(application.cancelled, []);
 });
 
-test("an event of a raw client that has gone is handled to its end, and its session does not wait for that", async (t) => {
+test("an event of a disconnected raw client completes, without delaying the end of its session", async (t) => {
   const gate = new Gate();
   t.after(() => gate.open());
   application.answer("chat", "user", () => gate.pass());
@@ -90,7 +90,7 @@ test("an event of a raw client that has gone is handled to its end, and its sess
   assert.deepEqual(application.cancelled, []);
 });
 
-test("a session that nobody comes back to has one end (10)", async (t) => {
+test("an expired session causes one disconnected event (10)", async (t) => {
   const client = await connectJson(t, undefined, "brief");
   await client.lose();
   const [disconnected] = await application.seen("brief", 1, "disconnected");
@@ -100,7 +100,7 @@ test("a session that nobody comes back to has one end (10)", async (t) => {
   assert.deepEqual(heardOf(client.connectionId), ["connect", "connected", "disconnected"]);
 });
 
-test("a socket of an unreliable or raw client takes the session with it (10)", async (t) => {
+test("the session of an unreliable or raw client ends with its socket (10)", async (t) => {
   const plain = await connectJson(t, [JSON_SUBPROTOCOL]);
   await plain.lose();
   await application.seen("chat", 1, "disconnected");
@@ -111,7 +111,7 @@ test("a socket of an unreliable or raw client takes the session with it (10)", a
   assert.equal(application.of("chat").length, 6);
 });
 
-test("a close with 1000 is an end, with another code it is a drop (10)", async (t) => {
+test("close code 1000 ends the session, and other codes leave it resumable (10)", async (t) => {
   const client = await connectJson(t);
   await client.close(4000);
   await client.recover();
@@ -121,7 +121,7 @@ test("a close with 1000 is an end, with another code it is a drop (10)", async (
   assert.deepEqual(heardOf(client.connectionId), ["connect", "connected", "disconnected"]);
 });
 
-test("the application's own close is an end, with its reason, whether anybody is attached or not (10)", async (t) => {
+test("a close by the application ends the session with its reason, with or without a socket (10)", async (t) => {
   const service = serviceOf(gateway);
   for (const isDetached of [false, true]) {
     const client = await connectJson(t);
@@ -137,7 +137,7 @@ test("the application's own close is an end, with its reason, whether anybody is
   }
 });
 
-test("a shutdown that the sessions survive is no end; one that they don't survive is", async (t) => {
+test("a shutdown causes disconnected events only if the sessions do not survive it", async (t) => {
   const client = await connectJson(t);
   const plain = await connectJson(t, [JSON_SUBPROTOCOL]);
   await application.seen("chat", 2, "connected");
@@ -154,7 +154,7 @@ test("a shutdown that the sessions survive is no end; one that they don't surviv
   assert.equal(new Set(ids).size, 1);
 });
 
-test("a gateway that is killed during a call: the event is handled again, under the same id", async (t) => {
+test("after a gateway is killed during a call, the event is delivered again with the same id", async (t) => {
   const gate = new Gate();
   application.answer("chat", "connect", accept(undefined, { state: { n: 1 } }));
   application.answer("chat", "user", async () => {
@@ -176,7 +176,7 @@ test("a gateway that is killed during a call: the event is handled again, under 
   assert.equal(client.connections.length, 1);
 });
 
-test("a gateway that is killed once the handler has answered: one reply, and every call under one id", async (t) => {
+test("after a gateway is killed following the handler's response, there is one reply and all calls have one id", async (t) => {
   const ROUNDS = 4;
   const client = await Client.connect(t, gateway, NO_RETRIES);
   const handled = new Set();
@@ -200,13 +200,13 @@ test("a gateway that is killed once the handler has answered: one reply, and eve
     assert.ok(ids.length >= 1);
     assert.equal(new Set(ids).size, 1);
   }
-  // What the handler noted with the reply that counted is what it is told next.
+  // The next event carries the state that the handler set with the accepted reply.
   assert.equal(application.of("chat", "user").at(-1).context.states.last, `${ROUNDS}`);
   assert.equal(client.connections.length, 1);
   assert.deepEqual(heardOf(client.connectionId).filter((kind) => kind !== "user"), ["connect", "connected"]);
 });
 
-test("an end that could not be told yet is told after a crash, under one id", async (t) => {
+test("an undelivered disconnected event is delivered after a crash, with the same id", async (t) => {
   const client = await connectJson(t);
   application.setDown(true);
   await client.close();
@@ -218,7 +218,7 @@ test("an end that could not be told yet is told after a crash, under one id", as
   assert.equal(disconnected.context.connectionId, client.connectionId);
   const attempts = application.turnedAway.filter((wire) => wire["ce-connectionid"] === client.connectionId);
   assert.deepEqual([...new Set(attempts.map((wire) => wire["ce-id"]))], [disconnected.wire["ce-id"]]);
-  // It is not told once more after a start that follows on an end in good order.
+  // The event is not delivered again after a graceful restart.
   await gateway.stop();
   await gateway.launch();
   const next = await Client.connect(t, gateway);
@@ -226,7 +226,7 @@ test("an end that could not be told yet is told after a crash, under one id", as
   assert.deepEqual(heardOf(client.connectionId), ["connect", "connected", "disconnected"]);
 });
 
-test("5,000 sessions come back, and the application is not asked once", async (t) => {
+test("5,000 sessions resume without a call to the application", async (t) => {
   const SESSIONS = 5_000;
   const url = await clientUrl(gateway.endpoint, { hub: "storm" });
   const lines = [];

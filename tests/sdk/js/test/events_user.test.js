@@ -1,6 +1,6 @@
 /**
- * User events, handled by a real Express with the official middleware: what goes there and comes back, in what order, and
- * what becomes of an event that fails. The numbers in the names are the points of the event checklist that a test covers.
+ * User events, handled by Express with the official middleware: payloads, replies, ordering and failures. Numbers
+ * in test titles refer to the event checklist.
  */
 import assert from "node:assert/strict";
 import { after, beforeEach, test } from "node:test";
@@ -62,7 +62,7 @@ function failedWith(name, text) {
 const PROTOCOLS = { reliable: undefined, plain: WebPubSubJsonProtocol() };
 
 for (const [kind, protocol] of Object.entries(PROTOCOLS)) {
-  test(`${kind}: every type goes there and comes back, the reply before the ack (2, 8)`, async (t) => {
+  test(`${kind}: every data type makes the round trip, and the reply precedes the ack (2, 8)`, async (t) => {
     const client = await connect(t, { protocol, token: { userId: "ann" } });
     const bytes = Buffer.from([0, 1, 255]);
     const there = [["text", "héllo", "text/plain"], ["json", { n: [1, null] }, "application/json"], ["binary", bytes, "application/octet-stream"]];
@@ -101,7 +101,7 @@ for (const [kind, protocol] of Object.entries(PROTOCOLS)) {
     assert.equal((await application.seen("chat", 5, "user")).length, 5);
   });
 
-  test(`${kind}: a failed event may be sent again under its ack id, one that succeeded is not handled twice (8)`, async (t) => {
+  test(`${kind}: a failed event can be retried with its ack id, and a successful one is not handled twice (8)`, async (t) => {
     const client = await connect(t, { protocol });
     const again = () => client.event("e", "x", { ackId: 7 });
     for (const status of [400, 403, 404, 429, 500, 503]) {
@@ -122,7 +122,7 @@ for (const [kind, protocol] of Object.entries(PROTOCOLS)) {
   });
 }
 
-test("an ack id that is being handled is waited for (8)", async (t) => {
+test("a duplicate of an event in flight waits for its result (8)", async (t) => {
   const gate = new Gate();
   application.answer("chat", "user", () => gate.pass().then(() => reply("done", "text")));
   const client = await connectJson(t);
@@ -141,7 +141,7 @@ test("an ack id that is being handled is waited for (8)", async (t) => {
   assert.equal(client.of("message").length, 1);
 });
 
-test("an ack id is waited for whose event then fails: the next one is handled (8)", async (t) => {
+test("a waiting duplicate is handled if the original event fails (8)", async (t) => {
   const gate = new Gate();
   application.answer("chat", "user", async () => {
     await gate.pass();
@@ -193,7 +193,7 @@ test("a slow handler: requests wait in order, pings and sequence acks do not (9)
   assert.deepEqual(handled, ["1", "another client's is handled", "3", "5"]);
 });
 
-test("more requests than may wait: reading stops, and all are handled in order (9)", async (t) => {
+test("when the request queue is full, reading pauses and all requests are handled in order (9)", async (t) => {
   const EVENTS = 1_500;
   const gate = new Gate();
   application.answer("chat", "user", () => gate.pass());
@@ -207,7 +207,7 @@ test("more requests than may wait: reading stops, and all are handled in order (
   assert.deepEqual(application.of("chat", "user").map(({ data }) => Number(data)), numbers);
 });
 
-test("20,000 deliveries to a client whose handler takes its time: nothing overflows (9)", async (t) => {
+test("20,000 deliveries to a client with a slow handler overflow nothing (9)", async (t) => {
   const MESSAGES = 20_000;
   const gate = new Gate();
   application.answer("chat", "user", () => gate.pass().then(() => reply("at last", "text")));
@@ -226,7 +226,7 @@ test("20,000 deliveries to a client whose handler takes its time: nothing overfl
   assert.deepEqual([client.connections.length, client.disconnections], [1, 0]);
 });
 
-test("a handler with as many events as it may have: further ones fail at once, and say why", async (t) => {
+test("at a handler's concurrency limit, further events fail at once with the reason", async (t) => {
   const gate = new Gate();
   application.answer("busy", "user", () => gate.pass().then(() => reply()));
   const token = { hub: "busy" };
@@ -234,7 +234,7 @@ test("a handler with as many events as it may have: further ones fail at once, a
   await application.seen("busy", 3, "connected");
   const running = clients.slice(0, 2).map((client) => client.event("e", "x", { ackId: 1 }));
   await application.seen("busy", 2, "user");
-  // The place of a notification may still be taken, so it is refused before the other two have ended.
+  // A notification may still occupy a slot, so this is refused before the other two have finished.
   await assert.rejects(clients[2].event("e", "x", { ackId: 1 }), failedWith("InternalServerError", /busy/));
   gate.open();
   await Promise.all(running);
@@ -242,7 +242,7 @@ test("a handler with as many events as it may have: further ones fail at once, a
   assert.equal(application.of("busy", "user").length, 3);
 });
 
-test("what no handler takes is told so", async (t) => {
+test("an event that matches no handler gets an error", async (t) => {
   const few = await connect(t, { token: { hub: "few" } });
   await assert.rejects(few.event("third", "x"), failedWith("InternalServerError", /handler/));
   await few.event("Second", "x");
@@ -251,7 +251,7 @@ test("what no handler takes is told so", async (t) => {
   assert.equal(taken.path, "/eventhandler/few/Second");
 });
 
-test("ids count a connection's events, and those with an ack id have one that follows from it (12)", async (t) => {
+test("event ids count up per connection, or derive from the ack id if there is one (12)", async (t) => {
   const client = await connectJson(t, [JSON_SUBPROTOCOL]);
   await application.seen("chat", 1, "connected");
   client.send(event(), event(7), event());
@@ -270,7 +270,7 @@ test("ids count a connection's events, and those with an ack id have one that fo
   assert.equal(first.wire["ce-id"], "2", "0 and 1 are reserved where nobody listens, too");
 });
 
-test("a handler's notes: absent keeps, empty clears, a failure keeps (11)", async (t) => {
+test("connection state is kept if absent, cleared if empty, and kept on failure (11)", async (t) => {
   const client = await connect(t, { protocol: WebPubSubJsonProtocol() });
   const noted = async (answer) => {
     application.answer("chat", "user", answer);
@@ -309,7 +309,7 @@ test("each connection has cookies of its own (13)", async (t) => {
   ]);
 });
 
-test("metadata goes there and comes back", async (t) => {
+test("metadata makes the round trip", async (t) => {
   const client = await connectJson(t);
   application.answer("chat", "user", reply("x", "text", { headers: { "X-WebPubSub-Metadata-Trace": "a, b" } }));
   client.send(event(1, "x", { metadata: { Span: "1, 2" } }));
@@ -323,7 +323,7 @@ test("metadata goes there and comes back", async (t) => {
   assert.deepEqual([empty.dataType, empty.data, empty.metadata], ["text", "", { trace: "alone" }]);
 });
 
-test("an answer that can't be sent on is a failure, and so is one over 16 MiB (16)", async (t) => {
+test("a response that can't be forwarded or exceeds 16 MiB fails the event (16)", async (t) => {
   const client = await connect(t);
   const bad = [
     reply("{", "json"),
@@ -338,7 +338,7 @@ test("an answer that can't be sent on is a failure, and so is one over 16 MiB (1
   assert.deepEqual(client.serverMessages, []);
 });
 
-test("a client that does not want acks is not told of failures, and stays", async (t) => {
+test("a client that requests no acks is not notified of failures, and stays connected", async (t) => {
   application.answer("chat", "user", refuse(500));
   const client = await connectJson(t, [RELIABLE_SUBPROTOCOL]);
   client.send(event());
@@ -349,7 +349,7 @@ test("a client that does not want acks is not told of failures, and stays", asyn
   assert.equal(client.of("ack").length, 1);
 });
 
-test("a hub may close whose events fail", async (t) => {
+test("a hub can be configured to close clients whose events fail", async (t) => {
   application.answer("closing", "user", refuse(500));
   const client = await connectJson(t, [JSON_SUBPROTOCOL], "closing");
   client.send(event(1));

@@ -32,7 +32,7 @@ async function setUp(t, options) {
 
 const expected = Array.from({ length: SENDS }, (_, number) => `m${number}`);
 
-test("the application repeats under the same ack id", async (t) => {
+test("the application retries with the same ack id", async (t) => {
   const { history, publisher, subscriber } = await setUp(t, NO_RETRIES);
   const results = [];
   for (const [number, text] of expected.entries()) {
@@ -41,8 +41,8 @@ test("the application repeats under the same ack id", async (t) => {
   // The third publish was certainly not stored: its first try fails, the second one executes it.
   assert.deepEqual(results[2].errors, ["InternalServerError"]);
   assert.equal(results[2].isDuplicated, false);
-  // That second try was the fourth append, so the seventh is the sixth publish. It was stored: whether the gateway
-  // settles the open outcome by itself or the client's next try does is the gateway's choice.
+  // That retry was the fourth append, so the seventh is the sixth publish. It was stored. Either the gateway or the
+  // client's next attempt may resolve the unknown outcome.
   assert.ok(results[5].errors.every((name) => name === "InternalServerError"));
   const others = results.filter((_, number) => ![2, 5].includes(number));
   assert.ok(others.every(({ tries, isDuplicated }) => tries === 1 && !isDuplicated));
@@ -53,7 +53,7 @@ test("the application repeats under the same ack id", async (t) => {
   assert.equal((await history.judge()).must_arrive, 2 * SENDS);
 });
 
-test("the SDK repeats by itself under an ack id that the application gave", async (t) => {
+test("the SDK retries with the ack id that the application supplied", async (t) => {
   const { publisher, subscriber } = await setUp(t, { messageRetryOptions: { maxRetries: 3, retryDelayInMs: 10 } });
   for (const [number, text] of expected.entries()) {
     await publisher.client.send("g", text, { ackId: 100 + number });
@@ -71,7 +71,7 @@ test("the SDK's own retries, under new ack ids, keep the order of overlapping se
   assert.deepEqual(await client.received("g", 3), ["1", "2", "3"]);
 });
 
-test("many publishes in flight: the failed ones are repeated, each arrives once", async (t) => {
+test("with many publishes in flight, failed ones are retried and each arrives once", async (t) => {
   const { history, publisher, subscriber } = await setUp(t, NO_RETRIES);
   const lanes = Array.from({ length: 8 }, async (_, lane) => {
     for (let number = lane; number < 200; number += 8) {

@@ -34,7 +34,7 @@ for (const [kind, protocol] of Object.entries(PROTOCOLS)) {
     assert.equal(first.connections[0].userId, "ada");
 
     assert.deepEqual(await first.send("lobby", "echoed"), { ackId: 2, isDuplicated: false });
-    // Own message before own ack: it is here already.
+    // A client's own message precedes its ack, so it has already arrived.
     assert.deepEqual(first.texts("lobby"), ["echoed"]);
     await first.send("lobby", "not echoed", { noEcho: true });
     await first.send("lobby", "echoed again");
@@ -101,7 +101,7 @@ test("the groups of a token need no join and no role", async (t) => {
   await assert.rejects(member.send("a", "no"), refusedWith("Forbidden"));
 });
 
-test("hubs do not see each other, and fold case", async (t) => {
+test("hubs are isolated, and their names are case-insensitive", async (t) => {
   const gateway = await Gateway.start(t);
   const here = await Client.connect(t, gateway, { token: { hub: "Chat", groups: ["g"] } });
   const there = await Client.connect(t, gateway, { token: { hub: "other", groups: ["g"] } });
@@ -125,7 +125,7 @@ test("the older URL form with the hub in the query works", async (t) => {
   }
 });
 
-test("group names are any text, and case counts", async (t) => {
+test("group names can be any text, and are case-sensitive", async (t) => {
   const gateway = await Gateway.start(t);
   const client = await Client.connect(t, gateway);
   const names = ["g", "G", " spaced name ", "ünïcødé ☃ 𝄞", "quote\"back\\slash/{}", "x".repeat(1024)];
@@ -158,7 +158,7 @@ test("plural roles are patterns, singular ones are literal", async (t) => {
   await assert.rejects(pattern.send("a.b.c", "no"), refusedWith("Forbidden"));
   await pattern.join("b.c.d");
   await assert.rejects(pattern.join("a.b"), refusedWith("Forbidden"));
-  // A refusal costs nothing but the request.
+  // A refusal fails only that request.
   await pattern.send("a.c", "yes");
   assert.equal(pattern.disconnections, 0);
 });
@@ -171,17 +171,17 @@ test("an ack id is executed once", async (t) => {
   assert.deepEqual(await sender.send("g", "once", { ackId: 900 }), { ackId: 900, isDuplicated: true });
   assert.deepEqual(await sender.send("g", "zero", { ackId: 0 }), { ackId: 0, isDuplicated: false });
   assert.deepEqual(await sender.send("g", "zero", { ackId: 0 }), { ackId: 0, isDuplicated: true });
-  // Another content under a used ack id is not executed, and not taken for a duplicate.
+  // A different payload with a used ack id is neither executed nor treated as a duplicate.
   await assert.rejects(sender.send("g", "other", { ackId: 900 }), refusedWith("PayloadMismatch"));
   await sender.send("g", "end");
   assert.deepEqual(await receiver.received("g", 3), ["once", "zero", "end"]);
 });
 
-test("a join and a leave share the space of ack ids", async (t) => {
+test("joins and leaves share one ack id space", async (t) => {
   const gateway = await Gateway.start(t);
   const client = await Client.connect(t, gateway, NO_RETRIES);
   await client.join("g", { ackId: 5 });
-  // The leave is another request under a used id: refused loudly instead of answered Duplicate, and not executed.
+  // The leave is a different request with a used id, so it gets an error instead of Duplicate and is not executed.
   await assert.rejects(client.leave("g", { ackId: 5 }), refusedWith("PayloadMismatch"));
   assert.equal((await client.join("g", { ackId: 5 })).isDuplicated, true);
   await client.send("g", "still a member");
@@ -195,7 +195,7 @@ test("a refused request does not use up its ack id", async (t) => {
   assert.deepEqual(await client.join("a", { ackId: 7 }), { ackId: 7, isDuplicated: false });
 });
 
-test("requests that are not served yet are answered, and cost nothing", async (t) => {
+test("unsupported requests get a response and do not affect the session", async (t) => {
   const gateway = await Gateway.start(t);
   const client = await Client.connect(t, gateway, NO_RETRIES);
   await assert.rejects(client.sdk.sendEvent("checkout", { cart: 7 }, "json"), refusedWith("InternalServerError"));
@@ -265,7 +265,7 @@ test("silent clients are pinged by the gateway and stay connected", async (t) =>
   assert.equal(client.sdk._wsClient._socket, socket, "still the first socket");
 });
 
-test("stop() ends a client, and its messages with it", async (t) => {
+test("a client receives no messages after stop()", async (t) => {
   const gateway = await Gateway.start(t);
   const sender = await Client.connect(t, gateway);
   const client = await Client.connect(t, gateway, { token: { groups: ["g"], roles: ALL_GROUPS } });

@@ -15,7 +15,7 @@ import { RawClient } from "../support/raw_client.js";
 
 const GROUP = "everybody";
 
-/** What a publisher of this name says in each kind: a string, a JSON value, bytes. */
+/** The payloads that a publisher of this name sends: a string, a JSON value, and bytes. */
 const SAYINGS = {
   text: (name) => `☃ of ${name}`,
   json: (name) => ({ of: name, list: [1, null, "☃"] }),
@@ -24,13 +24,13 @@ const SAYINGS = {
 };
 const KINDS = Object.keys(SAYINGS);
 
-/** A message in the notation in which they are compared. JSON has one spelling here; its letters are not the point. */
+/** Normalizes a message for comparison, so that JSON formatting does not matter. */
 function noted(kind, content) {
   if (kind === "json") return `json ${JSON.stringify(content)}`;
   return `${kind} ${typeof content === "string" ? content : Buffer.from(content).toString("base64")}`;
 }
 
-/** What receivers with an envelope have to see of a publisher, in its order. */
+/** The messages that non-raw receivers must get from a publisher, in order. */
 function said({ name, kinds }) {
   return kinds.map((kind) => noted(kind, SAYINGS[kind](name)));
 }
@@ -130,7 +130,7 @@ test("clients of all kinds see one another's messages in one group", async (t) =
   );
   const total = participants.reduce((sum, { kinds }) => sum + kinds.length, 0);
   for (const { received } of participants) await received(total);
-  // Had anything come twice, it would stand before this.
+  // Any duplicate would arrive before this message.
   await participants[0].end();
   for (const receiver of participants) {
     const heard = await receiver.received(total + 1);
@@ -144,7 +144,7 @@ test("clients of all kinds see one another's messages in one group", async (t) =
   }
 });
 
-test("a reliable protobuf client gets what it missed, once and under the same ids", async (t) => {
+test("a reliable protobuf client receives missed messages once, with the same ids", async (t) => {
   const gateway = await Gateway.start(t);
   const publisher = await Client.connect(t, gateway);
   const subscriber = await ProtobufClient.connect(t, gateway, { reliable: true });

@@ -64,7 +64,7 @@ function operations(service, id) {
   ];
 }
 
-test("the server SDK with a token credential over TLS: an owner does everything, a reader reads, each right opens its own", async (t) => {
+test("with a token credential over TLS, an owner can do everything, a reader can read, and each right allows its operations", async (t) => {
   const secured = await Gateway.start(t, { toml: issuer.toml(), secured: true });
   await keysFetched(secured, issuer);
   const tlsOptions = { ca: readFileSync(secured.trust.SSL_CERT_FILE) };
@@ -96,7 +96,7 @@ test("the server SDK with a token credential over TLS: an owner does everything,
   for (const right of rights) assert.ok(page("docs/operations/identity.md").prose.includes(`\`${right}\``), right);
 });
 
-test("the provider's own tokens are accepted with RS256, ES256 and EdDSA, and not once they are changed", async () => {
+test("the provider's tokens are accepted with RS256, ES256 and EdDSA, and refused if tampered with", async () => {
   for (const keys of [[ed, rsa, ec], [ec, ed, rsa], [rsa, ec, ed]]) {
     await issuer.setKeys(keys);
     const token = await issuer.token();
@@ -107,7 +107,7 @@ test("the provider's own tokens are accepted with RS256, ES256 and EdDSA, and no
   }
 });
 
-test("each wrong token gets 401 and the reason, also on an anonymous hub", async () => {
+test("each invalid token gets 401 and the reason, even on an anonymous hub", async () => {
   const [header, claims] = (await issuer.sign({}, { key: ec })).split(".");
   const stranger = newKey();
   const pem = createPublicKey({ key: rsa, format: "jwk" }).export({ type: "spki", format: "pem" });
@@ -199,7 +199,7 @@ test("a client connects with its login token, and gets its user, roles and group
   assert.equal(await clientStatus(gateway, restOnly.token()), 401);
 });
 
-test("each caller has its own request ids, which outlast its token and the keys", async (t) => {
+test("request ids are scoped to the caller, and outlive its token and the keys", async (t) => {
   const [first, second] = await Promise.all([Issuer.start([ec, ed]), Issuer.start()]);
   const own = await Gateway.start(t, { toml: first.toml() + second.toml() });
   await keysFetched(own, first, second);
@@ -228,7 +228,7 @@ test("each caller has its own request ids, which outlast its token and the keys"
   assert.deepEqual(client.serverMessages.map(({ data }) => data), [...expected, "end"]);
 });
 
-test("without local_auth the access key opens nothing, and generated client tokens outlast a restart", async (t) => {
+test("without local_auth the access key is refused, and generated client tokens survive a restart", async (t) => {
   const own = await Gateway.start(t, { toml: `local_auth = false\n${issuer.toml()}`, disk: true });
   await keysFetched(own, issuer);
   await assert.rejects(serviceOf(own).sendToAll("by key"), { statusCode: 401, message: /local_auth is off/ });

@@ -41,7 +41,7 @@ test("the issuer signs with a new key without notice: no request fails, and all 
   assert.equal(await issuer.fetches(), before + 1);
 });
 
-test("a key that is announced first rotates in although strangers used up the cooldown; withdrawn keys stop working", async (t) => {
+test("a key published in advance works although unknown key ids used up the cooldown; withdrawn keys stop working", async (t) => {
   const [old, next] = [newKey(), newKey("EdDSA")];
   const issuer = await Issuer.start([old]);
   const gateway = await Gateway.start(t, { toml: issuer.toml(`${BOTH}\nkeys_refresh_seconds = 1\nkeys_cooldown_seconds = 3600`) });
@@ -94,7 +94,7 @@ test("while an issuer hangs, known keys, other issuers and access keys work, and
   await gateway.kill();
 });
 
-test("a gateway starts beside broken issuers, says what is wrong with each, and recovers by itself", async (t) => {
+test("a gateway starts despite broken issuers, logs the problem with each, and recovers by itself", async (t) => {
   const good = await Issuer.start();
   const keySet = (bytes) => ({ "/jwks": { body: JSON.stringify({ keys: good.keys.map(publicPart) }).padEnd(bytes) } });
   const document = (issuer, jwks_uri) => ({ [DISCOVERY]: { body: JSON.stringify({ issuer, jwks_uri }) } });

@@ -1,6 +1,7 @@
 /**
- * 500 sends while the sockets of publisher and subscriber are being cut at random bytes. The SDK's own retries are off,
- * since each would take a new ack id; the test repeats under the same one, and the independent checker judges.
+ * 500 sends while the sockets of publisher and subscriber are cut at random bytes. The SDK's retries are off,
+ * because each would take a new ack id. The test retries with the same id, and the independent checker validates
+ * the history.
  */
 import assert from "node:assert/strict";
 import { test } from "node:test";
@@ -35,7 +36,7 @@ for (const seed of SEEDS) {
           connections_max: 25,
           actions: CUTS,
         });
-        // The connection that is open already is no part of the schedule; the first one that is starts now.
+        // The schedule applies only to new connections, so cut the current one.
         await proxy.strike("cut_rst");
         return { proxy, client, recorder };
       };
@@ -51,7 +52,7 @@ for (const seed of SEEDS) {
       );
       for (const { client, recorder } of [publisher, subscriber]) {
         await client.received("g", SENDS);
-        // An ack read now shows that the session is attached and has nothing more to give.
+        // Receiving this ack shows that the session is attached and has no more messages to deliver.
         await recorder.send("elsewhere", `end of ${client.connectionId}`, 9_000);
         assert.equal(client.texts("g").length, SENDS);
         assert.equal(client.connections.length, 1, "the session was replaced");

@@ -16,7 +16,7 @@ async function counter(gateway, name) {
   return Number(new RegExp(`^oncewire_${name}_total (\\d+)`, "m").exec(metrics)[1]);
 }
 
-test("a client that sends above its rate keeps its session, and all arrives once and in order", async (t) => {
+test("a client that exceeds its rate keeps its session, and all messages arrive once and in order", async (t) => {
   const gateway = await Gateway.start(t, { toml: "metrics = true\n[rates]\nsession_messages_per_second = 50\nburst_seconds = 1" });
   const client = await Client.connect(t, gateway, { token: { groups: ["g"] } });
   const sent = [];
@@ -30,7 +30,7 @@ test("a client that sends above its rate keeps its session, and all arrives once
   assert.equal(client.connections.length, 1);
 });
 
-test("the resends after an outage end no session, although more of them come at once than may wait", async (t) => {
+test("resends after an outage end no session, even if they exceed the request queue", async (t) => {
   const toml = "pending_requests_max = 64\n[rates]\nsession_messages_per_second = 100\nburst_seconds = 1";
   const proxy = await ProxyProcess.start(t).open(await Gateway.start(t, { toml }));
   const client = await Client.connect(t, proxy, { token: { groups: ["g"] }, ...NO_RETRIES });
@@ -54,7 +54,7 @@ test("a user at sessions_per_user_max can reload a page again and again", async 
   assert.equal(kept.connections.length, 1);
 });
 
-test("a reloaded user rate binds open and new sessions in all shards, until it is lifted", async (t) => {
+test("a reloaded user rate applies to open and new sessions in all shards, until it is removed", async (t) => {
   const toml = "metrics = true\nhub_shards = 4\n";
   const gateway = await Gateway.start(t, { toml });
   const reloads = () => gateway.lines.filter((line) => line.includes("configuration reloaded")).length;

@@ -26,7 +26,7 @@ async function setUp(t, options) {
 const socketOf = (client) => client.sdk._wsClient._socket;
 
 for (const cut of CUTS) {
-  test(`${cut}: what was published meanwhile arrives after the recovery, once and in order`, async (t) => {
+  test(`${cut}: messages published during the outage arrive after the recovery, once and in order`, async (t) => {
     const { gateway, proxy } = await setUp(t);
     const sender = await Client.connect(t, gateway);
     const client = await Client.connect(t, proxy, IN_G);
@@ -101,13 +101,13 @@ test("a client whose server side died silently finds out by its keepalive, and r
   const client = await Client.connect(t, proxy, { ...IN_G, keepAliveIntervalInMs: 100, keepAliveTimeoutInMs: 1_000 });
   await proxy.strike("server_dies");
   await sender.send("g", "while it was deaf");
-  // The client closes without a code; nobody is there to answer, so it takes its WebSocket library 30 s to give up.
+  // The client closes without a code. No response arrives, so its WebSocket library takes 30 s to give up.
   assert.deepEqual(await client.received("g", 1), ["while it was deaf"]);
   assert.equal(client.disconnections, 0);
 });
 
 for (const direction of [UP, DOWN]) {
-  test(`a stall of ${direction} delays and loses nothing`, async (t) => {
+  test(`a stall of ${direction} delays messages but loses none`, async (t) => {
     const { gateway, proxy } = await setUp(t);
     const other = await Client.connect(t, gateway, IN_G);
     const client = await Client.connect(t, proxy, { ...IN_G, ...NO_RETRIES });
@@ -125,7 +125,7 @@ for (const direction of [UP, DOWN]) {
   });
 }
 
-test("a cut while a request is stalled is survived: the same ack id is executed once", async (t) => {
+test("a request that is stalled and then cut is executed once", async (t) => {
   const { gateway, proxy } = await setUp(t);
   const receiver = await Client.connect(t, gateway, IN_G);
   const client = await Client.connect(t, proxy, NO_RETRIES);
@@ -166,7 +166,7 @@ test("recovery works with an access token that has expired", async (t) => {
   assert.equal(client.connections.length, 1);
 });
 
-test("a recovery with another connection's token is refused, and the session lives", async (t) => {
+test("a recovery with another connection's token is refused, and the session survives", async (t) => {
   const { gateway, proxy } = await setUp(t);
   const victim = await Client.connect(t, gateway, IN_G);
   const victimId = victim.connectionId;
@@ -212,7 +212,7 @@ test("after the retention a recovery is refused: the client opens a new session 
   assert.equal(client.messages.at(-1).sequenceId, 1);
 });
 
-test("a client that is stopped with a dead socket under it does not come back", async (t) => {
+test("a client that is stopped while its socket is dead does not reconnect", async (t) => {
   const { proxy } = await setUp(t);
   const client = await Client.connect(t, proxy);
   const { accepted } = await proxy.report();
@@ -249,7 +249,7 @@ test("SIGTERM closes every socket with 1001, and clients come back to the restar
   }
 });
 
-test("a killed gateway with the memory store loses its sessions, and clients start anew", async (t) => {
+test("a killed gateway with the memory store loses its sessions, and clients open new ones", async (t) => {
   const gateway = await Gateway.start(t);
   const client = await Client.connect(t, gateway);
   await client.join("g");
@@ -260,7 +260,7 @@ test("a killed gateway with the memory store loses its sessions, and clients sta
   assert.deepEqual(await client.received("g", 1), ["hello again"]);
 });
 
-test("a gateway that hangs up during the handshake is tried again", async (t) => {
+test("the client retries when the gateway disconnects during the handshake", async (t) => {
   const { gateway, proxy } = await setUp(t);
   await proxy.plan(2, { direction: UP, after_bytes: 40, action: "cut_rst" });
   await proxy.plan(3, { direction: DOWN, after_bytes: 40, action: "cut_fin" });
@@ -273,7 +273,7 @@ test("a gateway that hangs up during the handshake is tried again", async (t) =>
   assert.equal(client.connections.length, 1);
 });
 
-test("health is answered while clients come and go", async (t) => {
+test("health checks succeed while clients connect and disconnect", async (t) => {
   const { gateway } = await setUp(t);
   await Client.connect(t, gateway);
   for (const method of ["HEAD", "GET"]) {

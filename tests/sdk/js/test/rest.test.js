@@ -129,7 +129,7 @@ test("permissions are granted, revoked and checked", async (t) => {
   await refused(service.grantPermission(id, "sendToGroup"), 400, "Error.BadRequest");
 });
 
-test("closes are told with their reason", async (t) => {
+test("closed clients receive the reason", async (t) => {
   const gateway = await Gateway.start(t);
   const service = serviceOf(gateway);
   const open = async (token) => {
@@ -153,7 +153,7 @@ test("closes are told with their reason", async (t) => {
   await service.closeConnection("nobody");
 });
 
-test("bad requests and bad keys are told as errors", async (t) => {
+test("bad requests and bad keys return errors", async (t) => {
   const gateway = await Gateway.start(t);
   const service = serviceOf(gateway);
   await refused(service.sendToAll("x", { filter: "userId" }), 400, "Error.BadRequest");
@@ -179,7 +179,7 @@ test("a send whose answer is lost is retried by the SDK and arrives once", async
   assert.deepEqual(await arrived(client, 2), ["once", "then"]);
 });
 
-test("also when the gateway is killed before the retry", async (t) => {
+test("a retried send arrives once even if the gateway is killed before the retry", async (t) => {
   const gateway = await Gateway.start(t, { disk: true });
   const proxy = await ProxyProcess.start(t).open(gateway);
   const service = serviceOf(proxy);
@@ -196,11 +196,11 @@ test("also when the gateway is killed before the retry", async (t) => {
   assert.equal(duplicate, "true");
   await service.sendToAll("then", { contentType: "text/plain" });
   assert.deepEqual(await arrived(client, 2), ["once", "then"]);
-  // Sessions that no checkpoint had were not counted at a start.
+  // Regression check: sessions that were in no checkpoint were not counted at startup.
   assert.match(gateway.lines.findLast((line) => line.includes("hub started")), /\bsessions=1\b/);
 });
 
-test("one request id for several calls, as applications that trace set it, passes over none of them", async (t) => {
+test("different calls that share a request id, as with tracing, are all executed", async (t) => {
   const gateway = await Gateway.start(t);
   const service = serviceOf(gateway);
   const client = await connect(t, gateway);
@@ -221,7 +221,7 @@ test("one request id for several calls, as applications that trace set it, passe
   assert.deepEqual(await arrived(client, 3), ["a", "b", "last"]);
 });
 
-test("repeatable requests have one answer, set on the SDK's calls as headers", async (t) => {
+test("calls with the same repeatability headers get the same response", async (t) => {
   const gateway = await Gateway.start(t, { disk: true });
   const client = await connect(t, gateway, { token: { userId: "ann" } });
   const customHeaders = (id) => ({ "repeatability-request-id": id, "repeatability-first-sent": sent });

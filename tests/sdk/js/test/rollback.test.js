@@ -26,7 +26,7 @@ test("a rolled-back data directory", { concurrency: true }, (t) =>
     await cp(gateway.dataFolder, copy, { recursive: true, filter: (name) => !name.endsWith("control") });
     await publish(gateway, "old", 20);
     await client.received("g", 20);
-    // Until the client has sent its ack. One that it still owed would come first on the new socket, and make this easy.
+    // Wait for the client's ack. A pending ack would be sent first on the new socket and make detection trivial.
     await sleep(1_200);
     await proxy.refuse();
     await gateway.kill();

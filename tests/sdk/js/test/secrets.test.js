@@ -1,6 +1,4 @@
-/**
- * Nothing that is secret gets into the gateway's output, at the most talkative level: no keys, tokens or payloads.
- */
+/** The gateway's output contains no keys, tokens or payloads, even at the most verbose level. */
 import assert from "node:assert/strict";
 import { createRequire } from "node:module";
 import { test } from "node:test";
@@ -14,7 +12,7 @@ import { until } from "../support/waiting.js";
 
 const WebSocket = createRequire(import.meta.resolve("@azure/web-pubsub-client"))("ws");
 
-test("a full run at TRACE holds no key, token or payload", async (t) => {
+test("a full run at TRACE logs no key, token or payload", async (t) => {
   const gateway = await Gateway.start(t, {
     env: { ONCEWIRE_LOG: "trace" },
     toml: "session_retention_seconds = 1\noutbox_messages_max = 100\n",
@@ -71,7 +69,7 @@ test("a full run at TRACE holds no key, token or payload", async (t) => {
   assertNoneIn(lines, secrets);
 });
 
-test("nor has one with event handlers: nothing of their URLs and tokens, of requests and of answers", async (t) => {
+test("with event handlers, the log has none of their URLs, tokens, requests or responses", async (t) => {
   const application = await Application.start("chat");
   const secret = (what) => `${what}-that-must-stay-private`;
   const table = application.toml("chat", 'bearer_token = "{env:HOOK_TOKEN}"\nretry_after_seconds = [0]');

@@ -12,7 +12,7 @@ import { Gateway } from "../support/gateway.js";
 import { CUTS, DOWN, ProxyProcess, UP } from "../support/proxy.js";
 import { inParallel, until } from "../support/waiting.js";
 
-/** Sessions at a time. A try whose handshake was cut waits a second in the SDK, so many of them must wait together. */
+/** The number of concurrent sessions. It is high because the SDK waits a second after a cut handshake. */
 const WIDTH = 64;
 
 const ACK_ID = 100;
@@ -105,7 +105,7 @@ test("a cut at every byte of a publish and its ack", async (t) => {
     seen.repeated += result.tries > 1 ? 1 : 0;
   });
   t.diagnostic(`${cases.length} offsets: ${JSON.stringify(lengths)}, ${JSON.stringify(seen)}`);
-  // Cut on its way up: executed by the repetition. Cut on its way down: executed before, a duplicate when repeated.
+  // If the request is cut, the retry executes it. If the ack is cut, the retry is a duplicate.
   assert.ok(seen.duplicates > lengths[DOWN], "a sweep without duplicates has not cut any acks");
   assert.ok(seen.repeated > seen.duplicates, "a sweep without repetitions has not cut any publishes");
 });

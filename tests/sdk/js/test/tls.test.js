@@ -10,7 +10,7 @@ import { RemoteClient } from "../support/remote_client.js";
 
 const TEXTS = Array.from({ length: 50 }, (_, number) => `${number} ${"x".repeat(number * 100)}`);
 
-test("clients of JavaScript and Python that trust the certificate hear one another over wss", async (t) => {
+test("JavaScript and Python clients that trust the certificate exchange messages over wss", async (t) => {
   const gateway = await Gateway.start(t, { secured: true });
   assert.match(gateway.endpoint, /^https:/);
   const clients = {
@@ -45,7 +45,7 @@ test("sessions are resumed over wss when the gateway was killed and started agai
   await gateway.launch();
   await clients[0].send("room", "text", "after");
   for (const [index, client] of clients.entries()) {
-    // A client hears what came after it had joined.
+    // A client receives only the messages that were sent after it joined.
     const heard = await client.received(4 - index);
     assert.deepEqual(heard.map(({ data }) => data), [...Array(3 - index).fill("before"), "after"]);
   }

@@ -64,7 +64,7 @@ test("30,000 messages to one client, 5,000 ahead", (t) => stream(t, { ahead: 5_0
 test("30,000 messages to one client with an outbox of 1,000, 500 ahead", (t) =>
   stream(t, { toml: "outbox_messages_max = 1000\n", ahead: 500, unacked: 200 }));
 
-test("a client that does not take its messages is cut off at the bound with 1008, and starts anew", async (t) => {
+test("a client that exceeds its outbox limit is closed with 1008, and opens a new session", async (t) => {
   const gateway = await Gateway.start(t, { toml: "outbox_messages_max = 1000\n" });
   const proxy = await ProxyProcess.start(t).open(gateway);
   const publisher = await Client.connect(t, gateway);
@@ -84,7 +84,7 @@ test("a client that does not take its messages is cut off at the bound with 1008
   assert.deepEqual(await subscriber.received("g", 1), ["after"]);
 });
 
-test("exactly the bound is kept for a client that is away", async (t) => {
+test("a disconnected client's outbox keeps exactly its limit of messages", async (t) => {
   const gateway = await Gateway.start(t, { toml: "outbox_messages_max = 1000\n" });
   const proxy = await ProxyProcess.start(t).open(gateway);
   const publisher = await Client.connect(t, gateway);

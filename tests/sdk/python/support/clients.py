@@ -20,7 +20,7 @@ from .processes import PATIENCE_SECONDS
 
 ALL_GROUPS = ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"]
 
-# No retries by the SDK: they would forget the caller's ack id.
+# Disables the SDK's retries, which would drop the caller's ack id.
 NO_RETRIES = {"message_retry_total": 0}
 
 # Names of errors that the SDK makes up itself when no ack came.
@@ -28,7 +28,7 @@ NOT_FROM_AN_ACK = ("", "NoAckMessageReceivedFromServer")
 
 
 def client_url(endpoint: str, hub: str = "chat", key: str = ACCESS_KEY, **claims: Any) -> str:
-    """A client URL from the official server SDK, for whoever listens at `endpoint`."""
+    """A client URL for `endpoint`, from the official server SDK."""
     connection_string = f"Endpoint={endpoint};AccessKey={key};Version=1.0;"
     service = WebPubSubServiceClient.from_connection_string(connection_string, hub=hub)
     return service.get_client_access_token(**{"roles": ALL_GROUPS, **claims})["url"]
@@ -37,7 +37,7 @@ def client_url(endpoint: str, hub: str = "chat", key: str = ACCESS_KEY, **claims
 async def until(what: str, condition: Callable[[], Any], seconds: float = PATIENCE_SECONDS) -> Any:
     """Waits until `condition()` is truthy, and returns its value.
 
-    A machine that stands still for a minute, and the processes under test with it, does not use up the patience.
+    Time during which the whole machine is stalled does not count towards the timeout.
     """
     loop = asyncio.get_running_loop()
     waited = 0.0
@@ -50,7 +50,7 @@ async def until(what: str, condition: Callable[[], Any], seconds: float = PATIEN
 
 
 class Client:
-    """What tests see of either client. Lists grow in the order of the callbacks."""
+    """The common interface of both clients. Lists are in callback order."""
 
     # The synchronous client runs each callback in a thread of its own, so their order means nothing.
     unordered_callbacks = False
@@ -98,7 +98,8 @@ class Client:
 
     @property
     def messages(self) -> list[Any]:
-        """What was delivered, in the order of arrival. Without sequence ids that order is not known everywhere."""
+        """Returns the received messages in order of arrival. Without sequence ids, that order is not always known.
+        """
         with self._lock:
             messages = list(self._messages)
         if self.unordered_callbacks:
@@ -106,11 +107,11 @@ class Client:
         return messages
 
     def texts(self, group: str) -> list[str]:
-        """What was delivered of one group."""
+        """Returns the texts received from one group."""
         return [message.data for message in self.messages if message.group == group]
 
     def count(self) -> int:
-        """How many messages were delivered."""
+        """Returns the number of received messages."""
         return len(self._messages)
 
     async def received(self, group: str, count: int) -> list[str]:

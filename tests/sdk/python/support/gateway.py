@@ -48,13 +48,13 @@ class Gateway:
         self.connection_string = ready.get(timeout=PATIENCE_SECONDS)
         assert self.connection_string, "the gateway ended before it was ready\n" + "\n".join(self._lines)
         assert re.match(r"Endpoint=[^;]+;AccessKey=", self.connection_string)
-        # A public URL is told in place of the address that is listened on.
+        # If a public URL is set, the gateway prints it instead of the listen address.
         self.port = listens.get(timeout=PATIENCE_SECONDS)
         self.endpoint = f"http://127.0.0.1:{self.port}"
 
     @property
     def address(self) -> str:
-        """`host:port`, as a proxy wants it."""
+        """`host:port`, for use as a proxy target."""
         return f"127.0.0.1:{self.port}"
 
     def stop(self) -> None:
@@ -70,7 +70,7 @@ class Gateway:
         assert not broken, f"the gateway logged errors: {broken}"
 
     def kill(self) -> None:
-        """Ends the gateway without any warning."""
+        """Kills the gateway."""
         process, self._process = self._process, None
         process.kill()
         process.wait()

@@ -1,4 +1,4 @@
-"""Writes what a test asked for and saw as a history, and lets the independent checker judge it."""
+"""Records a test's requests and observations as a history, and validates it with the independent checker."""
 
 import json
 import subprocess
@@ -24,11 +24,11 @@ class History:
             self._events.append(event)
 
     def quiesced(self, *clients: Client) -> None:
-        """Everything that had to arrive at these sessions has arrived."""
+        """Records that these sessions have received all their messages."""
         self.push(event="quiesced", connections=[client.connection_id for client in clients])
 
     def judge(self) -> dict:
-        """Fails unless the checker finds nothing wrong; returns how often it judged what."""
+        """Runs the checker and fails on any violation. Returns the number of checks, by name."""
         self._file.write_text("".join(json.dumps(event) + "\n" for event in self._events))
         arguments = [binary("oncewire-check"), "--json", str(self._file)]
         result = subprocess.run(arguments, capture_output=True, text=True, check=False)
@@ -44,7 +44,7 @@ class Recorder:
         self._client = client
         self._hub = hub
         self._connection: str | None = None
-        # Callbacks may come before the one that tells the id.
+        # Callbacks may run before the one that provides the connection id.
         self._early: list[tuple[str, Any]] = []
         client.on_event = self._on_event
 

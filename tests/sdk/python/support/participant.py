@@ -17,8 +17,8 @@ BYTES = ("binary", "protobuf")
 
 
 def say(line):
-    """Tells the other process."""
-    # In one write: the synchronous client tells from several threads, and a line must stay whole.
+    """Writes a line to the parent process."""
+    # A single write, because the synchronous client reports from several threads and lines must not interleave.
     sys.stdout.write(f"{json.dumps(line)}\n")
     sys.stdout.flush()
 

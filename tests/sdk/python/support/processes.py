@@ -8,12 +8,12 @@ from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[4]
 
-# How long anything may take before its test gives up: a safety net for noisy machines, and no measurement.
+# Timeout for any wait. It only guards against hangs, so it is generous.
 PATIENCE_SECONDS = 60.0
 
 
 def binary(name: str) -> str:
-    """Where cargo put a binary of the workspace; `ONCEWIRE_BIN_DIR` names another folder."""
+    """Returns the path of a workspace binary. `ONCEWIRE_BIN_DIR` overrides the directory."""
     target = Path(os.environ.get("CARGO_TARGET_DIR", REPOSITORY / "target"))
     return str(Path(os.environ.get("ONCEWIRE_BIN_DIR", target / "debug")) / name)
 
@@ -56,7 +56,7 @@ class Process:
         self._child.terminate()
 
     def kill(self) -> None:
-        """Ends the child without any warning."""
+        """Kills the child."""
         self._child.kill()
 
     def wait(self) -> int:

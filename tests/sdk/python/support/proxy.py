@@ -11,7 +11,7 @@ from .processes import PATIENCE_SECONDS, Process
 UP = "client_to_server"
 DOWN = "server_to_client"
 
-# The ways to end a connection of which the client hears, with or without the server.
+# The kinds of cut that the client notices, whether or not the server does.
 CUTS = ["cut_rst", "cut_fin", "client_dies"]
 
 
@@ -47,7 +47,7 @@ class ProxyProcess:
         return answer
 
     def open(self, gateway: Gateway) -> "Proxy":
-        """Opens a proxy before a gateway."""
+        """Opens a proxy in front of a gateway."""
         answer = self.ask("open", upstream=gateway.address)
         return Proxy(self, answer["proxy"], answer["address"])
 
@@ -70,11 +70,11 @@ class Proxy:
         return self._process.ask(do, proxy=self._number, **fields)
 
     def random(self, **random) -> None:
-        """Draws faults for later connections."""
+        """Schedules random faults for later connections."""
         self.ask("random", random=random)
 
     def strike(self, action: str) -> None:
-        """Strikes all connections now."""
+        """Injects a fault into all open connections."""
         self.ask("strike", action=action)
 
     def stall(self, direction: str) -> None:
@@ -90,7 +90,7 @@ class Proxy:
         self.ask("refuse", count=count)
 
     def report(self) -> dict:
-        """What was seen so far."""
+        """Returns the proxy's observations so far."""
         return self.ask("report")["report"]
 
     def wait(self, **reached) -> None:

@@ -1,4 +1,4 @@
-"""What schemathesis can't learn from the OpenAPI description: how to sign, and which values are valid."""
+"""Hooks for what the OpenAPI description can't express: request signing and valid values."""
 
 from email.utils import formatdate
 from itertools import count

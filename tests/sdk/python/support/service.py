@@ -1,4 +1,4 @@
-"""The official server SDK, synchronous and asynchronous, behind one face."""
+"""One interface for the synchronous and the asynchronous official server SDK."""
 
 import asyncio
 from typing import Any
@@ -12,7 +12,7 @@ SERVICES = {"sync": WebPubSubServiceClient, "async": AsyncWebPubSubServiceClient
 
 
 class Service:
-    """Calls any method of the SDK by its name; what it does not know itself goes through its `send_request`."""
+    """Calls any SDK method by name. Operations that the SDK lacks go through its `send_request`."""
 
     def __init__(self, kind: str, via: Any, hub: str = "chat", key: str = ACCESS_KEY):
         connection_string = f"Endpoint={via.endpoint};AccessKey={key};Version=1.0;"

@@ -1,4 +1,4 @@
-"""Access tokens: who gets in, and that everybody else does not."""
+"""Access tokens: only valid ones are accepted."""
 
 import time
 
@@ -24,7 +24,7 @@ async def test_a_token_names_the_host_that_was_dialled_or_the_public_url(start_g
     await connect(proxy, url=url.replace("wss://chat.example.com", proxy.endpoint.replace("http", "ws")))
 
 
-async def test_bad_tokens_do_not_get_in(gateway, create):
+async def test_bad_tokens_are_refused(gateway, create):
     """Signature, audience and expiry, the last with 5 minutes of skew."""
     now = int(time.time())
     bad = [

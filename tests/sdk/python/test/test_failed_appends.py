@@ -10,7 +10,7 @@ from support.history import History, Recorder
 SENDS = 12
 
 
-async def test_the_application_repeats_under_the_same_ack_id(start_gateway, create, tmp_path):
+async def test_the_application_retries_with_the_same_ack_id(start_gateway, create, tmp_path):
     gateway = start_gateway(environment={"ONCEWIRE_TEST_FAIL_APPENDS": "definite:3,indefinite:7"})
     history = History(tmp_path)
 
@@ -27,7 +27,7 @@ async def test_the_application_repeats_under_the_same_ack_id(start_gateway, crea
     errors = [await publishing.send("g", text, 100 + number) for number, text in enumerate(expected)]
     # The third publish was certainly not stored: its first try fails, the second one executes it.
     assert errors[2] == ["InternalServerError"]
-    # The seventh append is the sixth publish. Who settles its outcome, gateway or client, is the gateway's choice.
+    # The seventh append is the sixth publish. Either the gateway or the client's retry may resolve its outcome.
     assert set(errors[5]) <= {"InternalServerError"}
     assert not any(names for number, names in enumerate(errors) if number not in (2, 5))
     for client in (publisher, subscriber):

@@ -92,7 +92,7 @@ def test_each_operation_gives_exactly_the_statuses_that_are_described(start_gate
         assert statuses | CAUSED_ELSEWHERE == set(map(int, operation["responses"])), hub
 
 
-def test_schemathesis_finds_nothing(start_gateway, tmp_path):
+def test_schemathesis_finds_no_failures(start_gateway, tmp_path):
     """ONCEWIRE_SCHEMATHESIS adds arguments, such as `--max-examples 100` for a longer search."""
     # Most requests name a new hub.
     gateway = start_gateway(toml="hubs_max = 100000")

@@ -1,7 +1,7 @@
-"""500 sends while the sockets of publisher and subscriber are being cut at random bytes.
+"""500 sends while the sockets of publisher and subscriber are cut at random bytes.
 
-The SDK's own retries are off, since they forget the caller's ack id; the test repeats under the same one, and the
-independent checker judges.
+The SDK's retries are off, because they drop the caller's ack id. The test retries with the same id, and the
+independent checker validates the history.
 """
 
 import asyncio
@@ -35,7 +35,7 @@ async def test_500_sends_under_random_cuts(gateway, proxies, create, kind, seed,
         # Each recovery takes the asynchronous client up to a second, so that there are fewer of them than in JavaScript.
         schedule = {"bytes_min": 300, "bytes_max": 12_000, "connections_max": 12, "actions": CUTS}
         proxy.random(seed=seed * 1_000 + offset, **schedule)
-        # The connection that is open already is no part of the schedule; the first one that is starts now.
+        # The schedule applies only to new connections, so cut the current one.
         proxy.strike("cut_rst")
         return proxy, client, recorder
 
@@ -49,7 +49,7 @@ async def test_500_sends_under_random_cuts(gateway, proxies, create, kind, seed,
     await asyncio.gather(*(send_lane(lane) for lane in range(LANES[kind])))
     for client, recorder in ((publisher, publishing), (subscriber, subscribing)):
         await client.received("g", SENDS)
-        # An ack read now shows that the session is attached and has nothing more to give.
+        # Receiving this ack shows that the session is attached and has no more messages to deliver.
         await recorder.send("elsewhere", f"end of {client.connection_id}", 9_000)
         assert client.count() == SENDS
         assert len(client.connections) == 1

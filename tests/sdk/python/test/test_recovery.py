@@ -23,7 +23,7 @@ def counting(first, last):
 
 
 @pytest.mark.parametrize("cut", CUTS)
-async def test_what_was_published_meanwhile_arrives_once_and_in_order(gateway, proxy, connect, cut):
+async def test_messages_published_during_an_outage_arrive_once_and_in_order(gateway, proxy, connect, cut):
     sender = await connect(gateway)
     client = await connect(proxy, **IN_G)
     for text in counting(1, 10):

@@ -39,7 +39,7 @@ def kind():
     return "async"
 
 
-async def test_sends_reach_whom_they_are_for_in_every_form(gateway, service, connect):
+async def test_every_form_of_send_reaches_its_recipients(gateway, service, connect):
     ann = await connect(gateway, token={"groups": ["g"], "user_id": "ann"})
     bob = await connect(gateway, token={"groups": ["g"], "user_id": "bob"})
     await service.call("send_to_group", "g", {"n": 1})
@@ -51,7 +51,7 @@ async def test_sends_reach_whom_they_are_for_in_every_form(gateway, service, con
     await service.call("send_to_group", "g", io.BytesIO(b"bytes"), content_type="application/octet-stream")
     assert (await ann.received("g", 5))[:4] == [{"n": 1}, "text", "é", "not bob"]
     assert (await bob.received("g", 5))[:4] == [{"n": 1}, "text", "é", "only bob"]
-    # The client tells of messages of groups alone; that these are taken is all that shows here.
+    # The client reports only group messages, so this checks only that these sends are accepted.
     await service.call("send_to_all", "x", content_type="text/plain", params={"messageTtlSeconds": 5})
     await service.call("send_to_user", "ann", "x", content_type="text/plain", filter="true")
     await service.call("send_to_connection", ann.connection_id, "x", content_type="text/plain")
@@ -95,7 +95,7 @@ async def test_existence_membership_and_lists(gateway, service, connect):
     assert await service.members("nobody") == []
 
 
-async def test_one_request_id_for_several_calls_passes_over_none_of_them(gateway, service, connect):
+async def test_calls_that_share_a_request_id_are_all_executed(gateway, service, connect):
     client = await connect(gateway)
     connection = client.connection_id
     traced = {"headers": {"x-ms-client-request-id": "trace-1"}}
@@ -108,7 +108,7 @@ async def test_one_request_id_for_several_calls_passes_over_none_of_them(gateway
         assert await service.call("has_permission", *rule, target_name="h") == is_allowed
 
 
-async def test_what_the_sdk_has_no_method_for(gateway, service, connect):
+async def test_operations_without_an_sdk_method(gateway, service, connect):
     client = await connect(gateway)
     for operation, is_member in [("addToGroups", True), ("removeFromGroups", False)]:
         body = {"groups": ["bulk"], "filter": f"connectionId eq '{client.connection_id}'"}
@@ -144,7 +144,7 @@ async def test_permissions_are_granted_revoked_and_checked(gateway, service, con
     assert refused.value.status_code == 400
 
 
-async def test_closes_close(gateway, service, connect):
+async def test_close_operations_disconnect_clients(gateway, service, connect):
     one, user, group, last = [
         await connect(gateway, token=token, auto_reconnect=False)
         for token in [{"user_id": "a"}, {"user_id": "b"}, {"groups": ["g"]}, {}]
@@ -163,7 +163,7 @@ async def test_closes_close(gateway, service, connect):
     await service.call("close_all_connections", excluded=["nobody"])
 
 
-async def test_errors_are_told_as_errors(gateway, open_service):
+async def test_invalid_requests_return_errors(gateway, open_service):
     service = open_service(gateway)
     for options in [{"filter": "userId"}, {"params": {"messageTtlSeconds": 301}}]:
         with pytest.raises(HttpResponseError) as refused:

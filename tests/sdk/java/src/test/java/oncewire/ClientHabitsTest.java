@@ -10,7 +10,7 @@ import java.util.stream.IntStream;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.io.TempDir;
 
-/** A gateway with default settings keeps its promise to a client that behaves like the Java client SDK. */
+/** Tests the delivery guarantee with default settings and a client that behaves like the Java client SDK. */
 class ClientHabitsTest {
     @TempDir
     Path folder;
@@ -34,7 +34,7 @@ class ClientHabitsTest {
                 var publisher = gateway.connect(gateway.endpoint());
                 var subscriber = gateway.connect(gateway.endpoint())) {
             subscriber.join("g");
-            // More than an outbox holds. A slow machine lowers the rate: no batch makes up for lost time.
+            // More than an outbox holds. A slow machine lowers the rate, because batches do not catch up.
             for (int sent = 0; sent < 35_000; sent += 500) {
                 long next = System.nanoTime() + 200_000_000;
                 publisher.publish("g", numbers(sent, 500));

@@ -21,7 +21,7 @@ import org.junit.jupiter.api.io.TempDir;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.CsvSource;
 
-/** Every public method of the official service SDK, judged by its effect on connected clients. */
+/** Tests every public method of the official service SDK by its effect on connected clients. */
 class EveryMethodTest {
     private Gateway gateway;
     private Service service;

@@ -57,7 +57,7 @@ final class ModelClient implements AutoCloseable {
 
     volatile String connectionId;
     volatile int sockets;
-    /** How many requests were answered with {@code Duplicate}. */
+    /** The number of requests that were answered with {@code Duplicate}. */
     volatile int duplicates;
 
     private final SslContext trust;

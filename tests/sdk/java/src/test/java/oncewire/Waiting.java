@@ -4,11 +4,11 @@ import static org.junit.jupiter.api.Assertions.fail;
 
 import java.util.concurrent.Callable;
 
-/** Waits for conditions. The limit is a safety net: no test passes or fails by how long something took. */
+/** Waits for conditions. The timeout only guards against hangs: no test depends on timing. */
 final class Waiting {
     private static final int TURN_MS = 5;
 
-    /** Two minutes, counted in turns, so that a machine that stands still does not use them up. */
+    /** Two minutes, counted in polls, so that a stalled machine does not use up the timeout. */
     private static final int TURNS_MAX = 120_000 / TURN_MS;
 
     private Waiting() {}

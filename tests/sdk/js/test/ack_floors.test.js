@@ -1,6 +1,6 @@
 /**
- * A restart does not bring back what a client has acknowledged: one that keeps up at a high rate keeps its session over a
- * kill of the gateway, although many times what its outbox may hold has been through it.
+ * A restart does not redeliver acknowledged messages. A client that keeps up with a high rate keeps its session
+ * when the gateway is killed, although it has received many times its outbox limit.
  */
 import assert from "node:assert/strict";
 import { test } from "node:test";
@@ -15,13 +15,13 @@ const TICK_MS = 20;
 const BEFORE_THE_KILL = 5_000;
 const MESSAGES = 7_000;
 /**
- * Twice this is still less than what comes before the kill. The client acknowledges each 128 messages, so it never has so
- * many unacknowledged as long as the publisher is not further ahead than a part of it.
+ * The outbox limit. More than twice as many messages are sent before the kill. The client acknowledges every 128
+ * messages, so it stays below the limit while the publisher is only a fraction of it ahead.
  */
 const BOUND = 2_000;
 const AHEAD = 500;
 
-test("1,000 messages a second for seconds and a kill: acknowledged publishes are lost, and the session with them", async (t) => {
+test("a kill at 1,000 messages a second loses neither acknowledged publishes nor the session", async (t) => {
   const gateway = await Gateway.start(t, { disk: true, toml: `outbox_messages_max = ${BOUND}\n` });
   const publisher = await Client.connect(t, gateway, NO_RETRIES);
   const subscriber = await Client.connect(t, gateway, { token: { groups: ["g"], roles: ALL_GROUPS } });

@@ -1,5 +1,8 @@
-"""A restart does not bring back what a client has acknowledged: one that keeps up keeps its session over a kill of the
-gateway, although many times what its outbox may hold has been through it."""
+"""A restart does not redeliver acknowledged messages.
+
+A client that keeps up keeps its session when the gateway is killed, although it has received many times its outbox
+limit.
+"""
 
 import asyncio
 
@@ -10,13 +13,13 @@ PER_TICK = 8
 TICK_SECONDS = 0.02
 BEFORE_THE_KILL = 2_400
 MESSAGES = 2_800
-# Twice this is still less than what comes before the kill.
+# The outbox limit. More than twice as many messages are sent before the kill.
 BOUND = 1_000
 AHEAD = 200
 
 
-async def test_400_messages_a_second_for_seconds_and_a_kill_lose_nothing(start_gateway, connect):
-    """Acknowledged publishes were lost, and the session with them."""
+async def test_a_kill_at_400_messages_a_second_loses_nothing(start_gateway, connect):
+    """Regression test: acknowledged publishes were lost, and the session with them."""
     gateway = start_gateway(toml=f"outbox_messages_max = {BOUND}\n", disk=True)
     publisher = await connect(gateway, of_kind="async", **NO_RETRIES)
     subscriber = await connect(gateway, token={"groups": ["g"]})
