@@ -13,8 +13,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
-use futures_util::future::BoxFuture;
-use futures_util::future::join;
+use futures_util::future::{BoxFuture, join};
 use oncewire_protocol::log::BootId;
 use tokio::net::TcpListener;
 use tokio_util::task::AbortOnDropHandle;
@@ -36,11 +35,12 @@ use crate::telemetry::Counters;
 pub use config_file::{ConfigReloader, ReloadError};
 pub use storage::{Storage, nats_settings};
 
+/// Returns advice to append to the message of [`GatewayError::Listen`], or an empty string.
 fn listen_error_hint(flag: &str, address: SocketAddr, error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::AddrInUse => {
             let any_port = SocketAddr::new(address.ip(), 0);
-            format!(" (is another oncewire running? {flag} {any_port} takes a free port)")
+            format!(" (is another oncewire running? {flag} {any_port} picks a free port)")
         }
         _ => String::new(),
     }
@@ -50,7 +50,7 @@ fn listen_error_hint(flag: &str, address: SocketAddr, error: &io::Error) -> Stri
 #[derive(Debug, thiserror::Error)]
 pub enum GatewayError {
     /// A listen address could not be bound.
-    #[error("can't listen on {address}, which {flag} sets{}", listen_error_hint(flag, *address, source))]
+    #[error("can't listen on {address}, set by {flag}{}", listen_error_hint(flag, *address, source))]
     Listen {
         /// The command-line flag that sets the address.
         flag: &'static str,
@@ -115,13 +115,8 @@ impl Listeners {
     /// Answers health probes while the gateway waits for NATS. Runs until dropped, and completes only on
     /// error.
     pub fn serve_probes(&self, config: &Config) -> BoxFuture<'_, io::Error> {
-        let config = Arc::new(config.clone());
-        Box::pin(edge::serve_during_startup(
-            config,
-            self.http.as_ref(),
-            self.admin.as_ref(),
-            admin::starting_router(),
-        ))
+        let (http, admin) = (self.http.as_ref(), self.admin.as_ref());
+        Box::pin(edge::serve_during_startup(Arc::new(config.clone()), http, admin, admin::starting_router()))
     }
 }
 
@@ -140,10 +135,16 @@ pub async fn bind(config: &Config) -> Result<Listeners, GatewayError> {
 
 /// Opens the control socket for backup requests. A failure is logged, and the gateway runs without it.
 fn bind_control_socket(config: &Config, store: &Arc<EmbeddedStore>) -> Option<ControlSocket> {
-    let control = ControlSocket::listen(&config.data_dir, Arc::clone(store));
-    control
-        .inspect_err(|error| tracing::warn!(%error, "this gateway can't be asked for a copy of its data"))
+    ControlSocket::listen(&config.data_dir, Arc::clone(store))
+        .inspect_err(
+            |error| tracing::warn!(%error, "can't open the control socket; online backups are disabled"),
+        )
         .ok()
+}
+
+/// Spawns a background task that is aborted when its handle is dropped.
+fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> AbortOnDropHandle<T> {
+    AbortOnDropHandle::new(tokio::spawn(task))
 }
 
 /// A gateway that is ready to serve.
@@ -158,7 +159,7 @@ pub struct Gateway {
     readiness: Readiness,
     engine: Engine,
     events: Webhooks,
-    config_file: Option<ConfigReloader>,
+    reloader: Option<ConfigReloader>,
 }
 
 impl Gateway {
@@ -216,7 +217,7 @@ impl Gateway {
             readiness: Readiness::default(),
             engine,
             events,
-            config_file: None,
+            reloader: None,
         })
     }
 
@@ -232,15 +233,10 @@ impl Gateway {
         if file.is_some_and(|file| file.exists() && !file.is_file()) {
             return self;
         }
-        let (current_config, keys) = (self.engine.current_config().clone(), self.access_keys.clone());
-        let file = ConfigReloader::new(
-            file.map(Path::to_owned),
-            overrides,
-            current_config,
-            keys,
-            self.events.clone(),
-        );
-        Self { config_file: Some(file), ..self }
+        let config = self.engine.current_config().clone();
+        let (keys, events) = (self.access_keys.clone(), self.events.clone());
+        let reloader = ConfigReloader::new(file.map(Path::to_owned), overrides, config, keys, events);
+        Self { reloader: Some(reloader), ..self }
     }
 
     /// Returns the engine, which runs the hubs and their sessions.
@@ -271,68 +267,57 @@ impl Gateway {
     }
 
     async fn run(self, listeners: Listeners, shutdown: BoxFuture<'static, ()>) -> Result<(), GatewayError> {
-        let engine = self.engine.clone();
-        let readiness = self.readiness;
-        let admission = Admission::new(&self.config, Arc::clone(engine.counters()));
+        let Self { config, identity, storage, readiness, engine, .. } = self;
+        let admission = Admission::new(&config, Arc::clone(engine.counters()));
         let health = Health {
             readiness: readiness.clone(),
-            engine: self.engine.clone(),
-            start_with_damaged_hubs: self.config.start_with_damaged_hubs,
+            engine: engine.clone(),
+            start_with_damaged_hubs: config.start_with_damaged_hubs,
         };
         let probes = admin::router(health.clone());
-        let metrics =
-            admin::metrics::router(self.engine.clone(), &self.config, self.storage.directory.clone());
-        let has_admin = listeners.admin.is_some();
+        let metrics = admin::metrics::router(engine.clone(), &config, storage.directory.clone());
+
         // Start the admin listener first, so that it responds even while the store is slow.
-        let admin_server = listeners.admin.map(|listener| {
-            let admin_routes = probes.clone().merge(metrics.clone());
-            let counters = Arc::clone(self.engine.counters());
+        let admin_task = listeners.admin.map(|listener| {
             let (api, sampler) = admin::api::router(health.clone());
-            let (config, admission) = (Arc::clone(&self.config), Arc::clone(&admission));
-            join(edge::serve_admin(config, admission, listener, admin_routes.merge(api), counters), sampler)
+            let router = probes.clone().merge(metrics.clone()).merge(api);
+            let (config, admission) = (Arc::clone(&config), Arc::clone(&admission));
+            let counters = Arc::clone(engine.counters());
+            spawn(join(edge::serve_admin(config, admission, listener, router, counters), sampler))
         });
-        let _admin_task = admin_server.map(|server| AbortOnDropHandle::new(tokio::spawn(server)));
-        let fetch_keys = self.identity.clone().fetch_keys(Arc::clone(engine.counters()));
-        let _key_fetch_task = AbortOnDropHandle::new(tokio::spawn(fetch_keys));
+        let _key_fetch_task = spawn(identity.clone().fetch_keys(Arc::clone(engine.counters())));
         let stored_hubs = engine.start_stored_hubs().await?;
-        let reconnection_tokens = ReconnectionTokens::new(self.storage.reconnection_secret);
-        let membership =
-            engine.clone().run_cluster_task(reconnection_tokens.fingerprint(), move || health.status());
-        let _cluster_task = AbortOnDropHandle::new(tokio::spawn(membership));
-        let _hubs_task = AbortOnDropHandle::new(tokio::spawn(engine.clone().run_hub_sweeper()));
-        let _storage_task = AbortOnDropHandle::new(tokio::spawn(engine.clone().monitor_storage()));
-        let control =
-            self.storage.disk_store.as_ref().and_then(|store| bind_control_socket(&self.config, store));
-        let control = control.map(|control| AbortOnDropHandle::new(tokio::spawn(control.serve())));
-        let watch = self.config_file.map(|file| Watcher::new(file, None).run());
-        let _watch_task = watch.map(|watch| AbortOnDropHandle::new(tokio::spawn(watch)));
+        let reconnection_tokens = ReconnectionTokens::new(storage.reconnection_secret);
+        let fingerprint = reconnection_tokens.fingerprint();
+        let _cluster_task = spawn(engine.clone().run_cluster_task(fingerprint, move || health.status()));
+        let _hubs_task = spawn(engine.clone().run_hub_sweeper());
+        let _storage_task = spawn(engine.clone().monitor_storage());
+        let control = storage.disk_store.as_ref().and_then(|store| bind_control_socket(&config, store));
+        let control_task = control.map(|control| spawn(control.serve()));
+        let _reload_task = self.reloader.map(|reloader| spawn(Watcher::new(reloader, None).run()));
+
         let api = rest::router(RestApi {
-            config: Arc::clone(&self.config),
-            identity: self.identity.clone(),
-            continuation_tokens: ContinuationTokens::new(self.storage.reconnection_secret),
-            engine: self.engine.clone(),
+            config: Arc::clone(&config),
+            identity: identity.clone(),
+            continuation_tokens: ContinuationTokens::new(storage.reconnection_secret),
+            engine: engine.clone(),
         });
-        let api = if self.config.metrics && !has_admin { api.merge(metrics) } else { api };
-        let faults = self.config.demo.then(|| FaultInjector::new(demo::HUB));
+        let api = if config.metrics && admin_task.is_none() { api.merge(metrics) } else { api };
+        let faults = config.demo.then(|| FaultInjector::new(demo::HUB));
         let demo = faults.as_ref().map(|faults| {
             demo::router(Demo {
-                config: Arc::clone(&self.config),
-                access_keys: self.identity.local_keys().clone(),
+                config: Arc::clone(&config),
+                access_keys: identity.local_keys().clone(),
                 boot: self.boot,
                 is_supervised: self.is_supervised,
                 faults: Arc::clone(faults),
             })
         });
         let routes = HttpRoutes { probes, api, demo: demo.unwrap_or_default() };
-        let edge = Edge {
-            config: self.config,
-            identity: self.identity,
-            reconnection_tokens,
-            engine: self.engine,
-            faults,
-        };
-        let listeners =
-            edge::Listeners { http: listeners.http, https: listeners.https.zip(self.tls), admission };
+        let edge = Edge { config, identity, reconnection_tokens, engine: engine.clone(), faults };
+        let https = listeners.https.zip(self.tls);
+        let listeners = edge::Listeners { http: listeners.http, https, admission };
+
         let mark_ready = async {
             engine.wait_until_joined().await;
             stored_hubs.wait().await;
@@ -350,7 +335,7 @@ impl Gateway {
             () = mark_ready => {}
         }
         // A backup in progress would delay closing the store.
-        drop(control);
+        drop(control_task);
         Ok(engine.close().await?)
     }
 }

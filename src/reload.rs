@@ -14,10 +14,13 @@ use tokio::sync::watch;
 /// The polling interval.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Counts requests for an immediate poll. It is process-wide, like the signal that it represents.
+/// The number of consecutive polls that must find the same invalid contents before they are reported.
+const CONFIRMING_POLLS: u8 = 2;
+
+/// Counts requests for an immediate poll. It is process-wide, because the requests come from SIGHUP.
 static POLL_REQUESTS: LazyLock<watch::Sender<u64>> = LazyLock::new(|| watch::Sender::new(0));
 
-/// Makes every running `Watcher` poll its files now. Returns the number of watches notified.
+/// Makes every running `Watcher` poll its files now. Returns the number of watchers notified.
 pub fn poll_now() -> usize {
     POLL_REQUESTS.send_modify(|count| *count += 1);
     POLL_REQUESTS.receiver_count()
@@ -91,13 +94,14 @@ pub enum Outcome<E> {
 /// Polls the files of a `Reloadable` value and applies changes.
 pub struct Watcher<R> {
     target: R,
+    /// The fingerprint of the contents in use, if known.
     current: Option<Fingerprint>,
     /// The fingerprint of unusable contents, and the number of consecutive polls that found it.
     invalid: Option<(Fingerprint, u8)>,
 }
 
 impl<R: Reloadable> Watcher<R> {
-    /// Creates a watch. `contents` is the version currently in use, if known.
+    /// Creates a watcher. `contents` is the version currently in use, if known.
     pub fn new(target: R, contents: Option<R::Contents>) -> Self {
         let current = contents.map(|contents| Fingerprint::from_read::<R>(&Ok(contents)));
         Self { target, current, invalid: None }
@@ -117,7 +121,7 @@ impl<R: Reloadable> Watcher<R> {
                 Ok(()) = poll_requests.changed() => true,
             };
             let poll_task = tokio::task::spawn_blocking(move || {
-                let was_refused = self.invalid.as_ref().is_some_and(|(_, poll_count)| *poll_count >= 2);
+                let was_refused = self.invalid.as_ref().is_some_and(|(_, polls)| *polls >= CONFIRMING_POLLS);
                 let outcome = if is_requested { self.poll_on_request() } else { self.poll() };
                 // Log inside the blocking task, so that a change just before shutdown is logged too.
                 match outcome {
@@ -164,7 +168,7 @@ impl<R: Reloadable> Watcher<R> {
                     _ => 1,
                 };
                 self.invalid = Some((fingerprint, poll_count));
-                if poll_count == 2 { Outcome::Refused(error) } else { Outcome::Unchanged }
+                if poll_count == CONFIRMING_POLLS { Outcome::Refused(error) } else { Outcome::Unchanged }
             }
         }
     }

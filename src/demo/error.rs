@@ -1,10 +1,10 @@
 //! The demo's errors and their HTTP status codes.
 
-use axum::http::{StatusCode, header};
+use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde_json::json;
 
-use super::{STALL_MILLISECONDS_MAX, USER_BYTES_MAX};
+use super::{STALL_MILLISECONDS_MAX, USER_BYTES_MAX, json_response};
 
 /// The reason for refusing a request. The error message is sent to the client and never quotes the request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -13,7 +13,7 @@ pub(super) enum DemoError {
     #[error("this host is neither loopback nor one of public_urls")]
     ForeignHost,
     /// The request comes from another site, or not from a browser.
-    #[error("the Origin header must be there and name this site")]
+    #[error("the Origin header is required and must name this site")]
     ForeignOrigin,
     /// The content type is not JSON, so an HTML form on another site could have sent the request.
     #[error("the content type must be application/json")]
@@ -25,22 +25,22 @@ pub(super) enum DemoError {
     #[error("the body is too large")]
     BodyTooLarge,
     /// The body is not JSON, or its fields don't match the endpoint.
-    #[error("the body is not what this operation takes")]
+    #[error("the body is not a JSON object with the expected fields")]
     BadBody,
     /// The user name is blank or too long.
-    #[error("the user's name must not be blank, and have at most {USER_BYTES_MAX} bytes")]
+    #[error("the user name must not be blank or longer than {USER_BYTES_MAX} bytes")]
     BadUser,
     /// The session has no socket on this gateway, does not exist, or belongs to another hub.
-    #[error("this connection has no socket here")]
+    #[error("the session has no socket on this gateway")]
     NoSocket,
     /// The stall duration is zero or too long.
-    #[error("a stall takes 1 to {STALL_MILLISECONDS_MAX} milliseconds")]
+    #[error("a stall must last 1 to {STALL_MILLISECONDS_MAX} milliseconds")]
     BadStall,
     /// No supervisor would restart the process.
-    #[error("this gateway has no supervisor that would start it again: use oncewire dev")]
+    #[error("no supervisor would restart this gateway; use oncewire dev")]
     NoSupervisor,
     /// Signing the access token failed.
-    #[error("no access token can be made")]
+    #[error("can't sign an access token")]
     SigningFailed,
 }
 
@@ -61,8 +61,7 @@ impl DemoError {
 impl IntoResponse for DemoError {
     fn into_response(self) -> Response {
         let status = self.status();
-        tracing::debug!(status = status.as_u16(), reason = %self, "demo: refused");
-        let headers = [(header::CONTENT_TYPE, "application/json"), (header::CACHE_CONTROL, "no-store")];
-        (status, headers, json!({ "error": self.to_string() }).to_string()).into_response()
+        tracing::debug!(status = status.as_u16(), reason = %self, "demo request refused");
+        (status, json_response(json!({ "error": self.to_string() }))).into_response()
     }
 }

@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{Extension, Query, State};
-use axum::http::{StatusCode, header};
-use axum::response::{IntoResponse, Response};
+use axum::http::StatusCode;
+use axum::response::Response;
 use serde::{Deserialize, Serialize};
 use url::Url;
 
 use super::body::JsonBody;
 use super::error::DemoError;
 use super::site::BaseUrl;
-use super::{Demo, HUB, STALL_MILLISECONDS_MAX, USER_BYTES_MAX};
+use super::{Demo, HUB, STALL_MILLISECONDS_MAX, USER_BYTES_MAX, json_response};
 use crate::auth::{ClientGrant, SignError};
 use crate::config::{Durability, Store};
 use crate::edge::Fault;
@@ -47,10 +47,10 @@ pub(super) async fn negotiate(
         return Err(DemoError::BadUser);
     }
     let url = client_url(&demo, &base, &user).map_err(|_| DemoError::SigningFailed)?;
-    Ok(json_response(&NegotiateResponse { url: url.into(), hub: HUB, user_id: user }))
+    Ok(json_response(NegotiateResponse { url: url.into(), hub: HUB, user_id: user }))
 }
 
-/// Returns a client URL, including an access token, under the base URL `base_url`.
+/// Returns a client URL, including an access token, under `base_url`.
 ///
 /// If public URLs are configured, only tokens for those are valid. So if `base_url` is not one of them, as
 /// with loopback, the token is signed for the first public URL.
@@ -77,7 +77,9 @@ fn client_url(demo: &Demo, base_url: &Url, user: &str) -> Result<Url, SignError>
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct StatusResponse {
+    /// The id of this run of the process, in hexadecimal.
     boot: String,
+    /// The process id.
     process: u32,
     store: &'static str,
     durability: &'static str,
@@ -99,7 +101,8 @@ pub(super) struct StatusQuery {
 /// `GET /demo/status`: reports the store, its durability, the boot id, and which of the requested sessions
 /// have a socket on this gateway.
 pub(super) async fn status(State(demo): State<Arc<Demo>>, Query(query): Query<StatusQuery>) -> Response {
-    json_response(&StatusResponse {
+    let local_ids = query.sessions.split(',').filter(|id| demo.faults.has_socket(id));
+    json_response(StatusResponse {
         boot: format!("{:032x}", demo.boot.0),
         process: std::process::id(),
         store: match demo.config.store {
@@ -115,12 +118,7 @@ pub(super) async fn status(State(demo): State<Arc<Demo>>, Query(query): Query<St
         can_restart: demo.is_supervised,
         version: env!("CARGO_PKG_VERSION"),
         node: demo.config.node().map(|node| node.as_str().to_owned()),
-        sockets: query
-            .sessions
-            .split(',')
-            .filter(|id| demo.faults.has_socket(id))
-            .map(str::to_owned)
-            .collect(),
+        sockets: local_ids.map(str::to_owned).collect(),
     })
 }
 
@@ -197,7 +195,7 @@ pub(super) async fn restart(
     if connection_id.is_some_and(|id| !demo.faults.has_socket(&id)) {
         return Err(DemoError::NoSocket);
     }
-    tracing::info!(fault = "restart", effect = "this process is killed", "fault made");
+    tracing::info!(fault = "restart", effect = "this process is killed", "fault injected");
     tokio::spawn(async {
         tokio::time::sleep(KILL_DELAY).await;
         // Flush buffered log lines before the process dies. Blocking other tasks no longer matters.
@@ -211,14 +209,6 @@ pub(super) async fn restart(
 fn kill_this_process() {
     use rustix::process::{Signal, getpid, kill_process};
     if let Err(error) = kill_process(getpid(), Signal::KILL) {
-        tracing::error!(%error, "this process can't be killed");
-    }
-}
-
-fn json_response(body: &impl Serialize) -> Response {
-    let headers = [(header::CONTENT_TYPE, "application/json"), (header::CACHE_CONTROL, "no-store")];
-    match serde_json::to_vec(body) {
-        Ok(json) => (headers, json).into_response(),
-        Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
+        tracing::error!(%error, "can't kill this process");
     }
 }

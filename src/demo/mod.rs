@@ -13,9 +13,9 @@ use std::sync::Arc;
 
 use axum::extract::DefaultBodyLimit;
 use axum::http::header;
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use axum::{Router, middleware};
+use axum::{Json, Router, middleware};
 use oncewire_protocol::log::BootId;
 
 use crate::auth::AccessKeys;
@@ -70,4 +70,9 @@ pub fn router(demo: Demo) -> Router {
         .with_state(Arc::new(demo));
     // `route_layer` limits the site check to these routes, so it does not affect requests for unknown paths.
     page::router().merge(api_routes).route_layer(middleware::from_fn_with_state(Arc::new(site), site::check))
+}
+
+/// Returns a JSON response that browsers must not cache.
+fn json_response(body: impl serde::Serialize) -> Response {
+    ([(header::CACHE_CONTROL, "no-store")], Json(body)).into_response()
 }

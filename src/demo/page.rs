@@ -47,10 +47,7 @@ pub(super) fn router() -> Router {
 
 fn respond(name: &str, file: EmbeddedFile, base: &Url, request_headers: &HeaderMap) -> Response {
     let etag = format!("\"{}\"", URL_SAFE_NO_PAD.encode(file.metadata.sha256_hash()));
-    let is_cached = request_headers
-        .get_all(IF_NONE_MATCH)
-        .iter()
-        .any(|cached_tag| cached_tag.as_bytes() == etag.as_bytes());
+    let is_cached = request_headers.get_all(IF_NONE_MATCH).iter().any(|cached_tag| *cached_tag == etag);
     let headers = [
         (CONTENT_TYPE, content_type(file.metadata.mimetype())),
         (CACHE_CONTROL, cache_control(name).to_owned()),

@@ -45,6 +45,7 @@ impl Site {
         Self { public_urls: public_urls.to_vec() }
     }
 
+    /// Checks the `Host` and `Origin` headers, and returns the base URL that they name.
     fn base_url(&self, scheme: Scheme, method: &Method, headers: &HeaderMap) -> Result<BaseUrl, DemoError> {
         let host = single_header(headers, &header::HOST).ok_or(DemoError::ForeignHost)?;
         let mut candidates = self.matching_base_urls(scheme, host).peekable();
@@ -52,11 +53,7 @@ impl Site {
             return Err(DemoError::ForeignHost);
         }
         let is_read_only = method == Method::GET || method == Method::HEAD;
-        let origin = match single_header(headers, &header::ORIGIN) {
-            Some(origin) => Some(origin),
-            None if is_read_only => None,
-            None => return Err(DemoError::ForeignOrigin),
-        };
+        let origin = single_header(headers, &header::ORIGIN);
         let is_origin_allowed = |base: &Url| {
             is_read_only || origin.is_some_and(|origin| base.origin().ascii_serialization() == origin)
         };
@@ -78,6 +75,7 @@ impl Site {
     }
 }
 
+/// Returns true for `localhost` and loopback addresses, but not for subdomains of `localhost`.
 fn is_loopback(url: &Url) -> bool {
     match url.host() {
         Some(Host::Domain(name)) => name == "localhost",

@@ -1,47 +1,52 @@
 //! Client-facing networking: listeners, admission control, the WebSocket upgrade and socket I/O.
 //!
+//! # The life of a connection
+//!
+//! To read this module, start at [`serve`] and follow a connection through the submodules:
+//!
+//! 1. `listener` accepts it, if `admission` allows. `proxy` finds the client's address behind a proxy, and
+//!    `tls` performs the TLS handshake. Requests then carry that address as `ConnectInfo<SocketAddr>`.
+//! 2. `routes` passes each HTTP request to the client endpoint or to one of the [`HttpRoutes`].
+//! 3. `upgrade` is the client endpoint. It validates the request, with `query` and `origin`, opens or resumes
+//!    a session in the engine, and responds with 101.
+//! 4. `socket` runs the WebSocket as two tasks:
+//!
 //! ```text
-//! accept -> (TLS) -> HTTP head -> validate -> (connect handler) -> engine attaches -> 101
-//! Each socket then has two tasks:
-//!
-//!            read side --frames of one read--> reader task --requests--> engine
-//!   client                                        | link: pong, close, liveness
-//!            write side <--one write-- writer task <--pulls-- outbox <--pushes-- engine
+//!            read half ---frames---> reader task ---requests---> engine
+//!   client                               | pongs, close, liveness
+//!            write half <--frames--- writer task <--pulls-- outbox <--pushes-- engine
 //! ```
-//! A session's outbox is the only queue. The writer pulls from it whenever the socket accepts more data, so a
-//! slow socket only makes its own outbox grow, up to the limit.
 //!
-//! Requests carry the client's address as `ConnectInfo<SocketAddr>`, also behind a trusted proxy. This module
-//! does not deal with stores, groups or message contents.
+//! A session's outbox is the only queue. The writer pulls from it whenever the socket accepts more data, so a
+//! slow socket only makes its own outbox grow, up to the limit. This module knows nothing about stores,
+//! groups or message contents.
+//!
+//! # Terms
+//!
+//! A *connection* is a TCP connection, and a *socket* is a connection that has been upgraded to WebSocket.
+//! Admission control and the listeners *reject* connections before authentication. The client endpoint
+//! *refuses* upgrades.
 
 mod admission;
-mod connect_event;
-mod fallback;
-mod faults;
 mod listener;
-mod new_session;
 mod origin;
-mod pool;
 mod proxy;
 mod query;
-mod ranked_groups;
-mod refusals;
-mod registry;
-mod rejections;
 mod routes;
 mod socket;
-mod startup;
-mod timeouts;
 mod tls;
 mod upgrade;
-mod upgrade_request;
-mod watched_body;
 
-use std::future::Future;
+use std::io;
+use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
+use axum::http::header::CONNECTION;
+use axum::middleware::map_response;
+use axum::response::Response;
+use futures_util::future::join_all;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -49,10 +54,9 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 pub use admission::Admission;
-pub use faults::{Fault, FaultInjector};
 pub use listener::listen;
 pub use routes::HttpRoutes;
-pub use startup::serve_during_startup;
+pub use socket::{Fault, FaultInjector};
 pub use tls::{CertificateError, SELF_SIGNED_CERTIFICATE_FILE, Tls, TlsError};
 
 use crate::auth::ReconnectionTokens;
@@ -60,11 +64,10 @@ use crate::config::Config;
 use crate::engine::Engine;
 use crate::identity::Authenticator;
 use crate::telemetry::{Counters, RequestAbort};
-use listener::{Listener, ListenerKind, ListenerState};
-use pool::Pool;
-use refusals::RefusalReporter;
-use registry::SocketRegistry;
+use admission::{Pool, SocketRegistry};
+use listener::{Listener, ListenerKind};
 use socket::PartialMessages;
+use upgrade::{DISCONNECT_EVENTS_MAX, RefusalReporter};
 
 /// The time that clients get to disconnect at shutdown. Sessions whose sockets are still open after that are
 /// detached as if the sockets had been lost.
@@ -106,7 +109,9 @@ struct Shared {
     sockets: Arc<SocketRegistry>,
     partial_messages: Arc<PartialMessages>,
     refusals: RefusalReporter,
+    /// Tracks the tasks that shutdown waits for.
     tasks: TaskTracker,
+    /// Cancelled at shutdown, after the sockets have been asked to close.
     shutdown_token: CancellationToken,
 }
 
@@ -114,64 +119,58 @@ impl Shared {
     fn new(edge: Edge, admission: Arc<Admission>) -> Arc<Self> {
         let engine = edge.engine.clone();
         let budget = admission.socket_budget(move || engine.hub_descriptors());
-        let sockets = SocketRegistry::with_budget(
-            edge.config.connections_max,
-            budget,
-            Arc::clone(edge.engine.counters()),
-        );
+        let counters = edge.engine.counters();
+        let sockets = SocketRegistry::with_budget(edge.config.connections_max, budget, Arc::clone(counters));
         admission.register_sockets(Arc::downgrade(&sockets));
         Arc::new(Self {
             admission,
             sockets,
             partial_messages: PartialMessages::new(Arc::clone(edge.engine.memory_budget())),
-            disconnect_event_permits: Arc::new(Semaphore::new(new_session::DISCONNECT_EVENTS_MAX)),
-            refusals: RefusalReporter::new(edge.engine.counters()),
+            disconnect_event_permits: Arc::new(Semaphore::new(DISCONNECT_EVENTS_MAX)),
+            refusals: RefusalReporter::new(counters),
             tasks: TaskTracker::new(),
             shutdown_token: CancellationToken::new(),
             edge,
         })
     }
+
+    /// Spawns a task that is cancelled at shutdown.
+    fn spawn_until_shutdown(&self, task: impl Future<Output: Send> + Send + 'static) {
+        self.tasks.spawn(self.shutdown_token.clone().run_until_cancelled_owned(task));
+    }
 }
 
-/// Serves client sockets and `operations` until `shutdown` completes, then shuts down gracefully.
+/// Serves client sockets and `http_routes` until `shutdown` completes, then shuts down gracefully.
 ///
 /// Service continues as usual for [`Config::drain_delay_seconds`]. Then upgrades are refused, and all sockets
-/// are closed with 1001, spread over [`Config::drain_duration`]. Finally the listeners close, and the function returns
-/// when all sockets have ended, or after a few seconds.
+/// are closed with 1001, spread over [`Config::drain_duration`]. Finally the listeners close, and the
+/// function returns when all sockets have ended, or after a few seconds.
 pub async fn serve(
     edge: Edge,
     listeners: Listeners,
     http_routes: HttpRoutes,
     shutdown: impl Future<Output = ()>,
 ) {
-    let shared = Shared::new(edge, Arc::clone(&listeners.admission));
+    let shared = Shared::new(edge, listeners.admission);
     let router = routes::router(&shared, http_routes);
-    let http = listeners.http.map(|listener| (listener, None));
-    let https = listeners.https.map(|(listener, tls)| {
+    let config = &shared.edge.config;
+    let http = listeners.http.map(|tcp| (tcp, None));
+    let https = listeners.https.map(|(tcp, tls)| {
         let (acceptor, reload_task) = tls.into_parts();
-        shared.tasks.spawn(shared.shutdown_token.clone().run_until_cancelled_owned(reload_task));
-        (listener, Some(acceptor))
+        shared.spawn_until_shutdown(reload_task);
+        (tcp, Some(acceptor))
     });
     let mut accept_tasks = JoinSet::new();
-    for (listener, tls) in http.into_iter().chain(https) {
-        let config = &shared.edge.config;
-        let state = ListenerState {
-            config: Arc::clone(config),
-            router: router.clone(),
-            admission: Arc::clone(&listeners.admission),
-            pool: Pool::new(config.handshakes_pending_max, config.http_connections_max),
-            tasks: shared.tasks.clone(),
-            shutdown_token: shared.shutdown_token.clone(),
-        };
-        accept_tasks.spawn(Listener { listener, tls, kind: ListenerKind::Public, state }.run());
+    for (tcp, tls) in http.into_iter().chain(https) {
+        let listener = Listener::new(ListenerKind::Public, config, &shared.admission, router.clone());
+        let (tasks, shutdown_token) = (shared.tasks.clone(), shared.shutdown_token.clone());
+        accept_tasks.spawn(Listener { tls, tasks, shutdown_token, ..listener }.run(tcp));
     }
-    shared
-        .tasks
-        .spawn(shared.shutdown_token.clone().run_until_cancelled_owned(evacuate(Arc::clone(&shared))));
+    shared.spawn_until_shutdown(evacuate(Arc::clone(&shared)));
     shutdown.await;
-    let drain = shared.edge.config.drain_duration();
+    let drain = config.drain_duration();
     tracing::info!(sockets = shared.sockets.count(), drain_seconds = drain.as_secs(), "shutting down");
-    let delay = Duration::from_secs(shared.edge.config.drain_delay_seconds);
+    let delay = Duration::from_secs(config.drain_delay_seconds);
     if !delay.is_zero() {
         tokio::time::sleep(delay).await;
     }
@@ -181,7 +180,10 @@ pub async fn serve(
     while accept_tasks.join_next().await.is_some() {}
     shared.tasks.close();
     if tokio::time::timeout(SHUTDOWN_TIMEOUT, shared.tasks.wait()).await.is_err() {
-        tracing::warn!(sockets = shared.sockets.count(), "some clients did not go away in time");
+        tracing::warn!(
+            sockets = shared.sockets.count(),
+            "some clients did not disconnect before the shutdown timeout"
+        );
     }
 }
 
@@ -194,27 +196,44 @@ async fn evacuate(shared: Arc<Shared>) {
     }
 }
 
-/// Serves `operations`, such as health checks and metrics, until the future is dropped. The listener has its
-/// own connection pool, so it keeps responding when the public listeners are flooded.
+/// Serves `router`, with routes such as health checks and metrics, until the future is dropped. The
+/// listener has its own connection pool, so it keeps responding when the public listeners are flooded.
 pub async fn serve_admin(
     config: Arc<Config>,
     admission: Arc<Admission>,
-    listener: TcpListener,
+    tcp_listener: TcpListener,
     router: Router,
     counters: Arc<Counters>,
 ) {
-    let shutdown_token = CancellationToken::new();
-    let _stop = shutdown_token.clone().drop_guard();
     let timeout = Duration::from_secs(config.request_timeout_seconds);
-    let state = ListenerState {
-        router: routes::with_limits(router, ADMIN_CONNECTIONS_MAX, timeout, RequestAbort::Admin, counters),
-        admission,
-        pool: Pool::new(ADMIN_CONNECTIONS_MAX, ADMIN_CONNECTIONS_MAX),
-        tasks: TaskTracker::new(),
-        shutdown_token,
-        config,
-    };
-    Listener { listener, tls: None, kind: ListenerKind::Admin, state }.run().await;
+    let router = routes::with_limits(router, ADMIN_CONNECTIONS_MAX, timeout, RequestAbort::Admin, &counters);
+    let pool = Pool::new(ADMIN_CONNECTIONS_MAX, ADMIN_CONNECTIONS_MAX);
+    let listener = Listener { pool, ..Listener::new(ListenerKind::Admin, &config, &admission, router) };
+    let _cancel_on_drop = listener.shutdown_token.clone().drop_guard();
+    listener.run(tcp_listener).await;
+}
+
+/// Serves `router` on the plain HTTP and admin listeners while the gateway is starting, until the future is
+/// dropped. The listeners stay open for the gateway. Returns only if a listener can't be used.
+pub async fn serve_during_startup(
+    config: Arc<Config>,
+    http: Option<&TcpListener>,
+    admin: Option<&TcpListener>,
+    router: Router,
+) -> io::Error {
+    // Disable keep-alive: a connection that stayed open would never reach the real gateway.
+    let router = router.layer(map_response(async |response: Response| ([(CONNECTION, "close")], response)));
+    let admission = Admission::new(&config, Arc::default());
+    let mut accept_loops = Vec::new();
+    for (kind, tcp) in [(ListenerKind::Public, http), (ListenerKind::Admin, admin)] {
+        let Some(tcp) = tcp else { continue };
+        match tcp.as_fd().try_clone_to_owned().and_then(|copy| TcpListener::from_std(copy.into())) {
+            Ok(copy) => accept_loops.push(Listener::new(kind, &config, &admission, router.clone()).run(copy)),
+            Err(error) => return error,
+        }
+    }
+    join_all(accept_loops).await;
+    std::future::pending().await
 }
 
 #[cfg(test)]

@@ -22,9 +22,14 @@ pub(super) fn may_upgrade(headers: &HeaderMap, config: &Config, has_token: bool)
     // Browsers send exactly one `Origin`. Treat duplicate or unreadable headers as an empty origin.
     let origin = first.to_str().ok().filter(|_| origins.next().is_none()).unwrap_or_default();
     if !config.allowed_origins.is_empty() {
-        return config.allowed_origins.iter().any(|allowed| allowed.matches(origin));
+        return is_listed(origin, config);
     }
     has_token || is_own_origin(origin, headers, &config.public_urls)
+}
+
+/// Returns true if `origin` matches an entry of `allowed_origins`.
+pub(super) fn is_listed(origin: &str, config: &Config) -> bool {
+    config.allowed_origins.iter().any(|allowed| allowed.matches(origin))
 }
 
 /// Returns true if a request is acceptable when the access key is publicly known, and so usable by any web
@@ -37,16 +42,15 @@ pub(super) fn is_local_request(headers: &HeaderMap, config: &Config) -> bool {
     let is_public = |url: &Url| config.public_urls.iter().any(|public| public.host() == url.host());
     let is_own_host = |url: &Url| is_loopback(url) || is_public(url);
     let is_allowed_origin = |origin: &str| {
-        let is_listed = config.allowed_origins.iter().any(|allowed| allowed.matches(origin));
-        let origin_url =
-            Url::parse(origin).ok().filter(|origin_url| matches!(origin_url.scheme(), "http" | "https"));
-        is_listed || origin_url.is_some_and(|origin_url| is_own_host(&origin_url))
+        let url = Url::parse(origin).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
+        is_listed(origin, config) || url.is_some_and(|url| is_own_host(&url))
     };
     let mut origins = headers.get_all(ORIGIN).iter();
     host.is_some_and(|host| is_own_host(&host))
         && origins.all(|origin| origin.to_str().is_ok_and(is_allowed_origin))
 }
 
+/// Returns true if `origin` is that of a public URL, or is the requested host and safe from DNS rebinding.
 fn is_own_origin(origin: &str, headers: &HeaderMap, public_urls: &[Url]) -> bool {
     if public_urls.iter().any(|url| url.origin().ascii_serialization() == origin) {
         return true;
@@ -55,11 +59,8 @@ fn is_own_origin(origin: &str, headers: &HeaderMap, public_urls: &[Url]) -> bool
     // A proxy may have terminated TLS, so assume that the client used the page's scheme.
     let requested_url =
         headers.get(HOST).and_then(|host| auth::url_from_authority(origin_url.scheme(), host.to_str().ok()?));
-    let is_trusted = match origin_url.host() {
-        Some(Host::Domain(name)) => name == "localhost",
-        Some(Host::Ipv4(_) | Host::Ipv6(_)) => true,
-        None => false,
-    };
+    let is_trusted =
+        matches!(origin_url.host(), Some(Host::Domain("localhost") | Host::Ipv4(_) | Host::Ipv6(_)));
     is_trusted && requested_url.is_some_and(|requested_url| requested_url.origin() == origin_url.origin())
 }
 

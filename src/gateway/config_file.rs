@@ -19,13 +19,15 @@ pub struct ConfigReloader {
     path: Option<PathBuf>,
     overrides: Overrides,
     secret_files: BTreeSet<PathBuf>,
+    /// True if the configuration file was empty or absent when it was last applied.
     was_empty: bool,
-    current_config: ActiveConfig,
+    active_config: ActiveConfig,
     access_keys: AccessKeys,
     events: Webhooks,
     /// The keys that the last reload changed.
-    changed_keys: Vec<String>,
-    keys_needing_restart: Vec<String>,
+    applied_keys: Vec<String>,
+    /// The keys whose changes, at the last reload, needed a restart.
+    restart_keys: Vec<String>,
 }
 
 /// The reason a reload was refused.
@@ -47,7 +49,7 @@ pub enum ReloadError {
     #[error("access_key is missing")]
     NoAccessKey,
     /// A key was changed to the public development key, whose safeguards are set up only at startup.
-    #[error("everybody knows the key of oncewire dev: use another one")]
+    #[error("the key of oncewire dev is public: use your own key")]
     DevelopmentKey,
     /// The file was emptied, probably by a program that failed to write it.
     #[error("the configuration file is empty: to go back to the defaults, leave a comment in it")]
@@ -59,11 +61,11 @@ pub enum ReloadError {
 
 impl ConfigReloader {
     /// Creates a reloader. `path` and `overrides` are the sources of the configuration. A reload updates
-    /// `current_config`, `access_keys` and `events`.
+    /// `active_config`, `access_keys` and `events`.
     pub fn new(
         path: Option<PathBuf>,
         overrides: Overrides,
-        current_config: ActiveConfig,
+        active_config: ActiveConfig,
         access_keys: AccessKeys,
         events: Webhooks,
     ) -> Self {
@@ -72,11 +74,11 @@ impl ConfigReloader {
             path,
             overrides,
             secret_files: BTreeSet::new(),
-            current_config,
+            active_config,
             access_keys,
             events,
-            changed_keys: Vec::new(),
-            keys_needing_restart: Vec::new(),
+            applied_keys: Vec::new(),
+            restart_keys: Vec::new(),
         }
     }
 
@@ -89,7 +91,7 @@ impl ConfigReloader {
     }
 
     /// Applies `config`. On error, nothing changes.
-    fn activate(&self, config: Config, changed_keys: &[String]) -> Result<(), ReloadError> {
+    fn activate(&self, config: Config, applied_keys: &[String]) -> Result<(), ReloadError> {
         let primary = config.access_key.as_ref().ok_or(ReloadError::NoAccessKey)?.expose();
         let secondary = config.secondary_access_key.as_ref().map(Secret::expose);
         if !config.is_key_public && [Some(primary), secondary].contains(&Some(DEVELOPMENT_KEY)) {
@@ -97,12 +99,12 @@ impl ConfigReloader {
         }
         let access_keys = AccessKeys::new(primary, secondary)?;
         let filter = LogFilter::parse(&config.log)?;
-        let previous_warnings = self.current_config.get().warnings();
+        let previous_warnings = self.active_config.get().warnings();
         // This is the last step that can fail, and the first that changes something.
-        self.events.reload_with(&config, || self.current_config.set(config.clone()))?;
+        self.events.reload_with(&config, || self.active_config.set(config.clone()))?;
         self.access_keys.replace(&access_keys);
         // Log this before the filter changes, so that a reload that disables the audit log is still audited.
-        AuditEntry::start("configuration file", None, "reload", changed_keys.join(", ")).succeeded();
+        AuditEntry::start("configuration file", None, "reload", applied_keys.join(", ")).succeeded();
         filter.install();
         for warning in config.warnings().iter().filter(|warning| !previous_warnings.contains(warning)) {
             tracing::warn!("{warning}");
@@ -132,29 +134,29 @@ impl Reloadable for ConfigReloader {
         }
         let new_config = self.load(&text)?;
         let secret_files = new_config.flatten()?.secret_files();
-        let ReloadOutcome { config, applied_keys: changed, restart_keys: need_restart } =
-            self.current_config.get().reload(new_config.clone())?;
-        if !changed.is_empty() {
+        let ReloadOutcome { config, applied_keys, restart_keys } =
+            self.active_config.get().reload(new_config.clone())?;
+        if !applied_keys.is_empty() {
             std::thread::sleep(DEBOUNCE);
             if self.load(&self.read_text()?)? != new_config {
                 return Err(ReloadError::ChangedDuringRead);
             }
-            self.activate(config, &changed)?;
+            self.activate(config, &applied_keys)?;
         }
-        if !need_restart.is_empty() && (need_restart != self.keys_needing_restart || !changed.is_empty()) {
-            tracing::warn!(keys = need_restart.join(", "), "these changes need a restart");
+        if !restart_keys.is_empty() && (restart_keys != self.restart_keys || !applied_keys.is_empty()) {
+            tracing::warn!(keys = restart_keys.join(", "), "these changes need a restart");
         }
         self.was_empty = text.is_empty();
-        (self.secret_files, self.changed_keys, self.keys_needing_restart) =
-            (secret_files, changed, need_restart);
-        Ok(!self.changed_keys.is_empty())
+        (self.secret_files, self.applied_keys, self.restart_keys) =
+            (secret_files, applied_keys, restart_keys);
+        Ok(!self.applied_keys.is_empty())
     }
 
     fn log_applied(&self) {
-        tracing::info!(keys = self.changed_keys.join(", "), "configuration reloaded");
+        tracing::info!(keys = self.applied_keys.join(", "), "configuration reloaded");
     }
 
     fn log_refused(&self, error: &ReloadError) {
-        tracing::warn!(%error, "the changed configuration can't be used: the old one stays in force");
+        tracing::warn!(%error, "can't reload the configuration; the old one stays in use");
     }
 }

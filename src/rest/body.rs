@@ -62,14 +62,16 @@ impl MediaType {
 
     /// Validates a body and converts it to a message payload. Text and JSON are transcoded to UTF-8.
     pub(super) fn into_payload(self, body: Bytes) -> Result<Payload, RestError> {
-        let invalid_text =
-            || RestError::bad_request("Request", "The request body is not valid text of its charset.");
         match self {
             Self::Binary => Ok(Payload { kind: PayloadKind::Binary, bytes: body }),
             Self::Text(charset) => Payload::text(to_utf8(charset, body)?).ok_or_else(invalid_text),
             Self::Json(charset) => Payload::json(json_to_utf8(charset, body)?).ok_or_else(invalid_json),
         }
     }
+}
+
+fn invalid_text() -> RestError {
+    RestError::bad_request("Request", "The request body is not valid text of its charset.")
 }
 
 fn invalid_json() -> RestError {
@@ -92,10 +94,7 @@ fn to_utf8(charset: &'static Encoding, body: Bytes) -> Result<Bytes, RestError> 
         return Ok(body);
     }
     let text = charset.decode_without_bom_handling_and_without_replacement(&body);
-    let text = text.ok_or_else(|| {
-        RestError::bad_request("Request", "The request body is not valid text of its charset.")
-    })?;
-    Ok(text.into_owned().into())
+    Ok(text.ok_or_else(invalid_text)?.into_owned().into())
 }
 
 /// Refuses any `Content-Encoding` other than `identity`, because bodies are not decoded.
@@ -139,20 +138,10 @@ pub(super) struct ChargedBody {
     charge: MemoryCharge,
 }
 
-impl ChargedBody {
-    /// Also charges for the parsed form of the body, estimated at `size_factor` times the body's size.
-    pub(super) fn charge_parsed_form(&mut self, size_factor: usize) -> Result<(), RestError> {
-        self.charge.grow_to(self.bytes.len().saturating_mul(1 + size_factor))
-    }
-}
-
 fn read_error(error: &(dyn Error + 'static), bytes_max: usize) -> RestError {
-    let mut cause = Some(error);
-    while let Some(error) = cause {
-        if error.is::<LengthLimitError>() {
-            return RestError::body_too_large(bytes_max);
-        }
-        cause = error.source();
+    let mut causes = std::iter::successors(Some(error), |&cause| cause.source());
+    if causes.any(|cause| cause.is::<LengthLimitError>()) {
+        return RestError::body_too_large(bytes_max);
     }
     RestError::bad_request("Request", "The request body could not be read.")
 }
@@ -160,7 +149,8 @@ fn read_error(error: &(dyn Error + 'static), bytes_max: usize) -> RestError {
 /// Bodies up to this size are accepted even when the budget for partial messages is exhausted.
 const SMALL_BODY_BYTES: usize = 64 << 10;
 
-/// A charge to the memory budget for partial messages, released on drop.
+/// A charge to the memory budget, released on drop. Bodies count as partial messages, like messages that have
+/// only partly arrived on a socket.
 pub(super) struct MemoryCharge(PartialCharge);
 
 impl MemoryCharge {
@@ -228,7 +218,7 @@ impl<'de> Deserialize<'de> for GroupNames {
             type Value = GroupNames;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a list of texts")
+                f.write_str("a list of strings")
             }
 
             fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<GroupNames, A::Error> {
@@ -252,7 +242,8 @@ impl<'de> Deserialize<'de> for GroupNames {
 impl BulkChange {
     /// Parses the body of a bulk operation. The content type must be JSON.
     pub(super) fn from_body(media: MediaType, body: &mut ChargedBody) -> Result<Self, RestError> {
-        body.charge_parsed_form(BULK_SIZE_FACTOR)?;
+        // Charge for the parsed form too, before it is built.
+        body.charge.grow_to(body.bytes.len().saturating_mul(1 + BULK_SIZE_FACTOR))?;
         Self::parse(media, body.bytes.clone())
     }
 

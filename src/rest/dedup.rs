@@ -59,29 +59,22 @@ impl RepeatabilityHeaders {
         now: u64,
     ) -> Result<Option<Self>, RestError> {
         let has_header = |name: &str| headers.get_all(name).iter().any(|value| !is_blank(value));
-        if ![REPEATABILITY_ID_HEADER, REPEATABILITY_CLIENT_ID_HEADER, FIRST_SENT_HEADER]
-            .iter()
-            .any(|name| has_header(name))
-        {
+        let names = [REPEATABILITY_ID_HEADER, REPEATABILITY_CLIENT_ID_HEADER, FIRST_SENT_HEADER];
+        if !names.into_iter().any(has_header) {
             return Ok(None);
         }
         let id = single_header(headers, REPEATABILITY_ID_HEADER)?
             .ok_or_else(|| malformed(REPEATABILITY_ID_HEADER))?;
         let client_id = single_header(headers, REPEATABILITY_CLIENT_ID_HEADER)?;
-        let first_sent = single_header(headers, FIRST_SENT_HEADER)?
-            .and_then(parse_http_date)
-            .ok_or_else(|| malformed(FIRST_SENT_HEADER))?;
-        if first_sent.saturating_add(window_seconds) < now
-            || first_sent > now.saturating_add(CLOCK_AHEAD_SECONDS_MAX)
-        {
+        let first_sent = single_header(headers, FIRST_SENT_HEADER)?.and_then(parse_http_date);
+        let first_sent = first_sent.ok_or_else(|| malformed(FIRST_SENT_HEADER))?;
+        let window = now.saturating_sub(window_seconds)..=now.saturating_add(CLOCK_AHEAD_SECONDS_MAX);
+        if !window.contains(&first_sent) {
             let message = format!(
                 "The request was first sent more than {window_seconds} s ago, or more than {CLOCK_AHEAD_SECONDS_MAX} s ahead."
             );
-            return Err(RestError::repeatability_rejected(
-                StatusCode::PRECONDITION_FAILED,
-                FIRST_SENT_HEADER,
-                message,
-            ));
+            let status = StatusCode::PRECONDITION_FAILED;
+            return Err(RestError::repeatability_rejected(status, FIRST_SENT_HEADER, message));
         }
         Ok(Some(Self { id: id.to_owned(), client_id: client_id.map(str::to_owned), first_sent }))
     }
@@ -121,9 +114,9 @@ pub(super) fn idempotency_key(
     settings: &HubSettings,
     body: &[u8],
 ) -> Result<Option<IdempotencyKey>, RestError> {
-    let Request { head, call, caller, repeatability: repeatable, .. } = request;
+    let Request { head, call, caller, repeatability, .. } = request;
     let headers = identifying_headers(&head.headers);
-    let request_name = |id: &str, client_id| {
+    let digest = |id: &str, client_id| {
         RequestDigest::of(RequestParts {
             id: &caller.scoped_request_id(id),
             client_id,
@@ -134,41 +127,31 @@ pub(super) fn idempotency_key(
         })
     };
     let saturate_u32 = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
-    let window_requests = saturate_u32(settings.idempotency_requests_max as u64);
-    if let Some(RepeatabilityHeaders { id, client_id, first_sent }) = repeatable {
-        let key = IdempotencyKey {
-            digest: request_name(id, client_id.as_deref()),
+    let window_size = saturate_u32(settings.idempotency_requests_max as u64);
+    let window_seconds = saturate_u32(settings.idempotency_window_seconds);
+    if let Some(RepeatabilityHeaders { id, client_id, first_sent }) = repeatability {
+        return Ok(Some(IdempotencyKey {
+            digest: digest(id, client_id.as_deref()),
             // The window starts at the first-sent time, which may be in the future.
-            window_seconds: saturate_u32(
-                settings.idempotency_window_seconds.saturating_add(CLOCK_AHEAD_SECONDS_MAX),
-            ),
-            window_size: window_requests,
+            window_seconds: saturate_u32(u64::from(window_seconds) + CLOCK_AHEAD_SECONDS_MAX),
+            window_size,
             first_sent_at: Some(*first_sent),
             is_strict: true,
-        };
-        return Ok(Some(key));
+        }));
     }
     let is_deduplicated = match settings.idempotency {
         Idempotency::Sends | Idempotency::Strict => call.kind == OperationKind::Send,
         Idempotency::All => true,
         Idempotency::Off => false,
     };
-    let Some(id) = head.headers.get(CLIENT_REQUEST_ID_HEADER).filter(|id| is_deduplicated && !is_blank(id))
-    else {
-        return Ok(None);
-    };
+    let id = head.headers.get(CLIENT_REQUEST_ID_HEADER).filter(|id| is_deduplicated && !is_blank(id));
+    let Some(id) = id else { return Ok(None) };
     let id = id.to_str().ok().filter(|id| id.len() <= REQUEST_ID_BYTES_MAX).ok_or_else(|| {
         let message = format!("The request id is no text of at most {REQUEST_ID_BYTES_MAX} bytes.");
         RestError::bad_request(CLIENT_REQUEST_ID_HEADER, message)
     })?;
-    let key = IdempotencyKey {
-        digest: request_name(id, None),
-        window_seconds: saturate_u32(settings.idempotency_window_seconds),
-        window_size: window_requests,
-        first_sent_at: None,
-        is_strict: settings.idempotency == Idempotency::Strict,
-    };
-    Ok(Some(key))
+    let (digest, is_strict) = (digest(id, None), settings.idempotency == Idempotency::Strict);
+    Ok(Some(IdempotencyKey { digest, window_seconds, window_size, first_sent_at: None, is_strict }))
 }
 
 /// Returns the headers that identify a request together with its method, target and body. They are sorted by
@@ -186,7 +169,8 @@ fn identifying_headers(headers: &HeaderMap) -> Vec<(&str, &[u8])> {
     selected
 }
 
-/// Sets `Repeatability-Result` unless it is already set: `repeatability_rejected` for a 5xx response, otherwise `accepted`.
+/// Sets `Repeatability-Result` unless it is already set: `rejected` for a 5xx response, otherwise
+/// `accepted`.
 pub(super) fn set_result_header(response: &mut Response) {
     let result = if response.status().is_server_error() { REJECTED } else { ACCEPTED };
     response.headers_mut().entry(REPEATABILITY_RESULT_HEADER).or_insert(result);

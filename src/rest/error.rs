@@ -1,4 +1,6 @@
 //! REST errors, and their mapping to HTTP statuses and response bodies.
+//!
+//! Applications may match on the codes and messages, so they are part of the API.
 
 use std::borrow::Cow;
 
@@ -19,8 +21,10 @@ use crate::identity::Forbidden;
 pub(super) struct RestError {
     pub(super) status: StatusCode,
     code: &'static str,
+    /// The part of the request that the error is about, such as a parameter or a header.
     target: &'static str,
     pub(super) message: Cow<'static, str>,
+    /// An additional response header. Boxed to keep the error small.
     header: Option<Box<(HeaderName, HeaderValue)>>,
 }
 
@@ -50,6 +54,10 @@ impl RestError {
         Self { status, code, target, message: message.into(), header: None }
     }
 
+    fn with_header(self, name: HeaderName, value: HeaderValue) -> Self {
+        Self { header: Some(Box::new((name, value))), ..self }
+    }
+
     pub(super) fn bad_request(target: &'static str, message: impl Into<Cow<'static, str>>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, "Error.BadRequest", target, message)
     }
@@ -60,28 +68,19 @@ impl RestError {
 
     pub(super) fn method_not_allowed(allowed: &str) -> Self {
         let (status, message) = (StatusCode::METHOD_NOT_ALLOWED, "The method is not allowed here.");
-        let error = Self::new(status, "Error.MethodNotAllowed", "Request", message);
-        Self {
-            header: HeaderValue::from_str(allowed).ok().map(|allowed| Box::new((ALLOW, allowed))),
-            ..error
-        }
+        let header = HeaderValue::from_str(allowed).ok().map(|allowed| Box::new((ALLOW, allowed)));
+        Self { header, ..Self::new(status, "Error.MethodNotAllowed", "Request", message) }
     }
 
     /// Creates the response to a refused token, with the same reasons as the client endpoint. `None` means
     /// that the request had no token.
     pub(super) fn from_token_error(error: Option<TokenError>) -> Self {
-        if let Some(error @ TokenError::IssuerUnavailable) = &error {
-            return Self {
-                target: "Authorization",
-                message: to_sentence(error).into(),
-                ..Self::unavailable()
-            };
+        let message = error.as_ref().map_or_else(|| "An access token is needed.".to_owned(), to_sentence);
+        if matches!(error, Some(TokenError::IssuerUnavailable)) {
+            return Self { target: "Authorization", message: message.into(), ..Self::unavailable() };
         }
-        let message =
-            error.map_or_else(|| "An access token is needed.".to_owned(), |error| to_sentence(&error));
-        let status = StatusCode::UNAUTHORIZED;
-        let error = Self::new(status, "Error.Unauthorized", "Authorization", message);
-        Self { header: Some(Box::new((WWW_AUTHENTICATE, HeaderValue::from_static("Bearer")))), ..error }
+        Self::new(StatusCode::UNAUTHORIZED, "Error.Unauthorized", "Authorization", message)
+            .with_header(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))
     }
 
     pub(super) fn unsupported_media_type() -> Self {
@@ -111,12 +110,11 @@ impl RestError {
         Self::new(status, "Error.ServiceUnavailable", "Hub", message)
     }
 
-    /// Creates the 503 response for an exhausted partial-message budget.
+    /// Creates the 503 response for a body that the memory budget has no capacity for.
     pub(super) fn out_of_memory() -> Self {
         let message = "The gateway is short of memory.";
-        let error =
-            Self::new(StatusCode::SERVICE_UNAVAILABLE, "Error.ServiceUnavailable", "Request", message);
-        Self { header: Some(Box::new((RETRY_AFTER, HeaderValue::from_static("1")))), ..error }
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, "Error.ServiceUnavailable", "Request", message)
+            .with_header(RETRY_AFTER, HeaderValue::from_static("1"))
     }
 
     /// Creates a 404 response. `code` identifies the missing resource even in a response without a body.
@@ -135,8 +133,7 @@ impl RestError {
             StatusCode::PRECONDITION_FAILED => "Error.PreconditionFailed",
             _ => "Error.BadRequest",
         };
-        let header = Some(Box::new((REPEATABILITY_RESULT_HEADER, REJECTED)));
-        Self { header, ..Self::new(status, code, target, message) }
+        Self::new(status, code, target, message).with_header(REPEATABILITY_RESULT_HEADER, REJECTED)
     }
 
     fn conflict(message: impl Into<Cow<'static, str>>) -> Self {
@@ -144,18 +141,15 @@ impl RestError {
     }
 }
 
+/// Returns the error's message with a capital letter and a full stop.
 fn to_sentence(error: &TokenError) -> String {
-    let text = error.to_string();
-    let mut chars = text.chars();
-    // These messages end with a URL, and a full stop would look like part of it.
-    let punctuation = if matches!(error, TokenError::WrongAudience(_) | TokenError::WrongIssuerAudience(_)) {
-        ""
-    } else {
-        "."
-    };
-    chars
-        .next()
-        .map_or(String::new(), |first| format!("{}{}{punctuation}", first.to_uppercase(), chars.as_str()))
+    let mut text = error.to_string();
+    if let Some(first_letter) = text.get_mut(..1) {
+        first_letter.make_ascii_uppercase();
+    }
+    // A full stop would look like part of the URL.
+    let ends_with_url = matches!(error, TokenError::WrongAudience(_) | TokenError::WrongIssuerAudience(_));
+    if ends_with_url { text } else { text + "." }
 }
 
 impl From<Forbidden> for RestError {
@@ -169,8 +163,7 @@ impl From<HubUnavailable> for RestError {
         tracing::debug!(%error, "a hub is not available");
         match error {
             HubUnavailable::TooMany(_) => {
-                let seconds = HeaderValue::from(TOO_MANY_HUBS_RETRY_SECONDS);
-                Self { header: Some(Box::new((RETRY_AFTER, seconds))), ..Self::unavailable() }
+                Self::unavailable().with_header(RETRY_AFTER, TOO_MANY_HUBS_RETRY_SECONDS.into())
             }
             _ => Self::unavailable(),
         }
@@ -215,8 +208,7 @@ impl IntoResponse for RestError {
         let detail = ErrorDetail { code, message: &message, target, details: [] };
         let mut response = (status, Json(detail)).into_response();
         response.headers_mut().extend(header.map(|header| *header));
-        let name = HeaderName::from_static("x-ms-error-code");
-        response.headers_mut().insert(name, HeaderValue::from_static(code));
+        response.headers_mut().insert("x-ms-error-code", HeaderValue::from_static(code));
         response.extensions_mut().insert(ErrorSummary { code, target });
         response
     }

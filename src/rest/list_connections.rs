@@ -1,6 +1,5 @@
 //! Paginated listing of the connections in a group.
 
-use axum::http::HeaderValue;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
@@ -39,17 +38,15 @@ struct Row {
 pub(super) async fn list(api: &RestApi, request: &Request) -> Result<Response, RestError> {
     let Request { call, query, .. } = request;
     let rows_max = query.number("maxpagesize", 1..=PAGE_ROWS_MAX)?;
+    // `top` limits the number of rows over all pages.
     let top = query.number("top", 1..=i32::MAX as u32)?;
     let group = call.group()?;
-    let after = match query.get("continuationToken")? {
-        None => None,
-        Some(token) => {
-            let verified = api.continuation_tokens.verify(token, call.hub.as_str(), group.as_str());
-            let invalid_token =
-                || RestError::bad_request("continuationToken", "The continuation token is not valid.");
-            Some(ConnectionId::new(&verified.ok_or_else(invalid_token)?))
-        }
-    };
+    let tokens = &api.continuation_tokens;
+    let after = query.get("continuationToken")?.map(|token| {
+        let last_id = tokens.verify(token, call.hub.as_str(), group.as_str());
+        last_id.ok_or(RestError::bad_request("continuationToken", "The continuation token is not valid."))
+    });
+    let after = after.transpose()?.map(|last_id| ConnectionId::new(&last_id));
     let page_size = rows_max.unwrap_or(PAGE_ROWS_MAX).min(top.unwrap_or(u32::MAX));
     let mut members = match api.engine.hub_with_sessions(&call.hub).await? {
         // Fetch one extra row to find out whether there is another page.
@@ -61,19 +58,15 @@ pub(super) async fn list(api: &RestApi, request: &Request) -> Result<Response, R
     members.truncate(count);
     let remaining_top = top.map(|top| top.saturating_sub(count as u32));
     let last = members.last().filter(|_| has_more && remaining_top != Some(0));
-    let next_link = match last {
-        None => None,
-        Some(last) => {
-            let token =
-                api.continuation_tokens.issue(call.hub.as_str(), group.as_str(), last.connection_id.as_str());
-            Some(next_link(api, request, rows_max, remaining_top, &token)?)
-        }
-    };
+    let next_link = last.map(|last| {
+        let token = tokens.issue(call.hub.as_str(), group.as_str(), last.connection_id.as_str());
+        next_link(api, request, rows_max, remaining_top, &token)
+    });
     let to_row = |Member { connection_id, user_id }: Member| Row {
         connection_id: connection_id.to_string(),
         user_id: user_id.map(|user_id| user_id.to_string()),
     };
-    let page = Page { value: members.into_iter().map(to_row).collect(), next_link };
+    let page = Page { value: members.into_iter().map(to_row).collect(), next_link: next_link.transpose()? };
     page_response(&page, MemoryCharge::new(api.engine.memory_budget(), &call.hub))
 }
 
@@ -105,7 +98,7 @@ fn page_response(page: &Page, mut charge: MemoryCharge) -> Result<Response, Rest
     let json = serde_json::to_vec(page).map_err(|_| RestError::unavailable())?;
     charge.grow_to(json.capacity())?;
     let json = Bytes::from_owner(ChargedJson { json, _charge: charge });
-    Ok(([(CONTENT_TYPE, HeaderValue::from_static("application/json"))], json).into_response())
+    Ok(([(CONTENT_TYPE, "application/json")], json).into_response())
 }
 
 /// Builds the URL of the next page, reusing this request's path unchanged.

@@ -25,7 +25,8 @@ impl RequestMetrics {
         let span = self.span.insert(span);
         span.set_attribute("oncewire.hub", call.hub.to_string());
         span.set_attribute("http.request.method", head.method.to_string());
-        span.error = Some("the request was given up");
+        // `finish` replaces this error, so it stays only if the request is dropped.
+        span.error = Some("the request was cancelled");
         Some(span.as_parent())
     }
 

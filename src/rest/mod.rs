@@ -5,7 +5,7 @@
 //! is checked in this order, and the first failure is returned:
 //!
 //! ```text
-//! route -> API version and names -> token -> right -> repeatability -> parameters -> body -> engine
+//! route -> API version and path -> token -> authorization -> repeatability -> parameters -> body -> engine
 //! ```
 //!
 //! The operations are defined in `route.rs`. `openapi.yaml` describes them for tools and is written by hand;
@@ -40,6 +40,7 @@ use crate::engine::{self, Engine};
 use crate::identity::{Authenticator, Caller};
 use crate::telemetry::RestRefusal;
 use crate::traces::SpanIds;
+use audit::RequestAudit;
 use dedup::RepeatabilityHeaders;
 use error::{ErrorSummary, RestError};
 use metrics::RequestMetrics;
@@ -50,11 +51,12 @@ use route::Call;
 const DUPLICATE_HEADER: HeaderName = HeaderName::from_static("x-oncewire-duplicate");
 /// Request header with the application's id for the request.
 const CLIENT_REQUEST_ID_HEADER: &str = "x-ms-client-request-id";
+/// Request headers of OASIS Repeatable Requests 1.0. See [`dedup`].
 const REPEATABILITY_ID_HEADER: &str = "repeatability-request-id";
 const FIRST_SENT_HEADER: &str = "repeatability-first-sent";
 /// Response header set to `accepted` or `rejected` for repeatable requests.
 const REPEATABILITY_RESULT_HEADER: HeaderName = HeaderName::from_static("repeatability-result");
-/// The value of `REPEATABILITY_RESULT_HEADER` that gives no guarantee about retries.
+/// The value of `REPEATABILITY_RESULT_HEADER` if a retry is not guaranteed to be deduplicated.
 const REJECTED: HeaderValue = HeaderValue::from_static("rejected");
 
 /// The parts of the gateway that the REST API uses.
@@ -81,6 +83,7 @@ pub fn router(api: RestApi) -> Router {
 struct Request {
     head: request::Parts,
     query: Query,
+    /// The `api-version` parameter, if present.
     version: Option<String>,
     call: Call,
     caller: Caller,
@@ -94,16 +97,14 @@ struct RouterState {
     token_refusals: TokenRefusalReporter,
 }
 
+/// Handles a request, and records it in the audit log, the metrics and the debug log.
 async fn serve(State(state): State<Arc<RouterState>>, request: extract::Request) -> Response {
     let started_at = Instant::now();
     let should_log = tracing::enabled!(tracing::Level::DEBUG);
     let method_and_path = should_log.then(|| (request.method().clone(), request.uri().path().to_owned()));
     let mut request_metrics = RequestMetrics::default();
-    let mut audit = audit::RequestAudit::default();
-    let mut response = state
-        .handle(request, &mut audit, &mut request_metrics)
-        .await
-        .unwrap_or_else(RestError::into_response);
+    let mut audit = RequestAudit::default();
+    let mut response = state.handle(request, &mut audit, &mut request_metrics).await.into_response();
     audit.finish(response.status());
     request_metrics.finish(&state.api.engine.counters().metrics, response.status(), started_at.elapsed());
     let error_summary = response.extensions().get::<ErrorSummary>().copied();
@@ -116,7 +117,7 @@ async fn serve(State(state): State<Arc<RouterState>>, request: extract::Request)
         tracing::debug!(%method, path, status, error, target, elapsed_ms, "REST call");
     }
     let versions = HeaderValue::from_static(API_SUPPORTED_VERSIONS);
-    response.headers_mut().insert(HeaderName::from_static("api-supported-versions"), versions);
+    response.headers_mut().insert("api-supported-versions", versions);
     response
 }
 
@@ -138,10 +139,11 @@ fn metric_label(status: StatusCode) -> RestRefusal {
 }
 
 impl RouterState {
+    /// Checks a request in the order that the module documentation gives, and runs its operation.
     async fn handle(
         &self,
         request: extract::Request,
-        audit: &mut audit::RequestAudit,
+        audit: &mut RequestAudit,
         request_metrics: &mut RequestMetrics,
     ) -> Result<Response, RestError> {
         let (head, body) = request.into_parts();
@@ -151,7 +153,7 @@ impl RouterState {
         let version = query.api_version()?;
         let call = route_match.into_call()?;
         let query = query.retain(call.operation.parameters);
-        let caller = self.api.authenticate(&head, &call.name_segments).await.map_err(|error| {
+        let caller = self.api.authenticate(&head, &call).await.map_err(|error| {
             self.token_refusals.report(error.as_ref(), &call.hub);
             RestError::from_token_error(error)
         })?;
@@ -159,12 +161,11 @@ impl RouterState {
         caller.authorize(call.operation.right, call.hub.as_str())?;
         let span = request_metrics.start_span(&head, &call);
         let window_seconds = self.api.config.hub(call.hub.as_str()).idempotency_window_seconds;
-        let repeatability =
-            RepeatabilityHeaders::parse(&head.headers, window_seconds, engine::wall_clock().unix_seconds())?;
+        let now = engine::wall_clock().unix_seconds();
+        let repeatability = RepeatabilityHeaders::parse(&head.headers, window_seconds, now)?;
         let request = Request { head, query, version, call, caller, repeatability };
-        let mut response = SpanIds::scope(span, operations::run(&self.api, &request, body, audit))
-            .await
-            .unwrap_or_else(RestError::into_response);
+        let operation = operations::run(&self.api, &request, body, audit);
+        let mut response = SpanIds::scope(span, operation).await.into_response();
         if request.repeatability.is_some() {
             dedup::set_result_header(&mut response);
         }
@@ -174,17 +175,13 @@ impl RouterState {
 
 impl RestApi {
     /// Verifies the bearer token. Returns `Err(None)` if the request has none.
-    async fn authenticate(
-        &self,
-        head: &request::Parts,
-        name_segments: &[usize],
-    ) -> Result<Caller, Option<TokenError>> {
+    async fn authenticate(&self, head: &request::Parts, call: &Call) -> Result<Caller, Option<TokenError>> {
         let token = bearer_token(&head.headers).ok_or(None)?;
         let audience = RestAudience {
             public_urls: &self.config.public_urls,
             host: host(&head.headers),
             path: head.uri.path(),
-            name_indexes: name_segments,
+            name_indexes: &call.name_segments,
         };
         let verified =
             self.identity.authenticate_caller(token, &audience, engine::wall_clock().unix_seconds()).await;
@@ -198,12 +195,9 @@ impl RestApi {
     /// header.
     fn base_url(&self, head: &request::Parts) -> Result<Url, RestError> {
         let scheme = head.extensions.get::<Scheme>().copied().unwrap_or(Scheme::Http);
-        let requested_url =
-            host(&head.headers).and_then(|host| Url::parse(&format!("{scheme}://{host}/")).ok());
-        let public_url = self.config.public_urls.first().cloned();
-        public_url
-            .or(requested_url)
-            .ok_or(RestError::bad_request("Host", "The Host header is missing or not valid."))
+        let requested_url = || Url::parse(&format!("{scheme}://{}/", host(&head.headers)?)).ok();
+        let url = self.config.public_urls.first().cloned().or_else(requested_url);
+        url.ok_or(RestError::bad_request("Host", "The Host header is missing or not valid."))
     }
 }
 

@@ -35,10 +35,7 @@ impl Query {
 
     /// Returns all values of a parameter, in order.
     pub(super) fn get_all(&self, name: &str) -> impl Iterator<Item = &str> {
-        self.0
-            .iter()
-            .filter(move |(candidate, _)| candidate.eq_ignore_ascii_case(name))
-            .map(|(_, value)| &**value)
+        self.0.iter().filter(move |(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
     }
 
     /// Returns the value of a parameter, if present. Fails if it appears more than once.

@@ -60,32 +60,32 @@ macro_rules! operations {
     };
 }
 
-/// All operations under `/api/hubs/{hub}/`.
+/// All operations under `/api/hubs/{hub}/`. The columns are the fields of [`Operation`], in order.
 const OPERATIONS: &[Operation] = &operations! {
-    POST   ":send"                                             Send           HubSend         ACCEPTED   ["excluded", "filter", "messageTtlSeconds"];
-    POST   "groups/{group}/:send"                              Send           GroupSend       ACCEPTED   ["excluded", "filter", "messageTtlSeconds"];
-    POST   "users/{user}/:send"                                Send           UserSend        ACCEPTED   ["filter", "messageTtlSeconds"];
-    POST   "connections/{connection}/:send"                    Send           ConnectionSend  ACCEPTED   ["messageTtlSeconds"];
-    POST   ":closeConnections"                                 Close          ConnectionWrite NO_CONTENT ["excluded", "reason"];
-    POST   "groups/{group}/:closeConnections"                  Close          ConnectionWrite NO_CONTENT ["excluded", "reason"];
-    POST   "users/{user}/:closeConnections"                    Close          ConnectionWrite NO_CONTENT ["excluded", "reason"];
-    DELETE "connections/{connection}"                          Close          ConnectionWrite NO_CONTENT ["reason"];
-    HEAD   "connections/{connection}"                          Exists         ConnectionRead  OK         [];
-    HEAD   "users/{user}"                                      Exists         UserRead        OK         [];
-    HEAD   "groups/{group}"                                    Exists         GroupRead       OK         [];
-    PUT    "groups/{group}/connections/{connection}"           AddToGroup            GroupWrite      OK         [];
-    DELETE "groups/{group}/connections/{connection}"           RemoveFromGroup         GroupWrite      NO_CONTENT [];
-    PUT    "users/{user}/groups/{group}"                       AddToGroup            GroupWrite      OK         [];
-    DELETE "users/{user}/groups/{group}"                       RemoveFromGroup         GroupWrite      NO_CONTENT [];
+    POST   ":send"                                             Send                 HubSend         ACCEPTED   ["excluded", "filter", "messageTtlSeconds"];
+    POST   "groups/{group}/:send"                              Send                 GroupSend       ACCEPTED   ["excluded", "filter", "messageTtlSeconds"];
+    POST   "users/{user}/:send"                                Send                 UserSend        ACCEPTED   ["filter", "messageTtlSeconds"];
+    POST   "connections/{connection}/:send"                    Send                 ConnectionSend  ACCEPTED   ["messageTtlSeconds"];
+    POST   ":closeConnections"                                 Close                ConnectionWrite NO_CONTENT ["excluded", "reason"];
+    POST   "groups/{group}/:closeConnections"                  Close                ConnectionWrite NO_CONTENT ["excluded", "reason"];
+    POST   "users/{user}/:closeConnections"                    Close                ConnectionWrite NO_CONTENT ["excluded", "reason"];
+    DELETE "connections/{connection}"                          Close                ConnectionWrite NO_CONTENT ["reason"];
+    HEAD   "connections/{connection}"                          Exists               ConnectionRead  OK         [];
+    HEAD   "users/{user}"                                      Exists               UserRead        OK         [];
+    HEAD   "groups/{group}"                                    Exists               GroupRead       OK         [];
+    PUT    "groups/{group}/connections/{connection}"           AddToGroup           GroupWrite      OK         [];
+    DELETE "groups/{group}/connections/{connection}"           RemoveFromGroup      GroupWrite      NO_CONTENT [];
+    PUT    "users/{user}/groups/{group}"                       AddToGroup           GroupWrite      OK         [];
+    DELETE "users/{user}/groups/{group}"                       RemoveFromGroup      GroupWrite      NO_CONTENT [];
     DELETE "users/{user}/groups"                               RemoveFromAllGroups  GroupWrite      NO_CONTENT [];
     DELETE "connections/{connection}/groups"                   RemoveFromAllGroups  GroupWrite      NO_CONTENT [];
-    POST   ":addToGroups"                                      BulkAddToGroups    GroupWrite      OK         [];
+    POST   ":addToGroups"                                      BulkAddToGroups      GroupWrite      OK         [];
     POST   ":removeFromGroups"                                 BulkRemoveFromGroups GroupWrite      OK         [];
-    PUT    "permissions/{permission}/connections/{connection}" GrantPermission          ConnectionWrite OK         ["targetName"];
-    DELETE "permissions/{permission}/connections/{connection}" RevokePermission         ConnectionWrite NO_CONTENT ["targetName"];
-    HEAD   "permissions/{permission}/connections/{connection}" CheckPermission          ConnectionRead  OK         ["targetName"];
-    GET    "groups/{group}/connections"                        ListConnections           GroupRead       OK         ["maxpagesize", "top", "continuationToken"];
-    POST   ":generateToken"                                    GenerateToken  GenerateToken   OK         ["userId", "role", "group", "minutesToExpire", "clientType"];
+    PUT    "permissions/{permission}/connections/{connection}" GrantPermission      ConnectionWrite OK         ["targetName"];
+    DELETE "permissions/{permission}/connections/{connection}" RevokePermission     ConnectionWrite NO_CONTENT ["targetName"];
+    HEAD   "permissions/{permission}/connections/{connection}" CheckPermission      ConnectionRead  OK         ["targetName"];
+    GET    "groups/{group}/connections"                        ListConnections      GroupRead       OK         ["maxpagesize", "top", "continuationToken"];
+    POST   ":generateToken"                                    GenerateToken        GenerateToken   OK         ["userId", "role", "group", "minutesToExpire", "clientType"];
 };
 
 /// Number of path segments before an operation's pattern: `api`, `hubs` and the hub name.
@@ -117,11 +117,12 @@ pub(super) struct Call {
     pub(super) hub: HubName,
     /// The hub name in the request's original letter case.
     pub(super) hub_as_given: String,
-    pub(super) group: Option<GroupName>,
+    group: Option<GroupName>,
     user_id: Option<UserId>,
     connection_id: Option<ConnectionId>,
     permission: Option<Permission>,
-    /// The zero-based indices of the path segments that name a group, a user or a connection.
+    /// The zero-based indices of the path segments that name a group, a user or a connection. These
+    /// are case-sensitive when the path is compared with a token's audience.
     pub(super) name_segments: Vec<usize>,
 }
 
@@ -157,12 +158,8 @@ fn match_pattern<'a>(pattern: &'static str, path: &[&'a str]) -> Option<Vec<Path
     let mut path = path.iter();
     for (index, expected) in pattern.split('/').enumerate() {
         let segment = path.next()?;
-        match expected.strip_prefix('{') {
-            Some(name) => path_parameters.push(PathParameter {
-                placeholder: name.trim_end_matches('}'),
-                index,
-                segment,
-            }),
+        match expected.strip_prefix('{').and_then(|name| name.strip_suffix('}')) {
+            Some(placeholder) => path_parameters.push(PathParameter { placeholder, index, segment }),
             None if matches_literal(segment, expected) => {}
             None => return None,
         }
@@ -170,7 +167,7 @@ fn match_pattern<'a>(pattern: &'static str, path: &[&'a str]) -> Option<Vec<Path
     path.next().is_none().then_some(path_parameters)
 }
 
-/// Returns true if `segment` equals the literal `literal`, ignoring case and percent-encoding.
+/// Returns true if `segment` equals `literal`, ignoring case and percent-encoding.
 fn matches_literal(segment: &str, literal: &str) -> bool {
     decode_segment(segment).is_ok_and(|segment| segment.eq_ignore_ascii_case(literal))
 }

@@ -19,7 +19,7 @@ struct TokenResponse {
 
 /// Handles `:generateToken`: signs a client token for the hub.
 pub(super) fn generate(api: &RestApi, request: &Request) -> Result<Response, RestError> {
-    let Request { call, query, head, repeatability: repeatable, .. } = request;
+    let Request { call, query, head, repeatability, .. } = request;
     match query.get("clientType")? {
         None => {}
         Some(kind) if kind.eq_ignore_ascii_case("default") => {}
@@ -44,8 +44,8 @@ pub(super) fn generate(api: &RestApi, request: &Request) -> Result<Response, Res
         validity_seconds: u64::from(minutes) * 60,
     };
     // Use the first-sent time instead of the clock, so that a retry gets the same token.
-    let issued_at =
-        repeatable.as_ref().map_or_else(|| engine::wall_clock().unix_seconds(), |headers| headers.first_sent);
+    let first_sent = repeatability.as_ref().map(|headers| headers.first_sent);
+    let issued_at = first_sent.unwrap_or_else(|| engine::wall_clock().unix_seconds());
     let token = api.identity.local_keys().sign_client_token(&grant, issued_at);
     let token = token.map_err(|error| match error {
         SignError::BadUser => RestError::bad_request("userId", "The user id has control characters."),

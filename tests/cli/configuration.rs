@@ -222,7 +222,10 @@ fn a_file_with_one_mistake_changes_nothing() {
     for (text, reason) in [
         (format!("{good}log = 'verbose'\n{asks}"), "verbose"),
         (format!("{good}secondary_access_key = 'short'\n{asks}"), "too short"),
-        (format!("{good}secondary_access_key = '{}'", oncewire::auth::DEVELOPMENT_KEY), "everybody knows"),
+        (
+            format!("{good}secondary_access_key = '{}'", oncewire::auth::DEVELOPMENT_KEY),
+            "oncewire dev is public",
+        ),
         (
             format!("{good}[[hubs.chat.event_handlers]]\nurl_template = 'https://a/'\ntls_ca = 'none.pem'"),
             "none.pem",

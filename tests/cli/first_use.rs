@@ -243,7 +243,7 @@ fn an_address_in_use_is_a_failure_while_running() {
         let (code, stdout, stderr) = run_to_completion(&mut oncewire(&[&serve[..], arguments].concat()));
         assert_eq!((code, stdout.as_str()), (1, ""), "{stderr}");
         assert!(stderr.contains(&address) && stderr.contains("another oncewire"), "{stderr}");
-        assert!(stderr.contains(&format!("? {flag} 127.0.0.1:0 takes a free port")), "{stderr}");
+        assert!(stderr.contains(&format!("? {flag} 127.0.0.1:0 picks a free port")), "{stderr}");
     };
     refused_at(&[&address], "--listen");
     refused_at(&["127.0.0.1:0", "--admin-listen", &address], "--admin-listen");

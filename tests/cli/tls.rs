@@ -26,12 +26,12 @@ fn a_certificate_or_key_that_cannot_be_used_is_named() {
         ("nowhere.pem", "key.pem", "nowhere.pem: "),
         ("empty.pem", "key.pem", "no certificate in empty.pem"),
         ("key.pem", "key.pem", "no certificate in key.pem"),
-        ("garbage.pem", "key.pem", "garbage.pem can't be understood"),
-        ("cut.pem", "key.pem", "cut.pem can't be understood"),
+        ("garbage.pem", "key.pem", "garbage.pem can't be parsed"),
+        ("cut.pem", "key.pem", "cut.pem can't be parsed"),
         ("cert.pem", "empty.pem", "no private key in empty.pem"),
         ("cert.pem", "cert.pem", "no private key in cert.pem"),
         ("cert.pem", "garbage-key.pem", "garbage-key.pem can't be used"),
-        ("cert.pem", "other-key.pem", "other-key.pem is not that of the certificate in cert.pem"),
+        ("cert.pem", "other-key.pem", "other-key.pem does not match the certificate in cert.pem"),
     ] {
         let message = expect_usage_error(&mut oncewire_in(
             directory.path(),

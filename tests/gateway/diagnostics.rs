@@ -295,7 +295,7 @@ async fn a_failing_connect_handler_is_logged_and_reported_to_the_client() {
     }
     assert_eq!(refusal("mute").await, 500);
     let text = text_of_refusal(gateway.address(), &Token::user("u")).await;
-    assert!(text.contains("the application could not be asked about the connection"), "{text}");
+    assert!(text.contains("the application's connect handler failed"), "{text}");
     gateway.wait_for_metric("oncewire_events_failed_total{reason=\"status\"} 3").await;
     gateway.wait_for_metric("oncewire_events_failed_total{reason=\"not_allowed\"} 1").await;
     gateway.wait_for_metric("oncewire_upgrades_refused_total{reason=\"handler_failed\"} 4").await;
@@ -407,7 +407,7 @@ async fn requests_with_a_wrong_access_key_log_one_warning_per_endpoint_and_get_t
     let statuses: Vec<_> = calls.iter().map(|call| call["status"].as_u64().unwrap()).collect();
     assert_eq!(statuses, [401, 401, 401, 401, 401, 401, 202]);
     assert!(calls.iter().all(|call| call["path"] == "/api/hubs/chat/:send" && call["elapsed_ms"].is_u64()));
-    assert_eq!(lines.find_one("DEBUG", "nothing there")["path"], "/clients/mqtt/hubs/chat");
+    assert_eq!(lines.find_one("DEBUG", "path not found")["path"], "/clients/mqtt/hubs/chat");
     assert!(!lines.0.iter().any(|line| line.to_string().contains("s3cret")));
 }
 

@@ -92,7 +92,7 @@ async fn refused_resumes_that_never_close_are_displaced() {
         drop(flood);
         let (_, log) = served.stop().await;
         // Otherwise the newcomers have waited for the flood's timeouts.
-        assert!(log.contains("silent connections are closed"), "none was displaced: {log}");
+        assert!(log.contains("closing idle connections"), "none was displaced: {log}");
     }
 }
 
@@ -140,7 +140,7 @@ async fn one_user_with_all_descriptors_locks_nobody_out_also_by_resuming() {
     }
     drop((held, bystanders, early));
     let (_, log) = served.stop().await;
-    assert!(log.contains("sockets are evicted") && !log.contains("ERROR"), "{log}");
+    assert!(log.contains("evicting sockets") && !log.contains("ERROR"), "{log}");
 }
 
 #[tokio::test]

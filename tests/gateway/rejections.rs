@@ -99,8 +99,8 @@ async fn clients_refused_for_lack_of_descriptors_are_logged() {
     let lines = gateway.stop().await;
     assert_one_throttled_warning(
         &lines,
-        "clients are turned away: nearly all descriptors",
-        "clients are turned away",
+        "rejecting clients: nearly all file descriptors",
+        "rejecting clients at the open file limit",
         refused as u64,
     );
 }
@@ -119,7 +119,7 @@ async fn connections_over_the_per_address_limit_are_logged() {
     wait_for_metric_at(operator, counted).await;
     drop(inside);
     let lines = gateway.stop().await;
-    assert_one_throttled_warning(&lines, "connections are closed: ", "connections are closed: ", 2);
+    assert_one_throttled_warning(&lines, "rejecting connections: ", "rejecting connections at ", 2);
 }
 
 #[tokio::test]
@@ -130,12 +130,7 @@ async fn evicted_idle_connections_are_logged() {
         wait_for_close(stream).await;
     }
     let lines = gateway.stop().await;
-    assert_one_throttled_warning(
-        &lines,
-        "silent connections are closed: ",
-        "silent connections are closed: ",
-        6,
-    );
+    assert_one_throttled_warning(&lines, "closing idle connections: ", "closing idle connections at ", 6);
 }
 
 #[tokio::test]
@@ -163,8 +158,8 @@ async fn requests_over_the_active_connection_limit_are_logged() {
     let lines = gateway.stop().await;
     assert_one_throttled_warning(
         &lines,
-        "HTTP requests are refused: as many",
-        "HTTP requests are refused: http_conn",
+        "rejecting HTTP requests: http_connections_max",
+        "rejecting HTTP requests at http_conn",
         3,
     );
 }
@@ -216,11 +211,11 @@ async fn requests_rejected_under_load_are_counted_and_get_retry_after() {
     let lines = gateway.stop().await;
     assert_one_throttled_warning(
         &lines,
-        "HTTP requests are refused: as many",
-        "HTTP requests are refused: too many",
+        "rejecting HTTP requests: too many",
+        "rejecting HTTP requests at a concurrency limit",
         2,
     );
-    assert_one_throttled_warning(&lines, "HTTP requests are given up", "HTTP requests are given up", 64);
+    assert_one_throttled_warning(&lines, "HTTP requests are timing out", "HTTP requests are timing out", 64);
 }
 
 #[tokio::test]
@@ -249,10 +244,10 @@ async fn a_reconnect_loop_is_counted_and_logged_with_its_message_size() {
     };
     with_timeout(again_and_again).await;
     let lines = gateway.stop().await;
-    let warning = lines.find_one("WARN", "a client recovers its session again and again");
+    let warning = lines.find_one("WARN", "a client keeps resuming its session");
     assert_eq!(warning["connection_id"], json!(identity.connection_id));
     assert_eq!(warning["first_message_bytes"], json!(1234), "{warning}");
-    assert!(!lines.find_all("WARN", "clients recover their sessions in vain").is_empty());
+    assert!(!lines.find_all("WARN", "delaying clients in a reconnect loop").is_empty());
 }
 
 #[tokio::test]
@@ -267,8 +262,8 @@ async fn sessions_over_the_limit_are_refused_with_a_warning() {
     let lines = gateway.stop().await;
     assert_one_throttled_warning(
         &lines,
-        "clients are refused: there are as many sessions",
-        "clients are refused: no room",
+        "refusing clients: sessions_max",
+        "refusing clients at the session",
         2,
     );
 }

@@ -266,7 +266,7 @@ async fn unread_responses_time_out() {
     let mut never = socket.connect(served.address).await.unwrap();
     let request = format!("GET {script} HTTP/1.1\r\nHost: localhost\r\n\r\n");
     never.write_all(request.repeat(REQUESTS).as_bytes()).await.unwrap();
-    wait_for_log(&mut log, "did not take its answer").await;
+    wait_for_log(&mut log, "timed out writing the response").await;
     let mut rest = Vec::new();
     let _ = with_timeout(never.read_to_end(&mut rest)).await;
     assert!(rest.len() < 2 * whole, "{} bytes had been kept for it", rest.len());

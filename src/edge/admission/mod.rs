@@ -1,4 +1,9 @@
-//! Admission control: limits connections by the process's file descriptors and by client address.
+//! Admission control: decides which connections the gateway accepts, and which it closes when it is full.
+//!
+//! [`Admission`] limits the connections of the whole process by file descriptors and by client address. A
+//! connection then counts against its listener's [`Pool`] for as long as it speaks HTTP, and against the
+//! [`SocketRegistry`] once it is a WebSocket. At a limit, both evict from the party that has the most, so
+//! that one client can't lock out the others.
 //!
 //! A process without free descriptors can neither open a new log file nor accept a resuming client, so the
 //! last descriptors are reserved:
@@ -10,8 +15,13 @@
 //! not authenticated yet, so that health checks are answered and a new client can be distinguished from a
 //! principal that holds all sockets.
 
+mod pool;
+mod ranked_groups;
+mod registry;
+mod rejections;
+
 use std::collections::HashMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
@@ -19,19 +29,14 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::pool::Pool;
-use super::rejections::RejectionReporter;
 use crate::config::{AddressRange, Config};
 use crate::engine::{client_network, descriptor_limit};
 use crate::telemetry::Counters;
+pub(super) use pool::{Pool, PoolHandle, Stage, StageVisit, UpgradingGuard};
+pub(super) use registry::{SocketRegistry, SocketSlot};
+pub(super) use rejections::Rejection;
+use rejections::RejectionReporter;
 
-/// When no more than this percentage of descriptors is free, only resumes are admitted.
-const RECOVERY_RESERVE_PERCENT: u64 = 5;
-/// When no more than this percentage of descriptors is free, no connection is admitted.
-const HARD_RESERVE_PERCENT: u64 = 2;
-/// The minimum sizes of those two reserves, in descriptors, for processes with a very low limit.
-const RECOVERY_RESERVE_MIN: u64 = 16;
-const HARD_RESERVE_MIN: u64 = 8;
 /// Descriptors of the process itself: standard streams, listeners, the runtime, the store's lock.
 const PROCESS_DESCRIPTORS: u64 = 16;
 /// Sockets leave a sixteenth of the descriptors to HTTP requests and handshakes, within this range.
@@ -41,14 +46,16 @@ const HTTP_DESCRIPTORS_MAX: u64 = 512;
 /// The maximum age of the cached descriptor count while fewer than half of the descriptors are in use.
 const COUNT_AGE_MAX: Duration = Duration::from_secs(1);
 
-/// The directories that list a process's descriptors, on Linux and on other systems.
-const DESCRIPTOR_DIRECTORIES: [&str; 2] = ["/proc/self/fd", "/dev/fd"];
+/// The directory that lists the process's descriptors on Linux.
+const PROC_FD_DIR: &str = "/proc/self/fd";
+/// The directory that lists them on other systems.
+const DEV_FD_DIR: &str = "/dev/fd";
 
 /// The connections that the remaining descriptors allow: all, only resumes, or none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Capacity {
     Available,
-    RecoveriesOnly,
+    ResumesOnly,
     Exhausted,
 }
 
@@ -61,13 +68,13 @@ pub struct Admission {
     connections: AtomicU64,
     /// Open file descriptors other than connections, at the last count.
     other_descriptors: AtomicU64,
+    /// The time of that count.
     counted_at: Mutex<Option<Instant>>,
     address_limiter: Option<AddressLimiter>,
-    /// The listeners' pools. When descriptors run short, their silent connections (those that are waiting for
-    /// the client) are closed.
+    /// The listeners' pools. When descriptors run short, their evictable connections are closed first.
     pools: Mutex<Vec<Weak<Pool>>>,
-    /// The sockets to evict from if no connection is silent.
-    sockets: OnceLock<Weak<dyn SocketEvictor>>,
+    /// The sockets, which are evicted only if the pools have no evictable connection.
+    sockets: OnceLock<Weak<SocketRegistry>>,
     /// Notified when a connection ends.
     connection_ended: Notify,
     rejections: RejectionReporter,
@@ -78,22 +85,9 @@ pub(super) struct SocketBudget {
     pub descriptors: usize,
     /// Resumes may exceed `descriptors` by this many, because the sockets that they replace may still be
     /// open.
-    pub recovery_reserve: usize,
+    pub resume_reserve: usize,
     /// Returns the number of descriptors that are set aside for the open hubs.
     pub hub_descriptors: Box<dyn Fn() -> usize + Send + Sync>,
-}
-
-/// The interface through which admission control inspects hubs and evicts sockets.
-pub(super) trait SocketEvictor: Send + Sync {
-    /// Returns the number of descriptors that are set aside for the open hubs.
-    fn hub_descriptors(&self) -> usize;
-
-    /// Evicts the oldest socket of the largest principal if that principal has more than `count` sockets, and
-    /// returns true if it did. The session treats the socket as lost.
-    fn evict_above(&self, count: usize) -> bool;
-
-    /// Returns the number of evicted sockets that still have their descriptors.
-    fn evicting_count(&self) -> usize;
 }
 
 /// The number of connections per client address, and its limit.
@@ -103,11 +97,20 @@ struct AddressLimiter {
     connections: Mutex<HashMap<IpAddr, usize>>,
 }
 
-/// A permit for one accepted connection. The connection is counted until the permit is dropped.
-pub(super) struct Permit(AddressPermit);
+/// A permit for one accepted connection, which is counted until all clones are dropped. Requests carry a
+/// clone as an extension, so that an upgraded socket can keep its connection counted.
+#[derive(Clone)]
+pub(super) struct Permit {
+    connection: Arc<ConnectionGuard>,
+    /// Counts the client against its own address, if a proxy forwarded one.
+    _client: Option<Arc<AddressGuard>>,
+}
+
+/// A guard that counts a connection against the descriptor limit until dropped.
+struct ConnectionGuard(AddressGuard);
 
 /// A guard that counts a connection or a forwarded request against its client's address until dropped.
-pub(super) struct AddressPermit {
+struct AddressGuard {
     admission: Arc<Admission>,
     address: Option<IpAddr>,
 }
@@ -138,9 +141,9 @@ impl Admission {
         }
     }
 
-    /// Returns the reporter that logs and counts rejected connections.
-    pub(super) fn rejections(&self) -> &RejectionReporter {
-        &self.rejections
+    /// Logs and counts a rejected connection or request.
+    pub(super) fn report_rejection(&self, reason: Rejection, peer: SocketAddr) {
+        self.rejections.report(reason, peer);
     }
 
     /// Registers a listener's pool.
@@ -149,7 +152,7 @@ impl Admission {
     }
 
     /// Registers the sockets of the process.
-    pub(super) fn register_sockets(&self, sockets: Weak<impl SocketEvictor + 'static>) {
+    pub(super) fn register_sockets(&self, sockets: Weak<SocketRegistry>) {
         self.sockets.get_or_init(|| sockets);
     }
 
@@ -161,12 +164,10 @@ impl Admission {
     ) -> Option<SocketBudget> {
         let max = self.descriptors_max?;
         let http_descriptors = (max / 16).clamp(HTTP_DESCRIPTORS_MIN, HTTP_DESCRIPTORS_MAX);
-        let reserved = reserve_size(max, RECOVERY_RESERVE_PERCENT, RECOVERY_RESERVE_MIN)
-            + PROCESS_DESCRIPTORS
-            + http_descriptors;
+        let reserved = resume_threshold(max) + PROCESS_DESCRIPTORS + http_descriptors;
         Some(SocketBudget {
             descriptors: usize::try_from(max.saturating_sub(reserved).max(max / 4)).unwrap_or(usize::MAX),
-            recovery_reserve: http_descriptors as usize / 2,
+            resume_reserve: http_descriptors as usize / 2,
             hub_descriptors: Box::new(hub_descriptors),
         })
     }
@@ -176,58 +177,51 @@ impl Admission {
         self.connection_ended.notified().await;
     }
 
-    /// Counts an accepted connection. Returns `None` if `is_address_limited` is true and the peer's address is at its
-    /// connection limit.
+    /// Counts an accepted connection. Returns `None` if `is_address_limited` is true and the peer's address
+    /// is at its connection limit.
     pub(super) fn acquire(self: &Arc<Self>, peer: IpAddr, is_address_limited: bool) -> Option<Permit> {
-        let address_permit = self.acquire_for_address(peer, is_address_limited)?;
+        let address_guard = self.acquire_for_address(peer, is_address_limited)?;
         self.connections.fetch_add(1, Ordering::Relaxed);
-        Some(Permit(address_permit))
+        Some(Permit { connection: Arc::new(ConnectionGuard(address_guard)), _client: None })
     }
 
-    /// Like [`Admission::acquire`], for a client behind a proxy, which takes no descriptor of its own.
-    pub(super) fn acquire_for_address(
-        self: &Arc<Self>,
-        peer: IpAddr,
-        is_address_limited: bool,
-    ) -> Option<AddressPermit> {
+    /// Like [`Admission::acquire`], but counts only against the address, not against the descriptors.
+    fn acquire_for_address(self: &Arc<Self>, peer: IpAddr, is_address_limited: bool) -> Option<AddressGuard> {
         let address = match &self.address_limiter {
             Some(address_limiter) if is_address_limited => address_limiter.acquire(peer)?,
             _ => None,
         };
-        Some(AddressPermit { admission: Arc::clone(self), address })
+        Some(AddressGuard { admission: Arc::clone(self), address })
     }
 
     /// Returns which connections can be admitted now.
     pub(super) fn capacity(&self) -> Capacity {
         let Some(max) = self.descriptors_max else { return Capacity::Available };
         let free_descriptors = max.saturating_sub(self.used_descriptors(max));
-        if free_descriptors <= reserve_size(max, HARD_RESERVE_PERCENT, HARD_RESERVE_MIN) {
+        if free_descriptors <= exhaustion_threshold(max) {
             Capacity::Exhausted
-        } else if free_descriptors + self.closing_count()
-            <= reserve_size(max, RECOVERY_RESERVE_PERCENT, RECOVERY_RESERVE_MIN)
-        {
-            Capacity::RecoveriesOnly
+        } else if free_descriptors + self.closing_count() <= resume_threshold(max) {
+            Capacity::ResumesOnly
         } else {
             Capacity::Available
         }
     }
 
-    /// Closes silent connections, of whatever listener, until all clients can be admitted. If there are none,
-    /// it evicts sockets of a principal that holds more than an eighth of all descriptors. Returns true if
+    /// Evicts connections from the pools until all clients can be admitted. If none is evictable, it
+    /// evicts sockets of a principal that holds more than an eighth of all descriptors. Returns true if
     /// enough descriptors will be free once these connections have closed.
     pub(super) fn free_capacity(&self) -> bool {
         let Some(max) = self.descriptors_max else { return true };
         let free_descriptors = max.saturating_sub(self.used_descriptors(max)) + self.closing_count();
-        let shortfall = (reserve_size(max, RECOVERY_RESERVE_PERCENT, RECOVERY_RESERVE_MIN) + 1)
-            .saturating_sub(free_descriptors);
+        let shortfall = (resume_threshold(max) + 1).saturating_sub(free_descriptors);
         let mut pools = self.pools();
-        pools.sort_by_key(|pool| std::cmp::Reverse(pool.waiting_for_client_count()));
+        pools.sort_by_key(|pool| std::cmp::Reverse(pool.evictable_count()));
         let eviction_threshold = usize::try_from(max / 8).unwrap_or(usize::MAX);
         let evict = || self.sockets().is_some_and(|sockets| sockets.evict_above(eviction_threshold));
         (0..shortfall).all(|_| pools.iter().any(|pool| pool.evict_oldest()) || evict())
     }
 
-    fn sockets(&self) -> Option<Arc<dyn SocketEvictor>> {
+    fn sockets(&self) -> Option<Arc<SocketRegistry>> {
         self.sockets.get()?.upgrade()
     }
 
@@ -235,7 +229,7 @@ impl Admission {
         self.pools.lock().iter().filter_map(Weak::upgrade).collect()
     }
 
-    /// Returns the number of dismissed or evicted connections that are about to release their descriptors.
+    /// Returns the number of evicted connections that are about to release their descriptors.
     fn closing_count(&self) -> u64 {
         let evicted = self.sockets().map_or(0, |sockets| sockets.evicting_count());
         self.pools().iter().map(|pool| pool.closing_count()).sum::<u64>() + evicted as u64
@@ -261,47 +255,34 @@ impl Admission {
         if !is_stale && estimate < max / 2 {
             return estimate;
         }
-        let open_count = match query_descriptor_count() {
-            DescriptorCount::Exact(count) => count,
-            DescriptorCount::Directory(directory) if is_stale => count_entries(directory),
-            DescriptorCount::Directory(_) | DescriptorCount::Unavailable => return estimate,
-        };
+        let open_count = reported_descriptor_count().or_else(|| is_stale.then(count_descriptors)?);
+        let Some(open_count) = open_count else { return estimate };
         *counted_at = Some(now);
         self.other_descriptors.store(open_count.saturating_sub(connections), Ordering::Relaxed);
         open_count.max(connections)
     }
 }
 
-/// Returns `percent` percent of `max`, but at least `min`.
-fn reserve_size(max: u64, percent: u64, min: u64) -> u64 {
-    (max * percent / 100).max(min)
+/// Returns the number of free descriptors at or below which only resumes are admitted: 5 % of the limit.
+fn resume_threshold(descriptors_max: u64) -> u64 {
+    (descriptors_max * 5 / 100).max(16)
 }
 
-/// The result of asking the operating system for the number of open descriptors.
-enum DescriptorCount {
-    /// The number is available directly.
-    Exact(u64),
-    /// The entries of this directory must be counted.
-    Directory(&'static str),
-    Unavailable,
+/// Returns the number of free descriptors at or below which nobody is admitted: 2 % of the limit.
+fn exhaustion_threshold(descriptors_max: u64) -> u64 {
+    (descriptors_max * 2 / 100).max(8)
 }
 
-/// Looks up the number of open descriptors. Since 6.2, Linux reports it as the size of `/proc/self/fd`.
-fn query_descriptor_count() -> DescriptorCount {
-    for directory in DESCRIPTOR_DIRECTORIES {
-        match std::fs::metadata(directory) {
-            Ok(metadata) if directory.starts_with("/proc") && metadata.len() > 0 => {
-                return DescriptorCount::Exact(metadata.len());
-            }
-            Ok(_) => return DescriptorCount::Directory(directory),
-            Err(_) => {}
-        }
-    }
-    DescriptorCount::Unavailable
+/// Returns the number of open descriptors if the system reports it directly. Since 6.2, Linux reports it as
+/// the size of `/proc/self/fd`.
+fn reported_descriptor_count() -> Option<u64> {
+    std::fs::metadata(PROC_FD_DIR).ok().map(|metadata| metadata.len()).filter(|count| *count > 0)
 }
 
-fn count_entries(directory: &str) -> u64 {
-    std::fs::read_dir(directory).map_or(0, |entries| entries.count() as u64)
+/// Counts the open descriptors by listing them, which is slow. Returns `None` if they can't be listed.
+fn count_descriptors() -> Option<u64> {
+    let entries = std::fs::read_dir(PROC_FD_DIR).or_else(|_| std::fs::read_dir(DEV_FD_DIR));
+    entries.ok().map(|entries| entries.count() as u64)
 }
 
 impl AddressLimiter {
@@ -334,19 +315,22 @@ impl AddressLimiter {
 }
 
 impl Permit {
-    pub(super) fn rejections(&self) -> &RejectionReporter {
-        self.0.admission.rejections()
+    /// Returns a permit that also counts against `client`, an address that a proxy forwarded. Returns `None`
+    /// if `is_address_limited` is true and that address is at its connection limit.
+    pub(super) fn for_client(&self, client: IpAddr, is_address_limited: bool) -> Option<Self> {
+        let guard = self.connection.0.admission.acquire_for_address(client, is_address_limited)?;
+        Some(Self { connection: Arc::clone(&self.connection), _client: Some(Arc::new(guard)) })
     }
 }
 
-impl Drop for Permit {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         self.0.admission.connections.fetch_sub(1, Ordering::Relaxed);
         self.0.admission.connection_ended.notify_one();
     }
 }
 
-impl Drop for AddressPermit {
+impl Drop for AddressGuard {
     fn drop(&mut self) {
         if let (Some(address_limiter), Some(address)) = (&self.admission.address_limiter, self.address) {
             address_limiter.release(address);
@@ -370,10 +354,7 @@ mod tests {
 
     #[test]
     fn as_descriptors_run_out_only_resumes_are_admitted_and_then_nothing() {
-        let open_count = match query_descriptor_count() {
-            DescriptorCount::Exact(count) => count,
-            _ => count_entries("/dev/fd"),
-        };
+        let open_count = reported_descriptor_count().or_else(count_descriptors).unwrap();
         // Other tests open and close descriptors concurrently.
         let slack = 1000;
         let with_free = |free_descriptors: u64| admission(|_| {}, Some(open_count + free_descriptors));
@@ -382,15 +363,15 @@ mod tests {
         assert_eq!(admission(|_| {}, Some(1)).capacity(), Capacity::Exhausted);
         let admission = with_free(100 * slack);
         admission.connections.store(open_count + 96 * slack, Ordering::Relaxed);
-        assert_eq!(admission.capacity(), Capacity::RecoveriesOnly);
+        assert_eq!(admission.capacity(), Capacity::ResumesOnly);
         admission.connections.store(open_count + 99 * slack, Ordering::Relaxed);
         assert_eq!(admission.capacity(), Capacity::Exhausted);
     }
 
     #[test]
     fn reserves_have_a_minimum_size_under_a_low_limit() {
-        assert_eq!((reserve_size(64, 5, 16), reserve_size(64, 2, 8)), (16, 8));
-        assert_eq!((reserve_size(20_000, 5, 16), reserve_size(20_000, 2, 8)), (1000, 400));
+        assert_eq!((resume_threshold(64), exhaustion_threshold(64)), (16, 8));
+        assert_eq!((resume_threshold(20_000), exhaustion_threshold(20_000)), (1000, 400));
     }
 
     #[test]

@@ -1,28 +1,27 @@
 //! Tracks and limits a listener's connections that are not WebSockets, and picks which to close at the limit.
 //!
 //! ```text
-//!            a head: upgrade                handed over
-//! Arriving ------------------> Upgrading ---------------> (a socket, which has left)
-//!    |                             | asks the application, or is refused
-//!    | a head: any other           v
-//!    |                          Unbound
-//!    v                             | answered
-//! Asking <-------------------------+
-//!    | ^                        a head
-//!    | +------------------------------------------+
-//!    | answered              a first byte         |
-//!    +-----------> Idle -----------------------> Reading
+//!                    upgrade request               101
+//! AwaitingRequest ---------------------> Upgrading ---> (a WebSocket, which leaves the pool)
+//!    |                                      |
+//!    | other request                        | has to wait, or is refused
+//!    v                 error response       v
+//! Handling <----------------------------- Exempt
+//!    | ^                                request head
+//!    | +-------------------------------------------------+
+//!    | response sent                first byte           |
+//!    +----------------> Idle ---------------------> ReadingHead
 //! ```
-//! There are three more stages. A refused resume is Closing until its client closes too. Asking becomes
-//! Receiving while it waits for the request's body, and Stalled while the client does not read.
+//! There are three more stages. A refused resume is `Closing` until its client closes too. `Handling` becomes
+//! `ReadingBody` while it waits for the request's body, and `Stalled` while the client does not read.
 //!
-//! Arriving, Upgrading and Closing share the handshake limit. All other stages except Unbound share the HTTP
-//! connection limit.
+//! `AwaitingRequest`, `Upgrading` and `Closing` share the handshake limit. All other stages except `Exempt`
+//! share the HTTP connection limit.
 //!
-//! A connection is *silent* while it waits for its client. At a limit, the pool *dismisses* (closes) the
-//! oldest silent connection of the address that has the most. Connections that wait for the gateway are never
-//! dismissed. If none is silent, a new connection waits at the handshake limit, and a request gets 503 at the
-//! HTTP connection limit.
+//! A connection is *evictable* while it waits for its client, but never while it waits for the gateway. At a
+//! limit, the pool evicts (closes) the oldest evictable connection of the address that has the most. If none
+//! is evictable, a new connection waits at the handshake limit, and a request gets 503 at the HTTP connection
+//! limit.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -39,7 +38,7 @@ use super::rejections::Rejection;
 
 /// The state of a connection in the pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Stage {
+pub enum Stage {
     /// Waiting for the first request head.
     AwaitingRequest,
     /// The first request is an upgrade and is being processed.
@@ -61,7 +60,7 @@ pub(super) enum Stage {
     ReadingBody,
 }
 
-/// A set of stages that share a limit: pending handshakes (`Arriving`) or HTTP connections (`Http`).
+/// A set of stages that share a limit: `handshakes_pending_max` or `http_connections_max`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum LimitClass {
     Handshake,
@@ -92,59 +91,62 @@ impl Stage {
     }
 
     /// Returns true if a connection in this stage is waiting for its client.
-    fn is_waiting_for_client(self) -> bool {
+    fn is_evictable(self) -> bool {
         !matches!(self, Self::Upgrading | Self::Exempt | Self::Handling)
     }
 }
 
 /// The connections of one listener that have not become WebSockets.
-pub(super) struct Pool {
+pub struct Pool {
     handshakes_max: usize,
     http_connections_max: usize,
     state: Mutex<State>,
-    /// Notified when a slot in the arriving class becomes free, or can be freed by a dismissal.
+    /// Notified when a handshake slot becomes free, or can be freed by an eviction.
     slot_freed: Notify,
-    /// The number of dismissed connections that have not closed yet.
-    closing_count: AtomicU64,
 }
 
 #[derive(Default)]
 struct State {
+    /// The number of evicted connections that have not closed yet.
+    closing_count: u64,
     entries: SlotMap<DefaultKey, Entry>,
     handshakes: ClassSlots,
     http_connections: ClassSlots,
-    counter: u64,
+    /// Increases whenever a connection enters a stage.
+    last_sequence: u64,
 }
 
 /// The occupied slots of one class.
 #[derive(Default)]
 struct ClassSlots {
     used: usize,
-    /// The silent connections, by address and in the order in which they became silent.
-    waiting_for_client: RankedGroups<IpAddr, DefaultKey>,
+    /// The evictable connections, by address and in the order in which they entered their stage.
+    evictable: RankedGroups<IpAddr, DefaultKey>,
 }
 
 struct Entry {
     address: IpAddr,
     stage: Stage,
-    /// The value of the pool's counter when the connection entered this stage.
+    /// The pool's sequence number when the connection entered this stage.
     sequence: u64,
     signals: Arc<Signals>,
 }
 
 /// The part of an entry that its connection can access without locking the pool.
+#[derive(Default)]
 struct Signals {
     /// The current `StageVisit`.
     stage_visit: AtomicU64,
+    /// Notified when the pool evicts the connection.
     evicted: Notify,
     /// The reading task, woken when the connection becomes idle so that it starts the idle timeout.
     reader_waker: AtomicWaker,
     close_reason: OnceLock<Rejection>,
 }
 
-/// A stage combined with a counter, which distinguishes separate visits to the same stage.
+/// A stage combined with the pool's sequence number, which distinguishes separate visits to the same stage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct StageVisit(u64);
+pub struct StageVisit(u64);
 
 impl StageVisit {
     const STAGES: u64 = Stage::ALL.len() as u64;
@@ -153,7 +155,7 @@ impl StageVisit {
         Self(sequence * Self::STAGES + stage as u64)
     }
 
-    pub(super) fn stage(self) -> Stage {
+    pub fn stage(self) -> Stage {
         Stage::ALL[(self.0 % Self::STAGES) as usize]
     }
 }
@@ -170,7 +172,7 @@ impl State {
         if let Some(class) = stage.class() {
             let slots = self.slots(class);
             slots.used -= 1;
-            slots.waiting_for_client.remove(address, sequence);
+            slots.evictable.remove(address, sequence);
         }
     }
 
@@ -178,25 +180,26 @@ impl State {
         if let Some(class) = stage.class() {
             let slots = self.slots(class);
             slots.used += 1;
-            if stage.is_waiting_for_client() {
-                slots.waiting_for_client.insert(address, sequence, key);
+            if stage.is_evictable() {
+                slots.evictable.insert(address, sequence, key);
             }
         }
     }
 
     fn next_sequence(&mut self) -> u64 {
-        self.counter += 1;
-        self.counter
+        self.last_sequence += 1;
+        self.last_sequence
     }
 
-    /// Dismisses the oldest silent connection of the address that has the most in a class. Returns false if
-    /// none is silent.
+    /// Evicts the oldest evictable connection of the address that has the most in a class. Returns false if
+    /// none is evictable.
     fn evict_oldest(&mut self, class: LimitClass, reason: Rejection) -> bool {
-        let Some((_, key)) = self.slots(class).waiting_for_client.largest() else {
+        let Some((_, key)) = self.slots(class).evictable.largest() else {
             return false;
         };
         if let Some(entry) = self.entries.remove(key) {
             self.release_slot(entry.address, entry.stage, entry.sequence);
+            self.closing_count += 1;
             entry.signals.close_reason.get_or_init(|| reason);
             entry.signals.evicted.notify_one();
         }
@@ -205,18 +208,18 @@ impl State {
 }
 
 impl Pool {
-    pub(super) fn new(handshakes_max: usize, http_connections_max: usize) -> Arc<Self> {
+    /// Creates an empty pool with limits for pending handshakes and for HTTP connections.
+    pub fn new(handshakes_max: usize, http_connections_max: usize) -> Arc<Self> {
         Arc::new(Self {
             handshakes_max,
             http_connections_max,
             state: Mutex::default(),
             slot_freed: Notify::new(),
-            closing_count: AtomicU64::new(0),
         })
     }
 
     /// Adds an accepted connection to the pool, waiting for a slot if necessary.
-    pub(super) async fn insert(self: &Arc<Self>, address: IpAddr) -> Arc<PoolHandle> {
+    pub async fn insert(self: &Arc<Self>, address: IpAddr) -> Arc<PoolHandle> {
         loop {
             if let Some(pool_handle) = self.try_insert(address) {
                 return pool_handle;
@@ -233,58 +236,45 @@ impl Pool {
         }
         let sequence = state.next_sequence();
         let stage_visit = AtomicU64::new(StageVisit::new(Stage::AwaitingRequest, sequence).0);
-        let signals = Arc::new(Signals {
-            stage_visit,
-            evicted: Notify::new(),
-            reader_waker: AtomicWaker::new(),
-            close_reason: OnceLock::new(),
-        });
+        let signals = Arc::new(Signals { stage_visit, ..Signals::default() });
         let entry = Entry { address, stage: Stage::AwaitingRequest, sequence, signals: Arc::clone(&signals) };
         let key = state.entries.insert(entry);
         state.occupy_slot(key, address, Stage::AwaitingRequest, sequence);
         Some(Arc::new(PoolHandle { pool: Arc::clone(self), key, signals }))
     }
 
-    /// Returns true if `class` can take another connection. At the limit, dismisses a silent one if possible.
+    /// Returns true if `class` can take another connection. At the limit, evicts one if possible.
     fn ensure_capacity(&self, state: &mut State, class: LimitClass) -> bool {
         let max = match class {
             LimitClass::Handshake => self.handshakes_max,
             LimitClass::Http => self.http_connections_max,
         };
-        state.slots(class).used < max || self.evict_oldest_in(state, class, Rejection::EvictedAtPoolLimit)
+        state.slots(class).used < max || state.evict_oldest(class, Rejection::EvictedAtPoolLimit)
     }
 
-    fn evict_oldest_in(&self, state: &mut State, class: LimitClass, reason: Rejection) -> bool {
-        let is_evicted = state.evict_oldest(class, reason);
-        if is_evicted {
-            self.closing_count.fetch_add(1, Ordering::Relaxed);
-        }
-        is_evicted
+    /// Returns the number of evicted connections that have not closed yet.
+    pub fn closing_count(&self) -> u64 {
+        self.state.lock().closing_count
     }
 
-    /// Returns the number of dismissed connections that have not closed yet.
-    pub(super) fn closing_count(&self) -> u64 {
-        self.closing_count.load(Ordering::Relaxed)
-    }
-
-    /// Returns the number of silent connections.
-    pub(super) fn waiting_for_client_count(&self) -> usize {
+    /// Returns the number of evictable connections.
+    pub fn evictable_count(&self) -> usize {
         let state = self.state.lock();
-        state.handshakes.waiting_for_client.len() + state.http_connections.waiting_for_client.len()
+        state.handshakes.evictable.len() + state.http_connections.evictable.len()
     }
 
-    /// Dismisses a silent connection because descriptors are short. Returns false if none is silent.
+    /// Evicts a connection because descriptors are short. Returns false if none is evictable.
     ///
-    /// Picks the class in which a single address has the most silent connections. Otherwise a flood of
+    /// Picks the class in which a single address has the most evictable connections. Otherwise a flood of
     /// keep-alive connections would make new connections displace each other.
-    pub(super) fn evict_oldest(&self) -> bool {
+    pub fn evict_oldest(&self) -> bool {
         let reason = Rejection::EvictedForDescriptors;
         let mut state = self.state.lock();
-        let largest = |slots: &ClassSlots| slots.waiting_for_client.largest().map(|(count, _)| count);
+        let largest = |slots: &ClassSlots| slots.evictable.largest().map(|(count, _)| count);
         if largest(&state.http_connections) > largest(&state.handshakes) {
-            return self.evict_oldest_in(&mut state, LimitClass::Http, reason);
+            return state.evict_oldest(LimitClass::Http, reason);
         }
-        let is_evicted = self.evict_oldest_in(&mut state, LimitClass::Handshake, reason);
+        let is_evicted = state.evict_oldest(LimitClass::Handshake, reason);
         if is_evicted {
             self.slot_freed.notify_one();
         }
@@ -293,46 +283,51 @@ impl Pool {
 }
 
 /// A connection's handle to its pool entry. Dropping it removes the entry.
-pub(super) struct PoolHandle {
+pub struct PoolHandle {
     pool: Arc<Pool>,
     key: DefaultKey,
     signals: Arc<Signals>,
 }
 
 /// A guard for the `Upgrading` stage. Dropping it moves the connection to `Exempt`, which frees its slot.
-pub(super) struct UpgradingGuard(Arc<PoolHandle>);
+pub struct UpgradingGuard(Arc<PoolHandle>);
 
-/// A guard for the `Receiving` stage. Dropping it moves the connection back to `Handling`.
-pub(super) struct ReadingBodyGuard(Arc<PoolHandle>);
+/// A guard for the `ReadingBody` stage. Dropping it moves the connection back to `Handling`.
+pub struct ReadingBodyGuard(Arc<PoolHandle>);
 
 impl PoolHandle {
-    /// Returns the current turn, which includes the stage.
-    pub(super) fn stage_visit(&self) -> StageVisit {
+    /// Returns the connection's current stage, and which visit to that stage this is.
+    pub fn stage_visit(&self) -> StageVisit {
         StageVisit(self.signals.stage_visit.load(Ordering::Relaxed))
     }
 
-    /// Completes when the pool dismisses this connection.
-    pub(super) async fn evicted(&self) {
+    /// Returns the connection's current stage.
+    pub fn stage(&self) -> Stage {
+        self.stage_visit().stage()
+    }
+
+    /// Completes when the pool evicts this connection.
+    pub async fn evicted(&self) {
         self.signals.evicted.notified().await;
     }
 
     /// Records that bytes have arrived from the client.
-    pub(super) fn on_bytes_received(&self) {
-        if self.stage_visit().stage() == Stage::Idle {
+    pub fn on_bytes_received(&self) {
+        if self.stage() == Stage::Idle {
             self.set_stage(Stage::ReadingHead);
         }
     }
 
-    /// Records a request that is not an upgrade. Returns false if the pool is at capacity or has dismissed
+    /// Records a request that is not an upgrade. Returns false if the pool is at capacity or has evicted
     /// this connection.
-    pub(super) fn start_request(&self) -> bool {
+    pub fn start_request(&self) -> bool {
         self.set_stage(Stage::Handling)
     }
 
     /// Records an upgrade request. Returns a guard only for the first request: a reused connection still
     /// counts as an HTTP connection.
-    pub(super) fn start_upgrade(self: &Arc<Self>) -> Option<UpgradingGuard> {
-        if self.stage_visit().stage() == Stage::AwaitingRequest {
+    pub fn start_upgrade(self: &Arc<Self>) -> Option<UpgradingGuard> {
+        if self.stage() == Stage::AwaitingRequest {
             return self.set_stage(Stage::Upgrading).then(|| UpgradingGuard(Arc::clone(self)));
         }
         self.start_request();
@@ -340,56 +335,56 @@ impl PoolHandle {
     }
 
     /// Records that the request is waiting for its body.
-    pub(super) fn start_reading_body(self: Arc<Self>) -> ReadingBodyGuard {
-        if self.stage_visit().stage() == Stage::Handling {
+    pub fn start_reading_body(self: Arc<Self>) -> ReadingBodyGuard {
+        if self.stage() == Stage::Handling {
             self.set_stage(Stage::ReadingBody);
         }
         ReadingBodyGuard(self)
     }
 
     /// Records that a response other than 101 is ready. Returns false if the connection can't be kept alive.
-    pub(super) fn on_response_ready(&self) -> bool {
-        self.stage_visit().stage() == Stage::Handling || self.set_stage(Stage::Handling)
+    pub fn on_response_ready(&self) -> bool {
+        self.stage() == Stage::Handling || self.set_stage(Stage::Handling)
     }
 
     /// Marks the connection as idle after its response has been sent.
-    pub(super) fn mark_idle(&self) {
-        if matches!(self.stage_visit().stage(), Stage::Handling | Stage::Stalled) {
+    pub fn mark_idle(&self) {
+        if matches!(self.stage(), Stage::Handling | Stage::Stalled) {
             self.set_stage(Stage::Idle);
             self.signals.reader_waker.wake();
         }
     }
 
     /// Records that a write to the client has blocked, or is no longer blocked.
-    pub(super) fn set_stalled(&self, is_stalled: bool) {
+    pub fn set_stalled(&self, is_stalled: bool) {
         let (from, to) =
             if is_stalled { (Stage::Handling, Stage::Stalled) } else { (Stage::Stalled, Stage::Handling) };
-        if self.stage_visit().stage() == from {
+        if self.stage() == from {
             self.set_stage(to);
         }
     }
 
     /// Moves a refused resume to [`Stage::Closing`]. Returns false if the pool is at capacity.
-    pub(super) fn start_closing(&self) -> bool {
+    pub fn start_closing(&self) -> bool {
         self.set_stage(Stage::Closing)
     }
 
     /// Registers the reading task to be woken when the connection becomes idle, even if no data arrives.
-    pub(super) fn wake_when_idle(&self, reader_waker: &Waker) {
+    pub fn wake_when_idle(&self, reader_waker: &Waker) {
         self.signals.reader_waker.register(reader_waker);
     }
 
     /// Records that the client timed out. Only the first reason is kept.
-    pub(super) fn set_close_reason(&self, reason: Rejection) {
+    pub fn set_close_reason(&self, reason: Rejection) {
         self.signals.close_reason.get_or_init(|| reason);
     }
 
-    /// Returns the reason if the connection was dismissed or timed out.
-    pub(super) fn close_reason(&self) -> Option<Rejection> {
+    /// Returns the reason if the connection was evicted or timed out.
+    pub fn close_reason(&self) -> Option<Rejection> {
         self.signals.close_reason.get().copied()
     }
 
-    /// Moves to the stage `to`. Returns false if its class is at capacity or the connection was dismissed.
+    /// Moves to the stage `to`. Returns false if its class is at capacity or the connection was evicted.
     fn set_stage(&self, to: Stage) -> bool {
         let mut state = self.pool.state.lock();
         let Some(from) = state.entries.get(self.key).map(|entry| entry.stage) else { return false };
@@ -413,8 +408,8 @@ impl PoolHandle {
 
     fn notify_if_slot_freed(&self, from: Stage, to: Option<Stage>) {
         let is_handshake = |stage: Stage| stage.class() == Some(LimitClass::Handshake);
-        // A silent connection can be dismissed, which is as good as a free slot.
-        if is_handshake(from) && !to.is_some_and(|to| is_handshake(to) && !to.is_waiting_for_client()) {
+        // An evictable connection is as good as a free slot.
+        if is_handshake(from) && !to.is_some_and(|to| is_handshake(to) && !to.is_evictable()) {
             self.pool.slot_freed.notify_one();
         }
     }
@@ -424,8 +419,8 @@ impl Drop for PoolHandle {
     fn drop(&mut self) {
         let mut state = self.pool.state.lock();
         let Some(entry) = state.entries.remove(self.key) else {
-            // A dismissed connection has already released its slot.
-            self.pool.closing_count.fetch_sub(1, Ordering::Relaxed);
+            // An evicted connection has already released its slot.
+            state.closing_count -= 1;
             return;
         };
         state.release_slot(entry.address, entry.stage, entry.sequence);
@@ -436,7 +431,7 @@ impl Drop for PoolHandle {
 
 impl Drop for ReadingBodyGuard {
     fn drop(&mut self) {
-        if self.0.stage_visit().stage() == Stage::ReadingBody {
+        if self.0.stage() == Stage::ReadingBody {
             self.0.set_stage(Stage::Handling);
         }
     }
@@ -444,7 +439,7 @@ impl Drop for ReadingBodyGuard {
 
 impl Drop for UpgradingGuard {
     fn drop(&mut self) {
-        if self.0.stage_visit().stage() == Stage::Upgrading {
+        if self.0.stage() == Stage::Upgrading {
             self.0.set_stage(Stage::Exempt);
         }
     }
@@ -517,14 +512,14 @@ mod tests {
         let pool = Pool::new(10, 1);
         let [first, second] = std::array::from_fn(|_| insert(&pool).unwrap());
         drop(first.start_upgrade());
-        assert_eq!(first.stage_visit().stage(), Stage::Exempt);
+        assert_eq!(first.stage(), Stage::Exempt);
         assert!(first.on_response_ready());
         let upgrading = second.start_upgrade();
         assert!(!second.on_response_ready(), "the other is being answered");
         drop(upgrading);
         first.mark_idle();
         assert!(first.start_upgrade().is_none(), "it has its place already");
-        assert_eq!(first.stage_visit().stage(), Stage::Handling);
+        assert_eq!(first.stage(), Stage::Handling);
     }
 
     #[test]
@@ -578,7 +573,7 @@ mod tests {
         let first = pool_handle.stage_visit();
         assert!(pool_handle.start_request());
         pool_handle.mark_idle();
-        assert_eq!((first.stage(), pool_handle.stage_visit().stage()), (Stage::Idle, Stage::Idle));
+        assert_eq!((first.stage(), pool_handle.stage()), (Stage::Idle, Stage::Idle));
         assert_ne!(first, pool_handle.stage_visit());
         for (number, stage) in Stage::ALL.into_iter().enumerate() {
             assert_eq!(stage as usize, number);
@@ -591,7 +586,7 @@ mod tests {
         let [idle, first, busy] = std::array::from_fn(|_| insert(&pool).unwrap());
         assert!(idle.start_request() && busy.start_request());
         idle.mark_idle();
-        assert_eq!(pool.waiting_for_client_count(), 2);
+        assert_eq!(pool.evictable_count(), 2);
         assert!(pool.evict_oldest());
         assert!(is_evicted(&first) && !is_evicted(&idle));
         assert!(pool.evict_oldest());
@@ -600,7 +595,7 @@ mod tests {
         assert_eq!(pool.closing_count(), 2);
         drop((idle, first, busy));
         assert_eq!(
-            (pool.waiting_for_client_count(), pool.closing_count(), pool.state.lock().entries.len()),
+            (pool.evictable_count(), pool.closing_count(), pool.state.lock().entries.len()),
             (0, 0, 0)
         );
     }

@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-/// A set of items, each with a key `K` and a sequence number that is unique in the set. All operations are
-/// logarithmic.
+/// A set of items, each with a key `K` and a sequence number that is unique in the set. A lower number means
+/// an older item. All operations take logarithmic time.
 pub(super) struct RankedGroups<K, V> {
     items: BTreeMap<(K, u64), V>,
     counts: BTreeMap<K, usize>,
@@ -25,7 +25,7 @@ impl<K: Ord + Copy, V: Copy> RankedGroups<K, V> {
         self.rank(key, count + usize::from(is_new));
     }
 
-    /// Does nothing if there is no such item.
+    /// Removes an item. Does nothing if there is no such item.
     pub(super) fn remove(&mut self, key: K, sequence: u64) {
         if self.items.contains_key(&(key, sequence)) {
             let count = self.unrank(key);
@@ -48,10 +48,12 @@ impl<K: Ord + Copy, V: Copy> RankedGroups<K, V> {
         Some((count, *self.items.get(&(key, oldest))?))
     }
 
+    /// Returns the lowest sequence number among the items of `key`.
     fn oldest(&self, key: K) -> Option<u64> {
         self.items.range((key, 0)..=(key, u64::MAX)).next().map(|((_, sequence), _)| *sequence)
     }
 
+    /// Takes `key` out of the ranking before its items change, and returns their number.
     fn unrank(&mut self, key: K) -> usize {
         let count = self.counts.remove(&key).unwrap_or(0);
         if let Some(oldest) = self.oldest(key) {
@@ -60,6 +62,7 @@ impl<K: Ord + Copy, V: Copy> RankedGroups<K, V> {
         count
     }
 
+    /// Puts `key` back into the ranking, unless it has no items left.
     fn rank(&mut self, key: K, count: usize) {
         if let Some(oldest) = self.oldest(key) {
             self.counts.insert(key, count);

@@ -16,9 +16,8 @@ use slotmap::{DefaultKey, SlotMap};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep};
 
-use super::admission::{SocketBudget, SocketEvictor};
-use super::listener::SharedPermit;
 use super::ranked_groups::RankedGroups;
+use super::{Permit, SocketBudget};
 use crate::engine::Principal;
 use crate::telemetry::{Counters, Eviction, LogThrottle};
 
@@ -28,7 +27,7 @@ const IN_FLIGHT_TIMEOUT: Duration = Duration::from_secs(2);
 const DRAIN_TICK: Duration = Duration::from_millis(10);
 
 /// The sockets that are open or about to be.
-pub(super) struct SocketRegistry {
+pub struct SocketRegistry {
     sockets_max: usize,
     budget: Option<SocketBudget>,
     state: Mutex<State>,
@@ -44,6 +43,7 @@ struct State {
     /// The number of evicted sockets that have not closed yet.
     evicting_count: usize,
     next_sequence: u64,
+    /// True once shutdown has started.
     is_closing: bool,
 }
 
@@ -55,6 +55,7 @@ struct Entry {
     is_over_limit: bool,
     is_evicted: bool,
     open: Option<OpenSocket>,
+    /// The socket's writer task, which an eviction aborts.
     writer: Option<AbortHandle>,
 }
 
@@ -62,13 +63,13 @@ struct Entry {
 struct OpenSocket {
     outbox: SharedOutbox,
     /// True if the socket was already open at an earlier call of `SocketRegistry::evacuate`.
-    was_open_at_last_evacuation: bool,
+    saw_evacuation: bool,
     /// Keeps the connection counted by admission control.
-    _permit: Option<SharedPermit>,
+    _permit: Option<Permit>,
 }
 
 /// A socket's slot in the registry. Dropping it frees the slot.
-pub(super) struct SocketSlot {
+pub struct SocketSlot {
     sockets: Arc<SocketRegistry>,
     key: DefaultKey,
 }
@@ -95,11 +96,12 @@ impl State {
 
 impl SocketRegistry {
     #[cfg(test)]
-    pub(super) fn new(sockets_max: Option<usize>) -> Arc<Self> {
+    pub fn new(sockets_max: Option<usize>) -> Arc<Self> {
         Self::with_budget(sockets_max, None, Arc::default())
     }
 
-    pub(super) fn with_budget(
+    /// Creates a registry that is limited by `sockets_max` and by the descriptors in `budget`.
+    pub fn with_budget(
         sockets_max: Option<usize>,
         budget: Option<SocketBudget>,
         counters: Arc<Counters>,
@@ -109,13 +111,14 @@ impl SocketRegistry {
             budget,
             state: Mutex::default(),
             counters,
-            eviction_throttle: LogThrottle::new("sockets are evicted to make room for other users", ""),
+            eviction_throttle: LogThrottle::new("evicting sockets at the socket limit", ""),
         })
     }
 
     /// Reserves a slot for a new socket, if one is free or can be taken from a principal with more sockets.
-    /// No socket is evicted before [`SocketSlot::confirm`], because the application may still refuse the client.
-    pub(super) fn reserve(self: &Arc<Self>, principal: Principal) -> Option<SocketSlot> {
+    /// No socket is evicted before [`SocketSlot::confirm`], because the application may still refuse the
+    /// client.
+    pub fn reserve(self: &Arc<Self>, principal: Principal) -> Option<SocketSlot> {
         let max = self.sockets_max.min(self.descriptors_max());
         let mut state = self.state.lock();
         let is_over_limit = state.used_slots() >= max;
@@ -131,7 +134,7 @@ impl SocketRegistry {
 
     /// Reserves a slot for a resume, even at the limit, because the session's previous socket may still hold
     /// its slot. Returns `None` only during shutdown.
-    pub(super) fn reserve_for_recovery(self: &Arc<Self>) -> Option<SocketSlot> {
+    pub fn reserve_for_resume(self: &Arc<Self>) -> Option<SocketSlot> {
         let mut state = self.state.lock();
         let key = (!state.is_closing).then(|| state.slots.insert(Entry::default()))?;
         Some(SocketSlot { sockets: Arc::clone(self), key })
@@ -139,16 +142,15 @@ impl SocketRegistry {
 
     /// Returns the number of sockets that the file descriptor limit allows.
     fn descriptors_max(&self) -> usize {
-        self.budget
-            .as_ref()
-            .map_or(usize::MAX, |budget| budget.descriptors.saturating_sub(self.hub_descriptors()))
+        let Some(budget) = &self.budget else { return usize::MAX };
+        budget.descriptors.saturating_sub(self.hub_descriptors())
     }
 
     /// Closes every socket with 1001 after flushing its pending output, and refuses all further reservations.
     ///
     /// The closes are spread evenly over `drain`, so that the other gateways don't get all clients at once.
     /// The call takes that long even without clients, because a load balancer needs the time to notice.
-    pub(super) async fn close_all(&self, drain: Duration) {
+    pub async fn close_all(&self, drain: Duration) {
         let keys: Vec<_> = {
             let mut state = self.state.lock();
             state.is_closing = true;
@@ -183,47 +185,42 @@ impl SocketRegistry {
     }
 
     /// Returns true once `close_all` has started.
-    pub(super) fn is_closing(&self) -> bool {
+    pub fn is_closing(&self) -> bool {
         self.state.lock().is_closing
     }
 
     /// Closes sockets because this gateway is isolated from its cluster. Clients may reconnect.
     ///
-    /// `EvacuationScope::All` closes every socket. Any other order closes only those that were open at an earlier
-    /// order.
-    pub(super) fn evacuate(&self, scope: EvacuationScope) {
+    /// Unless `scope` is `All`, only the sockets that were already open at the previous call are closed.
+    pub fn evacuate(&self, scope: EvacuationScope) {
         let outbox_to_close = |socket: &mut OpenSocket| {
-            let should_close = std::mem::replace(&mut socket.was_open_at_last_evacuation, true)
-                || scope == EvacuationScope::All;
+            let should_close =
+                std::mem::replace(&mut socket.saw_evacuation, true) || scope == EvacuationScope::All;
             should_close.then(|| Arc::clone(&socket.outbox))
         };
-        let outboxes: Vec<_> = self
-            .state
-            .lock()
-            .slots
-            .values_mut()
-            .filter_map(|entry| outbox_to_close(entry.open.as_mut()?))
-            .collect();
+        let mut state = self.state.lock();
+        let open_sockets = state.slots.values_mut().filter_map(|entry| entry.open.as_mut());
+        let outboxes: Vec<_> = open_sockets.filter_map(outbox_to_close).collect();
+        drop(state);
         outboxes.iter().for_each(close_going_away);
     }
 
     /// Returns the number of occupied slots.
-    pub(super) fn count(&self) -> usize {
+    pub fn count(&self) -> usize {
         self.state.lock().slots.len()
     }
-}
 
-impl SocketEvictor for SocketRegistry {
-    fn hub_descriptors(&self) -> usize {
+    /// Returns the number of descriptors that are set aside for the open hubs.
+    pub fn hub_descriptors(&self) -> usize {
         self.budget.as_ref().map_or(0, |budget| (budget.hub_descriptors)())
     }
 
-    fn evict_above(&self, count: usize) -> bool {
+    /// Evicts the oldest socket of the principal that has the most, if it has more than `count`. Returns true
+    /// if a socket was evicted. Its session treats the socket as lost.
+    pub fn evict_above(&self, count: usize) -> bool {
         let mut state = self.state.lock();
-        let Some((sockets, key)) = state.by_principal.largest().filter(|(largest, _)| *largest > count)
-        else {
-            return false;
-        };
+        let largest = state.by_principal.largest().filter(|(sockets, _)| *sockets > count);
+        let Some((sockets, key)) = largest else { return false };
         state.charge(key, None);
         state.evicting_count += 1;
         let writer = state.slots.get_mut(key).and_then(|entry| {
@@ -238,14 +235,15 @@ impl SocketEvictor for SocketRegistry {
         if self.eviction_throttle.should_log(std::time::Instant::now()) {
             tracing::warn!(
                 sockets,
-                "sockets are evicted: connections_max or the limit of open files (ulimit -n) is reached, and \
-                 one user or address holds the most"
+                "evicting sockets of the user or address that has the most: connections_max or the open file \
+                 limit (ulimit -n) is reached"
             );
         }
         true
     }
 
-    fn evicting_count(&self) -> usize {
+    /// Returns the number of evicted sockets that still have their descriptors.
+    pub fn evicting_count(&self) -> usize {
         self.state.lock().evicting_count
     }
 }
@@ -254,23 +252,23 @@ impl SocketSlot {
     /// Charges a new session's slot to its principal. If the slot, or the `hub_descriptors` that its hub is
     /// about to open, would exceed the limits, evicts sockets of principals that have more. Returns false if
     /// that is not possible.
-    pub(super) fn confirm(&mut self, principal: Principal, hub_descriptors: usize) -> bool {
+    pub fn confirm(&mut self, principal: Principal, hub_descriptors: usize) -> bool {
         let Some((own_slots, used_slots, is_over_limit)) = self.charge(principal) else { return false };
         let excess_descriptors =
             (used_slots + hub_descriptors).saturating_sub(self.sockets.descriptors_max());
         let excess_sockets = used_slots.saturating_sub(self.sockets.sockets_max);
         // Evict only as many sockets as this session needs, even if others have exceeded the limits.
-        let own_slot = usize::from(is_over_limit);
+        let slots_to_free = usize::from(is_over_limit);
         let evictions_needed =
-            excess_descriptors.min(own_slot + hub_descriptors).max(excess_sockets.min(own_slot));
+            excess_descriptors.min(slots_to_free + hub_descriptors).max(excess_sockets.min(slots_to_free));
         (0..evictions_needed).all(|_| self.sockets.evict_above(own_slots + hub_descriptors))
     }
 
     /// Like [`SocketSlot::confirm`], for a resume. Only the file descriptor limit applies.
-    pub(super) fn confirm_recovery(&mut self, principal: Principal) -> bool {
+    pub fn confirm_resume(&mut self, principal: Principal) -> bool {
         let Some((own_slots, used_slots, _)) = self.charge(principal) else { return false };
-        let recovery_reserve = self.sockets.budget.as_ref().map_or(0, |budget| budget.recovery_reserve);
-        used_slots <= self.sockets.descriptors_max().saturating_add(recovery_reserve)
+        let resume_reserve = self.sockets.budget.as_ref().map_or(0, |budget| budget.resume_reserve);
+        used_slots <= self.sockets.descriptors_max().saturating_add(resume_reserve)
             || self.sockets.evict_above(own_slots)
     }
 
@@ -285,14 +283,11 @@ impl SocketSlot {
 
     /// Marks the socket as open, and stores its outbox and connection permit. Closes the socket at once if
     /// shutdown has started.
-    pub(super) fn mark_open(&mut self, outbox: &SharedOutbox, permit: Option<SharedPermit>) {
+    pub fn mark_open(&mut self, outbox: &SharedOutbox, permit: Option<Permit>) {
         let mut state = self.sockets.state.lock();
         if let Some(entry) = state.slots.get_mut(self.key) {
-            entry.open = Some(OpenSocket {
-                outbox: Arc::clone(outbox),
-                was_open_at_last_evacuation: false,
-                _permit: permit,
-            });
+            entry.open =
+                Some(OpenSocket { outbox: Arc::clone(outbox), saw_evacuation: false, _permit: permit });
         }
         let is_closing = state.is_closing;
         drop(state);
@@ -302,7 +297,7 @@ impl SocketSlot {
     }
 
     /// Hands the slot to the task that `spawn` starts. An eviction aborts that task.
-    pub(super) fn spawn_writer(self, spawn: impl FnOnce(Self) -> AbortHandle) {
+    pub fn spawn_writer(self, spawn: impl FnOnce(Self) -> AbortHandle) {
         let (sockets, key) = (Arc::clone(&self.sockets), self.key);
         let writer = spawn(self);
         let mut state = sockets.state.lock();
@@ -325,6 +320,7 @@ impl Drop for SocketSlot {
     }
 }
 
+/// Closes a socket with 1001 after its pending output.
 fn close_going_away(outbox: &SharedOutbox) {
     let writer = outbox.lock().close(CloseRequest::AfterFlush(Close::GOING_AWAY));
     if let Some(writer) = writer {
@@ -385,12 +381,12 @@ mod tests {
 
     #[test]
     fn hubs_and_resumes_count_against_the_descriptors() {
-        let budget = SocketBudget { descriptors: 25, recovery_reserve: 2, hub_descriptors: Box::new(|| 5) };
+        let budget = SocketBudget { descriptors: 25, resume_reserve: 2, hub_descriptors: Box::new(|| 5) };
         let sockets = SocketRegistry::with_budget(None, Some(budget), Arc::default());
         let slots = admit_until_full(&sockets, "a");
         let resume = |name| {
-            let mut slot = sockets.reserve_for_recovery()?;
-            slot.confirm_recovery(user(name)).then_some(slot)
+            let mut slot = sockets.reserve_for_resume()?;
+            slot.confirm_resume(user(name)).then_some(slot)
         };
         let resumed: Vec<_> = std::iter::from_fn(|| resume("a")).collect();
         assert_eq!((slots.len(), resumed.len(), sockets.evicting_count()), (20, 2, 0));
@@ -423,12 +419,12 @@ mod tests {
         let sockets = SocketRegistry::new(Some(1));
         let half_open = sockets.reserve(user("a"));
         assert!(half_open.is_some() && sockets.reserve(user("a")).is_none());
-        let taking_over = sockets.reserve_for_recovery();
+        let taking_over = sockets.reserve_for_resume();
         assert!(taking_over.is_some());
         drop(half_open);
         assert!(sockets.reserve(user("a")).is_none(), "the place is taken still");
         sockets.close_all(Duration::ZERO).now_or_never().unwrap();
-        assert!(sockets.reserve_for_recovery().is_none());
+        assert!(sockets.reserve_for_resume().is_none());
     }
 
     /// Opens a socket. The returned closure returns true once the socket has been asked to close.

@@ -8,51 +8,51 @@ use crate::telemetry::{ConnectionRejection, Counters, LogThrottle};
 
 /// The reason for closing a connection or rejecting a request before the client is authenticated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Rejection {
-    /// The connection had been idle the longest on its listener, and was evicted for a new one.
-    #[error("it was silent for longest when another connection came")]
+pub enum Rejection {
+    /// The connection was waiting for its client, and its pool needed the slot for another connection.
+    #[error("the connection was idle and was evicted at the connection limit")]
     EvictedAtPoolLimit,
-    /// The connection had been idle the longest on any listener, and file descriptors were running out.
-    #[error("it was silent for longest when descriptors were short")]
+    /// The connection was waiting for its client, and file descriptors were running out.
+    #[error("the connection was idle and was evicted at the open file limit")]
     EvictedForDescriptors,
-    /// The client's address has reached its connection limit.
-    #[error("its address has as many connections as it may have")]
+    /// The client's address has reached `connections_per_address_max`.
+    #[error("too many connections from this address")]
     AddressLimit,
     /// Few file descriptors are left, and the request does not resume a session.
-    #[error("descriptors are short, and it recovers no session")]
-    DescriptorsShort,
-    /// The HTTP connection limit is reached, and all those connections are serving requests.
-    #[error("there are as many HTTP connections as there may be")]
+    #[error("the gateway is near its open file limit and accepts only clients that resume a session")]
+    DescriptorLimit,
+    /// `http_connections_max` is reached, and all those connections are serving requests.
+    #[error("too many HTTP connections")]
     HttpConnectionLimit,
     /// The client did not send a complete request head in time.
-    #[error("it sent no request head in time")]
+    #[error("timed out waiting for the request head")]
     HeaderTimeout,
     /// A keep-alive connection received no further request.
-    #[error("no further request came")]
+    #[error("timed out waiting for the next request")]
     IdleTimeout,
     /// The client did not read the response.
-    #[error("it did not take its answer")]
+    #[error("timed out writing the response")]
     WriteTimeout,
-    /// The request has no `Host` header, or more than one.
-    #[error("its request has no Host header, or several")]
+    /// The request does not have exactly one valid `Host` header.
+    #[error("the request must have exactly one valid Host header")]
     BadHost,
-    /// The request has a transfer encoding other than just `chunked`, or also has a `Content-Length`.
-    #[error("the transfer encoding of its body is not chunked alone")]
+    /// The request has a transfer encoding other than just `chunked`.
+    #[error("the only supported transfer encoding is chunked")]
     BadTransferEncoding,
     /// The publicly known development key is in use, and the request comes from a page of another site or
     /// uses a host name that anybody could control.
     #[error(
-        "with the development key only pages of this machine (localhost, 127.0.0.1, [::1]) may connect: set an access key of your own for others"
+        "the development key allows only local pages (localhost, 127.0.0.1, [::1]); set your own access key to allow others"
     )]
     ForeignOrigin,
     /// The TLS handshake failed.
-    #[error("its TLS handshake failed")]
+    #[error("the TLS handshake failed")]
     TlsFailed,
     /// The client does not speak HTTP, or its request head is too long.
-    #[error("it sent no request that can be read")]
+    #[error("the request is not valid HTTP")]
     InvalidHttp,
     /// A trusted proxy that must use the PROXY protocol sent no valid header.
-    #[error("it sent no valid PROXY protocol header")]
+    #[error("the PROXY protocol header is missing or invalid")]
     NoProxyHeader,
 }
 
@@ -69,56 +69,47 @@ pub(super) struct RejectionReporter {
 
 impl RejectionReporter {
     pub(super) fn new(counters: Arc<Counters>) -> Self {
+        let throttle = |description| LogThrottle::new(description, "");
         Self {
             counters,
-            pool_limit_throttle: LogThrottle::new(
-                "silent connections are closed: handshakes_pending_max or http_connections_max",
-                "",
-            ),
-            address_limit_throttle: LogThrottle::new(
-                "connections are closed: connections_per_address_max",
-                "",
-            ),
-            descriptors_throttle: LogThrottle::new("clients are turned away: descriptors are short", ""),
-            http_limit_throttle: LogThrottle::new("HTTP requests are refused: http_connections_max", ""),
-            proxy_header_throttle: LogThrottle::new("connections are closed: no PROXY protocol header", ""),
+            pool_limit_throttle: throttle("closing idle connections at the connection limit"),
+            address_limit_throttle: throttle("rejecting connections at connections_per_address_max"),
+            descriptors_throttle: throttle("rejecting clients at the open file limit"),
+            http_limit_throttle: throttle("rejecting HTTP requests at http_connections_max"),
+            proxy_header_throttle: throttle("rejecting connections without a PROXY protocol header"),
         }
     }
 
     /// Logs and counts one rejection.
     pub(super) fn report(&self, reason: Rejection, peer: SocketAddr) {
-        tracing::debug!(%peer, %reason, "turned away");
+        tracing::debug!(%peer, %reason, "connection rejected");
         self.counters.connections_rejected.inc(metric_label(reason));
-        let now = Instant::now();
-        match reason {
-            Rejection::EvictedAtPoolLimit if self.pool_limit_throttle.should_log(now) => tracing::warn!(
-                %peer,
-                "silent connections are closed: there are as many as handshakes_pending_max or http_connections_max \
-                 allows, and others come"
+        let (throttle, warning) = match reason {
+            Rejection::EvictedAtPoolLimit => (
+                &self.pool_limit_throttle,
+                "closing idle connections: handshakes_pending_max or http_connections_max is reached",
             ),
-            Rejection::AddressLimit if self.address_limit_throttle.should_log(now) => tracing::warn!(
-                %peer,
-                "connections are closed: their address has as many as connections_per_address_max allows"
+            Rejection::AddressLimit => (
+                &self.address_limit_throttle,
+                "rejecting connections: an address has reached connections_per_address_max",
             ),
-            Rejection::EvictedForDescriptors | Rejection::DescriptorsShort
-                if self.descriptors_throttle.should_log(now) =>
-            {
-                tracing::warn!(
-                    %peer,
-                    "clients are turned away: nearly all descriptors that the process may have are in use, and the last \
-                     ones are kept for clients that recover a session; raise its limit of open files (ulimit -n)"
-                );
+            Rejection::EvictedForDescriptors | Rejection::DescriptorLimit => (
+                &self.descriptors_throttle,
+                "rejecting clients: nearly all file descriptors are in use, and the rest are reserved for \
+                 clients that resume a session; raise the open file limit (ulimit -n)",
+            ),
+            Rejection::HttpConnectionLimit => {
+                (&self.http_limit_throttle, "rejecting HTTP requests: http_connections_max is reached")
             }
-            Rejection::HttpConnectionLimit if self.http_limit_throttle.should_log(now) => tracing::warn!(
-                %peer,
-                "HTTP requests are refused: as many connections are being answered as http_connections_max allows"
+            Rejection::NoProxyHeader => (
+                &self.proxy_header_throttle,
+                "rejecting connections: a trusted proxy sent no valid PROXY protocol header; enable it in \
+                 the proxy, or change client_address_from",
             ),
-            Rejection::NoProxyHeader if self.proxy_header_throttle.should_log(now) => tracing::warn!(
-                %peer,
-                "connections are closed: a trusted proxy sends no valid PROXY protocol header; turn it on in the proxy, \
-                 or change client_address_from"
-            ),
-            _ => {}
+            _ => return,
+        };
+        if throttle.should_log(Instant::now()) {
+            tracing::warn!(%peer, "{warning}");
         }
     }
 }
@@ -128,7 +119,7 @@ fn metric_label(reason: Rejection) -> ConnectionRejection {
         Rejection::EvictedAtPoolLimit => ConnectionRejection::IdleAtConnectionLimit,
         Rejection::EvictedForDescriptors => ConnectionRejection::IdleAtDescriptorLimit,
         Rejection::AddressLimit => ConnectionRejection::AddressLimit,
-        Rejection::DescriptorsShort => ConnectionRejection::DescriptorLimit,
+        Rejection::DescriptorLimit => ConnectionRejection::DescriptorLimit,
         Rejection::HttpConnectionLimit => ConnectionRejection::HttpLimit,
         Rejection::HeaderTimeout => ConnectionRejection::HeaderTimeout,
         Rejection::IdleTimeout => ConnectionRejection::IdleTimeout,

@@ -11,10 +11,9 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use super::pool::{PoolHandle, Stage, StageVisit};
-use super::rejections::Rejection;
-use super::tls;
 use crate::config::Config;
+use crate::edge::admission::{PoolHandle, Rejection, Stage, StageVisit};
+use crate::edge::tls;
 
 /// The kernel send buffer size for HTTP responses, in bytes, which limits the memory held for a client that
 /// does not read. The kernel doubles this value. It is not applied to a connection that upgrades on its first
@@ -47,18 +46,14 @@ impl Timeouts {
         match stage {
             Stage::AwaitingRequest | Stage::ReadingHead => Some((self.head, Rejection::HeaderTimeout)),
             Stage::Idle => Some((self.idle, Rejection::IdleTimeout)),
-            Stage::Upgrading
-            | Stage::Exempt
-            | Stage::Handling
-            | Stage::ReadingBody
-            | Stage::Stalled
-            | Stage::Closing => None,
+            Stage::Upgrading | Stage::Exempt | Stage::Closing => None,
+            Stage::Handling | Stage::ReadingBody | Stage::Stalled => None,
         }
     }
 }
 
 /// A stream that runs over TCP.
-pub(super) trait AsTcpStream {
+pub trait AsTcpStream {
     /// Returns the underlying TCP connection.
     fn as_tcp(&self) -> &TcpStream;
 }
@@ -76,7 +71,7 @@ impl AsTcpStream for tls::Stream {
 }
 
 /// A stream wrapper that enforces the timeouts. An expired timeout yields a `TimedOut` error with the reason.
-pub(super) struct TimeoutStream<S> {
+pub struct TimeoutStream<S> {
     stream: S,
     pool_handle: Arc<PoolHandle>,
     timeouts: Timeouts,
@@ -84,6 +79,7 @@ pub(super) struct TimeoutStream<S> {
     read_timer: Option<(StageVisit, Pin<Box<Sleep>>)>,
     /// The deadline of the write that is currently blocked.
     write_timer: Option<Pin<Box<Sleep>>>,
+    /// True once the send buffer has been set to `SEND_BUFFER_BYTES`.
     has_small_buffer: bool,
 }
 
@@ -93,7 +89,7 @@ impl<S> TimeoutStream<S> {
     }
 
     /// Returns the underlying stream and its pool handle.
-    pub(super) fn into_parts(self) -> (S, Arc<PoolHandle>) {
+    pub fn into_parts(self) -> (S, Arc<PoolHandle>) {
         (self.stream, self.pool_handle)
     }
 
@@ -135,19 +131,17 @@ impl<S> TimeoutStream<S> {
 impl<S: AsTcpStream> TimeoutStream<S> {
     /// Shrinks the kernel send buffer before the first HTTP response is written.
     fn before_write(&mut self) {
-        if !self.has_small_buffer
-            && matches!(self.pool_handle.stage_visit().stage(), Stage::Handling | Stage::Idle)
-        {
+        if !self.has_small_buffer && matches!(self.pool_handle.stage(), Stage::Handling | Stage::Idle) {
             self.has_small_buffer = true;
             if let Err(error) = SockRef::from(self.stream.as_tcp()).set_send_buffer_size(SEND_BUFFER_BYTES) {
-                tracing::debug!(%error, "a send buffer is as large as the system likes");
+                tracing::debug!(%error, "can't limit the send buffer");
             }
         }
     }
 }
 
-/// Returns a timeout error. Also stores the reason in `pool_handle`, because hyper does not propagate every I/O
-/// error.
+/// Returns a timeout error. Also stores the reason in `pool_handle`, because hyper does not propagate every
+/// I/O error.
 fn timeout_error(pool_handle: &PoolHandle, reason: Rejection) -> io::Error {
     pool_handle.set_close_reason(reason);
     io::Error::new(io::ErrorKind::TimedOut, reason)

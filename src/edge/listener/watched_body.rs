@@ -10,7 +10,7 @@ use hyper::body::{Body as _, Frame, SizeHint};
 
 /// Wraps `body`. `on_wait` is called when its reader first has to wait. The guard that it returns is dropped
 /// when the body has ended or is dropped.
-pub(super) fn watch<F, G>(body: Body, on_wait: F) -> Body
+pub fn watch_body<F, G>(body: Body, on_wait: F) -> Body
 where
     F: FnOnce() -> G + Send + Unpin + 'static,
     G: Send + Unpin + 'static,
@@ -21,6 +21,7 @@ where
     Body::new(WatchedBody { body, on_wait: Some(on_wait), guard: None })
 }
 
+/// The body that [`watch_body`] returns.
 struct WatchedBody<F, G> {
     body: Body,
     on_wait: Option<F>,

@@ -17,7 +17,7 @@ pub(super) async fn not_found(request: Request) -> Response {
     let reason = not_found_text(path);
     let peer: Option<SocketAddr> = request.extensions().get().map(|ConnectInfo(peer)| *peer);
     let path: String = path.chars().take(PATH_CHARS_MAX).collect();
-    tracing::debug!(%method, path, peer = peer.map(tracing::field::display), status = 404, reason, "nothing there");
+    tracing::debug!(%method, path, peer = peer.map(tracing::field::display), status = 404, reason, "path not found");
     (StatusCode::NOT_FOUND, reason).into_response()
 }
 
@@ -27,21 +27,19 @@ fn not_found_text(path: &str) -> &'static str {
     let path = path.to_ascii_lowercase();
     match () {
         () if path.contains("/clients/mqtt/") => {
-            "MQTT clients are not served here: this gateway speaks the Web PubSub protocols only."
+            "MQTT clients are not supported: this gateway implements only the Web PubSub protocols."
         }
         () if path.contains("/clients/socketio/") => {
-            "Socket.IO clients are not served here: this gateway speaks the Web PubSub protocols only."
+            "Socket.IO clients are not supported: this gateway implements only the Web PubSub protocols."
         }
         () if path.contains("/server/tunnel") => {
-            "Tunnels are not served here: event handlers are called by HTTP, at their own URL."
+            "Tunnels are not supported: the gateway calls event handlers directly over HTTP."
         }
-        () if path.contains("/client/") => {
-            "There is nothing at this path: clients connect to /client/hubs/{hub}."
-        }
+        () if path.contains("/client/") => "Not found: clients connect to /client/hubs/{hub}.",
         () if path.contains("/api/") || path.ends_with("/api") => {
-            "There is nothing at this path: the REST API is at /api/hubs/{hub}."
+            "Not found: the REST API is at /api/hubs/{hub}."
         }
-        () => "There is nothing at this path.",
+        () => "Not found.",
     }
 }
 
@@ -54,7 +52,7 @@ pub(super) async fn add_error_body(response: Response) -> Response {
     }
     let text = match status {
         StatusCode::METHOD_NOT_ALLOWED => "The method is not allowed here.",
-        StatusCode::SERVICE_UNAVAILABLE => "The gateway is too busy now. The request may be sent again.",
+        StatusCode::SERVICE_UNAVAILABLE => "The gateway is busy. Retry the request.",
         status => status.canonical_reason().unwrap_or("The request failed."),
     };
     let (mut head, _) = response.into_parts();
@@ -94,8 +92,8 @@ mod tests {
             ("/wps/clients/socketio/hubs/chat?EIO=4", "Socket.IO"),
             ("/server/tunnel?hub=chat", "Tunnels"),
             ("/client/hub/chat", "/client/hubs/{hub}"),
-            ("/wps/other", "nothing at this path"),
-            ("/", "nothing at this path"),
+            ("/wps/other", "Not found"),
+            ("/", "Not found"),
         ] {
             let (status, text) = send_request("GET", path).await;
             assert!(status == 404 && text.contains(expected), "{path}: {status} {text}");
@@ -107,7 +105,7 @@ mod tests {
         assert_eq!(send_request("GET", "/wps/there").await, (200, "here".to_owned()));
         assert_eq!(send_request("POST", "/there").await, (405, "The method is not allowed here.".to_owned()));
         let (status, text) = send_request("GET", "/full").await;
-        assert!(status == 503 && text.contains("may be sent again"), "{text}");
+        assert!(status == 503 && text.contains("Retry the request"), "{text}");
         assert_eq!(send_request("GET", "/said").await, (409, "said".to_owned()));
     }
 }

@@ -1,23 +1,25 @@
-//! HTTP routing, CORS, and the concurrency and time limits of requests.
+//! Builds the router of the public listeners: the client endpoint, the other HTTP routes, and CORS.
+
+mod fallback;
+mod limits;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicIsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use axum::Router;
 use axum::extract::{Request, State};
-use axum::http::{HeaderValue, Method, StatusCode, Uri, request};
-use axum::middleware::{Next, from_fn, from_fn_with_state, map_response};
+use axum::http::{HeaderValue, Method, Uri, request};
+use axum::middleware::{Next, from_fn_with_state, map_response};
 use axum::response::{IntoResponse, Response};
-use axum::routing::any;
 use tower::{Layer as _, ServiceBuilder, ServiceExt as _};
 use tower_http::cors::{AllowHeaders, AllowOrigin, CorsLayer};
 use url::Url;
 
-use super::{Shared, fallback, upgrade, watched_body};
+use super::{Shared, origin, upgrade};
 use crate::config::ActiveConfig;
-use crate::telemetry::{Counters, LabelValue as _, LogThrottle, RequestAbort};
+use crate::telemetry::RequestAbort;
+pub(super) use limits::with_limits;
 
 /// The maximum number of concurrent API requests, not counting those that wait for their bodies. Further
 /// requests are answered with 503.
@@ -42,107 +44,31 @@ pub struct HttpRoutes {
     pub demo: Router,
 }
 
-/// Builds the router for the client endpoint and `operations`. Every route is served both at the root and
-/// under the path of each public URL, because a proxy may or may not strip that prefix.
+/// Builds the router for the client endpoint and `http_routes`. Every route is served both at the root
+/// and under the path of each public URL, because a proxy may or may not strip that prefix.
 pub(super) fn router(shared: &Arc<Shared>, http_routes: HttpRoutes) -> Router {
     let config = &shared.edge.config;
-    let endpoint = Router::new()
-        .route("/client/hubs/{hub}", any(upgrade::handle_hub_in_path))
-        .route("/client/hubs/{hub}/", any(upgrade::handle_hub_in_path))
-        .route("/client/hubs/", any(upgrade::handle_missing_hub))
-        .route("/client/hubs", any(upgrade::handle_missing_hub))
-        .route("/client/", any(upgrade::handle_hub_in_query))
-        .route("/client", any(upgrade::handle_hub_in_query))
-        .with_state(Arc::clone(shared));
     let HttpRoutes { probes, api, demo } = http_routes;
     let timeout = Duration::from_secs(config.request_timeout_seconds);
-    let counters = || Arc::clone(shared.edge.engine.counters());
-    let api = with_limits(api, API_REQUESTS_MAX, timeout, RequestAbort::Api, counters());
+    let counters = shared.edge.engine.counters();
+    let api = with_limits(api, API_REQUESTS_MAX, timeout, RequestAbort::Api, counters);
     let demo_timeout = DEMO_TIMEOUT.min(timeout);
-    let demo = with_limits(demo, DEMO_REQUESTS_MAX, demo_timeout, RequestAbort::Demo, counters());
-    let http_router = probes.merge(api).merge(demo);
-    let http_router =
-        http_router.layer(from_fn_with_state(shared.edge.engine.current_config().clone(), cors_middleware));
-    let routes = with_prefixes(endpoint.merge(http_router), &config.public_urls);
+    let demo = with_limits(demo, DEMO_REQUESTS_MAX, demo_timeout, RequestAbort::Demo, counters);
+    let cors = from_fn_with_state(shared.edge.engine.current_config().clone(), apply_cors);
+    let http_router = probes.merge(api).merge(demo).layer(cors);
+    let routes = with_prefixes(upgrade::router(shared).merge(http_router), &config.public_urls);
     routes.fallback(fallback::not_found).layer(map_response(fallback::add_error_body))
-}
-
-/// Adds a concurrency limit and a timeout to `operations`. Requests above the limit are counted as
-/// `limit_reason`.
-///
-/// Body sizes are limited by the handlers, which can report the error in their API's own format.
-pub(super) fn with_limits(
-    router: Router,
-    requests_max: usize,
-    timeout: Duration,
-    limit_reason: RequestAbort,
-    counters: Arc<Counters>,
-) -> Router {
-    let rejector = Arc::new(Rejector {
-        counters,
-        limit_reason,
-        overload_throttle: LogThrottle::new(
-            "HTTP requests are refused: too many at once",
-            limit_reason.as_str(),
-        ),
-        timeout_throttle: LogThrottle::new(
-            "HTTP requests are given up: they took too long",
-            limit_reason.as_str(),
-        ),
-    });
-    let in_flight = Arc::new(AtomicIsize::new(0));
-    let middleware = move |mut request: Request, next: Next| {
-        let (rejector, in_flight) = (Arc::clone(&rejector), Arc::clone(&in_flight));
-        async move {
-            let (_in_flight_guard, previous) = CounterGuard::add(Arc::clone(&in_flight), 1);
-            if usize::try_from(previous).is_ok_and(|previous| previous >= requests_max) {
-                return rejector.reject_overloaded();
-            }
-            // The API reads a body only after it has checked the token. Until the body is there, the request
-            // is limited like any silent connection, and can be displaced.
-            if matches!(limit_reason, RequestAbort::Api) {
-                request =
-                    request.map(|body| watched_body::watch(body, move || CounterGuard::add(in_flight, -1).0));
-            }
-            let response = tokio::time::timeout(timeout, next.run(request)).await;
-            response.unwrap_or_else(|_| rejector.reject_timed_out())
-        }
-    };
-    router.layer(from_fn(middleware))
-}
-
-/// A change of a counter that is undone when this is dropped.
-struct CounterGuard(Arc<AtomicIsize>, isize);
-
-impl CounterGuard {
-    /// Adds `amount` to `counter`. Returns the guard and the previous value.
-    fn add(counter: Arc<AtomicIsize>, amount: isize) -> (Self, isize) {
-        let previous = counter.fetch_add(amount, Ordering::Relaxed);
-        (Self(counter, amount), previous)
-    }
-}
-
-impl Drop for CounterGuard {
-    fn drop(&mut self) {
-        self.0.fetch_sub(self.1, Ordering::Relaxed);
-    }
 }
 
 /// CORS middleware for `allowed_origins`. Credentials such as cookies are not allowed, because pages send
 /// their token in an explicit header.
-async fn cors_middleware(
-    State(current_config): State<ActiveConfig>,
-    request: Request,
-    next: Next,
-) -> Response {
-    let config = current_config.get();
+async fn apply_cors(State(active_config): State<ActiveConfig>, request: Request, next: Next) -> Response {
+    let config = active_config.get();
     if config.allowed_origins.is_empty() {
         return next.run(request).await;
     }
     let is_allowed = move |origin: &HeaderValue, _: &request::Parts| {
-        origin
-            .to_str()
-            .is_ok_and(|origin| config.allowed_origins.iter().any(|allowed| allowed.matches(origin)))
+        origin.to_str().is_ok_and(|origin| origin::is_listed(origin, &config))
     };
     let methods = [Method::GET, Method::HEAD, Method::POST, Method::PUT, Method::DELETE];
     let cors = CorsLayer::new()
@@ -153,39 +79,7 @@ async fn cors_middleware(
     cors.layer(next).oneshot(request).await.into_response()
 }
 
-/// Logs, counts and answers requests that exceed the concurrency limit or the timeout.
-struct Rejector {
-    counters: Arc<Counters>,
-    limit_reason: RequestAbort,
-    overload_throttle: LogThrottle,
-    timeout_throttle: LogThrottle,
-}
-
-impl Rejector {
-    fn reject_overloaded(&self) -> Response {
-        self.counters.http_requests_aborted.inc(self.limit_reason);
-        let reason = self.limit_reason.as_str();
-        tracing::debug!(reason, status = 503, "HTTP request refused");
-        if self.overload_throttle.should_log(Instant::now()) {
-            tracing::warn!(reason, "HTTP requests are refused: as many as there may be are worked on");
-        }
-        StatusCode::SERVICE_UNAVAILABLE.into_response()
-    }
-
-    fn reject_timed_out(&self) -> Response {
-        self.counters.http_requests_aborted.inc(RequestAbort::TimedOut);
-        let of = self.limit_reason.as_str();
-        tracing::debug!(of, status = 503, "HTTP request given up");
-        if self.timeout_throttle.should_log(Instant::now()) {
-            tracing::warn!(
-                of,
-                "HTTP requests are given up: their bodies or the work on them took longer than they may"
-            );
-        }
-        StatusCode::SERVICE_UNAVAILABLE.into_response()
-    }
-}
-
+/// Serves `routes` at the root and under the path of each public URL.
 fn with_prefixes(routes: Router, public_urls: &[Url]) -> Router {
     let prefixes: BTreeSet<_> = public_urls.iter().map(|url| url.path().trim_end_matches('/')).collect();
     prefixes.into_iter().filter(|prefix| !prefix.is_empty()).fold(routes.clone(), |router, prefix| {
@@ -204,11 +98,12 @@ fn with_prefixes(routes: Router, public_urls: &[Url]) -> Router {
 #[cfg(test)]
 mod tests {
     use axum::body::Body;
-    use axum::http::Request;
+    use axum::http::{Request, StatusCode};
     use axum::routing::get;
     use tower::ServiceExt;
 
     use super::*;
+    use crate::telemetry::Counters;
 
     async fn status(router: &Router, path: &str) -> StatusCode {
         let request = Request::builder().uri(path).body(Body::empty()).unwrap();
@@ -237,13 +132,8 @@ mod tests {
     async fn a_slow_request_times_out_with_503() {
         let counters = Arc::<Counters>::default();
         let routes = Router::new().route("/slow", get(async || std::future::pending::<()>().await));
-        let router = with_limits(
-            routes,
-            API_REQUESTS_MAX,
-            Duration::from_secs(30),
-            RequestAbort::Api,
-            Arc::clone(&counters),
-        );
+        let router =
+            with_limits(routes, API_REQUESTS_MAX, Duration::from_secs(30), RequestAbort::Api, &counters);
         assert_eq!(status(&router, "/slow").await, StatusCode::SERVICE_UNAVAILABLE);
         assert!(counters.http_requests_aborted.iter().any(|count| count == ("timed_out", 1)));
     }
@@ -257,8 +147,7 @@ mod tests {
         };
         let counters = Arc::<Counters>::default();
         let router = Router::new().route("/slow", get(slow));
-        let router =
-            with_limits(router, DEMO_REQUESTS_MAX, DEMO_TIMEOUT, RequestAbort::Demo, Arc::clone(&counters));
+        let router = with_limits(router, DEMO_REQUESTS_MAX, DEMO_TIMEOUT, RequestAbort::Demo, &counters);
         let running: Vec<_> = (0..DEMO_REQUESTS_MAX)
             .map(|_| {
                 let router = router.clone();

@@ -1,5 +1,5 @@
-//! Tracks WebSocket message boundaries in a byte stream, and estimates the frame reader's memory for a
-//! partial message.
+//! Tracks WebSocket message boundaries in a byte stream, and estimates the memory that the frame reader
+//! (tungstenite's `WebSocket`) holds for a message that has only partly arrived.
 
 /// Length values that mean that the real length is in the next 2 or 8 bytes (RFC 6455, section 5.2).
 const LENGTH_IN_2_BYTES: u8 = 126;
@@ -102,11 +102,9 @@ impl BoundaryTracker {
             }
             FramePart::ExtendedLength { bytes_left, is_masked } => {
                 self.remaining = self.remaining << 8 | u64::from(byte);
-                match bytes_left {
-                    1 => self.start_payload(is_masked),
-                    remaining => {
-                        self.part = FramePart::ExtendedLength { bytes_left: remaining - 1, is_masked }
-                    }
+                match bytes_left - 1 {
+                    0 => self.start_payload(is_masked),
+                    bytes_left => self.part = FramePart::ExtendedLength { bytes_left, is_masked },
                 }
             }
             FramePart::Payload => {}

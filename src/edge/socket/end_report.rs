@@ -6,8 +6,8 @@ use oncewire_protocol::wire::Close;
 use super::SocketInfo;
 use crate::telemetry::{LabelValue as _, SocketEnd};
 
-/// Logs and counts the end of a socket. `end` is the end that the reader saw. `gateway_end` is set if the gateway
-/// had already started to close the socket, and takes precedence.
+/// Logs and counts the end of a socket. `end` is the end that the reader saw. `gateway_end` is set if the
+/// gateway had already started to close the socket, and takes precedence.
 pub(super) fn report(info: &SocketInfo, user: Option<&str>, end: ReadEnd, gateway_end: Option<GatewayEnd>) {
     let EndReport { end, closed_by, code, text } = classify(end, gateway_end.as_ref());
     info.counters.sockets_ended.inc(end);
@@ -16,9 +16,11 @@ pub(super) fn report(info: &SocketInfo, user: Option<&str>, end: ReadEnd, gatewa
     tracing::debug!(%hub, %connection_id, user, peer, reason, closed_by, code, text, "socket ended");
 }
 
+/// The fields of the log line for a socket that has ended.
 #[derive(Debug, PartialEq, Eq)]
 struct EndReport<'a> {
     end: SocketEnd,
+    /// The side that ended the socket: `gateway`, `client` or `network`.
     closed_by: &'static str,
     /// The code in the close frame of the side that closed first.
     code: Option<u16>,

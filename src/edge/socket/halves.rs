@@ -1,7 +1,4 @@
-//! Splits a TLS connection into a read half and a write half.
-//!
-//! The halves share the TLS state behind a mutex, which is held only during non-blocking I/O calls. Each
-//! half's task is woken for its own direction.
+//! The read and write halves of plain and TLS connections, one for each of a socket's tasks.
 
 use std::io::{self, Read as _};
 use std::pin::Pin;
@@ -10,19 +7,50 @@ use std::task::{Context, Poll, ready};
 
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::tcp::OwnedWriteHalf;
 
 use crate::edge::tls::Stream;
 
-type Shared = Arc<Mutex<Stream>>;
+/// The write half of a TCP connection. It tries each write immediately, and registers the task's waker only
+/// if the write would block. The send buffer nearly always has space, so a write usually costs only the
+/// system call.
+pub(super) struct TcpWriteHalf(pub OwnedWriteHalf);
+
+impl AsyncWrite for TcpWriteHalf {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        match self.0.try_write(bytes) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                Pin::new(&mut self.0).poll_write(context, bytes)
+            }
+            result => Poll::Ready(result),
+        }
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_shutdown(context)
+    }
+}
+
+/// The TLS state that both halves share. The mutex is held only during non-blocking I/O calls, and each
+/// half's task is woken for its own direction.
+type SharedStream = Arc<Mutex<Stream>>;
 
 /// The read half of a TLS connection.
-pub(super) struct TlsReadHalf(Shared);
+pub(super) struct TlsReadHalf(SharedStream);
 
 /// The write half of a TLS connection. TLS buffers output, so the caller must flush after its last write.
-pub(super) struct TlsWriteHalf(Shared);
+pub(super) struct TlsWriteHalf(SharedStream);
 
-/// Splits `stream` into its two halves.
-pub(super) fn split(stream: Stream) -> (TlsReadHalf, TlsWriteHalf) {
+/// Splits a TLS connection into its two halves.
+pub(super) fn split_tls(stream: Stream) -> (TlsReadHalf, TlsWriteHalf) {
     let shared = Arc::new(Mutex::new(stream));
     (TlsReadHalf(Arc::clone(&shared)), TlsWriteHalf(shared))
 }

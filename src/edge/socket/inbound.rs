@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::io;
 use std::pin::Pin;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 use tokio_tungstenite::tungstenite::WebSocket;
@@ -50,7 +50,7 @@ impl InboundBuffer {
         } else {
             SCRATCH.set(bytes);
         }
-        Poll::Ready(ready!(result))
+        result
     }
 
     /// Returns the bytes that have not been consumed yet.

@@ -1,23 +1,22 @@
-//! Runs one WebSocket as a reader task and a writer task, which share a small `Link`.
+//! Runs one WebSocket as a reader task and a writer task.
 //!
 //! The protocol logic is in the protocol crate's [driver](oncewire_protocol::driver::socket). This module
-//! adds the connection, framing, timers and memory accounting.
+//! adds the connection, framing, timers and memory accounting. The two tasks share only a small [`Link`],
+//! through which they pass pongs, signs of life and the end of the socket.
 //!
 //! There are two tasks so that waking the writer does not poll the read side, and vice versa. Both are kept
 //! small: an idle session costs a read buffer, two tasks, and its state in the engine.
 
 mod boundary;
 mod end_report;
-mod fault_stream;
+mod faults;
+mod halves;
 mod inbound;
-mod lost_ack;
 mod partial_messages;
 mod reader;
-mod tls_halves;
-mod write_half;
 mod writer;
 
-use std::future::{Future, poll_fn};
+use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -32,17 +31,15 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_util::task::TaskTracker;
 
-use super::faults::FaultInjector;
-use super::listener::SharedPermit;
-use super::pool::PoolHandle;
-use super::registry::SocketSlot;
+use super::admission::{PoolHandle, SocketSlot};
 use super::tls;
 use crate::engine;
 use crate::telemetry::Counters;
-use fault_stream::FaultSocket;
+use faults::FaultSocket;
+pub use faults::{Fault, FaultInjector};
+use halves::{TcpWriteHalf, split_tls};
 pub(super) use partial_messages::PartialMessages;
 use reader::Reader;
-use write_half::WriteHalf;
 use writer::Writer;
 
 /// The time that a client gets to read the remaining output and reply to a close frame.
@@ -62,8 +59,6 @@ pub(super) struct Settings {
     pub message_bytes_max: usize,
     /// The fault injector, if the hub has one.
     pub faults: Option<Arc<FaultInjector>>,
-    /// The permit that keeps the connection counted by admission control.
-    pub permit: Option<SharedPermit>,
 }
 
 /// A socket's identity for logging, and its handles for metrics and memory accounting.
@@ -74,7 +69,7 @@ pub(super) struct SocketInfo {
     pub peer: Option<SocketAddr>,
     /// The counters that record how the socket ends.
     pub counters: Arc<Counters>,
-    /// The memory accounting for partial messages.
+    /// The memory accounting for messages that have only partly arrived.
     pub partial_messages: Arc<PartialMessages>,
 }
 
@@ -86,70 +81,64 @@ pub(super) enum Stream {
     Tls(Box<tls::Stream>),
 }
 
-/// Spawns the reader and writer tasks. `read_ahead` contains the bytes received after the upgrade request.
-pub(super) fn start(
-    tasks: &TaskTracker,
-    stream: Stream,
-    read_ahead: &[u8],
-    socket: engine::AttachedSocket,
-    slot: SocketSlot,
-    info: Box<SocketInfo>,
-    settings: Settings,
-) {
-    let setup = SocketSetup { tasks, read_ahead, socket, slot, info, settings, link: Link::new() };
-    match stream {
-        Stream::Plain(stream) => {
-            let (read_half, write_half) = stream.into_split();
-            setup.start(read_half, WriteHalf(write_half));
-        }
-        Stream::Tls(stream) => {
-            let (read_half, write_half) = tls_halves::split(*stream);
-            setup.start(read_half, write_half);
-        }
-    }
-}
-
-/// The arguments for starting a socket's tasks, except for the connection.
-struct SocketSetup<'a> {
-    tasks: &'a TaskTracker,
-    read_ahead: &'a [u8],
-    socket: engine::AttachedSocket,
-    slot: SocketSlot,
-    info: Box<SocketInfo>,
-    settings: Settings,
-    link: Link,
+/// Everything that a socket's tasks need, except for the connection.
+pub(super) struct SocketSetup<'a> {
+    /// The tracker to spawn the tasks on.
+    pub tasks: &'a TaskTracker,
+    /// The bytes that were received after the upgrade request.
+    pub read_ahead: &'a [u8],
+    /// The socket's handle to its session in the engine.
+    pub socket: engine::AttachedSocket,
+    pub slot: SocketSlot,
+    pub info: Box<SocketInfo>,
+    pub settings: Settings,
 }
 
 impl SocketSetup<'_> {
-    fn start<R, W>(mut self, read_half: R, write_half: W)
+    /// Spawns the reader and writer tasks on `stream`.
+    pub(super) fn start(self, stream: Stream) {
+        match stream {
+            Stream::Plain(stream) => {
+                let (read_half, write_half) = stream.into_split();
+                self.start_on_halves(read_half, TcpWriteHalf(write_half));
+            }
+            Stream::Tls(stream) => {
+                let (read_half, write_half) = split_tls(*stream);
+                self.start_on_halves(read_half, write_half);
+            }
+        }
+    }
+
+    /// Wraps the halves for fault injection if the hub has an injector, and spawns the tasks.
+    fn start_on_halves<R, W>(mut self, read_half: R, write_half: W)
     where
         R: AsyncRead + Unpin + Send + Sync + 'static,
         W: AsyncWrite + Unpin + Send + 'static,
     {
-        let attachment = self.socket.attachment();
-        self.slot.mark_open(&attachment.outbox, self.settings.permit.take());
+        let link = Link::new();
         let Some(faults) = self.settings.faults.take() else {
-            return self.spawn_tasks(read_half, write_half);
+            return self.spawn_tasks(read_half, write_half, link);
         };
+        let attachment = self.socket.attachment();
         let socket = FaultSocket {
             connection_id: self.info.connection_id.clone(),
             outbox: Arc::clone(&attachment.outbox),
-            link: self.link.clone(),
+            link: link.clone(),
             encoding: self.settings.encoding,
             message_bytes_max: self.settings.message_bytes_max,
         };
         let epoch = attachment.session.epoch;
         let (read_half, write_half) =
             socket.wrap_halves(Box::new(read_half), Box::new(write_half), self.read_ahead, &faults, epoch);
-        self.spawn_tasks(read_half, write_half);
+        self.spawn_tasks(read_half, write_half, link);
     }
 
-    fn spawn_tasks<R, W>(self, read_half: R, write_half: W)
+    fn spawn_tasks<R, W>(self, read_half: R, write_half: W, link: Link)
     where
         R: AsyncRead + Unpin + Send + Sync + 'static,
         W: AsyncWrite + Unpin + Send + 'static,
     {
-        let Self { tasks, read_ahead, socket, slot, info, settings, link } = self;
+        let Self { tasks, read_ahead, socket, slot, info, settings } = self;
         let ping_interval = Duration::from_secs(settings.ping_seconds);
         let driver = SocketWriter::new(socket.attachment().clone(), link.clone());
         let writer = Writer::new(write_half, driver, socket.clock().clone(), ping_interval);
@@ -160,14 +149,14 @@ impl SocketSetup<'_> {
 
 /// Notifies a client on a new connection that its session can't be resumed. The client is not authenticated,
 /// so the wait for its close ends as soon as the pool needs the capacity.
-pub(super) async fn refuse_recovery(stream: Stream, pool_handle: &PoolHandle) {
+pub(super) async fn refuse_resume(stream: Stream, pool_handle: &PoolHandle) {
     match stream {
-        Stream::Plain(stream) => refuse_recovery_on(stream, pool_handle).await,
-        Stream::Tls(stream) => refuse_recovery_on(*stream, pool_handle).await,
+        Stream::Plain(stream) => refuse_resume_on(stream, pool_handle).await,
+        Stream::Tls(stream) => refuse_resume_on(*stream, pool_handle).await,
     }
 }
 
-async fn refuse_recovery_on(mut stream: impl AsyncRead + AsyncWrite + Unpin, pool_handle: &PoolHandle) {
+async fn refuse_resume_on(mut stream: impl AsyncRead + AsyncWrite + Unpin, pool_handle: &PoolHandle) {
     let close = async {
         stream.write_all(&frames::close(&Close::RECOVERY_REFUSED)).await?;
         stream.shutdown().await?;
@@ -187,7 +176,7 @@ async fn refuse_recovery_on(mut stream: impl AsyncRead + AsyncWrite + Unpin, poo
     }
 }
 
-/// Awaits `future`, or returns `None` as soon as the writer ends or the socket's partial message is aborted.
+/// Awaits `future`, or returns `None` as soon as the writer ends or the memory budget aborts the socket.
 ///
 /// This is not an `async fn`, which would store its arguments twice in every task.
 fn unless_aborted<T>(
@@ -214,7 +203,7 @@ mod tests {
 
     use super::*;
     use crate::config::Config;
-    use crate::edge::registry::SocketRegistry;
+    use crate::edge::admission::SocketRegistry;
     use crate::engine::{Engine, NewSession};
     use crate::store::MemoryStore;
 
@@ -258,12 +247,11 @@ mod tests {
             read_buffer_bytes: 1024,
             message_bytes_max: 1024,
             faults: None,
-            permit: None,
         };
         let link = Link::new();
         let driver = SocketWriter::new(socket.attachment().clone(), link.clone());
-        let writer = Writer::new(WriteHalf(write_half), driver, socket.clock().clone(), CLOSE_TIMEOUT);
-        let slot = SocketRegistry::new(None).reserve_for_recovery().unwrap();
+        let writer = Writer::new(TcpWriteHalf(write_half), driver, socket.clock().clone(), CLOSE_TIMEOUT);
+        let slot = SocketRegistry::new(None).reserve_for_resume().unwrap();
         let partial_messages = PartialMessages::new(Arc::clone(engine.memory_budget()));
         let info = Box::new(SocketInfo {
             hub,

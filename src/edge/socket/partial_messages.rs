@@ -1,7 +1,7 @@
-//! Charges partial messages to the memory budget, which aborts those of the largest account when memory is
-//! short.
+//! Charges *partial messages*, which have only partly arrived from a client, to the memory budget.
 //!
-//! The socket is then closed with 1013, and its session stays. The client resumes and resends the message, so
+//! When memory is short, the budget aborts the partial messages of the user or hub that has the most. The
+//! socket is then closed with 1013, and its session stays. The client resumes and resends the message, so
 //! nothing is lost. Reading never waits for memory.
 
 use std::sync::Arc;
@@ -15,41 +15,35 @@ use super::SocketInfo;
 use crate::telemetry::LogThrottle;
 
 /// Partial messages below this size are not charged. Most messages arrive in a single read.
-pub(super) const PARTIAL_MESSAGE_BYTES_MIN: usize = 1024;
+pub const PARTIAL_MESSAGE_BYTES_MIN: usize = 1024;
 
 /// The memory accounting for the partial messages of all sockets of the process.
-pub(in crate::edge) struct PartialMessages {
+pub struct PartialMessages {
     budget: Arc<MemoryBudget>,
     abort_throttle: LogThrottle,
 }
 
 impl PartialMessages {
     /// Creates the accounting, which charges partial messages to `budget`.
-    pub(in crate::edge) fn new(budget: Arc<MemoryBudget>) -> Arc<Self> {
-        let abort_throttle =
-            LogThrottle::new("sockets closed since memory was short for their half messages", "");
+    pub fn new(budget: Arc<MemoryBudget>) -> Arc<Self> {
+        let abort_throttle = LogThrottle::new("closing sockets to free partial messages", "");
         Arc::new(Self { budget, abort_throttle })
     }
 
-    /// Returns an empty charge for a socket's partial message.
-    pub(super) fn new_charge(
-        &self,
-        info: &SocketInfo,
-        user_id: Option<&UserId>,
-        link: &Link,
-    ) -> PartialCharge {
+    /// Returns an empty charge for a socket's partial message. The budget aborts the socket through `link`.
+    pub fn new_charge(&self, info: &SocketInfo, user_id: Option<&UserId>, link: &Link) -> PartialCharge {
         let account =
             Account { hub: HubId::of(&info.hub), principal: Principal::of(user_id, &info.connection_id) };
         PartialCharge::new(&self.budget, account, Some(Arc::new(link.downgrade())))
     }
 
     /// Logs a throttled warning that a socket's partial message was aborted.
-    pub(super) fn log_abort(&self, info: &SocketInfo, user: Option<&str>) {
+    pub fn log_abort(&self, info: &SocketInfo, user: Option<&str>) {
         if self.abort_throttle.should_log(Instant::now()) {
             let SocketInfo { hub, connection_id, .. } = info;
             tracing::warn!(
                 %hub, %connection_id, user,
-                "a socket is closed with 1013: message_memory_bytes_max is reached, and its user or hub has \
+                "closing a socket with 1013: message_memory_bytes_max is reached, and its user or hub has \
                  the most memory in partial messages"
             );
         }

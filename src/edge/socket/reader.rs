@@ -1,6 +1,7 @@
-//! The task that reads one socket.
+//! The reader task of a socket. It turns frames into requests with the protocol crate's `SocketReader`, and
+//! submits them to the engine.
 
-use std::future::{Future, poll_fn};
+use std::future::poll_fn;
 use std::io::ErrorKind;
 use std::pin::pin;
 use std::task::{Context, Poll};
@@ -28,8 +29,10 @@ const MESSAGES_PER_YIELD_MAX: usize = 64;
 /// Reads frames, has the driver decode them into requests, and submits those to the engine in batches.
 pub(super) struct Reader<R> {
     io: R,
+    /// The frame reader. It does no I/O itself, and only parses the bytes in its `InboundBuffer`.
     websocket: WebSocket<InboundBuffer>,
     socket: engine::AttachedSocket,
+    /// The state shared with the writer task.
     link: Link,
     info: Box<SocketInfo>,
     driver: SocketReader,
@@ -66,7 +69,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     }
 
     /// Runs until the socket has ended and the engine has been notified.
-    #[expect(clippy::manual_async_fn, reason = "an async fn has room for its arguments twice, in each task")]
+    #[expect(clippy::manual_async_fn, reason = "an async fn would store its arguments twice in each task")]
     pub(super) fn run(mut self) -> impl Future<Output = ()> {
         async move {
             let _guard = self.link.reader_guard();
@@ -76,6 +79,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         }
     }
 
+    /// Submits batches of requests until the socket ends, and returns the reason.
     async fn read(&mut self) -> ReadEnd {
         let mut batch = self.decode_batch();
         loop {
@@ -124,6 +128,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         }
     }
 
+    /// Decodes up to `MESSAGES_PER_YIELD_MAX` messages from the bytes of the last read.
     fn decode_batch(&mut self) -> ReadBatch {
         let mut batch = ReadBatch::default();
         if !std::mem::take(&mut self.has_more_frames) {
@@ -213,6 +218,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         }
     }
 
+    /// Reports the socket's end, starts the close handshake and notifies the engine.
     async fn finish(mut self, end: ReadEnd) {
         let user = self.socket.user_id().map(|user| user.as_str());
         end_report::report(&self.info, user, end, self.link.gateway_end());
@@ -223,8 +229,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         if end == ReadEnd::Aborted {
             self.info.partial_messages.log_abort(&self.info, user);
         }
-        let (end, notify_timing) = end.start_close(self.socket.attachment(), &self.link);
-        match notify_timing {
+        let (end, notify_order) = end.start_close(self.socket.attachment(), &self.link);
+        match notify_order {
             NotifyOrder::Immediately => self.socket.close(end).await,
             NotifyOrder::BeforeDrain => {
                 self.socket.close(end).await;

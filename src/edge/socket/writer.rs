@@ -1,7 +1,7 @@
 //! The writer task of a socket. It provides I/O and timers to the protocol crate's `SocketWriter`.
 
 use std::cell::RefCell;
-use std::future::{Future, poll_fn};
+use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
@@ -12,10 +12,11 @@ use tokio::io::AsyncWrite;
 use tokio::time::{Instant, Sleep, timeout};
 
 use super::CLOSE_TIMEOUT;
-use crate::edge::registry::SocketSlot;
+use crate::edge::admission::SocketSlot;
 use crate::engine::HubClock;
 
 thread_local! {
+    /// Write buffers shared by all sockets of a thread.
     static SCRATCH: RefCell<Scratch> = RefCell::default();
 }
 
@@ -60,14 +61,14 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
     }
 
     /// Runs until the socket is closed, and holds `slot` until then.
-    #[expect(clippy::manual_async_fn, reason = "an async fn has room for its arguments twice, in each task")]
+    #[expect(clippy::manual_async_fn, reason = "an async fn would store its arguments twice in each task")]
     pub(super) fn run(mut self, slot: SocketSlot) -> impl Future<Output = ()> {
         async move {
             let _slot = slot;
             let _guard = self.driver.link().writer_guard();
             let mut ping_timer = pin!(tokio::time::sleep(self.ping_interval));
-            let ending = poll_fn(|context| self.poll_ending(ping_timer.as_mut(), context)).await;
-            if let Some(close_handshake) = self.end(ending) {
+            let close_mode = poll_fn(|context| self.poll_frames(ping_timer.as_mut(), context)).await;
+            if let Some(close_handshake) = self.end(close_mode) {
                 close_handshake.await;
             }
         }
@@ -75,28 +76,32 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
 
     /// Stops the writer and returns the future that closes the socket gracefully, if that is needed. The
     /// future is boxed to keep every socket's task small.
-    fn end(self, ending: CloseMode) -> Option<Pin<Box<impl Future<Output = ()>>>> {
-        self.driver.end(ending).map(|close_handshake| Box::pin(close_gracefully(close_handshake, self.io)))
+    fn end(self, close_mode: CloseMode) -> Option<Pin<Box<impl Future<Output = ()>>>> {
+        self.driver
+            .end(close_mode)
+            .map(|close_handshake| Box::pin(close_gracefully(close_handshake, self.io)))
     }
 
-    fn poll_ending(&mut self, mut ping_timer: Pin<&mut Sleep>, context: &mut Context<'_>) -> Poll<CloseMode> {
+    /// Writes pending frames and pings. Returns `Ready` when the socket is to be closed.
+    fn poll_frames(&mut self, mut ping_timer: Pin<&mut Sleep>, context: &mut Context<'_>) -> Poll<CloseMode> {
         if self.driver.update_waker(context.waker()) || ping_timer.is_elapsed() {
             while ping_timer.as_mut().poll(context).is_ready() {
-                if let Some(ending) = self.driver.tick() {
-                    return Poll::Ready(ending);
+                if let Some(close_mode) = self.driver.tick() {
+                    return Poll::Ready(close_mode);
                 }
                 ping_timer.as_mut().reset(Instant::now() + self.ping_interval);
             }
         }
         let now = self.clock.now();
-        let ending = SCRATCH.with_borrow_mut(|scratch| self.driver.poll(now, &mut self.io, scratch, context));
+        let close_mode =
+            SCRATCH.with_borrow_mut(|scratch| self.driver.poll(now, &mut self.io, scratch, context));
         let wait_ms =
             self.driver.poll_timeout().filter(|deadline| *deadline > now).map(|deadline| deadline.0 - now.0);
         self.timer = wait_ms.map(|ms| Box::pin(tokio::time::sleep(Duration::from_millis(ms))));
         if self.timer.as_mut().is_some_and(|timer| timer.as_mut().poll(context).is_ready()) {
             context.waker().wake_by_ref();
         }
-        ending
+        close_mode
     }
 }
 
@@ -117,7 +122,7 @@ mod tests {
     use tokio::io::AsyncReadExt;
 
     use super::*;
-    use crate::edge::registry::SocketRegistry;
+    use crate::edge::admission::SocketRegistry;
 
     const PING_INTERVAL: Duration = Duration::from_secs(20);
 
@@ -137,7 +142,7 @@ mod tests {
     }
 
     fn slot() -> SocketSlot {
-        SocketRegistry::new(None).reserve_for_recovery().unwrap()
+        SocketRegistry::new(None).reserve_for_resume().unwrap()
     }
 
     #[tokio::test(start_paused = true)]

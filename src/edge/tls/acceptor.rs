@@ -27,7 +27,7 @@ const UNSENT_BYTES_MAX: usize = 16 * 1024;
 
 /// Performs TLS handshakes. Clones share the certificate, the ticket keys and the client CAs.
 #[derive(Clone)]
-pub(in crate::edge) struct Acceptor(Arc<RwLock<Arc<ServerConfig>>>);
+pub struct Acceptor(Arc<RwLock<Arc<ServerConfig>>>);
 
 impl Acceptor {
     /// Creates an acceptor that does not request client certificates.
@@ -42,10 +42,7 @@ impl Acceptor {
     ///
     /// # Errors
     /// Fails if the client disconnects or the handshake fails.
-    pub(in crate::edge) async fn accept(
-        &self,
-        stream: TcpStream,
-    ) -> io::Result<(Stream, Option<ClientCertificate>)> {
+    pub async fn accept(&self, stream: TcpStream) -> io::Result<(Stream, Option<ClientCertificate>)> {
         let limit_buffer = |session: &mut ServerConnection| session.set_buffer_limit(Some(UNSENT_BYTES_MAX));
         let acceptor = TlsAcceptor::from(Arc::clone(&self.0.read()));
         let stream = acceptor.accept_with(stream, limit_buffer).await?;
@@ -56,14 +53,13 @@ impl Acceptor {
 
     /// Makes future handshakes request a client certificate and accept any issuer.
     pub(super) fn request_any_client_cert(&self) -> Result<(), TlsError> {
-        self.set_client_verifier(Arc::new(AnyIssuerVerifier(
-            self.provider().signature_verification_algorithms,
-        )))
+        let algorithms = self.provider().signature_verification_algorithms;
+        self.set_client_verifier(Arc::new(AnyIssuerVerifier(algorithms)))
     }
 
     /// Makes future handshakes request a client certificate issued by a CA in `file`. Returns the watcher
     /// that reloads the file.
-    pub(super) fn request_client_cert_from_ca(
+    pub(super) fn request_client_cert(
         &self,
         file: PathBuf,
         is_required: bool,
@@ -136,10 +132,10 @@ impl Reloadable for ClientCaFile {
     }
 
     fn log_applied(&self) {
-        tracing::info!("the new tls_client_ca is used from now on");
+        tracing::info!("tls_client_ca reloaded");
     }
 
     fn log_refused(&self, error: &TlsError) {
-        tracing::warn!(%error, "the new tls_client_ca can't be used: the old one stays");
+        tracing::warn!(%error, "can't reload tls_client_ca; the old one stays in use");
     }
 }

@@ -22,19 +22,19 @@ pub enum CertificateError {
         source: io::Error,
     },
     /// The certificate file contains no PEM certificate.
-    #[error("no certificate in {}: it must be in PEM", .0.display())]
+    #[error("no certificate in {}: expected PEM", .0.display())]
     NoCertificate(PathBuf),
     /// A certificate can't be parsed.
-    #[error("a certificate in {} can't be understood", .0.display())]
+    #[error("a certificate in {} can't be parsed", .0.display())]
     BadCertificate(PathBuf),
     /// The key file contains no unencrypted PEM private key.
-    #[error("no private key in {}: it must be in PEM and not encrypted", .0.display())]
+    #[error("no private key in {}: expected unencrypted PEM", .0.display())]
     NoKey(PathBuf),
     /// The key can't be parsed, or its type is not supported.
     #[error("the private key in {} can't be used: it must be an RSA, ECDSA (P-256, P-384) or Ed25519 key", .0.display())]
     BadKey(PathBuf),
     /// The key does not match the certificate.
-    #[error("the private key in {} is not that of the certificate in {}", key.display(), certificate.display())]
+    #[error("the private key in {} does not match the certificate in {}", key.display(), certificate.display())]
     Mismatch {
         /// The certificate's file.
         certificate: PathBuf,
@@ -44,7 +44,7 @@ pub enum CertificateError {
 }
 
 /// The raw contents of the certificate file and the key file.
-pub(in crate::edge) struct PemFiles {
+pub(super) struct PemFiles {
     pub certificate: Vec<u8>,
     pub key: Vec<u8>,
 }

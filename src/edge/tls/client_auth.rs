@@ -15,10 +15,10 @@ use tokio_rustls::rustls::{DigitallySignedStruct, DistinguishedName, Error, Root
 
 use super::certificate::CertificateError;
 
-/// The certificate whose key a client has proved to own, in DER. The rest of its chain is left out, because a client can
-/// append anybody's certificate there.
+/// The certificate whose key a client has proved to own, in DER. The rest of its chain is left out, because a
+/// client can append anybody's certificate there.
 #[derive(Clone)]
-pub(in crate::edge) struct ClientCertificate(pub Arc<[u8]>);
+pub struct ClientCertificate(pub Arc<[u8]>);
 
 /// Returns a verifier that accepts certificates issued by the CAs in `pem`. `path` is used only in errors.
 pub(super) fn ca_verifier(

@@ -22,10 +22,11 @@ pub(super) use acceptor::Acceptor;
 use acceptor::ClientCaFile;
 pub use certificate::CertificateError;
 pub(super) use client_auth::ClientCertificate;
-use reload::{CertificatePaths, CertificateReloader, CertificateResolver, CertificateWatcher};
+use reload::{CertificateFiles, CertificateResolver};
 pub use self_signed::CERTIFICATE_FILE as SELF_SIGNED_CERTIFICATE_FILE;
 
 use crate::config::ClientCertificates;
+use crate::reload::Watcher;
 
 /// An error in setting up TLS.
 #[derive(Debug, thiserror::Error)]
@@ -37,7 +38,7 @@ pub enum TlsError {
     #[error("tls_client_ca: {0}")]
     ClientCa(CertificateError),
     /// A self-signed certificate can't be generated.
-    #[error("can't make a certificate: {0}")]
+    #[error("can't generate a certificate: {0}")]
     SelfSigned(rcgen::Error),
     /// A self-signed certificate can't be saved.
     #[error("can't write {}: {source}", path.display())]
@@ -58,8 +59,8 @@ pub(super) type Stream = TlsStream<TcpStream>;
 /// The TLS setup of a listener: its acceptor and the watchers that reload its files.
 pub struct Tls {
     acceptor: Acceptor,
-    client_ca_watcher: Option<crate::reload::Watcher<ClientCaFile>>,
-    certificate_watcher: Option<CertificateWatcher>,
+    client_ca_watcher: Option<Watcher<ClientCaFile>>,
+    certificate_watcher: Option<Watcher<CertificateFiles>>,
 }
 
 impl Tls {
@@ -69,21 +70,9 @@ impl Tls {
     /// Fails if a file can't be read or its contents are not usable.
     pub fn from_files(certificate: &Path, key: &Path) -> Result<Self, TlsError> {
         let provider = Arc::new(ring::default_provider());
-        let contents = certificate::read_files(certificate, key)?;
-        let resolver =
-            Arc::new(CertificateResolver::new(certificate::parse(&contents, certificate, key, &provider)?));
-        let files = CertificatePaths { certificate: certificate.to_owned(), key: key.to_owned() };
-        let reloader = CertificateReloader {
-            paths: files,
-            resolver: Arc::clone(&resolver),
-            provider: Arc::clone(&provider),
-        };
-        let watcher = CertificateWatcher::new(reloader, Some(contents));
-        Ok(Self {
-            acceptor: Acceptor::new(resolver, provider)?,
-            client_ca_watcher: None,
-            certificate_watcher: Some(watcher),
-        })
+        let watcher = CertificateFiles::load(certificate.into(), key.into(), Arc::clone(&provider))?;
+        let acceptor = Acceptor::new(watcher.target().resolver.clone(), provider)?;
+        Ok(Self { acceptor, client_ca_watcher: None, certificate_watcher: Some(watcher) })
     }
 
     /// Uses a self-signed certificate for localhost and the hosts of `public_urls`. If `directory` is given,
@@ -93,17 +82,14 @@ impl Tls {
     /// Fails if the certificate can't be generated or saved.
     pub fn self_signed(directory: Option<&Path>, public_urls: &[Url]) -> Result<Self, TlsError> {
         let provider = Arc::new(ring::default_provider());
-        let certified_key =
+        let certificate =
             self_signed::load_or_generate(directory, public_urls, SystemTime::now(), &provider)?;
-        Ok(Self {
-            acceptor: Acceptor::new(Arc::new(CertificateResolver::new(certified_key)), provider)?,
-            client_ca_watcher: None,
-            certificate_watcher: None,
-        })
+        let acceptor = Acceptor::new(CertificateResolver::new(certificate), provider)?;
+        Ok(Self { acceptor, client_ca_watcher: None, certificate_watcher: None })
     }
 
-    /// Requests client certificates issued by the CAs in the file `client_ca_watcher`. `Optional` without a file
-    /// accepts any certificate.
+    /// Requests client certificates issued by the CAs in `ca_file`. `Optional` without a file accepts
+    /// any certificate.
     ///
     /// # Errors
     /// Fails if the file is needed and can't be used.
@@ -117,9 +103,8 @@ impl Tls {
             (ClientCertificates::Optional, None) => self.acceptor.request_any_client_cert()?,
             (_, file) => {
                 let file = file.map(Path::to_owned).unwrap_or_default();
-                self.client_ca_watcher = Some(
-                    self.acceptor.request_client_cert_from_ca(file, mode == ClientCertificates::Required)?,
-                );
+                let is_required = mode == ClientCertificates::Required;
+                self.client_ca_watcher = Some(self.acceptor.request_client_cert(file, is_required)?);
             }
         }
         Ok(self)
@@ -127,8 +112,8 @@ impl Tls {
 
     /// Returns the acceptor, and a future that must be polled for changed files to be reloaded.
     pub(super) fn into_parts(self) -> (Acceptor, impl Future<Output: Send> + Send) {
-        let certificate_reload = OptionFuture::from(self.certificate_watcher.map(CertificateWatcher::run));
-        let client_ca_reload = OptionFuture::from(self.client_ca_watcher.map(|watcher| watcher.run()));
+        let certificate_reload = OptionFuture::from(self.certificate_watcher.map(Watcher::run));
+        let client_ca_reload = OptionFuture::from(self.client_ca_watcher.map(Watcher::run));
         (self.acceptor, join(certificate_reload, client_ca_reload))
     }
 }

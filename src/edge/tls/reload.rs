@@ -9,15 +9,15 @@ use tokio_rustls::rustls::server::{ClientHello, ResolvesServerCert};
 use tokio_rustls::rustls::sign::CertifiedKey;
 
 use super::certificate::{self, CertificateError, PemFiles};
-use crate::reload::{self, Reloadable};
+use crate::reload::{Reloadable, Watcher};
 
-/// The server certificate that new handshakes present.
+/// Supplies the server certificate that new handshakes present.
 #[derive(Debug)]
 pub(super) struct CertificateResolver(RwLock<Arc<CertifiedKey>>);
 
 impl CertificateResolver {
-    pub(super) fn new(certified_key: CertifiedKey) -> Self {
-        Self(RwLock::new(Arc::new(certified_key)))
+    pub(super) fn new(certified_key: CertifiedKey) -> Arc<Self> {
+        Arc::new(Self(RwLock::new(Arc::new(certified_key))))
     }
 }
 
@@ -27,29 +27,35 @@ impl ResolvesServerCert for CertificateResolver {
     }
 }
 
-/// The paths of a certificate and its key.
-#[derive(Debug, Clone)]
-pub(super) struct CertificatePaths {
-    pub certificate: PathBuf,
-    pub key: PathBuf,
+/// The reloadable files of the server certificate and its key.
+pub(super) struct CertificateFiles {
+    certificate_path: PathBuf,
+    key_path: PathBuf,
+    /// The resolver that a reload updates.
+    pub resolver: Arc<CertificateResolver>,
+    provider: Arc<CryptoProvider>,
 }
 
-/// Polls the certificate and key files for changes.
-pub(in crate::edge) type CertificateWatcher = reload::Watcher<CertificateReloader>;
-
-/// A reloadable certificate and key: their files and the copy in use.
-pub(in crate::edge) struct CertificateReloader {
-    pub(super) paths: CertificatePaths,
-    pub(super) resolver: Arc<CertificateResolver>,
-    pub(super) provider: Arc<CryptoProvider>,
+impl CertificateFiles {
+    /// Loads the files, and returns the watcher that reloads them.
+    pub(super) fn load(
+        certificate_path: PathBuf,
+        key_path: PathBuf,
+        provider: Arc<CryptoProvider>,
+    ) -> Result<Watcher<Self>, CertificateError> {
+        let contents = certificate::read_files(&certificate_path, &key_path)?;
+        let certified_key = certificate::parse(&contents, &certificate_path, &key_path, &provider)?;
+        let resolver = CertificateResolver::new(certified_key);
+        Ok(Watcher::new(Self { certificate_path, key_path, resolver, provider }, Some(contents)))
+    }
 }
 
-impl Reloadable for CertificateReloader {
+impl Reloadable for CertificateFiles {
     type Contents = PemFiles;
     type Error = CertificateError;
 
     fn read(&self) -> Result<PemFiles, CertificateError> {
-        certificate::read_files(&self.paths.certificate, &self.paths.key)
+        certificate::read_files(&self.certificate_path, &self.key_path)
     }
 
     fn file_bytes(contents: &PemFiles) -> Vec<&[u8]> {
@@ -57,18 +63,18 @@ impl Reloadable for CertificateReloader {
     }
 
     fn apply(&mut self, contents: PemFiles) -> Result<bool, CertificateError> {
-        let CertificatePaths { certificate, key } = &self.paths;
-        let certified_key = certificate::parse(&contents, certificate, key, &self.provider)?;
-        *self.resolver.0.write() = Arc::new(certified_key);
+        let Self { certificate_path, key_path, resolver, provider } = self;
+        let certified_key = certificate::parse(&contents, certificate_path, key_path, provider)?;
+        *resolver.0.write() = Arc::new(certified_key);
         Ok(true)
     }
 
     fn log_applied(&self) {
-        tracing::info!("a new certificate is shown from now on");
+        tracing::info!("TLS certificate reloaded");
     }
 
     fn log_refused(&self, error: &CertificateError) {
-        tracing::warn!(%error, "the new certificate can't be used: the old one is still shown");
+        tracing::warn!(%error, "can't reload the TLS certificate; the old one stays in use");
     }
 }
 
@@ -91,7 +97,7 @@ mod tests {
 
     struct Fixture {
         directory: tempfile::TempDir,
-        watcher: CertificateWatcher,
+        watcher: Watcher<CertificateFiles>,
     }
 
     impl Fixture {
@@ -103,16 +109,9 @@ mod tests {
             for name in ["cert.pem", "key.pem"] {
                 std::os::unix::fs::symlink(Path::new("now").join(name), directory.path().join(name)).unwrap();
             }
-            let paths = CertificatePaths {
-                certificate: directory.path().join("cert.pem"),
-                key: directory.path().join("key.pem"),
-            };
-            let provider = Arc::new(ring::default_provider());
-            let contents = certificate::read_files(&paths.certificate, &paths.key).unwrap();
-            let parsed = certificate::parse(&contents, &paths.certificate, &paths.key, &provider).unwrap();
-            let reloader =
-                CertificateReloader { paths, resolver: Arc::new(CertificateResolver::new(parsed)), provider };
-            let watcher = CertificateWatcher::new(reloader, Some(contents));
+            let [certificate, key] = ["cert.pem", "key.pem"].map(|name| directory.path().join(name));
+            let watcher =
+                CertificateFiles::load(certificate, key, Arc::new(ring::default_provider())).unwrap();
             Self { directory, watcher }
         }
 

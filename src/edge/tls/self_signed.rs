@@ -30,7 +30,7 @@ const VALIDITY_LEFT_MIN: Duration = Duration::from_secs(30 * DAY.as_secs());
 /// Certificates are backdated by this much, because client clocks may be slow.
 const BACKDATE: Duration = DAY;
 
-/// Prefixes of the two metadata lines at the top of `KEY_AND_CERTIFICATE_FILE`, before the key and the certificate.
+/// The prefixes of the two metadata lines at the top of `KEY_AND_CERTIFICATE_FILE`.
 const NAMES_PREFIX: &str = "names: ";
 const EXPIRY_PREFIX: &str = "good until (Unix seconds): ";
 
@@ -51,27 +51,26 @@ pub(super) fn load_or_generate(
         certificate::parse(&contents, path, path, provider)
     };
     let Some(directory) = directory else {
-        tracing::info!(?names, "made a self-signed certificate, which goes with this process");
+        tracing::info!(?names, "generated a temporary self-signed certificate");
         return Ok(parse(&generate(&names, now)?, Path::new(KEY_AND_CERTIFICATE_FILE))?);
     };
     let path = directory.join(KEY_AND_CERTIFICATE_FILE);
     let stored = fs::read_to_string(&path).ok().filter(|pem| is_reusable(pem, &names, now));
-    let (pem, certified_key) =
-        match stored.and_then(|pem| parse(&pem, &path).ok().map(|certified_key| (pem, certified_key))) {
-            Some(stored) => stored,
-            None => {
-                let pem = generate(&names, now)?;
-                write_atomically(&path, &pem, 0o600)?;
-                let certified_key = parse(&pem, &path)?;
-                (pem, certified_key)
-            }
-        };
+    let stored = stored.and_then(|pem| Some((parse(&pem, &path).ok()?, pem)));
+    let (certified_key, pem) = match stored {
+        Some(stored) => stored,
+        None => {
+            let pem = generate(&names, now)?;
+            write_atomically(&path, &pem, 0o600)?;
+            (parse(&pem, &path)?, pem)
+        }
+    };
     let certificate_path = directory.join(CERTIFICATE_FILE);
     let certificate = &pem[pem.find(CERTIFICATE_BEGIN).unwrap_or(pem.len())..];
     if fs::read_to_string(&certificate_path).ok().as_deref() != Some(certificate) {
         write_atomically(&certificate_path, certificate, 0o644)?;
     }
-    tracing::info!(?names, certificate = %certificate_path.display(), "clients have to trust the self-signed certificate");
+    tracing::info!(?names, certificate = %certificate_path.display(), "using a self-signed certificate, which clients must trust");
     Ok(certified_key)
 }
 

@@ -5,21 +5,16 @@ use axum::http::header::AUTHORIZATION;
 use axum::http::request;
 use oncewire_protocol::wire::{ConnectionId, Subprotocol};
 
-use super::query::Query;
-use super::tls::ClientCertificate;
-use super::upgrade_request::{NewSessionParams, SubprotocolSelection, access_token, offered_subprotocols};
+use super::request::{NewSessionParams, SubprotocolSelection, access_token, offered_subprotocols};
 use crate::auth::all_claims;
+use crate::edge::query::Query;
+use crate::edge::tls::ClientCertificate;
 use crate::engine::ConnectRequest;
 use crate::query;
 
 /// The prefix of the Azure service's internal headers. They are filtered out so that a client can't forge
 /// them.
 const INTERNAL_HEADER_PREFIX: &str = "x-asrs-internal-";
-
-/// The error for a subprotocol that the handler chose but the client did not offer. The client would have to
-/// fail the connection (RFC 6455, section 4.1).
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct NotOffered;
 
 /// Builds the `connect` event. It includes all claims of the access token, but the token itself is removed
 /// from both the query and the headers.
@@ -48,14 +43,14 @@ pub(super) fn build_connect_event(
 /// Resolves the subprotocol `name` that the handler chose. A name that the gateway does not implement selects
 /// raw frames.
 ///
-/// # Errors
-/// Fails if `name` is not in the client's `offered_subprotocols`.
-pub(super) fn select_subprotocol(name: &str, offer: &str) -> Result<SubprotocolSelection, NotOffered> {
+/// Returns `None` if `name` is not in the client's comma-separated `offer`, because the client would have to
+/// fail the connection (RFC 6455, section 4.1).
+pub(super) fn select_subprotocol(name: &str, offer: &str) -> Option<SubprotocolSelection> {
     let exact = offered_names(offer).find(|offered| *offered == name);
     let spelling = exact.or_else(|| offered_names(offer).find(|offered| offered.eq_ignore_ascii_case(name)));
-    let spelling = spelling.ok_or(NotOffered)?.to_owned();
+    let spelling = spelling?.to_owned();
     let subprotocol = Subprotocol::from_name(&spelling).unwrap_or(Subprotocol::Raw);
-    Ok(SubprotocolSelection { subprotocol, offered_name: Some(spelling) })
+    Some(SubprotocolSelection { subprotocol, offered_name: Some(spelling) })
 }
 
 fn offered_names(offer: &str) -> impl Iterator<Item = &str> {
@@ -206,11 +201,11 @@ mod tests {
             ("custom", Subprotocol::Raw, "custom"),
             ("CUSTOM", Subprotocol::Raw, "Custom"),
         ] {
-            assert_eq!(chosen(name), Ok((subprotocol, Some(spelling.to_owned()))), "{name}");
+            assert_eq!(chosen(name), Some((subprotocol, Some(spelling.to_owned()))), "{name}");
         }
         for name in ["protobuf.webpubsub.azure.v1", "other", "", "graphql-ws, Custom"] {
-            assert_eq!(chosen(name), Err(NotOffered), "{name}");
+            assert_eq!(chosen(name), None, "{name}");
         }
-        assert_eq!(select_subprotocol("other", ""), Err(NotOffered));
+        assert_eq!(select_subprotocol("other", ""), None);
     }
 }

@@ -1,297 +1,217 @@
-//! Responds to a WebSocket upgrade request: opens or resumes the session in the engine, sends the response,
-//! and starts the socket's tasks.
+//! The client endpoint, which upgrades HTTP requests to WebSockets.
+//!
+//! ```text
+//!                         +--> new_session (connect handler) --+
+//! request (validation) ---+                                    +--> 101 --> start the socket's tasks
+//!                         +--> resume -------------------------+
+//! ```
+//! The session is opened or resumed in the engine before the response is sent, so any step can still fail
+//! with an HTTP error status, a [`Refusal`].
 
-use std::net::SocketAddr;
+mod connect_event;
+mod new_session;
+mod refusal;
+mod request;
+mod resume;
+
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::Body;
+use axum::Router;
 use axum::extract::{Path, Request, State};
-use axum::http::header::{
-    CONNECTION, RETRY_AFTER, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION, UPGRADE,
-    WWW_AUTHENTICATE,
-};
+use axum::http::header::{CONNECTION, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_PROTOCOL, UPGRADE};
+use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
+use axum::routing::any;
 use bytes::Bytes;
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
-use oncewire_protocol::hub::OpenError;
+use oncewire_protocol::wire::raw::RawTarget;
+use oncewire_protocol::wire::{ConnectionId, HubName};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 
-use super::listener::SharedPermit;
-use super::new_session::{AttachedClient, PendingSession};
-use super::pool::{PoolHandle, UpgradingGuard};
-use super::refusals::RequestInfo;
-use super::timeouts::TimeoutStream;
-use super::upgrade_request::{
-    RecoveryParams, Refusal, SubprotocolSelection, UpgradeKind, UpgradeRequest, validate,
-};
+use super::admission::{Permit, PoolHandle, SocketSlot, UpgradingGuard};
+use super::listener::TimeoutStream;
 use super::{Shared, socket, tls};
-use crate::auth::ReconnectionError;
-use crate::engine::{self, Principal};
-use crate::telemetry::{RecoveryRefusal, RecoveryResult};
+use crate::config::Config;
+use crate::engine::{self, AttachedSocket};
+pub(super) use new_session::DISCONNECT_EVENTS_MAX;
+use new_session::PendingSession;
+pub(super) use refusal::RefusalReporter;
+use refusal::{Refusal, RequestInfo};
+use request::{NewSessionParams, SubprotocolSelection, UpgradeKind, UpgradeRequest, validate};
 
-/// The `Retry-After` value, in seconds, for a client that is refused because the gateway is at capacity.
-const FULL_RETRY_SECONDS: u64 = 5;
-
-/// Handles `/client/hubs/{hub}`, with or without a trailing slash.
-pub(super) async fn handle_hub_in_path(
-    State(shared): State<Arc<Shared>>,
-    Path(hub): Path<String>,
-    request: Request,
-) -> Response {
-    respond(shared, Some(&hub), request).await
+/// Returns the routes of the client endpoint: `/client/hubs/{hub}` and `/client/?hub={hub}`.
+pub(super) fn router(shared: &Arc<Shared>) -> Router {
+    let hub_in_path =
+        any(async |State(shared), Path::<String>(hub), request| respond(shared, Some(&hub), request).await);
+    let hub_missing = any(async |State(shared), request| respond(shared, Some(""), request).await);
+    let hub_in_query = any(async |State(shared), request| respond(shared, None, request).await);
+    Router::new()
+        .route("/client/hubs/{hub}", hub_in_path.clone())
+        .route("/client/hubs/{hub}/", hub_in_path)
+        .route("/client/hubs", hub_missing.clone())
+        .route("/client/hubs/", hub_missing)
+        .route("/client", hub_in_query.clone())
+        .route("/client/", hub_in_query)
+        .with_state(Arc::clone(shared))
 }
 
-/// Handles `/client/hubs/`, where the hub name is missing.
-pub(super) async fn handle_missing_hub(State(shared): State<Arc<Shared>>, request: Request) -> Response {
-    respond(shared, Some(""), request).await
-}
-
-/// Handles `/client/?hub={hub}`.
-pub(super) async fn handle_hub_in_query(State(shared): State<Arc<Shared>>, request: Request) -> Response {
-    respond(shared, None, request).await
+/// Responds to an upgrade request. `path_hub` is the hub name from the path, if the route has one.
+async fn respond(shared: Arc<Shared>, path_hub: Option<&str>, request: Request) -> Response {
+    let request_info = RequestInfo::from_request(&request, path_hub);
+    let (mut head, _) = request.into_parts();
+    let config = shared.edge.engine.current_config().get();
+    let mut handshake = Handshake {
+        deadline: Instant::now() + Duration::from_secs(config.handshake_timeout_seconds),
+        pool_slot: head.extensions.remove(),
+        permit: head.extensions.remove(),
+        shared: Arc::clone(&shared),
+        config,
+        request_info,
+    };
+    match handshake.accept(head, path_hub).await {
+        Ok((response, on_upgrade, outcome)) => {
+            shared.tasks.spawn(handshake.complete(on_upgrade, outcome));
+            response
+        }
+        Err(refusal) => {
+            shared.refusals.report(&refusal, &handshake.request_info);
+            refusal.into_response()
+        }
+    }
 }
 
 /// The result of an accepted upgrade.
 enum Outcome {
     Attached(Box<AttachedClient>),
     /// The session can't be resumed. The socket is upgraded and then closed with 1008 (R10).
-    RecoveryRefused,
+    ResumeRefused,
 }
 
-async fn respond(shared: Arc<Shared>, path_hub: Option<&str>, request: Request) -> Response {
-    let request_info = RequestInfo::from_request(&request, path_hub);
-    upgrade(Arc::clone(&shared), path_hub, request, &request_info).await.unwrap_or_else(|refusal| {
-        shared.refusals.report(&refusal, &request_info);
-        refusal.into_response()
-    })
-}
-
-async fn upgrade(
-    shared: Arc<Shared>,
-    path_hub: Option<&str>,
-    request: Request,
-    request_info: &RequestInfo,
-) -> Result<Response, Refusal> {
-    let identity = &shared.edge.identity;
-    let config = &shared.edge.engine.current_config().get();
-    let handshake_timeout = Duration::from_secs(config.handshake_timeout_seconds);
-    let mut deadline = Instant::now() + handshake_timeout;
-    let (mut parts, _) = request.into_parts();
-    let now = engine::wall_clock().unix_seconds();
-    let handshake = with_deadline(deadline, validate(&parts, path_hub, identity, config, now)).await?;
-    let on_upgrade = parts.extensions.remove::<OnUpgrade>().ok_or(Refusal::NotAnUpgrade)?;
-    if shared.sockets.is_closing() {
-        return Err(Refusal::Unavailable);
-    }
-    let mut handshake_guard = parts.extensions.remove::<Arc<UpgradingGuard>>();
-    let permit = parts.extensions.remove::<SharedPermit>();
-    let peer = request_info.peer();
-    let UpgradeRequest { websocket_key, mut selection, kind: purpose } = handshake;
-    let outcome = match purpose {
-        UpgradeKind::NewSession(params) => {
-            let anonymous_hub = config.hub(params.hub.as_str()).anonymous.then(|| params.hub.clone());
-            let mut pending_session =
-                with_deadline(deadline, PendingSession::new(&shared, params, selection, peer)).await?;
-            if pending_session.has_connect_handler() {
-                drop(handshake_guard.take());
-                pending_session = pending_session.call_connect_handler(&parts).await?;
-                deadline = Instant::now() + handshake_timeout;
-            }
-            // A reload may have disabled anonymous access meanwhile, and removed the handler that guarded it.
-            if anonymous_hub
-                .is_some_and(|hub| !shared.edge.engine.current_config().get().hub(hub.as_str()).anonymous)
-            {
-                return Err(Refusal::Unavailable);
-            }
-            let attached = with_deadline(deadline, pending_session.open()).await?;
-            selection = attached.selection.clone();
-            Outcome::Attached(Box::new(attached))
-        }
-        UpgradeKind::Recovery(params) => {
-            let outcome = recover_with_delay(
-                &shared,
-                params,
-                &selection,
-                request_info,
-                &mut deadline,
-                &mut handshake_guard,
-            )
-            .await;
-            shared.edge.engine.counters().recoveries.inc(match &outcome {
-                Ok(Outcome::Attached(_)) => RecoveryResult::Recovered,
-                Ok(Outcome::RecoveryRefused) => RecoveryResult::Refused,
-                Err(_) => RecoveryResult::Unavailable,
-            });
-            outcome?
-        }
-        UpgradeKind::MalformedRecovery => {
-            shared.edge.engine.counters().recoveries.inc(RecoveryResult::Refused);
-            shared.refusals.report_refused_recovery(RecoveryRefusal::Malformed, None, request_info);
-            Outcome::RecoveryRefused
-        }
-    };
-    let task =
-        complete_upgrade(Arc::clone(&shared), on_upgrade, deadline, handshake_guard, permit, peer, outcome);
-    shared.tasks.spawn(task);
-    Ok(switching_protocols(&websocket_key, selection.offered_name.as_deref()))
-}
-
-async fn with_deadline<T>(
-    deadline: Instant,
-    work: impl Future<Output = Result<T, Refusal>>,
-) -> Result<T, Refusal> {
-    timeout_at(deadline, work).await.unwrap_or(Err(Refusal::Unavailable))
-}
-
-/// Resumes a session. A client that must wait first releases its `handshake_guard` handshake slot, and gets a new
-/// `deadline` after the wait.
-async fn recover_with_delay(
-    shared: &Shared,
-    params: RecoveryParams,
-    selection: &SubprotocolSelection,
-    request_info: &RequestInfo,
-    deadline: &mut Instant,
-    handshake_guard: &mut Option<Arc<UpgradingGuard>>,
-) -> Result<Outcome, Refusal> {
-    let attempt =
-        |has_waited| recover_session(shared, params.clone(), selection.clone(), request_info, has_waited);
-    let mut result = with_deadline(*deadline, attempt(false)).await?;
-    if let RecoveryAttempt::TooEarly(wait) = result {
-        drop(handshake_guard.take());
-        let delay = tokio::time::sleep(wait);
-        shared.shutdown_token.run_until_cancelled(delay).await.ok_or(Refusal::Unavailable)?;
-        *deadline = Instant::now() + Duration::from_secs(shared.edge.config.handshake_timeout_seconds);
-        result = with_deadline(*deadline, attempt(true)).await?;
-    }
-    match result {
-        RecoveryAttempt::Attached(attached) => Ok(Outcome::Attached(attached)),
-        RecoveryAttempt::Refused => Ok(Outcome::RecoveryRefused),
-        RecoveryAttempt::TooEarly(_) => Err(Refusal::Unavailable),
-    }
-}
-
-/// The result of one attempt to resume a session.
-enum RecoveryAttempt {
-    Attached(Box<AttachedClient>),
-    /// The session can never be resumed.
-    Refused,
-    /// The client is in a reconnect loop and must wait this long first.
-    TooEarly(Duration),
-}
-
-/// Makes one attempt to resume a session. Fails if the outcome can't be decided now (R10).
-async fn recover_session(
-    shared: &Shared,
-    params: RecoveryParams,
+/// A client that the engine has attached to a session, and whose connection is still to be upgraded.
+struct AttachedClient {
+    hub: HubName,
+    connection_id: ConnectionId,
     selection: SubprotocolSelection,
-    request_info: &RequestInfo,
-    has_waited: bool,
-) -> Result<RecoveryAttempt, Refusal> {
-    let edge = &shared.edge;
-    let RecoveryParams { hub, connection_id, reconnection_token } = params;
-    let hub_handle = edge.engine.hub_to_recover(&hub).await.map_err(|_| Refusal::Unavailable)?;
-    let refuse = |refusal| {
-        shared.refusals.report_refused_recovery(refusal, Some(connection_id.as_str()), request_info);
-        Ok(RecoveryAttempt::Refused)
-    };
-    let Some(handle) = hub_handle else { return refuse(RecoveryRefusal::UnknownSession) };
-    let verified = edge.reconnection_tokens.verify(
-        &reconnection_token,
-        hub.as_str(),
-        connection_id.as_str(),
-        handle.epoch().0,
-        engine::wall_clock().unix_seconds(),
-    );
-    match verified {
-        Ok(()) => {}
-        Err(ReconnectionError::Mismatch) if edge.engine.has_secret_mismatch() => {
+    /// The group that the client's frames are published to, for a raw client in `sendToGroup` mode.
+    raw_target: Option<RawTarget>,
+    socket: AttachedSocket,
+    slot: SocketSlot,
+}
+
+/// The state of one upgrade, from its request until its socket starts.
+struct Handshake {
+    shared: Arc<Shared>,
+    /// The active configuration at the time of the request.
+    config: Arc<Config>,
+    request_info: RequestInfo,
+    /// The time at which the handshake times out.
+    deadline: Instant,
+    /// Counts the connection against the limit on pending handshakes.
+    pool_slot: Option<Arc<UpgradingGuard>>,
+    permit: Option<Permit>,
+}
+
+impl Handshake {
+    /// Validates the request, and opens or resumes its session. Returns the 101 response and the arguments
+    /// for [`Handshake::complete`].
+    async fn accept(
+        &mut self,
+        mut head: Parts,
+        path_hub: Option<&str>,
+    ) -> Result<(Response, OnUpgrade, Outcome), Refusal> {
+        let now = engine::wall_clock().unix_seconds();
+        let validation = validate(&head, path_hub, &self.shared.edge.identity, &self.config, now);
+        let UpgradeRequest { websocket_key, mut selection, kind } = self.with_deadline(validation).await?;
+        let on_upgrade = head.extensions.remove::<OnUpgrade>().ok_or(Refusal::NotAnUpgrade)?;
+        if self.shared.sockets.is_closing() {
             return Err(Refusal::Unavailable);
         }
-        Err(_) => return refuse(RecoveryRefusal::Token),
-    }
-    if edge.engine.is_isolated() && !handle.is_holder_of(connection_id.clone()).await {
-        return Err(Refusal::Unavailable);
-    }
-    let mut slot = shared.sockets.reserve_for_recovery().ok_or(Refusal::SocketLimit)?;
-    let id = connection_id.clone();
-    let resumed = if has_waited {
-        handle.resume_after_wait(id, selection.subprotocol).await
-    } else {
-        handle.resume(id, selection.subprotocol).await
-    };
-    match resumed {
-        Ok(socket) => {
-            let principal = Principal::new(socket.user_id(), request_info.peer());
-            if !slot.confirm_recovery(principal) {
-                return Err(Refusal::SocketLimit);
+        let outcome = match kind {
+            UpgradeKind::NewSession(params) => {
+                let client = self.open_session(&head, params, selection).await?;
+                // The `connect` handler may have chosen another subprotocol.
+                selection = client.selection.clone();
+                Outcome::Attached(Box::new(client))
             }
-            edge.engine.charge_hub(&hub, principal);
-            let connection_id = connection_id.clone();
-            let attached = AttachedClient { hub, connection_id, selection, raw_target: None, socket, slot };
-            Ok(RecoveryAttempt::Attached(Box::new(attached)))
-        }
-        Err(OpenError::TooEarly { delay_ms: ms, first_message_bytes, .. }) => {
-            shared.refusals.report_delayed_recovery(&hub, &connection_id, ms, first_message_bytes);
-            Ok(RecoveryAttempt::TooEarly(Duration::from_millis(ms)))
-        }
-        // A hub's limits never apply to a resume.
-        Err(OpenError::Unavailable | OpenError::AtCapacity | OpenError::UserAtCapacity) => {
-            Err(Refusal::Unavailable)
-        }
-        Err(OpenError::Refused | OpenError::TooManyGroups) => refuse(RecoveryRefusal::UnknownSession),
+            UpgradeKind::Resume(params) => resume::resume(self, &params, &selection).await?,
+            UpgradeKind::MalformedResume => resume::refuse_malformed(self),
+        };
+        Ok((switching_protocols(&websocket_key, selection.offered_name.as_deref()), on_upgrade, outcome))
     }
-}
 
-/// Waits for the upgraded connection and starts the socket's tasks on it. On any failure the engine's
-/// `AttachedSocket` is dropped, which counts as a lost socket.
-async fn complete_upgrade(
-    shared: Arc<Shared>,
-    on_upgrade: OnUpgrade,
-    deadline: Instant,
-    handshake_guard: Option<Arc<UpgradingGuard>>,
-    permit: Option<SharedPermit>,
-    peer: Option<SocketAddr>,
-    outcome: Outcome,
-) {
-    let Ok(Ok(upgraded)) = timeout_at(deadline, on_upgrade).await else {
-        tracing::debug!("an upgrade was not completed");
-        return;
-    };
-    let Some((stream, pool_handle, read_ahead)) = unwrap_upgraded(upgraded) else {
-        tracing::error!("an upgraded connection is of another kind than the accepted one");
-        return;
-    };
-    match outcome {
-        Outcome::Attached(attached) => {
-            drop((handshake_guard, pool_handle));
-            let AttachedClient { hub, connection_id, selection, raw_target, socket, slot } = *attached;
-            let config = &shared.edge.config;
-            let settings = socket::Settings {
-                encoding: selection.subprotocol.encoding(),
-                raw_target,
-                ping_seconds: config.hub(hub.as_str()).websocket_ping_seconds,
-                read_buffer_bytes: config.websocket_read_buffer_bytes,
-                message_bytes_max: config.websocket_message_bytes_max,
-                faults: shared.edge.faults.clone().filter(|faults| faults.applies_to(&hub)),
-                permit,
-            };
-            let counters = Arc::clone(shared.edge.engine.counters());
-            let partial_messages = Arc::clone(&shared.partial_messages);
-            let info = Box::new(socket::SocketInfo { hub, connection_id, peer, counters, partial_messages });
-            socket::start(&shared.tasks, stream, &read_ahead, socket, slot, info, settings);
+    async fn open_session(
+        &mut self,
+        head: &Parts,
+        params: NewSessionParams,
+        selection: SubprotocolSelection,
+    ) -> Result<AttachedClient, Refusal> {
+        let hub = params.hub.clone();
+        let session = PendingSession::new(&self.shared, params, selection, self.request_info.peer);
+        let mut session = self.with_deadline(session).await?;
+        if session.has_connect_handler() {
+            session = self.without_limits(session.call_connect_handler(head)).await?;
         }
-        Outcome::RecoveryRefused => {
-            socket::refuse_recovery(stream, &pool_handle).await;
-            if let (Some(reason), Some(permit), Some(peer)) = (pool_handle.close_reason(), &permit, peer) {
-                permit.log_rejection(reason, peer);
+        // A reload may have disabled anonymous access meanwhile, and removed the handler that guarded it.
+        let is_anonymous = |config: &Config| config.hub(hub.as_str()).anonymous;
+        if is_anonymous(&self.config) && !is_anonymous(&self.shared.edge.engine.current_config().get()) {
+            return Err(Refusal::Unavailable);
+        }
+        self.with_deadline(session.open()).await
+    }
+
+    /// Awaits `step`, and refuses the upgrade if the handshake times out first.
+    async fn with_deadline<T>(&self, step: impl Future<Output = Result<T, Refusal>>) -> Result<T, Refusal> {
+        timeout_at(self.deadline, step).await.unwrap_or(Err(Refusal::Unavailable))
+    }
+
+    /// Awaits a `step` that may take long. Frees the handshake's slot in the pool before, and restarts the
+    /// handshake timeout afterwards.
+    async fn without_limits<T>(&mut self, step: impl Future<Output = T>) -> T {
+        self.pool_slot = None;
+        let output = step.await;
+        self.deadline = Instant::now() + Duration::from_secs(self.config.handshake_timeout_seconds);
+        output
+    }
+
+    /// Waits for the upgraded connection and starts the socket's tasks on it. On any failure the engine's
+    /// `AttachedSocket` is dropped, which counts as a lost socket.
+    async fn complete(self, on_upgrade: OnUpgrade, outcome: Outcome) {
+        let Self { shared, config, request_info: RequestInfo { peer, .. }, deadline, pool_slot, permit } =
+            self;
+        let Ok(Ok(upgraded)) = timeout_at(deadline, on_upgrade).await else {
+            return tracing::debug!("the upgrade was not completed");
+        };
+        let Some((stream, pool_handle, read_ahead)) = unwrap_upgraded(upgraded) else {
+            return tracing::error!("an upgraded connection has an unexpected stream type");
+        };
+        let Outcome::Attached(client) = outcome else {
+            socket::refuse_resume(stream, &pool_handle).await;
+            if let Some((reason, peer)) = pool_handle.close_reason().zip(peer) {
+                shared.admission.report_rejection(reason, peer);
             }
-            drop((handshake_guard, pool_handle, permit));
-        }
+            return;
+        };
+        drop((pool_slot, pool_handle));
+        let AttachedClient { hub, connection_id, selection, raw_target, socket, mut slot } = *client;
+        slot.mark_open(&socket.attachment().outbox, permit);
+        let settings = socket::Settings {
+            encoding: selection.subprotocol.encoding(),
+            raw_target,
+            ping_seconds: config.hub(hub.as_str()).websocket_ping_seconds,
+            read_buffer_bytes: config.websocket_read_buffer_bytes,
+            message_bytes_max: config.websocket_message_bytes_max,
+            faults: shared.edge.faults.clone().filter(|faults| faults.applies_to(&hub)),
+        };
+        let counters = Arc::clone(shared.edge.engine.counters());
+        let partial_messages = Arc::clone(&shared.partial_messages);
+        let info = Box::new(socket::SocketInfo { hub, connection_id, peer, counters, partial_messages });
+        let (tasks, read_ahead) = (&shared.tasks, &read_ahead[..]);
+        socket::SocketSetup { tasks, read_ahead, socket, slot, info, settings }.start(stream);
     }
 }
 
@@ -317,33 +237,11 @@ fn switching_protocols(websocket_key: &str, subprotocol_name: Option<&str>) -> R
     let accept = derive_accept_key(websocket_key.as_bytes());
     let handshake_headers =
         [(SEC_WEBSOCKET_ACCEPT, Some(accept.as_str())), (SEC_WEBSOCKET_PROTOCOL, subprotocol_name)];
-    for (info, value) in handshake_headers {
+    for (name, value) in handshake_headers {
         // Both are valid header values: one is base64, and the other comes from a request header.
         if let Some(value) = value.and_then(|value| HeaderValue::from_str(value).ok()) {
-            headers.insert(info, value);
+            headers.insert(name, value);
         }
     }
-    (StatusCode::SWITCHING_PROTOCOLS, headers, Body::empty()).into_response()
-}
-
-impl IntoResponse for Refusal {
-    fn into_response(self) -> Response {
-        let status = self.status();
-        let mut response = (status, self.to_string()).into_response();
-        let header = match (self, status) {
-            (Self::NotAnUpgrade, _) => Some((SEC_WEBSOCKET_VERSION, HeaderValue::from_static("13"))),
-            (_, StatusCode::UNAUTHORIZED) => Some((WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))),
-            (Self::TooManyHubs, _) => {
-                Some((RETRY_AFTER, HeaderValue::from(engine::TOO_MANY_HUBS_RETRY_SECONDS)))
-            }
-            (Self::SocketLimit | Self::AtCapacity, _) => {
-                Some((RETRY_AFTER, HeaderValue::from(FULL_RETRY_SECONDS)))
-            }
-            _ => None,
-        };
-        if let Some((info, value)) = header {
-            response.headers_mut().insert(info, value);
-        }
-        response
-    }
+    (StatusCode::SWITCHING_PROTOCOLS, headers).into_response()
 }

@@ -14,24 +14,22 @@ use axum::http::request;
 use oncewire_protocol::hub::OpenError;
 use oncewire_protocol::log::{Disconnected, EventSubject, HandlerState, SessionIdentity};
 use oncewire_protocol::session::tagged_connection_id;
-use oncewire_protocol::wire::raw::RawTarget;
 use oncewire_protocol::wire::{ConnectionId, HubName, ReconnectionToken, Subprotocol};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use super::Shared;
-use super::connect_event::{NotOffered, build_connect_event, select_subprotocol};
-use super::registry::SocketSlot;
-use super::upgrade_request::{NewSessionParams, Refusal, SubprotocolSelection, offered_subprotocols};
-use crate::engine::{
-    self, AttachedSocket, ConnectError, ConnectResponse, HubUnavailable, NewSession, Principal,
-    client_network,
-};
+use super::AttachedClient;
+use super::connect_event::{build_connect_event, select_subprotocol};
+use super::refusal::Refusal;
+use super::request::{NewSessionParams, SubprotocolSelection, offered_subprotocols};
+use crate::edge::Shared;
+use crate::edge::admission::SocketSlot;
+use crate::engine::{self, ConnectResponse, NewSession, Principal, client_network};
 
 /// The maximum number of concurrent `disconnected` events for sessions that a handler accepted but that never
 /// opened. Further events are dropped.
-pub(super) const DISCONNECT_EVENTS_MAX: usize = 256;
+pub const DISCONNECT_EVENTS_MAX: usize = 256;
 /// The time to keep waiting for the `connect` handler after the client has disconnected. The call counts
 /// against the handler's concurrency limit meanwhile.
 const ABANDONED_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -43,17 +41,6 @@ const DISCONNECT_EVENT_RETRY_DELAY: Duration = Duration::from_secs(3);
 /// The event number of such a `disconnected` event. It directly follows `connect`, which is number 0.
 const DISCONNECT_EVENT_NUMBER: u64 = 1;
 
-/// A socket that the engine has attached and that is still to be upgraded.
-pub(super) struct AttachedClient {
-    pub hub: HubName,
-    pub connection_id: ConnectionId,
-    pub selection: SubprotocolSelection,
-    /// The group that the client's frames are published to, for a raw client in `sendToGroup` mode.
-    pub raw_target: Option<RawTarget>,
-    pub socket: AttachedSocket,
-    pub slot: SocketSlot,
-}
-
 /// A client that has a socket slot and a connection id, but whose session is not open yet.
 pub(super) struct PendingSession {
     shared: Arc<Shared>,
@@ -62,11 +49,13 @@ pub(super) struct PendingSession {
     selection: SubprotocolSelection,
     peer: Option<SocketAddr>,
     slot: SocketSlot,
+    /// Set once a `connect` handler has accepted the client.
     acceptance: Option<Acceptance>,
 }
 
 /// The result of a `connect` handler accepting a session.
 struct Acceptance {
+    /// The connection state that the handler set, which later events send back to it.
     state: Option<HandlerState>,
     /// True if the handler replaced the token's groups.
     has_handler_groups: bool,
@@ -74,6 +63,7 @@ struct Acceptance {
 }
 
 impl PendingSession {
+    /// Reserves a socket slot, checks that the hub can be used, and assigns a connection id.
     pub(super) async fn new(
         shared: &Arc<Shared>,
         params: NewSessionParams,
@@ -110,9 +100,9 @@ impl PendingSession {
         let call = shared.edge.engine.event_handlers().connect(event);
         let offer = offered_subprotocols(&request.headers);
         let shutdown_token = shared.shutdown_token.clone();
-        let client_token = CancellationToken::new();
-        let client_disconnected = client_token.clone();
-        let _cancel_on_drop = client_token.drop_guard();
+        // This future is dropped when the client disconnects.
+        let client_disconnected = CancellationToken::new();
+        let _cancel_on_drop = client_disconnected.clone().drop_guard();
         // Use a separate task: if the client disconnects and the handler still accepts it, the handler must
         // get a `disconnected` event.
         let handler_task = shared.tasks.spawn(async move {
@@ -129,36 +119,34 @@ impl PendingSession {
         handler_task.await.unwrap_or(Err(Refusal::HandlerFailed))
     }
 
-    fn apply_handler_response(
-        mut self,
-        apply_handler_response: ConnectResponse,
-        offer: &str,
-    ) -> Result<Self, Refusal> {
-        let ConnectResponse { user_id, roles, groups, subprotocol, state } = apply_handler_response;
+    fn apply_handler_response(mut self, response: ConnectResponse, offer: &str) -> Result<Self, Refusal> {
+        let ConnectResponse { user_id, roles, groups, subprotocol, state } = response;
         if let Some(name) = subprotocol.filter(|name| !name.is_empty()) {
-            self.selection = select_subprotocol(&name, offer).map_err(|NotOffered| {
+            self.selection = select_subprotocol(&name, offer).ok_or_else(|| {
                 self.shared.refusals.report_unoffered_subprotocol(&self.params.hub);
                 Refusal::HandlerFailed
             })?;
         }
         let has_handler_groups = groups != self.params.groups;
         self.params = NewSessionParams { user_id, roles, groups, ..self.params };
-        let subject = EventSubject {
-            identity: SessionIdentity {
-                connection_id: self.connection_id.clone(),
-                user_id: self.params.user_id.clone(),
-                subprotocol: self.selection.subprotocol,
-                custom_subprotocol: self.selection.custom_name(),
-            },
-            state: state.clone(),
-        };
+        let subject = EventSubject { identity: self.identity(), state: state.clone() };
         let disconnect_guard = DisconnectGuard::new(&self.shared, &self.params.hub, subject);
         self.acceptance = Some(Acceptance { state, has_handler_groups, disconnect_guard });
         Ok(self)
     }
 
+    fn identity(&self) -> SessionIdentity {
+        SessionIdentity {
+            connection_id: self.connection_id.clone(),
+            user_id: self.params.user_id.clone(),
+            subprotocol: self.selection.subprotocol,
+            custom_subprotocol: self.selection.custom_name(),
+        }
+    }
+
     /// Opens the session. Returns once it is recorded in the log.
     pub(super) async fn open(self) -> Result<AttachedClient, Refusal> {
+        let identity = self.identity();
         let Self { shared, params, connection_id, selection, peer, mut slot, acceptance } = self;
         let NewSessionParams { hub, user_id, roles, groups, raw_target } = params;
         let has_handler_groups = acceptance.as_ref().is_some_and(|acceptance| acceptance.has_handler_groups);
@@ -169,38 +157,23 @@ impl PendingSession {
         }
         // The handler may have named another user.
         let principal = Principal::new(user_id.as_ref(), peer);
-        let start_permit = shared.edge.engine.acquire_start_permit(&hub, principal).await?;
-        let hub_descriptors = shared.edge.engine.ensure_hub_capacity(&hub, principal).await?;
-        if !slot.confirm(principal, hub_descriptors) {
-            return Err(Refusal::SocketLimit);
-        }
-        if hub_descriptors > 0 {
-            // Silent connections may hold the descriptors that are set aside for hubs.
-            shared.admission.free_capacity();
-        }
-        let handle = shared.edge.engine.get_or_create_hub_for(&hub, principal).await?;
-        drop(start_permit);
-        let reconnection_token = selection.subprotocol.is_reliable().then(|| {
-            let token = shared.edge.reconnection_tokens.issue(
-                hub.as_str(),
-                connection_id.as_str(),
-                handle.epoch().0,
-                engine::wall_clock().unix_seconds(),
-            );
-            ReconnectionToken(token)
-        });
-        let new_session = NewSession {
-            identity: SessionIdentity {
-                connection_id: connection_id.clone(),
-                user_id,
-                subprotocol: selection.subprotocol,
-                custom_subprotocol: selection.custom_name(),
-            },
-            roles,
-            groups,
-            reconnection_token,
-            state: acceptance.as_ref().and_then(|acceptance| acceptance.state.clone()),
+        let reserve_descriptors = |hub_descriptors| {
+            if !slot.confirm(principal, hub_descriptors) {
+                return Err(Refusal::SocketLimit);
+            }
+            if hub_descriptors > 0 {
+                // Idle connections may hold the descriptors that are set aside for hubs.
+                shared.admission.free_capacity();
+            }
+            Ok(())
         };
+        let handle = shared.edge.engine.open_hub_for(&hub, principal, reserve_descriptors).await?;
+        let reconnection_token = selection.subprotocol.is_reliable().then(|| {
+            let (tokens, now) = (&shared.edge.reconnection_tokens, engine::wall_clock().unix_seconds());
+            ReconnectionToken(tokens.issue(hub.as_str(), connection_id.as_str(), handle.epoch().0, now))
+        });
+        let state = acceptance.as_ref().and_then(|acceptance| acceptance.state.clone());
+        let new_session = NewSession { identity, roles, groups, reconnection_token, state };
         let result = match acceptance {
             None => handle.open(new_session).await,
             Some(Acceptance { disconnect_guard, .. }) => {
@@ -265,26 +238,5 @@ impl Drop for DisconnectGuard {
     }
 }
 
-impl From<HubUnavailable> for Refusal {
-    fn from(error: HubUnavailable) -> Self {
-        match error {
-            HubUnavailable::TooMany(_) => Self::TooManyHubs,
-            _ => Self::Unavailable,
-        }
-    }
-}
-
-impl From<ConnectError> for Refusal {
-    fn from(refusal: ConnectError) -> Self {
-        match refusal {
-            ConnectError::Refused(status) => Self::RefusedByHandler(status),
-            ConnectError::Failed => Self::HandlerFailed,
-            ConnectError::FailedWithStatus(status) => Self::HandlerFailedWith(status),
-            ConnectError::Busy => Self::HandlerBusy,
-        }
-    }
-}
-
 #[cfg(test)]
-#[path = "new_session_tests.rs"]
 mod tests;

@@ -1,5 +1,4 @@
-//! Logs and counts refused upgrades. Each refusal gets a debug line and a count. Refusals caused by a gateway
-//! limit also get a throttled warning.
+//! The reasons for refusing an upgrade, with their HTTP responses, log messages and metrics.
 
 use std::borrow::Cow;
 use std::net::SocketAddr;
@@ -7,22 +6,132 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use axum::extract::{ConnectInfo, Request};
+use axum::http::header::{RETRY_AFTER, SEC_WEBSOCKET_VERSION, WWW_AUTHENTICATE};
+use axum::http::{HeaderValue, StatusCode};
+use axum::response::{IntoResponse, Response};
 use oncewire_protocol::wire::{ConnectionId, HubName};
 
-use super::query::Query;
-use super::upgrade_request::Refusal;
-use crate::auth::TokenRefusalReporter;
+use crate::auth::{TokenError, TokenRefusalReporter};
+use crate::edge::query::Query;
+use crate::engine::{ConnectError, HubUnavailable, TOO_MANY_HUBS_RETRY_SECONDS};
 use crate::telemetry::{
     Counters, EventFailure, KeyedLogThrottle, LogThrottle, RecoveryDelay, RecoveryRefusal, UpgradeRefusal,
 };
 
+/// The `Retry-After` value, in seconds, for a client that is refused because the gateway is at capacity.
+const AT_CAPACITY_RETRY_SECONDS: u64 = 5;
 /// The maximum number of characters of a client-supplied hub name to log.
 const HUB_CHARS_MAX: usize = 128;
 
+/// The reason for responding with an error status instead of upgrading.
+///
+/// The message is the response body. It echoes nothing from the request, except the requested URL when a
+/// token was issued for a different one.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Refusal {
+    #[error("expected a WebSocket upgrade request, version 13")]
+    NotAnUpgrade,
+    #[error("this origin is not allowed")]
+    ForeignOrigin,
+    #[error("a query parameter is not valid UTF-8")]
+    BadQuery,
+    #[error("the hub name is missing")]
+    NoHub,
+    #[error("the hub name is not valid")]
+    BadHub,
+    #[error("an access token is needed")]
+    NoToken,
+    #[error(transparent)]
+    BadToken(#[from] TokenError),
+    #[error("the access token contains an invalid group name")]
+    BadGroup,
+    #[error("the access token contains too many groups")]
+    TooManyGroups,
+    #[error("webpubsub_mode, group or noEcho is not valid")]
+    BadMode,
+    /// The `connect` handler refused the client with this HTTP status.
+    #[error("the application refused the connection")]
+    RefusedByHandler(u16),
+    #[error("the application's connect handler failed or returned an invalid response")]
+    HandlerFailed,
+    /// The `connect` handler failed with this HTTP status.
+    #[error("the application's connect handler failed or returned an invalid response")]
+    HandlerFailedWith(u16),
+    #[error("the application is busy")]
+    HandlerBusy,
+    #[error("the gateway has reached its connection limit")]
+    SocketLimit,
+    #[error("the gateway has reached its session or memory limit")]
+    AtCapacity,
+    #[error("the gateway has reached its hub limit")]
+    TooManyHubs,
+    #[error("the hub is not available now")]
+    Unavailable,
+}
+
+impl Refusal {
+    pub(super) fn status(&self) -> StatusCode {
+        match *self {
+            Self::NotAnUpgrade | Self::BadQuery | Self::BadMode => StatusCode::BAD_REQUEST,
+            Self::NoHub | Self::BadHub | Self::BadGroup | Self::TooManyGroups => StatusCode::BAD_REQUEST,
+            Self::ForeignOrigin | Self::BadToken(TokenError::HubNotAllowed) => StatusCode::FORBIDDEN,
+            Self::BadToken(TokenError::IssuerUnavailable) => StatusCode::SERVICE_UNAVAILABLE,
+            Self::NoToken | Self::BadToken(_) => StatusCode::UNAUTHORIZED,
+            // A handler's 1xx or 2xx status is not passed on: the client would wait, or assume success.
+            Self::RefusedByHandler(status @ 300..) | Self::HandlerFailedWith(status @ 300..) => {
+                StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
+            }
+            Self::RefusedByHandler(_) | Self::HandlerFailed | Self::HandlerFailedWith(_) => {
+                StatusCode::INTERNAL_SERVER_ERROR
+            }
+            Self::SocketLimit | Self::AtCapacity | Self::TooManyHubs => StatusCode::SERVICE_UNAVAILABLE,
+            Self::HandlerBusy | Self::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+        }
+    }
+}
+
+impl IntoResponse for Refusal {
+    fn into_response(self) -> Response {
+        let status = self.status();
+        let header = match self {
+            Self::NotAnUpgrade => Some((SEC_WEBSOCKET_VERSION, HeaderValue::from_static("13"))),
+            Self::TooManyHubs => Some((RETRY_AFTER, TOO_MANY_HUBS_RETRY_SECONDS.into())),
+            Self::SocketLimit | Self::AtCapacity => Some((RETRY_AFTER, AT_CAPACITY_RETRY_SECONDS.into())),
+            _ if status == StatusCode::UNAUTHORIZED => {
+                Some((WWW_AUTHENTICATE, HeaderValue::from_static("Bearer")))
+            }
+            _ => None,
+        };
+        (status, header.map(|header| [header]), self.to_string()).into_response()
+    }
+}
+
+impl From<HubUnavailable> for Refusal {
+    fn from(error: HubUnavailable) -> Self {
+        match error {
+            HubUnavailable::TooMany(_) => Self::TooManyHubs,
+            _ => Self::Unavailable,
+        }
+    }
+}
+
+impl From<ConnectError> for Refusal {
+    fn from(error: ConnectError) -> Self {
+        match error {
+            ConnectError::Refused(status) => Self::RefusedByHandler(status),
+            ConnectError::Failed => Self::HandlerFailed,
+            ConnectError::FailedWithStatus(status) => Self::HandlerFailedWith(status),
+            ConnectError::Busy => Self::HandlerBusy,
+        }
+    }
+}
+
 /// The hub name and client address of an upgrade request, for logging.
 pub(super) struct RequestInfo {
-    hub: String,
-    peer: Option<SocketAddr>,
+    /// The hub name as the client gave it, truncated.
+    pub hub: String,
+    /// The client's address, even behind a trusted proxy.
+    pub peer: Option<SocketAddr>,
 }
 
 impl RequestInfo {
@@ -36,15 +145,11 @@ impl RequestInfo {
         }
         Self { hub, peer: request.extensions().get().map(|ConnectInfo(peer)| *peer) }
     }
-
-    /// Returns the client's address, even behind a trusted proxy.
-    pub(super) fn peer(&self) -> Option<SocketAddr> {
-        self.peer
-    }
 }
 
-/// The counters and log throttles for refused upgrades.
-pub(super) struct RefusalReporter {
+/// Reports refused upgrades. Each gets a debug line and is counted. Refusals caused by a gateway limit also
+/// log a throttled warning.
+pub struct RefusalReporter {
     counters: Arc<Counters>,
     tokens: TokenRefusalReporter,
     connections_max_throttle: LogThrottle,
@@ -58,23 +163,17 @@ pub(super) struct RefusalReporter {
 }
 
 impl RefusalReporter {
-    pub(super) fn new(counters: &Arc<Counters>) -> Self {
+    pub fn new(counters: &Arc<Counters>) -> Self {
+        let throttle = |description| LogThrottle::new(description, "");
         Self {
             counters: Arc::clone(counters),
             tokens: TokenRefusalReporter::new("clients", Arc::clone(counters)),
-            connections_max_throttle: LogThrottle::new("clients are refused: connections_max", ""),
-            hubs_max_throttle: LogThrottle::new("clients are refused: hubs_max", ""),
-            at_capacity_throttle: LogThrottle::new("clients are refused: no room for another session", ""),
-            reconnect_loop_throttle: KeyedLogThrottle::new(
-                "clients recover their sessions in vain, and have to wait",
-            ),
-            dropped_disconnect_throttle: LogThrottle::new(
-                "handlers are not told of sessions that never began",
-                "",
-            ),
-            subprotocol_throttle: KeyedLogThrottle::new(
-                "a connect handler chose a subprotocol that the client did not offer",
-            ),
+            connections_max_throttle: throttle("refusing clients at the socket limit"),
+            hubs_max_throttle: throttle("refusing clients at the hub limit"),
+            at_capacity_throttle: throttle("refusing clients at the session or memory limit"),
+            reconnect_loop_throttle: KeyedLogThrottle::new("delaying clients in a reconnect loop"),
+            dropped_disconnect_throttle: throttle("dropping disconnected events of unopened sessions"),
+            subprotocol_throttle: KeyedLogThrottle::new("a connect handler chose a subprotocol not on offer"),
         }
     }
 
@@ -89,22 +188,17 @@ impl RefusalReporter {
             Refusal::BadToken(error) => self.tokens.report(Some(error), &hub.escape_debug()),
             Refusal::SocketLimit if self.connections_max_throttle.should_log(now) => {
                 tracing::warn!(
-                    "clients are refused: there are as many sockets as connections_max or the limit of open \
-                     files (ulimit -n) allows"
+                    "refusing clients: connections_max or the open file limit (ulimit -n) is reached"
                 );
             }
             Refusal::AtCapacity if self.at_capacity_throttle.should_log(now) => tracing::warn!(
                 hub,
-                "clients are refused: there are as many sessions as sessions_max or sessions_per_user_max allows, or they \
-                 fill message_memory_bytes_max"
+                "refusing clients: sessions_max, sessions_per_user_max or message_memory_bytes_max is reached"
             ),
-            Refusal::TooManyHubs if self.hubs_max_throttle.should_log(now) => {
-                tracing::warn!(
-                    hub,
-                    "clients are refused: there are as many hubs as hubs_max, memory or the limit of open \
-                     files (ulimit -n) allows"
-                );
-            }
+            Refusal::TooManyHubs if self.hubs_max_throttle.should_log(now) => tracing::warn!(
+                hub,
+                "refusing clients: hubs_max, memory or the open file limit (ulimit -n) allows no more hubs"
+            ),
             _ => {}
         }
     }
@@ -114,7 +208,7 @@ impl RefusalReporter {
     pub(super) fn report_dropped_disconnect_event(&self, hub: &HubName) {
         self.counters.events_failed.inc(EventFailure::Busy);
         if self.dropped_disconnect_throttle.should_log(Instant::now()) {
-            tracing::warn!(%hub, "a handler is not told of a session that it accepted and that could not be opened: too many are");
+            tracing::warn!(%hub, "dropping the disconnected event of a session that failed to open: too many are in flight");
         }
     }
 
@@ -127,7 +221,7 @@ impl RefusalReporter {
 
     /// Logs and counts a resume that is delayed by `wait_ms` because earlier resumes made no progress.
     /// `first_message_bytes` is the size of the first unacknowledged message, including metadata.
-    pub(super) fn report_delayed_recovery(
+    pub(super) fn report_delayed_resume(
         &self,
         hub: &HubName,
         id: &ConnectionId,
@@ -135,18 +229,17 @@ impl RefusalReporter {
         first_message_bytes: usize,
     ) {
         self.counters.recoveries_delayed.inc(RecoveryDelay::ReconnectLoop);
-        tracing::debug!(%hub, connection_id = %id, wait_ms, first_message_bytes, "recovery delayed");
+        tracing::debug!(%hub, connection_id = %id, wait_ms, first_message_bytes, "resume delayed");
         if self.reconnect_loop_throttle.should_log(hub, Instant::now()) {
             tracing::warn!(
                 %hub, connection_id = %id, first_message_bytes,
-                "a client recovers its session again and again, and acknowledges nothing of what it is sent: it has to \
-                 wait before it is let in"
+                "a client keeps resuming its session without acknowledging any message; delaying its resume"
             );
         }
     }
 
     /// Logs and counts a resume that can never succeed. The caller notifies the client with a close frame.
-    pub(super) fn report_refused_recovery(
+    pub(super) fn report_refused_resume(
         &self,
         refusal: RecoveryRefusal,
         connection_id: Option<&str>,
@@ -154,18 +247,16 @@ impl RefusalReporter {
     ) {
         let RequestInfo { hub, peer } = request_info;
         let (peer, reason) = (peer.map(tracing::field::display), refusal_text(refusal));
-        tracing::debug!(hub, connection_id, peer, reason, "recovery refused");
+        tracing::debug!(hub, connection_id, peer, reason, "resume refused");
         self.counters.recoveries_refused.inc(refusal);
     }
 }
 
 fn refusal_text(refusal: RecoveryRefusal) -> &'static str {
     match refusal {
-        RecoveryRefusal::Malformed => "the request is no recovery that could succeed",
-        RecoveryRefusal::Token => {
-            "the reconnection token is not one of this session, has expired, or is of another epoch of its hub"
-        }
-        RecoveryRefusal::UnknownSession => "there is no such session, or not any more",
+        RecoveryRefusal::Malformed => "the resume request is malformed",
+        RecoveryRefusal::Token => "the reconnection token is expired, or is for another session or epoch",
+        RecoveryRefusal::UnknownSession => "the session does not exist or has ended",
     }
 }
 

@@ -8,16 +8,17 @@ use axum::http::header::{
     CONNECTION, CONTENT_LENGTH, HOST, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION,
     TRANSFER_ENCODING, UPGRADE,
 };
-use axum::http::{HeaderMap, HeaderName, Method, StatusCode, Version, request};
+use axum::http::{HeaderMap, HeaderName, Method, Version, request};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use oncewire_protocol::wire::raw::RawTarget;
 use oncewire_protocol::wire::{ConnectionId, GroupName, HubName, Subprotocol, UserId, negotiate};
 
-use super::origin::may_upgrade;
-use super::query::{InvalidMode, NotUtf8, Query};
-use crate::auth::{ClientAudience, TokenError, bearer_token};
+use super::refusal::Refusal;
+use crate::auth::{ClientAudience, bearer_token};
 use crate::config::Config;
+use crate::edge::origin::may_upgrade;
+use crate::edge::query::{InvalidMode, NotUtf8, Query};
 use crate::identity::Authenticator;
 
 /// The size of the nonce in `Sec-WebSocket-Key`, before base64 encoding (RFC 6455, section 4.2.1).
@@ -53,9 +54,9 @@ pub(super) enum UpgradeKind {
     /// Start a new session.
     NewSession(NewSessionParams),
     /// Resume a session.
-    Recovery(RecoveryParams),
+    Resume(ResumeParams),
     /// A resume that is malformed and can never succeed. The socket is upgraded only to be closed (R10).
-    MalformedRecovery,
+    MalformedResume,
 }
 
 /// The parameters of a new session.
@@ -64,90 +65,16 @@ pub(super) struct NewSessionParams {
     pub user_id: Option<UserId>,
     pub roles: Vec<String>,
     pub groups: Vec<GroupName>,
-    /// The destination of the client's frames, if it turns out to be a raw client that publishes.
+    /// The group that the client's frames are published to. Used only if the client is a raw client (one
+    /// without a Web PubSub subprotocol), which the `connect` handler may still change.
     pub raw_target: Option<RawTarget>,
 }
 
 /// The parameters of a resume. The token has yet to be verified against the epoch of the hub's log.
-#[derive(Clone)]
-pub(super) struct RecoveryParams {
+pub(super) struct ResumeParams {
     pub hub: HubName,
     pub connection_id: ConnectionId,
     pub reconnection_token: String,
-}
-
-/// The reason for responding with an error status instead of upgrading.
-///
-/// The message is the response body. It echoes nothing from the request, except the requested URL when a
-/// token was issued for a different one.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Refusal {
-    #[error("this is no WebSocket upgrade of version 13")]
-    NotAnUpgrade,
-    #[error("pages of this origin may not connect")]
-    ForeignOrigin,
-    #[error("a parameter of the query is not UTF-8")]
-    BadQuery,
-    #[error("the hub is missing")]
-    NoHub,
-    #[error("the hub's name is not valid")]
-    BadHub,
-    #[error("an access token is needed")]
-    NoToken,
-    #[error(transparent)]
-    BadToken(#[from] TokenError),
-    #[error("the access token holds an invalid group name")]
-    BadGroup,
-    #[error("the access token holds too many groups")]
-    TooManyGroups,
-    #[error("webpubsub_mode, group or noEcho is not valid")]
-    BadMode,
-    #[error("the application refused the connection")]
-    RefusedByHandler(u16),
-    #[error("the application could not be asked about the connection, or its answer can't be used")]
-    HandlerFailed,
-    #[error("the application could not be asked about the connection, or its answer can't be used")]
-    HandlerFailedWith(u16),
-    #[error("the application is busy")]
-    HandlerBusy,
-    #[error("the gateway has as many clients as it may have")]
-    SocketLimit,
-    #[error("the gateway has no room for another session now")]
-    AtCapacity,
-    #[error("there are as many hubs as there may be")]
-    TooManyHubs,
-    #[error("the hub is not available now")]
-    Unavailable,
-}
-
-impl Refusal {
-    pub(super) fn status(&self) -> StatusCode {
-        match *self {
-            Self::NotAnUpgrade
-            | Self::BadQuery
-            | Self::NoHub
-            | Self::BadHub
-            | Self::BadGroup
-            | Self::TooManyGroups
-            | Self::BadMode => StatusCode::BAD_REQUEST,
-            Self::BadToken(TokenError::HubNotAllowed) => StatusCode::FORBIDDEN,
-            Self::BadToken(TokenError::IssuerUnavailable) => StatusCode::SERVICE_UNAVAILABLE,
-            Self::NoToken | Self::BadToken(_) => StatusCode::UNAUTHORIZED,
-            Self::ForeignOrigin => StatusCode::FORBIDDEN,
-            // A handler's 1xx or 2xx status is not passed on: the client would wait, or assume success.
-            Self::RefusedByHandler(status @ 300..) | Self::HandlerFailedWith(status @ 300..) => {
-                StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
-            }
-            Self::RefusedByHandler(_) | Self::HandlerFailed | Self::HandlerFailedWith(_) => {
-                StatusCode::INTERNAL_SERVER_ERROR
-            }
-            Self::HandlerBusy
-            | Self::SocketLimit
-            | Self::AtCapacity
-            | Self::TooManyHubs
-            | Self::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
-        }
-    }
 }
 
 /// Validates an upgrade request. `path_hub` is the decoded hub name from the path, and takes precedence over
@@ -160,25 +87,24 @@ pub(super) async fn validate(
     now_unix_seconds: u64,
 ) -> Result<UpgradeRequest, Refusal> {
     let websocket_key = websocket_key(request).ok_or(Refusal::NotAnUpgrade)?;
+    // Assume a token for now. The stricter check for anonymous clients follows in `authenticate`.
     if !may_upgrade(&request.headers, config, true) {
         return Err(Refusal::ForeignOrigin);
     }
     let query = Query::parse(request.uri.query().unwrap_or_default()).map_err(|NotUtf8| Refusal::BadQuery)?;
     let hub = path_hub.or(query.hub.as_deref()).filter(|hub| !hub.trim().is_empty()).ok_or(Refusal::NoHub)?;
     let offer = offered_subprotocols(&request.headers);
-    let is_recovery = query.connection_id.is_some();
-    let selection = match negotiate(&offer, is_recovery) {
-        Some((subprotocol, offered_name)) => {
-            SubprotocolSelection { subprotocol, offered_name: Some(offered_name.to_owned()) }
-        }
-        None => SubprotocolSelection { subprotocol: Subprotocol::Raw, offered_name: None },
+    let is_resume = query.connection_id.is_some();
+    let (subprotocol, offered_name) = negotiate(&offer, is_resume).unzip();
+    let selection = SubprotocolSelection {
+        subprotocol: subprotocol.unwrap_or(Subprotocol::Raw),
+        offered_name: offered_name.map(str::to_owned),
     };
-    let kind = if is_recovery {
-        parse_recovery(hub, &query, selection.subprotocol)
+    let kind = if is_resume {
+        parse_resume(hub, &query, selection.subprotocol)
     } else {
-        UpgradeKind::NewSession(
-            authenticate_new_session(request, hub, &query, identity, config, now_unix_seconds).await?,
-        )
+        let params = authenticate(request, hub, &query, identity, config, now_unix_seconds).await?;
+        UpgradeKind::NewSession(params)
     };
     Ok(UpgradeRequest { websocket_key, selection, kind })
 }
@@ -221,20 +147,21 @@ fn joined_header(headers: &HeaderMap, name: &HeaderName) -> String {
 
 /// Parses a resume request. Ignores the access token: official clients resend the one from their first
 /// connection, which may have expired long ago.
-fn parse_recovery(hub: &str, query: &Query<'_>, subprotocol: Subprotocol) -> UpgradeKind {
+fn parse_resume(hub: &str, query: &Query<'_>, subprotocol: Subprotocol) -> UpgradeKind {
     let (Ok(hub), Some(connection_id), Some(token), true) =
         (HubName::new(hub), &query.connection_id, &query.reconnection_token, subprotocol.is_reliable())
     else {
-        return UpgradeKind::MalformedRecovery;
+        return UpgradeKind::MalformedResume;
     };
-    UpgradeKind::Recovery(RecoveryParams {
+    UpgradeKind::Resume(ResumeParams {
         hub,
         connection_id: ConnectionId::new(connection_id),
         reconnection_token: token.clone().into_owned(),
     })
 }
 
-async fn authenticate_new_session(
+/// Authenticates a client that starts a new session. `hub_as_given` is the hub name in its original case.
+async fn authenticate(
     request: &request::Parts,
     hub_as_given: &str,
     query: &Query<'_>,
@@ -245,18 +172,13 @@ async fn authenticate_new_session(
     let hub = HubName::new(hub_as_given).map_err(|_| Refusal::BadHub)?;
     let claims = match access_token(request, query) {
         Some(token) => {
-            let requested_host = request.headers.get(HOST).and_then(|host| host.to_str().ok());
-            let audience =
-                ClientAudience { public_urls: &config.public_urls, host: requested_host, hub: hub_as_given };
+            let host = request.headers.get(HOST).and_then(|host| host.to_str().ok());
+            let audience = ClientAudience { public_urls: &config.public_urls, host, hub: hub_as_given };
             identity.authenticate_client(token, &audience, now_unix_seconds).await?
         }
-        None if config.hub(hub.as_str()).anonymous => {
-            if !may_upgrade(&request.headers, config, false) {
-                return Err(Refusal::ForeignOrigin);
-            }
-            Default::default()
-        }
-        None => return Err(Refusal::NoToken),
+        None if !config.hub(hub.as_str()).anonymous => return Err(Refusal::NoToken),
+        None if !may_upgrade(&request.headers, config, false) => return Err(Refusal::ForeignOrigin),
+        None => Default::default(),
     };
     let groups: Result<Vec<_>, _> = claims.groups.iter().map(|group| GroupName::new(group)).collect();
     let groups = groups.map_err(|_| Refusal::BadGroup)?;
@@ -266,5 +188,4 @@ async fn authenticate_new_session(
 }
 
 #[cfg(test)]
-#[path = "upgrade_request_tests.rs"]
 mod tests;

@@ -14,8 +14,8 @@ use tokio_tungstenite::tungstenite::protocol::frame::FrameHeader;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 use tokio_tungstenite::tungstenite::{Error, Message, WebSocket};
 
-use super::boundary::BoundaryTracker;
-use super::inbound::{InboundBuffer, frame_reader};
+use crate::edge::socket::boundary::BoundaryTracker;
+use crate::edge::socket::inbound::{InboundBuffer, frame_reader};
 
 /// The initial buffer size of the frame reader that scans for publishes.
 const READ_BUFFER_BYTES: usize = 1024;
@@ -140,9 +140,9 @@ impl AckScanner {
     /// Records that `bytes` were written. Error acks that were not written become pending again.
     pub(super) fn advance(&mut self, bytes: &[u8], unacked: Option<&mut UnackedPublishes>) {
         self.boundary.advance(bytes);
-        if let Some(UnackedPublishes { ack_ids: publishes, error_acks }) = unacked {
+        if let Some(UnackedPublishes { ack_ids, error_acks }) = unacked {
             let unwritten = error_acks.drain(..).filter(|(offset, _)| *offset >= bytes.len());
-            publishes.extend(unwritten.map(|(_, ack_id)| ack_id));
+            ack_ids.extend(unwritten.map(|(_, ack_id)| ack_id));
         }
     }
 

@@ -2,6 +2,9 @@
 //!
 //! Unless the gateway is given a [`FaultInjector`], no socket is registered and no fault can be injected.
 
+mod lost_ack;
+mod stream;
+
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,6 +12,9 @@ use std::time::Duration;
 use oncewire_protocol::session::AttachEpoch;
 use oncewire_protocol::wire::{ConnectionId, HubName};
 use parking_lot::Mutex;
+
+pub(super) use stream::FaultSocket;
+use stream::FaultTarget;
 
 /// A fault to inject into a socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,12 +28,6 @@ pub enum Fault {
     LoseNextAck,
 }
 
-/// A socket that faults can be injected into.
-pub(super) trait FaultTarget: Send + Sync {
-    /// Injects a fault. Returns false if the socket has already ended.
-    fn inject(&self, fault: Fault) -> bool;
-}
-
 /// The fault injector for the sockets of one hub.
 pub struct FaultInjector {
     hub: &'static str,
@@ -36,8 +36,9 @@ pub struct FaultInjector {
 }
 
 struct RegisteredSocket {
+    /// Increases each time that a socket is attached to the session.
     epoch: AttachEpoch,
-    target: Arc<dyn FaultTarget>,
+    target: Arc<FaultTarget>,
 }
 
 impl FaultInjector {
@@ -58,16 +59,16 @@ impl FaultInjector {
     }
 
     /// Returns true if this injector is for `hub`.
-    pub(super) fn applies_to(&self, hub: &HubName) -> bool {
+    pub(in crate::edge) fn applies_to(&self, hub: &HubName) -> bool {
         self.hub == hub.as_str()
     }
 
     /// Registers a socket until the returned guard is dropped, or a socket with a higher epoch replaces it.
-    pub(super) fn register(
+    fn register(
         self: &Arc<Self>,
         connection_id: &ConnectionId,
         epoch: AttachEpoch,
-        target: Arc<dyn FaultTarget>,
+        target: Arc<FaultTarget>,
     ) -> Registration {
         let mut sockets = self.sockets.lock();
         // Sockets may register in a different order than they were attached in.
@@ -80,7 +81,7 @@ impl FaultInjector {
 }
 
 /// A guard that unregisters its socket when dropped.
-pub(super) struct Registration {
+struct Registration {
     injector: Arc<FaultInjector>,
     connection_id: ConnectionId,
     epoch: AttachEpoch,

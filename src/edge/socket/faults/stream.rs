@@ -11,7 +11,6 @@
 //! Each fault is logged as one event with the fields `fault`, `connection_id` and `effect`, even if the
 //! socket ends before the fault takes effect.
 
-use std::future::Future as _;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -26,13 +25,13 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::lost_ack::{AckScanner, PublishScanner, UnackedPublishes};
-use crate::edge::faults::{Fault, FaultInjector, FaultTarget, Registration};
+use super::{Fault, FaultInjector, Registration};
 
 type ReadHalf = Box<dyn AsyncRead + Unpin + Send + Sync>;
 type WriteHalf = Box<dyn AsyncWrite + Unpin + Send>;
 
 /// The details of a socket that fault injection needs.
-pub(super) struct FaultSocket {
+pub struct FaultSocket {
     /// The id by which fault requests address the socket.
     pub connection_id: ConnectionId,
     /// The session's outbox, used to log the number of unacknowledged messages.
@@ -48,7 +47,7 @@ pub(super) struct FaultSocket {
 impl FaultSocket {
     /// Wraps the halves of a connection and registers them with `faults`. `read_ahead` contains the bytes
     /// that were already read after the upgrade request.
-    pub(super) fn wrap_halves(
+    pub fn wrap_halves(
         self,
         read_half: ReadHalf,
         write_half: WriteHalf,
@@ -56,30 +55,19 @@ impl FaultSocket {
         faults: &Arc<FaultInjector>,
         epoch: AttachEpoch,
     ) -> (FaultReadHalf, FaultWriteHalf) {
-        let (encoding, message_bytes_max) = (self.encoding, self.message_bytes_max);
-        let connection_id = self.connection_id.clone();
-        let shared = Arc::new(Shared { socket: self, state: Mutex::default() });
-        let registration =
-            faults.register(&connection_id, epoch, Arc::clone(&shared) as Arc<dyn FaultTarget>);
-        let fault_read_half = FaultReadHalf {
-            io: read_half,
-            shared: Arc::clone(&shared),
-            publish_scanner: PublishScanner::new(read_ahead, encoding, message_bytes_max),
-            stall_timer: None,
-        };
-        let fault_write_half = FaultWriteHalf {
-            io: write_half,
-            shared,
-            ack_scanner: AckScanner::new(encoding),
-            stall_timer: None,
-            registration: Some(registration),
-        };
-        (fault_read_half, fault_write_half)
+        let publish_scanner = PublishScanner::new(read_ahead, self.encoding, self.message_bytes_max);
+        let ack_scanner = AckScanner::new(self.encoding);
+        let target = Arc::new(FaultTarget { socket: self, state: Mutex::default() });
+        let registration = Some(faults.register(&target.socket.connection_id, epoch, Arc::clone(&target)));
+        (
+            FaultReadHalf { io: read_half, target: Arc::clone(&target), publish_scanner, stall_timer: None },
+            FaultWriteHalf { io: write_half, target, ack_scanner, stall_timer: None, registration },
+        )
     }
 }
 
-/// The state shared by both halves and the fault injector.
-struct Shared {
+/// A socket that faults can be injected into. Both halves and the fault injector share it.
+pub(super) struct FaultTarget {
     socket: FaultSocket,
     /// Locked during each non-blocking read or write, so that no byte passes after a fault is injected.
     state: Mutex<State>,
@@ -97,6 +85,7 @@ struct State {
     has_ended: bool,
 }
 
+/// The progress of a `cut` fault. The next read or write carries out a requested cut.
 #[derive(Default, Clone, Copy, PartialEq, Eq)]
 enum CutState {
     #[default]
@@ -114,8 +103,9 @@ struct Stall {
 /// The timer that wakes a half at the end of a stall.
 type StallTimer = Option<Pin<Box<Sleep>>>;
 
-impl FaultTarget for Shared {
-    fn inject(&self, fault: Fault) -> bool {
+impl FaultTarget {
+    /// Injects a fault. Returns false if the socket has already ended.
+    pub(super) fn inject(&self, fault: Fault) -> bool {
         let mut state = self.state.lock();
         if state.has_ended {
             return false;
@@ -134,9 +124,7 @@ impl FaultTarget for Shared {
         wakers.into_iter().flatten().for_each(Waker::wake);
         true
     }
-}
 
-impl Shared {
     /// Returns `Ready(Ok)` if I/O may proceed, an error after a cut, and `Pending` until a stall ends.
     fn poll_ready(
         &self,
@@ -171,23 +159,21 @@ impl Shared {
 
     fn log_fault(&self, fault: &str, effect: &str, unacknowledged: Option<usize>) {
         let connection_id = &self.socket.connection_id;
-        tracing::info!(fault, %connection_id, effect, unacknowledged, "fault made");
+        tracing::info!(fault, %connection_id, effect, unacknowledged, "fault injected");
     }
 
     fn finish_stall(&self, state: &mut State, effect: &str, unacknowledged: Option<usize>) {
         if let Some(Stall { duration, .. }) = state.stall.take() {
             let connection_id = &self.socket.connection_id;
             let milliseconds = duration.as_millis() as u64;
-            tracing::info!(
-                fault = "stall", %connection_id, effect, milliseconds, unacknowledged, "fault made"
-            );
+            tracing::info!(fault = "stall", %connection_id, effect, milliseconds, unacknowledged, "fault injected");
         }
     }
 
     fn log_lost_ack(&self, ack_id: AckId) {
         let connection_id = &self.socket.connection_id;
         let effect = "executed, dropped in place of its ack";
-        tracing::info!(fault = "lose-next-ack", %connection_id, effect, ack_id, "fault made");
+        tracing::info!(fault = "lose-next-ack", %connection_id, effect, ack_id, "fault injected");
     }
 
     fn on_socket_end(&self) {
@@ -205,9 +191,9 @@ impl Shared {
 }
 
 /// The read half of a connection with fault injection.
-pub(super) struct FaultReadHalf {
+pub struct FaultReadHalf {
     io: ReadHalf,
-    shared: Arc<Shared>,
+    target: Arc<FaultTarget>,
     publish_scanner: PublishScanner,
     stall_timer: StallTimer,
 }
@@ -218,10 +204,10 @@ impl AsyncRead for FaultReadHalf {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let Self { io, shared, publish_scanner, stall_timer: stall } = self.get_mut();
-        let state = &mut *shared.state.lock();
+        let Self { io, target, publish_scanner, stall_timer } = self.get_mut();
+        let state = &mut *target.state.lock();
         register_waker(&mut state.reader_waker, context);
-        ready!(shared.poll_ready(state, stall, context))?;
+        ready!(target.poll_ready(state, stall_timer, context))?;
         let filled_before = buffer.filled().len();
         ready!(Pin::new(io).poll_read(context, buffer))?;
         publish_scanner.advance(&buffer.filled()[filled_before..], state.unacked.as_mut());
@@ -230,9 +216,9 @@ impl AsyncRead for FaultReadHalf {
 }
 
 /// The write half of a connection with fault injection. Dropping it unregisters the socket.
-pub(super) struct FaultWriteHalf {
+pub struct FaultWriteHalf {
     io: WriteHalf,
-    shared: Arc<Shared>,
+    target: Arc<FaultTarget>,
     ack_scanner: AckScanner,
     stall_timer: StallTimer,
     registration: Option<Registration>,
@@ -240,38 +226,38 @@ pub(super) struct FaultWriteHalf {
 
 impl AsyncWrite for FaultWriteHalf {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let Self { io, shared, ack_scanner: written, stall_timer: stall, .. } = self.get_mut();
-        let state = &mut *shared.state.lock();
+        let Self { io, target, ack_scanner, stall_timer, .. } = self.get_mut();
+        let state = &mut *target.state.lock();
         register_waker(&mut state.writer_waker, context);
-        ready!(shared.poll_ready(state, stall, context))?;
-        let writable_bytes = match written.bytes_before_lost_ack(bytes, state.unacked.as_mut()) {
+        ready!(target.poll_ready(state, stall_timer, context))?;
+        let writable_bytes = match ack_scanner.bytes_before_lost_ack(bytes, state.unacked.as_mut()) {
             Ok(writable_bytes) => writable_bytes,
             Err(ack_id) => {
                 state.cut = CutState::Done;
                 state.unacked = None;
-                shared.log_lost_ack(ack_id);
+                target.log_lost_ack(ack_id);
                 return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
             }
         };
         let result = Pin::new(io).poll_write(context, &bytes[..writable_bytes]);
         let count = if let Poll::Ready(Ok(count)) = result { count } else { 0 };
-        written.advance(&bytes[..count], state.unacked.as_mut());
+        ack_scanner.advance(&bytes[..count], state.unacked.as_mut());
         result
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let Self { io, shared, stall_timer: stall, .. } = self.get_mut();
-        let state = &mut *shared.state.lock();
+        let Self { io, target, stall_timer, .. } = self.get_mut();
+        let state = &mut *target.state.lock();
         register_waker(&mut state.writer_waker, context);
-        ready!(shared.poll_ready(state, stall, context))?;
+        ready!(target.poll_ready(state, stall_timer, context))?;
         Pin::new(io).poll_flush(context)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let Self { io, shared, stall_timer: stall, .. } = self.get_mut();
-        let state = &mut *shared.state.lock();
+        let Self { io, target, stall_timer, .. } = self.get_mut();
+        let state = &mut *target.state.lock();
         register_waker(&mut state.writer_waker, context);
-        ready!(shared.poll_ready(state, stall, context))?;
+        ready!(target.poll_ready(state, stall_timer, context))?;
         Pin::new(io).poll_shutdown(context)
     }
 }
@@ -280,7 +266,7 @@ impl Drop for FaultWriteHalf {
     fn drop(&mut self) {
         // Unregister first, so that no further fault is accepted.
         self.registration = None;
-        self.shared.on_socket_end();
+        self.target.on_socket_end();
     }
 }
 
@@ -404,12 +390,12 @@ mod tests {
     #[tokio::test]
     async fn no_fault_can_be_injected_after_the_write_half_is_dropped() {
         let fixture = Fixture::new();
-        let shared = Arc::clone(&fixture.writer.shared);
+        let target = Arc::clone(&fixture.writer.target);
         assert!(fixture.inject(Fault::LoseNextAck));
         drop(fixture.writer);
         for fault in [Fault::Cut, Fault::LoseNextAck, Fault::Stall(SECOND)] {
             assert!(!fixture.faults.inject("c", fault));
-            assert!(!shared.inject(fault), "not even through a hand that held on to it");
+            assert!(!target.inject(fault), "not even through a hand that held on to it");
         }
     }
 }

@@ -10,8 +10,8 @@ use crate::auth::{AccessKeys, ReconnectionTokens};
 use crate::config::{Config, HubOverrides};
 use crate::edge::{Admission, Edge, HttpRoutes, Listeners, listen, serve};
 use crate::engine::{
-    ConnectRequest, ConnectedEvent, Engine, EngineOptions, EventError, EventHandlers, HandlerResponse,
-    UserEvent,
+    ConnectError, ConnectRequest, ConnectedEvent, Engine, EngineOptions, EventError, EventHandlers,
+    HandlerResponse, UserEvent,
 };
 use crate::store::MemoryStore;
 
@@ -189,7 +189,7 @@ async fn handler_refusals_and_failures_map_to_http_statuses() {
         assert!(head.contains("content-type: text/plain"), "{head}");
         let is_failure = matches!(refused, ConnectError::Failed | ConnectError::FailedWithStatus(_));
         let expected_text =
-            if is_failure { "the application could not be asked" } else { "the application " };
+            if is_failure { "the application's connect handler failed" } else { "the application " };
         assert!(body.starts_with(expected_text), "{body}");
         assert_eq!(head.contains("www-authenticate: bearer"), expected == "401");
     }

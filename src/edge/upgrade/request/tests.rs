@@ -2,7 +2,7 @@ use axum::http::Request;
 use futures_util::FutureExt;
 
 use super::*;
-use crate::auth::{AccessKeys, ClientGrant};
+use crate::auth::{AccessKeys, ClientGrant, TokenError};
 use crate::config::{HubOverrides, Secret};
 
 const KEY: &str = "0123456789abcdef0123456789abcdef";
@@ -83,8 +83,8 @@ impl TestRequest {
         (selection.subprotocol, selection.offered_name)
     }
 
-    fn is_malformed_recovery(&self) -> bool {
-        matches!(self.validate().map(|handshake| handshake.kind), Ok(UpgradeKind::MalformedRecovery))
+    fn is_malformed_resume(&self) -> bool {
+        matches!(self.validate().map(|handshake| handshake.kind), Ok(UpgradeKind::MalformedResume))
     }
 }
 
@@ -237,11 +237,11 @@ fn the_first_known_subprotocol_is_selected_in_the_clients_spelling() {
 }
 
 #[test]
-fn a_recovery_ignores_the_access_token() {
+fn a_resume_ignores_the_access_token() {
     let query = "awps_connection_id=c%201&awps_reconnection_token=secret";
     for extra_query in ["", "&access_token=x", "&webpubsub_mode=nonsense"] {
         let handshake = request_for(Some("Chat"), &format!("{query}{extra_query}")).validate().unwrap();
-        let UpgradeKind::Recovery(params) = handshake.kind else { panic!("no recovery") };
+        let UpgradeKind::Resume(params) = handshake.kind else { panic!("no recovery") };
         assert_eq!(params.hub.as_str(), "chat");
         assert_eq!(params.connection_id.as_str(), "c 1");
         assert_eq!(params.reconnection_token, "secret");
@@ -250,7 +250,7 @@ fn a_recovery_ignores_the_access_token() {
 }
 
 #[test]
-fn a_reconnection_token_alone_is_not_a_recovery() {
+fn a_reconnection_token_alone_is_not_a_resume() {
     for query in ["awps_reconnection_token=t", "awps_connection_id=&awps_reconnection_token=t"] {
         assert_eq!(request_for(Some("chat"), query).refusal(), Some(Refusal::NoToken));
         assert_eq!(request_with_token(Some("chat"), &format!("&{query}")).refusal(), None);
@@ -259,16 +259,14 @@ fn a_reconnection_token_alone_is_not_a_recovery() {
 
 /// An HTTP status would be taken for a failure that passes, and the client would go on trying.
 #[test]
-fn a_malformed_recovery_is_still_upgraded() {
+fn a_malformed_resume_is_still_upgraded() {
     let with_token = "awps_connection_id=c&awps_reconnection_token=t";
-    assert!(request_for(Some("chat"), "awps_connection_id=c").is_malformed_recovery());
-    assert!(
-        request_for(Some("chat"), "awps_connection_id=c&awps_reconnection_token=").is_malformed_recovery()
-    );
-    assert!(request_for(Some("no-hub"), with_token).is_malformed_recovery());
+    assert!(request_for(Some("chat"), "awps_connection_id=c").is_malformed_resume());
+    assert!(request_for(Some("chat"), "awps_connection_id=c&awps_reconnection_token=").is_malformed_resume());
+    assert!(request_for(Some("no-hub"), with_token).is_malformed_resume());
     for offer in ["json.webpubsub.azure.v1", "graphql-ws"] {
         let request = request_for(Some("chat"), with_token).header("sec-websocket-protocol", offer);
-        assert!(request.is_malformed_recovery(), "{offer}");
+        assert!(request.is_malformed_resume(), "{offer}");
     }
     let strict =
         request_for(Some("chat"), with_token).header("sec-websocket-protocol", "Json.webpubsub.azure.v1");
@@ -291,11 +289,11 @@ fn raw_frames_are_events_unless_the_query_names_a_group() {
 }
 
 #[test]
-fn a_recovery_selects_the_reliable_subprotocol_at_any_position() {
+fn a_resume_selects_the_reliable_subprotocol_at_any_position() {
     let request = request_for(Some("chat"), "awps_connection_id=c&awps_reconnection_token=t")
         .header("sec-websocket-protocol", "json.webpubsub.azure.v1, json.reliable.webpubsub.azure.v1");
     assert_eq!(request.selection().0, Subprotocol::JsonReliable);
-    assert!(!request.is_malformed_recovery());
+    assert!(!request.is_malformed_resume());
 }
 
 #[test]

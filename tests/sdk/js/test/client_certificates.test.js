@@ -86,7 +86,7 @@ test("a changed CA file is loaded without a restart, and an invalid one is ignor
   assert.deepEqual(await told(gateway, bob), only(bob));
   await assert.rejects(told(gateway, ann), REFUSED);
   writeFileSync(old.file, authority.cert);
-  await logged(gateway, "the new tls_client_ca is used");
+  await logged(gateway, "tls_client_ca reloaded");
   assert.deepEqual(await told(gateway, ann), only(ann));
   await assert.rejects(told(gateway, bob), REFUSED);
   await assert.rejects(told(gateway), REFUSED);

@@ -1,0 +1,182 @@
+//! Accepts TCP connections, subject to admission control, and serves HTTP on each of them.
+
+mod connection;
+mod timeouts;
+mod watched_body;
+
+use std::fmt::Display;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::Router;
+use socket2::{Domain, Protocol, Socket, Type};
+use tokio::net::TcpListener;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use super::admission::{Admission, Capacity, Pool, Rejection};
+use super::tls::Acceptor;
+use crate::config::Config;
+use crate::engine::client_network;
+use crate::telemetry::LogThrottle;
+use connection::Connection;
+pub(super) use timeouts::TimeoutStream;
+pub(super) use watched_body::watch_body;
+
+/// The number of connections that the kernel queues for [`Listener::run`].
+const LISTEN_BACKLOG: i32 = 4096;
+/// The delay before accepting again when the process or the machine has run out of a resource.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The number of connections to accept before yielding, so that the runtime polls for I/O. A connection is
+/// evictable until its request has been read, so a loop that ran far ahead would evict clients whose
+/// requests have already arrived.
+const ACCEPT_BATCH: usize = 8;
+
+/// Binds a listener with a backlog large enough for a burst of reconnecting clients.
+///
+/// # Errors
+/// Fails if the socket can't be created, bound to `address` or set to listen.
+pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
+    // Allow binding the port again right after a restart.
+    socket.set_reuse_address(true)?;
+    socket.set_nonblocking(true)?;
+    socket.bind(&address.into())?;
+    socket.listen(LISTEN_BACKLOG)?;
+    TcpListener::from_std(socket.into())
+}
+
+/// The audience of a listener.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ListenerKind {
+    /// Clients and applications. Anybody may connect.
+    Public,
+    /// Health checks, metrics and the admin API. The limit per address does not apply.
+    Admin,
+}
+
+/// The settings and state that all connections of one TCP listener share.
+pub(super) struct Listener {
+    pub kind: ListenerKind,
+    /// The TLS acceptor, if this listener serves HTTPS.
+    pub tls: Option<Acceptor>,
+    pub config: Arc<Config>,
+    pub router: Router,
+    pub admission: Arc<Admission>,
+    pub pool: Arc<Pool>,
+    /// Tracks the tasks of the connections.
+    pub tasks: TaskTracker,
+    /// Stops the accept loop, and closes each connection after its current request.
+    pub shutdown_token: CancellationToken,
+}
+
+impl Listener {
+    /// Creates a plain HTTP listener whose pool has the limits of `config`.
+    pub fn new(kind: ListenerKind, config: &Arc<Config>, admission: &Arc<Admission>, router: Router) -> Self {
+        Self {
+            kind,
+            tls: None,
+            config: Arc::clone(config),
+            router,
+            admission: Arc::clone(admission),
+            pool: Pool::new(config.handshakes_pending_max, config.http_connections_max),
+            tasks: TaskTracker::new(),
+            shutdown_token: CancellationToken::new(),
+        }
+    }
+
+    /// Accepts connections on `tcp` until `shutdown_token` is cancelled.
+    ///
+    /// At the pool's limit, each new connection evicts one that is waiting for its client. If there is none,
+    /// new connections wait in order and are not refused.
+    pub async fn run(self, tcp: TcpListener) {
+        let listener = Arc::new(self);
+        listener.admission.register_pool(&listener.pool);
+        listener.shutdown_token.run_until_cancelled(listener.accept_loop(tcp)).await;
+    }
+
+    async fn accept_loop(self: &Arc<Self>, tcp: TcpListener) {
+        let throttle = LogThrottle::new("accepting connections failed", "");
+        let log_failure = |error: &dyn Display| {
+            if throttle.should_log(Instant::now()) {
+                tracing::warn!(%error, "can't accept connections; retrying");
+            }
+        };
+        loop {
+            for _ in 0..ACCEPT_BATCH {
+                match tcp.accept().await {
+                    Ok((stream, peer)) => {
+                        tracing::debug!(%peer, "connection accepted");
+                        match self.admit(peer, &log_failure).await {
+                            Ok(connection) => connection.start(stream),
+                            Err(reason) => self.admission.report_rejection(reason, peer),
+                        }
+                    }
+                    Err(error) if is_connection_error(&error) => tracing::debug!(%error, "connection lost"),
+                    Err(error) => {
+                        log_failure(&error);
+                        self.admission.free_capacity();
+                        sleep(ACCEPT_RETRY_DELAY).await;
+                    }
+                }
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Admits an accepted connection, waiting for capacity if necessary.
+    async fn admit(
+        self: &Arc<Self>,
+        peer: SocketAddr,
+        log_failure: &impl Fn(&dyn Display),
+    ) -> Result<Connection, Rejection> {
+        let permit = self.admission.acquire(peer.ip(), self.is_public()).ok_or(Rejection::AddressLimit)?;
+        let capacity = loop {
+            match self.admission.capacity() {
+                Capacity::Exhausted => {
+                    log_failure(&"nearly all descriptors are in use");
+                    self.admission.free_capacity();
+                    // Evicted connections close within microseconds. A fixed pause would let a flood fill the
+                    // backlog.
+                    let _ = timeout(ACCEPT_RETRY_DELAY, self.admission.wait_for_connection_end()).await;
+                }
+                Capacity::ResumesOnly if self.admission.free_capacity() => break Capacity::Available,
+                capacity => break capacity,
+            }
+        };
+        let capacity = if self.is_public() { capacity } else { Capacity::Available };
+        let pool_handle = self.pool.insert(client_network(peer.ip())).await;
+        Ok(Connection { listener: Arc::clone(self), peer, permit, pool_handle, capacity })
+    }
+
+    fn is_public(&self) -> bool {
+        self.kind == ListenerKind::Public
+    }
+}
+
+/// Returns true if an accept error affects only that one connection. Other errors, above all running out of
+/// descriptors, are treated as temporary: the loop waits while existing connections continue.
+fn is_connection_error(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset | io::ErrorKind::Interrupted
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn running_out_of_descriptors_is_not_a_connection_error() {
+        const ENFILE: i32 = 23;
+        const EMFILE: i32 = 24;
+        for code in [ENFILE, EMFILE] {
+            assert!(!is_connection_error(&io::Error::from_raw_os_error(code)));
+        }
+        assert!(is_connection_error(&io::ErrorKind::ConnectionAborted.into()));
+    }
+}

@@ -1,0 +1,109 @@
+//! Middleware that limits the number and the duration of concurrent HTTP requests.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicIsize, Ordering};
+use std::time::{Duration, Instant};
+
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::http::StatusCode;
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::Response;
+
+use crate::edge::listener::watch_body;
+use crate::telemetry::{Counters, LabelValue as _, LogThrottle, RequestAbort};
+
+/// Adds a concurrency limit and a timeout to `router`. A request that exceeds either gets 503. `label`
+/// identifies this limit in metrics and logs.
+///
+/// Body sizes are limited by the handlers, which can report the error in their API's own format.
+pub fn with_limits(
+    router: Router,
+    requests_max: usize,
+    timeout: Duration,
+    label: RequestAbort,
+    counters: &Arc<Counters>,
+) -> Router {
+    let limiter = Limiter {
+        requests_max,
+        timeout,
+        label,
+        in_flight: Arc::default(),
+        counters: Arc::clone(counters),
+        overload_throttle: LogThrottle::new("rejecting HTTP requests at a concurrency limit", label.as_str()),
+        timeout_throttle: LogThrottle::new("HTTP requests are timing out", label.as_str()),
+    };
+    router.layer(from_fn_with_state(Arc::new(limiter), enforce_limits))
+}
+
+/// The limits and the state of one group of routes.
+struct Limiter {
+    requests_max: usize,
+    timeout: Duration,
+    label: RequestAbort,
+    /// The number of requests that count against `requests_max`.
+    in_flight: Arc<AtomicIsize>,
+    counters: Arc<Counters>,
+    overload_throttle: LogThrottle,
+    timeout_throttle: LogThrottle,
+}
+
+async fn enforce_limits(
+    State(limiter): State<Arc<Limiter>>,
+    mut request: Request,
+    next: Next,
+) -> Result<Response, StatusCode> {
+    let in_flight = Arc::clone(&limiter.in_flight);
+    let (_in_flight_guard, previous) = CounterGuard::add(Arc::clone(&in_flight), 1);
+    if usize::try_from(previous).is_ok_and(|previous| previous >= limiter.requests_max) {
+        return Err(limiter.reject_overloaded());
+    }
+    // The API reads a body only after it has checked the token. While a request waits for its body, it does
+    // not count here: the listener's pool limits it, and can evict it.
+    if matches!(limiter.label, RequestAbort::Api) {
+        request = request.map(|body| watch_body(body, move || CounterGuard::add(in_flight, -1).0));
+    }
+    tokio::time::timeout(limiter.timeout, next.run(request)).await.map_err(|_| limiter.reject_timed_out())
+}
+
+impl Limiter {
+    fn reject_overloaded(&self) -> StatusCode {
+        self.counters.http_requests_aborted.inc(self.label);
+        let reason = self.label.as_str();
+        tracing::debug!(reason, status = 503, "HTTP request rejected");
+        if self.overload_throttle.should_log(Instant::now()) {
+            tracing::warn!(reason, "rejecting HTTP requests: too many are in progress");
+        }
+        StatusCode::SERVICE_UNAVAILABLE
+    }
+
+    fn reject_timed_out(&self) -> StatusCode {
+        self.counters.http_requests_aborted.inc(RequestAbort::TimedOut);
+        let limit = self.label.as_str();
+        tracing::debug!(limit, status = 503, "HTTP request timed out");
+        if self.timeout_throttle.should_log(Instant::now()) {
+            tracing::warn!(
+                limit,
+                "HTTP requests are timing out: their bodies or their handlers are too slow"
+            );
+        }
+        StatusCode::SERVICE_UNAVAILABLE
+    }
+}
+
+/// A change of a counter that is undone when this is dropped.
+struct CounterGuard(Arc<AtomicIsize>, isize);
+
+impl CounterGuard {
+    /// Adds `amount` to `counter`. Returns the guard and the previous value.
+    fn add(counter: Arc<AtomicIsize>, amount: isize) -> (Self, isize) {
+        let previous = counter.fetch_add(amount, Ordering::Relaxed);
+        (Self(counter, amount), previous)
+    }
+}
+
+impl Drop for CounterGuard {
+    fn drop(&mut self) {
+        self.0.fetch_sub(self.1, Ordering::Relaxed);
+    }
+}
