@@ -22,6 +22,25 @@ const EVICTION_TIMEOUT: Duration = Duration::from_secs(1);
 const EVICTION_REASON: &str = "The gateway has too many open hubs.";
 
 impl Engine {
+    /// Returns a hub for a request of `principal`. If the hub is not open, waits for the principal's turn,
+    /// frees capacity, and then creates or starts the hub and charges it to the principal.
+    ///
+    /// `reserve_descriptors` is called first with the number of descriptors that opening the hub will take,
+    /// which is 0 if it is open.
+    ///
+    /// # Errors
+    /// Fails if `reserve_descriptors` does, or with [`HubUnavailable`] if the hub can't be opened.
+    pub async fn open_hub_for<E: From<HubUnavailable>>(
+        &self,
+        name: &HubName,
+        principal: Principal,
+        reserve_descriptors: impl FnOnce(usize) -> Result<(), E>,
+    ) -> Result<HubHandle, E> {
+        let _start_permit = self.acquire_start_permit(name, principal).await?;
+        reserve_descriptors(self.ensure_hub_capacity(name, principal).await?)?;
+        Ok(self.get_or_create_hub_for(name, principal).await?)
+    }
+
     /// Waits until `principal` may start another hub. Returns `None` if the hub is open already. Hold the
     /// permit until [`Engine::get_or_create_hub_for`] has returned.
     ///
