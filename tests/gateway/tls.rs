@@ -82,7 +82,7 @@ async fn a_new_certificate_is_shown_when_its_files_change_and_sockets_stay() {
     let mut early = fixture.reliable("early").await;
     // What can't be used changes nothing; time enough for several looks.
     std::fs::write(fixture.directory.path().join("key.pem"), "no key").unwrap();
-    tokio::time::sleep(std::time::Duration::from_secs(7)).await;
+    tokio::time::sleep(std::time::Duration::from_secs(5)).await;
     TlsClient::new(&fixture.pair.certificate).connect(address).await.unwrap();
     let new = CertificatePair::new();
     new.write(fixture.directory.path());
