@@ -46,7 +46,7 @@ impl Engine {
     ///
     /// # Errors
     /// [`HubUnavailable::Starting`] if too many clients of the principal are waiting.
-    pub async fn acquire_start_permit(
+    async fn acquire_start_permit(
         &self,
         name: &HubName,
         principal: Principal,
@@ -76,7 +76,7 @@ impl Engine {
     /// # Errors
     /// [`HubUnavailable::TooMany`] if the remaining capacity is reserved for smaller principals, or no hub
     /// can be closed.
-    pub async fn ensure_hub_capacity(
+    async fn ensure_hub_capacity(
         &self,
         name: &HubName,
         principal: Principal,

@@ -35,12 +35,12 @@ impl Engine {
         self.find_hub(name, LookupMode::CreateOrStart).await?.ok_or(HubUnavailable::Starting)
     }
 
-    /// Like [`Engine::get_or_create_hub`], and charges the hub to `principal`. Call [`Engine::ensure_hub_capacity`]
+    /// Like [`Engine::get_or_create_hub`], and charges the hub to `principal`. Call `ensure_hub_capacity`
     /// just before.
     ///
     /// # Errors
     /// See [`Engine::get_or_create_hub`].
-    pub async fn get_or_create_hub_for(
+    pub(super) async fn get_or_create_hub_for(
         &self,
         name: &HubName,
         principal: Principal,
