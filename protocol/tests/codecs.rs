@@ -1,5 +1,5 @@
-//! Properties of the codecs: what is encoded comes back, order and unknown properties make no difference, and no
-//! bytes of a peer do harm.
+//! Property tests of the codecs: messages round-trip, field order and unknown fields don't matter, and
+//! arbitrary input is handled safely.
 
 #![allow(clippy::unwrap_used, reason = "test code outside the test functions themselves")]
 
@@ -15,7 +15,7 @@ use proptest::option;
 use proptest::prelude::*;
 use proptest::sample::{Index, select};
 
-/// The encodings in which every message can be said.
+/// The encodings that can represent every message.
 const ENVELOPE_ENCODINGS: [Encoding; 2] = [Encoding::Json, Encoding::Protobuf];
 const ENCODINGS: [Encoding; 3] = [Encoding::Json, Encoding::Protobuf, Encoding::Raw];
 
@@ -127,7 +127,7 @@ fn kind(encoding: Encoding) -> FrameKind {
     }
 }
 
-/// Users do not travel in protobuf.
+/// Removes the sender's user id for protobuf, which doesn't transmit it.
 fn without_user(encoding: Encoding, mut message: Message) -> Message {
     if let (Encoding::Protobuf, Sender::Group { user_id, .. }) = (encoding, &mut message.sender) {
         *user_id = None;
@@ -135,7 +135,7 @@ fn without_user(encoding: Encoding, mut message: Message) -> Message {
     message
 }
 
-/// The payload of one message, which may be in several frames.
+/// Reassembles the payload of one message from its frames.
 fn frame_payload(mut sent: &[u8]) -> Bytes {
     let mut message = BytesMut::new();
     loop {
@@ -160,7 +160,7 @@ fn properties_of(object: &str) -> Vec<(String, String)> {
     properties.into_iter().map(|(name, value)| (name, value.get().to_owned())).collect()
 }
 
-/// An order of names that is another one for each seed.
+/// Returns a sort key that orders names differently for each seed.
 fn shuffle_key(name: &str, seed: u64) -> u64 {
     name.bytes()
         .fold(seed, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3).rotate_left(23))
@@ -263,14 +263,14 @@ fn metadata() -> impl Strategy<Value = Metadata> {
     vec(("[!#$%&'*+.^_`|~0-9A-Za-z-]{1,20}", "[\\x00-\\x7f]{0,20}"), 0..4).prop_map(|entries| {
         let mut metadata = MetadataBuilder::default();
         for (key, value) in entries {
-            // A key that happens to come twice stands once.
+            // Duplicate keys are ignored.
             let _ = metadata.insert(&key, &value);
         }
         metadata.build()
     })
 }
 
-/// JSON text other than `null`, with white space and spellings that a parser would not give back.
+/// Generates JSON text other than `null`, with whitespace and spellings that re-serializing would change.
 fn json() -> impl Strategy<Value = String> {
     let leaf = prop_oneof![
         select(vec![

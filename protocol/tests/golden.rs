@@ -1,6 +1,7 @@
 //! Golden vectors: bytes on the wire in both directions, and frames that must be refused with their close codes.
 //!
-//! The files in `golden/` explain their own form at the top. Blank lines and lines that begin with `#` say nothing.
+//! Each file in `golden/` describes its format at the top. Blank lines and lines that start with `#` are
+//! ignored.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "test code outside the test functions themselves")]
 
@@ -124,7 +125,7 @@ fn delivery(vectors: &str) {
     }
 }
 
-/// What becomes of a publish; raw clients publish to the group `raw-group`.
+/// Returns the message that a publish frame produces. Raw clients publish to the group `raw-group`.
 fn published_message(encoding_name: &str, frame: &Frame) -> Message {
     let request = match encoding(encoding_name) {
         Encoding::Raw => {
@@ -168,7 +169,8 @@ fn encode_frame(encoding: Encoding, message: &ServerMessage) -> Frame {
     Frame::read(&sent)
 }
 
-/// One WebSocket message. In the files: `text …` as it is, `text-bytes …` and `binary-bytes …` in hexadecimal.
+/// One WebSocket message. The files write it literally as `text …`, or in hexadecimal as `text-bytes …` or
+/// `binary-bytes …`.
 #[derive(PartialEq, Eq)]
 struct Frame {
     kind: FrameKind,
@@ -198,7 +200,7 @@ impl Frame {
         }
     }
 
-    /// Takes apart a whole frame from server to client: final, not masked, its length in the shortest form.
+    /// Parses a server-to-client frame, which must be final and unmasked, with the shortest length encoding.
     fn read(sent: &[u8]) -> Self {
         let kind = match sent[0] {
             0x81 => FrameKind::Text,
@@ -225,7 +227,7 @@ impl std::fmt::Debug for Frame {
     }
 }
 
-/// The vectors of a file, each with where it stands.
+/// Returns the non-blank, non-comment lines of a file, each with its location.
 fn lines(vectors: &str) -> impl Iterator<Item = (String, &str)> {
     vectors
         .split('\n')
@@ -234,7 +236,7 @@ fn lines(vectors: &str) -> impl Iterator<Item = (String, &str)> {
         .map(|(index, line)| (format!("line {}: {line}", index + 1), line))
 }
 
-/// A line `> …` with what stands below it.
+/// A `> …` line and the lines that follow it.
 struct Vector<'a> {
     line: String,
     received: &'a str,

@@ -182,7 +182,7 @@ fn every_key_can_be_set() {
                 ..HubOverrides::default()
             },
         )]),
-        // The keys of a cluster do not go with these; they have their own tests.
+        // The cluster keys conflict with these, and have their own tests.
         ..Config::default()
     };
     assert_eq!(config, expected);
@@ -414,7 +414,7 @@ fn with_tls_plain_http_is_served_only_if_listen_is_set() {
     let config = read(PAIR).unwrap();
     assert_eq!(config.http_address(), None);
     assert_eq!(config.https_address(), Some("127.0.0.1:8443".parse().unwrap()));
-    // An image that has another default does not ask for it either.
+    // Setting `default_listen`, as a container image does, doesn't enable plain HTTP either.
     let image = read(&format!("{PAIR}default_listen = \"0.0.0.0:7080\"")).unwrap();
     assert_eq!(image.http_address(), None);
     let image = read("default_listen = \"localhost:7081\"").unwrap();

@@ -1,4 +1,4 @@
-//! Seeded worlds of two to five gateways over one log of beats, and dialogues for the rest.
+//! Seeded simulations of two to five gateways that share a heartbeat log, and scripted tests.
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -14,9 +14,10 @@ const STEP_MS: u64 = 50;
 enum Fault {
     Killed,
     Frozen,
-    /// It runs, and its packets vanish.
+    /// The gateway runs, but its packets are dropped.
     Partitioned,
-    /// It runs, on a server that has lost the others: probes find nobody, in both directions.
+    /// The gateway runs, but its server is cut off from the others: probes find no responder in either
+    /// direction.
     InMinority,
 }
 
@@ -24,11 +25,11 @@ struct Node {
     liveness: Liveness,
     detector: HubFailureDetector,
     fault: Option<Fault>,
-    /// Its beat that is under way, and when that is next offered to the log.
+    /// The heartbeat in flight, and the time of the next attempt to append it.
     pending_heartbeat: Option<(u64, u64)>,
     read_position: usize,
     next_probe: u64,
-    /// Until then it has no connection to the store.
+    /// The time until which the gateway has no connection to the store.
     connects_at: u64,
     was_isolated: bool,
 }
@@ -40,15 +41,15 @@ struct World {
     now: u64,
     nodes: Vec<Node>,
     log: Vec<(BootId, u64)>,
-    /// Until then the log takes nothing.
+    /// The time until which the log accepts no appends.
     election_ends_at: u64,
     live: Vec<BootId>,
-    /// Who declared whom gone, and why.
+    /// Each declaration that a gateway is gone: the declaring gateway, the declared one, and the reason.
     declared: Vec<(usize, usize, Suspicion)>,
 }
 
 impl World {
-    /// Gateways that have been running for a while.
+    /// Creates a cluster whose gateways have been running for a while.
     fn new(seed: u64) -> Self {
         let mut world = Self { seed, ..Self::default() };
         for _ in 0..2 + world.random_below(4) {
@@ -86,7 +87,7 @@ impl World {
         victim
     }
 
-    /// The log stands still. Each gateway may be without a connection until shortly after that.
+    /// Stalls the log for `ms`. Each gateway may be disconnected until shortly after that.
     fn stall(&mut self, ms: u64) {
         self.election_ends_at = self.now + ms;
         for index in 0..self.nodes.len() {
@@ -221,8 +222,8 @@ fn the_last_gateway_declares_all_others_gone_and_stops_probing_them() {
     }
 }
 
-/// The looks at which boot 2 declares somebody gone, where `healthy_boots` beat `heartbeats_per_check` times
-/// before each look.
+/// Returns the checks at which boot 2 declares another boot gone. Each of `healthy_boots` writes
+/// `heartbeats_per_check` heartbeats before each check.
 fn declarations(
     healthy_boots: &[u128],
     heartbeats_per_check: u64,
@@ -254,9 +255,9 @@ fn an_owner_is_stuck_if_the_same_release_stays_pending_while_heartbeats_arrive()
     assert_eq!(
         declarations(&all_boots, 9, |_| Some(Offset(7))),
         stuck,
-        "an election in the hub's log counts as one beat"
+        "an election in the hub's log counts as one heartbeat"
     );
-    assert_eq!(declarations(&all_boots, 0, |_| Some(Offset(7))), [], "no beats come back");
+    assert_eq!(declarations(&all_boots, 0, |_| Some(Offset(7))), [], "no heartbeats are read back");
     assert_eq!(
         declarations(&all_boots, 1, |round| Some(Offset(round / STUCK_HEARTBEATS))),
         [],

@@ -63,7 +63,7 @@ fn selected(filter: &str) -> String {
     connections().iter().filter(|(_, connection)| filter.selects(connection)).map(|(name, _)| *name).collect()
 }
 
-/// Filters, and which of the connections each selects.
+/// Filters, each with the connections that it selects.
 const SELECTION_CASES: &[(&str, &str)] = &[
     ("userId eq 'ann'", "A"),
     ("USERID eq 'ann'", "A"),
@@ -146,7 +146,7 @@ fn each_filter_selects_these_connections() {
     }
 }
 
-/// Texts that are no filters, where, and what is wrong.
+/// Invalid filters, each with the position and message of its error.
 const INVALID_FILTERS: &[(&str, usize, &str)] = &[
     ("", 0, "an expression is expected"),
     (" ", 1, "an expression is expected"),
@@ -246,7 +246,7 @@ fn debug_output_hides_the_filter_text() {
     assert_eq!(filter, Filter::parse(filter.as_str()).unwrap());
 }
 
-/// Filters over few values, so that many of them select something.
+/// Generates filters over a small set of values, so that many of them select a connection.
 fn any_filter() -> impl Strategy<Value = String> {
     let text = prop_oneof![
         Just("'ann'"),
@@ -279,7 +279,7 @@ fn any_filter() -> impl Strategy<Value = String> {
     })
 }
 
-/// Whether the plain and the compiled form agree on a filter, for all connections.
+/// Checks that the interpreter and the compiled filter agree for all connections.
 fn check_matches_interpreter(text: &str) -> Result<(), TestCaseError> {
     let Ok(plain) = parse::parse(text) else { return Ok(()) };
     let filter = Filter::parse(text).unwrap();
@@ -296,7 +296,7 @@ fn many_comparisons_of_one_value_compile_to_a_single_search() {
         let operands: Vec<_> = (0..400).map(|n| operand.replace('#', &format!("u{n}"))).collect();
         operands.join(operator)
     };
-    // Texts that are looked for among literals, with how many, and groups that are looked up.
+    // Returns the size of each set of literals, and the number of groups that are looked up.
     let lookup_counts = |text: &str| {
         let program = Filter::parse(text).unwrap().program;
         let values: Vec<_> =

@@ -1,4 +1,4 @@
-//! Lists over many sessions, on a paused clock. `tests/operations` has the API of a real process.
+//! Listings of many sessions, on a paused clock. `tests/operations` tests the API of a real process.
 
 use std::net::SocketAddr;
 use std::time::Duration;

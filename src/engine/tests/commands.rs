@@ -1,4 +1,4 @@
-//! Commands of the application that cost much time or memory.
+//! Application commands that are expensive in time or memory.
 
 use oncewire_protocol::filter::Filter;
 use oncewire_protocol::log::{Audience, Selection, Sent};
@@ -6,7 +6,7 @@ use oncewire_protocol::log::{Audience, Selection, Sent};
 use super::*;
 use crate::engine::handle::commands::{CHEAP_FILTER_COST_MAX, CHEAP_GROUPS_MAX};
 
-/// A send to everybody, with a filter that computes so many values.
+/// Returns a send to all connections, with a filter of cost `values`.
 fn filtered_send(values: usize) -> Action {
     let parts: Vec<_> = (0..values).map(|n| format!("not contains(connectionId, '{n}')")).collect();
     let filter = Filter::parse(&parts.join(" and ")).unwrap();
@@ -24,7 +24,8 @@ fn add_to_groups(groups: usize) -> Action {
     Action::Add { selection: Selection::unfiltered(Audience::All), groups }
 }
 
-/// Four callers ask for an action while the log stands still, and give up. Returns how many of them got into the log.
+/// Four callers submit `action` while appends are blocked, then cancel. Returns the number of commands that
+/// were appended.
 async fn count_appended_commands(action: Action) -> u64 {
     let world = TestEngine::new(1);
     let hub = world.hub().await;
@@ -35,7 +36,7 @@ async fn count_appended_commands(action: Action) -> u64 {
         tokio::time::timeout(Duration::from_secs(1), hub.execute(action.clone(), None)).await.unwrap_err();
     }
     drop(append_block);
-    assert_eq!(hub.execute(action, None).await, Ok(CommandOutcome::Executed), "the turn is free again");
+    assert_eq!(hub.execute(action, None).await, Ok(CommandOutcome::Executed), "commands are admitted again");
     tokio::time::sleep(Duration::from_secs(1)).await;
     applied().await - before - 1
 }

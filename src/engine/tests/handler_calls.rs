@@ -1,4 +1,4 @@
-//! Event handlers that the test answers for.
+//! The engine's calls to event handlers, with responses scripted by the test.
 
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -12,10 +12,10 @@ use super::*;
 use crate::engine::shard::handler_calls::NOTIFICATIONS_IN_FLIGHT_MAX;
 use crate::engine::{ConnectError, ConnectRequest, ConnectResponse, EventHandlers};
 
-/// Longer than anything here takes on a busy machine.
+/// Long enough for any step on a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Hands everything to the test.
+/// Event handlers that forward every call to the test.
 struct ScriptedHandlers {
     changes: watch::Sender<u64>,
     has_disconnected_handler: AtomicBool,
@@ -25,7 +25,7 @@ struct ScriptedHandlers {
 enum HandlerCall {
     Event(UserEvent, oneshot::Sender<Result<HandlerResponse, EventError>>),
     Connected(ConnectedEvent),
-    /// Answered by whether it is taken.
+    /// The response says whether the handler accepted the event.
     Disconnected(Disconnected, oneshot::Sender<bool>),
 }
 
@@ -66,7 +66,7 @@ impl EventHandlers for ScriptedHandlers {
         async {
             match result_rx.await {
                 Ok(is_notified) => is_notified,
-                // A test that lets go of it leaves it unanswered.
+                // If the test drops the sender, the call never completes.
                 Err(_) => std::future::pending().await,
             }
         }
@@ -74,7 +74,7 @@ impl EventHandlers for ScriptedHandlers {
     }
 }
 
-/// What the handlers of a hub are asked, one after the other.
+/// Receives the calls to a hub's handlers, in order.
 pub(super) struct FakeApplication {
     handlers: Arc<ScriptedHandlers>,
     calls: mpsc::UnboundedReceiver<HandlerCall>,
@@ -101,7 +101,7 @@ impl FakeApplication {
 
     async fn next_call(&mut self) -> HandlerCall {
         let next = tokio::time::timeout(TEST_TIMEOUT, self.calls.recv());
-        next.await.expect("nothing is asked").expect("handlers that live as long as this")
+        next.await.expect("nothing is asked").expect("no handler was called")
     }
 
     async fn next_user_event(&mut self) -> (UserEvent, oneshot::Sender<Result<HandlerResponse, EventError>>) {
@@ -143,7 +143,7 @@ async fn a_slow_handler_delays_only_later_requests_of_the_same_session() {
         application.engine(Arc::new(MemoryStore::default()), 1).get_or_create_hub(&hub_name()).await.unwrap();
     let slow = open(&hub, "slow", &["room"]).await;
     let HandlerCall::Connected(connected) = application.next_call().await else {
-        panic!("not told of a new session")
+        panic!("expected a connected event")
     };
     assert_eq!(
         (connected.subject.identity.connection_id.as_str(), connected.id.to_string().as_str()),
@@ -199,7 +199,8 @@ async fn a_config_change_enables_disconnected_events() {
     open(&hub, "between", &[]).await;
     application.handlers.has_disconnected_handler.store(true, Ordering::Relaxed);
     application.handlers.changes.send_modify(|change| *change += 1);
-    // Each turn looks for changes; that one was taken is seen by what is told of a session that ends later.
+    // The shard checks for handler changes on each turn. The event of a session that ends later shows that it
+    // has seen the change.
     let mut sessions = 0;
     let notification = loop {
         sessions += 1;
@@ -224,7 +225,7 @@ async fn shutdown_with_an_in_memory_log_sends_disconnected_events() {
         (notification.subject.identity.connection_id.as_str(), notification.reason.as_str()),
         ("s", "The gateway was stopped.")
     );
-    assert!(!closing.is_finished(), "the application is waited for");
+    assert!(!closing.is_finished(), "closing waits for the application");
     result_tx.send(true).unwrap();
     closing.await.unwrap().unwrap();
 }
@@ -243,7 +244,7 @@ async fn disconnected_events_in_flight_are_limited() {
         result_senders.push(application.next_disconnected().await.1);
     }
     while let Ok(call) = application.calls.try_recv() {
-        assert!(matches!(call, HandlerCall::Connected(_)), "one more is told");
+        assert!(matches!(call, HandlerCall::Connected(_)), "one more event is sent");
     }
     for result_tx in result_senders {
         result_tx.send(true).unwrap();
@@ -272,11 +273,11 @@ async fn failing_disconnected_events_do_not_block_others() {
         }
         attempts += 1;
     };
-    assert!(attempts <= NOTIFICATIONS_IN_FLIGHT_MAX, "its turn comes before theirs comes again");
+    assert!(attempts <= NOTIFICATIONS_IN_FLIGHT_MAX, "the new event is sent before the retries");
     result_tx.send(true).unwrap();
     assert_eq!(last.reason, "");
     let (retried, result_tx) = application.next_disconnected().await;
-    assert!(is_refused(&retried), "the others are told again");
+    assert!(is_refused(&retried), "the other events are retried");
     result_tx.send(true).unwrap();
 }
 

@@ -1,4 +1,4 @@
-//! Hubs that come into being, are closed when idle, started again, and removed.
+//! Creating hubs, closing idle ones, restarting them, and removing them.
 
 use oncewire_protocol::hub::CheckpointConfig;
 use oncewire_protocol::log::{Audience, IdempotencyKey, RequestDigest, RequestParts, Selection, Sent};
@@ -10,16 +10,16 @@ use super::*;
 use crate::engine::hubs::HUBS_PER_SWEEP_MAX;
 use crate::store::EmbeddedStore;
 
-/// Longer than anything here takes on a busy machine.
+/// Long enough for any step on a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
-/// Closed at the first look, and removed at the next one.
+/// Closes an idle hub at the first sweep and removes it at the next.
 const REMOVE_IMMEDIATELY: HubRetention =
     HubRetention { close_after: Duration::ZERO, remove_after: Duration::ZERO };
-/// Closed at the first look, and kept.
+/// Closes an idle hub at the first sweep and keeps its data.
 const CLOSE_IMMEDIATELY: HubRetention =
     HubRetention { close_after: Duration::ZERO, remove_after: Duration::from_secs(24 * 60 * 60) };
 
-/// A gateway that remembers no request, so that nothing keeps an empty hub but the bounds.
+/// Disables the idempotency window, so that only the retention times keep an empty hub.
 fn config() -> Config {
     Config { idempotency_window_seconds: 0, ..Config::default() }
 }
@@ -35,7 +35,7 @@ async fn engine(directory: &TempDir, boot: u128, config: Config, retention: HubR
     engine_with_store(Arc::new(store), boot, config, retention)
 }
 
-/// How many files below a directory this process has open, its lock aside.
+/// Counts the files in the `hubs` directory that this process has open.
 fn open_files(directory: &TempDir) -> usize {
     let hubs_dir = std::fs::canonicalize(directory.path()).unwrap().join("hubs");
     let open = std::fs::read_dir("/proc/self/fd").unwrap();
@@ -43,7 +43,7 @@ fn open_files(directory: &TempDir) -> usize {
     targets.filter(|target| target.starts_with(&hubs_dir)).count()
 }
 
-/// Looks at the hubs until so it is.
+/// Sweeps the hubs until `condition` holds.
 async fn sweep_until(engine: &Engine, condition: impl Fn() -> bool) {
     let sweeps = async {
         while !condition() {
@@ -51,10 +51,10 @@ async fn sweep_until(engine: &Engine, condition: impl Fn() -> bool) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, sweeps).await.expect("it never is");
+    tokio::time::timeout(TEST_TIMEOUT, sweeps).await.expect("the condition never became true");
 }
 
-/// Opens a session, publishes to itself, and closes it for good.
+/// Opens a session, publishes a message to it, and ends it.
 async fn run_one_session(engine: &Engine, id: &str) {
     let hub = engine.get_or_create_hub(&hub_name()).await.unwrap();
     let socket = open(&hub, id, &["room"]).await;
@@ -139,7 +139,7 @@ async fn a_new_hub_that_fails_to_start_is_not_registered() {
     assert!(engine.get_or_create_hub(&hub_name()).await.is_err());
     assert!(engine.try_get_hub(&hub_name()).unwrap().is_none());
     let other = HubName::new("other").unwrap();
-    engine.get_or_create_hub(&other).await.expect("the other took no place");
+    engine.get_or_create_hub(&other).await.expect("the other hub doesn't count towards the limit");
     std::fs::remove_file(directory.path().join("hubs/chat")).unwrap();
     assert_eq!(engine.get_or_create_hub(&hub_name()).await.err(), Some(HubUnavailable::TooMany(1)));
 }
@@ -158,7 +158,7 @@ async fn an_idle_hub_is_closed_and_reopens_with_its_state() {
         assert!(open_files(&directory) > 0);
         for n in 0..3 {
             sweep_until(&engine, || open_files(&directory) == 0).await;
-            // Nobody is there: that is known without it.
+            // The engine knows that the hub has no sessions without starting it.
             assert!(engine.try_get_hub(&hub_name()).unwrap().is_none());
             assert!(engine.hub_with_sessions(&hub_name()).await.unwrap().is_none());
             assert_eq!(engine.hub_counts().len(), 1, "it exists");
@@ -171,7 +171,7 @@ async fn an_idle_hub_is_closed_and_reopens_with_its_state() {
                 Ok(CommandOutcome::Duplicate)
             );
         }
-        assert_eq!(engine.hub_counts()[0].duplicate_requests, 3, "it counts on");
+        assert_eq!(engine.hub_counts()[0].duplicate_requests, 3, "the counter survives closing the hub");
         engine.close().await.unwrap();
         drop(engine);
         let engine = self::engine(&directory, 2, Config { hub_shards, ..config() }, CLOSE_IMMEDIATELY).await;
@@ -199,7 +199,7 @@ async fn a_hub_with_a_session_or_a_handle_stays_open() {
         submit(&socket, publish("hi", ack_id)).await;
         assert_eq!(ack(&receive(&socket, 2).await[1]), (ack_id, None));
     }
-    // Detached, it waits for its client.
+    // The detached session waits for its client.
     socket.close(SocketEnd::Lost).await;
     for _ in 0..10 {
         engine.sweep_hubs().await;
@@ -208,7 +208,7 @@ async fn a_hub_with_a_session_or_a_handle_stays_open() {
     hub.resume(ConnectionId::new("one"), Subprotocol::JsonReliable).await.unwrap();
 }
 
-/// Sockets that come all the time to a hub that is closed whenever it can be.
+/// Opens sockets continuously while the hub is closed at every opportunity.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_socket_that_opens_while_its_hub_is_being_closed_loses_nothing() {
     const SESSIONS: usize = 150;
@@ -264,12 +264,12 @@ async fn a_hub_that_has_long_been_empty_is_removed() {
     sweep_until(&engine, || !path.exists()).await;
     assert!(engine.hub_counts().is_empty());
     assert_eq!(execute(&engine, send_to_all(), None).await, Ok(CommandOutcome::Executed));
-    assert!(!path.exists(), "nor does a send bring it back");
+    assert!(!path.exists(), "a send doesn't recreate the hub");
     run_one_session(&engine, "one").await;
     assert_ne!(
         engine.get_or_create_hub(&hub_name()).await.unwrap().epoch(),
         epoch,
-        "tokens of before are refused"
+        "earlier tokens are refused"
     );
 }
 
@@ -342,7 +342,7 @@ async fn a_hub_over_the_limit_is_refused_and_existing_hubs_keep_working() {
         let socket = open(&engine.get_or_create_hub(&others[0]).await.unwrap(), "kept", &[]).await;
         assert_eq!(engine.get_or_create_hub(&others[1]).await.err(), Some(HubUnavailable::TooMany(2)));
         assert_eq!(engine.check_admission(&others[1]).await, Err(HubUnavailable::TooMany(2)));
-        assert!(engine.try_get_hub(&others[1]).unwrap().is_none(), "a recovery there is refused for certain");
+        assert!(engine.try_get_hub(&others[1]).unwrap().is_none(), "a recovery on this hub is definitely refused");
         for name in [&hub_name(), &others[0]] {
             engine.check_admission(name).await.unwrap();
             engine.get_or_create_hub(name).await.unwrap();
@@ -352,7 +352,7 @@ async fn a_hub_over_the_limit_is_refused_and_existing_hubs_keep_working() {
                 engine.sweep_hubs().await;
             }
         };
-        tokio::time::timeout(TEST_TIMEOUT, removed).await.expect("the empty one leaves its place");
+        tokio::time::timeout(TEST_TIMEOUT, removed).await.expect("the empty hub is removed");
         engine.get_or_create_hub(&others[1]).await.unwrap();
         submit(&socket, publish("hi", 1)).await;
         assert_eq!(ack(&receive(&socket, 1).await[0]), (1, None));
@@ -384,7 +384,7 @@ async fn a_closed_engine_starts_no_hub() {
     assert!(!directory.path().join("hubs/other").exists());
 }
 
-/// Copies the directory of an engine as a gateway does.
+/// Creates a backup of the store, as a gateway does.
 async fn back_up(store: &Arc<EmbeddedStore>, backup_dir: &std::path::Path) {
     let (store, backup_dir) = (Arc::clone(store), backup_dir.to_owned());
     let task =
@@ -403,17 +403,17 @@ async fn starting_from_a_backup_ends_sessions_and_keeps_hub_state() {
     let socket = open(&hub, "one", &["room"]).await;
     let closed_socket = open(&hub, "gone", &[]).await;
     closed_socket.close(SocketEnd::ClosedNormally).await;
-    // Nobody takes it in the original: it is to be told in both.
+    // The event is never accepted in the original, so it is pending in both the original and the backup.
     let (_, _result_tx) = application.next_disconnected().await;
     assert_eq!(execute(&engine, send_to_all(), idempotency_key("once")).await, Ok(CommandOutcome::Executed));
     let backup_dir = TempDir::new().unwrap();
     back_up(&original, backup_dir.path()).await;
 
     submit(&socket, publish("after it", 1)).await;
-    assert_eq!(receive(&socket, 3).await.len(), 3, "the original goes on");
+    assert_eq!(receive(&socket, 3).await.len(), 3, "the original keeps running");
     drop(original);
 
-    // A start that is interrupted between the end of the sessions and the new epoch is begun again.
+    // A start that is interrupted after ending the sessions, but before the new epoch, is repeated.
     let interrupted = store(backup_dir.path()).await;
     let log = interrupted.open(&hub_name()).await.unwrap();
     assert!(log.is_backup());
@@ -439,7 +439,7 @@ async fn starting_from_a_backup_ends_sessions_and_keeps_hub_state() {
             execute(&engine, send_to_all(), idempotency_key("once")).await,
             Ok(CommandOutcome::Duplicate)
         );
-        // Not answered, so that the next boot tells them as well.
+        // The events get no response, so the next boot sends them again.
         let notifications =
             [application.next_disconnected().await.0, application.next_disconnected().await.0];
         let mut ended: Vec<_> = notifications
@@ -475,7 +475,7 @@ async fn an_interrupted_start_from_a_backup_finishes_the_remaining_hubs() {
     drop((log, partly_started));
     let engine = self::engine(&backup_dir, 8, config(), CLOSE_IMMEDIATELY).await;
     engine.start_stored_hubs().await.unwrap();
-    assert_eq!(engine.get_or_create_hub(&other).await.unwrap().epoch(), epoch, "it began its epoch before");
+    assert_eq!(engine.get_or_create_hub(&other).await.unwrap().epoch(), epoch, "the hub already has its new epoch");
     for name in [&hub_name(), &other] {
         let resumed = engine.get_or_create_hub(name).await.unwrap();
         let resumed = resumed.resume(ConnectionId::new("one"), Subprotocol::JsonReliable).await;

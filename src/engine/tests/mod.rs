@@ -1,4 +1,4 @@
-//! The engine over logs that are slow and that fail, without sockets.
+//! Tests of the engine with slow and failing logs, without network sockets.
 
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -27,7 +27,7 @@ mod hubs;
 mod restart;
 mod stored_hubs;
 
-/// A store whose appends wait for permits and fail as told.
+/// A store whose appends wait for permits and fail on demand.
 struct TestStore {
     inner: MemoryStore,
     control: Arc<FaultControl>,
@@ -35,11 +35,11 @@ struct TestStore {
 
 struct FaultControl {
     permits: Semaphore,
-    /// Faults of the next appends that hold a publish.
+    /// Failures to inject into the next appends that contain a publish.
     faults: Mutex<Vec<FailureCertainty>>,
-    /// Whether tails fail from now on.
+    /// Whether reading the log's tail fails.
     is_unreadable: AtomicBool,
-    /// Whether faults are such that the store can't go on.
+    /// Whether injected failures are fatal for the store.
     is_fatal: AtomicBool,
 }
 
@@ -182,7 +182,7 @@ async fn submit(socket: &AttachedSocket, message: Upstream) {
     socket.submit(vec![Request { message, bytes: 100 }]).await;
 }
 
-/// The next frames that the socket's writer would write.
+/// Returns the next messages that the socket's writer would write.
 async fn transmit(socket: &AttachedSocket) -> Vec<ServerMessage> {
     let attachment = socket.attachment();
     let (mut out, mut sent) = (BytesMut::new(), Vec::new());
@@ -211,7 +211,7 @@ async fn transmit(socket: &AttachedSocket) -> Vec<ServerMessage> {
     frames.collect()
 }
 
-/// Opens a session and takes its first message.
+/// Opens a session and consumes its `connected` message.
 async fn open(hub: &HubHandle, id: &str, groups: &[&str]) -> AttachedSocket {
     let socket = hub.open(session(id, groups)).await.unwrap();
     let first = transmit(&socket).await;
@@ -241,7 +241,7 @@ fn ack(received: &ServerMessage) -> (u64, Option<ErrorName>) {
     }
 }
 
-/// Frames until this many have come.
+/// Receives at least `count` messages.
 async fn receive(socket: &AttachedSocket, count: usize) -> Vec<ServerMessage> {
     let mut received = Vec::new();
     while received.len() < count {
@@ -332,7 +332,7 @@ async fn an_append_in_doubt_is_resolved_without_a_duplicate() {
     fixture.fail_next_publish(FailureCertainty::Indefinite);
     submit(&publisher, publish("hi", 1)).await;
     assert_eq!(ack(&transmit(&publisher).await[0]), (1, None));
-    // Long enough for a retry that should not be there.
+    // Wait long enough for an unwanted retry to show up.
     tokio::time::sleep(Duration::from_millis(300)).await;
     submit(&publisher, publish("end", 2)).await;
     let received = receive(&subscriber, 2).await;
@@ -417,13 +417,13 @@ async fn the_log_is_trimmed_up_to_the_offset_all_shards_have_applied() {
         acks += transmit(&publisher).await.len();
     }
     let log = fixture.engine.0.store.open(&hub_name()).await.unwrap();
-    // The other shard follows in its own time.
+    // The other shard catches up asynchronously.
     let trimmed = async {
         while log.bounds().await.unwrap().first.0 < 3000 {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), trimmed).await.expect("the log keeps what nobody needs");
+    tokio::time::timeout(Duration::from_secs(60), trimmed).await.expect("the log was not trimmed");
 }
 
 #[tokio::test]
@@ -434,10 +434,10 @@ async fn an_unreadable_log_stops_the_shard_and_is_fatal() {
     fixture.control.is_unreadable.store(true, Ordering::Relaxed);
     submit(&publisher, publish("hi", 1)).await;
     let opening = hub.open(session("late", &[]));
-    let opened = tokio::time::timeout(Duration::from_secs(60), opening).await.expect("the shard goes on");
+    let opened = tokio::time::timeout(Duration::from_secs(60), opening).await.expect("the shard is still running");
     assert_eq!(opened.err(), Some(OpenError::Unavailable));
     let failed = tokio::time::timeout(Duration::from_secs(60), fixture.engine.wait_for_fatal_error());
-    failed.await.expect("the process goes on without these sessions");
+    failed.await.expect("the engine reported no fatal error");
 }
 
 #[tokio::test]
@@ -453,7 +453,8 @@ async fn hubs_are_created_on_first_use_and_are_independent() {
     assert_eq!(elsewhere.err(), Some(OpenError::Refused));
 }
 
-/// A caller may be gone (its handshake timed out, its connection broke) after it was answered and before it looked.
+/// A caller may be cancelled (by a handshake timeout or a broken connection) after the reply was sent but
+/// before reading it.
 #[tokio::test]
 async fn a_socket_is_reported_lost_if_its_open_is_cancelled_after_the_reply() {
     let fixture = TestEngine::new(1);
@@ -470,7 +471,7 @@ async fn a_socket_is_reported_lost_if_its_open_is_cancelled_after_the_reply() {
     assert_eq!(
         grant().await,
         Ok(CommandOutcome::Executed),
-        "the session is there, and nobody has taken its socket"
+        "the session exists, and its socket is unclaimed"
     );
     drop(opening);
     let session_ended = async {
@@ -480,11 +481,11 @@ async fn a_socket_is_reported_lost_if_its_open_is_cancelled_after_the_reply() {
     };
     tokio::time::timeout(Duration::from_secs(60), session_ended)
         .await
-        .expect("the session stays attached to nobody");
+        .expect("the session was never detached");
     assert_eq!(grant().await, Err(CommandError::UnknownConnection));
 }
 
-/// On one thread the shard's task does not run while this one does: its inbox fills up.
+/// The runtime has one thread, so the shard's task can't run while the test does, and its inbox fills up.
 #[tokio::test]
 async fn a_full_inbox_makes_senders_wait_and_loses_nothing() {
     let fixture = TestEngine::new(1);
@@ -494,14 +495,14 @@ async fn a_full_inbox_makes_senders_wait_and_loses_nothing() {
     let accepted = (1..=INBOX_INPUTS_MAX).take_while(|n| publish_one(*n).now_or_never().is_some()).count();
     assert_eq!(accepted, INBOX_INPUTS_MAX);
     let mut late = Box::pin(publish_one(INBOX_INPUTS_MAX + 1));
-    assert!(late.as_mut().now_or_never().is_none(), "one more waits");
+    assert!(late.as_mut().now_or_never().is_none(), "the next sender waits");
     late.await;
     let received = receive(&socket, INBOX_INPUTS_MAX + 1).await;
     let acks: Vec<_> = received.iter().map(ack).collect();
     assert_eq!(acks, (1..=INBOX_INPUTS_MAX as u64 + 1).map(|n| (n, None)).collect::<Vec<_>>());
 }
 
-/// Notes how many messages wait for a client when its writer is woken.
+/// Records the number of messages in the outbox each time the writer is woken.
 struct WakeRecorder(SharedOutbox, Mutex<Vec<usize>>);
 
 impl std::task::Wake for WakeRecorder {

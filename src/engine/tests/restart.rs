@@ -1,4 +1,4 @@
-//! Engines one after the other over the same directory.
+//! Restarts of the engine on the same data directory.
 
 use std::path::Path;
 
@@ -11,7 +11,7 @@ use crate::config::Durability;
 use crate::store::conformance::CheckpointLookup;
 use crate::store::{CheckpointChange, EmbeddedStore};
 
-/// Rounds after every few records.
+/// Writes checkpoints after every few records.
 const FREQUENT_CHECKPOINTS: CheckpointConfig = CheckpointConfig {
     log_bytes_min: 2_000,
     log_bytes_per_state_byte: 0,
@@ -25,13 +25,13 @@ const FREQUENT_CHECKPOINTS: CheckpointConfig = CheckpointConfig {
     step_bytes: 1 << 20,
 };
 
-/// Longer than anything here takes on a busy machine.
+/// Long enough for any step on a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) async fn store(directory: &Path) -> EmbeddedStore {
     let opened = async {
         loop {
-            // An engine that was dropped lets go of the directory when its shards have ended.
+            // A dropped engine unlocks the directory only after its shards have stopped.
             match EmbeddedStore::open(directory, |_| Durability::Os) {
                 Err(StoreError { cause: StoreErrorCause::Locked(_), .. }) => {
                     tokio::time::sleep(Duration::from_millis(5)).await;
@@ -49,7 +49,7 @@ async fn engine(directory: &Path, boot: u128, hub_shards: u16) -> Engine {
     Engine::with_options(config, Arc::new(store(directory).await), BootId(boot), options)
 }
 
-/// The hub once it has started.
+/// Waits for the hub to start.
 async fn wait_for_hub(engine: &Engine) -> HubHandle {
     let wait = async {
         loop {
@@ -63,7 +63,7 @@ async fn wait_for_hub(engine: &Engine) -> HubHandle {
     tokio::time::timeout(TEST_TIMEOUT, wait).await.expect("the hub does not start")
 }
 
-/// A socket of a session that was opened before. Its hub may not be live yet.
+/// Resumes an existing session, retrying until its hub is live.
 async fn resume(hub: &HubHandle, id: &str) -> AttachedSocket {
     let resumed = async {
         loop {
@@ -88,7 +88,7 @@ async fn sessions_survive_a_restart_with_any_number_of_shards() {
     let directory = TempDir::new().unwrap();
     let first = engine(directory.path(), 1, 2).await;
     first.start_stored_hubs().await.unwrap();
-    assert!(first.try_get_hub(&hub_name()).unwrap().is_none(), "there is none yet");
+    assert!(first.try_get_hub(&hub_name()).unwrap().is_none(), "the hub doesn't exist yet");
     let hub = first.get_or_create_hub(&hub_name()).await.unwrap();
     let epoch = hub.epoch();
     let publisher = open(&hub, "publisher", &[]).await;
@@ -114,7 +114,7 @@ async fn sessions_survive_a_restart_with_any_number_of_shards() {
         assert_eq!(redelivered[..sent.len() - from], sent[from..]);
         let idle = resume(&hub, "idle").await;
         assert_eq!(receive(&idle, 100).await[..100], sent);
-        // Enough for rounds, so that the next process has more checkpoints than log.
+        // Enough to trigger checkpoints, so that the next boot restores mostly from them.
         publish_many(&publisher, boot as u64 * 1_000..boot as u64 * 1_000 + 100).await;
         drop((publisher, subscriber, idle, hub));
         engine.close().await.unwrap();
@@ -160,10 +160,10 @@ async fn a_hub_that_cannot_be_restored_is_reported_as_damaged() {
     assert_eq!(
         engine.try_get_hub(&hub_name()).map(|_| ()),
         Err(error),
-        "and it is not tried again and again"
+        "the start is not retried in a loop"
     );
     assert_eq!(engine.damaged_hubs(), [hub_name()]);
-    assert!(engine.wait_for_fatal_error().now_or_never().is_none(), "the others are served");
+    assert!(engine.wait_for_fatal_error().now_or_never().is_none(), "other hubs are still served");
 }
 
 #[tokio::test]
@@ -177,7 +177,7 @@ async fn a_fatal_store_error_is_reported() {
     receive(&publisher, 1).await;
     assert!(
         world.engine.wait_for_fatal_error().now_or_never().is_none(),
-        "other failures are no reason to end"
+        "other failures are not fatal"
     );
     world.control.is_fatal.store(true, Ordering::Relaxed);
     world.fail_next_publish(FailureCertainty::Indefinite);

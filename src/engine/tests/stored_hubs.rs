@@ -6,7 +6,7 @@ use super::*;
 
 const OUTAGE: Duration = Duration::from_secs(30);
 
-/// Trims fail until this moment.
+/// A log whose trims fail until the given instant.
 struct FailingTrims(Instant);
 
 impl Interceptor for FailingTrims {
@@ -23,15 +23,15 @@ impl Interceptor for FailingTrims {
             return log.trim(before);
         }
         let cause = StoreErrorCause::Unreachable("an election".to_owned());
-        // A store on the network never answers at once.
+        // A remote store never responds immediately.
         tokio::task::yield_now()
             .map(|()| Err(StoreError { certainty: FailureCertainty::Definite, cause }))
             .boxed()
     }
 }
 
-/// A store with a hub from before, which can't be opened so many times. The hub `slow` never opens, and the trims
-/// of the hub `untrimmed` fail for a while.
+/// A store with an existing hub that fails to open `open_failures` times. The hub `slow` never opens, and
+/// trims of the hub `untrimmed` fail for a while.
 struct FaultyStore {
     inner: MemoryStore,
     open_failures: AtomicU64,
@@ -87,7 +87,7 @@ async fn a_transient_start_failure_is_retried_until_the_hub_is_live() {
     let started_at = Instant::now();
     while engine.try_get_hub(&hub_name()).is_err() {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        assert!(started_at.elapsed() < Duration::from_secs(60), "by the paused clock");
+        assert!(started_at.elapsed() < Duration::from_secs(60), "measured on the paused clock");
     }
     assert!(engine.damaged_hubs().is_empty());
     open(&engine.get_or_create_hub(&hub_name()).await.unwrap(), "alice", &[]).await;

@@ -1,4 +1,4 @@
-//! Cookies between handlers and sessions.
+//! Cookies that event handlers set for sessions.
 
 use super::*;
 use crate::engine::EventHandlers;

@@ -1,4 +1,4 @@
-//! Events on their way to a handler, and what it makes of them.
+//! Delivery of events to a handler, and processing of its responses.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -8,14 +8,14 @@ use oncewire_protocol::log::HandlerState;
 use super::*;
 use crate::engine::{ConnectError, ConnectResponse, EventError, EventHandlers, HandlerResponse};
 
-/// What a handler replies with to a user event.
+/// Sends a user event and returns the payload of the handler's reply.
 async fn reply(handlers: &Webhooks, event: UserEvent) -> (PayloadKind, Bytes) {
     let handled = handlers.user_event(&hub(), event).await.unwrap();
     let payload = handled.reply.unwrap().payload;
     (payload.kind, payload.bytes)
 }
 
-/// Sends back what it gets, under the same type.
+/// Responds with the request's body and content type.
 fn echo(request: &RecordedRequest) -> Response {
     let mut response = Response::new(Body::from(request.body.clone()));
     response.headers_mut().insert("content-type", request.headers["content-type"].clone());
@@ -49,7 +49,7 @@ async fn an_unsupported_response_encoding_fails_without_a_retry() {
     let handlers = application.handlers("retry_after_seconds = [0, 0]");
     assert_eq!(handlers.user_event(&hub(), user_event("c", "hi")).await, Err(EventError::Failed));
     assert_eq!(application.events().len(), 1);
-    // One with nothing in it has no encoding.
+    // The content encoding of an empty response is ignored.
     let application = FakeApplication::start(|_| {
         Response::builder().status(204).header("content-encoding", "br").body(Body::empty()).unwrap()
     })

@@ -1,4 +1,4 @@
-//! Telling that a session is over, for as long as that takes.
+//! Delivery and retries of the `disconnected` event.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -71,5 +71,5 @@ async fn a_failed_notification_goes_to_the_replacement_handler_if_any() {
     assert!(handlers.disconnected(&hub(), disconnected("c")).await);
     assert_eq!((old.events().len(), new.events().len()), (1, 1));
     assert!(handlers.reload(&config("")).unwrap());
-    assert!(handlers.disconnected(&hub(), disconnected("d")).await, "there is nothing left to tell");
+    assert!(handlers.disconnected(&hub(), disconnected("d")).await, "there is nothing left to deliver");
 }

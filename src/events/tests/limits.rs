@@ -1,4 +1,4 @@
-//! How much, how long and how many at once.
+//! Limits on the size, duration and concurrency of handler calls.
 
 use axum::body::Body;
 use futures_util::stream;
@@ -56,7 +56,7 @@ async fn response_header_size_is_limited() {
 
 #[tokio::test(start_paused = true)]
 async fn the_timeout_covers_the_whole_call_and_is_not_retried() {
-    // It answers the head at once, and never finishes the body.
+    // The handler sends the response head immediately, and never finishes the body.
     let endless_response = || {
         let first_chunk = stream::once(async { Ok::<_, std::io::Error>(Bytes::from_static(b"x")) });
         Response::new(Body::from_stream(futures_util::StreamExt::chain(first_chunk, stream::pending())))

@@ -1,5 +1,5 @@
-//! The handlers' room against real HTTP servers on loopback. Where time matters it is the runtime's, which stands still
-//! while somebody is at work.
+//! Tests of webhooks against real HTTP servers on loopback. Tests that depend on time use the runtime's
+//! paused clock, which advances only when all tasks are idle.
 
 mod cookies;
 mod delivery;
@@ -34,10 +34,10 @@ use crate::config::{Config, Overrides};
 use crate::engine::ConnectRequest;
 
 const KEY: &str = "0123456789abcdef0123456789abcdef";
-/// A safety net: what hangs shall fail.
+/// Turns a hang into a test failure.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A request as the application got it.
+/// A request that the application received.
 #[derive(Debug, Clone)]
 struct RecordedRequest {
     method: Method,
@@ -61,7 +61,7 @@ struct FakeApplication {
 }
 
 impl FakeApplication {
-    /// Gives each gateway leave to send, and answers events in this way.
+    /// Starts a server that allows every origin and responds to events with `respond`.
     async fn start(respond: impl Fn(&RecordedRequest) -> Response + Send + Sync + 'static) -> Self {
         Self::serve(move |request| {
             let response = match request.method {
@@ -73,7 +73,7 @@ impl FakeApplication {
         .await
     }
 
-    /// Answers everything in this way.
+    /// Starts a server that responds to all requests, including validation, with `respond`.
     async fn serve(
         respond: impl Fn(RecordedRequest) -> BoxFuture<'static, Response> + Send + Sync + 'static,
     ) -> Self {
@@ -85,7 +85,7 @@ impl FakeApplication {
         Self { address, requests }
     }
 
-    /// The events it got.
+    /// Returns the events received so far.
     fn events(&self) -> Vec<RecordedRequest> {
         self.requests_with_method(&Method::POST)
     }
@@ -94,7 +94,8 @@ impl FakeApplication {
         self.requests.lock().iter().filter(|request| request.method == *method).cloned().collect()
     }
 
-    /// A gateway's handlers, with one here that takes everything, and these keys.
+    /// Returns webhooks that send all events to this server, with `extra_config` appended to the
+    /// configuration.
     fn handlers(&self, extra_config: &str) -> Webhooks {
         webhooks(&handler_config(self.address, extra_config))
     }
@@ -122,12 +123,12 @@ fn router(
     })
 }
 
-/// An answer that gives any gateway leave to send.
+/// Returns a validation response that allows every origin.
 fn allow_any_origin() -> impl IntoResponse {
     [("WebHook-Allowed-Origin", "*")]
 }
 
-/// A section of the hub `chat` with a handler that takes everything.
+/// Returns the configuration of a handler for all events of the hub `chat`.
 fn handler_config(address: SocketAddr, extra_config: &str) -> String {
     format!(
         "[[hubs.chat.event_handlers]]\nurl_template = \"http://{address}/{{event}}\"\nuser_event_pattern = \"*\"\n\
@@ -190,7 +191,7 @@ fn connect_request(id: &str) -> ConnectRequest {
     }
 }
 
-/// Waits until something holds.
+/// Waits until `condition` holds.
 async fn eventually(condition: impl Fn() -> bool) {
     let wait = async {
         while !condition() {
@@ -198,7 +199,7 @@ async fn eventually(condition: impl Fn() -> bool) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, wait).await.expect("it never comes to hold");
+    tokio::time::timeout(TEST_TIMEOUT, wait).await.expect("the condition never became true");
 }
 
 fn status(code: u16) -> Response {

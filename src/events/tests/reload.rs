@@ -1,4 +1,4 @@
-//! Another configuration while events are under way.
+//! Reloading the configuration while events are in flight.
 
 use std::fs;
 
@@ -39,7 +39,7 @@ async fn an_event_in_flight_keeps_its_handler_and_the_next_uses_the_new_one() {
     response_permits.add_permits(1);
     assert_eq!(in_flight.await.unwrap(), Ok(HandlerResponse::default()));
     assert_eq!(old.events().len(), 1);
-    // The same again is no change.
+    // Reloading the same configuration changes nothing.
     assert!(!handlers.reload(&config(&handler_config(new.address, ""))).unwrap());
     assert!(!changes.has_changed().unwrap());
 }
@@ -90,7 +90,7 @@ async fn a_changed_config_file_is_applied_and_an_invalid_one_is_refused_with_the
         ),
     ] {
         write(invalid);
-        // The first look may have found it half written.
+        // The first poll ignores the change, because the file may be partly written.
         assert!(matches!(watch.poll(), Outcome::Unchanged), "{invalid}");
         let Outcome::Refused(error) = watch.poll() else { panic!("{invalid}") };
         assert!(error.to_string().contains(reason), "{error}");
@@ -102,7 +102,7 @@ async fn a_changed_config_file_is_applied_and_an_invalid_one_is_refused_with_the
     assert!(matches!(watch.poll(), Outcome::Applied));
     event().await;
     assert_eq!((old.events().len(), new.events().len()), (7, 1));
-    // This key waits for the next start.
+    // This key takes effect only after a restart.
     write(&format!("session_retention_seconds = 99\n{}", handler_config(new.address, "")));
     assert!(matches!(watch.poll(), Outcome::Unchanged));
     fs::remove_file(&path).unwrap();

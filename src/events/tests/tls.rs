@@ -1,4 +1,4 @@
-//! Handlers behind https.
+//! Event handlers that use HTTPS.
 
 use std::fs;
 
@@ -16,7 +16,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use super::*;
 use crate::engine::{EventError, EventHandlers, HandlerResponse};
 
-/// An application behind a certificate of its own, and the file with that.
+/// An application with a self-signed certificate, which is stored as `ca.pem` in `directory`.
 struct TlsApplication {
     port: u16,
     requests: Arc<Mutex<Vec<RecordedRequest>>>,
@@ -24,7 +24,7 @@ struct TlsApplication {
 }
 
 impl TlsApplication {
-    /// It offers these protocols.
+    /// Starts a server that offers the given ALPN protocols.
     async fn start(protocols: &[&str]) -> Self {
         let certified_key = generate_simple_self_signed(["localhost".to_owned()]).unwrap();
         let directory = tempfile::tempdir().unwrap();
@@ -80,7 +80,7 @@ impl TlsApplication {
         format!("tls_ca = \"{}\"", self.directory.path().join("ca.pem").display())
     }
 
-    /// The versions of HTTP that events came by.
+    /// Returns the HTTP version of each event received.
     fn versions(&self) -> Vec<Version> {
         self.requests
             .lock()

@@ -1,11 +1,12 @@
-//! Asking a real server whether it wants events.
+//! The webhook validation handshake, against a real server.
 
 use futures_util::future::join_all;
 
 use super::*;
 use crate::engine::{ConnectError, EventError, EventHandlers, HandlerResponse};
 
-/// Asks a handler that answers questions in this way, and lets an event go; gives the methods that it saw.
+/// Sends an event to a handler that answers validation requests with `respond`. Returns the result and the
+/// HTTP methods that the handler received.
 async fn send_event(
     extra_config: &str,
     respond: impl Fn(&RecordedRequest) -> Response + Send + Sync + 'static,

@@ -1,4 +1,4 @@
-//! The cache with the default times, on a paused clock.
+//! Tests of the cache with its default intervals, on a paused clock.
 
 use std::sync::Arc;
 
@@ -11,10 +11,10 @@ use super::*;
 const SECOND: Duration = Duration::from_secs(1);
 const WAITERS_MAX: usize = 3;
 
-/// A cache, and an issuer whose answer is on its way for two seconds.
+/// A cache, and an issuer that takes two seconds to respond.
 struct Fixture {
     cache: KeyCache,
-    /// The issuer's one key; none while it fails.
+    /// The issuer's only key, or `None` to make fetches fail.
     key: Mutex<Option<&'static str>>,
     fetches: Mutex<Vec<u64>>,
 }

@@ -1,4 +1,4 @@
-//! Pings, silence, and what else the gateway says.
+//! Pings, idle timeouts, and other messages from the gateway.
 
 use super::*;
 

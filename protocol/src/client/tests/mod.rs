@@ -1,4 +1,4 @@
-//! Dialogues: the driver, the gateway and the application speak; the client's outputs are expected as text.
+//! Tests that feed inputs to the client's state machine and compare its outputs, formatted as text.
 
 mod keepalive;
 mod recovery;
@@ -10,12 +10,12 @@ use bytes::Bytes;
 use super::{Client, ClientSettings, ClientTime, Frame, Input, Outcome, Output, RequestError, SocketId};
 use crate::wire::{AckId, FrameKind, GroupName, Metadata, Payload, PayloadKind, Upstream};
 
-/// A client and the newest of its sockets.
+/// A client and its most recent socket.
 struct Harness {
     client: Client,
     now: ClientTime,
     socket: SocketId,
-    /// What [`Harness::wait_ms`] met on its way.
+    /// Outputs collected since the last `expect`.
     outputs: Vec<String>,
 }
 
@@ -29,7 +29,7 @@ impl Harness {
         }
     }
 
-    /// A client of default habits, without pings, in session `c1`.
+    /// Returns a client connected as session `c1`, with the default settings except that pings are off.
     fn connected() -> Self {
         Self::connected_with(no_keepalive())
     }
@@ -92,7 +92,7 @@ impl Harness {
         self.now = end;
     }
 
-    /// All outputs since the last call, no more and no less.
+    /// Asserts that the outputs since the last call are exactly `expected`.
     #[track_caller]
     fn expect(&mut self, expected: &[&str]) {
         self.drain();
@@ -108,7 +108,7 @@ impl Harness {
         }
     }
 
-    /// Cuts the socket and opens the one that recovers.
+    /// Drops the socket and opens a new one to resume the session.
     fn drop_and_resume(&mut self) {
         self.drop_socket();
         self.expect(&["connect to recover c1 with token-c1"]);

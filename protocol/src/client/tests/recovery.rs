@@ -1,4 +1,4 @@
-//! What follows when a socket is lost.
+//! Recovery after a lost socket.
 
 use super::*;
 use crate::wire::Subprotocol;

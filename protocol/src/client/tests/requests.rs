@@ -425,7 +425,7 @@ impl Harness {
         self.open();
     }
 
-    /// Opens the socket that follows a lost session, passing over what was said.
+    /// Discards pending outputs, and opens the next socket after a lost session.
     fn open_after_session_loss(&mut self) {
         self.drain();
         self.outputs.clear();

@@ -21,7 +21,7 @@ fn settings() -> ShardConfig {
     }
 }
 
-/// A driver, its log, and the offset at which that goes on.
+/// A driver and the next offset of its log.
 struct Fixture {
     driver: ShardDriver,
     next_offset: u64,
@@ -30,14 +30,14 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// One whose log held so many records.
+    /// Creates a driver whose log already has `records` records.
     fn new(records: u64, is_log_persistent: bool) -> Self {
         let shard = Shard::new(settings(), ShardId::UNSHARDED, BOOT, Arc::new(MemoryBudget::new(usize::MAX)));
         let driver = ShardDriver::new(shard, Offset(0), Offset(records), is_log_persistent);
         Self { driver, next_offset: 0, attachments: Vec::new(), open_count: 0 }
     }
 
-    /// One that takes sockets.
+    /// Creates a driver that has booted and accepts sockets.
     fn live(is_log_persistent: bool) -> Self {
         let mut fixture = Self::new(0, is_log_persistent);
         fixture.turn();
@@ -46,7 +46,7 @@ impl Fixture {
         fixture
     }
 
-    /// Records come from the log.
+    /// Delivers records to the driver as if read from the log.
     fn records(&mut self, records: Vec<Arc<Record>>) {
         assert!(self.driver.accepts_records());
         let records = records.into_iter().map(|record| {
@@ -82,7 +82,7 @@ impl Fixture {
         self.driver.handle(NOW, Input::Requests { session, requests });
     }
 
-    /// The rest of a turn. Its appends are returned.
+    /// Runs the driver's due work and returns the appends that it requests.
     fn turn(&mut self) -> Vec<(AppendHandle, Vec<Arc<Record>>)> {
         self.driver.run_due_work(NOW);
         let mut appends = Vec::new();
@@ -97,7 +97,7 @@ impl Fixture {
         appends
     }
 
-    /// What this turn appends is stored, and comes back in the next one.
+    /// Runs a turn, completes its appends, and delivers their records for the next turn.
     fn commit_appends(&mut self) {
         for (handle, records) in self.turn() {
             self.driver.append_done(NOW, handle, Ok(()));
@@ -120,7 +120,7 @@ fn startup_reports_replayed_and_then_live() {
         matches!(fixture.driver.poll_output(), Some(ShardOutput::Replayed(reported)) if reported == summary)
     );
     assert!(fixture.driver.poll_output().is_none());
-    assert!(!fixture.driver.has_applied(None), "nobody sees a shard that is not live");
+    assert!(!fixture.driver.has_applied(None), "a shard that is not live must not be visible");
     fixture.records(vec![Arc::new(Shard::booted_record(BOOT, NOW, false))]);
     assert!(matches!(fixture.driver.poll_output(), Some(ShardOutput::Live)));
     assert!(fixture.driver.poll_output().is_none());
@@ -142,7 +142,7 @@ fn appends_of_one_turn_are_merged_and_fail_together() {
     assert_eq!((handle.ids().len(), records.len()), (3, 3));
     fixture.driver.append_done(NOW, handle, Err(FailureCertainty::Definite));
     assert!(fixture.turn().is_empty());
-    // Each of them has heard of it: it asks for the next thing.
+    // Each client has received its response and sends its next request.
     for client in 0..3 {
         fixture.join(client, 2);
     }
@@ -155,12 +155,12 @@ fn draining_waits_for_appends_in_flight() {
     let mut fixture = Fixture::live(true);
     fixture.open();
     fixture.commit_appends();
-    assert!(!fixture.driver.is_drained(), "nobody has asked for it");
+    assert!(!fixture.driver.is_drained(), "no drain was requested");
     fixture.join(0, 1);
     let (handle, records) = fixture.turn().pop().unwrap();
     fixture.driver.drain(NOW);
     assert!(fixture.turn().is_empty());
-    assert!(!fixture.driver.is_drained(), "an append is under way");
+    assert!(!fixture.driver.is_drained(), "an append is in flight");
     fixture.driver.append_done(NOW, handle, Ok(()));
     fixture.records(records);
     fixture.turn();

@@ -1,4 +1,4 @@
-//! The compiled form against the plain one, and what the worst filter costs.
+//! Compares compiled filters with the interpreter, and checks the worst-case cost of a filter.
 
 use proptest::collection::{btree_set, vec};
 use proptest::option;
@@ -52,7 +52,7 @@ enum Kind {
     Bool,
 }
 
-/// Expressions of a kind, in brackets where they need them.
+/// Generates expressions of type `kind`, parenthesized where necessary.
 fn expression(kind: Kind, depth: u32) -> BoxedStrategy<String> {
     let literal = select(WORDS).prop_map(|word| format!("'{}'", word.replace('\'', "''")));
     let leaf = match kind {
@@ -186,7 +186,7 @@ fn join_clauses(bytes: usize, operator: &str, clause: impl Fn(usize) -> String) 
     text
 }
 
-/// Filters as long as they may be, of whatever the language has.
+/// Returns filters of the maximum length that cover the constructs of the language.
 fn longest_filters() -> Vec<String> {
     let max = FILTER_BYTES_MAX;
     vec![
@@ -252,7 +252,7 @@ fn the_cost_per_connection_is_limited() {
         }
         let error = Filter::parse(&text(FILTER_COST_MAX + 60)).unwrap_err();
         assert_eq!(error, FilterError { position: 0, kind: FilterErrorKind::TooCostly }, "clause {index}");
-        assert!(Filter::parse_stored(&text(FILTER_COST_MAX + 60)).is_ok(), "a record may have it");
+        assert!(Filter::parse_stored(&text(FILTER_COST_MAX + 60)).is_ok(), "a stored filter may exceed the cost limit");
     }
     let exactly = |count: usize| or_clauses("contains(userId,'", "')", count);
     assert!(Filter::parse(&exactly(FILTER_COST_MAX)).is_ok());

@@ -157,7 +157,7 @@ fn push(requests: &mut RequestQueue, ack_ids: impl IntoIterator<Item = Option<Ac
     ack_ids.into_iter().for_each(|ack_id| requests.push(Request { message: join(ack_id), bytes: 1 }));
 }
 
-/// A judge that appends everything, under keys of its own.
+/// Returns a validator that appends every request, each under a new key.
 fn append_all() -> impl FnMut(&Upstream, &BTreeSet<AckId>) -> Slot {
     let mut counter = 0;
     move |message, _| {

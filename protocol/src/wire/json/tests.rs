@@ -1,5 +1,5 @@
-//! What the golden vectors can't show: typed values and errors, who owns the memory, and depth. Facts about
-//! bytes on the wire are golden vectors.
+//! Tests for typed values and errors, buffer sharing, and nesting depth. The golden vectors cover the bytes
+//! on the wire.
 
 use bytes::Bytes;
 
@@ -155,7 +155,7 @@ fn large_payloads_share_the_frame_and_others_do_not_keep_it_alive() {
     assert!(!shares(&frame("text", 4096, 0)));
     assert!(shares(&frame("text", 4097, 0)));
     assert!(!shares(&frame("text", 4097, 8192)));
-    assert!(!shares(&frame("json", 4094, 0)), "two quotes stand around the text");
+    assert!(!shares(&frame("json", 4094, 0)), "the text is enclosed in two quotes");
     assert!(shares(&frame("json", 4095, 0)));
     assert!(!shares(&frame("json", 4095, 8192)));
 }

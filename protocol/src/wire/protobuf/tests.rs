@@ -1,4 +1,4 @@
-//! What the golden vectors can't show: typed values and errors, who owns the memory, and limits.
+//! Tests for typed values and errors, buffer sharing, and limits, which the golden vectors don't cover.
 
 use bytes::Bytes;
 

@@ -10,24 +10,23 @@ use crate::log::MessageRef;
 use crate::session::{CloseRequest, MemoryBudget, Outbox, OutboxLimits, RequestLimits, SharedMessage};
 use crate::wire::{Close, Downstream, Message, Metadata, Payload, PayloadKind, Sender, Subprotocol};
 
-/// A connection that takes at most so many bytes at a time, and now and then none.
+/// A fake connection that accepts at most `bytes_per_write` bytes per write, and sometimes none.
 #[derive(Default)]
 struct Pipe {
     written: Vec<u8>,
     bytes_per_write: usize,
-    /// How many bytes it takes before it takes no more.
+    /// The number of bytes that can be written before writes block.
     capacity: usize,
     is_shut_down: bool,
-    /// How much each write that it took brought.
+    /// The size of each accepted write.
     write_sizes: Vec<usize>,
-    /// Bytes that it takes before it passes on those before them, as a connection inside TLS does; none that
-    /// does not.
+    /// The size of the internal buffer, which imitates that of a TLS stream. Zero means unbuffered.
     buffered_max: usize,
     buffered: Vec<u8>,
 }
 
 impl Pipe {
-    /// Passes on what is held, as far as there is room.
+    /// Moves buffered bytes to `written`, up to the remaining capacity.
     fn flush_buffered(&mut self) {
         let flushed = self.buffered.len().min(self.capacity);
         self.capacity -= flushed;
@@ -78,7 +77,7 @@ impl Connection for Pipe {
     }
 }
 
-/// A writer, what it has written, and the session's side of it.
+/// A writer with its connection and its session's outbox.
 struct Fixture {
     writer: SocketWriter,
     pipe: Pipe,
@@ -140,12 +139,12 @@ impl Fixture {
         self.writer.poll(Time(0), &mut self.pipe, &mut self.scratch, &mut context)
     }
 
-    /// An interval of pings passes.
+    /// Simulates the end of a ping interval.
     fn tick(&mut self) -> Option<CloseMode> {
         self.writer.tick().or_else(|| self.run())
     }
 
-    /// Ends the socket in this way, whose reader is done; what has been written by then.
+    /// Finishes the reader, closes the socket with `close_mode`, and returns the bytes written.
     fn run_close_handshake(self, close_mode: CloseMode) -> Vec<u8> {
         drop(self.link.reader_guard());
         let Self { writer, mut pipe, .. } = self;
@@ -155,7 +154,7 @@ impl Fixture {
         pipe.written
     }
 
-    /// Polls until the writer waits for something.
+    /// Polls the writer until it finishes or has to wait.
     fn run(&mut self) -> Option<CloseMode> {
         for _ in 0..10_000 {
             if let Some(close_mode) = self.run_once() {
@@ -166,10 +165,10 @@ impl Fixture {
                 return None;
             }
         }
-        panic!("the writer does not come to rest");
+        panic!("the writer never becomes idle");
     }
 
-    /// Whether nothing is left to transmit; whatever is, goes back.
+    /// Returns `true` if the outbox has nothing left to transmit. Anything pulled is put back.
     fn is_drained(&self) -> bool {
         let (mut out, mut sent) = (BytesMut::new(), Vec::new());
         let mut outbox = self.outbox.lock();
@@ -184,7 +183,7 @@ impl Fixture {
     }
 }
 
-/// What the client gets when the connection takes everything at once.
+/// Returns the bytes written to a connection that never blocks.
 fn unblocked_output(fill: impl Fn(&Fixture)) -> Vec<u8> {
     let mut fixture = Fixture::new(usize::MAX);
     fill(&fixture);
@@ -201,7 +200,7 @@ fn queue_mixed_frames(fixture: &Fixture) {
     fixture.deliver("last");
 }
 
-/// Splits into frames from server to client.
+/// Splits bytes into server-to-client frames.
 fn frames_of(mut bytes: &[u8]) -> Vec<Vec<u8>> {
     let mut frames = Vec::new();
     while let [_, length, rest @ ..] = bytes {
@@ -264,7 +263,7 @@ fn only_the_partial_frame_is_kept_while_the_connection_is_blocked() {
     }
 }
 
-/// However much of it the connection holds, and wherever it gets stuck.
+/// Covers several buffer sizes, and a blocked connection at every byte position.
 #[test]
 fn a_buffering_connection_is_fully_flushed() {
     let expected = unblocked_output(queue_mixed_frames);
@@ -275,13 +274,13 @@ fn a_buffering_connection_is_fully_flushed() {
             fixture.pipe.capacity = capacity;
             queue_mixed_frames(&fixture);
             assert_eq!(fixture.run(), None);
-            assert!(fixture.writer.is_blocked, "{capacity} of room, {buffered_max} held");
+            assert!(fixture.writer.is_blocked, "capacity {capacity}, buffer {buffered_max}");
             fixture.link.take_activity();
             fixture.pipe.capacity = usize::MAX;
             fixture.run_once();
-            assert!(fixture.link.take_activity(), "that it has been read is a sign of life");
+            assert!(fixture.link.take_activity(), "a read by the client counts as activity");
             assert_eq!(fixture.run(), None);
-            assert_eq!(fixture.take_written(), expected, "{capacity} of room, {buffered_max} held");
+            assert_eq!(fixture.take_written(), expected, "capacity {capacity}, buffer {buffered_max}");
             assert!(!fixture.writer.is_blocked && !fixture.writer.is_unflushed);
         }
     }
@@ -388,7 +387,7 @@ fn the_clients_close_is_answered_once_the_reader_is_done() {
     }
 }
 
-/// The session lets go of the socket before the reader has said that it is done.
+/// The session detaches from the socket before the reader has finished.
 #[test]
 fn the_clients_close_is_answered_even_if_the_session_detaches_first() {
     let mut fixture = Fixture::new(usize::MAX);
@@ -519,7 +518,7 @@ fn the_writer_yields_after_the_maximum_writes_per_turn() {
         let waker = Waker::from(Arc::clone(&wakes));
         assert!(fixture.poll(&waker).is_pending());
         assert_eq!(fixture.pipe.write_sizes.len(), writes.min(WRITES_PER_TURN_MAX));
-        assert_eq!(wakes.0.load(Ordering::Relaxed) > 0, is_interrupted, "it goes on by itself");
+        assert_eq!(wakes.0.load(Ordering::Relaxed) > 0, is_interrupted, "the writer wakes itself to continue");
     }
 }
 

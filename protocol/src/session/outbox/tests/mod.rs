@@ -150,7 +150,7 @@ fn a_pong_overtakes_queued_messages_but_not_the_connected_message() {
     let mut outbox = reliable_outbox();
     let epoch = outbox.attach();
     let _ = outbox.pong(epoch);
-    assert_eq!(read_until_idle(&mut outbox, epoch, NOW), ["pong"], "after a resume nothing is first");
+    assert_eq!(read_until_idle(&mut outbox, epoch, NOW), ["pong"], "nothing takes priority after a resume");
     let epoch = outbox.attach();
     let _ = outbox.reply(connected());
     deliver(&mut outbox, ["a", "b"]);
@@ -206,7 +206,7 @@ fn an_older_socket_does_not_replace_the_new_readers_waker() {
     let (old_wakes, old_waker) = WakeCounter::new();
     assert!(!outbox.may_read(old, &old_waker));
     let new = outbox.attach();
-    assert_eq!(old_wakes.count(), 1, "so that it sees that it is cut");
+    assert_eq!(old_wakes.count(), 1, "the old writer is woken to notice that it is detached");
     let (new_wakes, new_waker) = WakeCounter::new();
     assert!(!outbox.may_read(new, &new_waker));
     assert!(!outbox.may_read(old, &old_waker));
@@ -254,7 +254,7 @@ fn a_reader_stops_at_the_reply_limit_until_the_replies_are_written() {
     let _ = outbox.pong(epoch);
     assert!(!outbox.may_read(epoch, &waker));
     assert_eq!(transmit_once(&mut outbox, epoch, usize::MAX), ["pong", "ack 1", "pong"]);
-    assert_eq!(wakes.count(), 0, "not before the next pull tells that they are written");
+    assert_eq!(wakes.count(), 0, "not until the next pull confirms the write");
     assert_eq!(read_until_idle(&mut outbox, epoch, NOW), Vec::<String>::new());
     assert_eq!(wakes.count(), 1);
     assert!(outbox.may_read(epoch, &waker));
@@ -278,9 +278,9 @@ fn unreliable_messages_have_no_ids_and_are_freed_once_written() {
     let _ = outbox.deliver(&a);
     let _ = outbox.deliver(&b);
     assert_eq!(transmit_once(&mut outbox, epoch, 1), ["a"]);
-    assert_eq!(outbox.message_count(), 2, "not before the next pull tells that it is written");
+    assert_eq!(outbox.message_count(), 2, "not until the next pull confirms the write");
     outbox.sequence_ack(epoch, 2);
-    assert_eq!(outbox.message_count(), 2, "its acks mean nothing");
+    assert_eq!(outbox.message_count(), 2, "this client's acks are ignored");
     assert_eq!(transmit_once(&mut outbox, epoch, 1), ["b"]);
     assert_eq!((outbox.message_count(), outbox.content_bytes(), Arc::strong_count(&a)), (1, 1, 1));
     assert_eq!(read_until_idle(&mut outbox, epoch, NOW), Vec::<String>::new());
@@ -324,12 +324,12 @@ fn an_expired_message_is_skipped_and_freed_and_its_id_is_not_reused() {
     assert_eq!(
         read_until_idle(&mut outbox, epoch, NOW.plus_ms(1)),
         ["3 c"],
-        "judged again at each transmission"
+        "checked again at each transmission"
     );
     assert_eq!(
         (outbox.message_count(), outbox.content_bytes()),
         (1, 1),
-        "nothing of the skipped ones is kept"
+        "skipped messages are released"
     );
     deliver(&mut outbox, ["d"]);
     assert_eq!(read_until_idle(&mut outbox, epoch, NOW), ["4 d"]);
@@ -389,7 +389,7 @@ fn closing_after_flush_writes_all_queued_items_and_accepts_no_new_reply() {
     assert!(!outbox.should_abort_write(epoch, Waker::noop()));
     let expected = (vec!["1 a".to_owned(), "ack 1".to_owned()], TransmitStatus::Close(Close::GOING_AWAY));
     assert_eq!(drain(&mut outbox, epoch, NOW), expected);
-    assert_eq!(outbox.message_count(), 1, "the session goes on");
+    assert_eq!(outbox.message_count(), 1, "the session continues");
 }
 
 #[test]
@@ -405,7 +405,7 @@ fn nothing_more_is_written_after_an_immediate_close_or_abort() {
         assert_eq!(drain(&mut outbox, epoch, NOW), (vec![], progress));
         assert!(outbox.should_abort_write(epoch, Waker::noop()));
         let _ = outbox.close(CloseRequest::AfterFlush(Close::NORMAL));
-        assert_eq!(drain(&mut outbox, epoch, NOW), (vec![], progress), "the first order stands");
+        assert_eq!(drain(&mut outbox, epoch, NOW), (vec![], progress), "the first close request wins");
     }
 }
 
@@ -525,7 +525,7 @@ fn deliver<'a>(outbox: &mut Outbox, payloads: impl IntoIterator<Item = &'a str>)
     }
 }
 
-/// One transmission, written as a whole.
+/// Performs one transmission and returns the summaries of its messages.
 fn transmit_once(outbox: &mut Outbox, epoch: AttachEpoch, budget_bytes: usize) -> Vec<String> {
     let mut out = BytesMut::new();
     outbox.transmit(epoch, NOW, budget_bytes, &mut out, &mut Vec::new(), Waker::noop());

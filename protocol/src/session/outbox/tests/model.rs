@@ -1,5 +1,5 @@
-//! The outbox equals a naive list: one of everything ever delivered, and one of what a socket has still to
-//! send.
+//! Compares the outbox with a simple model of two lists: all deliveries, and the items that the socket has
+//! yet to send.
 
 use bytes::BytesMut;
 use proptest::collection::vec;
@@ -31,20 +31,20 @@ proptest! {
 
 #[derive(Debug, Clone)]
 enum Step {
-    /// So many messages of so many bytes; with a time-to-live in milliseconds or without.
+    /// Delivers messages: their count, their size in bytes, and an optional time-to-live in milliseconds.
     Deliver(usize, usize, Option<u64>),
     Reply,
     Ping,
     SequenceAck(AckTarget),
-    /// Pulls at most about so much.
+    /// Pulls frames with this byte budget.
     Transmit(usize),
-    /// The socket has taken this part of what was pulled last; the rest is taken back, or written later.
+    /// Writes a prefix of the last transmission. The rest is returned to the outbox or written later.
     Write(Index, bool),
     Attach,
     Detach,
-    /// The clock moves, backwards too.
+    /// Moves the clock forwards or backwards.
     MoveClock(i64),
-    /// A socket of the past says something.
+    /// Calls the outbox on behalf of an earlier socket.
     StaleSocket(Index),
 }
 
@@ -103,14 +103,14 @@ struct World {
     acks: u64,
     epochs: Vec<AttachEpoch>,
     is_attached: bool,
-    /// What the socket has still to send, pongs apart.
+    /// The items that the socket has yet to send, excluding pongs.
     queue: VecDeque<Item>,
     pongs: usize,
-    /// What was pulled last and may still be taken back.
+    /// The last transmission, which may still be returned to the outbox.
     last_transmission: Option<(Vec<SentItem>, Vec<Item>)>,
-    /// Written to a client that is not reliable: gone as soon as the next pull tells so.
+    /// Deliveries written to a non-reliable client. They are released when the next pull confirms the write.
     written: Vec<usize>,
-    /// Whether the next thing to send wakes the writer.
+    /// Whether the writer is waiting to be woken by the next item.
     is_waiting: bool,
 }
 
@@ -161,7 +161,7 @@ impl World {
             Step::SequenceAck(acked) => self.sequence_ack(&acked),
             Step::Transmit(budget_bytes) => self.transmit(budget_bytes),
             Step::Write(part, is_rewound) => self.write(part, is_rewound),
-            // Only a reliable session has a second socket.
+            // Only a reliable session can be resumed on another socket.
             Step::Attach if self.is_reliable => self.attach(),
             Step::Detach if self.is_reliable => {
                 assert_eq!(self.outbox.detach(self.epoch()), self.is_attached);
@@ -180,7 +180,7 @@ impl World {
         assert!(self.outbox.message_count() >= retained.count());
     }
 
-    /// In the end the client gets all that it can still get, and nothing but that is kept.
+    /// Checks that the client finally receives every deliverable message, and that nothing else is retained.
     fn drain_and_check(&mut self) {
         if !self.is_attached {
             self.attach();
@@ -269,7 +269,7 @@ impl World {
         assert_eq!(start, out.len());
         if start < budget_bytes {
             while let Some(item) = self.queue.pop_front() {
-                assert!(self.is_skipped(item), "{item:?} was left out");
+                assert!(self.is_skipped(item), "{item:?} was skipped");
             }
             assert_eq!(self.pongs, 0);
         }
@@ -281,7 +281,7 @@ impl World {
             (false, true) => TransmitStatus::LastFrames,
             (false, false) => TransmitStatus::Frames,
         };
-        // Once the budget is used up the outbox does not look whether all that follows has expired.
+        // Once the budget is used up, the outbox doesn't check whether all remaining messages have expired.
         let may_need_another_call = start >= budget_bytes && expected == TransmitStatus::LastFrames;
         if !(may_need_another_call && progress == TransmitStatus::Frames) {
             assert_eq!(progress, expected);
@@ -297,7 +297,7 @@ impl World {
         self.last_transmission = Some((sent, items)).filter(|(_, items)| !items.is_empty());
     }
 
-    /// The naive list's next item, which the frame must be.
+    /// Removes and returns the model's next item, asserting that `frame` matches it.
     fn take_frame(&mut self, frame: &[u8]) -> Item {
         if frame == text_frame(r#"{"type":"pong"}"#) {
             assert!(self.pongs > 0 && self.queue.front() != Some(&Item::Connected));
@@ -305,7 +305,7 @@ impl World {
             return Item::Pong;
         }
         loop {
-            let item = self.queue.pop_front().expect("a frame that nothing stands for");
+            let item = self.queue.pop_front().expect("the model has no item for this frame");
             if self.is_skipped(item) {
                 continue;
             }
@@ -328,7 +328,7 @@ impl World {
         format!(r#"{{{id}"type":"message","from":"group","group":"g","dataType":"text","data":"{payload}"}}"#)
     }
 
-    /// Whether the client does not need it any more.
+    /// Returns `true` if the item no longer needs to be sent.
     fn is_skipped(&mut self, item: Item) -> bool {
         let Item::Delivery(index) = item else { return false };
         let now = self.now;
@@ -397,7 +397,7 @@ impl World {
         self.outbox.rewind(epoch, &[SentItem { end: 9, item: transmit::Item::Delivery(0) }]);
     }
 
-    /// A writer that waits is woken by the first thing to write, and by it alone.
+    /// Checks that only the first new item wakes a waiting writer.
     fn check_wake(&mut self, woken: Option<Waker>) {
         assert_eq!(woken.is_some(), self.is_waiting && self.is_attached);
         self.is_waiting = false;
