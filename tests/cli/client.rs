@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::*;
 
-/// `oncewire dev` with a data directory of its own.
+/// A running `oncewire dev` with a temporary data directory.
 pub struct Dev {
     pub directory: tempfile::TempDir,
     pub endpoint: String,
@@ -24,14 +24,14 @@ impl Dev {
         Self { directory, endpoint, key, process, running }
     }
 
-    /// Kills the gateway, and waits until it is back.
+    /// Kills the gateway and waits for it to restart.
     pub fn kill(&mut self) {
         const RESTART_PREFIX: &str = "gateway restarted: process ";
         oncewire_soak::send_signal("KILL", self.process.parse().unwrap()).unwrap();
         self.process = self.running.line_starting_with(RESTART_PREFIX).replace(RESTART_PREFIX, "");
     }
 
-    /// A command that finds this gateway without flags.
+    /// Returns a command whose environment points to this gateway.
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = oncewire(arguments);
         command.env("ONCEWIRE_LISTEN", self.endpoint.split_once("//").unwrap().1);

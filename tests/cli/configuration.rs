@@ -1,4 +1,4 @@
-//! `oncewire config`, and reloading, as an operator meets them.
+//! `oncewire config`, and reloading the configuration.
 
 use std::fs;
 
@@ -6,7 +6,7 @@ use super::*;
 
 const OTHER_KEY: &str = "another-key-0123456789abcdef-0123456789";
 
-/// A directory with `oncewire.toml`, and with [`KEY`] in the file `key`.
+/// Creates a directory with `text` in `oncewire.toml` and [`KEY`] in the file `key`.
 fn directory_with(text: &str) -> tempfile::TempDir {
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join("oncewire.toml"), text).unwrap();
@@ -100,7 +100,7 @@ fn the_sample_has_every_key_with_a_value_of_the_right_kind() {
     }
     let keys = sample.lines().filter_map(|line| line.strip_prefix('#').filter(|rest| !rest.starts_with(' ')));
     let all_set = keys.collect::<Vec<_>>().join("\n");
-    // Not all keys go together, and `token` does not check that.
+    // Some keys conflict with each other, which `token` doesn't check.
     for (text, command) in [(&sample, ["config", "check"]), (&all_set, ["token", "--hub=chat"])] {
         let directory = directory_with(text);
         let mut command = oncewire_in(directory.path(), &command);
@@ -118,7 +118,7 @@ fn schema_prints_the_json_schema_of_the_file() {
     assert_eq!(&schema, oncewire::config::Config::schema());
 }
 
-/// A gateway whose files are changed.
+/// A running gateway whose configuration files the test changes.
 struct ReloadFixture {
     running: RunningProcess,
     directory: tempfile::TempDir,
@@ -151,7 +151,7 @@ impl ReloadFixture {
         self.running.signal("HUP");
     }
 
-    /// Waits for the next line of the log with all these words.
+    /// Waits for the next log line that contains all of `words`.
     fn wait_for_log(&self, words: &[&str]) {
         loop {
             let line =
@@ -163,7 +163,7 @@ impl ReloadFixture {
         }
     }
 
-    /// The head of the answer to a `GET` with these header lines.
+    /// Sends a `GET` with these header lines and returns the response head.
     fn get(&self, path: &str, headers: &str) -> String {
         let mut stream = TcpStream::connect(self.address).unwrap();
         stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
@@ -171,7 +171,7 @@ impl ReloadFixture {
         BufReader::new(stream).lines().map(Result::unwrap).take_while(|line| !line.is_empty()).collect()
     }
 
-    /// The status that a page of `https://a.example` gets with a token of this key.
+    /// Returns the status of an upgrade from the origin `https://a.example`, with a token signed with `key`.
     fn upgrade(&self, key: &str) -> String {
         let endpoint = format!("http://{}", self.address);
         let (_, url, _) = run_to_completion(&mut oncewire(&[

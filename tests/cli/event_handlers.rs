@@ -1,10 +1,10 @@
-//! Event handlers as an operator meets them.
+//! Configuring and diagnosing event handlers from the command line.
 
 use std::net::TcpListener;
 
 use super::*;
 
-/// An application that gives leave to send, and refuses each client with this status; gives its address.
+/// Starts a handler that passes validation and rejects every client with `status`. Returns its address.
 fn start_handler(status: &'static str) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -28,7 +28,7 @@ fn start_handler(status: &'static str) -> SocketAddr {
     address
 }
 
-/// How a client's handshake is answered.
+/// Returns the gateway's response to a client handshake.
 fn handshake(gateway: SocketAddr) -> String {
     let mut stream = TcpStream::connect(gateway).unwrap();
     stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();

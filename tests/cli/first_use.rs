@@ -1,8 +1,8 @@
-//! What somebody meets who has just come: errors that say what to do, and what is printed to try first.
+//! First use: errors that say what to do, and the example commands that are printed at startup.
 
 use super::*;
 
-/// The endpoint that the first line of `serve` tells, with the key or without.
+/// Parses the endpoint from the first line that `serve` prints, with or without a key.
 fn printed_endpoint(running: &RunningProcess) -> String {
     let line = running.line();
     match line.strip_prefix("ready: ") {
@@ -94,7 +94,7 @@ fn a_closed_output_pipe_prints_no_error() {
         let output =
             command.stdout(writer).stderr(Stdio::piped()).spawn().unwrap().wait_with_output().unwrap();
         let stderr = String::from_utf8(output.stderr).unwrap();
-        // What a shell shows of a command that SIGPIPE has ended.
+        // 141 is the exit code that a shell reports for a command killed by SIGPIPE.
         assert_eq!((output.status.code(), stderr.as_str()), (Some(141), ""));
     }
 }
@@ -151,7 +151,10 @@ fn token_reads_the_gateways_configuration_file() {
     };
     let url = token("public_urls = [\"https://chat.example.com/wps\"]\nlisten = \"127.0.0.1:9000\"", &[]);
     assert!(url.starts_with("wss://chat.example.com/wps/client/hubs/chat?"), "{url}");
-    assert!(verify(url.trim_end(), "chat.example.com", "chat", KEY, 0).is_err(), "it is for the path too");
+    assert!(
+        verify(url.trim_end(), "chat.example.com", "chat", KEY, 0).is_err(),
+        "the audience includes the path"
+    );
     let url = token("listen = \"0.0.0.0:9000\"", &[]);
     assert!(url.starts_with("ws://127.0.0.1:9000/client/hubs/chat?"), "{url}");
     assert!(verify(url.trim_end(), "127.0.0.1:9000", "chat", KEY, 0).is_ok());
@@ -185,11 +188,7 @@ fn dev_prints_the_javascript_sdk_option_for_http_and_the_process_to_kill() {
     assert!(line.contains("allowInsecureConnection: true") && line.contains("--tls"), "{line}");
     let kill = running.line_starting_with("kill -9 ");
     let process: u32 = kill.strip_prefix("kill -9 ").unwrap().parse().unwrap();
-    assert_ne!(
-        process,
-        running.child.id(),
-        "it is the process that serves, not the one that starts it again"
-    );
+    assert_ne!(process, running.child.id(), "the pid is the gateway's, not the supervisor's");
     oncewire_soak::send_signal("KILL", process).unwrap();
     running.line_starting_with("gateway restarted: process ");
     running.signal("TERM");
@@ -228,7 +227,7 @@ fn dev_with_tls_prints_the_certificate_path_and_how_to_trust_it() {
         let line = std::iter::repeat_with(|| running.line()).find(|line| line.contains(variable)).unwrap();
         assert!(line.contains(&format!("{variable}='{path}'")), "{line}");
     }
-    // The commands to try need no certificate.
+    // The example commands need no certificate.
     assert!(running.line_starting_with("for n in ").contains("http://127.0.0.1:"));
     running.signal("TERM");
     assert_eq!(running.end().0, Some(0));

@@ -1,4 +1,4 @@
-//! `oncewire log`: what it says of a hub, and one hub among others.
+//! `oncewire log`: its output for a hub, and operations on one hub of several.
 
 use super::*;
 
@@ -9,7 +9,7 @@ fn log(directory: &Path, arguments: &[&str]) -> (i32, String, String) {
     run_to_completion(&mut oncewire_in(directory, &all))
 }
 
-/// Makes the hub `other` of the hub `chat`.
+/// Copies the hub `chat` to a new hub `other`.
 fn copy_hub(directory: &Path) {
     let hubs = directory.join("data/hubs");
     std::fs::create_dir(hubs.join("other")).unwrap();
@@ -95,7 +95,7 @@ fn epoch(directory: &Path) -> String {
     stdout.lines().find(|line| line.contains("epoch ")).unwrap().to_owned()
 }
 
-/// Moves a copy to where the commands expect the data.
+/// Moves a backup to the default data directory under `to`.
 fn restore_backup(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();
     std::fs::rename(from, to.join("data")).unwrap();
@@ -117,7 +117,7 @@ fn a_running_gateway_writes_a_backup_that_starts_in_a_new_epoch() {
         stdout.contains("hub chat: backed up, 3 records") && stdout.contains("begins a new epoch"),
         "{stdout}"
     );
-    // It is not made over another one.
+    // A backup doesn't overwrite an existing one.
     let (code, _, stderr) = log(directory.path(), &["backup", "--to", "backup"]);
     assert_eq!((code, stderr.contains("backup: it is not empty")), (1, true), "{stderr}");
     let (code, _, stderr) = log(directory.path(), &["backup", "--to", "data/backup"]);
@@ -135,7 +135,7 @@ fn a_running_gateway_writes_a_backup_that_starts_in_a_new_epoch() {
         (0, true),
         "{stdout}{stderr}"
     );
-    assert_eq!(epoch(&restored), original, "looking begins nothing");
+    assert_eq!(epoch(&restored), original, "inspecting doesn't start a new epoch");
     let (_, stdout, _) = log(&restored, &["inspect"]);
     assert!(stdout.contains("backup: the next start begins a new epoch"), "{stdout}");
     let running = RunningProcess::start(&mut oncewire_in(
@@ -143,7 +143,7 @@ fn a_running_gateway_writes_a_backup_that_starts_in_a_new_epoch() {
         &["dev", "--listen", "127.0.0.1:0", "--log-format", "json"],
     ));
     running.line_starting_with("demo page: ");
-    // A hub that was kept is started without being asked for.
+    // A stored hub starts without any request for it.
     while has_only_backed_up_records(&restored) {
         std::thread::sleep(Duration::from_millis(10));
     }
@@ -154,7 +154,8 @@ fn a_running_gateway_writes_a_backup_that_starts_in_a_new_epoch() {
     assert!(stdout.contains("0 sessions: ok"), "{stdout}");
 }
 
-/// Whether the gateway over a copy has not started its hub yet, as a copy of that tells.
+/// Returns `true` if the gateway running on a restored backup has not started its hub yet. Checks this by
+/// taking another backup.
 fn has_only_backed_up_records(directory: &Path) -> bool {
     let looked_at = directory.join("looked-at");
     let (code, stdout, stderr) = log(directory, &["backup", "--to", "looked-at"]);

@@ -1,6 +1,6 @@
-//! The `oncewire` command as its users meet it: flags, environment, exit codes, and what it prints where.
+//! Tests of the `oncewire` command: flags, environment variables, exit codes and output.
 
-// Clippy allows these in tests, but does not take the helpers of an integration test for one.
+// Clippy allows these in tests, but doesn't treat the helpers of an integration test as test code.
 #![allow(clippy::unwrap_used, clippy::panic)]
 
 mod client;
@@ -23,10 +23,10 @@ use std::time::{Duration, SystemTime};
 use oncewire::auth::{AccessKeys, ClientAudience, ClientClaims, TokenError};
 
 const KEY: &str = "cli-test-key-0123456789abcdef-0123456789";
-/// A safety net for noisy machines; no test waits for it to pass.
+/// Turns a hang into a failure. No passing test waits this long.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The command, shielded from the variables of whoever runs the tests, and without a disk.
+/// Returns the `oncewire` command with a clean environment and the in-memory store.
 fn oncewire(arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_oncewire"));
     command.args(arguments).env_clear().stdin(Stdio::null());
@@ -34,7 +34,7 @@ fn oncewire(arguments: &[&str]) -> Command {
     command
 }
 
-/// The command in a directory of its own, with the store that it has by default.
+/// Returns the `oncewire` command with `directory` as its working directory and the default store.
 fn oncewire_in(directory: &Path, arguments: &[&str]) -> Command {
     let mut command = oncewire(arguments);
     command.env_remove("ONCEWIRE_STORE").current_dir(directory);
@@ -47,7 +47,7 @@ fn run_to_completion(command: &mut Command) -> (i32, String, String) {
     (status.code().unwrap(), text(stdout), text(stderr))
 }
 
-/// Expects exit code 2 with nothing on standard output, and returns what was said.
+/// Expects exit code 2 with nothing on standard output, and returns standard error.
 fn expect_usage_error(command: &mut Command) -> String {
     let (code, stdout, stderr) = run_to_completion(command);
     assert_eq!((code, stdout.as_str()), (2, ""), "{stderr}");
@@ -75,7 +75,7 @@ impl RunningProcess {
         self.lines.recv_timeout(TEST_TIMEOUT).unwrap()
     }
 
-    /// The next line that begins so.
+    /// Returns the next line that starts with `prefix`.
     fn line_starting_with(&self, prefix: &str) -> String {
         std::iter::repeat_with(|| self.line()).find(|line| line.starts_with(prefix)).unwrap()
     }
@@ -84,7 +84,7 @@ impl RunningProcess {
         oncewire_soak::send_signal(name, self.child.id()).unwrap();
     }
 
-    /// Waits for the end; returns the exit code and what was logged.
+    /// Waits for the process to exit, and returns its exit code and log.
     fn end(mut self) -> (Option<i32>, String) {
         let mut log = String::new();
         self.child.stderr.take().unwrap().read_to_string(&mut log).unwrap();
@@ -94,13 +94,13 @@ impl RunningProcess {
 
 impl Drop for RunningProcess {
     fn drop(&mut self) {
-        // Both fail when it has ended already, which is what is wanted.
+        // Errors mean that the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// The endpoint and the key in a connection string line.
+/// Parses the endpoint and the key from a connection string line.
 fn connection_string(line: &str) -> (String, String) {
     let (_, parts) = line.split_once("connection string: ").unwrap();
     let parts: Vec<(&str, &str)> =
@@ -185,7 +185,7 @@ fn the_development_key_is_allowed_on_loopback_only() {
         RunningProcess::start(&mut oncewire(&["serve", "--access-key", key, "--listen", "127.0.0.1:0"]));
     running.line();
     let message = expect_usage_error(oncewire(&["token", "--hub", "h"]).env("ONCEWIRE_ACCESS_KEY", ""));
-    assert!(message.contains(key), "who has forgotten it is told: {message}");
+    assert!(message.contains(key), "the message shows the key: {message}");
 }
 
 #[test]
@@ -353,7 +353,7 @@ fn empty_variables_count_as_unset() {
         "ONCEWIRE_LOG",
         "ONCEWIRE_LOG_FORMAT",
     ];
-    // The usual data directory is in the working directory.
+    // The default data directory is in the working directory.
     let directory = tempfile::tempdir().unwrap();
     let mut command = oncewire(&["serve", "--listen", "127.0.0.1:0"]);
     command.current_dir(&directory).envs(VARIABLES.map(|name| (name, ""))).env("ONCEWIRE_ACCESS_KEY", KEY);
@@ -363,7 +363,7 @@ fn empty_variables_count_as_unset() {
     running.signal("TERM");
     let (code, log) = running.end();
     assert_eq!(code, Some(0), "{log}");
-    assert!(log.contains("INFO"), "the level is the usual one: {log}");
+    assert!(log.contains("INFO"), "the log level is the default: {log}");
 
     let (code, token, _) = run_to_completion(
         oncewire(&["token", "--hub", "chat"])
@@ -501,7 +501,7 @@ fn token_prints_a_url_whose_token_verifies() {
         groups: vec!["g1".to_owned(), "g2".to_owned()],
     };
     assert_eq!(verify(url, "chat.example.com", "chat", KEY, 0), Ok(expected));
-    // Ten minutes, and the five minutes by which clocks may differ.
+    // The token is valid for ten minutes, plus five minutes of allowed clock skew.
     assert!(verify(url, "chat.example.com", "chat", KEY, 14 * 60).is_ok());
     assert_eq!(verify(url, "chat.example.com", "chat", KEY, 16 * 60), Err(TokenError::Expired));
 }
@@ -540,14 +540,14 @@ fn help_explains_and_shows_no_key() {
     assert_eq!(run_to_completion(&mut oncewire(&["--version"])).0, 0);
 }
 
-/// Serves over a new data directory, and ends well.
+/// Runs a gateway on a new data directory, creates a hub, and stops the gateway gracefully.
 fn serve_once(directory: &Path) {
     let running = RunningProcess::start(&mut oncewire_in(directory, &["dev", "--listen", "127.0.0.1:0"]));
     running.line();
     let (endpoint, _) = connection_string(&running.line());
     let line = running.line();
     let path = line.strip_prefix("client URL: ws://").unwrap().split_once('/').unwrap().1.to_owned();
-    // A hub is there once it has a client.
+    // The first client creates the hub.
     let mut stream = TcpStream::connect(address(&endpoint)).unwrap();
     let head = format!(
         "GET /{path} HTTP/1.1\r\nHost: {}\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\

@@ -1,4 +1,4 @@
-//! No setting shows a secret, whatever it is set to and wherever it comes from.
+//! Secrets never appear in output, whatever the setting, its value or its source.
 
 use std::fs;
 
@@ -6,7 +6,7 @@ use oncewire::config::{Config, Overrides};
 
 use super::*;
 
-/// Part of every secret here, in either case. A host name may be shown, so it has no dot.
+/// A substring of every test secret, in upper or lower case. It has no dot, because host names may be shown.
 const CANARY: &str = "hunter2";
 
 /// Values with credentials, well-formed and malformed.
@@ -31,7 +31,7 @@ fn assert_hidden(output: &str, input: &str) {
     assert!(!output.to_ascii_lowercase().contains(CANARY), "{input}\nshows\n{output}");
 }
 
-/// Every key of the sample file, with the lines that have to stand before it.
+/// Returns every key of the sample file, with the lines that must precede it.
 fn every_setting() -> Vec<(String, String)> {
     let (_, sample, _) = run_to_completion(&mut oncewire(&["config", "sample"]));
     let lines = sample.lines().filter_map(|line| line.strip_prefix('#'));
@@ -61,7 +61,7 @@ fn every_setting() -> Vec<(String, String)> {
     settings
 }
 
-/// The error for a file, or else all that the rest of the gateway could log or show of it.
+/// Returns everything that the gateway could log or show of a configuration, or the error if it is invalid.
 fn visible(text: &str) -> Result<String, String> {
     let config = Config::from_toml(text, Overrides::default()).map_err(|error| error.to_string())?;
     let settings = config.flatten().unwrap();

@@ -1,10 +1,10 @@
-//! What a person sees on a terminal. `script` of util-linux provides one.
+//! Interactive output, on a pseudo-terminal provided by `script` from util-linux.
 #![cfg(target_os = "linux")]
 
 use super::client::Dev;
 use super::*;
 
-/// A shell command on a terminal, and what it has written so far.
+/// A shell command running on a terminal, and its output so far.
 struct Terminal {
     running: RunningProcess,
     screen: String,

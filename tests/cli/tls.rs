@@ -1,10 +1,10 @@
-//! https as it is configured.
+//! Configuration of HTTPS.
 
 use std::path::Path;
 
 use crate::*;
 
-/// A certificate and its key in files of these names.
+/// Writes a self-signed certificate and its key to the named files.
 fn write_pair(directory: &Path, certificate: &str, key: &str) {
     let pair = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     std::fs::write(directory.join(certificate), pair.cert.pem()).unwrap();
@@ -98,7 +98,7 @@ fn with_tls_the_connection_string_says_https_and_http_is_served_where_it_is_aske
     log(of_variables);
 }
 
-/// The certificate for clients that a start with this endpoint shows.
+/// Starts a gateway with `arguments` and returns the certificate that it offers for clients to trust.
 fn stored_certificate(directory: &Path, arguments: &[&str]) -> String {
     let running =
         RunningProcess::start(oncewire_in(directory, arguments).env("ONCEWIRE_TLS_LISTEN", "127.0.0.1:0"));

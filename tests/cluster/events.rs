@@ -1,4 +1,4 @@
-//! What the application's event handler hears while sessions move and gateways come and go.
+//! Webhook events while sessions move between gateways and gateways start and stop.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -14,7 +14,8 @@ use tokio::net::TcpListener;
 use crate::nodes::*;
 use crate::support::*;
 
-/// An event handler that keeps each event's name, user and id. It never answers the first event named `slow`.
+/// An event handler that records each event's name, user and id. It never responds to the first event named
+/// `slow`.
 #[derive(Clone, Default)]
 struct Handler(Arc<Mutex<Vec<[String; 3]>>>);
 
@@ -40,7 +41,7 @@ impl Handler {
         if is_held { std::future::pending().await } else { StatusCode::NO_CONTENT }
     }
 
-    /// The user and the id of each event of this name, sorted.
+    /// Returns the user and id of each event named `wanted`, sorted.
     fn received(&self, wanted: &str) -> Vec<(String, String)> {
         let all = self.0.lock().clone().into_iter();
         let mut received: Vec<_> =
@@ -101,9 +102,9 @@ async fn a_rolling_restart_loses_nothing_and_notifies_no_session_end() {
         other.wait_for_gauge("hub_nodes", 2).await;
         tokio::join!(old.stop(), ann.expect_close(1001));
         other.wait_for_gauge("hub_nodes", 1).await;
-        assert!(!other.log().contains("declared gone"), "it has said so itself");
+        assert!(!other.log().contains("declared gone"), "the gateway announced its own stop");
 
-        // What was acknowledged before the stop does not come again.
+        // Messages acknowledged before the stop are not redelivered.
         ann = other.recover(&identity).await;
         ann.send(publish("room", round, name)).await;
         ann.expect(message(round, "room", "ann", name)).await;
@@ -139,7 +140,7 @@ async fn a_gateway_that_drains_refuses_nothing_but_upgrades() {
 async fn many_sessions_move_at_once_without_a_call_of_the_handler() {
     rlimit::increase_nofile_limit(u64::MAX).unwrap();
     let sessions = scaled_count(100, 5_000);
-    // All clients dial before the first one speaks, and none of them tries twice.
+    // All clients connect before the first one sends its request, and none of them retries.
     let settings = "handshakes_pending_max = 8192\nheader_read_timeout_seconds = 60";
     let (handler, cluster) = Handler::with_cluster(Cluster::for_scaled_test, settings).await;
     let (a, b) = cluster.pair().await;

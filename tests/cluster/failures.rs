@@ -15,7 +15,7 @@ async fn the_sessions_of_a_killed_leader_continue_at_the_other_gateway() {
     let cluster = Cluster::with("hub_shards = 2");
     let (a, b) = cluster.pair().await;
     let (mut ann, _away) = (a.reliable("ann").await, a.reliable("cy").await);
-    // Nobody has asked b for this hub.
+    // No client has used this hub on b.
     b.wait_for_gauge("sessions_remote", 2).await;
     let mut bob = b.reliable("bob").await;
     ann.request_ok(publish_no_echo(1, "before")).await;
@@ -27,7 +27,8 @@ async fn the_sessions_of_a_killed_leader_continue_at_the_other_gateway() {
     let mut ann = b.recover(&ann.identity()).await;
     ann.expect(message(1, "room", "bob", "meanwhile")).await;
     ann.request_refused(publish_no_echo(1, "before"), "Duplicate").await;
-    // On a loaded machine the probes may time out, and then the ten missing beats decide.
+    // On a loaded machine the probes may time out. Then the gateway is declared gone after ten missed
+    // heartbeats.
     if killed.elapsed() < Duration::from_secs(12) {
         b.wait_for_line("/metrics", "oncewire_nodes_declared_gone_total{reason=\"disconnected\"} 1").await;
     }
@@ -104,7 +105,7 @@ async fn gateways_keep_their_sockets_through_a_full_nats_outage() {
     }
     ann.request_ok(publish_no_echo(1, "back")).await;
     bob.expect(message(1, "room", "ann", "back")).await;
-    assert!(!a.log().contains("async_nats"), "each attempt to connect had a line");
+    assert!(!a.log().contains("async_nats"), "each connection attempt was logged");
 }
 
 #[tokio::test]
@@ -119,7 +120,7 @@ async fn sessions_do_not_expire_during_a_full_nats_outage() {
     socket.expect_close(1001).await;
     tokio::time::sleep(Duration::from_secs(21)).await;
     cluster.nats.restart(0).unwrap();
-    // Whatever a has proposed meanwhile is in the log before this session.
+    // Anything that a tried to append in the meantime precedes this session in the log.
     wait_until(async || a.new_session_connector("cy", RELIABLE).status().await == 101).await;
     wait_until(async || b.recovery_connector(&ann).status().await == 101).await;
     b.recover(&ann).await.request_refused(publish_no_echo(1, "before"), "Duplicate").await;
@@ -143,7 +144,8 @@ async fn everything_waits_for_an_election_and_nothing_fails() {
             a.status("PUT", "users/bob/groups/more"),
         )
     });
-    // On a loaded machine an election can last so long that it counts as a lost quorum. Then refusals are right.
+    // On a loaded machine an election can last long enough to count as a lost quorum. Then refusals are
+    // correct.
     if began.elapsed() < Duration::from_secs(12) {
         assert_eq!((&ack, statuses), (&success(1), (101, 101, 200, 200)));
     }
@@ -165,7 +167,7 @@ async fn a_gateway_leaves_a_nats_server_that_has_lost_its_routes() {
     let cut = (0..3).cycle().take(300).find(|index| has_gateway(*index)).unwrap();
     let b = Node::start(cluster.serve("b").args(["--nats-url", &cluster.nats.urls()[(cut + 1) % 3]])).await;
     let mut bob = b.reliable("bob").await;
-    // An election would hide the fault, because nobody is suspected while it lasts.
+    // An election would hide the fault, because no gateway is suspected during one.
     for stream in ["OW_CLUSTER", "OW_H_chat"] {
         while cluster.nats.leader_of(stream).unwrap() == cut {
             cluster.nats.request(&format!("$JS.API.STREAM.LEADER.STEPDOWN.{stream}"), "").unwrap();
@@ -179,7 +181,7 @@ async fn a_gateway_leaves_a_nats_server_that_has_lost_its_routes() {
 
     wait_until(async || ann.request_ack(publish_no_echo(1, "still here")).await == success(1)).await;
     bob.expect(message(1, "room", "ann", "still here")).await;
-    // Each starts at a random server.
+    // Each run of the command connects to a random server first.
     let is_named = format!("NATS server n{cut} does not answer");
     let status = async || {
         let output = with_timeout(cluster.command(&["cluster", "status"]).output()).await.unwrap();

@@ -1,4 +1,4 @@
-//! NATS storage that runs full.
+//! NATS storage that fills up.
 
 use futures_util::future::join_all;
 use oncewire_test_nats::Nats;
@@ -28,7 +28,7 @@ async fn fill(socket: &mut Socket, first_ack_id: u64) -> u64 {
     panic!("nothing was refused");
 }
 
-/// Fills two hubs through two gateways, and expects the cluster to keep working and to heal.
+/// Fills two hubs through two gateways, and expects the cluster to keep working and to recover.
 async fn fills_and_heals(limits: &str) {
     let cluster = Cluster::on(Nats::start_with(3, limits).unwrap(), "session_retention_seconds = 600");
     let (a, b) = cluster.pair().await;

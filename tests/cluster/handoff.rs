@@ -1,4 +1,4 @@
-//! Sessions that go from one gateway to another.
+//! Sessions that move from one gateway to another.
 
 use std::path::Path;
 use std::process::Command;

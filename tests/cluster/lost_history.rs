@@ -173,7 +173,7 @@ async fn sessions_end_when_no_gateway_can_restore_their_hub() {
     let cluster = Cluster::start();
     let a = cluster.node("a").await;
     let mut ann = a.reliable("ann").await;
-    // The same state as after a loss of the checkpoints: the log no longer begins where a start needs it.
+    // Imitate lost checkpoints: the log no longer has the records that a starting gateway needs.
     cluster.nats.request("$JS.API.STREAM.PURGE.OW_H_chat", r#"{"keep":1}"#).unwrap();
     let b = cluster.node("b").await;
     b.wait_for_line("/api/health", CHAT_IS_DAMAGED).await;
@@ -219,7 +219,7 @@ async fn a_stream_leader_whose_files_were_deleted_is_not_mistaken_for_lost_histo
     a.recover(&bob).await.expect(message(1, "room", "ann", "kept")).await;
 }
 
-/// Waits until so many more beats of the gateway have come back.
+/// Waits until the gateway has read back `count` more of its heartbeats.
 async fn wait_for_heartbeats(node: &Node, count: u64) {
     let beats = async || {
         let metrics =

@@ -1,4 +1,4 @@
-//! NATS servers with gateways in front of them. All processes end when they are dropped.
+//! A test cluster of NATS servers and gateways. All processes are killed on drop.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -22,17 +22,17 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// One server, which is enough where only gateways fail.
+    /// Starts one NATS server, which is enough for tests in which only gateways fail.
     pub fn start() -> Self {
         Self::with("")
     }
 
-    /// The same with further settings of the gateways.
+    /// Like `start`, with additional gateway settings.
     pub fn with(settings: &str) -> Self {
         Self::on(Nats::start(1).unwrap(), settings)
     }
 
-    /// One for a scenario that uses [`scaled_count`]. Its clients may be too busy to answer pings.
+    /// Starts a cluster for a test that uses [`scaled_count`]. Its clients may be too busy to answer pings.
     pub fn for_scaled_test(settings: &str) -> Self {
         Self::on(
             Nats::start(scaled_count(1, 3)).unwrap(),
@@ -40,7 +40,7 @@ impl Cluster {
         )
     }
 
-    /// Over these servers, each of which keeps every stream.
+    /// Creates a cluster on `nats`, with every stream replicated to all servers.
     pub fn on(nats: Nats, settings: &str) -> Self {
         let (urls, monitors) = (nats.urls(), nats.monitor_urls());
         let text = format!(
@@ -54,29 +54,29 @@ impl Cluster {
         Self { nats, config }
     }
 
-    /// What the gateways read from their file.
+    /// Loads the gateways' configuration file.
     pub fn config(&self) -> Config {
         Config::load(Some(self.config.path()), Overrides::default()).unwrap()
     }
 
-    /// The program with the cluster's configuration.
+    /// Returns an `oncewire` command with the cluster's configuration.
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_oncewire"));
         command.args(arguments).arg("--config").arg(self.config.path()).kill_on_drop(true);
         command
     }
 
-    /// The command of a gateway, for a scenario to add to.
+    /// Returns the command that runs a gateway, for the test to extend.
     pub fn serve(&self, name: &str) -> Command {
         self.command(&["serve", "--node-name", name])
     }
 
-    /// A gateway that is ready.
+    /// Starts a gateway and waits until it is ready.
     pub async fn node(&self, name: &str) -> Node {
         Node::start(&mut self.serve(name)).await
     }
 
-    /// A gateway, and its link to NATS.
+    /// Starts a gateway that connects to NATS through a proxy, and returns both.
     pub async fn node_behind_proxy(&self, name: &str) -> (Node, Proxy) {
         let link = Proxy::start(([127, 0, 0, 1], 0).into(), self.nats.address(0)).await.unwrap();
         (
@@ -85,7 +85,7 @@ impl Cluster {
         )
     }
 
-    /// The gateways `a` and `b`.
+    /// Starts the gateways `a` and `b`.
     pub async fn pair(&self) -> (Node, Node) {
         tokio::join!(self.node("a"), self.node("b"))
     }
@@ -104,41 +104,41 @@ impl Node {
         let log = NamedTempFile::new().unwrap();
         let mut child = command.stdout(Stdio::piped()).stderr(log.reopen().unwrap()).spawn().unwrap();
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        // Made first, so that a start that fails shows its log.
+        // Create the node first, so that a failed start prints its log on drop.
         let mut node = Self { child, address: ([0; 4], 0).into(), log };
         let ready = with_timeout(lines.next_line()).await.unwrap().expect("the gateway starts");
         node.address = ready.strip_prefix("ready: http://").unwrap().parse().unwrap();
         node
     }
 
-    /// The handshake of a new session that is in the group `room`.
+    /// Returns a connector for a new session in the group `room`.
     pub fn new_session_connector(&self, user: &str, subprotocol: &str) -> Connector {
         Connector::new(self.address).token(&Token::user(user).group("room")).offer(subprotocol)
     }
 
-    /// Such a session, its `connected` read.
+    /// Opens a session in the group `room` and reads its `connected` message.
     pub async fn session(&self, user: &str, subprotocol: &str) -> Socket {
         let mut socket = self.new_session_connector(user, subprotocol).open().await.unwrap();
         socket.read_connected().await;
         socket
     }
 
-    /// A reliable one.
+    /// Opens a reliable session in the group `room`.
     pub async fn reliable(&self, user: &str) -> Socket {
         self.session(user, RELIABLE).await
     }
 
-    /// The handshake of a recovery.
+    /// Returns a connector that resumes a session.
     pub fn recovery_connector(&self, identity: &Identity) -> Connector {
         Connector::new(self.address).recover(identity).offer(RELIABLE)
     }
 
-    /// A socket that recovers a session. A refusal comes as a close frame on it.
+    /// Opens a socket that resumes a session. A refusal arrives on it as a close frame.
     pub async fn recover(&self, identity: &Identity) -> Socket {
         self.recovery_connector(identity).open().await.unwrap()
     }
 
-    /// A request of the REST API to the usual hub.
+    /// Builds a REST request to the default test hub.
     pub fn rest_request(&self, method: &'static str, path: &str) -> HttpRequest {
         let sign = if path.contains('?') { '&' } else { '?' };
         let target = format!("/api/hubs/{HUB}/{path}{sign}api-version=2024-12-01");
@@ -148,12 +148,12 @@ impl Node {
             .body("")
     }
 
-    /// The status with which such a request is answered.
+    /// Sends a REST request and returns the response status.
     pub async fn status(&self, method: &'static str, path: &str) -> u16 {
         self.rest_request(method, path).send().await.status
     }
 
-    /// Waits until the answer to a `GET` has this line.
+    /// Waits until the response to a `GET` of `path` contains `line`.
     pub async fn wait_for_line(&self, path: &str, line: &str) {
         wait_until(async || {
             let body = HttpRequest::new(self.address, "GET", path).send().await.body;
@@ -162,22 +162,22 @@ impl Node {
         .await;
     }
 
-    /// Waits until a gauge of the usual hub has this value.
+    /// Waits until a gauge of the default test hub has `value`.
     pub async fn wait_for_gauge(&self, gauge: &str, value: usize) {
         self.wait_for_line("/metrics", &format!("oncewire_{gauge}{{hub=\"{HUB}\"}} {value}")).await;
     }
 
-    /// What it has written to standard error.
+    /// Returns the gateway's standard error so far.
     pub fn log(&self) -> String {
         fs::read_to_string(self.log.path()).unwrap()
     }
 
-    /// Sends it a signal.
+    /// Sends a signal to the gateway.
     pub fn signal(&self, signal: Signal) {
         kill_process(self.pid(), signal).unwrap();
     }
 
-    /// Returns when all its threads stand still.
+    /// Sends SIGSTOP and waits until all threads have stopped.
     pub async fn freeze(&self) {
         self.signal(Signal::STOP);
         wait_until(async || {
@@ -190,18 +190,18 @@ impl Node {
         Pid::from_raw(self.child.id().unwrap() as i32).unwrap()
     }
 
-    /// `kill -9`.
+    /// Kills the gateway with SIGKILL.
     pub async fn kill(mut self) {
         self.child.kill().await.unwrap();
     }
 
-    /// Waits until it has ended with this exit code; returns its log.
+    /// Waits for the gateway to exit with `code`, and returns its log.
     pub async fn expect_exit(mut self, code: i32) -> String {
         assert_eq!(with_timeout(self.child.wait()).await.unwrap().code(), Some(code));
         self.log()
     }
 
-    /// Stops it in good order.
+    /// Stops the gateway gracefully.
     pub async fn stop(self) {
         self.signal(Signal::TERM);
         let log = self.expect_exit(0).await;
@@ -210,7 +210,7 @@ impl Node {
 }
 
 impl Drop for Node {
-    #[expect(clippy::print_stderr, reason = "a test that fails shows what its gateways said")]
+    #[expect(clippy::print_stderr, reason = "a failing test prints its gateways' logs")]
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("the gateway at {}:\n{}", self.address, self.log());
@@ -218,7 +218,7 @@ impl Drop for Node {
     }
 }
 
-/// Runs a command that has to end with this exit code, and say all of this.
+/// Runs a command, and asserts its exit code and that its output contains all of `expected_texts`.
 pub async fn expect_output(command: &mut Command, code: i32, expected_texts: &[&str]) {
     let output = with_timeout(command.output()).await.unwrap();
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
@@ -228,7 +228,7 @@ pub async fn expect_output(command: &mut Command, code: i32, expected_texts: &[&
     }
 }
 
-/// Waits until something holds.
+/// Waits until `condition` holds.
 #[track_caller]
 pub fn wait_until(mut condition: impl AsyncFnMut() -> bool) -> impl Future<Output = ()> {
     with_timeout(async move {
@@ -238,20 +238,20 @@ pub fn wait_until(mut condition: impl AsyncFnMut() -> bool) -> impl Future<Outpu
     })
 }
 
-/// A publish to `room` that does not come back to its publisher.
+/// Returns a publish to `room` with `noEcho` set.
 pub fn publish_no_echo(ack_id: u64, text: &str) -> serde_json::Value {
     let mut request = publish("room", ack_id, text);
     request["noEcho"] = true.into();
     request
 }
 
-/// How many of something a scenario takes: `full` with `ONCEWIRE_TEST_FULL`.
+/// Returns `full` if `ONCEWIRE_TEST_FULL` is set, and `usual` otherwise.
 pub fn scaled_count(usual: usize, full: usize) -> usize {
     if std::env::var_os("ONCEWIRE_TEST_FULL").is_some() { full } else { usual }
 }
 
-/// Says how long something took. No scenario judges that.
-#[expect(clippy::print_stdout, reason = "for whoever runs the full counts")]
+/// Prints the elapsed time, for information only.
+#[expect(clippy::print_stdout, reason = "reports timings of full runs")]
 pub fn print_elapsed(label: &str, started_at: Instant) {
     println!("{label}: {:.2?}", started_at.elapsed());
 }

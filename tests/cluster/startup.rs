@@ -1,4 +1,4 @@
-//! What a start refuses, and what it finds.
+//! Gateway startup: conditions that prevent it, and existing state in NATS.
 
 use std::sync::Arc;
 
@@ -69,7 +69,7 @@ async fn a_gateway_logs_in_and_keeps_the_password_out_of_its_log() {
 async fn a_second_gateway_under_a_live_name_is_refused_with_and_without_a_hub() {
     let cluster = Cluster::start();
     let a = cluster.node("a").await;
-    // It is clearly the older one.
+    // Make sure that a is clearly the older gateway.
     wait_until(async || {
         let metrics =
             String::from_utf8(HttpRequest::new(a.address, "GET", "/metrics").send().await.body).unwrap();
@@ -91,7 +91,7 @@ async fn a_gateway_that_can_not_read_the_log_does_not_start() {
     let a = cluster.node("a").await;
     a.reliable("ann").await;
     a.stop().await;
-    // A group: format, lane, number 1, no previous one; then one record that is nothing but its version.
+    // A record batch: format, batcher id, number 1, no predecessor, and one record with only a version byte.
     let group =
         [&[1][..], &[7; 16], &1u64.to_le_bytes(), &[0; 8], &1u32.to_le_bytes(), &[RECORD_VERSION + 1]]
             .concat();
@@ -112,7 +112,8 @@ async fn a_new_gateway_starts_from_checkpoints_when_the_log_was_trimmed() {
     drop(ann);
     a.stop().await;
 
-    // The next leader runs in this process, where its rounds need not wait for a large log and half a minute.
+    // The next leader runs in this process, so that it can be configured to checkpoint without waiting for a
+    // large log or for 30 seconds.
     let often = CheckpointConfig {
         log_bytes_min: 1,
         log_bytes_per_state_byte: 0,
@@ -178,7 +179,8 @@ async fn a_configured_reconnection_secret_replaces_the_one_in_nats() {
 #[ignore = "needs nats-server"]
 async fn a_start_that_came_too_late_is_retried() {
     let cluster = Cluster::with("node_name = 'a'\nhub_shards = 2");
-    // It folds the hub, and then waits for its first beat. Meanwhile its name is taken and given up.
+    // The engine folds the hub's log, then waits for its first heartbeat. Meanwhile another gateway takes its
+    // name and releases it.
     let late = engine_in_this_process(&cluster, CheckpointConfig::default()).await;
     let name = HubName::new(HUB).unwrap();
     let (hub, ()) = tokio::join!(with_timeout(late.get_or_create_hub(&name)), async {
@@ -206,7 +208,7 @@ async fn recoveries_for_nonexistent_hubs_do_not_exhaust_the_handshake_limit() {
     tokio::spawn(engine.clone().run_cluster_task(0, || "ready"));
     let [known, invented] = [HUB, "invented"].map(|name| HubName::new(name).unwrap());
     engine.get_or_create_hub(&known).await.unwrap();
-    // Nothing is answered until this task waits.
+    // No lookup completes until this task yields.
     let mut waiting = Vec::from_iter((0..64).map(|_| engine.hub_to_recover(&invented).boxed()));
     assert!(waiting.iter_mut().all(|recovery| recovery.now_or_never().is_none()));
     assert!(matches!(engine.hub_to_recover(&invented).now_or_never(), Some(Err(_))));

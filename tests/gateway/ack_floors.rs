@@ -1,16 +1,17 @@
-//! What clients have acknowledged does not come back with a restart of the program, be it killed or stopped.
+//! Acknowledged messages are not redelivered after the gateway is killed or stopped and then restarted.
 
 use serde_json::{Value, json};
 
 use crate::crashes::CrashFixture;
 use crate::support::*;
 
-/// What an outbox of these tests holds.
+/// The maximum number of messages in an outbox.
 const OUTBOX_LIMIT: u64 = 20;
-/// Messages between two sequence acks. More than a quarter of the bound, so that the mark of each ack does not wait.
+/// Messages between two sequence acks. More than a quarter of the limit, so that each ack floor is appended
+/// without delay.
 const BETWEEN_ACKS: u64 = 8;
 
-/// A gateway whose outboxes hold little.
+/// Starts a gateway with small outboxes.
 async fn start_with_small_outboxes() -> (CrashFixture, tempfile::TempDir) {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("oncewire.toml");
@@ -18,7 +19,7 @@ async fn start_with_small_outboxes() -> (CrashFixture, tempfile::TempDir) {
     (CrashFixture::with(&["--config", file.to_str().unwrap()]).await, directory)
 }
 
-/// A subscriber, a publisher and what has been published so far.
+/// A subscriber, a publisher, and the number of messages published so far.
 struct Pair {
     subscriber: Socket,
     publisher: Socket,
@@ -34,7 +35,7 @@ impl Pair {
         Self { subscriber, publisher, subscriber_identity, publisher_identity, published: 0 }
     }
 
-    /// Publishes so many, each of which arrives.
+    /// Publishes `messages` messages and expects each to arrive.
     async fn publish_and_receive(&mut self, messages: u64) {
         for _ in 0..messages {
             self.published += 1;
@@ -44,14 +45,14 @@ impl Pair {
         }
     }
 
-    /// The subscriber acknowledges everything, and the gateway has it.
+    /// Acknowledges all messages and waits until the gateway has processed the ack.
     async fn acknowledge_all(&mut self) {
         self.subscriber.send(sequence_ack(self.published)).await;
         self.subscriber.send(json!({"type": "ping"})).await;
         self.subscriber.expect(json!({"type": "pong"})).await;
     }
 
-    /// Many times the bound, each part of it acknowledged.
+    /// Publishes several times the outbox limit, acknowledging along the way.
     async fn publish_beyond_the_limit(&mut self) {
         for _ in 0..3 * OUTBOX_LIMIT / BETWEEN_ACKS {
             self.publish_and_receive(BETWEEN_ACKS).await;
@@ -64,7 +65,7 @@ impl Pair {
         self.publisher = fixture.resume(&self.publisher_identity).await;
     }
 
-    /// The program ends and starts as an operator has it do.
+    /// Stops the gateway gracefully, restarts it, and resumes both sessions.
     async fn restart_gracefully(self, fixture: &mut CrashFixture) -> Self {
         let Self { subscriber, publisher, subscriber_identity, publisher_identity, published } = self;
         let (stopped, (), ()) =
@@ -77,7 +78,7 @@ impl Pair {
     }
 }
 
-/// The message with this number. While ids do not jump, it is the sequence id, too.
+/// Returns message `number`, which is also its sequence id as long as the ids don't jump.
 fn numbered(number: u64) -> Value {
     assert!(number < 128);
     message(number, "g", "p", &number.to_string())
@@ -96,7 +97,7 @@ async fn acknowledged_messages_are_not_redelivered_after_sigterm() {
     pair.publish_and_receive(1).await;
 }
 
-/// The `websocket-client` package of Python, under the official SDK, answers every close with 1000.
+/// Python's `websocket-client` package, which the official SDK uses, answers every close with 1000.
 #[tokio::test]
 async fn a_client_that_answers_the_close_of_a_stop_with_1000_gets_its_session_back() {
     let mut fixture = CrashFixture::start().await;
@@ -120,7 +121,7 @@ async fn a_session_that_acknowledged_more_than_its_outbox_limit_resumes_after_ki
         let published = pair.published;
         fixture.crash().await;
         pair.resume(&fixture).await;
-        // The last marks may not have been in the log yet.
+        // The last ack floors may not have reached the log.
         let again = pair.subscriber.drain().await;
         let all: Vec<_> = (1..=published).map(numbered).collect();
         assert!(all.ends_with(&again) && again.len() as u64 <= OUTBOX_LIMIT, "{again:?}");
@@ -138,7 +139,7 @@ async fn a_session_that_acknowledged_more_than_its_outbox_limit_resumes_after_si
         let published = pair.published;
         pair = pair.restart_gracefully(&mut fixture).await;
         let again = pair.subscriber.drain().await;
-        assert_eq!(again, [numbered(published - 1), numbered(published)], "what was not acknowledged");
+        assert_eq!(again, [numbered(published - 1), numbered(published)], "only the unacknowledged messages");
         pair.acknowledge_all().await;
     }
 }

@@ -1,4 +1,4 @@
-//! Publisher acks: what an ack id executed once stays executed.
+//! Publisher acks: a request is executed at most once per ack id.
 
 use oncewire::engine::Action;
 use oncewire_protocol::log::Permission;
@@ -62,7 +62,7 @@ async fn grants_survive_a_recovery() {
     publisher.request_refused(join("h", 2), "Forbidden").await;
 }
 
-/// Azure answers Duplicate here, too; its client takes that for a success and never learns that nothing was done.
+/// Azure responds with Duplicate here too, which its client treats as success although nothing was executed.
 #[tokio::test]
 async fn an_ack_id_that_was_used_for_another_request_is_refused_and_nothing_is_executed() {
     let gateway = Gateway::start().await;
@@ -105,7 +105,7 @@ async fn requests_that_differ_in_any_significant_field_are_not_duplicates() {
         )
         .await;
     let ack = socket.read().await;
-    assert_eq!(ack["error"]["name"], "Duplicate", "the same request in another spelling: {ack}");
+    assert_eq!(ack["error"]["name"], "Duplicate", "the same request, serialized differently: {ack}");
 }
 
 #[tokio::test]

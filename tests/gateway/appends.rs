@@ -1,4 +1,4 @@
-//! A log that is slow or fails, behind a running gateway.
+//! A running gateway with a slow or failing log.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ async fn gateway() -> (Gateway, PausableStore) {
     (Gateway::with_store(Arc::new(store.clone()), |_| {}).await, store)
 }
 
-/// A publisher, and a subscriber of `g`.
+/// Connects a publisher, and a subscriber of `g`.
 async fn connect_pair(gateway: &Gateway) -> (Socket, Socket) {
     let subscriber = gateway.session(RELIABLE, &Token::user("s").group("g")).await;
     (gateway.reliable("p").await, subscriber)
@@ -172,7 +172,7 @@ async fn while_the_end_of_a_session_can_not_be_stored_a_recovery_is_503_and_then
     store.fail_session_ends(true);
     publisher.request_ok(publish("g", 1, "1")).await;
     publisher.request_ok(publish("g", 2, "2")).await;
-    // The socket is closed in any case; that its code is 1008 is true only once the end is in the log.
+    // The socket is always closed, but 1008 is correct only once the session's end is in the log.
     with_timeout(async { while let Event::Message(_) = subscriber.next().await {} }).await;
     let recover = || gateway.connector().recover(&identity).offer(RELIABLE);
     for _ in 0..3 {

@@ -1,4 +1,4 @@
-//! The protocol's own client, through a proxy that cuts.
+//! The protocol crate's client, through a proxy that cuts connections.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -25,7 +25,7 @@ fn text(ack_id: AckId, text: &str) -> Upstream {
     }
 }
 
-/// A client whose sockets go through the proxy, connected and a member of `g`.
+/// Connects a client through the proxy and joins it to `g`.
 async fn member(connector: Connector, proxy: &Proxy, user: &str, settings: ClientSettings) -> Driver {
     let connector = connector.token(&Token::user(user)).via(proxy.address());
     let mut driver = Driver::start(connector, settings);
@@ -49,7 +49,7 @@ async fn exactly_once_without_tls(settings: ClientSettings, messages: u64, seed:
     exactly_once(gateway.connector(), gateway.address(), settings, messages, seed).await;
 }
 
-/// Publishes `messages` while both sides are being cut; each has to arrive once and in order.
+/// Publishes `messages` while both connections are repeatedly cut. Each must arrive once and in order.
 async fn exactly_once(
     connector: Connector,
     gateway: SocketAddr,
@@ -58,7 +58,7 @@ async fn exactly_once(
     seed: u64,
 ) {
     let (to_publisher, to_subscriber) = (proxy(gateway).await, proxy(gateway).await);
-    // What is tested is what survives, not how long the pauses are.
+    // This tests delivery, not the length of the retry delays.
     let settings = ClientSettings { connect_retry_ms: 20, recovery_window_ms: 600_000, ..settings };
     let mut publisher = member(connector.clone(), &to_publisher, "p", settings.clone()).await;
     let mut subscriber = member(connector, &to_subscriber, "s", settings).await;
@@ -141,7 +141,7 @@ async fn a_client_opens_a_new_session_and_rejoins_its_groups_after_a_gateway_res
     gateway.shut_down().await;
     let gateway = Gateway::start().await;
     proxy.set_upstream(gateway.address());
-    // The URL names the old gateway, as the application's token does; the new one has the same keys.
+    // The URL and the token name the old gateway. The new one has the same keys.
     client.dial(proxy.address());
     let lost = loop {
         match client.next().await {

@@ -1,5 +1,4 @@
-//! Wall clocks that jump, under the program itself: with libfaketime, which leaves the monotonic clock alone. Where that is
-//! not installed, these tests say so and are passed over.
+//! Jumps of the gateway's wall clock, made with libfaketime. The monotonic clock is not affected.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -13,10 +12,10 @@ use tempfile::TempDir;
 use crate::crashes::resume;
 use crate::support::*;
 
-/// Longer than the time-to-live of messages that are to be over.
+/// Longer than the time-to-live of the messages that should expire.
 const PAST_TTL: Duration = Duration::from_millis(1_500);
 
-/// A gateway whose wall clock is off by as much as a file says.
+/// A gateway whose wall clock offset is read from a file.
 struct FakeClockGateway {
     gateway: oncewire_soak::Gateway,
     directory: TempDir,
@@ -98,7 +97,7 @@ async fn a_wall_clock_that_jumps_under_a_running_gateway_moves_neither_retention
     for ack_id in 2..5 {
         publisher.request_ok(publish("g", ack_id, "after the jump")).await;
     }
-    // Neither the session nor the message is over.
+    // Neither the session nor the message has expired.
     let mut subscriber = jumping.resume(&identity).await;
     subscriber.expect(message(1, "g", "p", "for five minutes")).await;
     for sequence_id in 2..5 {
@@ -129,7 +128,7 @@ async fn a_wall_clock_that_was_ahead_at_one_start_does_not_freeze_time_after_the
     jumping.crash().await;
     let warnings = |log: String| log.lines().filter(|line| line.contains("is behind")).count();
     assert_eq!(warnings(jumping.log()), 1, "{}", jumping.log());
-    // With the clock of the wall, it would be kept for three hours.
+    // If retention used the wall clock, the session would be kept for three hours.
     with_timeout(async {
         loop {
             tokio::time::sleep(Duration::from_secs(3)).await;
@@ -142,7 +141,7 @@ async fn a_wall_clock_that_was_ahead_at_one_start_does_not_freeze_time_after_the
         }
     })
     .await;
-    // Tokens go by the clock of the wall: this one is made by it.
+    // Token expiry uses the wall clock, and this token is valid on it.
     let subscriber = jumping.reliable(Token::user("s").group("g")).await;
     let mut publisher = jumping.reliable(Token::user("p")).await;
     drop(subscriber);

@@ -1,4 +1,4 @@
-//! Close codes, and which closings a session survives.
+//! Close codes, and the kinds of close that a session survives.
 
 use serde_json::json;
 
@@ -252,7 +252,7 @@ async fn a_client_that_does_not_answer_a_close_is_dropped() {
     let mut socket = gateway.json("j").await;
     socket.send_text("nonsense").await;
     let bytes = socket.read_to_end_unanswered().await;
-    // A close frame with code 1007, and nothing behind its reason.
+    // A close frame with code 1007, and no bytes after its reason.
     assert_eq!(bytes[0], 0x88);
     assert_eq!(bytes.len(), 2 + usize::from(bytes[1]));
     assert_eq!(bytes[2..4], 1007_u16.to_be_bytes());

@@ -1,4 +1,4 @@
-//! What each kind of publisher sends, as each kind of receiver gets it.
+//! Payload conversion from each kind of publisher to each kind of receiver.
 
 use serde_json::{Value, json};
 
@@ -18,7 +18,7 @@ const JSON_TEXT: u8 = 4;
 const ANY_BYTES: &[u8] = b"\x0a\x2ftype.googleapis.com/azure.webpubsub.TestMessage\x12\x02\x08\x01";
 const ANY_BASE64: &str = "Ci90eXBlLmdvb2dsZWFwaXMuY29tL2F6dXJlLndlYnB1YnN1Yi5UZXN0TWVzc2FnZRICCAE=";
 
-/// JSON that no parser gives back as it was.
+/// JSON that would change if it were parsed and serialized again.
 const ODD_JSON: &str = r#"{ "b" : 1.0, "a":1e2 ,"b": 12345678901234567890.10, "é":"\u0041\/" }"#;
 
 /// One of each kind of receiver, all in the group.
@@ -44,8 +44,8 @@ impl Receivers {
         }
     }
 
-    /// Each has to hear this next. `json` is the data type and the letters of the data, `protobuf` the field of the
-    /// payload and its content.
+    /// Asserts the next message of each receiver. `json` is the data type and the exact text of the data.
+    /// `protobuf` is the payload's field number and content.
     async fn expect(&mut self, json: (&str, &str), protobuf: (u8, &[u8]), raw: RawFrame, case: &str) {
         self.received += 1;
         let (data_type, data) = json;
@@ -56,7 +56,7 @@ impl Receivers {
                 "type": "message", "from": "group", "group": GROUP, "fromUserId": USER, "dataType": data_type,
             });
             if data_type == "json" {
-                // Letter by letter: some of it is beyond what a parser keeps.
+                // Compare as text, because parsing would lose some of the details.
                 let property = format!("\"data\":{data}");
                 assert!(text.contains(&property), "{case}: {text}");
                 text = text.replace(&property, "\"data\":null");
@@ -89,7 +89,7 @@ fn from_protobuf(number: u8, content: &[u8]) -> RawFrame {
     RawFrame::Binary(embedded(1, &[field(1, GROUP.as_bytes()), embedded(3, &[field(number, content)])]))
 }
 
-/// One of each kind of publisher.
+/// Connects one publisher of each kind.
 async fn publishers(gateway: &Gateway) -> [(&'static str, Socket); 5] {
     let token = Token::user(USER);
     [
@@ -101,7 +101,7 @@ async fn publishers(gateway: &Gateway) -> [(&'static str, Socket); 5] {
     ]
 }
 
-/// Sends this from each publisher of its encoding; all receivers have to hear the rest.
+/// Sends a message from each publisher that uses its encoding, and checks what every receiver gets.
 async fn check(
     publishers: &mut [(&'static str, Socket); 5],
     receivers: &mut Receivers,
@@ -119,7 +119,7 @@ async fn check(
     assert!(tried > 0, "{encoding}");
 }
 
-/// The same where all have to hear a text.
+/// Like `check`, where every receiver must get a text.
 async fn check_text(
     publishers: &mut [(&'static str, Socket); 5],
     receivers: &mut Receivers,
@@ -146,7 +146,7 @@ async fn text_arrives_as_text() {
             check_text(&mut publishers, &mut receivers, sent, text).await;
         }
     }
-    // Escapes of the publisher's choice are one text.
+    // JSON escapes are decoded, however the publisher wrote them.
     let sent = ("json", from_json("text", r#""\u0041\/\ud83d\ude00""#));
     check_text(&mut publishers, &mut receivers, sent, "A/\u{1F600}").await;
 }
@@ -203,7 +203,7 @@ async fn bytes_arrive_as_bytes() {
 async fn an_any_arrives_whole_and_unchanged() {
     let gateway = Gateway::start().await;
     let (mut publishers, mut receivers) = (publishers(&gateway).await, Receivers::of(&gateway).await);
-    // The second has its fields in the other order, and one that nobody knows.
+    // The second Any has its fields in reverse order, and an unknown field.
     let odd = [field(2, b"\x08\x01"), integer(9, 300), field(1, b"example.com/x")].concat();
     for (bytes, base64) in [(ANY_BYTES, ANY_BASE64.to_owned()), (&odd, base64_of(&odd))] {
         let base64 = json!(base64).to_string();

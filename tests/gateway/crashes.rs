@@ -1,4 +1,4 @@
-//! The program killed with SIGKILL and started again over its data directory: what continues, and what does not.
+//! The state that survives when the gateway is killed with SIGKILL and restarted on its data directory.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -10,20 +10,20 @@ use tempfile::TempDir;
 
 use crate::support::*;
 
-/// A gateway on a data directory of its own.
+/// A gateway process with a temporary data directory.
 pub struct CrashFixture {
-    /// Its process.
+    /// The gateway process.
     pub gateway: oncewire_soak::Gateway,
     directory: TempDir,
 }
 
 impl CrashFixture {
-    /// With the settings of a fresh installation.
+    /// Starts a gateway with the default settings.
     pub async fn start() -> Self {
         Self::with(&[]).await
     }
 
-    /// With more arguments.
+    /// Starts a gateway with additional arguments.
     pub async fn with(arguments: &[&str]) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let command = GatewayCommand {
@@ -33,13 +33,13 @@ impl CrashFixture {
         Self { gateway: oncewire_soak::Gateway::start(command).await.unwrap(), directory }
     }
 
-    /// Kills it and starts it again.
+    /// Kills the gateway and restarts it.
     pub async fn crash(&mut self) {
         self.gateway.kill().await.unwrap();
         self.gateway.restart().await.unwrap();
     }
 
-    /// The same with other arguments.
+    /// Kills the gateway and restarts it with different arguments.
     async fn crash_and_restart_with(&mut self, arguments: &[&str]) {
         self.gateway.kill().await.unwrap();
         self.gateway.set_arguments(on_disk(&self.directory, arguments));
@@ -54,12 +54,12 @@ impl CrashFixture {
         socket
     }
 
-    /// A member of `g` and a publisher.
+    /// Connects a member of `g` and a publisher.
     pub async fn pair(&self) -> (Socket, Socket) {
         (self.reliable(Token::user("s").group("g")).await, self.reliable(Token::user("p")).await)
     }
 
-    /// A socket that recovers a session, as soon as the gateway can tell whether it may.
+    /// Resumes a session, retrying while its hub is starting.
     pub async fn resume(&self, identity: &Identity) -> Socket {
         resume(self.gateway.address(), identity).await
     }
@@ -69,7 +69,7 @@ impl CrashFixture {
     }
 }
 
-/// What an application asks of a gateway that may have been started again.
+/// Builds a REST request to the gateway's current address.
 fn rest_request(fixture: &CrashFixture, method: &'static str, path: &str) -> HttpRequest {
     let target = format!("/api/hubs/{HUB}/{path}");
     let address = fixture.gateway.address();
@@ -78,7 +78,7 @@ fn rest_request(fixture: &CrashFixture, method: &'static str, path: &str) -> Htt
     ask.header("content-length", "0").header("content-type", "text/plain")
 }
 
-/// Tries until the answer is another than 503, as clients do while a hub is starting.
+/// Resumes a session, retrying on 503 as clients do while a hub is starting.
 pub async fn resume(address: SocketAddr, identity: &Identity) -> Socket {
     with_timeout(async {
         loop {
@@ -103,7 +103,7 @@ async fn producer_crash_before_send() {
     let mut fixture = CrashFixture::start().await;
     let (subscriber, mut publisher) = fixture.pair().await;
     let (to_subscriber, to_publisher) = (subscriber.identity(), publisher.identity());
-    // The head of a frame, and then nothing more.
+    // Send only the start of a frame header.
     publisher.send_raw(&[0x81, 0xfe, 0x00]).await;
     fixture.crash().await;
     let mut publisher = fixture.resume(&to_publisher).await;
@@ -163,12 +163,12 @@ async fn slow_consumer() {
     }
     reading.send(sequence_ack(40)).await;
     reading.expect_quiet().await;
-    // What the slow one has not acknowledged survives, and counts on: against twice the bound, since it may have
-    // acknowledged before what the restart has brought back.
+    // The slow subscriber's unacknowledged messages survive and still count, but against twice the limit,
+    // because it may already have acknowledged the messages that the restart restored.
     let identities = [slow.identity(), publisher.identity(), reading.identity()];
     fixture.crash().await;
     let mut reading = fixture.resume(&identities[2]).await;
-    // A crash may have forgotten that it was acknowledged.
+    // The crash may have lost the earlier ack.
     reading.send(sequence_ack(40)).await;
     reading.drain().await;
     let mut publisher = fixture.resume(&identities[1]).await;
@@ -182,7 +182,7 @@ async fn slow_consumer() {
     slow.cut();
     publisher.request_ok(publish("g", 101, "x")).await;
     fixture.expect_unrecoverable(&identities[0]).await;
-    // That it has ended is remembered, too.
+    // The end of the session survives a crash too.
     fixture.crash().await;
     fixture.expect_unrecoverable(&identities[0]).await;
 }
@@ -275,7 +275,7 @@ async fn over_a_wiped_directory_or_in_memory_old_tokens_are_refused_at_once() {
     fixture.gateway.set_arguments(on_disk(&fixture.directory, &[]));
     fixture.gateway.restart().await.unwrap();
     fixture.expect_unrecoverable(&subscriber.identity()).await;
-    // Also once the hub is there again.
+    // The session stays unrecoverable after the hub is recreated.
     let _other = fixture.pair().await;
     fixture.expect_unrecoverable(&subscriber.identity()).await;
 }
@@ -344,7 +344,7 @@ async fn repeatable_requests_keep_their_first_responses_after_kills() {
             let _late = fixture.reliable(Token::user("late")).await;
         }
         let members = rest_request(&fixture, "HEAD", "groups/h").send().await;
-        assert_eq!(members.status, 404, "nobody was put into the group again");
+        assert_eq!(members.status, 404, "no session rejoined the group");
         fixture.crash().await;
     }
     assert_eq!(subscriber.read().await["data"], "m");

@@ -1,4 +1,4 @@
-//! The demo page and its operations, and who may use them.
+//! The demo page, its operations, and their access control.
 
 use std::path::{Path, PathBuf};
 
@@ -18,7 +18,7 @@ fn get(gateway: &Gateway, path: &str) -> HttpRequest {
     HttpRequest::new(gateway.address(), "GET", path)
 }
 
-/// As the page sends it.
+/// Builds a POST as the demo page sends it.
 fn post(gateway: &Gateway, path: &str, body: impl Into<String>) -> HttpRequest {
     HttpRequest::new(gateway.address(), "POST", path)
         .header("origin", &format!("http://{}", gateway.address()))
@@ -26,7 +26,7 @@ fn post(gateway: &Gateway, path: &str, body: impl Into<String>) -> HttpRequest {
         .body(body)
 }
 
-/// Each operation of the page, with a body that is right in form.
+/// Returns a well-formed request for each operation of the page.
 fn posts(gateway: &Gateway) -> Vec<HttpRequest> {
     let bodies = [
         ("/demo/negotiate", r#"{"user":"ann"}"#),
@@ -38,7 +38,7 @@ fn posts(gateway: &Gateway) -> Vec<HttpRequest> {
     bodies.map(|(path, body)| post(gateway, path, body)).to_vec()
 }
 
-/// The files that the page was built into.
+/// Lists the files of the built page.
 fn built_files() -> Vec<String> {
     fn collect(dir: &Path, files: &mut Vec<PathBuf>) {
         for entry in std::fs::read_dir(dir).unwrap() {

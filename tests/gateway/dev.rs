@@ -1,4 +1,4 @@
-//! The command `dev`: two processes, one of which starts the other again when it is killed.
+//! The `dev` command: a supervisor process that restarts the gateway when it is killed.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -13,10 +13,10 @@ use tokio::process::{Child, ChildStdout, Command};
 use crate::crashes::resume;
 use crate::support::*;
 
-/// The key of every `dev`, as it prints it.
+/// The fixed access key that `dev` prints.
 const DEVELOPMENT_KEY: &str = "oncewire-development-key-for-loopback-only";
 
-/// A running `dev`. Dropped, it is killed, and what it started ends with it.
+/// A running `dev`. Dropping it kills the supervisor, and the gateway exits with it.
 struct Dev {
     supervisor: Child,
     lines: Lines<BufReader<ChildStdout>>,
@@ -24,7 +24,7 @@ struct Dev {
 }
 
 impl Dev {
-    /// On a free port and over a data directory of its own.
+    /// Starts `dev` on a free port with its data in `directory`.
     async fn start(directory: &Path) -> Self {
         let mut supervisor = dev(directory).spawn().unwrap();
         let mut lines = BufReader::new(supervisor.stdout.take().unwrap()).lines();
@@ -36,7 +36,7 @@ impl Dev {
         Self { address, ..dev }
     }
 
-    /// The next line that begins so.
+    /// Returns the next line that starts with `beginning`.
     async fn line_starting_with(&mut self, beginning: &str) -> String {
         loop {
             let line = with_timeout(self.lines.next_line()).await.unwrap().unwrap();
@@ -46,13 +46,13 @@ impl Dev {
         }
     }
 
-    /// Waits until it says that it has started the process again; returns which one.
+    /// Waits for the restart message and returns the new process id.
     async fn wait_for_restart(&mut self) -> u32 {
         let line = self.line_starting_with("gateway restarted: process ").await;
         line.rsplit(' ').next().unwrap().parse().unwrap()
     }
 
-    /// The process that serves.
+    /// Returns the gateway's process id.
     fn child_pid(&self) -> u32 {
         let children = children_of(self.supervisor.id().unwrap());
         assert_eq!(children.len(), 1);
@@ -70,11 +70,11 @@ impl Dev {
         socket
     }
 
-    /// Waits for its end; tells what else it printed, and what it logged.
+    /// Waits for the supervisor to exit. Returns its status, its remaining output and its log.
     async fn end(&mut self) -> (ExitStatus, String, String) {
         let status = with_timeout(self.supervisor.wait()).await.unwrap();
         let (mut stdout, mut stderr) = (String::new(), String::new());
-        // They end when the last process that holds them does.
+        // The pipes close when the last process that holds them exits.
         with_timeout(self.lines.get_mut().read_to_string(&mut stdout)).await.unwrap();
         with_timeout(self.supervisor.stderr.as_mut().unwrap().read_to_string(&mut stderr)).await.unwrap();
         (status, stdout, stderr)
@@ -92,7 +92,7 @@ fn children_of(process: u32) -> Vec<u32> {
     let processes = std::fs::read_dir("/proc").unwrap().filter_map(|entry| {
         let id: u32 = entry.ok()?.file_name().to_str()?.parse().ok()?;
         let stat = std::fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
-        // The name before may hold anything.
+        // The preceding command name may contain any character.
         let parent: u32 = stat.rsplit_once(") ")?.1.split(' ').nth(1)?.parse().ok()?;
         (parent == process).then_some(id)
     });

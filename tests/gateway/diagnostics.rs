@@ -1,5 +1,4 @@
-//! What a person who runs the gateway can read in its log and its metrics: ends, refusals, floods, and what is wrong with the
-//! application. The real process is asked, and what it has written to standard error is read.
+//! Logs and metrics of a real gateway process for session ends, refusals, floods and event handler failures.
 
 use std::net::SocketAddr;
 
@@ -11,7 +10,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::support::*;
 
-/// Waits until the metrics of the gateway at this address have this line.
+/// Waits until the metrics of the gateway at `address` contain `line`.
 pub async fn wait_for_metric_at(address: SocketAddr, line: &str) {
     with_timeout(async {
         loop {
@@ -26,7 +25,7 @@ pub async fn wait_for_metric_at(address: SocketAddr, line: &str) {
     .await;
 }
 
-/// A process with a configuration of its own, whose log is JSON at DEBUG.
+/// A gateway process with its own configuration file, which logs JSON at DEBUG level.
 pub struct LoggedGateway {
     pub process: GatewayProcess,
     directory: TempDir,
@@ -40,7 +39,7 @@ impl LoggedGateway {
         Self::start_with(None, config).await
     }
 
-    /// At most with so many descriptors.
+    /// Starts a gateway with an optional limit on file descriptors.
     pub async fn start_with(descriptors_max: Option<u32>, config: &str) -> Self {
         Self::start_by(config, async |arguments| GatewayProcess::start(descriptors_max, arguments).await)
             .await
@@ -72,7 +71,7 @@ impl LoggedGateway {
         socket
     }
 
-    /// Waits until the metrics have this line.
+    /// Waits until the metrics contain `line`.
     pub async fn wait_for_metric(&self, line: &str) {
         wait_for_metric_at(self.address(), line).await;
     }
@@ -85,7 +84,7 @@ impl LoggedGateway {
 }
 
 impl LogLines {
-    /// The fields of all lines of this level whose message begins so.
+    /// Returns the fields of all lines at `level` whose message starts with `prefix`.
     pub fn find_all(&self, level: &str, prefix: &str) -> Vec<&Value> {
         let is_it = |line: &&Value| {
             line["level"] == level
@@ -100,7 +99,7 @@ impl LogLines {
         find_all[0]
     }
 
-    /// The one of a session or a socket.
+    /// Returns the fields of the matching DEBUG line for a session.
     fn find_for_session(&self, prefix: &str, identity: &Identity) -> &Value {
         let find_all = self.find_all("DEBUG", prefix);
         let own: Vec<_> =
@@ -110,7 +109,7 @@ impl LogLines {
     }
 }
 
-/// An application that answers each request of `method` by these lines of a head and no body.
+/// Starts a handler that responds to each HTTP method with the given head and no body.
 async fn start_handler(answers: &'static [(&'static str, &'static str)]) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -334,7 +333,7 @@ async fn a_validation_has_a_line_with_its_status_and_its_time() {
     assert!(line["status"] == 200 && line["elapsed_ms"].is_u64(), "{line}");
 }
 
-/// The whole answer to an upgrade that is refused.
+/// Returns the full response to a refused upgrade.
 async fn text_of_refusal(address: SocketAddr, token: &Token) -> String {
     let token = token.sign(&format!("http://{address}/client/hubs/chat"));
     let mut stream = TcpStream::connect(address).await.unwrap();
@@ -421,7 +420,7 @@ async fn a_log_that_nobody_reads_holds_nobody_up_and_says_how_much_is_missing() 
         GatewayProcess::start(None, &["--config", file.to_str().unwrap(), "--log", "trace"]).await;
     let mut socket = process.reliable("u").await.unwrap();
     for _ in 0..MESSAGES / 100 {
-        // Each leaves a line, and none is answered.
+        // Each ack is logged, and none gets a response.
         socket.send_together((0..100).map(|_| sequence_ack(1))).await;
     }
     socket.request_ok(join("g", 1)).await;
@@ -431,7 +430,7 @@ async fn a_log_that_nobody_reads_holds_nobody_up_and_says_how_much_is_missing() 
     assert!(dropped.unwrap().parse::<u64>().unwrap() > 0, "{text}");
     let mut stderr = process.child.stderr.take().unwrap();
     process.signal("TERM");
-    // It is told why the log is not whole, once it is read again.
+    // Once the log is read again, it reports the dropped lines.
     let mut read = String::new();
     with_timeout(stderr.read_to_string(&mut read)).await.unwrap();
     assert!(read.contains("log lines were dropped"), "{} bytes", read.len());

@@ -1,4 +1,4 @@
-//! Connections and open hubs are shared fairly: one client that takes all it can locks nobody out.
+//! Connections and open hubs are shared fairly: a greedy client can't lock others out.
 
 use std::net::SocketAddr;
 use std::time::SystemTime;
@@ -32,7 +32,7 @@ async fn on_disk(descriptors_max: u32, data: &TempDir) -> GatewayProcess {
     GatewayProcess::start_on(Some(descriptors_max), "disk", &arguments).await
 }
 
-/// A new session, or none if it is refused with 503.
+/// Opens a session, or returns `None` if it is refused with 503.
 async fn connect(address: SocketAddr, hub: &str, user: &str) -> Option<Socket> {
     match Connector::new(address).hub(hub).token(&Token::user(user)).offer(RELIABLE).open().await {
         Ok(mut socket) => {
@@ -91,8 +91,8 @@ async fn refused_resumes_that_never_close_are_displaced() {
         expect_served(served.address, HUB, "newcomer").await;
         drop(flood);
         let (_, log) = served.stop().await;
-        // Otherwise the newcomers have waited for the flood's timeouts.
-        assert!(log.contains("closing idle connections"), "none was displaced: {log}");
+        // Without this line, the new clients were served only because the flood timed out.
+        assert!(log.contains("closing idle connections"), "no connection was evicted: {log}");
     }
 }
 
@@ -166,7 +166,7 @@ async fn one_user_with_invented_hubs_locks_nobody_out_also_after_a_restart() {
     let count = held.iter().flatten().count();
     assert!((16..=20).contains(&count), "one user alone got {count} hubs");
     expect_served(address, HUB, "existing").await;
-    // More than are free, so that hubs of the inventor have to close.
+    // More hubs than are free, so that some of the greedy user's hubs must be closed.
     let mut bystanders = Vec::new();
     for number in 0..8 {
         bystanders.push(expect_served(address, &format!("new{number}"), &format!("bystander{number}")).await);
@@ -210,7 +210,7 @@ async fn one_user_leaves_some_of_hubs_max_to_others() {
 
 #[tokio::test]
 async fn slow_request_bodies_lock_nobody_out() {
-    // More bodies than the API works on at once, and more than there are descriptors.
+    // More request bodies than the API handles at once, and more than there are descriptors.
     for (descriptors_max, bodies) in [(2048, 1100), (200, 250)] {
         rlimit::increase_nofile_limit(u64::MAX).unwrap();
         let data = TempDir::new().unwrap();
@@ -225,7 +225,7 @@ async fn slow_request_bodies_lock_nobody_out() {
         for _ in 0..bodies {
             let mut stream = TcpStream::connect(address).await.unwrap();
             stream.write_all(head.as_bytes()).await.unwrap();
-            // The interim answer shows that the gateway waits for the body.
+            // The interim response shows that the gateway is waiting for the body.
             with_timeout(stream.read_exact(&mut [0; 12])).await.unwrap();
             flood.push(stream);
         }
@@ -283,7 +283,7 @@ async fn requests_reopen_closed_hubs_only_within_the_limit() {
     let served = on_disk(100, &data).await;
     let address = served.address;
     connect(address, "closed", "a").await.unwrap().close(1000).await;
-    // All four hubs that may be open.
+    // Occupy all four hubs that may be open.
     let mut held = Vec::new();
     with_timeout(async {
         while held.len() < 4 {

@@ -1,10 +1,10 @@
-//! One client fills the memory budget, and only that client pays for it.
+//! When one client fills the memory budget, only that client is affected.
 
 use tempfile::NamedTempFile;
 
 use crate::support::*;
 
-/// A gateway with 8 MiB for its clients, behind a trusted proxy.
+/// Starts a gateway with a memory budget of 8 MiB, behind a trusted proxy.
 async fn start_gateway() -> (GatewayProcess, NamedTempFile) {
     GatewayProcess::with_settings(
         "message_memory_bytes_max = 8388608\nhub_shards = 2\n\
@@ -13,7 +13,7 @@ async fn start_gateway() -> (GatewayProcess, NamedTempFile) {
     .await
 }
 
-/// A client, as far as the gateway can tell clients apart.
+/// The attributes by which the gateway tells clients apart.
 #[derive(Clone)]
 struct Party {
     hub: String,
@@ -45,7 +45,7 @@ impl Party {
     }
 }
 
-/// Publishes so many messages of 50 KB.
+/// Publishes `messages` messages of 50 KB each.
 async fn fill(gateway: &GatewayProcess, hub: &str, group: &str, messages: u64) {
     let mut publisher = Party::user(hub, "publisher").open(gateway, "none").await.unwrap();
     for ack_id in 1..=messages {

@@ -1,4 +1,4 @@
-//! What the demo's page does to sockets, and what their clients make of it.
+//! The demo page's fault injection, and its effect on clients.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ async fn gateway() -> Gateway {
     Gateway::with(|config| config.demo = true).await
 }
 
-/// Has a fault made; returns the status.
+/// Requests a fault and returns the response status.
 async fn fault(address: SocketAddr, path: &str, body: Value) -> u16 {
     let ask = HttpRequest::new(address, "POST", &format!("/demo/faults/{path}"))
         .header("origin", &format!("http://{address}"))
@@ -40,7 +40,7 @@ async fn lose_next_ack(address: SocketAddr, socket: &Socket) -> u16 {
     fault(address, "lose-next-ack", json!({"connectionId": socket.identity().connection_id})).await
 }
 
-/// A session in the demo's hub, its `connected` read.
+/// Opens a session in the demo hub and reads its `connected` message.
 async fn open(connector: Connector, subprotocol: &str, token: Token) -> Socket {
     let mut socket = connector.hub(DEMO_HUB).token(&token).offer(subprotocol).open().await.unwrap();
     socket.read_connected().await;
@@ -55,7 +55,7 @@ async fn recover(address: SocketAddr, identity: &Identity) -> Socket {
     Connector::new(address).hub(DEMO_HUB).recover(identity).offer(RELIABLE).open().await.unwrap()
 }
 
-/// A member of `g`, and a publisher.
+/// Connects a member of `g` and a publisher.
 async fn pair(address: SocketAddr) -> (Socket, Socket) {
     (reliable(address, Token::user("s").group("g")).await, reliable(address, Token::user("p")).await)
 }
@@ -113,7 +113,7 @@ async fn faults_find_the_newest_socket_of_a_session_and_no_other() {
     let by_id = json!({"connectionId": identified.connection_id});
     assert_eq!(fault(address, "cut", by_id.clone()).await, 204);
     new.expect_cut().await;
-    // Its place is given up behind the last byte.
+    // The socket is unregistered only after its last byte is written.
     with_timeout(async {
         while fault(address, "cut", by_id.clone()).await != 404 {
             wait_quiet_period().await;
@@ -156,7 +156,7 @@ async fn a_stalled_socket_is_neither_read_nor_written_and_then_continues() {
     let nothing = tokio::time::timeout(Duration::from_millis(300), stalled.next()).await;
     assert!(nothing.is_err(), "{nothing:?}");
     publisher.expect_quiet().await;
-    // Another one begins anew, and is over soon.
+    // A second stall replaces the first, and ends soon.
     assert_eq!(stall(address, &stalled, 1).await, 204);
     stalled.expect(message(1, "g", "p", "one")).await;
     stalled.expect(success(1)).await;
@@ -177,13 +177,13 @@ async fn a_stalled_socket_is_not_pinged_and_does_not_time_out() {
     stalled.expect_quiet().await;
     assert_eq!(stall(address, &stalled, 60_000).await, 204);
     let pings = stalled.pings();
-    // More intervals than a client may be silent for.
+    // Wait for more ping intervals than a client may stay silent.
     let nothing = tokio::time::timeout(Duration::from_millis(4500), stalled.next()).await;
     assert!(nothing.is_err(), "{nothing:?}");
     assert_eq!(stalled.pings(), pings);
     assert_eq!(stall(address, &stalled, 1).await, 204);
     stalled.expect_quiet().await;
-    // What was due meanwhile comes once.
+    // The pings missed during the stall are not sent in a burst.
     assert!(stalled.pings() <= pings + 2);
 }
 
@@ -228,7 +228,8 @@ async fn a_stall_takes_from_one_millisecond_to_a_minute() {
     }
 }
 
-/// The next publish is executed and its ack lost; sent again it is a duplicate, and arrives once.
+/// Checks that the next publish is executed but its ack is lost. The retry is a duplicate, and the message
+/// arrives once.
 async fn check_lost_ack(gateway: Gateway) {
     let address = gateway.address();
     let mut subscriber = reliable(address, Token::user("s").group("g")).await;
@@ -236,8 +237,8 @@ async fn check_lost_ack(gateway: Gateway) {
     let mut publisher = reliable(address, token).await;
     publisher.request_ok(publish("g", 1, "before")).await;
     assert_eq!(lose_next_ack(address, &publisher).await, 204);
-    assert_eq!(lose_next_ack(address, &publisher).await, 204, "twice is once");
-    // Neither what is no publish, nor has no ack, nor is not executed.
+    assert_eq!(lose_next_ack(address, &publisher).await, 204, "arming the fault twice has no further effect");
+    // The fault ignores other requests, publishes without an ack id, and refused publishes.
     publisher.request_ok(join("h", 2)).await;
     publisher.request_refused(publish("forbidden", 3, "x"), "Forbidden").await;
     publisher.request_refused(publish("g", 1, "before"), "Duplicate").await;
@@ -281,7 +282,7 @@ async fn publishes_after_the_one_whose_ack_is_lost_arrive_once_too() {
     assert_eq!(lose_next_ack(address, &publisher).await, 204);
     let publishes = || (1..=20).map(|n| publish("g", n, &n.to_string()));
     publisher.send_together(publishes()).await;
-    // Its own messages may come before that, its acks may not.
+    // The publisher may receive its own messages before the cut, but no acks.
     loop {
         match publisher.next().await {
             Event::Message(heard) => assert_eq!(heard["type"], "message"),

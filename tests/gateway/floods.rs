@@ -1,7 +1,8 @@
-//! Too much of everything, at a gateway in a process of its own whose memory is held to a bound. Somebody who behaves is
-//! served all the while.
+//! Floods against a gateway process. Its memory must stay bounded, and a well-behaved client must be served
+//! throughout.
 //!
-//! Bounds are a few times what was measured, and far below what it would be without the limit in question.
+//! Each memory limit is a few times the measured use, and far below the use without the protection under
+//! test.
 
 use futures_util::StreamExt;
 use futures_util::future::join_all;
@@ -13,16 +14,16 @@ use tokio::net::TcpStream;
 
 use crate::support::*;
 
-/// Sockets that are dealt with at once.
+/// The number of sockets handled concurrently.
 const CONCURRENCY: usize = 100;
 
-/// A gateway with these settings, and their file.
+/// Starts a gateway with `settings`, and returns it with its configuration file.
 async fn start_gateway(settings: &str) -> (GatewayProcess, NamedTempFile) {
     rlimit::increase_nofile_limit(u64::MAX).unwrap();
     GatewayProcess::with_settings(settings).await
 }
 
-/// A new session, its `connected` read.
+/// Opens a session and reads its `connected` message.
 async fn session(gateway: &GatewayProcess, subprotocol: &str, token: &Token) -> Socket {
     let connector = Connector::new(gateway.address).token(token).offer(subprotocol);
     let mut socket = connector.open().await.unwrap();
@@ -30,7 +31,7 @@ async fn session(gateway: &GatewayProcess, subprotocol: &str, token: &Token) -> 
     socket
 }
 
-/// Somebody who joins, publishes and hears what it published, and nothing else.
+/// A well-behaved client that joins a group, publishes, and expects only its own messages.
 struct Bystander {
     socket: Socket,
     published: u64,
@@ -53,7 +54,7 @@ impl Bystander {
     }
 }
 
-/// A masked frame, its mask being zero.
+/// Builds a client frame with an all-zero mask.
 fn frame(first: u8, content: &[u8]) -> Vec<u8> {
     let mut bytes = vec![first];
     match content.len() {
@@ -78,7 +79,7 @@ async fn bad_frames_end_their_own_session_with_their_code_and_leave_nothing_behi
     let mut bystander = Bystander::of(&gateway).await;
     let ping = br#"{"type":"ping"}"#;
     let bad: [(u16, Vec<u8>); 17] = [
-        // Compressed, though nothing was negotiated, and the other reserved bits.
+        // The compression bit without negotiation, and the other reserved bits.
         (1002, frame(0xC1, ping)),
         (1002, frame(0xA1, ping)),
         (1002, frame(0x91, ping)),
@@ -87,14 +88,14 @@ async fn bad_frames_end_their_own_session_with_their_code_and_leave_nothing_behi
         // Opcodes that do not exist.
         (1002, frame(0x83, ping)),
         (1002, frame(0x8B, ping)),
-        // Going on with what has not begun, and beginning anew in the middle.
+        // A continuation without a first fragment, and a new message inside a fragmented one.
         (1002, frame(0x80, ping)),
         (1002, [frame(0x01, ping), frame(0x81, ping)].concat()),
         (1002, [frame(0x01, ping), frame(0x82, ping)].concat()),
-        // Control frames in fragments, and too long.
+        // Fragmented and oversized control frames.
         (1002, frame(0x09, b"")),
         (1002, frame(0x89, &[0; 126])),
-        // A close frame of half a code.
+        // A close frame with a one-byte code.
         (1002, frame(0x88, &[3])),
         (1003, frame(0x82, ping)),
         (1007, frame(0x81, b"\xff")),
@@ -171,7 +172,7 @@ async fn slow_request_heads_are_cut_and_keep_nobody_out() {
         async move {
             let mut stream = TcpStream::connect(address).await.unwrap();
             let head = b"GET /client/hubs/chat HTTP/1.1\r\nHost: x\r\nX: ";
-            // Nothing at all, a part, and a part that grows byte by byte.
+            // Send nothing, a partial head, or a partial head that grows byte by byte.
             if n % 3 > 0 {
                 let _ = stream.write_all(head).await;
             }
@@ -229,7 +230,7 @@ async fn thousands_of_groups_come_and_go() {
         join_all(members.into_iter().map(|socket| socket.close(1000))).await;
         held
     };
-    // Freed memory and trimmed records go back in portions; what was never given back would be many times the bound.
+    // Memory is freed and records are trimmed in batches. A leak would exceed the limit many times over.
     for n in 0..16 {
         let held = round(n).await;
         assert!(held < 70, "{held} MiB in round {n}, of {} groups each", SESSIONS as u64 * GROUPS);
@@ -239,7 +240,7 @@ async fn thousands_of_groups_come_and_go() {
 
 #[tokio::test]
 async fn five_thousand_ended_sessions_take_no_memory() {
-    // Those that are cut expire soon.
+    // Sessions whose sockets are cut expire quickly.
     let (gateway, _file) = start_gateway("session_retention_seconds = 1\n").await;
     let mut bystander = Bystander::of(&gateway).await;
     let come_and_go = async |sessions: usize| {
@@ -284,7 +285,8 @@ async fn one_client_in_a_thousand_that_never_reads_is_closed_and_the_others_get_
         .await;
     let mut publisher = gateway.reliable("publisher").await.unwrap();
     let text = |n: u64| format!("{n} {}", "x".repeat(500));
-    // One who reads sees each message before the next is published: nobody falls behind who reads.
+    // Each message is published only after the previous one was read, so that reading clients never fall
+    // behind.
     let (published, hears) = tokio::sync::watch::channel(0);
     let reading = others.into_iter().map(|mut socket| {
         let published = &published;

@@ -1,4 +1,4 @@
-//! A data directory on a small file system that fills up, and gets room again.
+//! A data directory on a small file system that fills up and is then freed.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -10,10 +10,10 @@ use tempfile::TempDir;
 use crate::crashes::resume;
 use crate::support::*;
 
-/// What one message of these tests carries, so that few of them fill the disk.
+/// A payload size large enough for a few messages to fill the disk.
 const PAYLOAD_BYTES: usize = 200_000;
 
-/// A file system of 16 MiB of its own, while it lives.
+/// A temporary 16 MiB file system.
 struct SmallDisk(TempDir);
 
 impl SmallDisk {
@@ -28,7 +28,7 @@ impl SmallDisk {
         Self(directory)
     }
 
-    /// Where a file takes room that can be given back.
+    /// Returns the path of a filler file that the test can delete to free space.
     fn ballast(&self) -> PathBuf {
         self.0.path().join("ballast")
     }
@@ -76,18 +76,18 @@ async fn on_a_full_disk_publishes_are_refused_and_everything_else_works() {
             break;
         }
         let message = subscriber.read().await;
-        assert!(is_from(&message, ack_id), "message {ack_id} comes in its turn");
+        assert!(is_from(&message, ack_id), "message {ack_id} arrives in order");
         sequence_id = message["sequenceId"].as_u64().unwrap();
         subscriber.send(sequence_ack(sequence_id)).await;
         if ack_id == 1 {
-            // Space that the log had taken would come back by itself.
+            // Fill the disk with another file, because space used by the log would be freed automatically.
             std::fs::write(disk.ballast(), vec![1; 16 << 20]).unwrap_err();
         }
     }
-    let full_at = full_at.expect("a disk of 16 MiB is full at some time");
+    let full_at = full_at.expect("the 16 MiB disk never filled up");
     assert!(full_at > 1);
 
-    // Again and again, and nobody gets what was refused.
+    // Retries are refused too, and refused messages are not delivered.
     for _ in 0..3 {
         publisher.request_refused(large_publish(full_at), "InternalServerError").await;
     }
@@ -96,14 +96,14 @@ async fn on_a_full_disk_publishes_are_refused_and_everything_else_works() {
     let mut subscriber = resume(address, &identities[0]).await;
     subscriber.expect_quiet_on_a_full_disk().await;
 
-    // There is room, and the same request is executed, once.
+    // With space available, the same request is executed exactly once.
     std::fs::remove_file(disk.ballast()).unwrap();
     publisher.request_ok(large_publish(full_at)).await;
     publisher.request_refused(large_publish(full_at), "Duplicate").await;
     let message = subscriber.read().await;
     assert!(is_from(&message, full_at) && message["sequenceId"].as_u64() > Some(sequence_id));
 
-    // All of which is so after a crash, too.
+    // The same holds after a crash.
     gateway.kill().await.unwrap();
     gateway.restart().await.unwrap();
     let mut publisher = resume(address, &identities[1]).await;
@@ -115,7 +115,7 @@ async fn on_a_full_disk_publishes_are_refused_and_everything_else_works() {
     assert!(ids.is_sorted_by(|a, b| a < b), "{ids:?}");
 }
 
-/// Publishes until the answer is as wanted. Returns the last ack id.
+/// Publishes until a request is accepted or refused, as `is_accepted` says. Returns the last ack id.
 async fn publish_until(publisher: &mut Socket, mut ack_id: u64, is_accepted: bool) -> u64 {
     loop {
         let ack = publisher.request_ack(large_publish(ack_id)).await;
@@ -149,14 +149,14 @@ async fn a_full_disk_heals_by_itself_also_after_a_restart() {
         let groups = (0..20).map(|group| format!("group-{session}-{group}"));
         idle.push(open(groups.fold(Token::user("idle"), |token, group| token.group(&group))).await);
     }
-    // It keeps the disk full until it acknowledges.
+    // The subscriber's messages keep the disk full until it acknowledges them.
     let mut subscriber = open(Token::user("s").group("g")).await;
     let mut publisher = open(Token::user("p")).await;
     let refused = publish_until(&mut publisher, 1, false).await;
     let health = || async { HttpRequest::new(address, "GET", "/api/health").send().await };
     assert_eq!(health().await.json()["status"], "full");
 
-    // Somebody else takes the rest, so the write fails.
+    // Another file takes the remaining space, so the write fails.
     gateway.kill().await.unwrap();
     std::fs::write(disk.ballast(), vec![1; 16 << 20]).unwrap_err();
     gateway.restart().await.unwrap();

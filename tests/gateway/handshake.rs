@@ -1,4 +1,4 @@
-//! From the first byte to `connected`: statuses and their order, access tokens, subprotocols.
+//! The handshake up to `connected`: statuses and their precedence, access tokens, and subprotocols.
 
 use jsonwebtoken::Algorithm;
 use oncewire::config::HubOverrides;
@@ -8,7 +8,7 @@ use tokio::net::TcpStream;
 
 use crate::support::*;
 
-/// Sends a request head as it is and returns the answer's, or as much as comes before the end of the stream.
+/// Sends a raw request head. Returns the response head, or as much of it as arrives before the stream ends.
 async fn response(gateway: &Gateway, head: &str) -> String {
     let mut stream = TcpStream::connect(gateway.address()).await.unwrap();
     stream.write_all(head.as_bytes()).await.unwrap();
@@ -208,7 +208,7 @@ async fn a_public_url_is_the_audience_whatever_was_dialled() {
     let other = Token::user("a").claim("aud", json!("https://chat.example.com/client/hubs/chat"));
     assert_eq!(gateway.connector().token(&other).offer(JSON).status().await, 401);
     let dialled = gateway.connector().token(&Token::user("a"));
-    assert_eq!(dialled.offer(JSON).status().await, 401, "what was dialled chooses nothing");
+    assert_eq!(dialled.offer(JSON).status().await, 401, "the requested URL doesn't select the audience");
 }
 
 #[tokio::test]

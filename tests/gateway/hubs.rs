@@ -1,4 +1,4 @@
-//! Which hubs there are: what brings one into being, what does not, and how many there may be.
+//! Which requests create a hub, and the limit on the number of hubs.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use crate::support::*;
 
 const VERSION: &str = "api-version=2024-12-01";
 
-/// A gateway over a directory, and what hubs that has.
+/// Starts a gateway on `directory`, with an optional limit on hubs.
 async fn on_disk(directory: &TempDir, hubs_max: Option<usize>) -> Gateway {
     let store = EmbeddedStore::open(directory.path(), |_| Durability::Os).unwrap();
     Gateway::with_store(Arc::new(store), |config| {
@@ -106,7 +106,7 @@ async fn a_hub_over_the_limit_is_503_with_retry_after() {
         ask.header("sec-websocket-version", "13").header("sec-websocket-key", "AAAAAAAAAAAAAAAAAAAAAA==");
     let answer = ask.send().await;
     assert_eq!((answer.status, answer.header("retry-after")), (503, "60"));
-    // A recovery there is no new hub: it is refused for certain.
+    // A recovery doesn't create the hub, and is definitely refused.
     let identity = client.identity();
     gateway
         .connector()
@@ -126,7 +126,7 @@ async fn a_hub_over_the_limit_is_503_with_retry_after() {
     gateway.shut_down().await;
 }
 
-/// The next start finds as many as there may be, and more, and serves them all.
+/// After a restart, all stored hubs are served even if they exceed the limit.
 #[tokio::test]
 async fn existing_hubs_are_served_even_over_the_limit() {
     let directory = TempDir::new().unwrap();

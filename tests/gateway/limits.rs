@@ -1,4 +1,4 @@
-//! Limits, each tested at the limit.
+//! Tests of each limit at its boundary.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use tokio_tungstenite::tungstenite::Message;
 
 use crate::support::*;
 
-/// A publish whose text frame has exactly so many bytes.
+/// Returns a publish whose text is exactly `frame_bytes` long.
 fn publish_of(frame_bytes: usize) -> String {
     let empty = publish("g", 1, "").to_string();
     publish("g", 1, &"x".repeat(frame_bytes - empty.len())).to_string()
@@ -80,7 +80,7 @@ async fn one_message_more_than_the_outbox_holds_ends_the_session() {
     recovered.cut();
 
     publisher.request_ok(publish("g", 1001, "one more")).await;
-    // The one that was too much may come, or not: the session is over.
+    // The message over the limit may or may not arrive before the session ends.
     assert!(attached.drain_until_close(1008).await.len() <= 1);
     assert_eq!(acknowledging.drain().await.len(), 1);
     gateway.expect_unrecoverable(&attached_identity).await;
@@ -176,7 +176,7 @@ async fn reading_pauses_at_the_limit_of_pending_requests() {
     store.pause();
     socket.send(publish("g", 0, "x")).await;
     store.wait_for_paused_appends(1).await;
-    // Whether a request is pending can be seen by what comes behind it: a ping is answered at once if it is read.
+    // A ping is answered as soon as it is read, so it shows whether the requests before it are pending.
     socket.send_together((1..100).map(|n| publish("g", n, "x"))).await;
     for n in 100..2000 {
         socket.send(publish("g", n, "x")).await;
@@ -197,7 +197,7 @@ async fn reading_pauses_at_the_limit_of_pending_bytes() {
     let mut socket = gateway.reliable("p").await;
     store.pause();
     let mut sent = 0;
-    // A socket that is not read takes what the kernel's buffers hold, some megabytes at most.
+    // Once the gateway stops reading, only the kernel's buffers accept data: a few megabytes at most.
     while socket
         .try_send(publish("g", sent, &"x".repeat(100_000)).to_string().into(), Duration::from_secs(2))
         .await
@@ -206,7 +206,7 @@ async fn reading_pauses_at_the_limit_of_pending_bytes() {
         assert!(sent < 1000, "100 MB were taken");
     }
     store.resume();
-    // The one that was not taken at once is on its way, too.
+    // The send that timed out is still delivered.
     for n in 0..=sent {
         socket.expect(success(n)).await;
     }
@@ -223,7 +223,7 @@ async fn reading_pauses_at_the_limit_of_pending_replies() {
     let mut sent = 0_u64;
     while socket.try_send(ping.clone().into(), Duration::from_secs(2)).await {
         sent += 1;
-        assert!(sent < 3_000_000, "a client that reads nothing was read for ever");
+        assert!(sent < 3_000_000, "the gateway kept reading from a client that reads nothing");
     }
     for _ in 0..=sent {
         socket.expect(json!({"type": "pong"})).await;
@@ -244,8 +244,8 @@ async fn a_flood_of_websocket_pings_is_bounded_too() {
     while sent < FLOOD && socket.try_send(ping.clone(), Duration::from_secs(2)).await {
         sent += 1;
     }
-    // Either reading stopped, or some pongs stood for several pings; else all 25 MB of pongs have waited somewhere, more
-    // than the kernel's buffers hold.
+    // Either the gateway stopped reading, or it coalesced pongs. Otherwise it buffered all 25 MB of pongs,
+    // which is more than the kernel's buffers hold.
     socket.drain().await;
     assert!(sent < FLOOD || socket.pongs() < FLOOD / 2, "{sent} pings, {} pongs", socket.pongs());
 }
@@ -291,7 +291,7 @@ async fn pending_handshakes_are_capped_and_open_sockets_do_not_count() {
         TcpStream::connect(gateway.address()).await.unwrap(),
         TcpStream::connect(gateway.address()).await.unwrap(),
     ];
-    // One of them goes.
+    // A new connection evicts one of them.
     let _late = gateway.reliable("late").await;
     wait_quiet_period().await;
     let ended = pending.each_mut().map(|stream| stream.try_read(&mut [0; 16]));

@@ -1,4 +1,4 @@
-//! The program over a data directory in which a file was damaged after a kill.
+//! Starting on a data directory in which a file was damaged after a kill.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! What messages and sessions take, beside what they may take: a gateway in a process of its own, whose memory is read.
+//! Compares the resident memory of a gateway process with its budget for messages and sessions.
 
 use serde_json::json;
 use tempfile::NamedTempFile;
@@ -6,12 +6,12 @@ use tempfile::NamedTempFile;
 use crate::support::*;
 
 const MIB: usize = 1024 * 1024;
-/// What the messages and sessions of the gateway may take here, in MiB.
+/// The gateway's memory budget, in MiB.
 const MEMORY_MIB: usize = 48;
-/// Publishes that wait for their ack at once.
+/// The number of publishes in flight.
 const CONCURRENCY: u64 = 20;
 
-/// A gateway with little memory for messages, and room in each outbox for more than that.
+/// Starts a gateway with a small memory budget, and outbox limits that exceed it.
 async fn start_gateway() -> (GatewayProcess, NamedTempFile) {
     let settings = format!(
         "message_memory_bytes_max = {}\noutbox_messages_max = 1000000\noutbox_bytes_max = 1073741824\n",
@@ -20,8 +20,7 @@ async fn start_gateway() -> (GatewayProcess, NamedTempFile) {
     GatewayProcess::with_settings(&settings).await
 }
 
-/// Publishes so many messages to members that acknowledge nothing; each of those is ended when it holds too much, and
-/// another takes its place.
+/// Publishes to members that never acknowledge. A member that is evicted is replaced by a new one.
 async fn flood(gateway: &GatewayProcess, messages: u64, message: impl Fn(u64) -> serde_json::Value) {
     let member = || async {
         let connector = Connector::new(gateway.address).token(&Token::user("m").group("g")).offer(RELIABLE);
@@ -42,7 +41,7 @@ async fn flood(gateway: &GatewayProcess, messages: u64, message: impl Fn(u64) ->
     }
 }
 
-/// What the gateway may have held at most: twice what it may keep, and 100 MiB.
+/// Asserts that peak resident memory is at most twice the budget plus 100 MiB.
 fn expect_bounded(gateway: &GatewayProcess) {
     let (held, bound) = (gateway.resident_mib_max(), 2 * MEMORY_MIB + 100);
     assert!(held <= bound, "{held} MiB where {bound} are allowed");
@@ -122,7 +121,7 @@ async fn partial_messages_of_many_sockets_do_not_fill_the_memory() {
     for _ in 0..25 {
         assert!(member.read_text().await.contains("still served"));
     }
-    // Whoever was closed has its session still.
+    // A client whose socket was closed keeps its session.
     let (mut closed, identity) = half_sent.swap_remove(0);
     let reason = closed.expect_close_reason(1013).await;
     assert_eq!(reason, "The gateway has no room for the message now. Send it again.");
@@ -158,7 +157,7 @@ async fn partial_request_bodies_are_bounded_and_complete_ones_are_answered() {
     }
     expect_bounded(&gateway);
     assert!(refused > 100, "{refused} are refused");
-    // There is room again once the others have gone.
+    // Memory is available again after the other requests are dropped.
     let first = in_part.swap_remove(0);
     drop(in_part);
     while send(1_000_000).send().await.status != 202 {

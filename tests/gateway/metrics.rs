@@ -1,4 +1,5 @@
-//! The exact numbers after a dialogue. `diagnostics` has the ends and refusals, and `tests/operations` a real Prometheus.
+//! Exact metric values after a scripted exchange. `diagnostics` covers session ends and refusals, and
+//! `tests/operations` uses a real Prometheus.
 
 use std::net::SocketAddr;
 
@@ -6,7 +7,7 @@ use crate::diagnostics::{LoggedGateway, wait_for_metric_at};
 use crate::rest::signed_at;
 use crate::support::*;
 
-/// Waits for each of these lines, which are given without `oncewire_`.
+/// Waits for each of these metric lines, given without the `oncewire_` prefix.
 async fn expect(address: SocketAddr, lines: &str) {
     for line in lines.lines() {
         wait_for_metric_at(address, &format!("oncewire_{}", line.trim())).await;

@@ -1,11 +1,11 @@
-//! The order of things that clients may rely on.
+//! The ordering guarantees for clients.
 
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use crate::support::*;
 
-/// The texts of messages that came.
+/// Returns the text data of `messages`.
 fn texts(messages: &[Value]) -> Vec<&str> {
     messages.iter().filter_map(|message| message["data"].as_str()).collect()
 }

@@ -1,4 +1,4 @@
-//! Pages of other origins: who may connect from a browser, and who may read answers.
+//! Cross-origin access: which origins may connect from a browser, and which may read responses.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,8 @@ fn with_open_hub(config: &mut Config) {
     config.hubs = BTreeMap::from([("open".to_owned(), open)]);
 }
 
-/// The status of an upgrade that a page of this origin asks for, with a token or to the hub that needs none.
+/// Returns the status of an upgrade from `origin`. Without a token, it uses the hub that allows anonymous
+/// clients.
 async fn status(gateway: &Gateway, origin: Option<&str>, token: Option<&Token>) -> u16 {
     let connector = match token {
         Some(token) => gateway.connector().token(token),
@@ -41,10 +42,10 @@ async fn by_default_a_page_needs_a_token_or_the_gateways_own_origin() {
     {
         assert_eq!(status(&gateway, origin, None).await, expected, "{origin:?}");
     }
-    // A hub that needs a token says so, whoever asks.
+    // A hub that requires a token responds with 401 to any origin.
     let closed = gateway.connector().header("Origin", FOREIGN).status().await;
     assert_eq!(closed, 401);
-    // A bad token is none, and its refusal tells no more than elsewhere.
+    // An invalid token gets the same 401 as in any other hub.
     let bad = gateway.connector().hub("open").query("access_token", "x").header("Origin", FOREIGN);
     assert_eq!(bad.status().await, 401);
 }
@@ -93,7 +94,7 @@ async fn an_origin_list_accepts_webviews_files_and_whole_domains() {
     }
 }
 
-/// The head of an answer, in lower case.
+/// Returns the response head in lower case.
 async fn head(gateway: &Gateway, method: &str, lines: &str) -> String {
     let mut stream = TcpStream::connect(gateway.address()).await.unwrap();
     let head = format!("{method} /api/health HTTP/1.1\r\nHost: h\r\nConnection: close\r\n{lines}\r\n");

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use crate::support::*;
 
-/// Publishes and returns what a reliable and a plain subscriber get, letter by letter.
+/// Publishes, and returns the exact text that a reliable and a non-reliable subscriber receive.
 async fn published(gateway: &Gateway, request: &str) -> [String; 2] {
     let mut reliable = gateway.session(RELIABLE, &Token::bare().group("g")).await;
     let mut plain = gateway.session(JSON, &Token::bare().group("g")).await;

@@ -5,7 +5,7 @@ use crate::support::*;
 const JOIN: &str = "webpubsub.joinLeaveGroup";
 const SEND: &str = "webpubsub.sendToGroup";
 
-/// Whether a session with this role may publish to a group.
+/// Returns `true` if a session with `role` may publish to `group`.
 async fn may_send(gateway: &Gateway, role: &str, group: &str) -> bool {
     let mut socket = gateway.session(JSON, &Token::bare().role(role)).await;
     let ack = socket.request_ack(publish(group, 1, "x")).await;

@@ -1,4 +1,4 @@
-//! The binary itself: what it logs, how it bears a lack of descriptors, how it ends.
+//! The gateway process: its log, running out of file descriptors, and shutdown.
 
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -105,7 +105,7 @@ async fn a_whole_run_at_trace_logs_no_token_no_key_and_no_payload() {
     for said in [&stdout, &stderr] {
         for secret in &secrets {
             assert!(!said.contains(secret), "{secret} was logged");
-            // Not in parts either: a signature alone opens a door.
+            // No part may be logged either, because the signature alone can grant access.
             for part in secret.split('.').filter(|part| part.len() > 16) {
                 assert!(!said.contains(part), "a part of {secret} was logged");
             }
@@ -128,7 +128,7 @@ async fn a_partial_request_head_does_not_delay_shutdown() {
     let served = GatewayProcess::start(None, &[]).await;
     let mut half = TcpStream::connect(served.address).await.unwrap();
     half.write_all(b"GET /client/hubs/chat HTTP/1.1\r\nHost: ").await.unwrap();
-    // Whoever has been served after it shows that it has been accepted.
+    // Serving a later connection proves that the earlier one was accepted.
     let socket = served.reliable("a").await.unwrap();
     let (_, said) = tokio::join!(socket.expect_close(1001), served.stop());
     assert!(!said.1.contains("WARN"), "{}", said.1);
@@ -140,7 +140,7 @@ async fn a_second_interrupt_ends_it_at_once() {
     let served = GatewayProcess::start(None, &[]).await;
     let mut silent = served.reliable("a").await.unwrap();
     served.signal("INT");
-    // It waits for the client to close, too, which the client does not.
+    // The gateway waits for the client's close frame, which never comes.
     silent.expect_close_frame_unanswered(1001).await;
     served.signal("INT");
     let output = with_timeout(served.child.wait_with_output()).await.unwrap();
@@ -152,7 +152,7 @@ async fn a_second_interrupt_ends_it_at_once() {
 async fn the_accept_loop_survives_running_out_of_descriptors() {
     let served = GatewayProcess::start(Some(64), &[]).await;
     let mut early = served.reliable("early").await.unwrap();
-    // More connections than there can be descriptors; the kernel accepts those that the gateway can't.
+    // More connections than the descriptor limit. The excess waits in the kernel's backlog.
     let mut crowd = Vec::new();
     for _ in 0..200 {
         crowd.push(TcpStream::connect(served.address).await.unwrap());
@@ -160,7 +160,7 @@ async fn the_accept_loop_survives_running_out_of_descriptors() {
     for n in 1..=10 {
         early.request_ok(join("g", n)).await;
     }
-    // Those that say nothing go, so the others come in while the crowd is still there.
+    // Silent connections are evicted, so new clients are served during the flood.
     served.reliable("late").await.unwrap().request_ok(join("g", 1)).await;
     drop(crowd);
     served.reliable("later").await.unwrap().request_ok(join("g", 1)).await;
@@ -197,7 +197,7 @@ async fn slow_sockets_do_not_each_hold_a_copy_of_the_frame_that_they_are_stuck_i
     for ack_id in 1..=4 {
         publisher.request_ok(publish("g", ack_id, &"x".repeat(1_000_000))).await;
     }
-    // Answered behind the writes of its own socket's turn, so that the others have had theirs.
+    // This round trip gives the gateway time to write to the other sockets.
     publisher.drain().await;
     let held = served.resident_mib();
     assert!(held < 80, "{held} MiB for 4 MB of messages");

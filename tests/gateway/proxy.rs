@@ -1,4 +1,4 @@
-//! Clients behind a proxy count under their own addresses. `tests/operations` has the real proxies.
+//! Clients behind a proxy are accounted under their own addresses. `tests/operations` uses real proxies.
 
 use std::net::SocketAddr;
 

@@ -1,4 +1,4 @@
-//! Clients without a subprotocol: bare payloads, published to one group or taken as events.
+//! Clients without a subprotocol, whose bare payloads are published to one group or sent as events.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use crate::support::*;
 
 const SEND: &str = "webpubsub.sendToGroup";
 
-/// A member of `g` that may publish.
+/// Returns a token for a member of `g` that may publish.
 fn member(name: &str) -> Token {
     Token::bare().named(name).role(SEND).group("g")
 }
@@ -86,7 +86,7 @@ async fn a_raw_client_without_the_role_is_closed_with_1008_at_its_first_frame() 
     let mut publisher = gateway.reliable("p").await;
     for (number, role) in ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup.other"].iter().enumerate() {
         let mut raw = gateway.raw_publisher("g", &Token::bare().group("g").role(role)).await;
-        // Until then it is a client as any other.
+        // Until it sends, the client receives messages normally.
         publisher.request_ok(publish("g", number as u64, "x")).await;
         raw.expect_frame(RawFrame::text("x")).await;
         raw.send_text("forbidden").await;

@@ -1,4 +1,4 @@
-//! Recovery: what continues, and what is refused for good.
+//! Recovery: the state that is preserved, and the cases that are permanently refused.
 
 use std::time::Duration;
 
@@ -7,7 +7,8 @@ use serde_json::json;
 
 use crate::support::*;
 
-/// A reliable member of `g` that has got `messages` messages and acknowledged some of them, and a publisher.
+/// Returns a reliable member of `g` that has received `messages` messages and acknowledged `acknowledged` of
+/// them, and a publisher.
 async fn member_and_publisher(gateway: &Gateway, messages: u64, acknowledged: u64) -> (Socket, Socket) {
     let mut subscriber = gateway.session(RELIABLE, &Token::user("s").group("g")).await;
     let mut publisher = gateway.reliable("p").await;
@@ -37,7 +38,7 @@ async fn redelivery_after_drop() {
     subscriber.expect(message(14, "g", "p", "14")).await;
 }
 
-/// On a fast machine it has to wait from the fifth time on.
+/// On a fast machine, the fifth and later recoveries are delayed.
 #[tokio::test]
 async fn a_client_that_closes_on_each_redelivery_can_recover_each_time() {
     let gateway = Gateway::start().await;
@@ -222,7 +223,7 @@ async fn after_the_window_a_recovery_is_refused() {
     let (subscriber, _publisher) = member_and_publisher(&gateway, 1, 0).await;
     let identity = subscriber.identity();
     subscriber.cut();
-    // A slow machine may let the session live on for a while after its time.
+    // On a slow machine the session may outlive its retention time for a while.
     with_timeout(async {
         loop {
             tokio::time::sleep(Duration::from_secs(2)).await;

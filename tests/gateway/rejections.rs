@@ -1,5 +1,5 @@
-//! Whoever is turned away for want of room is told: to the operator by one warning for each episode, whose end says how many
-//! they were, and by a count; to the client, where it is answered, by when it may try again.
+//! Reporting of rejections at capacity. The operator gets a metric, one warning per overload, and a count
+//! when it ends. A client that gets a response is told when to retry.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use tokio::net::{TcpListener, TcpStream};
 use crate::diagnostics::{LogLines, LoggedGateway, wait_for_metric_at};
 use crate::support::*;
 
-/// Checks that there was one warning, and that its end has this count at least.
+/// Asserts that `warning` was logged once, and that the `end` line has a count of at least `count_min`.
 fn assert_one_throttled_warning(lines: &LogLines, warning: &str, end: &str, count_min: u64) {
     let warned: Vec<_> = lines.find_all("WARN", warning);
     let begun: Vec<_> = warned.iter().filter(|fields| fields["count"].is_null()).collect();
@@ -31,7 +31,7 @@ async fn connections(gateway: &LoggedGateway, count: usize) -> Vec<TcpStream> {
     connections
 }
 
-/// A `connect` handler of the hub `guarded` that never answers, and its settings.
+/// Returns a `connect` handler for the hub `guarded` that never responds, and its settings.
 async fn silent_handler() -> (TcpListener, String) {
     let handler = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let settings = format!(
@@ -42,7 +42,7 @@ async fn silent_handler() -> (TcpListener, String) {
     (handler, settings)
 }
 
-/// Asks for an upgrade in the hub `guarded`, and returns the gateway's connection to the handler.
+/// Requests an upgrade in the hub `guarded`, and returns the gateway's connection to the handler.
 async fn wait_for_handler(stream: &mut TcpStream, handler: &TcpListener, user: &str) -> TcpStream {
     let address = stream.peer_addr().unwrap();
     let token = Token::user(user).sign(&format!("http://{address}/client/hubs/guarded"));
@@ -86,7 +86,7 @@ async fn clients_refused_for_lack_of_descriptors_are_logged() {
         assert!(inside.len() < 128, "more connections than descriptors");
     }
     drop((inside, waiting));
-    // Until the gateway has closed them too, whoever asks is refused, and counted.
+    // Until the gateway has closed them too, further requests are refused and counted.
     while HttpRequest::new(gateway.address(), "GET", "/livez").send().await.status == 503 {
         refused += 1;
         wait_quiet_period().await;
@@ -143,7 +143,7 @@ async fn requests_over_the_active_connection_limit_are_logged() {
     let address = gateway.address();
     let mut slow = Vec::new();
     for mut stream in connections(&gateway, 2).await {
-        // An upgrade that follows another request keeps the place of that one.
+        // An upgrade on a reused connection keeps the permit of the earlier request.
         stream.write_all(b"HEAD /api/health HTTP/1.1\r\nHost: h\r\n\r\n").await.unwrap();
         slow.push(wait_for_handler(&mut stream, &handler, "ann").await);
         slow.push(stream);
@@ -180,7 +180,7 @@ async fn connections_that_speak_neither_http_nor_tls_are_counted() {
     }
 }
 
-/// Of a request to the demo page's routes whose body is to come.
+/// Returns the head of a demo request that announces a body.
 fn demo_request_head(address: SocketAddr) -> String {
     format!(
         "POST /demo/negotiate HTTP/1.1\r\nHost: {address}\r\nOrigin: http://{address}\r\n\
@@ -197,7 +197,7 @@ async fn requests_rejected_under_load_are_counted_and_get_retry_after() {
     for stream in &mut slow {
         stream.write_all(head.as_bytes()).await.unwrap();
     }
-    // Whichever they are: some are refused at once, the others when they have taken too long.
+    // In no fixed order, some are refused immediately and the others when they time out.
     for stream in &mut slow {
         let mut answer = Vec::new();
         while !answer.windows(4).any(|four| four == b"\r\n\r\n") {
@@ -227,7 +227,7 @@ async fn a_reconnect_loop_is_counted_and_logged_with_its_message_size() {
     socket.expect(message(1, "g", "u", &"x".repeat(1234))).await;
     socket.expect(success(1)).await;
     socket.close(1001).await;
-    // A slow machine takes more of them, since a socket that has lived for long was not in vain.
+    // A slow machine needs more attempts, because a long-lived socket doesn't count as a reconnect loop.
     let again_and_again = async {
         loop {
             let recovery = Connector::new(gateway.address()).recover(&identity).offer(RELIABLE);

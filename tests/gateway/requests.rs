@@ -1,4 +1,4 @@
-//! What clients ask for, and what they get for what is not offered.
+//! Client requests, and the responses to unsupported ones.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! A gateway that goes away tells its clients so.
+//! Clients are notified when the gateway shuts down.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -52,7 +52,7 @@ async fn a_publish_in_flight_gets_its_ack_before_the_close() {
             assert_eq!(serde_json::from_str::<serde_json::Value>(&ack).unwrap(), success(1));
             publisher.expect_close(1001).await;
         }
-        // Only right if this machine stood still for as long as a drain waits.
+        // Acceptable only if the machine stalled for the whole drain timeout.
         other => assert!(began.elapsed() >= Duration::from_secs(2), "{other:?}"),
     }
     stopped.await;

@@ -1,4 +1,4 @@
-//! The program under load and faults for a while, judged by the checker.
+//! Short soak runs under load and faults, verified by the checker.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -44,7 +44,7 @@ async fn gateways_that_are_killed_lose_duplicate_and_reorder_nothing() {
     let round = Round {
         kills: 15,
         stops_permille: 250,
-        // Sometimes long enough for a mark to be due and to be in the log before the kill.
+        // Sometimes long enough for an ack floor to be appended before the kill.
         run_jitter: Duration::from_millis(1_800),
         pause_ms_max: 50,
         fast: Some(fast),

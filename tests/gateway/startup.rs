@@ -1,4 +1,4 @@
-//! When a gateway is ready: when each hub that it had before is live again, or known to be damaged.
+//! Readiness: a gateway is ready when each stored hub is live again or known to be damaged.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -17,7 +17,8 @@ use tokio::sync::watch;
 
 use crate::support::*;
 
-/// A store with hubs from before: one whose log opens when it is let, one whose log is damaged, and one that is well.
+/// A store with three existing hubs: one that opens on a signal, one that is damaged, and one that is
+/// healthy.
 struct StoreWithHubs {
     memory: MemoryStore,
     may_open: watch::Receiver<bool>,
@@ -61,7 +62,7 @@ impl Store for StoreWithHubs {
     }
 }
 
-/// A gateway over it, and what lets the slow hub be opened.
+/// Starts a gateway on that store. Also returns the sender that lets the slow hub open.
 async fn start_with_stored_hubs(start_with_damaged_hubs: bool) -> (Gateway, watch::Sender<bool>) {
     let (let_it, may_open) = watch::channel(false);
     let store = Arc::new(StoreWithHubs { memory: MemoryStore::default(), may_open });
@@ -93,19 +94,19 @@ async fn recovery(gateway: &Gateway, hub: &str) -> u16 {
 #[tokio::test]
 async fn the_gateway_is_not_ready_while_a_stored_hub_is_still_being_folded() {
     let (gateway, let_it) = start_with_stored_hubs(true).await;
-    // Whoever is served shows that the listener is.
+    // Serving a client shows that the listener is up.
     gateway.reliable("a").await.request_ok(join("g", 1)).await;
     let (status, answer) = health(&gateway).await;
     assert_eq!(status, 503);
     assert_eq!(answer.json()["status"], "starting");
     assert!(gateway.readiness().wait_until_ready().now_or_never().is_none());
-    assert_eq!(recovery(&gateway, SLOW).await, 503, "it cannot be decided now");
+    assert_eq!(recovery(&gateway, SLOW).await, 503, "the hub is still starting");
     let newcomer = gateway.connector().hub(SLOW).token(&Token::user("n")).offer(RELIABLE);
     assert_eq!(newcomer.status().await, 503);
     let_it.send_replace(true);
     with_timeout(gateway.readiness().wait_until_ready()).await;
     assert_eq!(health(&gateway).await.0, 200);
-    assert_eq!(recovery(&gateway, SLOW).await, 101, "it can: with 1008");
+    assert_eq!(recovery(&gateway, SLOW).await, 101, "the recovery is now refused with 1008");
 }
 
 #[tokio::test]
@@ -116,7 +117,11 @@ async fn a_damaged_hub_does_not_stop_the_start_and_makes_health_503() {
     let (status, answer) = health(&gateway).await;
     let named = json!({"status": "damaged", "damagedHubs": [DAMAGED], "damagedHubCount": 1});
     assert_eq!((status, answer.json()), (503, named));
-    assert_eq!(recovery(&gateway, DAMAGED).await, 101, "its sessions are over: with 1008");
+    assert_eq!(
+        recovery(&gateway, DAMAGED).await,
+        101,
+        "its sessions have ended, so the socket closes with 1008"
+    );
     let newcomer = gateway.connector().hub(DAMAGED).token(&Token::user("n")).offer(RELIABLE);
     assert_eq!(newcomer.status().await, 503);
     gateway.reliable("a").await.request_ok(join("g", 1)).await;
@@ -135,7 +140,7 @@ async fn a_damaged_hub_can_be_tolerated_by_configuration() {
     assert_eq!((status, answer.json()), (200, named));
 }
 
-/// Overwrites what a hub's segments hold.
+/// Overwrites the contents of a hub's segments.
 fn damage(data: &Path, hub: &str) {
     let folder = data.join("hubs").join(hub);
     let files = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
@@ -150,7 +155,7 @@ fn damage(data: &Path, hub: &str) {
     }
 }
 
-/// The program over a directory, its greeting read.
+/// Starts `oncewire serve` on a data directory and reads its first line.
 pub async fn serve(data: &Path, arguments: &[&str]) -> (Child, std::net::SocketAddr) {
     let mut child = Command::new(env!("CARGO_BIN_EXE_oncewire"))
         .args(["serve", "--listen", "127.0.0.1:0", "--data-dir"])
@@ -217,7 +222,8 @@ async fn a_hub_that_is_damaged_on_the_disk_is_named_once_and_the_others_are_serv
     drop(child);
 }
 
-/// From the moment that the address can be dialled on, health is answered, and 200 means that sessions can be resumed.
+/// The health endpoint responds as soon as the port accepts connections, and 200 means that sessions can be
+/// resumed.
 #[tokio::test]
 async fn when_health_is_200_every_session_can_be_resumed() {
     let directory = tempfile::tempdir().unwrap();
@@ -244,7 +250,7 @@ async fn when_health_is_200_every_session_can_be_resumed() {
         gateway.kill().await.unwrap();
         let restarting = gateway.restart();
         restarting.await.unwrap();
-        // It is ready: no answer is 503 any more.
+        // The gateway is ready, so no response may be 503.
         let health = HttpRequest::new(gateway.address(), "HEAD", "/api/health").send().await;
         assert_eq!(health.status, 200);
         for (hub, identity) in &sessions {

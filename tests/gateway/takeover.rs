@@ -1,4 +1,4 @@
-//! A recovery while the old socket still looks alive: the newest wins at once.
+//! Recovery while the old socket still appears to be alive. The newest socket takes over immediately.
 
 use std::sync::Arc;
 
@@ -30,7 +30,7 @@ async fn frames_from_the_old_socket_change_nothing() {
     old.expect(message(1, "g", "p", "1")).await;
     let mut new = gateway.recover(&identity).await;
     new.expect(message(1, "g", "p", "1")).await;
-    // The old socket may be gone already: what counts is that none of this has an effect.
+    // The old socket may already be closed. Either way, these messages must have no effect.
     for message in [leave("g", 1), sequence_ack(1), json!({"type": "nonsense"})] {
         let text = message.to_string();
         let _ = old.try_send(text.into(), std::time::Duration::from_secs(1)).await;
@@ -45,8 +45,8 @@ async fn frames_from_the_old_socket_change_nothing() {
     new.expect(message(2, "g", "p", "2")).await;
 }
 
-/// Azure refuses one of two with 1008. Here the newest wins and the older is cut without a close frame, since 1008 would
-/// make an official client abandon a session that lives.
+/// Azure refuses one of the two with 1008. Here the newer wins and the older is cut without a close frame,
+/// because 1008 would make an official client abandon a live session.
 #[tokio::test]
 async fn of_two_recoveries_at_once_one_wins_and_the_session_lives() {
     let gateway = Gateway::start().await;
@@ -110,7 +110,7 @@ async fn a_socket_that_was_taken_over_half_open_does_not_hold_the_session() {
     old.read_connected().await;
     let identity = old.identity();
     let mut publisher = gateway.reliable("p").await;
-    // Nobody reads `old` any more: its side of the stream fills up.
+    // `old` is no longer read, so its buffers fill up.
     let text = "x".repeat(100_000);
     for n in 1..=40 {
         publisher.request_ok(publish("g", n, &text)).await;

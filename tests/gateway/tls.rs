@@ -1,4 +1,4 @@
-//! https: what clients agree on with the gateway, and that everything behind it goes on as in the clear.
+//! HTTPS: TLS negotiation, and that the gateway behaves the same as over plain HTTP.
 
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -8,7 +8,7 @@ use tokio_rustls::rustls::{HandshakeKind, ProtocolVersion};
 
 use crate::support::*;
 
-/// A gateway with https, and a client that trusts it.
+/// A gateway with HTTPS, and a client that trusts it.
 pub struct TlsFixture {
     pub gateway: Gateway,
     pub client: TlsClient,
@@ -33,7 +33,7 @@ impl TlsFixture {
         self.gateway.reliable_over_tls(&self.client, user).await
     }
 
-    /// A session that is in `g` from the start.
+    /// Opens a session that is a member of `g`.
     async fn subscriber(&self, receive_buffer_bytes: Option<u32>) -> Socket {
         let token = Token::user("s").group("g");
         let mut connector = self.gateway.tls_connector(&self.client).token(&token).offer(RELIABLE);
@@ -46,7 +46,7 @@ impl TlsFixture {
     }
 }
 
-/// Asks for the gateway's health and reads to the end, which has to be said.
+/// Requests the health endpoint and reads to the end of the stream, which must close cleanly.
 async fn health(stream: &mut (impl AsyncReadExt + AsyncWriteExt + Unpin)) -> String {
     stream
         .write_all(b"GET /api/health HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
@@ -80,13 +80,13 @@ async fn a_new_certificate_is_shown_when_its_files_change_and_sockets_stay() {
     let fixture = TlsFixture::start().await;
     let address = fixture.gateway.tls_address();
     let mut early = fixture.reliable("early").await;
-    // What can't be used changes nothing; time enough for several looks.
+    // An invalid key is ignored. Wait long enough for several polls of the files.
     std::fs::write(fixture.directory.path().join("key.pem"), "no key").unwrap();
     tokio::time::sleep(std::time::Duration::from_secs(5)).await;
     TlsClient::new(&fixture.pair.certificate).connect(address).await.unwrap();
     let new = CertificatePair::new();
     new.write(fixture.directory.path());
-    // Each time a client with no memory of earlier connections.
+    // Use a new client each time, so that no TLS session is resumed.
     with_timeout(async {
         while TlsClient::new(&new.certificate).connect(address).await.is_err() {
             wait_quiet_period().await;
@@ -132,7 +132,7 @@ async fn large_messages_reach_a_slow_reader_whole_and_the_last_one_is_flushed() 
     let fixture = TlsFixture::start().await;
     let mut publisher = fixture.reliable("p").await;
     let mut ack_id = 0;
-    // What is stuck differs from round to round: many records, a part of one, a little.
+    // Each round blocks a different amount of data: many TLS records, part of one, or a few bytes.
     for (messages, bytes) in [(8, 900_000), (40, 100_000), (200, 16_384), (3000, 700), (1, 1_000_000)] {
         let mut subscriber = fixture.subscriber(Some(4096)).await;
         let text = |n: u64| format!("{n:06}{}", "x".repeat(bytes - 6));
@@ -196,7 +196,7 @@ async fn closing_sends_a_tls_close_notify() {
     wire.write_all(b"\x88\x82\0\0\0\0\x03\xe8").await.unwrap();
     wire.flush().await.unwrap();
     let mut heard = Vec::new();
-    // Without the word of its end this were an error.
+    // This would fail without a TLS `close_notify`.
     with_timeout(wire.read_to_end(&mut heard)).await.unwrap();
     assert!(heard.ends_with(b"\x88\x02\x03\xe8"), "{heard:?}");
 }
@@ -219,13 +219,13 @@ async fn partial_handshakes_count_as_pending_and_time_out() {
     .await;
     let mut open = fixture.reliable("early").await;
     let mut pending = Vec::new();
-    // One says nothing, the other the beginning of a handshake.
+    // One connection sends nothing, and the other the start of a handshake.
     for said in [&b""[..], b"\x16\x03\x01\x02\x00\x01"] {
         let mut stream = TcpStream::connect(fixture.gateway.tls_address()).await.unwrap();
         stream.write_all(said).await.unwrap();
         pending.push(stream);
     }
-    // One of them goes.
+    // A new connection evicts one of them.
     let _late = fixture.reliable("late").await;
     let is_given_up = |stream: &TcpStream| {
         !stream.try_read(&mut [0; 8]).is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock)

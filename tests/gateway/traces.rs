@@ -1,4 +1,4 @@
-//! The spans that a collector gets from the real process.
+//! The spans that a real gateway process exports to a collector.
 
 use std::time::UNIX_EPOCH;
 
@@ -18,7 +18,7 @@ use crate::support::*;
 const TRACE: &str = "0123456789abcdef0123456789abcdef";
 const CALLER: &str = "00000000000000aa";
 
-/// Nothing that a collector got may hold a secret, a token, or a name or payload of these tests.
+/// Asserts that the exports contain no secret, token, or name or payload used by these tests.
 fn assert_no_sensitive_data(collector: &Collector) {
     let all = String::from_utf8_lossy(&collector.exports.lock().concat()).into_owned();
     assert!(all.contains("service.version") && all.contains(HUB), "{all}");
@@ -52,7 +52,7 @@ async fn a_publish_is_one_trace_up_to_the_sequence_ack_also_across_a_resume() {
 
 #[tokio::test]
 async fn a_rest_send_continues_the_trace_of_an_authenticated_caller() {
-    // The header wins over the gateway's own rate, both ways.
+    // The header overrides the gateway's sampling rate in both directions.
     for one_in in [0, 1] {
         let collector = Collector::start().await;
         let told = LoggedGateway::start(&format!("hub_shards = 3\n{}", collector.settings(one_in))).await;
@@ -101,7 +101,7 @@ async fn a_handler_gets_a_traceparent_for_sampled_calls_and_a_stop_exports_the_r
         let lines = told.stop().await;
         let header = collector.events.lock()[0].get("traceparent").cloned();
         assert_eq!(header.is_some(), one_in == 1);
-        // A stop does not wait for a collector on a machine that stands still.
+        // On a stalled machine, the gateway may stop before the last spans are exported.
         if let Some(header) = header.filter(|_| lines.find_all("WARN", "the last spans").is_empty()) {
             let span = &collector.spans_named("handler user")[0];
             assert_eq!(

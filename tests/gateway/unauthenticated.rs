@@ -1,5 +1,5 @@
-//! Strangers: connections that cost the gateway something before anybody has looked at who they are. Those who are let in
-//! go on meanwhile, and whoever comes next is served.
+//! The resources that connections use before they are authenticated. Existing and new clients must still be
+//! served.
 
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
@@ -11,7 +11,7 @@ use tokio::process::ChildStderr;
 
 use crate::support::*;
 
-/// Connections on which nothing is ever said.
+/// Opens `count` connections that never send anything.
 async fn silent_connections(address: SocketAddr, count: usize) -> Vec<TcpStream> {
     let mut connections = Vec::with_capacity(count);
     for _ in 0..count {
@@ -27,7 +27,7 @@ async fn wait_for_close(stream: &mut TcpStream) {
     assert!(said.is_empty(), "{}", String::from_utf8_lossy(&said));
 }
 
-/// An answer's head and what of its body comes with it, on a connection that stays.
+/// Sends a request on a persistent connection. Returns the response head and any body bytes read with it.
 async fn request_on(stream: &mut TcpStream, request: &str) -> String {
     with_timeout(stream.write_all(request.as_bytes())).await.unwrap();
     let mut answer = Vec::new();
@@ -42,7 +42,7 @@ fn health(more: &str) -> String {
     format!("HEAD /api/health HTTP/1.1\r\nHost: h\r\n{more}\r\n")
 }
 
-/// Reads the log until a line has this in it.
+/// Reads the log until a line contains `what`.
 async fn wait_for_log(log: &mut BufReader<ChildStderr>, what: &str) {
     let mut line = String::new();
     while !line.contains(what) {
@@ -54,7 +54,8 @@ async fn wait_for_log(log: &mut BufReader<ChildStderr>, what: &str) {
     }
 }
 
-/// The name of the hub's newest segment. A count would not do: trimming deletes older ones at any time.
+/// Returns the name of the hub's newest segment. Counting segments would be unreliable, because older ones
+/// are trimmed at any time.
 fn newest_segment(data: &Path) -> Option<String> {
     let files = std::fs::read_dir(data.join("hubs").join(HUB)).unwrap();
     let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
@@ -69,7 +70,7 @@ async fn connections_without_a_token_take_no_descriptor_from_the_log() {
     let mut publisher = served.reliable("publisher").await.unwrap();
     let identity = publisher.identity();
     let crowd = silent_connections(served.address, 450).await;
-    // More than a segment holds, so that files have to be made.
+    // Publish more than a segment holds, so that new files must be created.
     let text = "x".repeat(1_000_000);
     let mut published = 1;
     publisher.request_ok(publish("nobody", published, &text)).await;
@@ -101,7 +102,7 @@ async fn a_file_size_limit_does_not_kill_the_process() {
         .await
         .unwrap();
     subscriber.read_connected().await;
-    // Five times what a file may hold: the log goes on in another one.
+    // Publish five times the file size limit, so that the log must continue in new files.
     let text = "x".repeat(500_000);
     for ack_id in 1..=80 {
         publisher.request_ok(publish("g", ack_id, &text)).await;
@@ -127,7 +128,7 @@ async fn the_last_descriptors_are_reserved_for_recoveries() {
         assert!(inside.len() < 128, "more sockets than descriptors");
     };
     assert_eq!(refused, 503);
-    // Its old socket still has its descriptor: this one takes another.
+    // The old socket still holds its descriptor, so the recovery needs another.
     let recovery = Connector::new(served.address).recover(&identity).offer(RELIABLE);
     recovery.open().await.unwrap().request_ok(join("g", 1)).await;
     drop((inside, waiting));
@@ -137,7 +138,7 @@ async fn the_last_descriptors_are_reserved_for_recoveries() {
 
 #[tokio::test]
 async fn idle_connections_keep_nobody_out() {
-    // Nothing here happens because time has passed.
+    // Timeouts are long enough to play no part in this test.
     let gateway = Gateway::with(|config| {
         config.handshakes_pending_max = 20;
         config.header_read_timeout_seconds = 300;
@@ -161,7 +162,7 @@ async fn the_longest_idle_connection_is_evicted_first() {
     })
     .await;
     let [mut first, mut second] = silent_connections(gateway.address(), 2).await.try_into().unwrap();
-    // The beginning of a head is no reason to stay.
+    // A partial request head doesn't protect a connection from eviction.
     first.write_all(b"HEAD /api/health HTTP/1.1\r\n").await.unwrap();
     let mut third = TcpStream::connect(gateway.address()).await.unwrap();
     wait_for_close(&mut first).await;
@@ -194,7 +195,7 @@ async fn an_http_connection_outlives_the_header_timeout() {
         wait_quiet_period().await;
     }
     assert!(request_on(&mut stream, &health("")).await.starts_with("HTTP/1.1 200 "));
-    // The head of a later request may take no longer than that of the first.
+    // The header timeout also applies to later requests.
     stream.write_all(b"HEAD /api/health HTTP/1.1\r\n").await.unwrap();
     wait_for_close(&mut stream).await;
 }
@@ -231,7 +232,7 @@ async fn connections_per_address_are_limited_except_for_a_trusted_proxy() {
         }
         drop(inside);
         drop(third);
-        // Once they have gone, others may come.
+        // After they close, new clients are admitted.
         let is_back = async {
             loop {
                 let connector = gateway.connector().token(&Token::user("c")).offer(RELIABLE);
@@ -259,7 +260,7 @@ async fn unread_responses_time_out() {
     let script = format!("/{}", script.trim_start_matches('/'));
     let whole =
         HttpRequest::new(served.address, "GET", &script).header("host", "localhost").send().await.body.len();
-    assert!(whole > 100_000, "{whole} bytes are no test");
+    assert!(whole > 100_000, "{whole} bytes are too few for this test");
 
     let socket = TcpSocket::new_v4().unwrap();
     socket.set_recv_buffer_size(4096).unwrap();
@@ -286,7 +287,7 @@ async fn slow_bodies_at_the_demo_keep_no_other_request_waiting() {
     for stream in &mut slow {
         stream.write_all(head.as_bytes()).await.unwrap();
     }
-    // Some of them are refused: so all before them are being waited for.
+    // The last request is refused, which shows that the gateway is waiting for the earlier ones.
     let mut answer = [0; 12];
     with_timeout(slow[1099].read_exact(&mut answer)).await.unwrap();
     assert_eq!(&answer, b"HTTP/1.1 503");
@@ -310,7 +311,7 @@ async fn a_website_can_do_nothing_when_the_key_is_public() {
         (address.to_string(), Some("http://localhost:3000"), true),
         (address.to_string(), Some("https://evil.example"), false),
         (address.to_string(), Some("null"), false),
-        // A name that a website has resolve to this machine.
+        // DNS rebinding: a website's name that resolves to this machine.
         ("evil.example".to_owned(), None, false),
         ("evil.example".to_owned(), Some("http://evil.example"), false),
     ] {
@@ -374,7 +375,7 @@ async fn with_an_admin_listener_metrics_are_served_only_there() {
     let arguments = ["--config", file.path().to_str().unwrap(), "--admin-listen", &free.to_string()];
     let served = GatewayProcess::start(None, &arguments).await;
     let mut socket = served.reliable("a").await.unwrap();
-    // Nobody keeps the operator out either.
+    // The flood doesn't lock the operator out either.
     let _crowd = (silent_connections(free, 200).await, silent_connections(served.address, 200).await);
     for (address, path, status) in [
         (free, "/api/health", 200),

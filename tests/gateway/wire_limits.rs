@@ -1,5 +1,5 @@
-//! The limits of the wire, each on both sides of it, over sockets of both encodings. What is at a limit is done; what is
-//! one above it ends the session with its close code.
+//! Wire limits, in both encodings. A message at a limit is accepted, and one just above it ends the session
+//! with the limit's close code.
 
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -18,7 +18,7 @@ const OPERATION_ID_BYTES_MAX: usize = 1024;
 const JSON_DEPTH_MAX: usize = 128;
 const REQUEST_HEAD_BYTES_MAX: usize = 64 * 1024;
 
-/// Metadata that takes exactly so many bytes, keys and values together.
+/// Returns metadata whose keys and values total exactly `bytes` bytes.
 fn metadata_of(bytes: usize) -> Vec<(String, String)> {
     let entry = |n: usize, value_bytes: usize| (format!("key-{n:04}"), "v".repeat(value_bytes));
     let whole = 8 + METADATA_VALUE_BYTES_MAX;
@@ -29,14 +29,15 @@ fn metadata_of(bytes: usize) -> Vec<(String, String)> {
     entries
 }
 
-/// Names of one UTF-16 unit more than allowed, and just allowed, in letters of one unit and of two.
+/// Returns pairs of group names at the length limit and one UTF-16 unit over it, made of one-unit and
+/// two-unit characters.
 fn group_names() -> [(String, String); 2] {
     let half = "\u{1F600}".repeat(GROUP_NAME_UTF16_MAX / 2);
     let full = "é".repeat(GROUP_NAME_UTF16_MAX);
     [(full.clone(), full + "é"), (half.clone(), half + "x")]
 }
 
-/// A JSON object that is sent, and what may be answered: an ack, or an answer of this type.
+/// Sends a JSON message and asserts that it is accepted, with a response of type `answer`.
 async fn expect_json_accepted(gateway: &Gateway, message: Value, answer: &str) {
     let mut socket = gateway.reliable("a").await;
     socket.send(message.clone()).await;
@@ -57,7 +58,7 @@ async fn expect_json_refused(gateway: &Gateway, message: Value) {
     gateway.expect_unrecoverable(&identity).await;
 }
 
-/// Netty, and so the client of the Java SDK, closes at a frame of more than 65,536 bytes.
+/// Netty, which the Java SDK's client uses, closes the connection on a frame of more than 65,536 bytes.
 #[tokio::test]
 async fn a_message_of_66_000_characters_fits_the_java_clients_frame_limit() {
     let gateway = Gateway::start().await;
@@ -143,7 +144,7 @@ async fn json_of_128_levels_is_published_and_of_129_closes_with_1007() {
     subscriber.expect_quiet().await;
 }
 
-/// The ack of a protobuf request with ack id 1, successful or not.
+/// Returns `true` for a protobuf ack with ack id 1, successful or not.
 fn is_ack(received: &RawFrame) -> bool {
     matches!(received, RawFrame::Binary(bytes) if bytes.first() == Some(&0x0a) && bytes[2..4] == *b"\x08\x01")
 }
@@ -201,7 +202,7 @@ async fn protobuf_messages_at_each_limit_are_accepted_and_one_above_closes_with_
     expect_protobuf_accepted(&gateway, &metadata(&metadata_of(METADATA_BYTES_MAX))).await;
     expect_protobuf_refused(&gateway, &metadata(&metadata_of(METADATA_BYTES_MAX + 1))).await;
 
-    // The object that a JSON subscriber gets around the payload is one level.
+    // The envelope that a JSON subscriber receives adds one level.
     let nested = |depth: usize| {
         let json = ["[".repeat(depth), "]".repeat(depth)].concat();
         embedded(1, &[field(1, b"g"), integer(2, 1), embedded(3, &[field(4, json.as_bytes())])])
@@ -232,7 +233,7 @@ async fn protobuf_ids_that_are_present_count_and_only_reliable_sessions_get_sequ
     for (subprotocol, is_reliable) in [(PROTOBUF, false), (PROTOBUF_RELIABLE, true)] {
         let mut socket = gateway.protobuf(subprotocol, &Token::user("a").group("g")).await;
         for sequence_id in [1, 2] {
-            // An ack id of 0 asks for an ack, none does not.
+            // An ack id of 0 requests an ack. An absent ack id doesn't.
             let wants_ack = sequence_id == 1;
             socket.send_binary(if wants_ack { &publish } else { &silent }).await;
             let id = if is_reliable { integer(4, sequence_id) } else { Vec::new() };

@@ -139,7 +139,7 @@ async fn a_new_hub_that_fails_to_start_is_not_registered() {
     assert!(engine.get_or_create_hub(&hub_name()).await.is_err());
     assert!(engine.try_get_hub(&hub_name()).unwrap().is_none());
     let other = HubName::new("other").unwrap();
-    engine.get_or_create_hub(&other).await.expect("the other hub doesn't count towards the limit");
+    engine.get_or_create_hub(&other).await.expect("the failed hub doesn't count towards the limit");
     std::fs::remove_file(directory.path().join("hubs/chat")).unwrap();
     assert_eq!(engine.get_or_create_hub(&hub_name()).await.err(), Some(HubUnavailable::TooMany(1)));
 }
@@ -342,7 +342,10 @@ async fn a_hub_over_the_limit_is_refused_and_existing_hubs_keep_working() {
         let socket = open(&engine.get_or_create_hub(&others[0]).await.unwrap(), "kept", &[]).await;
         assert_eq!(engine.get_or_create_hub(&others[1]).await.err(), Some(HubUnavailable::TooMany(2)));
         assert_eq!(engine.check_admission(&others[1]).await, Err(HubUnavailable::TooMany(2)));
-        assert!(engine.try_get_hub(&others[1]).unwrap().is_none(), "a recovery on this hub is definitely refused");
+        assert!(
+            engine.try_get_hub(&others[1]).unwrap().is_none(),
+            "a recovery on this hub is definitely refused"
+        );
         for name in [&hub_name(), &others[0]] {
             engine.check_admission(name).await.unwrap();
             engine.get_or_create_hub(name).await.unwrap();
@@ -475,7 +478,11 @@ async fn an_interrupted_start_from_a_backup_finishes_the_remaining_hubs() {
     drop((log, partly_started));
     let engine = self::engine(&backup_dir, 8, config(), CLOSE_IMMEDIATELY).await;
     engine.start_stored_hubs().await.unwrap();
-    assert_eq!(engine.get_or_create_hub(&other).await.unwrap().epoch(), epoch, "the hub already has its new epoch");
+    assert_eq!(
+        engine.get_or_create_hub(&other).await.unwrap().epoch(),
+        epoch,
+        "the hub already has its new epoch"
+    );
     for name in [&hub_name(), &other] {
         let resumed = engine.get_or_create_hub(name).await.unwrap();
         let resumed = resumed.resume(ConnectionId::new("one"), Subprotocol::JsonReliable).await;

@@ -434,7 +434,8 @@ async fn an_unreadable_log_stops_the_shard_and_is_fatal() {
     fixture.control.is_unreadable.store(true, Ordering::Relaxed);
     submit(&publisher, publish("hi", 1)).await;
     let opening = hub.open(session("late", &[]));
-    let opened = tokio::time::timeout(Duration::from_secs(60), opening).await.expect("the shard is still running");
+    let opened =
+        tokio::time::timeout(Duration::from_secs(60), opening).await.expect("the shard is still running");
     assert_eq!(opened.err(), Some(OpenError::Unavailable));
     let failed = tokio::time::timeout(Duration::from_secs(60), fixture.engine.wait_for_fatal_error());
     failed.await.expect("the engine reported no fatal error");

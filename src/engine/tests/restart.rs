@@ -157,11 +157,7 @@ async fn a_hub_that_cannot_be_restored_is_reported_as_damaged() {
     tokio::time::timeout(TEST_TIMEOUT, starting_hubs.wait()).await.expect("it never fails");
     let error = HubUnavailable::Checkpoint(CheckpointError::UnknownVersion(0xff));
     assert_eq!(engine.get_or_create_hub(&hub_name()).await.map(|_| ()), Err(error.clone()));
-    assert_eq!(
-        engine.try_get_hub(&hub_name()).map(|_| ()),
-        Err(error),
-        "the start is not retried in a loop"
-    );
+    assert_eq!(engine.try_get_hub(&hub_name()).map(|_| ()), Err(error), "the start is not retried in a loop");
     assert_eq!(engine.damaged_hubs(), [hub_name()]);
     assert!(engine.wait_for_fatal_error().now_or_never().is_none(), "other hubs are still served");
 }
@@ -175,10 +171,7 @@ async fn a_fatal_store_error_is_reported() {
     world.fail_next_publish(FailureCertainty::Definite);
     submit(&publisher, publish("hi", 1)).await;
     receive(&publisher, 1).await;
-    assert!(
-        world.engine.wait_for_fatal_error().now_or_never().is_none(),
-        "other failures are not fatal"
-    );
+    assert!(world.engine.wait_for_fatal_error().now_or_never().is_none(), "other failures are not fatal");
     world.control.is_fatal.store(true, Ordering::Relaxed);
     world.fail_next_publish(FailureCertainty::Indefinite);
     submit(&publisher, publish("hi", 1)).await;

@@ -1,4 +1,4 @@
-//! Who may use the API.
+//! Authentication of REST requests.
 
 use jsonwebtoken::Algorithm;
 

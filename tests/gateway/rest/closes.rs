@@ -24,7 +24,7 @@ async fn clients_get_the_reason_are_closed_with_1000_and_cannot_recover() {
         send_text(&gateway, &format!("groups/g/:send?excluded={excluded}"), "bye").await;
         expect(&gateway, "POST", &path, 204).await;
         for client in [&mut reliable, &mut plain] {
-            assert_eq!(client.read().await["data"], "bye", "what was sent before comes before");
+            assert_eq!(client.read().await["data"], "bye", "earlier messages arrive before the close");
             client.expect(disconnected(" Reason: night shift")).await;
             assert_eq!(client.expect_close_reason(1000).await, "");
         }
@@ -88,7 +88,7 @@ async fn many_sessions_are_closed_by_one_request_and_each_client_is_notified() {
     let mut spared = gateway.session(RELIABLE, &token).await;
     let path = format!("groups/g/:closeConnections?excluded={}", id_of(&spared));
     expect(&gateway, "POST", &path, 204).await;
-    // Answered when all of it is done: nobody is a member any more.
+    // The response comes after all connections are closed, so the group is now empty.
     send_text(&gateway, "groups/g/:send", "late").await;
     attached.expect(disconnected("")).await;
     attached.expect_close_reason(1000).await;

@@ -1,4 +1,4 @@
-//! The filter language through HTTP: four clients, and whom each filter selects.
+//! The filter language over HTTP, tested against four clients.
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
@@ -67,7 +67,7 @@ const INVALID_FILTERS: &[&str] = &[
     "userId eq 'ann' and",
 ];
 
-/// A, B, C and D as the specification's examples have them, but for their connection ids; C has no subprotocol.
+/// The clients A to D of the specification's examples, with different connection ids. C has no subprotocol.
 struct FourClients {
     gateway: Gateway,
     a: Socket,
@@ -93,7 +93,7 @@ impl FourClients {
         Self { gateway, a, b, c, d, b_id }
     }
 
-    /// Sends a text through a filter, then one to everybody; tells who got the first.
+    /// Sends a text with `filter`, then one to all clients. Returns the clients that received the first.
     async fn selected(&mut self, filter: &str) -> String {
         let filter = filter.replace("{B}", &self.b_id);
         let path = format!(":send?filter={}", utf8_percent_encode(&filter, NON_ALPHANUMERIC));

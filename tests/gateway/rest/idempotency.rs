@@ -1,4 +1,4 @@
-//! Requests that come again.
+//! Deduplication of retried requests.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ async fn send_with_id(gateway: &Gateway, path: &str, id: &str, body: &str) -> Ht
     send_with_id.body(body).send().await
 }
 
-/// A gateway that passes over repetitions of whatever changes something.
+/// Enables deduplication for all requests that change state.
 fn dedup_all_writes(config: &mut Config) {
     config.idempotency = Idempotency::All;
 }
@@ -117,7 +117,7 @@ async fn a_hub_may_check_request_ids_strictly_or_ignore_them() {
             signed(&gateway, "POST", &format!("/api/hubs/{hub}/:send")).header("content-type", "text/plain");
         send_with_id.header("x-ms-client-request-id", "1").body(body).send().await
     };
-    // Where nobody is nothing is sent, so that nothing need be remembered.
+    // A send to a hub without sessions does nothing and isn't remembered, so create a session in each.
     for hub in ["strict", "off"] {
         drop(gateway.connector().hub(hub).token(&Token::user("u")).offer(RELIABLE).open().await.unwrap());
     }

@@ -1,4 +1,4 @@
-//! The connections in a group, in pages.
+//! Paginated listing of a group's connections.
 
 use super::*;
 
@@ -143,7 +143,7 @@ async fn behind_a_proxy_the_link_names_the_public_host() {
     let page = ask(target).send().await.json();
     let link = page["nextLink"].as_str().unwrap().to_owned();
     let start = "https://gw.example/wps/api/hubs/chat/groups/g/connections?maxpagesize=1&continuationToken=";
-    assert!(link.starts_with(start), "without a version, as the request: {link}");
+    assert!(link.starts_with(start), "the link has no version, like the request: {link}");
     let next = ask(link.strip_prefix("https://gw.example/wps").unwrap()).send().await;
     assert_eq!(next.json()["value"].as_array().unwrap().len(), 1);
 }

@@ -1,4 +1,4 @@
-//! Repeatable requests, as OASIS Repeatable Requests 1.0 has them: the first answer is the answer.
+//! OASIS Repeatable Requests 1.0: a retry gets the same response as the first attempt.
 
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
@@ -10,18 +10,18 @@ use super::*;
 const ID: &str = "repeatability-request-id";
 const FIRST_SENT: &str = "repeatability-first-sent";
 
-/// A date as the header has it, so many seconds from now.
+/// Formats the time `seconds_from_now` as an HTTP date.
 fn date(seconds_from_now: i64) -> String {
     let seconds = u64::try_from(now_unix_seconds() + seconds_from_now).unwrap();
     httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(seconds))
 }
 
-/// A request that is sent now for the first time, and as often as wanted.
+/// Builds a repeatable request whose first-sent time is now.
 fn repeatable(gateway: &Gateway, method: &'static str, path: &str, id: &str) -> HttpRequest {
     rest_request(gateway, method, path).header(ID, id).header(FIRST_SENT, &date(0))
 }
 
-/// What a repetition has to be answered with too.
+/// Returns the parts of a response that must be the same for a retry.
 #[track_caller]
 fn response_summary(answer: &HttpResponse, result: &str) -> (u16, Vec<String>, String) {
     assert_eq!(answer.header("repeatability-result"), result);
@@ -40,7 +40,7 @@ async fn a_retry_always_gets_the_first_response_and_changes_nothing() {
         let nobody = "permissions/sendToGroup/connections/nobody?targetName=g";
         let all = "{\"groups\":[\"h\"]}";
         let (to_connection, groups) = (format!("connections/{id}/:send"), format!("connections/{id}/groups"));
-        // What is asked, and what undoes it.
+        // Each operation, with the request that undoes it.
         let operations = [
             ("POST", ":send", "m", 202, None),
             ("POST", "groups/g/:send", "m", 202, None),
@@ -149,7 +149,7 @@ async fn malformed_headers_and_times_outside_the_window_are_rejected() {
     let unknown = bare.header("content-length", "0").send().await;
     assert!(
         unknown.status == 401 && !unknown.has_header("repeatability-result"),
-        "a stranger learns nothing"
+        "an unauthenticated caller learns nothing"
     );
 }
 
@@ -230,7 +230,7 @@ async fn a_retry_waits_for_the_original_even_if_it_would_itself_be_refused() {
     with_timeout(until_gone).await;
     let again = tokio::spawn(async move { ask.send().await });
     wait_quiet_period().await;
-    assert!(!again.is_finished(), "what the answer is, is not known yet");
+    assert!(!again.is_finished(), "the first attempt has no result yet");
     store.resume();
     let (first, again) = (with_timeout(first).await.unwrap(), with_timeout(again).await.unwrap());
     assert_eq!(response_summary(&first, "accepted").0, 200);
@@ -262,7 +262,7 @@ async fn settings_for_the_other_request_id_header_do_not_affect_repeatable_reque
     let ask = repeatable(&gateway, "POST", ":send", "1").header("content-type", "text/plain").body("m");
     let first = response_summary(&ask.send().await, "accepted");
     assert_eq!(response_summary(&ask.send().await, "accepted"), first);
-    // The other id counts for nothing where this one is there.
+    // `x-ms-client-request-id` is ignored when a repeatability id is present.
     let other = ask.header("x-ms-client-request-id", &"i".repeat(1000));
     assert_eq!(response_summary(&other.send().await, "accepted"), first);
     assert_eq!(texts(&mut client).await, ["m"]);

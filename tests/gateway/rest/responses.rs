@@ -1,4 +1,4 @@
-//! What all answers have in common: versions, routes, bodies of errors.
+//! Behaviour common to all responses: API versions, routing, and error bodies.
 
 use super::*;
 
@@ -13,7 +13,7 @@ async fn every_answer_lists_the_versions_and_all_of_them_work() {
         assert_eq!((answer.status, answer.header("api-supported-versions")), (202, VERSIONS));
     }
     let answer = signed(&gateway, "POST", "/api/hubs/chat/:send").send().await;
-    assert_eq!(answer.status, 202, "a version need not be named");
+    assert_eq!(answer.status, 202, "the version is optional");
     for bad in ["", "2099-01-01", "2024-12-01,2024-12-01", "2024-12-01&api-version=2024-12-01"] {
         let answer =
             signed(&gateway, "POST", &format!("/api/hubs/chat/:send?api-version={bad}")).send().await;

@@ -1,4 +1,4 @@
-//! Sends: who gets what, in which form.
+//! Sends: their recipients and message formats.
 
 use super::*;
 
@@ -26,7 +26,7 @@ async fn a_send_without_recipients_is_accepted() {
         send_text(&gateway, path, "to nobody").await;
     }
     let late = gateway.reliable("late").await.drain().await;
-    assert_eq!(late, [] as [Value; 0], "nothing is kept for those who come later");
+    assert_eq!(late, [] as [Value; 0], "messages are not kept for later clients");
 }
 
 #[tokio::test]
@@ -77,7 +77,7 @@ async fn each_kind_of_client_gets_each_kind_of_data() {
         reliable.expect(expected).await;
         raw.expect_frame(bare).await;
         let RawFrame::Binary(frame) = protobuf.read_frame().await else { panic!("no binary frame") };
-        // The data stands behind the sender and the group, in a field of its kind.
+        // The data follows the sender and the group, in the field for its type.
         let data_at = frame.windows(3).position(|three| three == [0x12, 1, b'g']).map_or(0, |at| at);
         assert!(frame[data_at..].contains(&(field << 3 | 2)), "{frame:?}");
     }
@@ -87,7 +87,7 @@ async fn each_kind_of_client_gets_each_kind_of_data() {
 async fn empty_headers_count_as_absent() {
     let gateway = Gateway::start().await;
     let mut raw = gateway.raw(&Token::bare().group("g")).await;
-    // So the server SDK of Java sends bytes.
+    // The Java server SDK sends bytes with these empty headers.
     let mut ask = rest_request(&gateway, "POST", ":send")
         .header("content-type", "")
         .header("x-ms-client-request-id", "");
@@ -99,7 +99,7 @@ async fn empty_headers_count_as_absent() {
         assert_eq!(answer.status, 202);
         raw.expect_frame(RawFrame::binary(&[1, 2])).await;
     }
-    // With or without an empty one, it is the same request.
+    // An empty content type and a missing one count as the same request.
     let ask = || rest_request(&gateway, "POST", ":send").header("x-ms-client-request-id", "1").body("m");
     assert_eq!(ask().header("content-type", "").send().await.status, 202);
     assert_eq!(ask().send().await.header("x-oncewire-duplicate"), "true");

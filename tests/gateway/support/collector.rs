@@ -1,4 +1,5 @@
-//! A collector of traces, which decodes OTLP by OpenTelemetry's own schema. It is also an event handler, at `/events`.
+//! A trace collector that decodes OTLP with OpenTelemetry's own schema. It also serves as an event handler at
+//! `/events`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -45,7 +46,7 @@ impl Collector {
         collector
     }
 
-    /// The lines of a configuration that sends its traces here.
+    /// Returns the configuration lines that export traces to this collector.
     pub fn settings(&self, one_in: u64) -> String {
         format!(
             "traces_url = 'http://{}'\ntraces_sample_one_in = {one_in}\ntraces_authorization = '{AUTHORIZATION}'\n",
@@ -53,7 +54,7 @@ impl Collector {
         )
     }
 
-    /// The spans of this name so far.
+    /// Returns the spans named `name` received so far.
     pub fn spans_named(&self, name: &str) -> Vec<Span> {
         let exports = self.exports.lock().clone();
         let resources = exports
@@ -63,7 +64,7 @@ impl Collector {
         spans.filter(|span| span.name == name).collect()
     }
 
-    /// Waits for at least so many spans of this name.
+    /// Waits for at least `count` spans named `name`.
     pub async fn wait_for(&self, count: usize, name: &str) -> Vec<Span> {
         with_timeout(async {
             while self.spans_named(name).len() < count {

@@ -1,4 +1,4 @@
-//! A WebSocket handshake, with everything about it that a scenario wants to say itself.
+//! A builder for WebSocket handshakes.
 
 use std::net::SocketAddr;
 
@@ -12,11 +12,11 @@ use url::form_urlencoded;
 
 use super::{HUB, Identity, Socket, TlsClient, Token, Transport, with_timeout};
 
-/// A handshake that was answered by a status.
+/// The HTTP status with which a handshake was refused.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Refused(pub u16);
 
-/// A handshake in the making.
+/// A builder for a WebSocket handshake.
 #[derive(Clone)]
 pub struct Connector {
     address: SocketAddr,
@@ -31,7 +31,7 @@ pub struct Connector {
 }
 
 impl Connector {
-    /// To the usual hub, with neither token nor offer.
+    /// Creates a handshake to the default test hub, without a token or subprotocols.
     pub fn new(address: SocketAddr) -> Self {
         Self {
             address,
@@ -46,67 +46,67 @@ impl Connector {
         }
     }
 
-    /// Another hub, named in the path.
+    /// Sets the hub, in the path.
     pub fn hub(mut self, hub: &str) -> Self {
         self.path = format!("/client/hubs/{hub}");
         self.hub = hub.to_owned();
         self
     }
 
-    /// Another path, query and all; tokens are still made for the hub.
+    /// Replaces the path and its query. Tokens are still signed for the hub.
     pub fn path(mut self, path: &str) -> Self {
         self.path = path.to_owned();
         self
     }
 
-    /// Another `Host` than the address.
+    /// Overrides the `Host` header.
     pub fn host(mut self, host: &str) -> Self {
         self.host = host.to_owned();
         self
     }
 
-    /// A query parameter.
+    /// Adds a query parameter.
     pub fn query(mut self, name: &str, value: &str) -> Self {
         self.query.push((name.to_owned(), value.to_owned()));
         self
     }
 
-    /// A header.
+    /// Adds a header.
     pub fn header(mut self, name: &'static str, value: &str) -> Self {
         self.headers.push((name, value.to_owned()));
         self
     }
 
-    /// The access token, in the query.
+    /// Passes the access token in the query.
     pub fn token(self, token: &Token) -> Self {
         let signed = self.signed(token);
         self.query("access_token", &signed)
     }
 
-    /// The access token, in the header.
+    /// Passes the access token in the `Authorization` header.
     pub fn bearer(self, token: &Token) -> Self {
         let signed = self.signed(token);
         self.header("Authorization", &format!("Bearer {signed}"))
     }
 
-    /// The session to recover.
+    /// Sets the session to recover.
     pub fn recover(self, identity: &Identity) -> Self {
         self.query("awps_connection_id", &identity.connection_id)
             .query("awps_reconnection_token", &identity.reconnection_token)
     }
 
-    /// The subprotocols to offer.
+    /// Sets the subprotocols to offer.
     pub fn offer(self, names: &str) -> Self {
         self.header("Sec-WebSocket-Protocol", names)
     }
 
-    /// How much the kernel takes in for a client that does not read.
+    /// Sets the size of the socket's kernel receive buffer.
     pub fn receive_buffer_bytes(mut self, bytes: u32) -> Self {
         self.receive_buffer_bytes = Some(bytes);
         self
     }
 
-    /// Inside TLS.
+    /// Connects over TLS.
     pub fn with_tls(mut self, tls: &TlsClient) -> Self {
         self.tls = Some(tls.clone());
         self
@@ -116,19 +116,19 @@ impl Connector {
         token.sign(&format!("http://{}/client/hubs/{}", self.host, self.hub))
     }
 
-    /// Shakes hands.
+    /// Performs the handshake.
     pub async fn open(self) -> Result<Socket, Refused> {
         self.handshake().await.map(|(socket, _)| socket)
     }
 
-    /// Shakes hands and tells which subprotocol was selected.
+    /// Performs the handshake, and also returns the selected subprotocol.
     pub async fn open_with_subprotocol(self) -> Result<(Socket, Option<String>), Refused> {
         let (socket, response) = self.handshake().await?;
         let name = response.headers().get("Sec-WebSocket-Protocol");
         Ok((socket, name.map(|name| name.to_str().unwrap().to_owned())))
     }
 
-    /// Shakes hands and expects a status instead of an upgrade.
+    /// Performs the handshake and returns its HTTP status, which is 101 on success.
     pub async fn status(self) -> u16 {
         match self.open().await {
             Ok(_) => 101,
@@ -136,19 +136,19 @@ impl Connector {
         }
     }
 
-    /// Closes at a larger frame, as Netty does.
+    /// Makes the client reject frames larger than `bytes`, as Netty does.
     pub fn frame_bytes_max(mut self, bytes: usize) -> Self {
         self.frame_bytes_max = Some(bytes);
         self
     }
 
-    /// Dials another address than the URL names, such as a proxy's.
+    /// Connects to `address`, such as a proxy's, without changing the URL.
     pub fn via(mut self, address: SocketAddr) -> Self {
         self.address = address;
         self
     }
 
-    /// Shakes hands; `None` when that does not succeed, whatever the reason.
+    /// Performs the handshake. Returns `None` on any failure.
     pub async fn stream(self) -> Option<WebSocketStream<Transport>> {
         let request = self.request();
         let wire = self.dial().await.ok()?;

@@ -1,4 +1,4 @@
-//! The protocol's own client over real sockets.
+//! Runs the protocol crate's client over real sockets.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -24,8 +24,8 @@ pub struct Driver {
 }
 
 impl Driver {
-    /// A client that has been told to start. `connector` holds the URL with the access token; recoveries go to the
-    /// same URL, as those of the official clients do.
+    /// Starts a client. `connector` has the URL with the access token. Recoveries use the same URL, as in the
+    /// official clients.
     pub fn start(connector: Connector, settings: ClientSettings) -> Self {
         let name = settings.subprotocol.name().unwrap();
         let connector = connector.offer(name);
@@ -35,31 +35,31 @@ impl Driver {
         driver
     }
 
-    /// Dials another address from now on.
+    /// Uses `address` for all later connections.
     pub fn dial(&mut self, address: SocketAddr) {
         self.connector = self.connector.clone().via(address);
     }
 
-    /// The state machine.
+    /// Returns the client's state machine.
     pub fn client(&self) -> &Client {
         &self.client
     }
 
-    /// An ack id that was not used before.
+    /// Allocates an unused ack id.
     pub fn fresh_ack_id(&mut self) -> AckId {
         self.client.allocate_ack_id()
     }
 
-    /// Takes a request of the application.
+    /// Submits a request.
     ///
     /// # Errors
-    /// As the client says.
+    /// Returns the client's error if it rejects the request.
     pub fn request(&mut self, request: Upstream) -> Result<(), RequestError> {
         let now = self.now();
         self.client.request(now, request)
     }
 
-    /// What the client has to tell next. Sockets are opened, written and closed on the way.
+    /// Returns the client's next output for the application, performing socket I/O in the meantime.
     pub async fn next(&mut self) -> Output {
         with_timeout(self.run()).await
     }
@@ -78,7 +78,7 @@ impl Driver {
         }
     }
 
-    /// Until something arrives or a timer is due.
+    /// Waits until input arrives or a timer expires.
     async fn wait(&mut self) {
         let deadline =
             self.client.poll_timeout().map(|deadline| self.started + Duration::from_millis(deadline.0));

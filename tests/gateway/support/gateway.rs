@@ -16,7 +16,7 @@ use super::{
     TlsClient, Token, with_timeout,
 };
 
-/// A running gateway; dropped, it goes away without a word.
+/// A running gateway. Dropping it stops it without notifying clients.
 pub struct Gateway {
     address: SocketAddr,
     tls_address: Option<SocketAddr>,
@@ -27,22 +27,22 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// With the settings that an operator gets who sets nothing.
+    /// Starts a gateway with the default settings.
     pub async fn start() -> Self {
         Self::with(|_| {}).await
     }
 
-    /// With each hub in several shards.
+    /// Starts a gateway with four shards per hub.
     pub async fn sharded() -> Self {
         Self::with(|config| config.hub_shards = 4).await
     }
 
-    /// With other settings.
+    /// Starts a gateway with settings modified by `change`.
     pub async fn with(change: impl FnOnce(&mut Config)) -> Self {
         Self::with_store(Arc::new(MemoryStore::default()), change).await
     }
 
-    /// With https beside http. The certificate's files have to be there at the start.
+    /// Starts a gateway that serves both HTTP and HTTPS. The certificate files must already exist.
     pub async fn with_tls(files: &CertificateFiles, change: impl FnOnce(&mut Config)) -> Self {
         Self::with(|config| {
             config.tls_cert = Some(files.certificate.clone());
@@ -52,7 +52,7 @@ impl Gateway {
         .await
     }
 
-    /// With another store.
+    /// Starts a gateway on `store`.
     pub async fn with_store(store: Arc<dyn Store>, change: impl FnOnce(&mut Config)) -> Self {
         let mut config = Config {
             listen: Some(SocketAddr::from((Ipv4Addr::LOCALHOST, 0))),
@@ -85,42 +85,42 @@ impl Gateway {
         Self { address, tls_address, engine, readiness, stop, server_task }
     }
 
-    /// Where it listens.
+    /// Returns the HTTP address.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Where it listens for https.
+    /// Returns the HTTPS address.
     pub fn tls_address(&self) -> SocketAddr {
         self.tls_address.unwrap()
     }
 
-    /// Where the sessions live.
+    /// Returns the gateway's engine.
     pub fn engine(&self) -> &Engine {
         &self.engine
     }
 
-    /// Tells when it takes work.
+    /// Returns the gateway's readiness state.
     pub fn readiness(&self) -> &Readiness {
         &self.readiness
     }
 
-    /// For everything about a handshake that a scenario wants to say itself.
+    /// Returns a handshake builder for this gateway.
     pub fn connector(&self) -> Connector {
         Connector::new(self.address)
     }
 
-    /// The same over https.
+    /// Returns a handshake builder that uses HTTPS.
     pub fn tls_connector(&self, tls: &TlsClient) -> Connector {
         Connector::new(self.tls_address()).with_tls(tls)
     }
 
-    /// A new reliable session of a user who may do everything, its `connected` read.
+    /// Opens a reliable session that may join and publish to any group, and reads its `connected` message.
     pub async fn reliable(&self, user: &str) -> Socket {
         self.session(RELIABLE, &Token::user(user)).await
     }
 
-    /// The same over https.
+    /// Like `reliable`, over HTTPS.
     pub async fn reliable_over_tls(&self, tls: &TlsClient, user: &str) -> Socket {
         let connector = self.tls_connector(tls).token(&Token::user(user)).offer(RELIABLE);
         let mut socket = connector.open().await.unwrap();
@@ -128,19 +128,19 @@ impl Gateway {
         socket
     }
 
-    /// The same without recovery.
+    /// Like `reliable`, with the non-reliable JSON subprotocol.
     pub async fn json(&self, user: &str) -> Socket {
         self.session(JSON, &Token::user(user)).await
     }
 
-    /// A new session, its `connected` read.
+    /// Opens a session and reads its `connected` message.
     pub async fn session(&self, subprotocol: &str, token: &Token) -> Socket {
         let mut socket = self.connector().token(token).offer(subprotocol).open().await.unwrap();
         socket.read_connected().await;
         socket
     }
 
-    /// A new session in protobuf, its `connected` passed over.
+    /// Opens a protobuf session and discards its `connected` message.
     pub async fn protobuf(&self, subprotocol: &str, token: &Token) -> Socket {
         let mut socket = self.connector().token(token).offer(subprotocol).open().await.unwrap();
         let connected = socket.read_frame().await;
@@ -151,35 +151,35 @@ impl Gateway {
         socket
     }
 
-    /// A raw client that receives what its groups get, and whose frames are events.
+    /// Connects a raw client that receives its groups' messages, and whose frames are sent as events.
     pub async fn raw(&self, token: &Token) -> Socket {
         self.connector().token(token).open().await.unwrap()
     }
 
-    /// A raw client whose frames are published to a group.
+    /// Connects a raw client whose frames are published to `group`.
     pub async fn raw_publisher(&self, group: &str, token: &Token) -> Socket {
         let connector = self.connector().query("webpubsub_mode", "sendToGroup").query("group", group);
         connector.token(token).open().await.unwrap()
     }
 
-    /// A socket that recovers a session. A refusal comes as a close frame on it.
+    /// Opens a socket that resumes a session. A refusal arrives on it as a close frame.
     pub async fn recover(&self, identity: &Identity) -> Socket {
         self.connector().hub(HUB).recover(identity).offer(RELIABLE).open().await.unwrap()
     }
 
-    /// Recovers and expects to be refused.
+    /// Asserts that resuming the session is refused.
     #[track_caller]
     pub fn expect_unrecoverable(&self, identity: &Identity) -> impl Future<Output = ()> {
         let recovering = self.recover(identity);
         async move { recovering.await.expect_close(1008).await }
     }
 
-    /// Tells it to stop and waits until it has.
+    /// Shuts the gateway down gracefully and waits for it to stop.
     pub async fn shut_down(self) {
         self.start_shutdown().await;
     }
 
-    /// Tells it to stop; the future completes when it has.
+    /// Starts a graceful shutdown. The future completes when the gateway has stopped.
     pub fn start_shutdown(self) -> impl Future<Output = ()> {
         let _ = self.stop.send(());
         async move { with_timeout(self.server_task).await.unwrap() }

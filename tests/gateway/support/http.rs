@@ -1,4 +1,4 @@
-//! Plain HTTP, letter by letter: a request with just the headers that a scenario names.
+//! A minimal HTTP client that sends exactly the headers that a test specifies.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use super::{TlsClient, with_timeout};
 
-/// A request in the making.
+/// A builder for an HTTP request.
 #[derive(Clone)]
 pub struct HttpRequest {
     address: SocketAddr,
@@ -21,7 +21,7 @@ pub struct HttpRequest {
     tls: Option<TlsClient>,
 }
 
-/// What came back.
+/// An HTTP response.
 #[derive(Debug)]
 pub struct HttpResponse {
     /// The status.
@@ -32,38 +32,38 @@ pub struct HttpResponse {
 }
 
 impl HttpRequest {
-    /// A request with a `Host` of the address, and nothing else.
+    /// Creates a request with only a `Host` header.
     pub fn new(address: SocketAddr, method: &'static str, path: &str) -> Self {
         let headers = vec![("host".to_owned(), address.to_string())];
         Self { address, method, path: path.to_owned(), headers, body: String::new(), tls: None }
     }
 
-    /// A header, in place of one of this name.
+    /// Sets a header, replacing any of the same name.
     pub fn header(self, name: &str, value: &str) -> Self {
         let mut request = self.without(name);
         request.headers.push((name.to_owned(), value.to_owned()));
         request
     }
 
-    /// No header of this name.
+    /// Removes a header.
     pub fn without(mut self, name: &str) -> Self {
         self.headers.retain(|(header_name, _)| header_name != name);
         self
     }
 
-    /// A body.
+    /// Sets the body.
     pub fn body(mut self, body: impl Into<String>) -> Self {
         self.body = body.into();
         let bytes = self.body.len().to_string();
         self.header("content-length", &bytes)
     }
 
-    /// Over TLS.
+    /// Sends the request over TLS.
     pub fn with_tls(self, tls: &TlsClient) -> Self {
         Self { tls: Some(tls.clone()), ..self }
     }
 
-    /// Sends it on a connection of its own.
+    /// Sends the request on a new connection.
     pub async fn send(&self) -> HttpResponse {
         let stream = with_timeout(TcpStream::connect(self.address)).await.unwrap();
         match &self.tls {
@@ -72,7 +72,7 @@ impl HttpRequest {
         }
     }
 
-    /// Sends the head and this much of the body.
+    /// Sends the head and the first `body_bytes` of the body.
     pub async fn send_partial(&self, body_bytes: usize) -> PartialRequest {
         let mut stream = with_timeout(TcpStream::connect(self.address)).await.unwrap();
         let (send_partial, remaining_body) = self.body.split_at(body_bytes);
@@ -96,20 +96,20 @@ impl HttpRequest {
     }
 }
 
-/// A request of which the end is still to be sent.
+/// A request whose body is only partly sent.
 pub struct PartialRequest {
     stream: TcpStream,
     remaining_body: String,
 }
 
 impl PartialRequest {
-    /// The answer, if one came before the end was sent.
+    /// Returns the response if it arrived before the body was complete.
     pub async fn early_response(&mut self) -> Option<HttpResponse> {
         let is_there = timeout(Duration::from_millis(1), self.stream.readable()).await.is_ok();
         if is_there { Some(HttpResponse::read(&mut self.stream).await) } else { None }
     }
 
-    /// Sends the end.
+    /// Sends the rest of the body and returns the response.
     pub async fn end(mut self) -> HttpResponse {
         with_timeout(self.stream.write_all(self.remaining_body.as_bytes())).await.unwrap();
         HttpResponse::read(&mut self.stream).await
@@ -133,7 +133,7 @@ impl HttpResponse {
         Self { status, headers, body: bytes[end + 4..].to_vec() }
     }
 
-    /// A header that is there once.
+    /// Returns the value of a header that must occur exactly once.
     #[track_caller]
     pub fn header(&self, name: &str) -> &str {
         let mut values = self.headers.iter().filter(|(header_name, _)| header_name == name);
@@ -142,17 +142,17 @@ impl HttpResponse {
         value
     }
 
-    /// All headers, in their order.
+    /// Returns all headers in order.
     pub fn headers(&self) -> impl Iterator<Item = (&str, &str)> {
         self.headers.iter().map(|(name, value)| (&**name, &**value))
     }
 
-    /// Whether there is such a header.
+    /// Returns `true` if the header is present.
     pub fn has_header(&self, name: &str) -> bool {
         self.headers.iter().any(|(header_name, _)| header_name == name)
     }
 
-    /// The body, which has to be JSON.
+    /// Parses the body, which must be JSON.
     #[track_caller]
     pub fn json(&self) -> Value {
         assert_eq!(self.header("content-type"), "application/json");

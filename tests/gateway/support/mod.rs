@@ -1,4 +1,4 @@
-//! What all scenarios share.
+//! Helpers shared by all tests.
 
 mod collector;
 mod connector;
@@ -31,26 +31,26 @@ use serde_json::{Value, json};
 
 /// The access key of gateways in tests.
 pub const ACCESS_KEY: &str = "an access key for tests, which is long enough";
-/// The other one.
+/// The secondary access key.
 pub const SECONDARY_KEY: &str = "another access key for tests, long enough too";
-/// The hub of most scenarios.
+/// The default test hub.
 pub const HUB: &str = "chat";
-/// The subprotocols.
+/// The JSON subprotocol.
 pub const JSON: &str = "json.webpubsub.azure.v1";
-/// With recovery.
+/// The reliable JSON subprotocol.
 pub const RELIABLE: &str = "json.reliable.webpubsub.azure.v1";
-/// In protobuf.
+/// The protobuf subprotocol.
 pub const PROTOBUF: &str = "protobuf.webpubsub.azure.v1";
-/// In protobuf, with recovery.
+/// The reliable protobuf subprotocol.
 pub const PROTOBUF_RELIABLE: &str = "protobuf.reliable.webpubsub.azure.v1";
 
-/// How long anything may take before the test fails; no scenario depends on it.
+/// Turns a hang into a failure. No passing test waits this long.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Long enough for something wrong to arrive on most machines. A right gateway passes however slow the machine is.
+/// Long enough for an unwanted message to arrive on most machines. A correct gateway passes at any speed.
 const QUIET_PERIOD: Duration = Duration::from_millis(300);
 
-/// Waits for something that has to happen.
+/// Awaits `future`, and panics if it exceeds the test timeout.
 #[track_caller]
 pub fn with_timeout<T>(future: impl Future<Output = T>) -> impl Future<Output = T> {
     let caller = std::panic::Location::caller();
@@ -62,7 +62,7 @@ pub fn with_timeout<T>(future: impl Future<Output = T>) -> impl Future<Output = 
     }
 }
 
-/// Lets some time pass in which something that must not happen could.
+/// Waits long enough for an unwanted event to show up.
 pub async fn wait_quiet_period() {
     tokio::time::sleep(QUIET_PERIOD).await;
 }
@@ -74,39 +74,39 @@ pub fn libfaketime() -> PathBuf {
     paths.find(|path| path.exists()).expect("libfaketime is not installed")
 }
 
-/// `joinGroup`.
+/// Returns a `joinGroup` request.
 pub fn join(group: &str, ack_id: u64) -> Value {
     json!({"type": "joinGroup", "group": group, "ackId": ack_id})
 }
 
-/// `leaveGroup`.
+/// Returns a `leaveGroup` request.
 pub fn leave(group: &str, ack_id: u64) -> Value {
     json!({"type": "leaveGroup", "group": group, "ackId": ack_id})
 }
 
-/// `sendToGroup` with a text.
+/// Returns a `sendToGroup` request with a text payload.
 pub fn publish(group: &str, ack_id: u64, text: &str) -> Value {
     json!({"type": "sendToGroup", "group": group, "ackId": ack_id, "dataType": "text", "data": text})
 }
 
-/// The ack of a success.
+/// Returns a successful ack.
 pub fn success(ack_id: u64) -> Value {
     json!({"type": "ack", "ackId": ack_id, "success": true})
 }
 
-/// A text that `user` published to `group`, as a reliable session gets it.
+/// Returns the message that a reliable session receives when `user` publishes `text` to `group`.
 pub fn message(sequence_id: u64, group: &str, user: &str, text: &str) -> Value {
     let mut message = unsequenced(group, user, text);
     message["sequenceId"] = sequence_id.into();
     message
 }
 
-/// The same as any other session gets it.
+/// Like `message`, for a non-reliable session.
 pub fn unsequenced(group: &str, user: &str, text: &str) -> Value {
     json!({"type": "message", "from": "group", "group": group, "fromUserId": user, "dataType": "text", "data": text})
 }
 
-/// `sequenceAck`.
+/// Returns a `sequenceAck` message.
 pub fn sequence_ack(sequence_id: u64) -> Value {
     json!({"type": "sequenceAck", "sequenceId": sequence_id})
 }

@@ -1,4 +1,4 @@
-//! A store that does what the scenario says: it holds appends back, and lets the next ones fail.
+//! A store whose appends a test can pause or fail.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,18 +13,18 @@ use tokio::sync::{oneshot, watch};
 
 use super::with_timeout;
 
-/// How an append fails.
+/// The ways in which an append can fail.
 #[derive(Debug, Clone, Copy)]
 pub enum Failure {
-    /// Nothing is stored, and the gateway is told so.
+    /// Nothing is stored, and the error says so.
     Definite,
-    /// Everything is stored, and the gateway can't know.
+    /// Everything is stored, but the error leaves the outcome unknown.
     IndefiniteStored,
-    /// Nothing is stored, and the gateway can't know.
+    /// Nothing is stored, but the error leaves the outcome unknown.
     IndefiniteLost,
 }
 
-/// Memory, with a hand on the appends. Copies share the state.
+/// An in-memory store with controllable appends. Clones share their state.
 #[derive(Clone, Default)]
 pub struct PausableStore {
     memory: Arc<MemoryStore>,
@@ -50,28 +50,28 @@ impl Default for Control {
 }
 
 impl PausableStore {
-    /// Appends wait from now on.
+    /// Makes appends wait until `resume` is called.
     pub fn pause(&self) {
         self.control.is_paused.send_replace(true);
     }
 
-    /// Those that wait go through, in their order.
+    /// Lets waiting appends proceed, in order.
     pub fn resume(&self) {
         self.control.is_paused.send_replace(false);
     }
 
-    /// Waits until so many appends are being held.
+    /// Waits until at least `appends` appends are paused.
     pub async fn wait_for_paused_appends(&self, appends: usize) {
         let mut waiting = self.control.waiting.subscribe();
         with_timeout(waiting.wait_for(|waiting| *waiting >= appends)).await.unwrap();
     }
 
-    /// Whether appends that end a session fail.
+    /// Sets whether appends that end a session fail.
     pub fn fail_session_ends(&self, refuses: bool) {
         self.control.fails_session_ends.store(refuses, Ordering::SeqCst);
     }
 
-    /// Lets the next append that has no failure yet fail.
+    /// Queues a failure. Each append consumes one queued failure.
     pub fn fail_next(&self, failure: Failure) {
         self.control.failures.lock().push_back(failure);
     }
@@ -100,7 +100,7 @@ impl Store for PausableStore {
 
 struct PausableAppends {
     control: Arc<Control>,
-    /// Completes when the append before is done.
+    /// Completes when the previous append has finished.
     turn: Mutex<Option<oneshot::Receiver<()>>>,
 }
 
@@ -121,7 +121,7 @@ impl Interceptor for PausableAppends {
         let (log, control) = (Arc::clone(log), Arc::clone(&self.control));
         async move {
             if let Some(before) = before {
-                // Its sender is dropped when it is done.
+                // The previous append drops its sender when it finishes.
                 let _ = before.await;
             }
             let mut paused = control.is_paused.subscribe();

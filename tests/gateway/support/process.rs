@@ -1,4 +1,4 @@
-//! The binary, running.
+//! Runs the gateway binary as a child process.
 
 use std::net::SocketAddr;
 use std::process::Stdio;
@@ -13,31 +13,31 @@ use super::{ACCESS_KEY, Connector, RELIABLE, SECONDARY_KEY, Socket, Token, with_
 pub struct GatewayProcess {
     /// The process.
     pub child: Child,
-    /// Where it listens.
+    /// The address that it listens on.
     pub address: SocketAddr,
-    /// Its line on standard output.
+    /// The first line of its standard output.
     pub greeting: String,
 }
 
 impl GatewayProcess {
-    /// Starts it, at most with so many descriptors, and waits for its line.
+    /// Starts a gateway with the in-memory store and an optional descriptor limit, and reads its first line.
     pub async fn start(descriptors_max: Option<u32>, arguments: &[&str]) -> Self {
         Self::start_on(descriptors_max, "memory", arguments).await
     }
 
-    /// The same with another store.
+    /// Like `start`, with the given store.
     pub async fn start_on(descriptors_max: Option<u32>, store: &str, arguments: &[&str]) -> Self {
         let limit = descriptors_max.map_or(String::new(), |max| format!("ulimit -n {max} && "));
         Self::start_limited(&limit, store, arguments).await
     }
 
-    /// The same where no file may be larger than so many KiB.
+    /// Starts a gateway whose files are limited to `file_kib_max` KiB each.
     pub async fn start_with_small_files(file_kib_max: u32, store: &str, arguments: &[&str]) -> Self {
         // In blocks of 512 bytes.
         Self::start_limited(&format!("ulimit -f {} && ", 2 * file_kib_max), store, arguments).await
     }
 
-    /// The same in memory, where appends fail by this plan.
+    /// Starts a gateway with the in-memory store, whose appends fail according to `plan`.
     #[cfg(feature = "fault-injection")]
     pub async fn start_failing(plan: &str, arguments: &[&str]) -> Self {
         Self::start_limited(&format!("export ONCEWIRE_TEST_FAIL_APPENDS={plan} && "), "memory", arguments)
@@ -73,14 +73,14 @@ impl GatewayProcess {
         Self { child, address, greeting }
     }
 
-    /// The same with these settings, in a file that has to be kept.
+    /// Starts a gateway with `settings`. The caller must keep the returned configuration file.
     pub async fn with_settings(settings: &str) -> (Self, NamedTempFile) {
         let file = NamedTempFile::new().unwrap();
         std::fs::write(file.path(), settings).unwrap();
         (Self::start(None, &["--config", file.path().to_str().unwrap()]).await, file)
     }
 
-    /// A new reliable session, its `connected` read; `None` when it is refused.
+    /// Opens a reliable session and reads its `connected` message. Returns `None` if it is refused.
     pub async fn reliable(&self, user: &str) -> Option<Socket> {
         let connector = Connector::new(self.address).token(&Token::user(user)).offer(RELIABLE);
         let mut socket = connector.open().await.ok()?;
@@ -88,12 +88,12 @@ impl GatewayProcess {
         Some(socket)
     }
 
-    /// Memory that it holds now, in MiB.
+    /// Returns the current resident memory, in MiB.
     pub fn resident_mib(&self) -> usize {
         self.status_mib("VmRSS:")
     }
 
-    /// The most memory that it has held so far, in MiB.
+    /// Returns the peak resident memory, in MiB.
     pub fn resident_mib_max(&self) -> usize {
         self.status_mib("VmHWM:")
     }
@@ -104,12 +104,13 @@ impl GatewayProcess {
         line.trim().trim_end_matches(" kB").parse::<usize>().unwrap() / 1024
     }
 
-    /// Sends it a signal.
+    /// Sends a signal to the process.
     pub fn signal(&self, name: &str) {
         oncewire_soak::send_signal(name, self.child.id().unwrap()).unwrap();
     }
 
-    /// Tells it to stop; returns what it said on standard output after the greeting, and on standard error.
+    /// Stops the gateway with SIGTERM. Returns its standard output after the greeting, and its standard
+    /// error.
     pub async fn stop(self) -> (String, String) {
         self.signal("TERM");
         let output = with_timeout(self.child.wait_with_output()).await.unwrap();

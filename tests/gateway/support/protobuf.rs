@@ -1,6 +1,6 @@
-//! Protobuf messages spelled out field by field, in bytes.
+//! Encodes protobuf messages by hand, field by field.
 
-/// A field with a length: a string, bytes or an embedded message. Numbers go up to 15.
+/// Encodes a length-delimited field: a string, bytes or an embedded message. `number` must be at most 15.
 pub fn field(number: u8, content: &[u8]) -> Vec<u8> {
     let mut bytes = vec![number << 3 | 2];
     push_varint(content.len() as u64, &mut bytes);
@@ -8,14 +8,14 @@ pub fn field(number: u8, content: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// A field with a number or a boolean.
+/// Encodes a varint field: an integer or a boolean.
 pub fn integer(number: u8, value: u64) -> Vec<u8> {
     let mut bytes = vec![number << 3];
     push_varint(value, &mut bytes);
     bytes
 }
 
-/// An embedded message of these fields.
+/// Encodes an embedded message that consists of `fields`.
 pub fn embedded(number: u8, fields: &[Vec<u8>]) -> Vec<u8> {
     field(number, &fields.concat())
 }

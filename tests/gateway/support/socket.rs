@@ -1,4 +1,4 @@
-//! A WebSocket under the scenario's control: what is said, what is heard, and how it ends.
+//! A WebSocket client with assertions for tests.
 
 use std::future::poll_fn;
 use std::time::Duration;
@@ -14,16 +14,16 @@ use tokio_tungstenite::tungstenite::{Bytes, Message};
 
 use super::{Transport, leave, wait_quiet_period, with_timeout};
 
-/// Which session a socket belongs to, and the proof of it.
+/// The credentials for resuming a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// The session.
+    /// The session's connection id.
     pub connection_id: String,
     /// Its reconnection token.
     pub reconnection_token: String,
 }
 
-/// What a socket hears.
+/// An event received on a socket.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Event {
     /// A text frame that holds JSON.
@@ -94,22 +94,22 @@ impl Socket {
         });
     }
 
-    /// The session that `connected` named.
+    /// Returns the identity from the `connected` message.
     pub fn identity(&self) -> Identity {
         self.identity.clone().unwrap()
     }
 
-    /// The user that `connected` named.
+    /// Returns the user id from the `connected` message.
     pub fn user_id(&self) -> Option<&str> {
         self.user_id.as_deref()
     }
 
-    /// WebSocket pings that have come so far.
+    /// Returns the number of WebSocket pings received.
     pub fn pings(&self) -> usize {
         self.pings
     }
 
-    /// WebSocket pongs that have come so far.
+    /// Returns the number of WebSocket pongs received.
     pub fn pongs(&self) -> usize {
         self.pongs
     }
@@ -119,7 +119,7 @@ impl Socket {
         self.send_text(&message.to_string()).await;
     }
 
-    /// Sends text as it is.
+    /// Sends a text frame.
     pub async fn send_text(&mut self, text: &str) {
         with_timeout(self.stream.send(Message::text(text))).await.unwrap();
     }
@@ -137,7 +137,7 @@ impl Socket {
         with_timeout(self.stream.send(Message::binary(bytes.to_vec()))).await.unwrap();
     }
 
-    /// Sends a frame as it is.
+    /// Sends a data frame.
     pub async fn send_frame(&mut self, frame: &RawFrame) {
         match frame {
             RawFrame::Text(text) => self.send_text(text).await,
@@ -145,18 +145,18 @@ impl Socket {
         }
     }
 
-    /// Tries to send; `false` when the socket has not taken it within a time.
+    /// Tries to send a message. Returns `false` if the send fails or takes longer than `within`.
     pub async fn try_send(&mut self, message: Message, within: Duration) -> bool {
         matches!(tokio::time::timeout(within, self.stream.send(message)).await, Ok(Ok(())))
     }
 
-    /// Writes bytes that are no frame of the library's making.
+    /// Writes raw bytes, bypassing the WebSocket library.
     pub async fn send_raw(&mut self, bytes: &[u8]) {
         with_timeout(self.stream.get_mut().write_all(bytes)).await.unwrap();
         with_timeout(self.stream.get_mut().flush()).await.unwrap();
     }
 
-    /// What comes next; pings and pongs are counted and passed over.
+    /// Returns the next event. Pings and pongs are counted and skipped.
     #[track_caller]
     pub fn next(&mut self) -> impl Future<Output = Event> {
         with_timeout(async {
@@ -180,7 +180,7 @@ impl Socket {
         })
     }
 
-    /// The text of the next message, letter by letter.
+    /// Returns the exact text of the next message.
     #[track_caller]
     pub fn read_text(&mut self) -> impl Future<Output = String> {
         let caller = std::panic::Location::caller();
@@ -193,7 +193,7 @@ impl Socket {
         }
     }
 
-    /// The next message as it is.
+    /// Returns the next message, unparsed.
     #[track_caller]
     pub fn read_frame(&mut self) -> impl Future<Output = RawFrame> {
         let caller = std::panic::Location::caller();
@@ -205,7 +205,7 @@ impl Socket {
         }
     }
 
-    /// The next message as it is, or the code and reason of a close frame.
+    /// Returns the next message unparsed, or the code and reason of a close frame.
     pub async fn next_frame_or_close(&mut self) -> Result<RawFrame, (u16, String)> {
         loop {
             match with_timeout(next_frame(&mut self.stream)).await {
@@ -220,7 +220,7 @@ impl Socket {
         }
     }
 
-    /// The next message has to be just this.
+    /// Asserts that the next message is exactly `expected`.
     #[track_caller]
     pub fn expect_frame(&mut self, expected: RawFrame) -> impl Future<Output = ()> {
         let caller = std::panic::Location::caller();
@@ -228,7 +228,7 @@ impl Socket {
         async move { assert_eq!(next.await, expected, "{caller}") }
     }
 
-    /// The next message.
+    /// Returns the next message as JSON.
     #[track_caller]
     pub fn read(&mut self) -> impl Future<Output = Value> {
         let next = self.next();
@@ -240,7 +240,7 @@ impl Socket {
         }
     }
 
-    /// The next message has to be this one.
+    /// Asserts that the next message equals `expected`.
     #[track_caller]
     pub fn expect(&mut self, expected: Value) -> impl Future<Output = ()> {
         let caller = std::panic::Location::caller();
@@ -248,7 +248,7 @@ impl Socket {
         async move { assert_eq!(next.await, Event::Message(expected), "{caller}") }
     }
 
-    /// The next thing has to be a close frame with this code; tells its reason.
+    /// Asserts that the next event is a close frame with `code`, and returns its reason.
     #[track_caller]
     pub fn expect_close_reason(&mut self, code: u16) -> impl Future<Output = String> {
         let caller = std::panic::Location::caller();
@@ -261,7 +261,7 @@ impl Socket {
         }
     }
 
-    /// The next thing has to be a close frame with this code.
+    /// Asserts that the next event is a close frame with `code`.
     #[track_caller]
     pub fn expect_close(mut self, code: u16) -> impl Future<Output = ()> {
         let caller = std::panic::Location::caller();
@@ -273,14 +273,14 @@ impl Socket {
         }
     }
 
-    /// The socket has to end without a close frame.
+    /// Asserts that the socket ends without a close frame.
     #[track_caller]
     pub fn expect_cut(mut self) -> impl Future<Output = ()> {
         let caller = std::panic::Location::caller();
         async move { assert_eq!(self.next().await, Event::Dropped, "{caller}") }
     }
 
-    /// Sends a request; the next message has to be its ack, which it returns.
+    /// Sends a request and returns its ack, which must be the next message.
     #[track_caller]
     pub fn request_ack(&mut self, request: Value) -> impl Future<Output = Value> {
         let caller = std::panic::Location::caller();
@@ -298,7 +298,7 @@ impl Socket {
         }
     }
 
-    /// Sends a request that has to succeed, its ack being the next message.
+    /// Sends a request and asserts that the next message is its successful ack.
     #[track_caller]
     pub fn request_ok(&mut self, request: Value) -> impl Future<Output = ()> {
         let caller = std::panic::Location::caller();
@@ -309,7 +309,7 @@ impl Socket {
         }
     }
 
-    /// Sends a request that has to fail with this error, its ack being the next message.
+    /// Sends a request and asserts that the next message is its ack with the error `name`.
     #[track_caller]
     pub fn request_refused(&mut self, request: Value, name: &str) -> impl Future<Output = ()> {
         let caller = std::panic::Location::caller();
@@ -323,8 +323,8 @@ impl Socket {
         }
     }
 
-    /// All messages that were on their way: those that come before the ack of a request made now. What the gateway
-    /// acknowledged to others before is among them.
+    /// Sends a request and returns all messages that arrive before its ack. They include every message for
+    /// this session whose publish the gateway has already acknowledged.
     pub async fn drain(&mut self) -> Vec<Value> {
         self.last_drain_ack_id += 1;
         let ack_id = self.last_drain_ack_id;
@@ -339,7 +339,7 @@ impl Socket {
         }
     }
 
-    /// All messages that come before a close frame with this code.
+    /// Returns all messages up to a close frame, which must have `code`.
     pub async fn drain_until_close(&mut self, code: u16) -> Vec<Value> {
         let mut messages = Vec::new();
         loop {
@@ -351,7 +351,7 @@ impl Socket {
         }
     }
 
-    /// The next message but for pongs, which may overtake, has to be this one.
+    /// Asserts that the next message other than a pong equals `expected`. Pongs may overtake other messages.
     #[track_caller]
     pub fn expect_ignoring_pongs(&mut self, expected: Value) -> impl Future<Output = ()> {
         let caller = std::panic::Location::caller();
@@ -365,14 +365,14 @@ impl Socket {
         }
     }
 
-    /// Nothing may be on its way.
+    /// Asserts that no message is pending.
     #[track_caller]
     pub fn expect_quiet(&mut self) -> impl Future<Output = ()> {
         let caller = std::panic::Location::caller();
         async move { assert_eq!(self.drain().await, Vec::<Value>::new(), "{caller}") }
     }
 
-    /// Nothing may be on its way, where requests are refused because the disk is full. Pings are answered still.
+    /// Like `expect_quiet`, but uses a ping, because requests are refused while the disk is full.
     #[track_caller]
     pub fn expect_quiet_on_a_full_disk(&mut self) -> impl Future<Output = ()> {
         let caller = std::panic::Location::caller();
@@ -383,14 +383,14 @@ impl Socket {
         }
     }
 
-    /// Closes with a code and waits for the answer.
+    /// Closes with `code` and waits for the gateway's close frame.
     pub async fn close(mut self, code: u16) -> Event {
         let frame = CloseFrame { code: code.into(), reason: Default::default() };
         with_timeout(self.stream.send(Message::Close(Some(frame)))).await.unwrap();
         self.closed().await
     }
 
-    /// Closes without a code and waits for the answer.
+    /// Closes without a code and waits for the gateway's close frame.
     pub async fn close_without_code(mut self) -> Event {
         with_timeout(self.stream.send(Message::Close(None))).await.unwrap();
         self.closed().await
@@ -407,20 +407,21 @@ impl Socket {
         SockRef::from(self.stream.get_ref().tcp()).set_linger(Some(Duration::ZERO)).unwrap();
     }
 
-    /// Ends the stream towards the gateway in order, without a close frame, and goes on reading.
+    /// Shuts down the write side without a close frame. The socket can still be read.
     pub async fn half_close(&mut self) {
         with_timeout(self.stream.get_mut().shutdown()).await.unwrap();
     }
 
-    /// Reads bytes without a look at frames, so that none is answered, until the gateway ends the stream.
+    /// Reads raw bytes until the gateway ends the stream, without responding to any frame.
     pub async fn read_to_end_unanswered(mut self) -> Vec<u8> {
         let mut bytes = Vec::new();
-        // A reset is an end, too.
+        // A reset also ends the stream.
         let _ = with_timeout(self.stream.get_mut().read_to_end(&mut bytes)).await;
         bytes
     }
 
-    /// The next bytes have to be a close frame with this code; it is not answered. Nothing may have been read ahead.
+    /// Asserts that the next bytes are a close frame with `code`, without responding. The WebSocket library
+    /// must not have buffered any input.
     pub async fn expect_close_frame_unanswered(&mut self, code: u16) {
         let mut head = [0; 4];
         with_timeout(self.stream.get_mut().read_exact(&mut head)).await.unwrap();
@@ -440,7 +441,7 @@ impl Socket {
         with_timeout(self.stream.send(Message::Ping(Bytes::from_static(payload)))).await.unwrap();
     }
 
-    /// The payload of the next WebSocket pong.
+    /// Returns the payload of the next WebSocket pong.
     pub async fn read_pong(&mut self) -> Vec<u8> {
         loop {
             match with_timeout(next_frame(&mut self.stream)).await {
@@ -452,7 +453,7 @@ impl Socket {
     }
 }
 
-/// The next frame. What a send that was given up has left behind is written meanwhile.
+/// Returns the next frame, while flushing data left by a cancelled send.
 async fn next_frame(stream: &mut WebSocketStream<Transport>) -> Option<Result<Message, Error>> {
     poll_fn(|context| {
         let _ = stream.poll_flush_unpin(context);

@@ -1,4 +1,4 @@
-//! TLS from the client's side: certificates, and connections that check them.
+//! Test certificates, and a TLS client that verifies them.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -19,7 +19,7 @@ use tokio_rustls::rustls::{ClientConfig, RootCertStore, SupportedProtocolVersion
 
 use super::with_timeout;
 
-/// A certificate and its key, for the names of this machine.
+/// A self-signed certificate for `localhost` and `127.0.0.1`, and its key.
 pub struct CertificatePair {
     /// The certificate, in PEM.
     pub certificate: String,
@@ -28,14 +28,14 @@ pub struct CertificatePair {
 }
 
 impl CertificatePair {
-    /// A new one.
+    /// Generates a new pair.
     pub fn new() -> Self {
         let names = ["localhost".to_owned(), "127.0.0.1".to_owned()];
         let CertifiedKey { cert, signing_key } = rcgen::generate_simple_self_signed(names).unwrap();
         Self { certificate: cert.pem(), key: signing_key.serialize_pem() }
     }
 
-    /// Writes both into a directory.
+    /// Writes the certificate and the key into `directory`.
     pub fn write(&self, directory: &Path) -> CertificateFiles {
         let files =
             CertificateFiles { certificate: directory.join("cert.pem"), key: directory.join("key.pem") };
@@ -45,7 +45,7 @@ impl CertificatePair {
     }
 }
 
-/// Where a certificate and its key are.
+/// The paths of a certificate and its key.
 pub struct CertificateFiles {
     /// The certificate.
     pub certificate: PathBuf,
@@ -53,17 +53,17 @@ pub struct CertificateFiles {
     pub key: PathBuf,
 }
 
-/// A client that trusts one certificate. Copies share what they remember of earlier connections.
+/// A client that trusts one certificate. Clones share their TLS session cache.
 #[derive(Clone)]
 pub struct TlsClient(Arc<ClientConfig>);
 
 impl TlsClient {
-    /// With all versions.
+    /// Creates a client that supports TLS 1.2 and 1.3.
     pub fn new(trusted_pem: &str) -> Self {
         Self::with(trusted_pem, &[&TLS13, &TLS12], &[])
     }
 
-    /// With some versions, and offering some protocols.
+    /// Creates a client with the given TLS versions and ALPN protocols.
     pub fn with(trusted_pem: &str, versions: &[&'static SupportedProtocolVersion], alpn: &[&str]) -> Self {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(trusted_pem.as_bytes()).unwrap()).unwrap();
@@ -76,19 +76,19 @@ impl TlsClient {
         Self(Arc::new(config))
     }
 
-    /// Shakes hands on a connection.
+    /// Performs the TLS handshake on `stream`.
     ///
     /// # Errors
-    /// When no agreement is reached.
+    /// Fails if the handshake fails.
     pub async fn handshake(&self, stream: TcpStream) -> std::io::Result<TlsStream<TcpStream>> {
         let name = ServerName::try_from("localhost").unwrap();
         TlsConnector::from(Arc::clone(&self.0)).connect(name, stream).await
     }
 
-    /// Connects and shakes hands.
+    /// Connects and performs the TLS handshake.
     ///
     /// # Errors
-    /// When no agreement is reached.
+    /// Fails if the handshake fails.
     pub async fn connect(&self, address: SocketAddr) -> std::io::Result<TlsStream<TcpStream>> {
         let stream = with_timeout(TcpStream::connect(address)).await.unwrap();
         with_timeout(self.handshake(stream)).await
@@ -97,14 +97,14 @@ impl TlsClient {
 
 /// A client's connection.
 pub enum Transport {
-    /// In the clear.
+    /// Plain TCP.
     Plain(TcpStream),
-    /// Inside TLS.
+    /// TLS over TCP.
     Tls(Box<TlsStream<TcpStream>>),
 }
 
 impl Transport {
-    /// The connection below.
+    /// Returns the underlying TCP stream.
     pub fn tcp(&self) -> &TcpStream {
         match self {
             Self::Plain(stream) => stream,

@@ -1,4 +1,4 @@
-//! Client access tokens, made by hand: a JSON Web Token with HS256, as the server SDKs make them.
+//! Hand-built client access tokens: JSON Web Tokens signed with HS256, as in the server SDKs.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -9,12 +9,12 @@ use serde_json::{Map, Value, json};
 
 use super::ACCESS_KEY;
 
-/// The clock as tokens count.
+/// Returns the current Unix time in seconds.
 pub fn now_unix_seconds() -> i64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() as i64
 }
 
-/// A token in the making.
+/// A builder for an access token.
 #[derive(Clone)]
 pub struct Token {
     claims: Map<String, Value>,
@@ -23,19 +23,19 @@ pub struct Token {
 }
 
 impl Token {
-    /// A token without user, roles and groups, good for an hour.
+    /// Creates a token without a user, roles or groups, valid for an hour.
     pub fn bare() -> Self {
         let mut token = Self { claims: Map::new(), key: ACCESS_KEY.to_owned(), algorithm: Algorithm::HS256 };
         token = token.claim("exp", json!(now_unix_seconds() + 3600));
         token
     }
 
-    /// A user who may join every group and publish to it.
+    /// Creates a token for a user who may join and publish to any group.
     pub fn user(name: &str) -> Self {
         Self::bare().named(name).role("webpubsub.joinLeaveGroup").role("webpubsub.sendToGroup")
     }
 
-    /// Names the user.
+    /// Sets the user id.
     pub fn named(self, name: &str) -> Self {
         self.claim("sub", json!(name))
     }
@@ -45,12 +45,12 @@ impl Token {
         self.push("role", role)
     }
 
-    /// Adds a group to be in from the start.
+    /// Adds a group that the session joins on connecting.
     pub fn group(self, group: &str) -> Self {
         self.push("webpubsub.group", group)
     }
 
-    /// Sets any claim; null takes it out.
+    /// Sets a claim. A null value removes it.
     pub fn claim(mut self, name: &str, value: Value) -> Self {
         match value {
             Value::Null => self.claims.remove(name),
@@ -71,7 +71,7 @@ impl Token {
         self
     }
 
-    /// The token for an audience, which a claim set by hand replaces.
+    /// Signs the token for `audience`, unless the `aud` claim is already set.
     pub fn sign(&self, audience: &str) -> String {
         let mut claims = self.claims.clone();
         claims.entry("aud").or_insert(json!(audience));

@@ -252,7 +252,10 @@ fn the_cost_per_connection_is_limited() {
         }
         let error = Filter::parse(&text(FILTER_COST_MAX + 60)).unwrap_err();
         assert_eq!(error, FilterError { position: 0, kind: FilterErrorKind::TooCostly }, "clause {index}");
-        assert!(Filter::parse_stored(&text(FILTER_COST_MAX + 60)).is_ok(), "a stored filter may exceed the cost limit");
+        assert!(
+            Filter::parse_stored(&text(FILTER_COST_MAX + 60)).is_ok(),
+            "a stored filter may exceed the cost limit"
+        );
     }
     let exactly = |count: usize| or_clauses("contains(userId,'", "')", count);
     assert!(Filter::parse(&exactly(FILTER_COST_MAX)).is_ok());

@@ -518,7 +518,11 @@ fn the_writer_yields_after_the_maximum_writes_per_turn() {
         let waker = Waker::from(Arc::clone(&wakes));
         assert!(fixture.poll(&waker).is_pending());
         assert_eq!(fixture.pipe.write_sizes.len(), writes.min(WRITES_PER_TURN_MAX));
-        assert_eq!(wakes.0.load(Ordering::Relaxed) > 0, is_interrupted, "the writer wakes itself to continue");
+        assert_eq!(
+            wakes.0.load(Ordering::Relaxed) > 0,
+            is_interrupted,
+            "the writer wakes itself to continue"
+        );
     }
 }
 

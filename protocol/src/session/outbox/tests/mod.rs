@@ -326,11 +326,7 @@ fn an_expired_message_is_skipped_and_freed_and_its_id_is_not_reused() {
         ["3 c"],
         "checked again at each transmission"
     );
-    assert_eq!(
-        (outbox.message_count(), outbox.content_bytes()),
-        (1, 1),
-        "skipped messages are released"
-    );
+    assert_eq!((outbox.message_count(), outbox.content_bytes()), (1, 1), "skipped messages are released");
     deliver(&mut outbox, ["d"]);
     assert_eq!(read_until_idle(&mut outbox, epoch, NOW), ["4 d"]);
 }
