@@ -1,5 +1,5 @@
-//! No two files of a room need each other, neither directly nor through others. A module and those inside it count as one
-//! here: it names what they share, and gathers what they make.
+//! Finds import cycles between files. Imports between a module and its own descendants are allowed, because a parent
+//! defines the types that they share and re-exports theirs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use super::{production_lines, rust_files, top_module};
 type Module = Vec<String>;
 type ImportGraph = BTreeMap<Module, BTreeSet<Module>>;
 
-/// Something that a file names: where it stands, and what it is called there and here.
+/// A path that a file imports or uses, and its local name.
 #[derive(Debug, PartialEq, Eq)]
 struct Import {
     path: Vec<String>,
@@ -29,7 +29,7 @@ enum Token {
     Other,
 }
 
-/// Rooms in which files need each other, each with what they need.
+/// Returns the top-level modules that contain a cycle, each with a list of the imports involved.
 pub(super) fn modules_with_cycles(source_root: &str) -> BTreeMap<String, String> {
     let mut modules = BTreeMap::<String, String>::new();
     for (module, needed) in only_cycles(import_graph(source_root)) {
@@ -41,7 +41,7 @@ pub(super) fn modules_with_cycles(source_root: &str) -> BTreeMap<String, String>
     modules
 }
 
-/// Keeps what is part of a cycle: a need from which a way leads back.
+/// Keeps only the imports that are part of a cycle.
 fn only_cycles(import_graph: ImportGraph) -> ImportGraph {
     let is_reachable = |from: &Module, to: &Module| {
         let (mut seen, mut open) = (BTreeSet::new(), vec![from]);
@@ -59,7 +59,9 @@ fn only_cycles(import_graph: ImportGraph) -> ImportGraph {
 }
 
 fn import_graph(source_root: &str) -> ImportGraph {
-    let files = rust_files(source_root);
+    let mut files = rust_files(source_root);
+    // Generated files import nothing. Their `super::` paths start in inline modules, which this scan ignores.
+    files.iter_mut().filter(|(file, _)| file.ends_with("/generated.rs")).for_each(|(_, text)| text.clear());
     let names: BTreeMap<Module, Vec<(Module, Import)>> = {
         let modules: BTreeSet<Module> = files.iter().map(|(file, _)| module(file, source_root)).collect();
         let named = files
@@ -88,7 +90,7 @@ fn module(file: &str, source_root: &str) -> Module {
     path.split('/').map(str::to_owned).collect()
 }
 
-/// The module in which something is named, and what is left of its path; none if it is of another crate.
+/// Splits an import into its module and the rest of its path. Returns `None` for an import from another crate.
 fn locate(modules: &BTreeSet<Module>, own: &Module, named: Import) -> Option<(Module, Import)> {
     let Import { path, alias } = named;
     let mut base = own.clone();
@@ -123,7 +125,7 @@ fn locate(modules: &BTreeSet<Module>, own: &Module, named: Import) -> Option<(Mo
     Some((base, Import { path: rest.to_vec(), alias }))
 }
 
-/// The module that something comes from which others may only pass on.
+/// Follows re-exports to the module that defines an item.
 fn origin<'a>(
     names: &'a BTreeMap<Module, Vec<(Module, Import)>>,
     module: &'a Module,
@@ -191,7 +193,7 @@ fn imports_in(tokens: &[Token]) -> Vec<Import> {
     names
 }
 
-/// Reads what `use` names, and tells where that ends.
+/// Parses the tree of a `use` declaration, and returns the index after its end.
 fn use_tree(tokens: &[Token], mut at: usize, prefix: &[String], names: &mut Vec<Import>) -> usize {
     let mut path = prefix.to_vec();
     let mut alias = None;

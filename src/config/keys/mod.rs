@@ -398,8 +398,8 @@ config_tables! {
         /// the path.
         metrics: bool = false;
 
-        /// The collector that receives traces, by OTLP over HTTP. A URL without a path gets `/v1/traces`. Tracing is
-        /// off if unset.
+        /// The collector that receives traces, by OTLP over HTTP. A URL without a path gets `/v1/traces`. If unset,
+        /// `OTEL_EXPORTER_OTLP_TRACES_ENDPOINT` or `OTEL_EXPORTER_OTLP_ENDPOINT` is used. Without any, tracing is off.
         #[schemars(with = "Option<String>")]
         traces_url: Option<Url> = None, example: "http://127.0.0.1:4318";
 
