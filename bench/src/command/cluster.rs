@@ -26,7 +26,7 @@ const SERVERS: usize = 3;
 const PAYLOAD_BYTES: usize = 128;
 /// The number of a run's record batches that are republished directly to NATS.
 const SAMPLE_BATCHES: usize = 200;
-/// The size of a record batch's header; see `src/store/nats/record_batch.rs`.
+/// The size of a record batch's header; see `src/store/nats/records/record_batch.rs`.
 const BATCH_HEADER_BYTES: usize = 33;
 /// The warm-up before a rate is measured. The raw publishers run afterwards, so they need none.
 const RATE_WARMUP: Duration = Duration::from_millis(500);

@@ -26,17 +26,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use oncewire_protocol::log::Offset;
 use oncewire_protocol::wire::HubName;
 
+use super::CHECK_CACHE_BYTES;
 use super::directory::{
     self, DataDirectory, HUBS_DIRECTORY, abort_backup, create_directory, finish_backup, segment_bases,
     start_backup,
 };
+use super::disk::redb_file::{damaged, definite, open_overlay};
 use super::disk::{Disk, io_cause, write_atomically};
-use super::high_water::{HighWaterMark, LogState};
 use super::log::EmbeddedLog;
+use super::log::high_water::{HighWaterMark, LogState};
 use super::meta::{META_FILE, MetaContents};
-use super::redb_file::{damaged, definite, open_overlay};
-use super::segment::{self, EncodedBatches, SealedSegment};
-use super::{CHECK_CACHE_BYTES, record_batch};
+use super::segments::record_batch;
+use super::segments::segment::{self, EncodedBatches, SealedSegment};
 use crate::store::{StoreError, StoreErrorCause};
 
 /// Maximum size of one read from a segment, in bytes.
@@ -52,14 +53,14 @@ pub enum HubBackupOutcome {
 }
 
 /// A backup in progress.
-pub(super) struct Backup<'a> {
-    pub(super) disk: &'a dyn Disk,
-    pub(super) source: &'a DataDirectory,
-    pub(super) target: PathBuf,
+pub struct Backup<'a> {
+    pub disk: &'a dyn Disk,
+    pub source: &'a DataDirectory,
+    pub target: PathBuf,
     /// Set to cancel the backup.
-    pub(super) is_cancelled: &'a AtomicBool,
+    pub is_cancelled: &'a AtomicBool,
     /// The kernel's current boot id.
-    pub(super) boot_id: Option<&'a str>,
+    pub boot_id: Option<&'a str>,
 }
 
 impl Backup<'_> {
@@ -68,7 +69,7 @@ impl Backup<'_> {
     ///
     /// # Errors
     /// On failure, the partial backup is removed as far as possible. Any remainder cannot be opened.
-    pub(super) fn run(
+    pub fn run(
         &self,
         mut copy_hub: impl FnMut(&Self, &HubName) -> Result<Option<u64>, StoreError>,
         mut on_hub_done: impl FnMut(&HubName, HubBackupOutcome),
@@ -125,7 +126,7 @@ impl Backup<'_> {
     }
 
     /// Copies a hub whose log is open. Returns the number of records copied.
-    pub(super) fn copy_open_hub(&self, name: &HubName, log: &EmbeddedLog) -> Result<Option<u64>, StoreError> {
+    pub fn copy_open_hub(&self, name: &HubName, log: &EmbeddedLog) -> Result<Option<u64>, StoreError> {
         let (meta, segments) = log.meta_and_segments();
         let pin_guard = segments.pin();
         let directory = self.create_hub(name)?;
@@ -146,7 +147,7 @@ impl Backup<'_> {
 
     /// Copies a hub whose log is closed. Returns the number of records copied, or `None` if unsynced data may
     /// have been lost, in which case the hub would restart empty anyway.
-    pub(super) fn copy_closed_hub(&self, name: &HubName) -> Result<Option<u64>, StoreError> {
+    pub fn copy_closed_hub(&self, name: &HubName) -> Result<Option<u64>, StoreError> {
         let path = self.source.hub_path(name);
         let meta_path = path.join(META_FILE);
         if !meta_path.exists() {
@@ -318,7 +319,7 @@ fn real_path(path: &Path) -> io::Result<PathBuf> {
 }
 
 /// Backs up a data directory that no gateway is using.
-pub(super) fn back_up_offline(
+pub fn back_up_offline(
     disk: &Arc<dyn Disk>,
     source: &DataDirectory,
     target: &Path,

@@ -11,10 +11,10 @@ use oncewire_protocol::log::Offset;
 use oncewire_protocol::wire::HubName;
 use sha2::{Digest as _, Sha256};
 
+use super::disk::redb_file::{damaged, definite};
 use super::disk::{Disk, TEMP_SUFFIX, io_cause, temp_path, write_atomically};
 use super::meta::META_FILE;
-use super::redb_file::{damaged, definite};
-use super::segment;
+use super::segments::segment;
 use super::space::BALLAST_FILE;
 use crate::store::{StoreError, StoreErrorCause};
 
@@ -23,7 +23,7 @@ const FORMAT_FILE: &str = "format";
 const SECRET_FILE: &str = "reconnection-secret";
 /// Holds a digest of the secret, so that a lost or changed secret is noticed.
 const SECRET_DIGEST_FILE: &str = "reconnection-secret.sha256";
-pub(super) const HUBS_DIRECTORY: &str = "hubs";
+pub const HUBS_DIRECTORY: &str = "hubs";
 const HIGH_WATER_DIRECTORY: &str = "high-water";
 /// Hub names may end in `.tmp`. This suffix keeps one hub's mark from colliding with another hub's temporary
 /// file.
@@ -46,7 +46,7 @@ const SECRET_BYTES: usize = 32;
 
 /// A data directory, locked exclusively until this value is dropped.
 #[derive(Debug)]
-pub(super) struct DataDirectory {
+pub struct DataDirectory {
     path: PathBuf,
     disk: Arc<dyn Disk>,
     /// The lock file. The operating system releases the lock when the process exits, even after a crash.
@@ -55,7 +55,7 @@ pub(super) struct DataDirectory {
 
 impl DataDirectory {
     /// Opens and locks a directory for writing, creating it if necessary.
-    pub(super) fn open(path: &Path, disk: Arc<dyn Disk>) -> Result<Self, StoreError> {
+    pub fn open(path: &Path, disk: Arc<dyn Disk>) -> Result<Self, StoreError> {
         let io_error = |error: io::Error| definite(io_cause(path, &error));
         create_directory(path).map_err(|error| match error.kind() {
             io::ErrorKind::AlreadyExists => {
@@ -89,7 +89,7 @@ impl DataDirectory {
     }
 
     /// Opens and locks an existing directory for reading.
-    pub(super) fn open_read_only(path: &Path, disk: Arc<dyn Disk>) -> Result<Self, StoreError> {
+    pub fn open_read_only(path: &Path, disk: Arc<dyn Disk>) -> Result<Self, StoreError> {
         let lock_path = path.join(LOCK_FILE);
         let file = File::open(&lock_path).map_err(|error| match error.kind() {
             // Every start creates the lock file first, so this is not a data directory.
@@ -138,7 +138,7 @@ impl DataDirectory {
     }
 
     /// Removes leftover temporary files from a hub's directory.
-    pub(super) fn remove_temp_files(&self, directory: &Path) -> Result<(), StoreError> {
+    pub fn remove_temp_files(&self, directory: &Path) -> Result<(), StoreError> {
         for (name, path) in list_entries(directory)? {
             if is_temp_file(&name) {
                 self.disk.remove(&path).map_err(|error| definite(io_cause(&path, &error)))?;
@@ -149,7 +149,7 @@ impl DataDirectory {
 
     /// Returns the reconnection secret, generating a random one if there is none. Only the file's owner can
     /// read it.
-    pub(super) fn secret(&self) -> Result<[u8; SECRET_BYTES], StoreError> {
+    pub fn secret(&self) -> Result<[u8; SECRET_BYTES], StoreError> {
         let secret = self.read_or_create_secret()?;
         let (path, digest) = (self.path.join(SECRET_DIGEST_FILE), Sha256::digest(secret));
         match fs::read(&path) {
@@ -186,7 +186,7 @@ impl DataDirectory {
     }
 
     /// Returns the names of the stored hubs, sorted.
-    pub(super) fn hubs(&self) -> Result<Vec<HubName>, StoreError> {
+    pub fn hubs(&self) -> Result<Vec<HubName>, StoreError> {
         let mut hubs = Vec::new();
         for (name, path) in self.hub_entries()? {
             if let Some(hub) = parse_hub_entry(&name, &path)
@@ -212,7 +212,7 @@ impl DataDirectory {
     ///
     /// # Errors
     /// Fails if the named hub does not exist or the directory cannot be read.
-    pub(super) fn select_hubs(&self, hub_filter: Option<&HubName>) -> Result<Vec<HubName>, StoreError> {
+    pub fn select_hubs(&self, hub_filter: Option<&HubName>) -> Result<Vec<HubName>, StoreError> {
         let Some(hub_filter) = hub_filter else { return self.hubs() };
         if self.has_hub(hub_filter)? {
             return Ok(vec![hub_filter.clone()]);
@@ -223,7 +223,7 @@ impl DataDirectory {
 
     /// Logs a warning for each file that is not part of the store. An operator may have put it there by
     /// mistake, or may wrongly assume that it is used.
-    pub(super) fn warn_about_unknown_files(&self) -> Result<(), StoreError> {
+    pub fn warn_about_unknown_files(&self) -> Result<(), StoreError> {
         let warn = |path: &Path| tracing::warn!(path = %path.display(), "what is no part of the store is passed over");
         for (name, path) in list_entries(&self.path)? {
             let store_files = [
@@ -257,17 +257,17 @@ impl DataDirectory {
         Ok(())
     }
 
-    pub(super) fn path(&self) -> &Path {
+    pub fn path(&self) -> &Path {
         &self.path
     }
 
     /// Returns the disk that the directory is on.
-    pub(super) fn disk(&self) -> &Arc<dyn Disk> {
+    pub fn disk(&self) -> &Arc<dyn Disk> {
         &self.disk
     }
 
     /// Returns the names and paths of the self-signed certificate's files.
-    pub(super) fn certificate_files(&self) -> Result<Vec<(String, PathBuf)>, StoreError> {
+    pub fn certificate_files(&self) -> Result<Vec<(String, PathBuf)>, StoreError> {
         let mut files = list_entries(&self.path)?;
         files.retain(|(name, path)| {
             name.starts_with(CERTIFICATE_FILE_PREFIX) && name.ends_with(".pem") && path.is_file()
@@ -284,7 +284,7 @@ impl DataDirectory {
     ///
     /// If interrupted, the hub is either intact or counts as removed. The next start, or the next use of the
     /// hub, deletes the remaining files.
-    pub(super) fn remove_hub(&self, hub: &HubName) -> Result<(), StoreError> {
+    pub fn remove_hub(&self, hub: &HubName) -> Result<(), StoreError> {
         let path = self.hub_path(hub);
         if !(path.is_dir() && is_hub_directory(&path)?) {
             return if path.join(REMOVED_FILE).exists() {
@@ -318,7 +318,7 @@ impl DataDirectory {
     }
 
     /// Returns true if the hub exists.
-    pub(super) fn has_hub(&self, hub: &HubName) -> Result<bool, StoreError> {
+    pub fn has_hub(&self, hub: &HubName) -> Result<bool, StoreError> {
         let path = self.hub_path(hub);
         Ok(self.has_high_water_mark(hub) || path.is_dir() && is_hub_directory(&path)?)
     }
@@ -331,12 +331,12 @@ impl DataDirectory {
 
     /// Returns the file of a hub's high-water mark. It is outside the hub's directory, so that it survives
     /// the loss of that directory.
-    pub(super) fn high_water_path(&self, hub: &HubName) -> PathBuf {
+    pub fn high_water_path(&self, hub: &HubName) -> PathBuf {
         self.path.join(HIGH_WATER_DIRECTORY).join(format!("{}{HIGH_WATER_SUFFIX}", hub.as_str()))
     }
 
     /// Removes a hub's high-water mark durably, if it has one.
-    pub(super) fn remove_high_water_mark(&self, hub: &HubName) -> Result<(), StoreError> {
+    pub fn remove_high_water_mark(&self, hub: &HubName) -> Result<(), StoreError> {
         let path = self.high_water_path(hub);
         if !path.exists() {
             return Ok(());
@@ -373,12 +373,12 @@ impl DataDirectory {
     /// Returns a hub's directory, which is named after the hub. Hub names are lower case, start with a
     /// letter, and have at most 128 letters, digits and `` _`,.[] `` characters. So they are valid Unix file
     /// names, and no two differ only in case.
-    pub(super) fn hub_path(&self, hub: &HubName) -> PathBuf {
+    pub fn hub_path(&self, hub: &HubName) -> PathBuf {
         self.path.join(HUBS_DIRECTORY).join(hub.as_str())
     }
 
     /// Returns a hub's directory, creating it if necessary.
-    pub(super) fn create_hub(&self, hub: &HubName) -> Result<PathBuf, StoreError> {
+    pub fn create_hub(&self, hub: &HubName) -> Result<PathBuf, StoreError> {
         let path = self.hub_path(hub);
         if path.join(REMOVED_FILE).exists() {
             self.finish_removal(hub)?;
@@ -399,7 +399,7 @@ impl Drop for DataDirectory {
 }
 
 /// Prepares a directory for a backup. It cannot be opened until `finish_backup` is called.
-pub(super) fn start_backup(disk: &dyn Disk, path: &Path) -> Result<(), StoreError> {
+pub fn start_backup(disk: &dyn Disk, path: &Path) -> Result<(), StoreError> {
     write_atomically(disk, &path.join(BACKUP_MARKER_FILE), b"").map_err(definite)?;
     write_atomically(disk, &path.join(LOCK_FILE), b"").map_err(definite)?;
     let hubs = path.join(HUBS_DIRECTORY);
@@ -407,7 +407,7 @@ pub(super) fn start_backup(disk: &dyn Disk, path: &Path) -> Result<(), StoreErro
 }
 
 /// Marks a backup as complete. All of its files must already be synced.
-pub(super) fn finish_backup(disk: &dyn Disk, path: &Path) -> Result<(), StoreError> {
+pub fn finish_backup(disk: &dyn Disk, path: &Path) -> Result<(), StoreError> {
     write_atomically(disk, &path.join(FORMAT_FILE), format!("{DIRECTORY_VERSION}\n").as_bytes())
         .map_err(definite)?;
     let result = disk.remove(&path.join(BACKUP_MARKER_FILE)).and_then(|()| disk.sync_directory(path));
@@ -415,7 +415,7 @@ pub(super) fn finish_backup(disk: &dyn Disk, path: &Path) -> Result<(), StoreErr
 }
 
 /// Removes an unfinished backup. The `copying` marker is removed last.
-pub(super) fn abort_backup(disk: &dyn Disk, path: &Path) -> io::Result<()> {
+pub fn abort_backup(disk: &dyn Disk, path: &Path) -> io::Result<()> {
     for (name, entry) in list_entries(path).map_err(io::Error::other)? {
         match name.as_str() {
             BACKUP_MARKER_FILE => {}
@@ -450,7 +450,7 @@ fn is_temp_file(name: &str) -> bool {
 
 /// Returns the base offsets of a hub's segments. A file name that resembles a segment's is an error: ignoring
 /// a misnamed segment would leave a gap or cut the log short.
-pub(super) fn segment_bases(directory: &Path) -> Result<BTreeSet<Offset>, StoreError> {
+pub fn segment_bases(directory: &Path) -> Result<BTreeSet<Offset>, StoreError> {
     let mut bases = BTreeSet::new();
     if matches!(directory.try_exists(), Ok(false)) {
         return Ok(bases);
@@ -467,7 +467,7 @@ pub(super) fn segment_bases(directory: &Path) -> Result<BTreeSet<Offset>, StoreE
     Ok(bases)
 }
 
-pub(super) fn list_entries(directory: &Path) -> Result<Vec<(String, PathBuf)>, StoreError> {
+pub fn list_entries(directory: &Path) -> Result<Vec<(String, PathBuf)>, StoreError> {
     let list = || -> io::Result<_> {
         let entries = fs::read_dir(directory)?.map(|entry| {
             let entry = entry?;
@@ -478,7 +478,7 @@ pub(super) fn list_entries(directory: &Path) -> Result<Vec<(String, PathBuf)>, S
     list().map_err(|error| definite(io_cause(directory, &error)))
 }
 
-pub(super) fn create_directory(path: &Path) -> io::Result<()> {
+pub fn create_directory(path: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 

@@ -52,25 +52,14 @@
 //! | a commit fails for another reason | its segment is read back and sealed, so that the outcome is certain |
 //! | a sync fails | the state on disk is unknown, so the store accepts no more writes ([`StoreError::is_fatal`]) |
 
-mod backend;
 mod backup;
-mod checkpoint_format;
-mod checkpoint_worker;
-mod committer;
 mod directory;
 mod disk;
-mod high_water;
 mod log;
 mod meta;
 mod offline;
-mod record_batch;
-mod redb_file;
-mod segment;
-mod segment_list;
+mod segments;
 mod space;
-mod tail;
-mod tail_buffer;
-mod worker;
 
 pub use backup::HubBackupOutcome;
 pub use directory::{CONTROL_SOCKET, DIRECTORY_VERSION};
@@ -93,11 +82,11 @@ use parking_lot::Mutex;
 use super::{Log, MemoryStore, Store, StoreError, StoreErrorCause};
 use crate::config::Durability;
 use backup::Backup;
-use committer::SegmentLimits;
 use directory::DataDirectory;
+use disk::redb_file::definite;
 use disk::{Disk, SystemDisk};
+use log::committer::SegmentLimits;
 use log::{EmbeddedLog, LogOptions};
-use redb_file::definite;
 use space::SpaceTracker;
 
 /// The size of redb's cache for a file that is being verified, in bytes.

@@ -11,14 +11,15 @@ use oncewire_protocol::wire::HubName;
 
 use super::backup::{HubBackupOutcome, back_up_offline};
 use super::directory::{DataDirectory, segment_bases};
+use super::disk::redb_file::{damaged, open_overlay};
 use super::disk::{Disk, SystemDisk};
-use super::high_water::{HighWaterMark, LogState, history_lost};
+use super::log::high_water::{HighWaterMark, LogState, history_lost};
 use super::log::{OPEN_WRITE_BYTES_MAX, discard_hub, flag_as_backup};
 use super::meta::{META_FILE, MetaContents};
-use super::redb_file::{damaged, open_overlay};
-use super::segment::{self, SealedSegment};
+use super::segments::record_batch;
+use super::segments::segment::{self, SealedSegment};
 use super::space::{Priority, SpaceTracker};
-use super::{CHECK_CACHE_BYTES, kernel_boot_id, record_batch};
+use super::{CHECK_CACHE_BYTES, kernel_boot_id};
 use crate::store::{Checkpoint, StoreError, StoreErrorCause};
 
 /// Gives the hub `hub_filter`, or all hubs, a new epoch, so that earlier sessions cannot be resumed (R12). Returns

@@ -22,12 +22,12 @@ use oncewire_protocol::hub::StoragePressure;
 use parking_lot::Mutex;
 use rustix::fs::FallocateFlags;
 
+use super::disk::redb_file::definite;
 use super::disk::{Disk, Volume};
-use super::redb_file::definite;
 use crate::store::{StoreError, StoreErrorCause};
 
 /// The ballast's name in the data directory.
-pub(super) const BALLAST_FILE: &str = "ballast";
+pub const BALLAST_FILE: &str = "ballast";
 
 const MIB: u64 = 1024 * 1024;
 /// The reserve is the capacity divided by this, within the limits below.
@@ -52,7 +52,7 @@ const LOW_SPACE_PERIOD: Duration = Duration::from_secs(30);
 
 /// The kinds of writes. Earlier ones are refused first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Priority {
+pub enum Priority {
     /// Publishes, new sessions, new hubs, and all other records that are not essential.
     Publish,
     /// Messages that a checkpoint copies from the log. There may be too many to fit.
@@ -65,7 +65,7 @@ pub(super) enum Priority {
 
 /// The free space of a data directory, shared by all its hubs.
 #[derive(Debug)]
-pub(super) struct SpaceTracker {
+pub struct SpaceTracker {
     disk: Arc<dyn Disk>,
     path: PathBuf,
     state: Mutex<State>,
@@ -93,7 +93,7 @@ struct State {
 
 /// Space reserved for a write in flight. Dropping the claim releases it.
 #[must_use]
-pub(super) struct Claim<'a> {
+pub struct Claim<'a> {
     space: &'a SpaceTracker,
     bytes: u64,
 }
@@ -105,7 +105,7 @@ impl Drop for Claim<'_> {
 }
 
 impl SpaceTracker {
-    pub(super) fn new(disk: Arc<dyn Disk>, path: &Path) -> Self {
+    pub fn new(disk: Arc<dyn Disk>, path: &Path) -> Self {
         let state = State {
             volume: Volume::UNLIMITED,
             capacity: 0,
@@ -125,7 +125,7 @@ impl SpaceTracker {
 
     /// Claims the space for a write of `data_bytes`. Fails with [`StoreErrorCause::Full`] if too little would
     /// be left.
-    pub(super) fn claim(&self, priority: Priority, data_bytes: u64) -> Result<Claim<'_>, StoreError> {
+    pub fn claim(&self, priority: Priority, data_bytes: u64) -> Result<Claim<'_>, StoreError> {
         // redb rounds a value up to a power of two.
         let bytes = 2 * data_bytes + COMMIT_OVERHEAD_BYTES;
         let mut state = self.state.lock();
@@ -146,7 +146,7 @@ impl SpaceTracker {
     }
 
     /// Records a write that failed although it had a claim. Errors other than a lack of space are ignored.
-    pub(super) fn record_write_failure(&self, error: &StoreError) {
+    pub fn record_write_failure(&self, error: &StoreError) {
         if error.is_full() {
             let mut state = self.state.lock();
             state.write_failed_at = Some(Instant::now());
@@ -156,13 +156,13 @@ impl SpaceTracker {
     }
 
     /// Returns true if files should be shrunk early.
-    pub(super) fn is_low(&self) -> bool {
+    pub fn is_low(&self) -> bool {
         self.is_low.load(Ordering::Relaxed)
     }
 
     /// Metrics the volume, creates the ballast if it is missing and there is space, and returns the
     /// pressure. This call blocks.
-    pub(super) fn check(&self) -> StoragePressure {
+    pub fn check(&self) -> StoragePressure {
         self.measure_capacity();
         let mut state = self.state.lock();
         let has_space = state.fits(Priority::Publish, COMMIT_OVERHEAD_BYTES);
@@ -267,7 +267,7 @@ pub fn disk_usage(data_dir: &Path) -> u64 {
 }
 
 /// Returns the bytes allocated to the files in a directory and `depth - 1` levels below it.
-pub(super) fn allocated_bytes_under(directory: &Path, depth: usize) -> u64 {
+pub fn allocated_bytes_under(directory: &Path, depth: usize) -> u64 {
     let Some(remaining_depth) = depth.checked_sub(1) else { return 0 };
     let sizes = fs::read_dir(directory).into_iter().flatten().flatten().filter_map(|entry| {
         let metadata = entry.metadata().ok()?;

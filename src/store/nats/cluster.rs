@@ -10,13 +10,13 @@ use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{self, StreamExt};
 use oncewire_protocol::log::BootId;
 
-use super::connection::Connection;
+use super::client::connection::Connection;
+use super::client::space::Priority;
+use super::client::stream::{Stream, StreamInfo};
 use super::errors::{Result, unreachable};
 use super::layout::StreamKind;
 use super::log::NatsLog;
 use super::losses::LossTracker;
-use super::space::Priority;
-use super::stream::{Stream, StreamInfo};
 use super::validation;
 use crate::store::{
     Cluster, ClusterReport, Log, ProbeResult, ReplicaReport, StoreError, StoreErrorCause, StreamReport,
@@ -27,7 +27,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The number of streams that a report queries concurrently.
 const REPORT_CONCURRENCY: usize = 32;
 
-pub(super) struct NatsCluster {
+pub struct NatsCluster {
     pub connection: Arc<Connection>,
     pub heartbeats: Arc<NatsLog>,
     pub losses: Arc<LossTracker>,

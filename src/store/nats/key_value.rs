@@ -13,12 +13,12 @@ use bytes::{Buf, Bytes};
 use oncewire_protocol::log::LogEpoch;
 use oncewire_protocol::wire::HubName;
 
-use super::connection::{Connection, REQUEST_TIMEOUT};
+use super::client::connection::{Connection, REQUEST_TIMEOUT};
+use super::client::stream::Stream;
 use super::errors::{Result, damaged};
-use super::fetcher::Fetcher;
 use super::layout::StreamKind;
+use super::records::fetcher::Fetcher;
 use super::settings::{hub_of_token, hub_token};
-use super::stream::Stream;
 
 /// The interval at which a log's note is updated while the log grows.
 const HIGH_WATER_INTERVAL: Duration = Duration::from_secs(10);
@@ -26,7 +26,7 @@ const HIGH_WATER_INTERVAL: Duration = Duration::from_secs(10);
 const SECRET_LEADERS_MAX: usize = 3;
 
 #[derive(Clone)]
-pub(super) struct KeyValueStore(Stream);
+pub struct KeyValueStore(Stream);
 
 impl KeyValueStore {
     pub fn new(connection: &Arc<Connection>) -> Self {

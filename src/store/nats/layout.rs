@@ -6,10 +6,10 @@ use oncewire_protocol::log::LogEpoch;
 use oncewire_protocol::wire::HubName;
 use serde_json::{Value, json};
 
-use super::connection::Connection;
+use super::client::connection::Connection;
+use super::client::stream::{Stream, StreamInfo};
 use super::errors::{Result, definite, misconfigured};
 use super::settings::{NatsSettings, hub_token};
-use super::stream::{Stream, StreamInfo};
 use crate::store::StoreErrorCause;
 
 /// The version of this layout, kept in each stream's metadata.
@@ -19,7 +19,7 @@ const HEARTBEAT_RETENTION_NS: u64 = 3_600_000_000_000;
 
 /// The role of a stream.
 #[derive(Clone)]
-pub(super) enum StreamKind {
+pub enum StreamKind {
     Hub(HubName),
     Heartbeats,
     Checkpoints,
@@ -152,17 +152,17 @@ impl StreamKind {
 }
 
 /// Returns the subject on which NATS republishes a log's stored messages.
-pub(super) fn live_subject(settings: &NatsSettings, LogEpoch(epoch): LogEpoch) -> String {
+pub fn live_subject(settings: &NatsSettings, LogEpoch(epoch): LogEpoch) -> String {
     settings.subject(&format!("live.{epoch:032x}"))
 }
 
 /// Returns the generation in which a stream was created.
-pub(super) fn generation_of(info: &StreamInfo) -> u64 {
+pub fn generation_of(info: &StreamInfo) -> u64 {
     info.config["metadata"]["generation"].as_str().and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
 /// Returns a stream's epoch. Fails if the stream has another layout version or was not created by Oncewire.
-pub(super) fn epoch_of(info: &StreamInfo) -> Result<LogEpoch> {
+pub fn epoch_of(info: &StreamInfo) -> Result<LogEpoch> {
     let location = format!("NATS stream {}", info.config["name"].as_str().unwrap_or_default());
     let entry = |key| info.config["metadata"][key].as_str().unwrap_or_default();
     match (entry("format").parse(), u128::from_str_radix(entry("epoch"), 16)) {

@@ -10,23 +10,23 @@ use oncewire_protocol::log::{LogEpoch, Offset, Record};
 use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
 
-use super::batcher::Batcher;
 use super::checkpoints::CheckpointSets;
-use super::connection::Connection;
+use super::client::connection::Connection;
+use super::client::stream::StreamInfo;
 use super::errors::{Result, definite, in_doubt, unreachable};
-use super::fetcher::Fetcher;
 use super::layout::{StreamKind, epoch_of, live_subject};
 use super::losses::LossTracker;
-use super::record_batch::{offset_of, sequence_of};
-use super::source::LogSource;
-use super::stream::StreamInfo;
-use super::tail::tail;
+use super::records::batcher::Batcher;
+use super::records::fetcher::Fetcher;
+use super::records::record_batch::{offset_of, sequence_of};
+use super::records::source::LogSource;
+use super::records::tail::tail;
 use crate::store::{Bounds, CheckpointChange, CheckpointStream, Log, LogHealth, StoreErrorCause, Tail};
 
 /// The maximum number of checkpoint parts that `load_checkpoints` yields at once.
 const PAGE_CHECKPOINTS_MAX: usize = 256;
 
-pub(super) struct NatsLog {
+pub struct NatsLog {
     pub fetcher: Arc<Fetcher>,
     batcher: Arc<Batcher>,
     checkpoint_sets: Arc<CheckpointSets>,

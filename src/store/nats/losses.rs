@@ -22,14 +22,14 @@ use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
-use super::connection::Connection;
+use super::client::connection::Connection;
+use super::client::stream::{Stream, StreamInfo};
 use super::errors::{Result, damaged, history_lost, strip_loss_advice};
-use super::fetcher::Fetcher;
 use super::key_value::KeyValueStore;
 use super::layout::{StreamKind, epoch_of, generation_of};
+use super::records::fetcher::Fetcher;
+use super::records::source::LogSource;
 use super::settings::hub_token;
-use super::source::LogSource;
-use super::stream::{Stream, StreamInfo};
 use crate::store::{StoreError, StoreErrorCause};
 
 /// The interval at which a gateway synchronizes its known losses with those in NATS.
@@ -38,7 +38,7 @@ const GENERATION_KEY: &str = "generation";
 const CLUSTER_ROLLBACK_EVIDENCE: &str = "the cluster stream went back in time, so this log may have too";
 
 /// Detects, records and shares the losses of history in one cluster.
-pub(super) struct LossTracker {
+pub struct LossTracker {
     connection: Arc<Connection>,
     keys: KeyValueStore,
     /// False for a tool, which records nothing.

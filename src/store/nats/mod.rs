@@ -17,25 +17,16 @@
 //!                           '--------------------^ while the tail lags
 //! ```
 
-mod batcher;
-mod checkpoint_set;
 mod checkpoints;
+mod client;
 mod cluster;
-mod connection;
 mod errors;
-mod failover;
-mod fetcher;
 mod key_value;
 mod layout;
 mod log;
 mod losses;
-mod query;
-mod record_batch;
+mod records;
 mod settings;
-mod source;
-mod space;
-mod stream;
-mod tail;
 mod validation;
 
 pub use layout::NATS_LAYOUT_VERSION;
@@ -52,15 +43,16 @@ use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 
 use super::{Cluster, Log, ProbeResult, Store, StoreError, StoreErrorCause};
+use client::connection::Connection;
+use client::failover;
+use client::stream::{Stream, StreamInfo};
 use cluster::NatsCluster;
-use connection::Connection;
 use errors::{Result, definite, misconfigured, unreachable};
 use key_value::KeyValueStore;
 use layout::StreamKind;
 use log::NatsLog;
 use losses::LossTracker;
 use settings::Timeouts;
-use stream::{Stream, StreamInfo};
 
 /// The maximum number of concurrent checks for a hub's existence; further ones wait. Unauthenticated clients
 /// can trigger these checks.

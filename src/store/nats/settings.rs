@@ -57,20 +57,20 @@ impl NatsSettings {
 }
 
 /// The reverse of [`hub_token`].
-pub(super) fn hub_of_token(token: &str) -> Option<HubName> {
+pub fn hub_of_token(token: &str) -> Option<HubName> {
     let decode_char = |c| PUNCTUATION.iter().find(|pair| pair.1 == c).map_or(c, |pair| pair.0);
     HubName::new(&token.chars().map(decode_char).collect::<String>()).ok()
 }
 
 /// Encodes a hub's name for use in a subject or a stream name.
-pub(super) fn hub_token(hub: &HubName) -> String {
+pub fn hub_token(hub: &HubName) -> String {
     let encode_char = |c| PUNCTUATION.iter().find(|pair| pair.0 == c).map_or(c, |pair| pair.1);
     hub.as_str().chars().map(encode_char).collect()
 }
 
 /// The store's timeouts. Tests override them, so that a slow machine does not change their outcome.
 #[derive(Clone, Copy)]
-pub(super) struct Timeouts {
+pub struct Timeouts {
     /// The time to wait for a record batch's acknowledgement before resending it.
     pub resend: Duration,
     /// The total time for an operation and its retries. It exceeds a NATS election, which takes 4 to 9 s.

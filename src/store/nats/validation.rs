@@ -4,9 +4,9 @@
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
-use super::connection::{Connection, REQUEST_TIMEOUT};
+use super::client::connection::{Connection, REQUEST_TIMEOUT};
+use super::client::monitor::fetch_monitor_page;
 use super::errors::{Result, misconfigured, unreachable};
-use super::query::fetch_monitor_page;
 use super::settings::NatsSettings;
 use crate::store::StoreError;
 
@@ -16,7 +16,7 @@ pub const NATS_VERSION_MIN: [u32; 2] = [2, 15];
 /// The allowance for a record's size beyond its message, in bytes.
 const RECORD_OVERHEAD_BYTES: usize = 64 << 10;
 
-pub(super) fn check_replicas(settings: &NatsSettings) -> Result<()> {
+pub fn check_replicas(settings: &NatsSettings) -> Result<()> {
     if settings.replicas == 1 && !settings.allow_single_replica {
         return Err(misconfigured(
             "with nats_replicas = 1 the loss of one server loses messages: use 3, or set allow_single_replica = true",
@@ -26,7 +26,7 @@ pub(super) fn check_replicas(settings: &NatsSettings) -> Result<()> {
 }
 
 /// Checks the servers at startup. An unreachable server is tolerated if at least one other can be checked.
-pub(super) async fn check_servers(connection: &Connection) -> Result<()> {
+pub async fn check_servers(connection: &Connection) -> Result<()> {
     let monitor_count = connection.settings.monitor_urls.len();
     let problems = find_problems(connection).await;
     let permanent_problem = problems.iter().find(|problem| !problem.is_transient());
@@ -47,7 +47,7 @@ pub(super) async fn check_servers(connection: &Connection) -> Result<()> {
 }
 
 /// Returns the problems of the connected server and of all servers with a configured monitoring URL.
-pub(super) async fn find_problems(connection: &Connection) -> Vec<StoreError> {
+pub async fn find_problems(connection: &Connection) -> Vec<StoreError> {
     let (settings, server) = (&connection.settings, connection.client.server_info());
     let connected_result = check_server(settings, &server.server_name, &server.version, server.max_payload);
     let monitored_results =
@@ -56,12 +56,7 @@ pub(super) async fn find_problems(connection: &Connection) -> Vec<StoreError> {
     connected_result.into_iter().chain(monitored_results).filter_map(Result::err).collect()
 }
 
-pub(super) fn check_server(
-    settings: &NatsSettings,
-    name: &str,
-    version: &str,
-    max_payload: usize,
-) -> Result<()> {
+pub fn check_server(settings: &NatsSettings, name: &str, version: &str, max_payload: usize) -> Result<()> {
     if version.split('.').map_while(|number| number.parse::<u32>().ok()).lt(NATS_VERSION_MIN) {
         let [major, minor] = NATS_VERSION_MIN;
         return Err(misconfigured(format!(

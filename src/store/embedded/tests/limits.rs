@@ -2,8 +2,8 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::super::checkpoint_worker::COMMANDS_MAX;
-use super::super::committer::{COMMIT_BYTES_MAX, QUEUE_BYTES_MAX, QUEUE_RECORDS_MAX};
+use super::super::log::checkpoint_worker::COMMANDS_MAX;
+use super::super::log::committer::{COMMIT_BYTES_MAX, QUEUE_BYTES_MAX, QUEUE_RECORDS_MAX};
 use super::faulty_disk::FaultyDisk;
 use super::*;
 
@@ -128,7 +128,7 @@ async fn a_lagging_tail_reads_the_same_records_from_disk() {
     let opened = harness.open().await.unwrap();
     let mut slow_tail = opened.log.tail(Offset(0));
     let mut fast_tail = opened.log.tail(Offset(0));
-    let count = super::super::tail_buffer::BUFFER_RECORDS_MAX as u64 + 5000;
+    let count = super::super::log::tail_buffer::BUFFER_RECORDS_MAX as u64 + 5000;
     let mut fast_tail_count = 0;
     for start in (0..count).step_by(1000) {
         opened.append(start..(start + 1000).min(count), 20).await.unwrap();

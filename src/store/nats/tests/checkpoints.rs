@@ -4,9 +4,9 @@ use oncewire_protocol::log::NodeGone;
 
 use super::*;
 use crate::store::conformance::{CheckpointLookup, delete, save};
-use crate::store::nats::batcher::{RESERVE_BYTES, fits_reserve};
-use crate::store::nats::checkpoint_set::{CheckpointSet, PIECE_BYTES, encode_pieces};
 use crate::store::nats::checkpoints::COMPACTION_SLACK_BYTES;
+use crate::store::nats::checkpoints::format::{CheckpointSet, PIECE_BYTES, encode_pieces};
+use crate::store::nats::records::batcher::{RESERVE_BYTES, fits_reserve};
 
 fn checkpoints_state(nats: &Nats) -> Value {
     nats.request("$JS.API.STREAM.INFO.OW_CHECKPOINTS", "").unwrap()["state"].take()

@@ -4,8 +4,8 @@ use async_nats::{HeaderMap, header};
 use oncewire_proxy::{Action, Direction, Proxy};
 
 use super::*;
+use crate::store::nats::client::stream::StreamInfo;
 use crate::store::nats::layout::live_subject;
-use crate::store::nats::stream::StreamInfo;
 
 /// Sends a group again as soon as a real gateway does.
 const QUICK_RESEND_TIMEOUTS: Timeouts = Timeouts { resend: Duration::from_secs(1), ..LONG_TIMEOUTS };
@@ -72,7 +72,7 @@ async fn records_stored_while_a_gateway_was_disconnected_reach_its_tail() {
     let mut tail = reader.tail(Offset(0));
     cut_off(&proxy, &reader).await;
     // More than one read brings.
-    let count = connection::SUBSCRIPTION_MESSAGES_MAX as u64 + 10;
+    let count = client::connection::SUBSCRIPTION_MESSAGES_MAX as u64 + 10;
     for n in 0..count {
         writer.append(records(n..n + 1)).await.unwrap();
     }
@@ -219,7 +219,7 @@ async fn a_read_does_not_wait_for_a_frozen_replica() {
     log.append(records(0..1)).await.unwrap();
     let source = &log.fetcher.source;
     // Under this name a read reaches the stream only when it is sent for the last time.
-    let frozen = stream::Stream { name: "FROZEN".to_owned(), ..source.stream.clone() };
+    let frozen = Stream { name: "FROZEN".to_owned(), ..source.stream.clone() };
     let client = frozen.connection.client.clone();
     let mut requests = client.subscribe("$JS.API.DIRECT.GET.FROZEN").await.unwrap();
     tokio::spawn(async move {

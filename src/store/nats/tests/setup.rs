@@ -202,7 +202,7 @@ async fn gateways_share_heartbeats_and_answer_probes_until_they_close() {
 fn a_slow_response_is_not_mistaken_for_clock_skew() {
     let at = |seconds| OffsetDateTime::from_unix_timestamp(seconds).unwrap();
     let skew = |requested_at, responded_at| {
-        stream::clock_skew_ms(at(requested_at), "1970-01-01T00:01:40.5Z", at(responded_at))
+        client::stream::clock_skew_ms(at(requested_at), "1970-01-01T00:01:40.5Z", at(responded_at))
     };
     assert_eq!([skew(70, 130), skew(112, 130), skew(70, 90)], [Some(0), Some(11_500), Some(-10_500)]);
 }

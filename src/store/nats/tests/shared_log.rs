@@ -1,12 +1,12 @@
 //! Several gateways on one log, and the limits of lane and feed.
 
 use super::*;
-use crate::store::nats::batcher::QUEUE_BYTES_MAX;
-use crate::store::nats::fetcher::BUFFER_BYTES_MAX;
-use crate::store::nats::record_batch::{
+use crate::store::nats::client::stream::StoredMessage;
+use crate::store::nats::records::batcher::QUEUE_BYTES_MAX;
+use crate::store::nats::records::fetcher::BUFFER_BYTES_MAX;
+use crate::store::nats::records::record_batch::{
     BATCH_RECORDS_MAX, BATCHERS_MAX, BatchHeader, ContinuityChecker, EncodedRecords, RecordBatch,
 };
-use crate::store::nats::stream::StoredMessage;
 
 #[tokio::test]
 #[ignore = "needs nats-server"]

@@ -21,13 +21,13 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::store::{Checkpoint, CheckpointChange};
 
 /// The maximum number of a write's bytes in one piece.
-pub(super) const PIECE_BYTES: usize = 512 << 10;
-pub(super) const PIECE_HEADER_BYTES: usize = 24;
+pub const PIECE_BYTES: usize = 512 << 10;
+pub const PIECE_HEADER_BYTES: usize = 24;
 /// The encoded size of a saved part without its key and content, in bytes.
-pub(super) const PART_HEADER_BYTES: usize = 17;
+pub const PART_HEADER_BYTES: usize = 17;
 
 /// Encodes a write and splits it into pieces, one per message.
-pub(super) fn encode_pieces(
+pub fn encode_pieces(
     write_number: u64,
     is_base: bool,
     changes: impl IntoIterator<Item = CheckpointChange>,
@@ -60,7 +60,7 @@ pub(super) fn encode_pieces(
 
 /// A checkpoint set, rebuilt from the messages read so far.
 #[derive(Default)]
-pub(super) struct CheckpointSet {
+pub struct CheckpointSet {
     pub parts: BTreeMap<String, Checkpoint>,
     /// The number of the last applied write.
     pub write_number: u64,

@@ -23,9 +23,9 @@ use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::directory::{DataDirectory, create_directory};
-use super::disk::{Disk, DiskFile, io_cause, write_atomically};
-use super::redb_file::definite;
+use crate::store::embedded::directory::{DataDirectory, create_directory};
+use crate::store::embedded::disk::redb_file::definite;
+use crate::store::embedded::disk::{Disk, DiskFile, io_cause, write_atomically};
 use crate::store::{StoreError, StoreErrorCause};
 use crate::telemetry::LogThrottle;
 
@@ -33,23 +33,23 @@ const MARK_BYTES: usize = 40;
 
 /// A position that a log is known to have reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct HighWaterMark {
+pub struct HighWaterMark {
     epoch: Option<LogEpoch>,
     end: Offset,
     last_batch_checksum: Option<u64>,
 }
 
 /// The state in which a log was found.
-pub(super) struct LogState<F> {
-    pub(super) epoch: LogEpoch,
-    pub(super) end: Offset,
+pub struct LogState<F> {
+    pub epoch: LogEpoch,
+    pub end: Offset,
     /// Returns the checksum of the record batch that contains an offset, if that is in the newest segment.
-    pub(super) checksum_at: F,
+    pub checksum_at: F,
 }
 
 impl HighWaterMark {
     /// Reads a hub's mark. Returns `None` if there is none or it is damaged.
-    pub(super) fn read(directory: &DataDirectory, hub: &HubName) -> Result<Option<Self>, StoreError> {
+    pub fn read(directory: &DataDirectory, hub: &HubName) -> Result<Option<Self>, StoreError> {
         let path = directory.high_water_path(hub);
         let mut bytes = [0; MARK_BYTES];
         let mark = match directory.disk().open_read_only(&path).and_then(|file| file.read(0, &mut bytes)) {
@@ -68,7 +68,7 @@ impl HighWaterMark {
     }
 
     /// Fails with [`StoreErrorCause::HistoryLost`] unless the log contains everything up to this mark.
-    pub(super) fn check(
+    pub fn check(
         &self,
         directory: &DataDirectory,
         hub: &HubName,
@@ -116,7 +116,7 @@ impl HighWaterMark {
 }
 
 /// Returns the error for a hub that has lost history. It names the remedy.
-pub(super) fn history_lost(directory: &DataDirectory, hub: &HubName, evidence: &str) -> StoreError {
+pub fn history_lost(directory: &DataDirectory, hub: &HubName, evidence: &str) -> StoreError {
     let detail = format!(
         "{evidence}. To go on with an empty hub, stop the gateway and run \
          `oncewire log new-epoch --data-dir {} --hub {hub}`",
@@ -126,7 +126,7 @@ pub(super) fn history_lost(directory: &DataDirectory, hub: &HubName, evidence: &
 }
 
 /// Writes the mark of an open log.
-pub(super) struct HighWaterWriter {
+pub struct HighWaterWriter {
     disk: Arc<dyn Disk>,
     path: PathBuf,
     state: Mutex<State>,
@@ -141,7 +141,7 @@ struct State {
 
 impl HighWaterWriter {
     /// Continues from a mark that the log was checked against, or else begins at the log's end.
-    pub(super) fn open(
+    pub fn open(
         directory: &DataDirectory,
         hub: &HubName,
         checked_mark: Option<HighWaterMark>,
@@ -163,13 +163,13 @@ impl HighWaterWriter {
     }
 
     /// Records a commit that ends at `end` with a record batch that has this checksum.
-    pub(super) fn advance(&self, end: Offset, last_batch_checksum: Option<u64>) {
+    pub fn advance(&self, end: Offset, last_batch_checksum: Option<u64>) {
         self.update(|mark| (mark.end, mark.last_batch_checksum) = (end, last_batch_checksum));
     }
 
     /// Runs `change`, which stores and returns a new epoch. A crash at any point leaves a mark that fits the
     /// log.
-    pub(super) fn change_epoch(
+    pub fn change_epoch(
         &self,
         change: impl FnOnce() -> Result<LogEpoch, StoreError>,
     ) -> Result<(), StoreError> {
@@ -184,7 +184,7 @@ impl HighWaterWriter {
     }
 
     /// Closes the file.
-    pub(super) fn close(&self) {
+    pub fn close(&self) {
         self.state.lock().file = None;
     }
 

@@ -17,18 +17,18 @@ use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::errors::{Result, definite, in_doubt, misconfigured, unreachable};
-use super::settings::{NatsSettings, Timeouts};
 use super::space::SpaceTracker;
+use crate::store::nats::errors::{Result, definite, in_doubt, misconfigured, unreachable};
+use crate::store::nats::settings::{NatsSettings, Timeouts};
 use crate::store::{StoreError, StoreErrorCause};
 
 /// The capacity of a subscription, in messages. The client drops any more, and the fetcher then reads them
 /// from the stream.
-pub(super) const SUBSCRIPTION_MESSAGES_MAX: usize = 256;
+pub const SUBSCRIPTION_MESSAGES_MAX: usize = 256;
 /// The timeout of a request or a connection attempt.
-pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause between two attempts.
-pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(40);
+pub const RETRY_PAUSE: Duration = Duration::from_millis(40);
 /// The client disconnects from a server that is silent for three ping intervals.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause before a standby dials its server again.
@@ -37,7 +37,7 @@ const STANDBY_RETRY_PAUSE: Duration = Duration::from_secs(1);
 const HEADERS_BYTES: usize = 1024;
 
 /// JetStream's error codes.
-pub(super) mod code {
+pub mod code {
     pub const ACCOUNT_FULL: u32 = 10002;
     pub const NO_PEERS: u32 = 10005;
     pub const SERVER_FULL: u32 = 10023;
@@ -56,7 +56,7 @@ pub(super) mod code {
 
 /// An error response from JetStream.
 #[derive(Debug, Deserialize)]
-pub(super) struct JetStreamError {
+pub struct JetStreamError {
     #[serde(default, rename = "err_code")]
     pub code: u32,
     #[serde(default)]
@@ -90,14 +90,14 @@ impl From<JetStreamError> for StoreError {
 
 /// An idle connection to one URL (see `failover.rs`).
 #[derive(Clone)]
-pub(super) struct Standby {
+pub struct Standby {
     pub address: ServerAddr,
     pub client: Client,
 }
 
 /// The server that the main connection dials next. Without one, the client picks at random.
 #[derive(Clone, Default)]
-pub(super) struct NextServer(Arc<Mutex<Option<ServerAddr>>>);
+pub struct NextServer(Arc<Mutex<Option<ServerAddr>>>);
 
 impl NextServer {
     pub fn set(&self, address: ServerAddr) {
@@ -118,7 +118,7 @@ impl NextServer {
     }
 }
 
-pub(super) struct Connection {
+pub struct Connection {
     pub client: Client,
     pub settings: NatsSettings,
     pub timeouts: Timeouts,

@@ -20,10 +20,10 @@ use time::format_description::well_known::Rfc3339;
 use tokio::time::{sleep, timeout};
 
 use super::connection::{Connection, REQUEST_TIMEOUT, SUBSCRIPTION_MESSAGES_MAX, code};
-use super::errors::{Result, unreachable};
+use crate::store::nats::errors::{Result, unreachable};
 
 /// A direct read ends with the message that reaches this many bytes.
-pub(super) const READ_BYTES: usize = 2 << 20;
+pub const READ_BYTES: usize = 2 << 20;
 /// The delays after which a direct read is sent and resent, until a response starts. NATS picks a replica at
 /// random, possibly a frozen one. Resends are few, because each may transfer the same bytes again.
 const READ_ATTEMPT_DELAYS: [Duration; 3] =
@@ -35,13 +35,13 @@ const LEADER_LEASE: Duration = Duration::from_secs(3);
 const STEP_DOWN_WAIT: Duration = Duration::from_millis(600);
 
 #[derive(Clone)]
-pub(super) struct Stream {
+pub struct Stream {
     pub connection: Arc<Connection>,
     pub name: String,
 }
 
 /// A message of a stream.
-pub(super) struct StoredMessage {
+pub struct StoredMessage {
     pub sequence: u64,
     pub bytes: Bytes,
 }
@@ -56,7 +56,7 @@ impl StoredMessage {
 
 /// A server's response to `STREAM.INFO`.
 #[derive(Deserialize)]
-pub(super) struct StreamInfo {
+pub struct StreamInfo {
     pub config: Value,
     pub state: StreamState,
     #[serde(default)]
@@ -72,7 +72,7 @@ pub(super) struct StreamInfo {
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct StreamState {
+pub struct StreamState {
     pub messages: u64,
     pub bytes: u64,
     pub first_seq: u64,
@@ -85,14 +85,14 @@ pub(super) struct StreamState {
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct ClusterInfo {
+pub struct ClusterInfo {
     pub leader: Option<String>,
     pub replicas: Vec<Replica>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Replica {
+pub struct Replica {
     pub name: String,
     pub offline: bool,
     pub lag: u64,
@@ -113,7 +113,7 @@ impl Replica {
 
 /// Returns how far the server's timestamp lies outside `asked..=answered`, in milliseconds. The result is
 /// positive if the local clock is ahead.
-pub(super) fn clock_skew_ms(
+pub fn clock_skew_ms(
     requested_at: OffsetDateTime,
     server_time: &str,
     responded_at: OffsetDateTime,

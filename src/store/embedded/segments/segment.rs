@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use oncewire_protocol::log::Offset;
 use redb::{Database, ReadableDatabase as _, ReadableTable as _, TableDefinition};
 
-use super::backend::FailureCell;
-use super::disk::Disk;
 use super::record_batch::{self, BatchError};
-use super::redb_file::{
+use crate::store::embedded::disk::Disk;
+use crate::store::embedded::disk::backend::FailureCell;
+use crate::store::embedded::disk::redb_file::{
     OpenOptions, RedbFile, damaged, definite, open_overlay, overlay_from_file, redb_cause,
 };
 use crate::store::{RecordPage, StoreError, StoreErrorCause};
@@ -27,19 +27,19 @@ const SUFFIX: &str = ".redb";
 const NAME_DIGITS: usize = 20;
 
 /// Returns the path of the segment that starts at `base`.
-pub(super) fn path(directory: &Path, base: Offset) -> PathBuf {
+pub fn path(directory: &Path, base: Offset) -> PathBuf {
     directory.join(format!("{:0NAME_DIGITS$}{SUFFIX}", base.0))
 }
 
 /// Parses the base offset from a file name. Returns `None` if it is not a segment's name.
-pub(super) fn parse_base(name: &str) -> Option<Offset> {
+pub fn parse_base(name: &str) -> Option<Offset> {
     let digits = name.strip_suffix(SUFFIX)?;
     let is_number = digits.len() == NAME_DIGITS && digits.bytes().all(|byte| byte.is_ascii_digit());
     if is_number { digits.parse().ok().map(Offset) } else { None }
 }
 
 /// Returns true if `name` looks like a segment's name, but its number has the wrong length or is too large.
-pub(super) fn is_malformed_name(name: &str) -> bool {
+pub fn is_malformed_name(name: &str) -> bool {
     let digits = name.strip_suffix(SUFFIX).unwrap_or_default();
     parse_base(name).is_none() && !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit())
 }
@@ -50,16 +50,16 @@ fn active_options(sync_enabled: bool) -> OpenOptions {
 }
 
 /// The segment that receives appends.
-pub(super) struct ActiveSegment {
+pub struct ActiveSegment {
     /// The segment's first offset.
-    pub(super) base: Offset,
+    pub base: Offset,
     path: PathBuf,
     file: RedbFile,
 }
 
 impl ActiveSegment {
     /// Creates an empty segment.
-    pub(super) fn create(
+    pub fn create(
         disk: &dyn Disk,
         directory: &Path,
         base: Offset,
@@ -74,7 +74,7 @@ impl ActiveSegment {
     }
 
     /// Opens an existing segment for appending.
-    pub(super) fn open(
+    pub fn open(
         disk: &dyn Disk,
         directory: &Path,
         base: Offset,
@@ -86,7 +86,7 @@ impl ActiveSegment {
     }
 
     /// Appends record batches in one commit. After an error the segment must be dropped.
-    pub(super) fn commit(&self, batches: &[(Offset, Vec<u8>)]) -> Result<(), StoreErrorCause> {
+    pub fn commit(&self, batches: &[(Offset, Vec<u8>)]) -> Result<(), StoreErrorCause> {
         let commit = || -> Result<(), redb::Error> {
             let transaction = self.file.database.begin_write()?;
             let mut table = transaction.open_table(LOG)?;
@@ -100,12 +100,12 @@ impl ActiveSegment {
     }
 
     /// Returns a read-only view of the segment.
-    pub(super) fn contents(&self) -> SegmentContents<'_> {
+    pub fn contents(&self) -> SegmentContents<'_> {
         SegmentContents { path: &self.path, database: &self.file.database }
     }
 
     /// Closes the database and reopens it as a sealed segment, reusing the file descriptor.
-    pub(super) fn seal(self) -> Result<SealedSegment, StoreError> {
+    pub fn seal(self) -> Result<SealedSegment, StoreError> {
         let Self { path, file: RedbFile { database, file, .. }, .. } = self;
         // Drop first, so that any final writes reach the file before it is read.
         drop(database);
@@ -114,20 +114,20 @@ impl ActiveSegment {
     }
 
     /// Syncs the file to disk, even if commits are configured not to sync.
-    pub(super) fn sync(&self) -> std::io::Result<()> {
+    pub fn sync(&self) -> std::io::Result<()> {
         self.file.file.sync()
     }
 }
 
 /// A read-only segment. Its file never changes.
-pub(super) struct SealedSegment {
+pub struct SealedSegment {
     path: PathBuf,
     database: Database,
 }
 
 impl SealedSegment {
     /// Opens a sealed segment. If `check_integrity` is true, the whole file is first checked for damage.
-    pub(super) fn open(
+    pub fn open(
         disk: &dyn Disk,
         directory: &Path,
         base: Offset,
@@ -139,17 +139,17 @@ impl SealedSegment {
     }
 
     /// Returns a read-only view of the segment.
-    pub(super) fn contents(&self) -> SegmentContents<'_> {
+    pub fn contents(&self) -> SegmentContents<'_> {
         SegmentContents { path: &self.path, database: &self.database }
     }
 }
 
 /// Encoded record batches, each with the offset of its first record.
-pub(super) type EncodedBatches = Vec<(Offset, Vec<u8>)>;
+pub type EncodedBatches = Vec<(Offset, Vec<u8>)>;
 
 /// Creates a complete segment from the record batches that `next_batches` returns, in order. `next_batches` is called until
 /// it returns an empty list or an error, which is passed on.
-pub(super) fn create_from_batches(
+pub fn create_from_batches(
     disk: &dyn Disk,
     directory: &Path,
     base: Offset,
@@ -179,14 +179,14 @@ pub(super) fn create_from_batches(
 }
 
 /// A read-only view of a segment's record batches.
-pub(super) struct SegmentContents<'a> {
+pub struct SegmentContents<'a> {
     path: &'a Path,
     database: &'a Database,
 }
 
 impl SegmentContents<'_> {
     /// Returns the offset after the last record, or `None` if the segment is empty.
-    pub(super) fn end(&self) -> Result<Option<Offset>, StoreError> {
+    pub fn end(&self) -> Result<Option<Offset>, StoreError> {
         let mut end = None;
         self.with_table(|table| {
             if let Some((first, bytes)) = table.last()? {
@@ -200,7 +200,7 @@ impl SegmentContents<'_> {
     }
 
     /// Returns true if a record batch starts at `first`.
-    pub(super) fn has_batch_at(&self, first: Offset) -> Result<bool, StoreError> {
+    pub fn has_batch_at(&self, first: Offset) -> Result<bool, StoreError> {
         let mut exists = false;
         self.with_table(|table| {
             exists = table.get(first.0)?.is_some();
@@ -211,7 +211,7 @@ impl SegmentContents<'_> {
 
     /// Returns the checksum of the record batch that contains `offset`, or `None` if the offset is before
     /// this segment.
-    pub(super) fn checksum_at(&self, offset: Offset) -> Result<Option<u64>, StoreError> {
+    pub fn checksum_at(&self, offset: Offset) -> Result<Option<u64>, StoreError> {
         let mut checksum = None;
         self.with_table(|table| {
             let entry = table.range(..=offset.0)?.next_back().transpose()?;
@@ -223,7 +223,7 @@ impl SegmentContents<'_> {
 
     /// Reads records in `from..end`. Stops after the record batch that reaches `records_max` or `bytes_max`,
     /// so either limit may be exceeded.
-    pub(super) fn read(
+    pub fn read(
         &self,
         from: Offset,
         end: Offset,
@@ -245,7 +245,7 @@ impl SegmentContents<'_> {
 
     /// Returns the encoded record batches that start in `from..end`. Stops after the batch that reaches
     /// `bytes_max`.
-    pub(super) fn encoded_batches(
+    pub fn encoded_batches(
         &self,
         from: Offset,
         end: Offset,
@@ -268,7 +268,7 @@ impl SegmentContents<'_> {
     }
 
     /// Visits record batches in order, starting with the one that contains `from`.
-    pub(super) fn visit_batches(
+    pub fn visit_batches(
         &self,
         from: Offset,
         mut visit: impl FnMut(Offset, &[u8]) -> Result<ControlFlow<()>, BatchError>,
@@ -305,7 +305,7 @@ impl SegmentContents<'_> {
     }
 
     /// Converts a record batch's decoding error into a cause that names the file and the offset.
-    pub(super) fn damaged_batch(&self, first: Offset, error: &BatchError) -> StoreErrorCause {
+    pub fn damaged_batch(&self, first: Offset, error: &BatchError) -> StoreErrorCause {
         match error {
             BatchError::UnknownVersion(version) => StoreErrorCause::UnknownVersion {
                 location: format!("{}, group at offset {}", self.path.display(), first.0),

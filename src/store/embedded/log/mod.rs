@@ -1,5 +1,12 @@
 //! One hub's log on disk, made up of the committer, the checkpoint thread and the readers.
 
+pub mod checkpoint_worker;
+pub mod committer;
+pub mod high_water;
+pub mod tail;
+pub mod tail_buffer;
+pub mod worker;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -11,20 +18,20 @@ use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::checkpoint_worker::{self, CheckpointWorker, Command, CommandQueue};
-use super::committer::{self, AppendQueue, Committer, SegmentLimits};
 use super::directory::{DataDirectory, segment_bases};
+use super::disk::redb_file::{damaged, definite};
 use super::disk::{Disk, io_cause, with_cached_directory};
-use super::high_water::{HighWaterMark, HighWaterWriter, LogState, history_lost};
 use super::meta::{META_FILE, Meta};
-use super::redb_file::{damaged, definite};
-use super::segment;
-use super::segment_list::SegmentList;
+use super::segments::SegmentList;
+use super::segments::segment;
 use super::space::{Priority, SpaceTracker};
-use super::tail::EmbeddedTail;
 use crate::store::{
     Bounds, CheckpointChange, CheckpointStream, Log, LogHealth, StoreError, StoreErrorCause, Tail,
 };
+use checkpoint_worker::{self, CheckpointWorker, Command, CommandQueue};
+use committer::{self, AppendQueue, Committer, SegmentLimits};
+use high_water::{HighWaterMark, HighWaterWriter, LogState, history_lost};
+use tail::EmbeddedTail;
 
 /// Limits for one page of loaded checkpoints: their number, and their approximate size in bytes.
 const PAGE_CHECKPOINTS_MAX: usize = 1024;
@@ -33,7 +40,7 @@ const PAGE_BYTES_MAX: usize = 1024 * 1024;
 const READ_AHEAD_PAGES: usize = 2;
 
 /// The most data that opening or creating a log writes, in bytes.
-pub(super) const OPEN_WRITE_BYTES_MAX: u64 = 128 * 1024;
+pub const OPEN_WRITE_BYTES_MAX: u64 = 128 * 1024;
 
 /// A fake boot id, stored while a log is being discarded. It matches no real boot, so the next start discards
 /// the log if this attempt is interrupted.
@@ -41,21 +48,21 @@ const DISCARDED_BOOT_ID: &str = "abandoned";
 
 /// Options for opening a log.
 #[derive(Debug, Clone)]
-pub(super) struct LogOptions {
+pub struct LogOptions {
     /// True if appends are synced to disk, false if they are only handed to the operating system.
-    pub(super) sync_enabled: bool,
+    pub sync_enabled: bool,
     /// The sizes at which segments are sealed.
-    pub(super) limits: SegmentLimits,
+    pub limits: SegmentLimits,
     /// The idle time after which a worker thread exits.
-    pub(super) thread_idle_timeout: Duration,
+    pub thread_idle_timeout: Duration,
     /// The kernel's boot id. It is required unless `sync_enabled` is true.
-    pub(super) boot_id: Option<String>,
+    pub boot_id: Option<String>,
     /// The free space of the data directory.
-    pub(super) space: Arc<SpaceTracker>,
+    pub space: Arc<SpaceTracker>,
 }
 
 /// One hub's log on the disk.
-pub(super) struct EmbeddedLog {
+pub struct EmbeddedLog {
     queue: Arc<AppendQueue>,
     segments: Arc<SegmentList>,
     meta: Arc<Meta>,
@@ -72,7 +79,7 @@ pub(super) struct EmbeddedLog {
 
 impl EmbeddedLog {
     /// Opens the log in a hub's directory.
-    pub(super) fn open(
+    pub fn open(
         directory: Arc<DataDirectory>,
         hub: &HubName,
         options: LogOptions,
@@ -189,12 +196,12 @@ impl EmbeddedLog {
     }
 
     /// Finishes queued work and closes the files. Blocks the calling thread.
-    pub(super) fn close(&self) -> Result<(), StoreError> {
+    pub fn close(&self) -> Result<(), StoreError> {
         self.close_with(None)
     }
 
     /// Like `close`, and records that the hub has had no sessions since `since`.
-    pub(super) fn close_empty(&self, since: Time) -> Result<(), StoreError> {
+    pub fn close_empty(&self, since: Time) -> Result<(), StoreError> {
         self.close_with(Some(since))
     }
 
@@ -224,23 +231,23 @@ impl EmbeddedLog {
     }
 
     /// Returns the offset after the last committed record.
-    pub(super) fn end(&self) -> Offset {
+    pub fn end(&self) -> Offset {
         self.queue.with_tail_buffer(|tail_buffer| tail_buffer.end())
     }
 
     /// Returns the parts of the log that a backup reads.
-    pub(super) fn meta_and_segments(&self) -> (&Meta, &SegmentList) {
+    pub fn meta_and_segments(&self) -> (&Meta, &SegmentList) {
         (&self.meta, &self.segments)
     }
 
     /// Removes the trimmed segments that were pinned during a backup.
-    pub(super) fn retry_trim(&self) {
+    pub fn retry_trim(&self) {
         self.commands.retry_trim();
     }
 
     /// Frees the space of trimmed records in the active segment. While space is short, even a few justify a
     /// new segment.
-    pub(super) fn release_trimmed(&self) {
+    pub fn release_trimmed(&self) {
         self.queue.mark_trimmed(Offset(0));
     }
 
@@ -271,7 +278,7 @@ impl Drop for EmbeddedLog {
 }
 
 /// Flags a hub's log as a backup, so that its next start begins a new epoch and ends the sessions.
-pub(super) fn flag_as_backup(directory: &DataDirectory, hub: &HubName) -> Result<(), StoreError> {
+pub fn flag_as_backup(directory: &DataDirectory, hub: &HubName) -> Result<(), StoreError> {
     let meta = Meta::open(Arc::clone(directory.disk()), &directory.create_hub(hub)?)?;
     meta.set_backup_flag()?;
     meta.close();
@@ -280,7 +287,7 @@ pub(super) fn flag_as_backup(directory: &DataDirectory, hub: &HubName) -> Result
 
 /// Discards a hub's log and checkpoints, even if they are damaged, and starts a new epoch. If interrupted,
 /// either nothing has changed or the next start finishes the job.
-pub(super) fn discard_hub(directory: &DataDirectory, hub: &HubName) -> Result<(), StoreError> {
+pub fn discard_hub(directory: &DataDirectory, hub: &HubName) -> Result<(), StoreError> {
     let (disk, path) = (Arc::clone(directory.disk()), &directory.create_hub(hub)?);
     // If `meta.redb` cannot be opened, the hub cannot be served, so it needs no marker.
     if let Ok(meta) = Meta::open(Arc::clone(&disk), path) {

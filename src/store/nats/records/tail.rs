@@ -12,18 +12,18 @@ use futures_util::stream::{StreamExt, try_unfold};
 use oncewire_protocol::log::Offset;
 use tokio::time::sleep;
 
-use super::connection::RETRY_PAUSE;
-use super::errors::Result;
 use super::fetcher::Fetcher;
 use super::record_batch::{ContinuityChecker, RecordBatch, offset_of, sequence_of};
-use super::stream::StoredMessage;
+use crate::store::nats::client::connection::RETRY_PAUSE;
+use crate::store::nats::client::stream::StoredMessage;
+use crate::store::nats::errors::Result;
 use crate::store::{RecordPage, StoreErrorCause, Tail};
 
 /// The number of records at which a tail stops adding record batches to the item that it yields.
 const PAGE_RECORDS: usize = 1024;
 
 /// Streams the records from `from` on, until the log is closed.
-pub(super) fn tail(fetcher: Arc<Fetcher>, from: Offset) -> Tail {
+pub fn tail(fetcher: Arc<Fetcher>, from: Offset) -> Tail {
     let first_sequence = sequence_of(from);
     let reader = Reader {
         next_sequence: fetcher.register_cursor(first_sequence),

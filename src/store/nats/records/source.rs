@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use oncewire_protocol::log::LogEpoch;
 
-use super::connection::Connection;
-use super::errors::{Result, definite, history_lost, unreachable};
-use super::layout::{StreamKind, epoch_of};
 use super::record_batch::offset_of;
-use super::stream::{READ_BYTES, StoredMessage, Stream, StreamInfo};
 use crate::store::StoreErrorCause;
+use crate::store::nats::client::connection::Connection;
+use crate::store::nats::client::stream::{READ_BYTES, StoredMessage, Stream, StreamInfo};
+use crate::store::nats::errors::{Result, definite, history_lost, unreachable};
+use crate::store::nats::layout::{StreamKind, epoch_of};
 
 /// The number of consecutive answers that must show a loss. A single one may come from a deposed leader.
 const LOSS_RESPONSES_MIN: usize = 3;
@@ -20,7 +20,7 @@ const LOSS_RESPONSES_MAX: usize = 10;
 /// The pause between two of these answers.
 const LOSS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) struct LogSource {
+pub struct LogSource {
     pub stream: Stream,
     pub subject: String,
     pub epoch: LogEpoch,

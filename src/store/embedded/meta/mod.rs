@@ -4,6 +4,8 @@
 //! file is rewritten when it grows much larger than its content, with a lower threshold while the hub is
 //! idle.
 
+pub mod checkpoint_format;
+
 use std::cell::Cell;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
@@ -13,17 +15,17 @@ use oncewire_protocol::log::{FailureCertainty, LogEpoch, Offset, Time};
 use parking_lot::{Mutex, RwLock};
 use redb::{Database, ReadableDatabase as _, ReadableTable as _, Table, WriteTransaction};
 
-use super::backend::FailureCell;
-use super::checkpoint_format::{self, CHECKPOINT_VERSION, CHECKPOINTS, CheckpointError};
-use super::disk::{Disk, DiskFile};
-use super::redb_file::{
+use super::disk::backend::FailureCell;
+use super::disk::redb_file::{
     OpenOptions, RedbFile, STATE, damaged, definite, open_overlay, overlay_from_file, redb_cause,
 };
+use super::disk::{Disk, DiskFile};
 use super::space::{Priority, SpaceTracker};
 use crate::store::{Checkpoint, CheckpointChange, StoreError, StoreErrorCause};
+use checkpoint_format::{self, CHECKPOINT_VERSION, CHECKPOINTS, CheckpointError};
 
 /// The file's name in its hub's directory.
-pub(super) const META_FILE: &str = "meta.redb";
+pub const META_FILE: &str = "meta.redb";
 
 /// The size of redb's cache for this file, in bytes.
 const CACHE_BYTES: usize = 8 * 1024 * 1024;
@@ -67,7 +69,7 @@ const COMMIT_COUNT_KEY: &str = "changes";
 type StateTable<'a> = Table<'a, &'static str, &'static [u8]>;
 
 /// An open `meta.redb`.
-pub(super) struct Meta {
+pub struct Meta {
     disk: Arc<dyn Disk>,
     path: PathBuf,
     epoch: Mutex<LogEpoch>,
@@ -85,7 +87,7 @@ struct Stats {
 
 impl Meta {
     /// Opens a hub's `meta.redb`, or creates it with a new epoch.
-    pub(super) fn open(disk: Arc<dyn Disk>, directory: &Path) -> Result<Self, StoreError> {
+    pub fn open(disk: Arc<dyn Disk>, directory: &Path) -> Result<Self, StoreError> {
         let path = directory.join(META_FILE);
         if !path.exists() {
             return Self::create(disk, directory);
@@ -102,7 +104,7 @@ impl Meta {
     }
 
     /// Creates `meta.redb` with a new epoch, replacing any existing file.
-    pub(super) fn create(disk: Arc<dyn Disk>, directory: &Path) -> Result<Self, StoreError> {
+    pub fn create(disk: Arc<dyn Disk>, directory: &Path) -> Result<Self, StoreError> {
         let path = directory.join(META_FILE);
         let epoch: u128 = rand::random();
         let file = RedbFile::create(&*disk, &path, OPTIONS, |transaction| {
@@ -125,12 +127,12 @@ impl Meta {
     }
 
     /// Returns the log's epoch.
-    pub(super) fn epoch(&self) -> LogEpoch {
+    pub fn epoch(&self) -> LogEpoch {
         *self.epoch.lock()
     }
 
     /// Starts a new epoch and clears the backup flag.
-    pub(super) fn start_epoch(&self) -> Result<LogEpoch, StoreError> {
+    pub fn start_epoch(&self) -> Result<LogEpoch, StoreError> {
         let epoch: u128 = rand::random();
         self.commit(|transaction| {
             let mut state = transaction.open_table(STATE)?;
@@ -143,7 +145,7 @@ impl Meta {
     }
 
     /// Flags the log as a backup.
-    pub(super) fn set_backup_flag(&self) -> Result<(), StoreError> {
+    pub fn set_backup_flag(&self) -> Result<(), StoreError> {
         self.commit(|transaction| {
             transaction.open_table(STATE)?.insert(BACKUP_KEY, &[][..])?;
             Ok(0)
@@ -151,7 +153,7 @@ impl Meta {
     }
 
     /// Records that the log has a segment, so that the loss of all segments can be detected.
-    pub(super) fn set_has_segments(&self) -> Result<(), StoreError> {
+    pub fn set_has_segments(&self) -> Result<(), StoreError> {
         self.commit(|transaction| {
             transaction.open_table(STATE)?.insert(HAS_SEGMENTS_KEY, &[][..])?;
             Ok(0)
@@ -159,7 +161,7 @@ impl Meta {
     }
 
     /// Records the time since which the hub has been empty and unused, and the log's current end.
-    pub(super) fn set_empty_since(&self, since: Time, end: Offset) -> Result<(), StoreError> {
+    pub fn set_empty_since(&self, since: Time, end: Offset) -> Result<(), StoreError> {
         self.commit(|transaction| {
             let value = [since.0.to_le_bytes(), end.0.to_le_bytes()].concat();
             transaction.open_table(STATE)?.insert(EMPTY_SINCE_KEY, value.as_slice())?;
@@ -168,12 +170,12 @@ impl Meta {
     }
 
     /// Writes a consistent snapshot of the file to `directory`, flagged as a backup.
-    pub(super) fn back_up(&self, disk: &dyn Disk, directory: &Path) -> Result<(), StoreError> {
+    pub fn back_up(&self, disk: &dyn Disk, directory: &Path) -> Result<(), StoreError> {
         self.read(|contents| contents.back_up(disk, directory))
     }
 
     /// Calls `read` with the file's contents. Works even while the file is closed or cannot be written.
-    pub(super) fn read<T>(
+    pub fn read<T>(
         &self,
         read: impl FnOnce(&MetaContents<'_>) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
@@ -187,7 +189,7 @@ impl Meta {
 
     /// Stores the kernel boot id under which the log may have unsynced writes. `None` means that all are
     /// synced.
-    pub(super) fn set_unsynced_boot(&self, boot_id: Option<&str>) -> Result<(), StoreError> {
+    pub fn set_unsynced_boot(&self, boot_id: Option<&str>) -> Result<(), StoreError> {
         self.commit(|transaction| {
             let mut state = transaction.open_table(STATE)?;
             match boot_id {
@@ -199,7 +201,7 @@ impl Meta {
     }
 
     /// Applies checkpoint changes atomically.
-    pub(super) fn apply_changes(
+    pub fn apply_changes(
         &self,
         changes: &[CheckpointChange],
         space: &SpaceTracker,
@@ -230,7 +232,7 @@ impl Meta {
     }
 
     /// Shrinks the file if it exceeds the idle threshold. Returns false if a reader prevented the check.
-    pub(super) fn shrink_when_idle(&self, space: &SpaceTracker) -> Result<bool, StoreError> {
+    pub fn shrink_when_idle(&self, space: &SpaceTracker) -> Result<bool, StoreError> {
         self.rewrite_if_exceeds(IDLE_REWRITE_THRESHOLD, space)
     }
 
@@ -354,7 +356,7 @@ impl Meta {
     }
 
     /// Closes the file cleanly. Reads remain possible.
-    pub(super) fn close(&self) {
+    pub fn close(&self) {
         *self.file.write() = None;
     }
 }
@@ -364,41 +366,41 @@ fn content_bytes(key: &str, stored_len: usize) -> u64 {
 }
 
 /// A read-only view of a `meta.redb`.
-pub(super) struct MetaContents<'a> {
+pub struct MetaContents<'a> {
     path: &'a Path,
     database: &'a Database,
 }
 
 impl<'a> MetaContents<'a> {
-    pub(super) fn new(path: &'a Path, database: &'a Database) -> Self {
+    pub fn new(path: &'a Path, database: &'a Database) -> Self {
         Self { path, database }
     }
 
-    pub(super) fn epoch(&self) -> Result<LogEpoch, StoreError> {
+    pub fn epoch(&self) -> Result<LogEpoch, StoreError> {
         let encoded = self.state_value(EPOCH_KEY)?.and_then(|bytes| bytes.try_into().ok());
         let epoch = encoded.map(|bytes| LogEpoch(u128::from_le_bytes(bytes)));
         epoch.ok_or_else(|| definite(damaged(self.path, "the epoch is missing")))
     }
 
     /// Returns the kernel boot id under which the log may have unsynced writes, if any.
-    pub(super) fn unsynced_boot(&self) -> Result<Option<String>, StoreError> {
+    pub fn unsynced_boot(&self) -> Result<Option<String>, StoreError> {
         let encoded = self.state_value(UNSYNCED_BOOT_KEY)?;
         Ok(encoded.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
     }
 
     /// Returns true if the log is a backup that has not started its own epoch.
-    pub(super) fn is_backup(&self) -> Result<bool, StoreError> {
+    pub fn is_backup(&self) -> Result<bool, StoreError> {
         Ok(self.state_value(BACKUP_KEY)?.is_some())
     }
 
     /// Returns true if the log has ever had a segment, in which case it must still have one.
-    pub(super) fn has_segments(&self) -> Result<bool, StoreError> {
+    pub fn has_segments(&self) -> Result<bool, StoreError> {
         Ok(self.state_value(HAS_SEGMENTS_KEY)?.is_some())
     }
 
     /// Returns the time since which the hub has been empty and unused, if the log ended at `end` at that
     /// time.
-    pub(super) fn empty_since(&self, end: Offset) -> Result<Option<Time>, StoreError> {
+    pub fn empty_since(&self, end: Offset) -> Result<Option<Time>, StoreError> {
         let Some(encoded) = self.state_value(EMPTY_SINCE_KEY)? else { return Ok(None) };
         let Some((since, stored_end)) = encoded.split_first_chunk() else { return Ok(None) };
         Ok((stored_end == end.0.to_le_bytes()).then_some(Time(u64::from_le_bytes(*since))))
@@ -406,7 +408,7 @@ impl<'a> MetaContents<'a> {
 
     /// Writes a consistent snapshot to `directory`, flagged as a backup. The unsynced boot id does not apply
     /// to the backup and is omitted.
-    pub(super) fn back_up(&self, disk: &dyn Disk, directory: &Path) -> Result<(), StoreError> {
+    pub fn back_up(&self, disk: &dyn Disk, directory: &Path) -> Result<(), StoreError> {
         let decode_error = Cell::new(None);
         let read_transaction =
             self.database.begin_read().map_err(|error| self.to_store_error(error.into()))?;
@@ -458,7 +460,7 @@ impl<'a> MetaContents<'a> {
     }
 
     /// Visits the checkpoints whose keys start with `prefix`, in key order, until `visit` returns false.
-    pub(super) fn scan_checkpoints(
+    pub fn scan_checkpoints(
         &self,
         prefix: &str,
         mut visit: impl FnMut(&str, &[u8]) -> Result<bool, StoreError>,
@@ -486,7 +488,7 @@ impl<'a> MetaContents<'a> {
         outcome
     }
 
-    pub(super) fn decode(&self, key: &str, encoded: &[u8]) -> Result<Checkpoint, StoreError> {
+    pub fn decode(&self, key: &str, encoded: &[u8]) -> Result<Checkpoint, StoreError> {
         checkpoint_format::decode(key, encoded).map_err(|error| {
             definite(match error {
                 CheckpointError::Damaged => damaged(self.path, format!("checkpoint {key:?} is damaged")),

@@ -7,37 +7,37 @@ use oncewire_protocol::log::FailureCertainty;
 use redb::{Builder, Database, ReadableDatabase as _, TableDefinition, TableError};
 
 use super::backend::{Failure, FailureCell, FileBackend, OverlayBackend, database_len};
-use super::disk::{Disk, DiskFile, io_cause, persist_temp_file, temp_path};
+use super::{Disk, DiskFile, io_cause, persist_temp_file, temp_path};
 use crate::store::{StoreError, StoreErrorCause};
 
 /// The version of the files' layout that this build writes and reads.
-pub(super) const LAYOUT_VERSION: u32 = 1;
+pub const LAYOUT_VERSION: u32 = 1;
 
 /// The table for a file's own metadata, such as its layout version.
-pub(super) const STATE: TableDefinition<&str, &[u8]> = TableDefinition::new("state");
+pub const STATE: TableDefinition<&str, &[u8]> = TableDefinition::new("state");
 const LAYOUT_KEY: &str = "layout";
 
 /// An open redb file.
-pub(super) struct RedbFile {
-    pub(super) database: Database,
+pub struct RedbFile {
+    pub database: Database,
     /// The first I/O failure on the file.
-    pub(super) failure: FailureCell,
+    pub failure: FailureCell,
     /// The underlying file.
-    pub(super) file: Arc<dyn DiskFile>,
+    pub file: Arc<dyn DiskFile>,
 }
 
 /// Options for opening a redb file.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct OpenOptions {
+pub struct OpenOptions {
     /// The size of redb's cache, in bytes.
-    pub(super) cache_bytes: usize,
+    pub cache_bytes: usize,
     /// True if commits are synced to disk.
-    pub(super) sync_enabled: bool,
+    pub sync_enabled: bool,
 }
 
 impl RedbFile {
     /// Creates a file atomically: writes it under a temporary name, populates it with `fill`, and renames it.
-    pub(super) fn create(
+    pub fn create(
         disk: &dyn Disk,
         path: &Path,
         options: OpenOptions,
@@ -47,7 +47,7 @@ impl RedbFile {
     }
 
     /// Like `create`, but also compacts the file, because redb grows files in large steps.
-    pub(super) fn create_compact(
+    pub fn create_compact(
         disk: &dyn Disk,
         path: &Path,
         options: OpenOptions,
@@ -91,7 +91,7 @@ impl RedbFile {
     }
 
     /// Opens an existing file for writing, after verifying its integrity.
-    pub(super) fn open(disk: &dyn Disk, path: &Path, options: OpenOptions) -> Result<Self, StoreError> {
+    pub fn open(disk: &dyn Disk, path: &Path, options: OpenOptions) -> Result<Self, StoreError> {
         let open = || {
             let file = disk.open(path).map_err(|error| io_cause(path, &error))?;
             check_not_empty(path, &*file)?;
@@ -108,13 +108,13 @@ impl RedbFile {
     }
 
     /// Converts a redb error from this file to a store error cause.
-    pub(super) fn cause(&self, path: &Path, error: impl Into<redb::Error>) -> StoreErrorCause {
+    pub fn cause(&self, path: &Path, error: impl Into<redb::Error>) -> StoreErrorCause {
         redb_cause(path, &self.failure, error)
     }
 }
 
 /// Opens a file for reading without modifying it. If `check_integrity` is true, its integrity is verified first.
-pub(super) fn open_overlay(
+pub fn open_overlay(
     disk: &dyn Disk,
     path: &Path,
     cache_bytes: usize,
@@ -125,7 +125,7 @@ pub(super) fn open_overlay(
 }
 
 /// Like `open_overlay`, for a file that is already open. Needs no new file descriptor.
-pub(super) fn overlay_from_file(
+pub fn overlay_from_file(
     file: Arc<dyn DiskFile>,
     path: &Path,
     cache_bytes: usize,
@@ -181,21 +181,17 @@ fn check_layout(path: &Path, database: &Database) -> Result<(), StoreErrorCause>
 }
 
 /// Returns an error for an operation that definitely had no effect.
-pub(super) fn definite(cause: StoreErrorCause) -> StoreError {
+pub fn definite(cause: StoreErrorCause) -> StoreError {
     StoreError { certainty: FailureCertainty::Definite, cause }
 }
 
 /// Returns the error cause for corrupt or missing data at `path`.
-pub(super) fn damaged(path: &Path, detail: impl ToString) -> StoreErrorCause {
+pub fn damaged(path: &Path, detail: impl ToString) -> StoreErrorCause {
     StoreErrorCause::Damaged { location: path.display().to_string(), detail: detail.to_string() }
 }
 
 /// Converts a redb error to a store error cause. A recorded I/O failure takes precedence over the error.
-pub(super) fn redb_cause(
-    path: &Path,
-    failure: &FailureCell,
-    error: impl Into<redb::Error>,
-) -> StoreErrorCause {
+pub fn redb_cause(path: &Path, failure: &FailureCell, error: impl Into<redb::Error>) -> StoreErrorCause {
     let with_path = |detail: &str| format!("{}: {detail}", path.display());
     match failure.get() {
         Some(Failure::Full(detail)) => return StoreErrorCause::Full(with_path(&detail)),

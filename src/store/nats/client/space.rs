@@ -20,9 +20,9 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::time::timeout;
 
-use super::errors::{Result, definite, unreachable};
-use super::query::{fetch_monitor_page, query};
-use super::settings::NatsSettings;
+use super::monitor::{fetch_monitor_page, query};
+use crate::store::nats::errors::{Result, definite, unreachable};
+use crate::store::nats::settings::NatsSettings;
 use crate::store::{StoreError, StoreErrorCause};
 
 /// The reserve is a third of a limit, but at most this.
@@ -48,7 +48,7 @@ const CONCURRENT_GATEWAYS: u64 = 4;
 
 /// The kinds of writes, in the order in which they are refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Priority {
+pub enum Priority {
     /// Publishes, new sessions and other new work.
     Publish,
     /// A checkpoint write with many copies of unacknowledged messages.
@@ -60,7 +60,7 @@ pub(super) enum Priority {
 }
 
 /// One gateway's estimate of the free space in NATS.
-pub(super) struct SpaceTracker {
+pub struct SpaceTracker {
     client: Client,
     monitor_urls: Vec<String>,
     replicas: u8,
@@ -104,7 +104,7 @@ struct Limit {
 }
 
 /// Space reserved for a write in flight. Dropping the claim releases it.
-pub(super) struct Claim<'a> {
+pub struct Claim<'a> {
     space: &'a SpaceTracker,
     bytes: u64,
 }

@@ -10,16 +10,16 @@ use oncewire_protocol::log::{Offset, Record};
 use crate::store::RecordPage;
 
 /// The maximum number of buffered records. A tail that lags further reads from disk.
-pub(super) const BUFFER_RECORDS_MAX: usize = 16 * 1024;
+pub const BUFFER_RECORDS_MAX: usize = 16 * 1024;
 /// The maximum memory used by buffered records, in bytes.
-pub(super) const BUFFER_BYTES_MAX: usize = 8 * 1024 * 1024;
+pub const BUFFER_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// The maximum number of records that a tail yields at once.
 const PAGE_RECORDS_MAX: usize = 1024;
 
 /// The newest records of a log and the positions of its tails.
 #[derive(Debug, Default)]
-pub(super) struct TailBuffer {
+pub struct TailBuffer {
     end: Offset,
     /// The buffered records. The last one directly precedes `end`.
     records: VecDeque<Arc<Record>>,
@@ -30,7 +30,7 @@ pub(super) struct TailBuffer {
 
 /// The id of a tail, unique within its log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) struct TailId(u64);
+pub struct TailId(u64);
 
 #[derive(Debug)]
 struct TailState {
@@ -40,7 +40,7 @@ struct TailState {
 
 /// The result of polling for a tail's next records.
 #[derive(Debug)]
-pub(super) enum TailPoll {
+pub enum TailPoll {
     /// Records from the buffer.
     Records(RecordPage),
     /// The tail has caught up. Its waker is woken when records arrive.
@@ -50,17 +50,17 @@ pub(super) enum TailPoll {
 }
 
 impl TailBuffer {
-    pub(super) fn new(end: Offset) -> Self {
+    pub fn new(end: Offset) -> Self {
         Self { end, ..Self::default() }
     }
 
     /// Returns the offset after the last record.
-    pub(super) fn end(&self) -> Offset {
+    pub fn end(&self) -> Offset {
         self.end
     }
 
     /// Appends records that have become durable. Returns the wakers of the waiting tails.
-    pub(super) fn push(&mut self, records: impl Iterator<Item = Arc<Record>>) -> Vec<Waker> {
+    pub fn push(&mut self, records: impl Iterator<Item = Arc<Record>>) -> Vec<Waker> {
         for record in records {
             self.buffer_bytes += record.memory_bytes();
             self.records.push_back(record);
@@ -71,7 +71,7 @@ impl TailBuffer {
     }
 
     /// Registers a tail that starts at `from`.
-    pub(super) fn add_tail(&mut self, from: Offset) -> TailId {
+    pub fn add_tail(&mut self, from: Offset) -> TailId {
         let id = TailId(self.next_tail_id);
         self.next_tail_id += 1;
         self.tails.insert(id, TailState { next_offset: from, waker: None });
@@ -79,18 +79,18 @@ impl TailBuffer {
     }
 
     /// Unregisters a tail and frees the records that only it needed.
-    pub(super) fn remove_tail(&mut self, id: TailId) {
+    pub fn remove_tail(&mut self, id: TailId) {
         self.tails.remove(&id);
         self.shrink();
     }
 
     /// Returns the offset that a tail reads next.
-    pub(super) fn position(&self, id: TailId) -> Offset {
+    pub fn position(&self, id: TailId) -> Offset {
         self.tails.get(&id).map_or(self.end, |tail| tail.next_offset)
     }
 
     /// Moves a tail to `next` after it has read the earlier records from disk.
-    pub(super) fn advance(&mut self, id: TailId, next_offset: Offset) {
+    pub fn advance(&mut self, id: TailId, next_offset: Offset) {
         if let Some(tail) = self.tails.get_mut(&id) {
             tail.next_offset = next_offset;
         }
@@ -99,7 +99,7 @@ impl TailBuffer {
 
     /// Returns a tail's next records, or the range to read from disk. Registers `waker` if the tail has
     /// caught up.
-    pub(super) fn poll_next(&mut self, id: TailId, waker: &Waker) -> TailPoll {
+    pub fn poll_next(&mut self, id: TailId, waker: &Waker) -> TailPoll {
         let first_buffered = self.first_buffered();
         let Some(tail) = self.tails.get_mut(&id) else { return TailPoll::Pending };
         if tail.next_offset < first_buffered {

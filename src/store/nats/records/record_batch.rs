@@ -16,31 +16,31 @@ use std::sync::Arc;
 use bytes::{Buf, BufMut, Bytes};
 use oncewire_protocol::log::{Offset, RECORD_VERSION, Record, RecordError};
 
-use super::errors::{Result, damaged, definite, history_lost};
-use super::stream::StoredMessage;
+use crate::store::nats::client::stream::StoredMessage;
+use crate::store::nats::errors::{Result, damaged, definite, history_lost};
 use crate::store::{RecordPage, StoreErrorCause};
 
 const FORMAT_VERSION: u8 = 1;
 /// The maximum number of records in a batch. Offsets depend on it, so it is part of the format.
-pub(super) const BATCH_RECORDS_MAX: usize = 4096;
-pub(super) const HEADER_BYTES: usize = 33;
+pub const BATCH_RECORDS_MAX: usize = 4096;
+pub const HEADER_BYTES: usize = 33;
 /// The size of each record's length prefix, in bytes.
 const LENGTH_BYTES: usize = 4;
 /// The maximum number of batchers that `ContinuityChecker` tracks. One more resets its state.
-pub(super) const BATCHERS_MAX: usize = 4096;
+pub const BATCHERS_MAX: usize = 4096;
 
 /// Returns the offset of the first record in the message at `sequence`.
-pub(super) fn offset_of(sequence: u64) -> Offset {
+pub fn offset_of(sequence: u64) -> Offset {
     Offset(sequence * BATCH_RECORDS_MAX as u64)
 }
 
 /// Returns the sequence of the message that would contain `offset`. Sequences start at 1.
-pub(super) fn sequence_of(offset: Offset) -> u64 {
+pub fn sequence_of(offset: Offset) -> u64 {
     (offset.0 / BATCH_RECORDS_MAX as u64).max(1)
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct BatchHeader {
+pub struct BatchHeader {
     pub batcher_id: u128,
     pub number: u64,
     pub previous_sequence: u64,
@@ -69,7 +69,7 @@ impl BatchHeader {
 }
 
 /// Records encoded as in a record batch, each with a length prefix.
-pub(super) struct EncodedRecords(Vec<u8>);
+pub struct EncodedRecords(Vec<u8>);
 
 impl EncodedRecords {
     pub fn new(records: &[Arc<Record>]) -> Self {
@@ -105,7 +105,7 @@ impl EncodedRecords {
 
 /// A stored record batch, decoded.
 #[derive(Debug, Clone)]
-pub(super) struct RecordBatch {
+pub struct RecordBatch {
     pub sequence: u64,
     pub header: BatchHeader,
     /// Never empty.
@@ -153,7 +153,7 @@ impl RecordBatch {
 ///
 /// The check needs `BatchHeader::previous_sequence` as well as the batch numbers: the first batch that a reader sees from a
 /// batcher may be a late duplicate of an old one.
-pub(super) struct ContinuityChecker {
+pub struct ContinuityChecker {
     /// The sequence from which all record batches have been checked.
     start_sequence: u64,
     highest_numbers: HashMap<u128, u64>,

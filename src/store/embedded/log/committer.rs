@@ -14,35 +14,35 @@ use oncewire_protocol::log::{FailureCertainty, Offset, Record};
 use tokio::sync::oneshot;
 
 use super::high_water::HighWaterWriter;
-use super::record_batch;
-use super::redb_file::definite;
-use super::segment_list::SegmentList;
-use super::space::{Claim, Priority, SpaceTracker};
 use super::tail_buffer::TailBuffer;
 use super::worker::{NextStep, WorkQueue, Worker};
+use crate::store::embedded::disk::redb_file::definite;
+use crate::store::embedded::segments::SegmentList;
+use crate::store::embedded::segments::record_batch;
+use crate::store::embedded::space::{Claim, Priority, SpaceTracker};
 use crate::store::{StoreError, StoreErrorCause};
 
 /// Approximate limit on queued bytes. An empty queue accepts an append of any size.
-pub(super) const QUEUE_BYTES_MAX: usize = 64 * 1024 * 1024;
+pub const QUEUE_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Limit on queued records. An empty queue accepts an append with any number of records.
-pub(super) const QUEUE_RECORDS_MAX: usize = 256 * 1024;
+pub const QUEUE_RECORDS_MAX: usize = 256 * 1024;
 
 /// Maximum size of a record, in bytes. Lengths in a record batch have 32 bits.
 const RECORD_BYTES_MAX: usize = 1024 * 1024 * 1024;
 
 /// Maximum size of a commit, in bytes. A larger record is committed alone.
-pub(super) const COMMIT_BYTES_MAX: usize = 1024 * 1024;
+pub const COMMIT_BYTES_MAX: usize = 1024 * 1024;
 
 /// While space is short, a segment of at least this many bytes is sealed as soon as any of it is trimmed.
 const LOW_SPACE_SEGMENT_BYTES_MIN: u64 = 128 * 1024;
 
 /// The sizes at which the active segment is sealed and a new one started.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct SegmentLimits {
+pub struct SegmentLimits {
     /// The size at which a segment is full, in bytes.
-    pub(super) bytes_max: u64,
+    pub bytes_max: u64,
     /// The size from which a mostly trimmed segment is sealed so that its space can be freed, in bytes.
-    pub(super) trimmed_bytes_min: u64,
+    pub trimmed_bytes_min: u64,
 }
 
 impl Default for SegmentLimits {
@@ -52,10 +52,10 @@ impl Default for SegmentLimits {
 }
 
 /// The handle through which appends, trims and tails reach the committer.
-pub(super) type AppendQueue = WorkQueue<Committer>;
+pub type AppendQueue = WorkQueue<Committer>;
 
 /// The state shared with the committer: queued appends, and committed records that tails have not read yet.
-pub(super) struct QueueState {
+pub struct QueueState {
     limits: SegmentLimits,
     space: Arc<SpaceTracker>,
     appends: VecDeque<Append>,
@@ -90,12 +90,7 @@ struct Append {
 }
 
 impl QueueState {
-    pub(super) fn new(
-        segments: &SegmentList,
-        end: Offset,
-        limits: SegmentLimits,
-        space: Arc<SpaceTracker>,
-    ) -> Self {
+    pub fn new(segments: &SegmentList, end: Offset, limits: SegmentLimits, space: Arc<SpaceTracker>) -> Self {
         let (base, bytes) = segments.active_size();
         Self {
             limits,
@@ -115,7 +110,7 @@ impl QueueState {
 
 impl AppendQueue {
     /// Queues records and returns the receiver for the result.
-    pub(super) fn append(
+    pub fn append(
         self: &Arc<Self>,
         records: Vec<Arc<Record>>,
     ) -> Result<oneshot::Receiver<Result<(), StoreError>>, StoreError> {
@@ -143,12 +138,12 @@ impl AppendQueue {
     }
 
     /// Calls `run_job` with the state that tails share, under the queue's lock.
-    pub(super) fn with_tail_buffer<T>(&self, action: impl FnOnce(&mut TailBuffer) -> T) -> T {
+    pub fn with_tail_buffer<T>(&self, action: impl FnOnce(&mut TailBuffer) -> T) -> T {
         self.with_state(|state| action(&mut state.tail_buffer))
     }
 
     /// Marks the records before `before` as no longer needed, which may seal the active segment.
-    pub(super) fn mark_trimmed(self: &Arc<Self>, before: Offset) {
+    pub fn mark_trimmed(self: &Arc<Self>, before: Offset) {
         let should_roll = self.with_state(|state| {
             state.trim_offset = state.trim_offset.max(before.min(state.tail_buffer.end()));
             !state.is_roll_requested && state.should_roll()
@@ -163,29 +158,29 @@ impl AppendQueue {
     }
 
     /// Returns the offset before which records are no longer needed.
-    pub(super) fn trim_offset(&self) -> Offset {
+    pub fn trim_offset(&self) -> Offset {
         self.with_state(|state| state.trim_offset)
     }
 
     /// Returns an error if the log has had a fatal failure.
-    pub(super) fn check_not_failed(&self) -> Result<(), StoreError> {
+    pub fn check_not_failed(&self) -> Result<(), StoreError> {
         self.with_state(|state| state.check_not_failed())
     }
 
     /// Returns true once `close` has been called.
-    pub(super) fn is_closing(&self) -> bool {
+    pub fn is_closing(&self) -> bool {
         self.with_state(|state| state.is_closing)
     }
 
     /// Stops accepting appends and waits for the committer to finish the queued ones. Returns false if it
     /// panicked.
-    pub(super) fn close(&self) -> bool {
+    pub fn close(&self) -> bool {
         self.stop(|state| state.is_closing = true)
     }
 
     /// Stops accepting appends after a fatal error. Queued appends fail definitely, as they were never
     /// attempted.
-    pub(super) fn fail(&self, cause: StoreErrorCause) {
+    pub fn fail(&self, cause: StoreErrorCause) {
         self.with_state(|state| state.fail(cause));
     }
 }
@@ -230,7 +225,7 @@ impl Append {
 }
 
 /// The worker that commits queued appends and starts new segments.
-pub(super) struct Committer {
+pub struct Committer {
     segments: Arc<SegmentList>,
     high_water: Arc<HighWaterWriter>,
     space: Arc<SpaceTracker>,
@@ -244,7 +239,7 @@ pub(super) struct Committer {
 }
 
 impl Committer {
-    pub(super) fn new(
+    pub fn new(
         segments: Arc<SegmentList>,
         high_water: Arc<HighWaterWriter>,
         space: Arc<SpaceTracker>,

@@ -16,7 +16,7 @@ const MONITOR_RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 /// Makes one request without a body to the JetStream API. Returns `None` if it fails, is refused or is not
 /// answered in time.
-pub(super) async fn query(client: &Client, subject: String, time_limit: Duration) -> Option<Value> {
+pub async fn query(client: &Client, subject: String, time_limit: Duration) -> Option<Value> {
     if client.connection_state() != State::Connected {
         return None;
     }
@@ -27,7 +27,7 @@ pub(super) async fn query(client: &Client, subject: String, time_limit: Duration
 }
 
 /// Fetches a page of a server's monitoring port.
-pub(super) async fn fetch_monitor_page(url: &str, page: &str) -> Option<Value> {
+pub async fn fetch_monitor_page(url: &str, page: &str) -> Option<Value> {
     let client = HttpClient::builder(TokioExecutor::new()).build_http::<Empty<Bytes>>();
     let response = client.get(format!("{}/{page}", url.trim_end_matches('/')).parse().ok()?).await.ok()?;
     let body = Limited::new(response.into_body(), MONITOR_RESPONSE_BYTES_MAX).collect().await.ok()?;

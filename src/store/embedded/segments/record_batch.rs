@@ -15,7 +15,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::store::RecordPage;
 
 /// The version that this build writes.
-pub(super) const BATCH_VERSION: u8 = 1;
+pub const BATCH_VERSION: u8 = 1;
 
 const HEADER_BYTES: usize = 9;
 const LENGTH_BYTES: usize = 4;
@@ -27,7 +27,7 @@ const PAGE_OVERHEAD_BYTES: usize = 64;
 
 /// An error decoding a stored record batch.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(super) enum BatchError {
+pub enum BatchError {
     #[error("group version {0} is unknown; this build reads version {BATCH_VERSION}")]
     UnknownVersion(u8),
     #[error("a group with a wrong checksum")]
@@ -42,7 +42,7 @@ pub(super) enum BatchError {
 ///
 /// redb stores a large value in a page of 4 KiB times a power of two, and writes the whole page. Several
 /// batches that fill their pages therefore cause less I/O than one that leaves half of its page empty.
-pub(super) fn build(first: Offset, records: &[Bytes]) -> Vec<(Offset, Vec<u8>)> {
+pub fn build(first: Offset, records: &[Bytes]) -> Vec<(Offset, Vec<u8>)> {
     let mut batches = Vec::new();
     let mut bytes_left: usize = records.iter().map(stored_bytes).sum();
     let mut index = 0;
@@ -67,7 +67,7 @@ pub(super) fn build(first: Offset, records: &[Bytes]) -> Vec<(Offset, Vec<u8>)> 
 }
 
 /// Returns the size of a record in a batch, including its length prefix, in bytes.
-pub(super) fn stored_bytes(record: &Bytes) -> usize {
+pub fn stored_bytes(record: &Bytes) -> usize {
     LENGTH_BYTES + record.len()
 }
 
@@ -91,7 +91,7 @@ fn write_header(first: Offset, mut batch: Vec<u8>) -> Vec<u8> {
 }
 
 /// Verifies a stored batch and splits it into encoded records.
-pub(super) fn split(first: Offset, encoded: &[u8]) -> Result<Vec<&[u8]>, BatchError> {
+pub fn split(first: Offset, encoded: &[u8]) -> Result<Vec<&[u8]>, BatchError> {
     match encoded.first() {
         None => return Err(BatchError::Truncated),
         Some(&BATCH_VERSION) => {}
@@ -115,7 +115,7 @@ pub(super) fn split(first: Offset, encoded: &[u8]) -> Result<Vec<&[u8]>, BatchEr
 
 /// Decodes a batch's records from offset `from`. Each has its own allocation, so retaining one record does
 /// not retain the whole batch.
-pub(super) fn decode(first: Offset, encoded: &[u8], from: Offset) -> Result<RecordPage, BatchError> {
+pub fn decode(first: Offset, encoded: &[u8], from: Offset) -> Result<RecordPage, BatchError> {
     let records = split(first, encoded)?;
     let with_offsets = records.into_iter().zip(first.0..).skip_while(|(_, offset)| *offset < from.0);
     with_offsets
@@ -124,18 +124,18 @@ pub(super) fn decode(first: Offset, encoded: &[u8], from: Offset) -> Result<Reco
 }
 
 /// Decodes one record of a batch.
-pub(super) fn decode_record(offset: Offset, bytes: &[u8]) -> Result<Record, BatchError> {
+pub fn decode_record(offset: Offset, bytes: &[u8]) -> Result<Record, BatchError> {
     let record = Record::decode(bytes);
     record.map_err(|error| BatchError::Record(format!("offset {}: {error}", offset.0)))
 }
 
 /// Returns the checksum of a stored record batch.
-pub(super) fn checksum(encoded: &[u8]) -> Option<u64> {
+pub fn checksum(encoded: &[u8]) -> Option<u64> {
     encoded.get(1..HEADER_BYTES)?.try_into().ok().map(u64::from_le_bytes)
 }
 
 /// Verifies a stored batch and returns its number of records.
-pub(super) fn record_count(first: Offset, encoded: &[u8]) -> Result<u64, BatchError> {
+pub fn record_count(first: Offset, encoded: &[u8]) -> Result<u64, BatchError> {
     Ok(split(first, encoded)?.len() as u64)
 }
 

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
-use super::redb_file::definite;
+use crate::store::embedded::disk::redb_file::definite;
 use crate::store::{StoreError, StoreErrorCause};
 
 /// The worker's next step, as returned by `Worker::take_job`.
-pub(super) enum NextStep {
+pub enum NextStep {
     /// The worker has taken a job.
     Work,
     /// The queue is empty.
@@ -21,7 +21,7 @@ pub(super) enum NextStep {
 }
 
 /// The logic that runs on the thread. The worker keeps its state when one thread exits and another starts.
-pub(super) trait Worker: Send + Sized + 'static {
+pub trait Worker: Send + Sized + 'static {
     /// The queue of pending work, shared with producers.
     type QueueState: Send + 'static;
     /// The thread's name.
@@ -47,7 +47,7 @@ pub(super) trait Worker: Send + Sized + 'static {
 }
 
 /// A queue and its worker, whose thread is spawned on demand.
-pub(super) struct WorkQueue<W: Worker> {
+pub struct WorkQueue<W: Worker> {
     state: Mutex<State<W>>,
     wakeup: Condvar,
     idle_timeout: Duration,
@@ -63,7 +63,7 @@ struct State<W: Worker> {
 
 impl<W: Worker> WorkQueue<W> {
     /// Creates a queue with no worker yet. The thread will exit after being idle for `rest`.
-    pub(super) fn new(queue_state: W::QueueState, idle_timeout: Duration) -> Arc<Self> {
+    pub fn new(queue_state: W::QueueState, idle_timeout: Duration) -> Arc<Self> {
         let state = State { queue_state, idle_worker: None, thread: None };
         Arc::new(Self { state: Mutex::new(state), wakeup: Condvar::new(), idle_timeout })
     }
@@ -72,7 +72,7 @@ impl<W: Worker> WorkQueue<W> {
     ///
     /// # Errors
     /// Fails if the thread cannot be spawned.
-    pub(super) fn start(self: &Arc<Self>, worker: W) -> Result<(), StoreError> {
+    pub fn start(self: &Arc<Self>, worker: W) -> Result<(), StoreError> {
         self.state.lock().idle_worker = Some(worker);
         self.submit(|_| Ok(()))
     }
@@ -81,7 +81,7 @@ impl<W: Worker> WorkQueue<W> {
     ///
     /// # Errors
     /// Returns the error from `submit`. Also fails, without calling `submit`, if the thread cannot be spawned.
-    pub(super) fn submit<T>(
+    pub fn submit<T>(
         self: &Arc<Self>,
         enqueue: impl FnOnce(&mut W::QueueState) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
@@ -108,13 +108,13 @@ impl<W: Worker> WorkQueue<W> {
     }
 
     /// Calls `work` with the queue locked, without waking the worker.
-    pub(super) fn with_state<T>(&self, action: impl FnOnce(&mut W::QueueState) -> T) -> T {
+    pub fn with_state<T>(&self, action: impl FnOnce(&mut W::QueueState) -> T) -> T {
         action(&mut self.state.lock().queue_state)
     }
 
     /// Calls `request_stop`, which must make `take` return `Stop` eventually, and waits for the worker to shut down.
     /// Returns false if its thread panicked.
-    pub(super) fn stop(&self, request_stop: impl FnOnce(&mut W::QueueState)) -> bool {
+    pub fn stop(&self, request_stop: impl FnOnce(&mut W::QueueState)) -> bool {
         let mut state = self.state.lock();
         request_stop(&mut state.queue_state);
         let (idle_worker, thread) = (state.idle_worker.take(), state.thread.take());

@@ -7,6 +7,9 @@
 //! A segment is sealed when it is full, when most of it has been trimmed, or when a commit to it has failed.
 //! Its file never changes after that.
 
+pub mod record_batch;
+pub mod segment;
+
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,11 +18,11 @@ use std::time::Instant;
 use oncewire_protocol::log::{FailureCertainty, Offset};
 use parking_lot::{Mutex, RwLock};
 
+use super::disk::redb_file::{damaged, definite};
 use super::disk::{Disk, io_cause};
-use super::redb_file::{damaged, definite};
-use super::segment::{self, ActiveSegment, EncodedBatches, SealedSegment};
 use crate::store::{RecordPage, StoreError, StoreErrorCause};
 use crate::telemetry::LogThrottle;
+use segment::{self, ActiveSegment, EncodedBatches, SealedSegment};
 
 /// The approximate limits of one read from disk.
 const READ_RECORDS_MAX: usize = 1024;
@@ -29,7 +32,7 @@ const READ_BYTES_MAX: usize = 1024 * 1024;
 const OPEN_SEALED_MAX: usize = 2;
 
 /// All segments of a hub.
-pub(super) struct SegmentList {
+pub struct SegmentList {
     disk: Arc<dyn Disk>,
     directory: PathBuf,
     sync_enabled: bool,
@@ -46,7 +49,7 @@ pub(super) struct SegmentList {
 }
 
 /// A guard that prevents the removal of segments until it is dropped.
-pub(super) struct PinGuard<'a>(&'a SegmentList);
+pub struct PinGuard<'a>(&'a SegmentList);
 
 impl Drop for PinGuard<'_> {
     fn drop(&mut self) {
@@ -56,7 +59,7 @@ impl Drop for PinGuard<'_> {
 
 impl SegmentList {
     /// Opens the existing segments, or creates the first one. Also returns the log's end offset.
-    pub(super) fn open(
+    pub fn open(
         disk: Arc<dyn Disk>,
         directory: PathBuf,
         bases: BTreeSet<Offset>,
@@ -98,24 +101,24 @@ impl SegmentList {
     }
 
     /// Returns the log's first offset.
-    pub(super) fn first(&self) -> Offset {
+    pub fn first(&self) -> Offset {
         self.bases.lock().first().copied().unwrap_or_default()
     }
 
     /// Returns the base offset of the last segment.
-    pub(super) fn active_base(&self) -> Offset {
+    pub fn active_base(&self) -> Offset {
         self.bases.lock().last().copied().unwrap_or_default()
     }
 
     /// Returns the base offset of the last segment and its file size in bytes.
-    pub(super) fn active_size(&self) -> (Offset, u64) {
+    pub fn active_size(&self) -> (Offset, u64) {
         let base = self.active_base();
         let file = self.disk.open_read_only(&segment::path(&self.directory, base));
         (base, file.and_then(|file| file.len()).unwrap_or(0))
     }
 
     /// Returns the checksum of the record batch that contains `offset`, if that is in the last segment.
-    pub(super) fn checksum_at(&self, offset: Offset) -> Result<Option<u64>, StoreError> {
+    pub fn checksum_at(&self, offset: Offset) -> Result<Option<u64>, StoreError> {
         if let Some(active) = &*self.active.read() {
             return active.contents().checksum_at(offset);
         }
@@ -124,7 +127,7 @@ impl SegmentList {
 
     /// Appends record batches in one commit. The first must start at the log's end. An error is either
     /// definite (nothing was stored) or fatal.
-    pub(super) fn commit(&self, batches: &[(Offset, Vec<u8>)]) -> Result<(), StoreError> {
+    pub fn commit(&self, batches: &[(Offset, Vec<u8>)]) -> Result<(), StoreError> {
         let Some((first, _)) = batches.first() else { return Ok(()) };
         loop {
             self.ensure_active(*first)?;
@@ -147,7 +150,7 @@ impl SegmentList {
     }
 
     /// Starts a new segment at `end`, the log's end offset, unless one starts there already.
-    pub(super) fn roll(&self, end: Offset) -> Result<(), StoreError> {
+    pub fn roll(&self, end: Offset) -> Result<(), StoreError> {
         if self.bases.lock().last() == Some(&end) {
             return Ok(());
         }
@@ -204,7 +207,7 @@ impl SegmentList {
     }
 
     /// Reads the first batch of records in `from..end`.
-    pub(super) fn read(&self, from: Offset, end: Offset) -> Result<RecordPage, StoreError> {
+    pub fn read(&self, from: Offset, end: Offset) -> Result<RecordPage, StoreError> {
         let mut base = self.base_for(from)?;
         loop {
             let page = self.read_segment(base, from, end)?;
@@ -243,18 +246,18 @@ impl SegmentList {
 
     /// Prevents the removal of segments until the guard is dropped. A later trim removes any that were
     /// skipped.
-    pub(super) fn pin(&self) -> PinGuard<'_> {
+    pub fn pin(&self) -> PinGuard<'_> {
         *self.pin_count.lock() += 1;
         PinGuard(self)
     }
 
     /// Returns the base offsets of all segments.
-    pub(super) fn bases(&self) -> BTreeSet<Offset> {
+    pub fn bases(&self) -> BTreeSet<Offset> {
         self.bases.lock().clone()
     }
 
     /// Returns encoded record batches in `from..end` of the segment at `base`, up to about `READ_BYTES_MAX`.
-    pub(super) fn encoded_batches(
+    pub fn encoded_batches(
         &self,
         base: Offset,
         from: Offset,
@@ -302,12 +305,12 @@ impl SegmentList {
     }
 
     /// Returns true if a sealed segment lies entirely before `offset`.
-    pub(super) fn has_segment_before(&self, offset: Offset) -> bool {
+    pub fn has_segment_before(&self, offset: Offset) -> bool {
         self.bases.lock().iter().nth(1).is_some_and(|second| *second <= offset)
     }
 
     /// Removes the sealed segments that lie entirely before `before`. Does nothing while they are pinned.
-    pub(super) fn trim(&self, before: Offset) -> Result<(), StoreError> {
+    pub fn trim(&self, before: Offset) -> Result<(), StoreError> {
         loop {
             // Hold the lock during the removal, so that a new pin can't include the segment being removed.
             let pin_count = self.pin_count.lock();
@@ -337,13 +340,13 @@ impl SegmentList {
     }
 
     /// Closes all open segments cleanly.
-    pub(super) fn close(&self) {
+    pub fn close(&self) {
         *self.active.write() = None;
         self.open_sealed.lock().clear();
     }
 
     /// Syncs all segments and their directory to disk, even if commits are configured not to sync.
-    pub(super) fn sync_all(&self) -> Result<(), StoreError> {
+    pub fn sync_all(&self) -> Result<(), StoreError> {
         let bases: Vec<_> = self.bases.lock().iter().copied().collect();
         for base in bases {
             let path = segment::path(&self.directory, base);

@@ -5,6 +5,8 @@
 //! whole set as one *base* and purges the earlier messages. Like loading at startup, this briefly needs twice
 //! the set's size in memory.
 
+pub mod format;
+
 use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
@@ -12,17 +14,15 @@ use futures_util::future::try_join_all;
 use oncewire_protocol::log::{CheckpointKey, Offset};
 use tokio::sync::Mutex;
 
-use super::checkpoint_set::{
-    CheckpointSet, PART_HEADER_BYTES, PIECE_BYTES, PIECE_HEADER_BYTES, encode_pieces,
-};
-use super::connection::REQUEST_TIMEOUT;
+use super::client::connection::REQUEST_TIMEOUT;
+use super::client::space::Priority;
+use super::client::stream::{READ_BYTES, Stream};
 use super::errors::{Result, damaged, definite, in_doubt};
-use super::space::Priority;
-use super::stream::{READ_BYTES, Stream};
 use crate::store::{Checkpoint, CheckpointChange, StoreError};
+use format::{CheckpointSet, PART_HEADER_BYTES, PIECE_BYTES, PIECE_HEADER_BYTES, encode_pieces};
 
 /// A set is compacted only if it exceeds twice its live size by more than this many bytes.
-pub(super) const COMPACTION_SLACK_BYTES: usize = 4 << 20;
+pub const COMPACTION_SLACK_BYTES: usize = 4 << 20;
 /// In a small store the slack is its capacity divided by this instead, so that the sets of many hubs can't
 /// fill it.
 const COMPACTION_SLACK_DIVISOR: u64 = 1024;
@@ -35,7 +35,7 @@ const PIECES_IN_FLIGHT: usize = 4;
 /// make a write seem missing.
 const LOAD_ATTEMPTS: usize = 5;
 
-pub(super) struct CheckpointSets {
+pub struct CheckpointSets {
     stream: Stream,
     /// The subject prefix. A set's subject is `<subject>.<term>`.
     subject_prefix: String,

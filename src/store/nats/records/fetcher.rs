@@ -21,16 +21,16 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
-use super::connection::{RETRY_PAUSE, SUBSCRIPTION_MESSAGES_MAX};
-use super::errors::{Result, definite, history_lost, unreachable};
 use super::record_batch::{BatchHeader, RecordBatch, offset_of};
 use super::source::LogSource;
-use super::space::Priority;
-use super::stream::{READ_BYTES, StoredMessage, StreamInfo};
+use crate::store::nats::client::connection::{RETRY_PAUSE, SUBSCRIPTION_MESSAGES_MAX};
+use crate::store::nats::client::space::Priority;
+use crate::store::nats::client::stream::{READ_BYTES, StoredMessage, StreamInfo};
+use crate::store::nats::errors::{Result, definite, history_lost, unreachable};
 use crate::store::{LogHealth, StoreError, StoreErrorCause};
 
 /// The memory limit for buffered record batches, in bytes. The newest batch is exempt.
-pub(super) const BUFFER_BYTES_MAX: usize = 16 << 20;
+pub const BUFFER_BYTES_MAX: usize = 16 << 20;
 /// The fetcher polls the stream after this long without a message. The interval doubles up to
 /// [`POLL_INTERVAL_MAX`].
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(250);
@@ -38,7 +38,7 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_secs(4);
 /// The interval between requests for the stream's state from the leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-pub(super) struct Fetcher {
+pub struct Fetcher {
     pub source: LogSource,
     pub state: Mutex<State>,
     pub health: watch::Sender<LogHealth>,
@@ -49,7 +49,7 @@ pub(super) struct Fetcher {
 }
 
 #[derive(Default)]
-pub(super) struct State {
+pub struct State {
     /// The stream's first sequence when the leader was last asked.
     pub first_sequence: u64,
     /// The sequence of the last accepted record batch.

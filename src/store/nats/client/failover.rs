@@ -14,9 +14,9 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::connection::{Connection, NextServer, RETRY_PAUSE, Standby};
-use super::layout::StreamKind;
-use super::query::query;
+use super::monitor::query;
 use super::stream::StreamInfo;
+use crate::store::nats::layout::StreamKind;
 
 /// The timeout of one comparison of the servers.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -26,7 +26,7 @@ const COMPARE_PAUSE: Duration = Duration::from_millis(250);
 const COMPARISONS_MAX: usize = 40;
 
 /// Starts the failover of a connection in the background. It ends with the connection.
-pub(super) fn spawn(connection: &Connection) {
+pub fn spawn(connection: &Connection) {
     let Connection { client, next_server, standbys, leader_failures: failures, settings, .. } = connection;
     if !standbys.is_empty() {
         let failover = Failover {

@@ -19,22 +19,22 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{sleep, timeout};
 
-use super::connection::{Connection, RETRY_PAUSE};
-use super::errors::{Result, definite, history_lost, in_doubt, unreachable};
 use super::fetcher::Fetcher;
 use super::record_batch::{BATCH_RECORDS_MAX, BatchHeader, EncodedRecords, HEADER_BYTES};
-use super::space::{Priority, SpaceTracker};
+use crate::store::nats::client::connection::{Connection, RETRY_PAUSE};
+use crate::store::nats::client::space::{Priority, SpaceTracker};
+use crate::store::nats::errors::{Result, definite, history_lost, in_doubt, unreachable};
 use crate::store::{StoreError, StoreErrorCause};
 
 /// The memory limit of the append queue, in bytes.
-pub(super) const QUEUE_BYTES_MAX: usize = 64 << 20;
+pub const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// The size limit of a record batch, in bytes. A larger record is sent alone.
 const BATCH_BYTES_MAX: usize = 256 << 10;
 /// The number of bytes by which records that move or end sessions may exceed the limit of a log or queue.
-pub(super) const RESERVE_BYTES: u64 = 64 << 20;
+pub const RESERVE_BYTES: u64 = 64 << 20;
 
 /// Returns true if a log or queue that is `excess` bytes over its limit still accepts this record.
-pub(super) fn fits_reserve(body: &Body, excess: u64) -> bool {
+pub fn fits_reserve(body: &Body, excess: u64) -> bool {
     match body.info().class {
         RecordClass::Ordinary => false,
         RecordClass::Essential => excess < RESERVE_BYTES,
@@ -42,7 +42,7 @@ pub(super) fn fits_reserve(body: &Body, excess: u64) -> bool {
     }
 }
 
-pub(super) struct Batcher {
+pub struct Batcher {
     fetcher: Arc<Fetcher>,
     /// The size in bytes at which the stream counts as full.
     bytes_max: Option<u64>,

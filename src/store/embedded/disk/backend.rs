@@ -8,11 +8,11 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use redb::StorageBackend;
 
-use super::disk::{DiskFile, is_full};
+use super::{DiskFile, is_full};
 
 /// The first I/O failure on a file. redb stops using the file after it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Failure {
+pub enum Failure {
     /// The disk is full.
     Full(String),
     /// A sync failed. The state on disk is unknown, and a second sync would not resolve that.
@@ -23,11 +23,11 @@ pub(super) enum Failure {
 
 /// A shared record of a backend's first failure. redb's own errors do not identify the failed operation.
 #[derive(Debug, Clone, Default)]
-pub(super) struct FailureCell(Arc<Mutex<Option<Failure>>>);
+pub struct FailureCell(Arc<Mutex<Option<Failure>>>);
 
 impl FailureCell {
     /// Returns the first failure, if any.
-    pub(super) fn get(&self) -> Option<Failure> {
+    pub fn get(&self) -> Option<Failure> {
         self.0.lock().clone()
     }
 
@@ -52,13 +52,13 @@ const REDB_PAGE_BYTES: u64 = 4096;
 
 /// Returns a file's length without a trailing partial page. redb never writes one, and refuses a file that
 /// has one.
-pub(super) fn database_len(file: &dyn DiskFile) -> io::Result<u64> {
+pub fn database_len(file: &dyn DiskFile) -> io::Result<u64> {
     Ok(file.len()? / REDB_PAGE_BYTES * REDB_PAGE_BYTES)
 }
 
 /// A read-write redb backend that records its first failure.
 #[derive(Debug)]
-pub(super) struct FileBackend {
+pub struct FileBackend {
     file: Arc<dyn DiskFile>,
     sync_enabled: bool,
     failure: FailureCell,
@@ -67,12 +67,12 @@ pub(super) struct FileBackend {
 impl FileBackend {
     /// Creates a backend. If `sync_enabled` is false, commits skip the sync and leave flushing to the operating
     /// system.
-    pub(super) fn new(file: Arc<dyn DiskFile>, sync_enabled: bool) -> Self {
+    pub fn new(file: Arc<dyn DiskFile>, sync_enabled: bool) -> Self {
         Self { file, sync_enabled, failure: FailureCell::default() }
     }
 
     /// Returns a handle for reading the backend's first failure.
-    pub(super) fn failure(&self) -> FailureCell {
+    pub fn failure(&self) -> FailureCell {
         self.failure.clone()
     }
 }
@@ -109,7 +109,7 @@ const OVERLAY_PAGE_BYTES: usize = 4096;
 /// A redb backend that never modifies its file. Writes, such as redb's repair after an unclean shutdown, are
 /// kept in memory and discarded on drop.
 #[derive(Debug)]
-pub(super) struct OverlayBackend {
+pub struct OverlayBackend {
     file: Arc<dyn DiskFile>,
     state: Mutex<Overlay>,
 }
@@ -127,7 +127,7 @@ impl OverlayBackend {
     ///
     /// # Errors
     /// Fails if the file's length cannot be read.
-    pub(super) fn new(file: Arc<dyn DiskFile>) -> io::Result<Self> {
+    pub fn new(file: Arc<dyn DiskFile>) -> io::Result<Self> {
         let len = database_len(&*file)?;
         Ok(Self { file, state: Mutex::new(Overlay { len, file_len: len, pages: HashMap::new() }) })
     }
@@ -218,7 +218,7 @@ impl StorageBackend for OverlayBackend {
 
 #[cfg(test)]
 mod tests {
-    use super::super::disk::{Disk, SystemDisk};
+    use super::super::{Disk, SystemDisk};
     use super::*;
 
     #[test]

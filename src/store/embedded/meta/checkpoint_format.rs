@@ -15,23 +15,23 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use crate::store::Checkpoint;
 
 /// The table that maps keys to encoded checkpoints.
-pub(super) const CHECKPOINTS: TableDefinition<&str, &[u8]> = TableDefinition::new("checkpoints");
+pub const CHECKPOINTS: TableDefinition<&str, &[u8]> = TableDefinition::new("checkpoints");
 
 /// The version that this build writes.
-pub(super) const CHECKPOINT_VERSION: u8 = 1;
+pub const CHECKPOINT_VERSION: u8 = 1;
 
 const CHECKSUM_END: usize = 9;
 const HEADER_BYTES: usize = 17;
 
 /// An error decoding a stored checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum CheckpointError {
+pub enum CheckpointError {
     UnknownVersion(u8),
     Damaged,
 }
 
 /// Encodes a checkpoint for storage.
-pub(super) fn encode(key: &str, covers: Offset, bytes: &[u8]) -> Vec<u8> {
+pub fn encode(key: &str, covers: Offset, bytes: &[u8]) -> Vec<u8> {
     let mut encoded = Vec::with_capacity(HEADER_BYTES + bytes.len());
     encoded.put_u8(CHECKPOINT_VERSION);
     encoded.put_u64(0);
@@ -43,7 +43,7 @@ pub(super) fn encode(key: &str, covers: Offset, bytes: &[u8]) -> Vec<u8> {
 }
 
 /// Verifies and decodes a stored checkpoint.
-pub(super) fn decode(key: &str, encoded: &[u8]) -> Result<Checkpoint, CheckpointError> {
+pub fn decode(key: &str, encoded: &[u8]) -> Result<Checkpoint, CheckpointError> {
     match encoded.first() {
         Some(&CHECKPOINT_VERSION) => {}
         Some(&version) => return Err(CheckpointError::UnknownVersion(version)),

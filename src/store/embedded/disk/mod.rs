@@ -1,6 +1,9 @@
 //! The store's file system interface. Tests replace it to simulate lost unsynced writes, a full disk and
 //! failed syncs.
 
+pub mod backend;
+pub mod redb_file;
+
 use std::fmt::Debug;
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -26,7 +29,7 @@ pub fn sync_duration_histogram() -> &'static Histogram {
 }
 
 /// A file system.
-pub(super) trait Disk: Debug + Send + Sync + 'static {
+pub trait Disk: Debug + Send + Sync + 'static {
     /// Creates a file that only its owner can access, or truncates an existing file.
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
     /// Opens an existing file for reading and writing.
@@ -52,14 +55,14 @@ pub(super) trait Disk: Debug + Send + Sync + 'static {
 
 /// The size of a file system and its free space, in bytes.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Volume {
-    pub(super) size: u64,
-    pub(super) available: u64,
+pub struct Volume {
+    pub size: u64,
+    pub available: u64,
 }
 
 impl Volume {
     /// Represents a file system that does not report its size.
-    pub(super) const UNLIMITED: Self = Self { size: u64::MAX, available: u64::MAX };
+    pub const UNLIMITED: Self = Self { size: u64::MAX, available: u64::MAX };
 }
 
 impl From<StatVfs> for Volume {
@@ -73,13 +76,13 @@ impl From<StatVfs> for Volume {
 }
 
 /// An open directory.
-pub(super) trait DiskDirectory: Debug + Send + Sync + 'static {
+pub trait DiskDirectory: Debug + Send + Sync + 'static {
     /// Makes changes to the directory's entries durable.
     fn sync(&self) -> io::Result<()>;
 }
 
 /// An open file.
-pub(super) trait DiskFile: Debug + Send + Sync + 'static {
+pub trait DiskFile: Debug + Send + Sync + 'static {
     /// Returns the file's length, in bytes.
     fn len(&self) -> io::Result<u64>;
     /// Fills `out` with the bytes at `offset`. Fails if the file is too short.
@@ -94,7 +97,7 @@ pub(super) trait DiskFile: Debug + Send + Sync + 'static {
 
 /// The real file system.
 #[derive(Debug)]
-pub(super) struct SystemDisk;
+pub struct SystemDisk;
 
 impl Disk for SystemDisk {
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
@@ -143,7 +146,7 @@ struct CachedDirectoryDisk {
 
 /// Returns a disk that keeps `path` open until it is dropped. Do not remove the directory meanwhile: the
 /// descriptor would not refer to its replacement.
-pub(super) fn with_cached_directory(disk: Arc<dyn Disk>, path: &Path) -> io::Result<Arc<dyn Disk>> {
+pub fn with_cached_directory(disk: Arc<dyn Disk>, path: &Path) -> io::Result<Arc<dyn Disk>> {
     let directory = disk.open_directory(path)?;
     Ok(Arc::new(CachedDirectoryDisk { disk, path: path.to_owned(), directory }))
 }
@@ -222,7 +225,7 @@ impl DiskFile for SystemFile {
 }
 
 /// Converts an I/O error on `path` to a store error cause.
-pub(super) fn io_cause(path: &Path, error: &io::Error) -> StoreErrorCause {
+pub fn io_cause(path: &Path, error: &io::Error) -> StoreErrorCause {
     let text = format!("{}: {error}", path.display());
     match error.kind() {
         io::ErrorKind::ReadOnlyFilesystem | io::ErrorKind::PermissionDenied => {
@@ -234,7 +237,7 @@ pub(super) fn io_cause(path: &Path, error: &io::Error) -> StoreErrorCause {
 }
 
 /// Returns true if the error is a full disk, an exceeded quota or a file size limit.
-pub(super) fn is_full(error: &io::Error) -> bool {
+pub fn is_full(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::FileTooLarge
@@ -242,17 +245,17 @@ pub(super) fn is_full(error: &io::Error) -> bool {
 }
 
 /// Returns the temporary path under which a file is written before it is renamed to `path`.
-pub(super) fn temp_path(path: &Path) -> PathBuf {
+pub fn temp_path(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(TEMP_SUFFIX);
     PathBuf::from(name)
 }
 
 /// The suffix of temporary files.
-pub(super) const TEMP_SUFFIX: &str = ".tmp";
+pub const TEMP_SUFFIX: &str = ".tmp";
 
 /// Writes a small file atomically and durably.
-pub(super) fn write_atomically(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<(), StoreErrorCause> {
+pub fn write_atomically(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<(), StoreErrorCause> {
     let temp = temp_path(path);
     let write = || {
         let file = disk.create(&temp)?;
@@ -268,7 +271,7 @@ pub(super) fn write_atomically(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Re
 ///
 /// A failure after the rename is fatal, because the new name may or may not survive a power failure. The
 /// directory is therefore opened first, so that running out of file descriptors changes nothing.
-pub(super) fn persist_temp_file(disk: &dyn Disk, path: &Path) -> Result<(), StoreErrorCause> {
+pub fn persist_temp_file(disk: &dyn Disk, path: &Path) -> Result<(), StoreErrorCause> {
     let Some(parent) = path.parent() else {
         return disk.rename(&temp_path(path), path).map_err(|error| io_cause(path, &error));
     };

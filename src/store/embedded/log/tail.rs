@@ -9,13 +9,13 @@ use oncewire_protocol::log::Offset;
 use tokio::task::JoinHandle;
 
 use super::committer::AppendQueue;
-use super::redb_file::definite;
-use super::segment_list::SegmentList;
 use super::tail_buffer::{TailId, TailPoll};
+use crate::store::embedded::disk::redb_file::definite;
+use crate::store::embedded::segments::SegmentList;
 use crate::store::{RecordPage, StoreError, StoreErrorCause};
 
 /// A reader of a log, as a stream of batches of records.
-pub(super) struct EmbeddedTail {
+pub struct EmbeddedTail {
     queue: Arc<AppendQueue>,
     segments: Arc<SegmentList>,
     id: TailId,
@@ -24,7 +24,7 @@ pub(super) struct EmbeddedTail {
 }
 
 impl EmbeddedTail {
-    pub(super) fn new(queue: Arc<AppendQueue>, segments: Arc<SegmentList>, from: Offset) -> Self {
+    pub fn new(queue: Arc<AppendQueue>, segments: Arc<SegmentList>, from: Offset) -> Self {
         let id = queue.with_tail_buffer(|tail_buffer| tail_buffer.add_tail(from));
         Self { queue, segments, id, disk_read: None }
     }

@@ -9,21 +9,21 @@ use tokio::sync::oneshot;
 
 use super::committer::AppendQueue;
 use super::high_water::HighWaterWriter;
-use super::meta::Meta;
-use super::redb_file::definite;
-use super::segment_list::SegmentList;
-use super::space::{Priority, SpaceTracker};
 use super::worker::{NextStep, WorkQueue, Worker};
+use crate::store::embedded::disk::redb_file::definite;
+use crate::store::embedded::meta::Meta;
+use crate::store::embedded::segments::SegmentList;
+use crate::store::embedded::space::{Priority, SpaceTracker};
 use crate::store::{CheckpointChange, StoreError, StoreErrorCause};
 
 /// Maximum number of commands queued for the checkpoint thread.
-pub(super) const COMMANDS_MAX: usize = 1024;
+pub const COMMANDS_MAX: usize = 1024;
 
 /// The channel that returns the result of a command.
-pub(super) type Reply = oneshot::Sender<Result<(), StoreError>>;
+pub type Reply = oneshot::Sender<Result<(), StoreError>>;
 
 /// A command for the checkpoint thread.
-pub(super) enum Command {
+pub enum Command {
     ApplyChanges(Vec<CheckpointChange>, Reply),
     Trim(Offset, Reply),
     /// Starts a new epoch.
@@ -34,17 +34,17 @@ pub(super) enum Command {
 
 /// The queued commands.
 #[derive(Default)]
-pub(super) struct QueueState {
+pub struct QueueState {
     commands: VecDeque<Command>,
     is_closed: bool,
 }
 
 /// The handle for sending commands to the checkpoint thread.
-pub(super) type CommandQueue = WorkQueue<CheckpointWorker>;
+pub type CommandQueue = WorkQueue<CheckpointWorker>;
 
 impl CommandQueue {
     /// Queues a command and returns the receiver for its result. Fails if the queue is closed or full.
-    pub(super) fn send(
+    pub fn send(
         self: &Arc<Self>,
         build_command: impl FnOnce(Reply) -> Command,
     ) -> Result<oneshot::Receiver<Result<(), StoreError>>, StoreError> {
@@ -62,7 +62,7 @@ impl CommandQueue {
     }
 
     /// Queues a retry of the last trim. If the queue is full, the work is left to a later trim.
-    pub(super) fn retry_trim(self: &Arc<Self>) {
+    pub fn retry_trim(self: &Arc<Self>) {
         let _ = self.submit(|state| {
             if !state.is_closed && state.commands.len() < COMMANDS_MAX {
                 state.commands.push_back(Command::RetryTrim);
@@ -73,13 +73,13 @@ impl CommandQueue {
 
     /// Stops accepting commands and waits for the queued ones to finish. Returns false if the thread
     /// panicked.
-    pub(super) fn close(&self) -> bool {
+    pub fn close(&self) -> bool {
         self.stop(|state| state.is_closed = true)
     }
 }
 
 /// The worker that executes the commands.
-pub(super) struct CheckpointWorker {
+pub struct CheckpointWorker {
     queue: Arc<AppendQueue>,
     segments: Arc<SegmentList>,
     meta: Arc<Meta>,
@@ -136,7 +136,7 @@ impl Worker for CheckpointWorker {
 }
 
 impl CheckpointWorker {
-    pub(super) fn new(
+    pub fn new(
         queue: Arc<AppendQueue>,
         segments: Arc<SegmentList>,
         meta: Arc<Meta>,

@@ -1,0 +1,7 @@
+//! Access to NATS: connections, stream operations and free space. It does not know what the streams hold.
+
+pub mod connection;
+pub mod failover;
+pub mod monitor;
+pub mod space;
+pub mod stream;
