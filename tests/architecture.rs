@@ -43,7 +43,7 @@ const GATEWAY_IMPORTS: &[(&str, &[&str])] = &[
     ("query", &[]),
     ("reload", &[]),
     ("rest", &["admin", "auth", "config", "engine", "identity", "query", "telemetry", "traces"]),
-    ("store", &["config", "telemetry"]),
+    ("store", &["config", "http", "telemetry"]),
     ("telemetry", &[]),
     ("traces", &["config", "http", "telemetry"]),
 ];

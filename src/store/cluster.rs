@@ -32,11 +32,11 @@ pub trait Cluster: Send + Sync + 'static {
 /// The outcome of [`Cluster::probe`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProbeResult {
-    /// The boot answered.
+    /// The gateway responded.
     Alive,
-    /// The server has no connection from that boot.
+    /// The server has no connection from that gateway.
     NoResponders,
-    /// No answer came, or this gateway is not connected.
+    /// No response arrived in time, or this gateway is not connected.
     Unknown,
 }
 

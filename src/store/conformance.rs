@@ -242,14 +242,14 @@ async fn checkpoints_are_loaded_by_key_prefix(store: &dyn Store) {
     assert!(log.load_checkpoints("t").next().await.is_none());
 }
 
-fn checkpoint(covers: u64, text: &str) -> Checkpoint {
-    Checkpoint { covers: Offset(covers), bytes: Bytes::copy_from_slice(text.as_bytes()) }
+fn checkpoint(covered_offset: u64, text: &str) -> Checkpoint {
+    Checkpoint { covered_offset: Offset(covered_offset), bytes: Bytes::copy_from_slice(text.as_bytes()) }
 }
 
 /// A change that saves a text.
-pub fn save(key: &str, covers: u64, text: &str) -> CheckpointChange {
-    let Checkpoint { covers, bytes } = checkpoint(covers, text);
-    CheckpointChange::Save { key: key.to_owned(), covered_offset: covers, bytes }
+pub fn save(key: &str, covered_offset: u64, text: &str) -> CheckpointChange {
+    let Checkpoint { covered_offset, bytes } = checkpoint(covered_offset, text);
+    CheckpointChange::Save { key: key.to_owned(), covered_offset, bytes }
 }
 
 /// A change that deletes a part.

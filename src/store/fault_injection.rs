@@ -11,7 +11,8 @@ use oncewire_protocol::log::{Body, FailureCertainty, Record, Time};
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 
-use super::{Cluster, Interceptor, Log, Store, StoreError, StoreErrorCause, intercept};
+use super::error::{Result, definite, in_doubt};
+use super::{Cluster, Interceptor, Log, Store, StoreErrorCause, intercept};
 
 /// The appends that should fail, written as `definite:3,indefinite:7`.
 ///
@@ -38,10 +39,7 @@ impl FromStr for FaultPlan {
             };
             Some((number.parse().ok()?, certainty))
         };
-        text.split(',')
-            .map(|part| parse_fault(part).ok_or(FaultPlanError))
-            .collect::<Result<_, _>>()
-            .map(Self)
+        text.split(',').map(parse_fault).collect::<Option<_>>().map(Self).ok_or(FaultPlanError)
     }
 }
 
@@ -64,21 +62,21 @@ impl FaultyStore {
 }
 
 impl Store for FaultyStore {
-    fn open(&self, hub: &HubName) -> BoxFuture<'_, Result<Arc<dyn Log>, StoreError>> {
+    fn open(&self, hub: &HubName) -> BoxFuture<'_, Result<Arc<dyn Log>>> {
         let open_future = self.inner.open(hub);
         let plan = Arc::clone(&self.plan);
         async move { Ok(intercept(open_future.await?, FaultInjector(plan))) }.boxed()
     }
 
-    fn close_hub(&self, hub: &HubName, empty_since: Time) -> BoxFuture<'_, Result<(), StoreError>> {
+    fn close_hub(&self, hub: &HubName, empty_since: Time) -> BoxFuture<'_, Result<()>> {
         self.inner.close_hub(hub, empty_since)
     }
 
-    fn exists(&self, hub: &HubName) -> BoxFuture<'_, Result<bool, StoreError>> {
+    fn exists(&self, hub: &HubName) -> BoxFuture<'_, Result<bool>> {
         self.inner.exists(hub)
     }
 
-    fn secret(&self) -> BoxFuture<'_, Result<[u8; 32], StoreError>> {
+    fn secret(&self) -> BoxFuture<'_, Result<[u8; 32]>> {
         self.inner.secret()
     }
 
@@ -90,15 +88,15 @@ impl Store for FaultyStore {
         self.inner.cluster()
     }
 
-    fn remove(&self, hub: &HubName) -> BoxFuture<'_, Result<(), StoreError>> {
+    fn remove(&self, hub: &HubName) -> BoxFuture<'_, Result<()>> {
         self.inner.remove(hub)
     }
 
-    fn hubs(&self) -> BoxFuture<'_, Result<Vec<HubName>, StoreError>> {
+    fn hubs(&self) -> BoxFuture<'_, Result<Vec<HubName>>> {
         self.inner.hubs()
     }
 
-    fn close(&self) -> BoxFuture<'_, Result<(), StoreError>> {
+    fn close(&self) -> BoxFuture<'_, Result<()>> {
         self.inner.close()
     }
 }
@@ -118,20 +116,13 @@ impl FaultInjector {
 }
 
 impl Interceptor for FaultInjector {
-    fn append(
-        &self,
-        log: &Arc<dyn Log>,
-        records: Vec<Arc<Record>>,
-    ) -> BoxFuture<'static, Result<(), StoreError>> {
-        let injected_error = |certainty| StoreError { certainty, cause: StoreErrorCause::Injected };
+    fn append(&self, log: &Arc<dyn Log>, records: Vec<Arc<Record>>) -> BoxFuture<'static, Result<()>> {
+        let error = definite(StoreErrorCause::Injected);
         match self.next_fault(&records) {
             None => log.append(records),
-            Some(FailureCertainty::Definite) => {
-                ready(Err(injected_error(FailureCertainty::Definite))).boxed()
-            }
+            Some(FailureCertainty::Definite) => ready(Err(error)).boxed(),
             Some(FailureCertainty::Indefinite) => {
-                let append = log.append(records);
-                async move { append.await.and(Err(injected_error(FailureCertainty::Indefinite))) }.boxed()
+                log.append(records).map(|result| result.and(Err(in_doubt(error)))).boxed()
             }
         }
     }

@@ -7,16 +7,13 @@ use futures_util::future::BoxFuture;
 use oncewire_protocol::log::{LogEpoch, Offset, Record, Time};
 use tokio::sync::watch;
 
-use super::{Bounds, CheckpointChange, CheckpointStream, Log, LogHealth, StoreError, Tail};
+use super::error::Result;
+use super::{Bounds, CheckpointChange, CheckpointStream, Log, LogHealth, Tail};
 
 /// Hooks that replace a log's append, tail and trim operations.
 pub trait Interceptor: Send + Sync + 'static {
     /// Called instead of [`Log::append`] on `log`.
-    fn append(
-        &self,
-        log: &Arc<dyn Log>,
-        records: Vec<Arc<Record>>,
-    ) -> BoxFuture<'static, Result<(), StoreError>>;
+    fn append(&self, log: &Arc<dyn Log>, records: Vec<Arc<Record>>) -> BoxFuture<'static, Result<()>>;
 
     /// Called instead of [`Log::tail`] on `log`.
     fn tail(&self, log: &Arc<dyn Log>, from: Offset) -> Tail {
@@ -24,7 +21,7 @@ pub trait Interceptor: Send + Sync + 'static {
     }
 
     /// Called instead of [`Log::trim`] on `log`.
-    fn trim(&self, log: &Arc<dyn Log>, before: Offset) -> BoxFuture<'static, Result<(), StoreError>> {
+    fn trim(&self, log: &Arc<dyn Log>, before: Offset) -> BoxFuture<'static, Result<()>> {
         log.trim(before)
     }
 }
@@ -40,7 +37,7 @@ struct InterceptedLog<I> {
 }
 
 impl<I: Interceptor> Log for InterceptedLog<I> {
-    fn append(&self, records: Vec<Arc<Record>>) -> BoxFuture<'static, Result<(), StoreError>> {
+    fn append(&self, records: Vec<Arc<Record>>) -> BoxFuture<'static, Result<()>> {
         self.interceptor.append(&self.log, records)
     }
 
@@ -48,11 +45,11 @@ impl<I: Interceptor> Log for InterceptedLog<I> {
         self.interceptor.tail(&self.log, from)
     }
 
-    fn bounds(&self) -> BoxFuture<'static, Result<Bounds, StoreError>> {
+    fn bounds(&self) -> BoxFuture<'static, Result<Bounds>> {
         self.log.bounds()
     }
 
-    fn fetch_end(&self) -> BoxFuture<'static, Result<Offset, StoreError>> {
+    fn fetch_end(&self) -> BoxFuture<'static, Result<Offset>> {
         self.log.fetch_end()
     }
 
@@ -64,19 +61,15 @@ impl<I: Interceptor> Log for InterceptedLog<I> {
         self.log.health()
     }
 
-    fn trim(&self, before: Offset) -> BoxFuture<'static, Result<(), StoreError>> {
+    fn trim(&self, before: Offset) -> BoxFuture<'static, Result<()>> {
         self.interceptor.trim(&self.log, before)
     }
 
-    fn checkpoint(
-        &self,
-        term: Offset,
-        changes: Vec<CheckpointChange>,
-    ) -> BoxFuture<'static, Result<(), StoreError>> {
+    fn checkpoint(&self, term: Offset, changes: Vec<CheckpointChange>) -> BoxFuture<'static, Result<()>> {
         self.log.checkpoint(term, changes)
     }
 
-    fn delete_checkpoints_before(&self, term: Offset) -> BoxFuture<'static, Result<(), StoreError>> {
+    fn delete_checkpoints_before(&self, term: Offset) -> BoxFuture<'static, Result<()>> {
         self.log.delete_checkpoints_before(term)
     }
 
@@ -92,7 +85,7 @@ impl<I: Interceptor> Log for InterceptedLog<I> {
         self.log.is_persistent()
     }
 
-    fn epoch(&self) -> BoxFuture<'static, Result<LogEpoch, StoreError>> {
+    fn epoch(&self) -> BoxFuture<'static, Result<LogEpoch>> {
         self.log.epoch()
     }
 
@@ -100,7 +93,7 @@ impl<I: Interceptor> Log for InterceptedLog<I> {
         self.log.is_backup()
     }
 
-    fn start_epoch(&self) -> BoxFuture<'static, Result<(), StoreError>> {
+    fn start_epoch(&self) -> BoxFuture<'static, Result<()>> {
         self.log.start_epoch()
     }
 

@@ -9,13 +9,14 @@ use std::task::{Context, Poll, Waker};
 
 use futures_util::future::{BoxFuture, FutureExt, ready};
 use futures_util::stream::{Stream, StreamExt};
-use oncewire_protocol::log::{FailureCertainty, LogEpoch, Offset, Record};
+use oncewire_protocol::log::{LogEpoch, Offset, Record};
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use super::error::{Result, definite};
 use super::{
-    Bounds, Checkpoint, CheckpointChange, CheckpointStream, Log, LogHealth, RecordPage, Store, StoreError,
+    Bounds, Checkpoint, CheckpointChange, CheckpointStream, Log, LogHealth, RecordPage, Store,
     StoreErrorCause, Tail,
 };
 
@@ -29,22 +30,29 @@ pub struct MemoryStore {
     secret: OnceLock<[u8; 32]>,
 }
 
+impl MemoryStore {
+    /// Like [`Store::remove`], for synchronous callers.
+    pub(super) fn remove_log(&self, hub: &HubName) {
+        self.logs.lock().remove(hub);
+    }
+}
+
 impl Store for MemoryStore {
-    fn open(&self, hub: &HubName) -> BoxFuture<'_, Result<Arc<dyn Log>, StoreError>> {
+    fn open(&self, hub: &HubName) -> BoxFuture<'_, Result<Arc<dyn Log>>> {
         let log = Arc::clone(self.logs.lock().entry(hub.clone()).or_default());
         ready(Ok(log as Arc<dyn Log>)).boxed()
     }
 
-    fn exists(&self, hub: &HubName) -> BoxFuture<'_, Result<bool, StoreError>> {
+    fn exists(&self, hub: &HubName) -> BoxFuture<'_, Result<bool>> {
         ready(Ok(self.logs.lock().contains_key(hub))).boxed()
     }
 
-    fn secret(&self) -> BoxFuture<'_, Result<[u8; 32], StoreError>> {
+    fn secret(&self) -> BoxFuture<'_, Result<[u8; 32]>> {
         ready(Ok(*self.secret.get_or_init(rand::random))).boxed()
     }
 
-    fn remove(&self, hub: &HubName) -> BoxFuture<'_, Result<(), StoreError>> {
-        self.logs.lock().remove(hub);
+    fn remove(&self, hub: &HubName) -> BoxFuture<'_, Result<()>> {
+        self.remove_log(hub);
         ready(Ok(())).boxed()
     }
 }
@@ -77,7 +85,7 @@ impl State {
 }
 
 impl Log for MemoryLog {
-    fn append(&self, records: Vec<Arc<Record>>) -> BoxFuture<'static, Result<(), StoreError>> {
+    fn append(&self, records: Vec<Arc<Record>>) -> BoxFuture<'static, Result<()>> {
         let mut state = self.state.lock();
         state.records.extend(records);
         let wakers = std::mem::take(&mut state.wakers);
@@ -90,12 +98,12 @@ impl Log for MemoryLog {
         MemoryTail { state: Arc::clone(&self.state), next_offset: from.0 }.boxed()
     }
 
-    fn bounds(&self) -> BoxFuture<'static, Result<Bounds, StoreError>> {
+    fn bounds(&self) -> BoxFuture<'static, Result<Bounds>> {
         let state = self.state.lock();
         ready(Ok(Bounds { first: Offset(state.first_offset), end: Offset(state.end()) })).boxed()
     }
 
-    fn fetch_end(&self) -> BoxFuture<'static, Result<Offset, StoreError>> {
+    fn fetch_end(&self) -> BoxFuture<'static, Result<Offset>> {
         ready(Ok(Offset(self.state.lock().end()))).boxed()
     }
 
@@ -107,7 +115,7 @@ impl Log for MemoryLog {
         LogHealth::local()
     }
 
-    fn trim(&self, before: Offset) -> BoxFuture<'static, Result<(), StoreError>> {
+    fn trim(&self, before: Offset) -> BoxFuture<'static, Result<()>> {
         let mut state = self.state.lock();
         let trim_count = before.0.min(state.end()).saturating_sub(state.first_offset);
         state.records.drain(..trim_count as usize);
@@ -115,16 +123,12 @@ impl Log for MemoryLog {
         ready(Ok(())).boxed()
     }
 
-    fn checkpoint(
-        &self,
-        _: Offset,
-        changes: Vec<CheckpointChange>,
-    ) -> BoxFuture<'static, Result<(), StoreError>> {
+    fn checkpoint(&self, _: Offset, changes: Vec<CheckpointChange>) -> BoxFuture<'static, Result<()>> {
         let mut state = self.state.lock();
         for change in changes {
             match change {
-                CheckpointChange::Save { key, covered_offset: covers, bytes } => {
-                    state.checkpoints.insert(key, Checkpoint { covers, bytes })
+                CheckpointChange::Save { key, covered_offset, bytes } => {
+                    state.checkpoints.insert(key, Checkpoint { covered_offset, bytes })
                 }
                 CheckpointChange::Delete { key } => state.checkpoints.remove(&key),
             };
@@ -136,7 +140,7 @@ impl Log for MemoryLog {
         let state = self.state.lock();
         let checkpoints: Vec<_> = state
             .checkpoints
-            .range::<str, _>((std::ops::Bound::Included(prefix), std::ops::Bound::Unbounded))
+            .range(prefix.to_owned()..)
             .take_while(|(key, _)| key.starts_with(prefix))
             .map(|(key, checkpoint)| (key.clone(), checkpoint.clone()))
             .collect();
@@ -147,7 +151,7 @@ impl Log for MemoryLog {
         false
     }
 
-    fn epoch(&self) -> BoxFuture<'static, Result<LogEpoch, StoreError>> {
+    fn epoch(&self) -> BoxFuture<'static, Result<LogEpoch>> {
         ready(Ok(self.epoch)).boxed()
     }
 }
@@ -158,14 +162,13 @@ struct MemoryTail {
 }
 
 impl Stream for MemoryTail {
-    type Item = Result<RecordPage, StoreError>;
+    type Item = Result<RecordPage>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let shared = Arc::clone(&self.state);
         let mut state = shared.lock();
         let Some(skip) = self.next_offset.checked_sub(state.first_offset) else {
-            let cause = StoreErrorCause::Trimmed { first: state.first_offset };
-            return Poll::Ready(Some(Err(StoreError { certainty: FailureCertainty::Definite, cause })));
+            return Poll::Ready(Some(Err(definite(StoreErrorCause::Trimmed { first: state.first_offset }))));
         };
         let page: Vec<_> = state
             .records

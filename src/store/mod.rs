@@ -7,6 +7,7 @@ mod cluster;
 #[cfg(test)]
 pub(crate) mod conformance;
 mod embedded;
+mod error;
 #[cfg(feature = "fault-injection")]
 mod fault_injection;
 mod interceptor;
@@ -18,6 +19,7 @@ pub use embedded::{
     CONTROL_SOCKET, DIRECTORY_VERSION, EmbeddedStore, HubBackupOutcome, HubReport, OfflineStore, ScanItem,
     SegmentReport, disk_usage, new_epoch, remove_hub, sync_duration_histogram,
 };
+pub use error::{StoreError, StoreErrorCause};
 #[cfg(feature = "fault-injection")]
 pub use fault_injection::{FaultPlan, FaultPlanError, FaultyStore};
 pub use interceptor::{Interceptor, intercept};
@@ -30,7 +32,7 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt, ready};
 use futures_util::stream::BoxStream;
 use oncewire_protocol::hub::StoragePressure;
-use oncewire_protocol::log::{FailureCertainty, LogEpoch, Offset, Record, Time};
+use oncewire_protocol::log::{LogEpoch, Offset, Record, Time};
 use oncewire_protocol::wire::HubName;
 use tokio::sync::watch;
 
@@ -74,9 +76,9 @@ pub trait Store: Send + Sync + 'static {
         ready(Ok(Vec::new())).boxed()
     }
 
-    /// Returns how short of space the store is. The engine calls this about once a second, so a store may
-    /// also use it to release space. A store that cannot tell returns `Normal`, and counts as full only while
-    /// it refuses writes.
+    /// Returns how close the store is to being full. The engine calls this about once a second, so a store
+    /// may also use it to release space. A store that cannot tell returns `Normal`, and counts as full only
+    /// while it refuses writes.
     fn check_space(&self) -> BoxFuture<'_, StoragePressure> {
         ready(StoragePressure::Normal).boxed()
     }
@@ -106,7 +108,7 @@ pub trait Log: Send + Sync + 'static {
     /// A wrong `Ok` loses acknowledged messages. A wrong `Definite` lets a retry publish twice.
     fn append(&self, records: Vec<Arc<Record>>) -> BoxFuture<'static, Result<(), StoreError>>;
 
-    /// Streams every record from `from` on, in order and in non-empty batches. New records follow as they
+    /// Streams every record from `from` on, in order and in non-empty pages. New records follow as they
     /// become durable, and are visible no later than when their append returns.
     ///
     /// The stream yields an error if `from` has been trimmed.
@@ -133,26 +135,25 @@ pub trait Log: Send + Sync + 'static {
     /// Applies changes to the checkpoints, in order and atomically. On `Ok`, they are as durable as this log
     /// can make them. After an error or a crash, either all or none are stored.
     ///
-    /// The changes go into the checkpoint set of `term`, which only one process may ever write. A log that is
-    /// not shared has a single set and ignores `term`.
+    /// The changes go into the checkpoint set of `term`, the offset from which the writer leads the hub. Only
+    /// one process may ever write a set. A log that is not shared has a single set and ignores `term`.
     fn checkpoint(
         &self,
         term: Offset,
         changes: Vec<CheckpointChange>,
     ) -> BoxFuture<'static, Result<(), StoreError>>;
 
-    /// Deletes the checkpoint sets of lower terms. Call it only after the set of `term` has its hub part
-    /// (`CheckpointKey::Hub`).
+    /// Deletes the checkpoint sets of lower terms. Call it only after the set of `term` is complete, that is,
+    /// has the hub-wide checkpoint (`CheckpointKey::Hub`).
     fn delete_checkpoints_before(&self, term: Offset) -> BoxFuture<'static, Result<(), StoreError>> {
         let _ = term;
         ready(Ok(())).boxed()
     }
 
-    /// Streams the checkpoints whose keys start with `prefix`, sorted by key and in non-empty batches. The
+    /// Streams the checkpoints whose keys start with `prefix`, sorted by key and in non-empty pages. The
     /// result is a consistent snapshot taken during the call. Designed for hundreds of thousands of entries.
     ///
-    /// A shared log reads the set with the highest term that has a hub part, or nothing if there is no such
-    /// set.
+    /// A shared log reads the complete set with the highest term, or nothing if no set is complete.
     fn load_checkpoints(&self, prefix: &str) -> CheckpointStream;
 
     /// Switches the log and its checkpoints to other replicas, because those read so far may be damaged. Does
@@ -186,13 +187,13 @@ pub trait Log: Send + Sync + 'static {
     }
 }
 
-/// A stream of a log's records, in non-empty batches.
+/// A stream of a log's records, in non-empty pages.
 pub type Tail = BoxStream<'static, Result<RecordPage, StoreError>>;
 
-/// A batch of consecutive records of a log, each with its offset.
+/// A page of consecutive records of a log, each with its offset.
 pub type RecordPage = Vec<(Offset, Arc<Record>)>;
 
-/// A stream of checkpoints with their keys, in non-empty batches.
+/// A stream of checkpoints with their keys, in non-empty pages.
 pub type CheckpointStream = BoxStream<'static, Result<Vec<(String, Checkpoint)>, StoreError>>;
 
 /// The offset range of a log. `first` equals `end` if the log is empty.
@@ -228,175 +229,10 @@ impl LogHealth {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Checkpoint {
     /// The last offset that the checkpoint covers.
-    pub covers: Offset,
+    pub covered_offset: Offset,
     /// The encoded content.
     pub bytes: Bytes,
 }
 
 /// A change to a log's checkpoints, with the same string keys that [`Log::load_checkpoints`] uses.
 pub type CheckpointChange = oncewire_protocol::log::CheckpointChange<String>;
-
-/// The error of a store operation.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{cause}{}", certainty_suffix(.certainty))]
-pub struct StoreError {
-    /// Indicates whether the operation may have taken effect anyway.
-    pub certainty: FailureCertainty,
-    /// The underlying cause.
-    pub cause: StoreErrorCause,
-}
-
-/// Returns the suffix of the error message, which is empty for a definite failure.
-fn certainty_suffix(certainty: &FailureCertainty) -> &'static str {
-    match certainty {
-        FailureCertainty::Definite => "",
-        FailureCertainty::Indefinite => " (it may have been done all the same)",
-    }
-}
-
-impl StoreError {
-    /// Returns true if the store is unusable and the process must exit: only a restart can determine what is
-    /// stored. After any other error the store keeps working.
-    pub fn is_fatal(&self) -> bool {
-        matches!(self.cause, StoreErrorCause::Fatal(_))
-    }
-
-    /// Returns true if the store or the hub's log had no space for the write.
-    pub fn is_full(&self) -> bool {
-        matches!(self.cause, StoreErrorCause::Full(_) | StoreErrorCause::LogFull { .. })
-    }
-
-    /// Returns true if the log has lost history.
-    pub fn is_history_lost(&self) -> bool {
-        matches!(self.cause, StoreErrorCause::HistoryLost { .. })
-    }
-
-    /// Returns true if the error is transient: the store was unreachable, so a retry may succeed.
-    pub fn is_transient(&self) -> bool {
-        matches!(self.cause, StoreErrorCause::Unreachable(_))
-    }
-}
-
-/// The cause of a `StoreError`.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum StoreErrorCause {
-    /// A tail asked for an offset that has been trimmed.
-    #[error("the log begins at offset {first}")]
-    Trimmed {
-        /// The log's current first offset.
-        first: u64,
-    },
-    /// The storage is full. Nothing has changed, and writes succeed again once there is space.
-    #[error("storage is full: {0}")]
-    Full(String),
-    /// An I/O operation failed. Nothing has changed.
-    #[error("{0}")]
-    Io(String),
-    /// An I/O failure left the stored state unknown, or the store found an internal inconsistency.
-    #[error("the store cannot go on: {0}")]
-    Fatal(String),
-    /// Stored data is corrupt.
-    #[error("{location}: {detail}")]
-    Damaged {
-        /// The file or stream, and the position in it if known.
-        location: String,
-        /// A description of the damage.
-        detail: String,
-    },
-    /// The log has gone back in time: data that was acknowledged is no longer stored. The hub's sessions are
-    /// over, and opening the hub keeps failing until an operator starts a new epoch.
-    #[error("{location}: history is lost: {detail}")]
-    HistoryLost {
-        /// The directory or stream that holds the log.
-        location: String,
-        /// The evidence of the loss.
-        detail: String,
-    },
-    /// The data has a format version that this build can't read.
-    #[error(
-        "{location}: format version {stored_version} is unknown; this build reads version {supported_version}"
-    )]
-    UnknownVersion {
-        /// The file or stream that holds the data.
-        location: String,
-        /// The version of the stored data.
-        stored_version: u64,
-        /// The version that this build reads.
-        supported_version: u64,
-    },
-    /// The hub does not exist.
-    #[error("there is no hub {hub} in {directory}")]
-    NoSuchHub {
-        /// The hub's name.
-        hub: String,
-        /// The data directory.
-        directory: String,
-    },
-    /// The data directory does not exist.
-    #[error("there is no data directory {0}: it is what --data-dir of a gateway names")]
-    NoDirectory(String),
-    /// The directory exists, but no gateway has initialized it as a data directory.
-    #[error(
-        "{0} is there, but it is no data directory, since no gateway has begun one in it: a data directory is what \
-         --data-dir of a gateway names"
-    )]
-    NotDataDirectory(String),
-    /// The path of the data directory refers to a file.
-    #[error("the data directory {0} is a file")]
-    DirectoryIsFile(String),
-    /// The directory holds an incomplete backup.
-    #[error("{0} is a copy that was not finished: it can't be used. Remove it, and make it again")]
-    IncompleteBackup(String),
-    /// The destination can't be used for a backup.
-    #[error("no copy can be made in {location}: {detail}")]
-    BadBackupTarget {
-        /// The destination path.
-        location: String,
-        /// The reason why it can't be used.
-        detail: String,
-    },
-    /// Another backup is in progress.
-    #[error("another copy is being made")]
-    BackupInProgress,
-    /// The backup was cancelled because its requester went away or the gateway is stopping.
-    #[error("the copy was given up")]
-    BackupCancelled,
-    /// Another process uses the data directory.
-    #[error(
-        "{0} is in use by another process: stop that gateway first, or inspect a backup from `oncewire log backup`"
-    )]
-    Locked(String),
-    /// The data directory cannot be written to.
-    #[error("{0} cannot be written to")]
-    ReadOnly(String),
-    /// The queue of pending appends is full. Nothing has changed.
-    #[error("too much is waiting to be stored")]
-    Overloaded,
-    /// A record exceeds the store's size limit. Nothing has changed.
-    #[error("a record of {bytes} bytes is too large")]
-    TooLarge {
-        /// The record's encoded size, in bytes.
-        bytes: usize,
-    },
-    /// NATS did not answer, or has no leader. It may work later.
-    #[error("NATS is not available: {0}")]
-    Unreachable(String),
-    /// A setting of NATS or of the gateway must be changed. The text says which.
-    #[error("{0}")]
-    Misconfigured(String),
-    /// A shared log has reached its limit. Nothing has changed; it works again after the next trim.
-    #[error("the hub's log is full at {bytes_max} bytes until it is trimmed: raise hub_log_bytes_max")]
-    LogFull {
-        /// The limit, in bytes.
-        bytes_max: u64,
-    },
-    /// The cluster has reached `hubs_max`.
-    #[error("the cluster has {0} hubs already: raise hubs_max, or remove one with `oncewire log remove`")]
-    TooManyHubs(usize),
-    /// The store has been closed.
-    #[error("the store has been closed")]
-    Closed,
-    /// A test injected this fault.
-    #[error("a fault was injected")]
-    Injected,
-}

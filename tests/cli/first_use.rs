@@ -60,7 +60,7 @@ fn a_missing_data_directory_gets_a_helpful_error() {
     std::fs::write(directory.path().join("file"), "").unwrap();
     for (place, told) in [
         ("nowhere", "there is no data directory nowhere"),
-        ("empty", "empty is there, but it is no data directory"),
+        ("empty", "empty is not a data directory"),
         ("file", "the data directory file is a file"),
     ] {
         for command in [

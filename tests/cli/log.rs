@@ -75,7 +75,7 @@ fn the_gateway_and_the_commands_ignore_foreign_files_with_a_warning() {
         std::fs::write(directory.path().join(file), "stray").unwrap();
     }
     std::fs::create_dir(directory.path().join("data/hubs/empty")).unwrap();
-    let told = |log: &str| log.lines().filter(|line| line.contains("passed over")).count();
+    let told = |log: &str| log.lines().filter(|line| line.contains("ignoring an unknown file")).count();
     for command in ["inspect", "verify"] {
         let (code, stdout, stderr) = log(directory.path(), &[command]);
         assert_eq!((code, told(&stderr)), (0, 4), "{stdout}{stderr}");
@@ -121,7 +121,7 @@ fn a_running_gateway_writes_a_backup_that_starts_in_a_new_epoch() {
     let (code, _, stderr) = log(directory.path(), &["backup", "--to", "backup"]);
     assert_eq!((code, stderr.contains("backup: it is not empty")), (1, true), "{stderr}");
     let (code, _, stderr) = log(directory.path(), &["backup", "--to", "data/backup"]);
-    assert_eq!((code, stderr.contains("it is within the directory")), (1, true), "{stderr}");
+    assert_eq!((code, stderr.contains("it is inside the data directory")), (1, true), "{stderr}");
     running.signal("TERM");
     assert_eq!(running.end().0, Some(0));
     assert!(!socket.exists());
@@ -192,7 +192,7 @@ fn an_unfinished_backup_is_refused_with_advice() {
         let (code, stdout, stderr) = run_to_completion(command);
         assert_eq!((code, stdout.as_str()), (1, ""), "{stderr}");
         assert!(
-            stderr.contains("data is a copy that was not finished") && stderr.contains("make it again"),
+            stderr.contains("data is an incomplete backup") && stderr.contains("run the backup again"),
             "{stderr}"
         );
     }

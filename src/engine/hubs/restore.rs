@@ -27,7 +27,7 @@ pub async fn restore(
     let mut checkpoints = log.load_checkpoints("");
     while let Some(batch) = checkpoints.next().await {
         for (key, checkpoint) in batch? {
-            loader.load(&key, checkpoint.covers, checkpoint.bytes)?;
+            loader.load(&key, checkpoint.covered_offset, checkpoint.bytes)?;
         }
     }
     let (config, budget, end) = (config.clone(), Arc::clone(budget), log.fetch_end().await?);

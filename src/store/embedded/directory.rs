@@ -11,12 +11,13 @@ use oncewire_protocol::log::Offset;
 use oncewire_protocol::wire::HubName;
 use sha2::{Digest as _, Sha256};
 
-use super::disk::redb_file::{damaged, definite};
-use super::disk::{Disk, TEMP_SUFFIX, io_cause, temp_path, write_atomically};
+use super::disk::{Disk, TEMP_SUFFIX, temp_path, write_atomically};
+use super::errors::{IoResultExt, damaged, io_error};
 use super::meta::META_FILE;
 use super::segments::segment;
 use super::space::BALLAST_FILE;
-use crate::store::{StoreError, StoreErrorCause};
+use crate::store::StoreErrorCause;
+use crate::store::error::{Result, definite, unknown_version};
 
 const LOCK_FILE: &str = "lock";
 const FORMAT_FILE: &str = "format";
@@ -38,8 +39,8 @@ const REMOVED_FILE: &str = "removed.redb";
 /// backups.
 const CERTIFICATE_FILE_PREFIX: &str = "self-signed";
 
-/// The data directory version that this build reads and writes. It covers the layout, and the record and
-/// checkpoint formats as long as their own versions were reset with it.
+/// The data directory version that this build reads and writes. It describes the layout of the files.
+/// Records and checkpoints also carry their own format versions, which count within a directory version.
 pub const DIRECTORY_VERSION: u64 = 3;
 
 const SECRET_BYTES: usize = 32;
@@ -55,41 +56,39 @@ pub struct DataDirectory {
 
 impl DataDirectory {
     /// Opens and locks a directory for writing, creating it if necessary.
-    pub fn open(path: &Path, disk: Arc<dyn Disk>) -> Result<Self, StoreError> {
-        let io_error = |error: io::Error| definite(io_cause(path, &error));
-        create_directory(path).map_err(|error| match error.kind() {
-            io::ErrorKind::AlreadyExists => {
-                definite(StoreErrorCause::DirectoryIsFile(path.display().to_string()))
-            }
-            _ => definite(match io_cause(path, &error) {
+    pub fn open(path: &Path, disk: Arc<dyn Disk>) -> Result<Self> {
+        create_directory(path).map_err(|error| {
+            definite(match io_error(path, &error).cause {
+                _ if error.kind() == io::ErrorKind::AlreadyExists => {
+                    StoreErrorCause::DirectoryIsFile(path.display().to_string())
+                }
                 StoreErrorCause::Io(detail) => {
                     StoreErrorCause::Io(format!("the data directory can't be created: {detail}"))
                 }
                 cause => cause,
-            }),
+            })
         })?;
         let mut options = OpenOptions::new();
-        let lock_path = path.join(LOCK_FILE);
-        let file = options.read(true).write(true).create(true).truncate(false).mode(0o600).open(&lock_path);
-        let lock = lock(path, file.map_err(io_error)?)?;
+        options.read(true).write(true).create(true).truncate(false).mode(0o600);
+        let lock = lock(path, options.open(path.join(LOCK_FILE)).with_path(path)?)?;
         let directory = Self { path: path.to_owned(), disk, lock };
         directory.check_format(true)?;
-        create_directory(&path.join(HUBS_DIRECTORY)).map_err(io_error)?;
+        create_directory(&path.join(HUBS_DIRECTORY)).with_path(path)?;
         // Remove only the store's own temporary files. The directory may contain others.
         let temp_files =
             [FORMAT_FILE, SECRET_FILE, SECRET_DIGEST_FILE].map(|file| temp_path(&path.join(file)));
         for leftover in temp_files.into_iter().chain([path.join(BACKUP_MARKER_FILE)]) {
             if leftover.exists() {
-                directory.disk.remove(&leftover).map_err(io_error)?;
+                directory.disk.remove(&leftover).with_path(path)?;
             }
         }
-        directory.disk.sync_directory(path).map_err(io_error)?;
+        directory.disk.sync_directory(path).with_path(path)?;
         directory.finish_removals()?;
         Ok(directory)
     }
 
     /// Opens and locks an existing directory for reading.
-    pub fn open_read_only(path: &Path, disk: Arc<dyn Disk>) -> Result<Self, StoreError> {
+    pub fn open_read_only(path: &Path, disk: Arc<dyn Disk>) -> Result<Self> {
         let lock_path = path.join(LOCK_FILE);
         let file = File::open(&lock_path).map_err(|error| match error.kind() {
             // Every start creates the lock file first, so this is not a data directory.
@@ -101,47 +100,36 @@ impl DataDirectory {
                     Err(_) => StoreErrorCause::NoDirectory(location),
                 })
             }
-            _ => definite(io_cause(&lock_path, &error)),
+            _ => io_error(&lock_path, &error),
         })?;
-        let lock = lock(path, file)?;
-        let directory = Self { path: path.to_owned(), disk, lock };
+        let directory = Self { path: path.to_owned(), disk, lock: lock(path, file)? };
         directory.check_format(false)?;
         Ok(directory)
     }
 
-    fn check_format(&self, may_create: bool) -> Result<(), StoreError> {
+    /// Checks the version in the `format` file. If `may_create` is true, a new directory gets that file.
+    fn check_format(&self, may_create: bool) -> Result<()> {
         let path = self.path.join(FORMAT_FILE);
         if !path.exists() && self.path.join(BACKUP_MARKER_FILE).exists() {
-            let directory = self.path.display().to_string();
-            return Err(definite(StoreErrorCause::IncompleteBackup(directory)));
+            return Err(definite(StoreErrorCause::IncompleteBackup(self.path.display().to_string())));
         }
-        match fs::read_to_string(&path) {
-            Ok(text) => match text.trim().parse() {
-                Ok(DIRECTORY_VERSION) => Ok(()),
-                Ok(stored_version) => Err(definite(StoreErrorCause::UnknownVersion {
-                    location: path.display().to_string(),
-                    stored_version,
-                    supported_version: DIRECTORY_VERSION,
-                })),
-                Err(_) => Err(definite(damaged(&path, "no format version"))),
-            },
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                if !may_create || self.path.join(HUBS_DIRECTORY).exists() {
-                    return Err(definite(damaged(&path, "the file is missing")));
-                }
-                let text = format!("{DIRECTORY_VERSION}\n");
-                let write_result = write_atomically(&*self.disk, &path, text.as_bytes());
-                write_result.map_err(definite)
+        match fs::read_to_string(&path).map(|text| text.trim().parse()) {
+            Ok(Ok(DIRECTORY_VERSION)) => Ok(()),
+            Ok(Ok(version)) => Err(unknown_version(path.display(), version, DIRECTORY_VERSION)),
+            Ok(Err(_)) => Err(damaged(&path, "no format version")),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error(&path, &error)),
+            Err(_) if may_create && !self.path.join(HUBS_DIRECTORY).exists() => {
+                write_format(&*self.disk, &self.path)
             }
-            Err(error) => Err(definite(io_cause(&path, &error))),
+            Err(_) => Err(damaged(&path, "the file is missing")),
         }
     }
 
     /// Removes leftover temporary files from a hub's directory.
-    pub fn remove_temp_files(&self, directory: &Path) -> Result<(), StoreError> {
+    pub fn remove_temp_files(&self, directory: &Path) -> Result<()> {
         for (name, path) in list_entries(directory)? {
             if is_temp_file(&name) {
-                self.disk.remove(&path).map_err(|error| definite(io_cause(&path, &error)))?;
+                self.disk.remove(&path).with_path(&path)?;
             }
         }
         Ok(())
@@ -149,7 +137,7 @@ impl DataDirectory {
 
     /// Returns the reconnection secret, generating a random one if there is none. Only the file's owner can
     /// read it.
-    pub fn secret(&self) -> Result<[u8; SECRET_BYTES], StoreError> {
+    pub fn secret(&self) -> Result<[u8; SECRET_BYTES]> {
         let secret = self.read_or_create_secret()?;
         let (path, digest) = (self.path.join(SECRET_DIGEST_FILE), Sha256::digest(secret));
         match fs::read(&path) {
@@ -167,26 +155,22 @@ impl DataDirectory {
         Ok(secret)
     }
 
-    fn read_or_create_secret(&self) -> Result<[u8; SECRET_BYTES], StoreError> {
+    fn read_or_create_secret(&self) -> Result<[u8; SECRET_BYTES]> {
+        const BAD_LENGTH: &str =
+            "the secret is not 32 bytes long: restore the file, or delete it, which ends all sessions";
         let path = self.path.join(SECRET_FILE);
         match fs::read(&path) {
-            Ok(bytes) => bytes.try_into().map_err(|_| {
-                let detail =
-                    "not a secret of 32 bytes: restore the file, or delete it and thereby end all sessions";
-                definite(damaged(&path, detail))
-            }),
+            Ok(bytes) => bytes.try_into().map_err(|_| damaged(&path, BAD_LENGTH)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let secret: [u8; SECRET_BYTES] = rand::random();
-                let write_result = write_atomically(&*self.disk, &path, &secret);
-                write_result.map_err(definite)?;
-                Ok(secret)
+                write_atomically(&*self.disk, &path, &secret).map(|()| secret)
             }
-            Err(error) => Err(definite(io_cause(&path, &error))),
+            Err(error) => Err(io_error(&path, &error)),
         }
     }
 
     /// Returns the names of the stored hubs, sorted.
-    pub fn hubs(&self) -> Result<Vec<HubName>, StoreError> {
+    pub fn hubs(&self) -> Result<Vec<HubName>> {
         let mut hubs = Vec::new();
         for (name, path) in self.hub_entries()? {
             if let Some(hub) = parse_hub_entry(&name, &path)
@@ -196,7 +180,8 @@ impl DataDirectory {
             }
         }
         let high_water_dir = self.path.join(HIGH_WATER_DIRECTORY);
-        for (name, _) in if high_water_dir.is_dir() { list_entries(&high_water_dir)? } else { Vec::new() } {
+        let mark_files = if high_water_dir.is_dir() { list_entries(&high_water_dir)? } else { Vec::new() };
+        for (name, _) in mark_files {
             if let Some(Ok(hub)) = name.strip_suffix(HIGH_WATER_SUFFIX).map(HubName::new)
                 && self.has_high_water_mark(&hub)
             {
@@ -212,7 +197,7 @@ impl DataDirectory {
     ///
     /// # Errors
     /// Fails if the named hub does not exist or the directory cannot be read.
-    pub fn select_hubs(&self, hub_filter: Option<&HubName>) -> Result<Vec<HubName>, StoreError> {
+    pub fn select_hubs(&self, hub_filter: Option<&HubName>) -> Result<Vec<HubName>> {
         let Some(hub_filter) = hub_filter else { return self.hubs() };
         if self.has_hub(hub_filter)? {
             return Ok(vec![hub_filter.clone()]);
@@ -223,8 +208,8 @@ impl DataDirectory {
 
     /// Logs a warning for each file that is not part of the store. An operator may have put it there by
     /// mistake, or may wrongly assume that it is used.
-    pub fn warn_about_unknown_files(&self) -> Result<(), StoreError> {
-        let warn = |path: &Path| tracing::warn!(path = %path.display(), "what is no part of the store is passed over");
+    pub fn warn_about_unknown_files(&self) -> Result<()> {
+        let warn = |path: &Path| tracing::warn!(path = %path.display(), "ignoring an unknown file");
         for (name, path) in list_entries(&self.path)? {
             let store_files = [
                 LOCK_FILE,
@@ -267,7 +252,7 @@ impl DataDirectory {
     }
 
     /// Returns the names and paths of the self-signed certificate's files.
-    pub fn certificate_files(&self) -> Result<Vec<(String, PathBuf)>, StoreError> {
+    pub fn certificate_files(&self) -> Result<Vec<(String, PathBuf)>> {
         let mut files = list_entries(&self.path)?;
         files.retain(|(name, path)| {
             name.starts_with(CERTIFICATE_FILE_PREFIX) && name.ends_with(".pem") && path.is_file()
@@ -275,7 +260,8 @@ impl DataDirectory {
         Ok(files)
     }
 
-    fn hub_entries(&self) -> Result<Vec<(String, PathBuf)>, StoreError> {
+    /// Returns the names and paths of the entries of `hubs/`.
+    fn hub_entries(&self) -> Result<Vec<(String, PathBuf)>> {
         let path = self.path.join(HUBS_DIRECTORY);
         if path.exists() { list_entries(&path) } else { Ok(Vec::new()) }
     }
@@ -284,7 +270,7 @@ impl DataDirectory {
     ///
     /// If interrupted, the hub is either intact or counts as removed. The next start, or the next use of the
     /// hub, deletes the remaining files.
-    pub fn remove_hub(&self, hub: &HubName) -> Result<(), StoreError> {
+    pub fn remove_hub(&self, hub: &HubName) -> Result<()> {
         let path = self.hub_path(hub);
         if !(path.is_dir() && is_hub_directory(&path)?) {
             return if path.join(REMOVED_FILE).exists() {
@@ -300,13 +286,12 @@ impl DataDirectory {
             }
             result => result,
         };
-        let result = result.and_then(|()| self.disk.sync_directory(&path));
-        result.map_err(|error| definite(io_cause(&path, &error)))?;
+        result.and_then(|()| self.disk.sync_directory(&path)).with_path(&path)?;
         self.finish_removal(hub)
     }
 
     /// Completes interrupted hub removals.
-    fn finish_removals(&self) -> Result<(), StoreError> {
+    fn finish_removals(&self) -> Result<()> {
         for (name, path) in self.hub_entries()? {
             if let Some(hub) = parse_hub_entry(&name, &path)
                 && path.join(REMOVED_FILE).exists()
@@ -318,7 +303,7 @@ impl DataDirectory {
     }
 
     /// Returns true if the hub exists.
-    pub fn has_hub(&self, hub: &HubName) -> Result<bool, StoreError> {
+    pub fn has_hub(&self, hub: &HubName) -> Result<bool> {
         let path = self.hub_path(hub);
         Ok(self.has_high_water_mark(hub) || path.is_dir() && is_hub_directory(&path)?)
     }
@@ -336,38 +321,36 @@ impl DataDirectory {
     }
 
     /// Removes a hub's high-water mark durably, if it has one.
-    pub fn remove_high_water_mark(&self, hub: &HubName) -> Result<(), StoreError> {
+    pub fn remove_high_water_mark(&self, hub: &HubName) -> Result<()> {
         let path = self.high_water_path(hub);
         if !path.exists() {
             return Ok(());
         }
-        let result = self
-            .disk
-            .remove(&path)
-            .and_then(|()| self.disk.sync_directory(&self.path.join(HIGH_WATER_DIRECTORY)));
-        result.map_err(|error| definite(io_cause(&path, &error)))
+        self.disk.remove(&path).with_path(&path)?;
+        self.disk.sync_directory(&self.path.join(HIGH_WATER_DIRECTORY)).with_path(&path)
     }
 
-    fn finish_removal(&self, hub: &HubName) -> Result<(), StoreError> {
+    /// Deletes the files of a hub that counts as removed. `removed.redb` goes last, so that an interrupted
+    /// removal is resumed.
+    fn finish_removal(&self, hub: &HubName) -> Result<()> {
         self.remove_high_water_mark(hub)?;
         let path = &self.hub_path(hub);
-        let io_error = |path: &Path, error: &io::Error| definite(io_cause(path, error));
+
         for (name, file) in list_entries(path)? {
             if name != REMOVED_FILE && (is_hub_file(&name) || is_temp_file(&name)) {
-                self.disk.remove(&file).map_err(|error| io_error(&file, &error))?;
+                self.disk.remove(&file).with_path(&file)?;
             }
         }
-        let sync_result = self.disk.sync_directory(path);
-        let result = sync_result.and_then(|()| self.disk.remove(&path.join(REMOVED_FILE)));
-        result.map_err(|error| io_error(path, &error))?;
+        self.disk.sync_directory(path).with_path(path)?;
+        self.disk.remove(&path.join(REMOVED_FILE)).with_path(path)?;
         match fs::remove_dir(path) {
             Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {
-                tracing::warn!(path = %path.display(), "what is no part of the store is left where a hub was");
+                tracing::warn!(path = %path.display(), "unknown files remain in a removed hub's directory");
             }
-            result => result.map_err(|error| io_error(path, &error))?,
+            result => result.with_path(path)?,
         }
         let hubs = self.path.join(HUBS_DIRECTORY);
-        self.disk.sync_directory(&hubs).map_err(|error| io_error(&hubs, &error))
+        self.disk.sync_directory(&hubs).with_path(&hubs)
     }
 
     /// Returns a hub's directory, which is named after the hub. Hub names are lower case, start with a
@@ -378,14 +361,13 @@ impl DataDirectory {
     }
 
     /// Returns a hub's directory, creating it if necessary.
-    pub fn create_hub(&self, hub: &HubName) -> Result<PathBuf, StoreError> {
+    pub fn create_hub(&self, hub: &HubName) -> Result<PathBuf> {
         let path = self.hub_path(hub);
         if path.join(REMOVED_FILE).exists() {
             self.finish_removal(hub)?;
         }
         let hubs = self.path.join(HUBS_DIRECTORY);
-        let result = create_directory(&path).and_then(|()| self.disk.sync_directory(&hubs));
-        result.map_err(|error| definite(io_cause(&path, &error)))?;
+        create_directory(&path).and_then(|()| self.disk.sync_directory(&hubs)).with_path(&path)?;
         Ok(path)
     }
 }
@@ -399,19 +381,21 @@ impl Drop for DataDirectory {
 }
 
 /// Prepares a directory for a backup. It cannot be opened until `finish_backup` is called.
-pub fn start_backup(disk: &dyn Disk, path: &Path) -> Result<(), StoreError> {
-    write_atomically(disk, &path.join(BACKUP_MARKER_FILE), b"").map_err(definite)?;
-    write_atomically(disk, &path.join(LOCK_FILE), b"").map_err(definite)?;
+pub fn start_backup(disk: &dyn Disk, path: &Path) -> Result<()> {
+    write_atomically(disk, &path.join(BACKUP_MARKER_FILE), b"")?;
+    write_atomically(disk, &path.join(LOCK_FILE), b"")?;
     let hubs = path.join(HUBS_DIRECTORY);
-    create_directory(&hubs).map_err(|error| definite(io_cause(&hubs, &error)))
+    create_directory(&hubs).with_path(&hubs)
 }
 
 /// Marks a backup as complete. All of its files must already be synced.
-pub fn finish_backup(disk: &dyn Disk, path: &Path) -> Result<(), StoreError> {
-    write_atomically(disk, &path.join(FORMAT_FILE), format!("{DIRECTORY_VERSION}\n").as_bytes())
-        .map_err(definite)?;
-    let result = disk.remove(&path.join(BACKUP_MARKER_FILE)).and_then(|()| disk.sync_directory(path));
-    result.map_err(|error| definite(io_cause(path, &error)))
+pub fn finish_backup(disk: &dyn Disk, path: &Path) -> Result<()> {
+    write_format(disk, path)?;
+    disk.remove(&path.join(BACKUP_MARKER_FILE)).and_then(|()| disk.sync_directory(path)).with_path(path)
+}
+
+fn write_format(disk: &dyn Disk, directory: &Path) -> Result<()> {
+    write_atomically(disk, &directory.join(FORMAT_FILE), format!("{DIRECTORY_VERSION}\n").as_bytes())
 }
 
 /// Removes an unfinished backup. The `copying` marker is removed last.
@@ -432,7 +416,7 @@ fn parse_hub_entry(name: &str, path: &Path) -> Option<HubName> {
 }
 
 /// Returns true if a directory has hub files, even damaged ones, and the hub is not being removed.
-fn is_hub_directory(directory: &Path) -> Result<bool, StoreError> {
+fn is_hub_directory(directory: &Path) -> Result<bool> {
     let entries = list_entries(directory)?;
     let is_removed = entries.iter().any(|(name, _)| name == REMOVED_FILE);
     Ok(!is_removed && entries.iter().any(|(name, _)| is_hub_file(name)))
@@ -443,14 +427,14 @@ fn is_hub_file(name: &str) -> bool {
     name == META_FILE || name == REMOVED_FILE || segment::parse_base(name).is_some()
 }
 
-/// Returns true if `name` is the temporary name of one of those files.
+/// Returns true if `name` is the temporary name of one of the store's files in a hub's directory.
 fn is_temp_file(name: &str) -> bool {
     name.strip_suffix(TEMP_SUFFIX).is_some_and(is_hub_file)
 }
 
 /// Returns the base offsets of a hub's segments. A file name that resembles a segment's is an error: ignoring
 /// a misnamed segment would leave a gap or cut the log short.
-pub fn segment_bases(directory: &Path) -> Result<BTreeSet<Offset>, StoreError> {
+pub fn segment_bases(directory: &Path) -> Result<BTreeSet<Offset>> {
     let mut bases = BTreeSet::new();
     if matches!(directory.try_exists(), Ok(false)) {
         return Ok(bases);
@@ -459,7 +443,7 @@ pub fn segment_bases(directory: &Path) -> Result<BTreeSet<Offset>, StoreError> {
         match segment::parse_base(&name) {
             Some(base) => drop(bases.insert(base)),
             None if segment::is_malformed_name(&name) => {
-                return Err(definite(damaged(&path, "nearly the name of a segment")));
+                return Err(damaged(&path, "malformed segment name"));
             }
             None => {}
         }
@@ -467,27 +451,26 @@ pub fn segment_bases(directory: &Path) -> Result<BTreeSet<Offset>, StoreError> {
     Ok(bases)
 }
 
-pub fn list_entries(directory: &Path) -> Result<Vec<(String, PathBuf)>, StoreError> {
-    let list = || -> io::Result<_> {
-        let entries = fs::read_dir(directory)?.map(|entry| {
-            let entry = entry?;
-            Ok((entry.file_name().to_string_lossy().into_owned(), entry.path()))
-        });
-        entries.collect()
-    };
-    list().map_err(|error| definite(io_cause(directory, &error)))
+/// Returns the name and path of each entry of a directory.
+pub fn list_entries(directory: &Path) -> Result<Vec<(String, PathBuf)>> {
+    let name_and_path =
+        |entry: fs::DirEntry| (entry.file_name().to_string_lossy().into_owned(), entry.path());
+    let entries = fs::read_dir(directory).with_path(directory)?;
+    entries.map(|entry| entry.map(name_and_path).with_path(directory)).collect()
 }
 
+/// Creates a directory and its missing parents, accessible only to their owner.
 pub fn create_directory(path: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
-fn lock(directory: &Path, file: File) -> Result<File, StoreError> {
+/// Takes the exclusive lock on `file`, the lock file of `directory`, without waiting.
+fn lock(directory: &Path, file: File) -> Result<File> {
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => {
             Err(definite(StoreErrorCause::Locked(directory.display().to_string())))
         }
-        Err(TryLockError::Error(error)) => Err(definite(io_cause(directory, &error))),
+        Err(TryLockError::Error(error)) => Err(io_error(directory, &error)),
     }
 }

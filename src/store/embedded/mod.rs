@@ -14,7 +14,7 @@
 //!   reconnection-secret           32 random bytes, readable only by the file's owner
 //!   reconnection-secret.sha256    the secret's digest, 32 bytes
 //!   ballast                       zeros; deleted when the volume is full, see `space.rs`
-//!   high-water/HUB.mark           the end of the hub's log; the layout is in `high_water.rs`
+//!   high-water/HUB.mark           the end of the hub's log; the layout is in `log/high_water.rs`
 //!   hubs/HUB/                     one directory per hub, named in lower case
 //!     meta.redb                   epoch and checkpoints; `removed.redb` while the hub is being removed
 //!     00000000000000000000.redb   the segment that starts at offset 0
@@ -29,14 +29,14 @@
 //!
 //! | File | Table | Key | Value |
 //! |---|---|---|---|
-//! | segment | `log` | `u64`: offset of the batch's first record | a record batch, see `group.rs` |
+//! | segment | `log` | `u64`: offset of the batch's first record | a record batch, see `segments/record_batch.rs` |
 //! | `meta.redb` | `state` | `epoch` | the log's epoch, u128 LE |
 //! | | | `changes` | the commit counter, u64 LE |
 //! | | | `unsynced-boot` | the kernel boot id under which the log may have unsynced writes |
-//! | | | `back_up` | empty; present while the log is a backup that has not started its own epoch |
-//! | | | `segment_list` | empty; present once the log has had a segment |
+//! | | | `copy` | empty; present while the log is a backup that has not started its own epoch |
+//! | | | `segments` | empty; present once the log has had a segment |
 //! | | | `empty` | the time since which the hub has been empty and unused, in ms, and the log's end at that time; both u64 LE |
-//! | | `checkpoint_format` | `&str` | a checkpoint, see `checkpoints.rs` |
+//! | | `checkpoints` | `&str` | a checkpoint, see `meta/checkpoint_format.rs` |
 //!
 //! A commit adds one record batch, or several if that fills redb's pages better. Offsets are consecutive
 //! within and across batches.
@@ -55,6 +55,7 @@
 mod backup;
 mod directory;
 mod disk;
+mod errors;
 mod log;
 mod meta;
 mod offline;
@@ -79,13 +80,14 @@ use oncewire_protocol::log::Time;
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 
-use super::{Log, MemoryStore, Store, StoreError, StoreErrorCause};
+use super::error::{Result, definite};
+use super::{Log, MemoryStore, Store, StoreErrorCause};
 use crate::config::Durability;
 use backup::Backup;
 use directory::DataDirectory;
-use disk::redb_file::definite;
 use disk::{Disk, SystemDisk};
 use log::committer::SegmentLimits;
+use log::files::discard_hub;
 use log::{EmbeddedLog, LogOptions};
 use space::SpaceTracker;
 
@@ -100,7 +102,8 @@ pub struct EmbeddedStore {
     space: Arc<SpaceTracker>,
     environment: Environment,
     durability: Box<dyn Fn(&HubName) -> Durability + Send + Sync>,
-    memory: MemoryStore,
+    /// The logs of the hubs whose durability is `memory`.
+    memory: Arc<MemoryStore>,
     /// The hubs that are open, or are about to be opened, closed, removed or backed up.
     slots: Mutex<HashMap<HubName, Arc<Slot>>>,
     is_closed: Arc<AtomicBool>,
@@ -157,7 +160,7 @@ impl EmbeddedStore {
     pub fn open(
         path: &Path,
         durability: impl Fn(&HubName) -> Durability + Send + Sync + 'static,
-    ) -> Result<Self, StoreError> {
+    ) -> Result<Self> {
         Self::open_with_environment(path, Environment::system(), durability)
     }
 
@@ -165,7 +168,7 @@ impl EmbeddedStore {
         path: &Path,
         environment: Environment,
         durability: impl Fn(&HubName) -> Durability + Send + Sync + 'static,
-    ) -> Result<Self, StoreError> {
+    ) -> Result<Self> {
         let directory = Arc::new(DataDirectory::open(path, Arc::clone(&environment.disk))?);
         directory.warn_about_unknown_files()?;
         Ok(Self {
@@ -173,7 +176,7 @@ impl EmbeddedStore {
             space: Arc::new(SpaceTracker::new(Arc::clone(&environment.disk), path)),
             environment,
             durability: Box::new(durability),
-            memory: MemoryStore::default(),
+            memory: Arc::default(),
             slots: Mutex::default(),
             is_closed: Arc::default(),
             backup_lock: Mutex::default(),
@@ -185,7 +188,7 @@ impl EmbeddedStore {
     /// # Errors
     /// Fails for [`Durability::Os`] if the kernel has no boot id to distinguish a killed process from a power
     /// failure.
-    pub fn check_durability(&self, durability: Durability) -> Result<(), StoreError> {
+    pub fn check_durability(&self, durability: Durability) -> Result<()> {
         if durability == Durability::Os && self.environment.boot_id.is_none() {
             let detail = "durability = \"os\" needs the kernel's boot id to tell a crash from a power \
                         failure, and this system has none. Use durability = \"sync\"";
@@ -199,12 +202,13 @@ impl EmbeddedStore {
     ///
     /// # Errors
     /// Fails if the secret cannot be read or written, or is damaged.
-    pub fn reconnection_secret(&self) -> Result<[u8; 32], StoreError> {
+    pub fn reconnection_secret(&self) -> Result<[u8; 32]> {
         self.directory.secret()
     }
 
-    /// Backs up the data directory to `target` while its hubs are in use. `target` must be empty or not exist. `on_hub_done`
-    /// receives each hub's result. Blocks the calling thread; set `is_cancelled` to cancel.
+    /// Backs up the data directory to `target` while its hubs are in use. `target` must be empty or not
+    /// exist. `on_hub_done` receives each hub's result. Blocks the calling thread; set `is_cancelled` to
+    /// cancel.
     ///
     /// # Errors
     /// Fails on an I/O error, an unsuitable target or cancellation, or if another backup is running. The
@@ -214,20 +218,20 @@ impl EmbeddedStore {
         target: &Path,
         is_cancelled: &AtomicBool,
         on_hub_done: impl FnMut(&HubName, HubBackupOutcome),
-    ) -> Result<(), StoreError> {
+    ) -> Result<()> {
         let Some(_backup_guard) = self.backup_lock.try_lock() else {
             return Err(definite(StoreErrorCause::BackupInProgress));
         };
         let Environment { disk, boot_id, .. } = &self.environment;
         let (source, boot_id) = (&*self.directory, boot_id.as_deref());
-        let backup = Backup { disk: &**disk, source, target: target.to_owned(), is_cancelled, boot_id };
-        let copy_hub = |backup: &Backup<'_>, hub: &HubName| {
+        let backup = Backup { disk: &**disk, source, target, is_cancelled, boot_id };
+        let copy_hub = |hub: &HubName| {
             let slot = self.slot(hub);
             // Keep the hub from being opened, closed or removed during its backup.
             let _guard = slot.lifecycle_lock.blocking_lock();
             let log = slot.log.lock().clone();
             match log {
-                Some(OpenLog::Disk(log)) => backup.copy_open_hub(hub, &log),
+                Some(OpenLog::Disk(log)) => backup.copy_open_hub(hub, &log).map(Some),
                 _ if self.directory.has_hub(hub)? => backup.copy_closed_hub(hub),
                 _ => Ok(None),
             }
@@ -256,7 +260,25 @@ impl EmbeddedStore {
         }
     }
 
-    async fn open_log(&self, hub: &HubName, slot: Arc<Slot>) -> Result<OpenLog, StoreError> {
+    /// Runs blocking `work` on a hub's slot under its lifecycle lock. The blocking task owns the lock, so
+    /// cancelling the caller does not release it early.
+    async fn with_slot(
+        &self,
+        hub: HubName,
+        work: impl FnOnce(&Slot) -> Result<()> + Send + 'static,
+    ) -> Result<()> {
+        let slot = self.slot(&hub);
+        let (guard, task_slot) = (Arc::clone(&slot.lifecycle_lock).lock_owned().await, Arc::clone(&slot));
+        let locked_work = move || {
+            let _guard = guard;
+            work(&task_slot)
+        };
+        let result = run_blocking(locked_work).await;
+        self.remove_slot_if_unused(&hub, slot);
+        result
+    }
+
+    async fn open_log(&self, hub: &HubName, slot: Arc<Slot>) -> Result<OpenLog> {
         let guard = Arc::clone(&slot.lifecycle_lock).lock_owned().await;
         if let Some(log) = slot.log.lock().clone() {
             return Ok(log);
@@ -277,7 +299,7 @@ impl EmbeddedStore {
             let log = match memory_log {
                 Some(log) => {
                     if directory.has_hub(&hub)? {
-                        log::discard_hub(&directory, &hub)?;
+                        discard_hub(&directory, &hub)?;
                     }
                     OpenLog::Memory(log)
                 }
@@ -290,7 +312,7 @@ impl EmbeddedStore {
             *slot.log.lock() = Some(log.clone());
             // Check again after publishing the log: a concurrent `close` either sees the log or is seen here.
             if is_closed.load(Ordering::SeqCst) {
-                slot.close(EmbeddedLog::close)?;
+                slot.close(None)?;
                 return Err(definite(StoreErrorCause::Closed));
             }
             // The blocking task owns the lock, so cancelling the caller cannot let a second writer in.
@@ -302,18 +324,15 @@ impl EmbeddedStore {
 }
 
 impl Slot {
-    /// Closes the log, if it is open and on disk.
-    fn close(&self, close: impl FnOnce(&EmbeddedLog) -> Result<(), StoreError>) -> Result<(), StoreError> {
+    /// Closes the log, if it is open and on disk. See [`EmbeddedLog::close`].
+    fn close(&self, empty_since: Option<Time>) -> Result<()> {
         let log = self.log.lock().take_if(|log| matches!(log, OpenLog::Disk(_)));
-        match log {
-            Some(OpenLog::Disk(log)) => close(&log),
-            _ => Ok(()),
-        }
+        if let Some(OpenLog::Disk(log)) = log { log.close(empty_since) } else { Ok(()) }
     }
 }
 
 impl Store for EmbeddedStore {
-    fn open(&self, hub: &HubName) -> BoxFuture<'_, Result<Arc<dyn Log>, StoreError>> {
+    fn open(&self, hub: &HubName) -> BoxFuture<'_, Result<Arc<dyn Log>>> {
         let hub = hub.clone();
         async move {
             let slot = self.slot(&hub);
@@ -327,57 +346,33 @@ impl Store for EmbeddedStore {
         .boxed()
     }
 
-    fn close_hub(&self, hub: &HubName, empty_since: Time) -> BoxFuture<'_, Result<(), StoreError>> {
-        let hub = hub.clone();
-        async move {
-            let slot = self.slot(&hub);
-            let guard = Arc::clone(&slot.lifecycle_lock).lock_owned().await;
-            let task_slot = Arc::clone(&slot);
-            let result = run_blocking(move || {
-                let result = task_slot.close(|log| log.close_empty(empty_since));
-                drop(guard);
-                result
-            });
-            let result = result.await;
-            self.remove_slot_if_unused(&hub, slot);
-            result
-        }
-        .boxed()
+    fn close_hub(&self, hub: &HubName, empty_since: Time) -> BoxFuture<'_, Result<()>> {
+        self.with_slot(hub.clone(), move |slot| slot.close(Some(empty_since))).boxed()
     }
 
-    fn exists(&self, hub: &HubName) -> BoxFuture<'_, Result<bool, StoreError>> {
+    fn exists(&self, hub: &HubName) -> BoxFuture<'_, Result<bool>> {
         let (directory, hub) = (Arc::clone(&self.directory), hub.clone());
         async move { Ok(self.memory.exists(&hub).await? || run_blocking(move || directory.has_hub(&hub)).await?) }
             .boxed()
     }
 
-    fn secret(&self) -> BoxFuture<'_, Result<[u8; 32], StoreError>> {
+    fn secret(&self) -> BoxFuture<'_, Result<[u8; 32]>> {
         let directory = Arc::clone(&self.directory);
         run_blocking(move || directory.secret()).boxed()
     }
 
-    fn remove(&self, hub: &HubName) -> BoxFuture<'_, Result<(), StoreError>> {
-        let hub = hub.clone();
-        async move {
-            let slot = self.slot(&hub);
-            let guard = Arc::clone(&slot.lifecycle_lock).lock_owned().await;
-            self.memory.remove(&hub).await?;
-            let (task_slot, directory, name) = (Arc::clone(&slot), Arc::clone(&self.directory), hub.clone());
-            let result = run_blocking(move || {
-                task_slot.close(EmbeddedLog::close)?;
-                *task_slot.log.lock() = None;
-                let result = directory.remove_hub(&name);
-                drop(guard);
-                result
-            });
-            let result = result.await;
-            self.remove_slot_if_unused(&hub, slot);
-            result
-        }
-        .boxed()
+    fn remove(&self, hub: &HubName) -> BoxFuture<'_, Result<()>> {
+        let (memory, directory, name) = (Arc::clone(&self.memory), Arc::clone(&self.directory), hub.clone());
+        let remove = move |slot: &Slot| {
+            memory.remove_log(&name);
+            slot.close(None)?;
+            *slot.log.lock() = None;
+            directory.remove_hub(&name)
+        };
+        self.with_slot(hub.clone(), remove).boxed()
     }
 
-    fn hubs(&self) -> BoxFuture<'_, Result<Vec<HubName>, StoreError>> {
+    fn hubs(&self) -> BoxFuture<'_, Result<Vec<HubName>>> {
         let directory = Arc::clone(&self.directory);
         run_blocking(move || directory.hubs()).boxed()
     }
@@ -394,21 +389,17 @@ impl Store for EmbeddedStore {
         .boxed()
     }
 
-    fn close(&self) -> BoxFuture<'_, Result<(), StoreError>> {
+    fn close(&self) -> BoxFuture<'_, Result<()>> {
         self.is_closed.store(true, Ordering::SeqCst);
         let logs = self.open_logs();
-        run_blocking(move || logs.iter().map(|log| log.close()).fold(Ok(()), Result::and)).boxed()
+        run_blocking(move || logs.iter().map(|log| log.close(None)).fold(Ok(()), Result::and)).boxed()
     }
 }
 
 /// Runs blocking disk I/O on tokio's blocking thread pool.
-async fn run_blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
-) -> Result<T, StoreError> {
+async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
     let join_result = tokio::task::spawn_blocking(work).await;
-    join_result.unwrap_or_else(|error| {
-        Err(definite(StoreErrorCause::Io(format!("work on the disk did not end: {error}"))))
-    })
+    join_result.map_err(|error| definite(StoreErrorCause::Io(format!("a disk task failed: {error}"))))?
 }
 
 #[cfg(test)]

@@ -2,46 +2,45 @@
 //! starting a new epoch.
 
 use std::fs;
-use std::ops::ControlFlow;
+
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use oncewire_protocol::log::{LogEpoch, Offset, Record};
 use oncewire_protocol::wire::HubName;
 
-use super::backup::{HubBackupOutcome, back_up_offline};
+use super::backup::{Backup, HubBackupOutcome};
 use super::directory::{DataDirectory, segment_bases};
-use super::disk::redb_file::{damaged, open_overlay};
-use super::disk::{Disk, SystemDisk};
+use super::disk::SystemDisk;
+use super::disk::redb_file::open_overlay;
+use super::errors::damaged;
+use super::log::OPEN_WRITE_BYTES_MAX;
+use super::log::files::{discard_hub, flag_as_backup};
 use super::log::high_water::{HighWaterMark, LogState, history_lost};
-use super::log::{OPEN_WRITE_BYTES_MAX, discard_hub, flag_as_backup};
 use super::meta::{META_FILE, MetaContents};
-use super::segments::record_batch;
-use super::segments::segment::{self, SealedSegment};
+use super::segments::segment::SealedSegment;
+use super::segments::{record_batch, segment};
 use super::space::{Priority, SpaceTracker};
 use super::{CHECK_CACHE_BYTES, kernel_boot_id};
-use crate::store::{Checkpoint, StoreError, StoreErrorCause};
+use crate::store::error::Result;
+use crate::store::{Checkpoint, StoreErrorCause};
 
-/// Gives the hub `hub_filter`, or all hubs, a new epoch, so that earlier sessions cannot be resumed (R12). Returns
-/// the affected hubs. Use this after restoring a backup that this store did not create, such as a disk
-/// snapshot.
+/// Gives the hub `hub_filter`, or all hubs, a new epoch, so that earlier sessions cannot be resumed (R12).
+/// Returns the affected hubs. Use this after restoring a backup that this store did not create, such as a
+/// disk snapshot.
 ///
-/// If `keep_data` is false, the logs and checkpoints are discarded. If it is true, the hubs' data is kept, and the
-/// next start begins the new epoch and ends the sessions.
+/// If `keep_data` is false, the logs and checkpoints are discarded. If it is true, the hubs' data is kept,
+/// and the next start begins the new epoch and ends the sessions.
 ///
 /// # Errors
 /// Fails if the directory is in use, has an unknown version or is not writable, or if the hub does not exist.
 /// Some hubs may already have been processed. It is safe to retry.
-pub fn new_epoch(
-    path: &Path,
-    hub_filter: Option<&HubName>,
-    keep_data: bool,
-) -> Result<Vec<HubName>, StoreError> {
-    let disk: Arc<dyn Disk> = Arc::new(SystemDisk);
-    let directory = open_for_writing(path, &disk)?;
+pub fn new_epoch(path: &Path, hub_filter: Option<&HubName>, keep_data: bool) -> Result<Vec<HubName>> {
+    let directory = open_for_writing(path)?;
     let hubs = directory.select_hubs(hub_filter)?;
     let renew_hub = if keep_data { flag_as_backup } else { discard_hub };
-    let space = SpaceTracker::new(disk, path);
+    let space = SpaceTracker::new(Arc::new(SystemDisk), path);
     for hub in &hubs {
         let _claim = space.claim(Priority::Essential, OPEN_WRITE_BYTES_MAX)?;
         renew_hub(&directory, hub)?;
@@ -53,17 +52,17 @@ pub fn new_epoch(
 ///
 /// # Errors
 /// Fails if the directory is in use, has an unknown version or is not writable, or if the hub does not exist.
-pub fn remove_hub(path: &Path, hub: &HubName) -> Result<(), StoreError> {
-    let directory = open_for_writing(path, &(Arc::new(SystemDisk) as Arc<dyn Disk>))?;
+pub fn remove_hub(path: &Path, hub: &HubName) -> Result<()> {
+    let directory = open_for_writing(path)?;
     directory.select_hubs(Some(hub))?;
     directory.remove_hub(hub)
 }
 
 /// Opens an existing data directory for writing. It must not create one, or a mistyped path would appear to
 /// succeed.
-fn open_for_writing(path: &Path, disk: &Arc<dyn Disk>) -> Result<DataDirectory, StoreError> {
-    drop(DataDirectory::open_read_only(path, Arc::clone(disk))?);
-    let directory = DataDirectory::open(path, Arc::clone(disk))?;
+fn open_for_writing(path: &Path) -> Result<DataDirectory> {
+    drop(DataDirectory::open_read_only(path, Arc::new(SystemDisk))?);
+    let directory = DataDirectory::open(path, Arc::new(SystemDisk))?;
     directory.warn_about_unknown_files()?;
     Ok(directory)
 }
@@ -72,11 +71,10 @@ fn open_for_writing(path: &Path, disk: &Arc<dyn Disk>) -> Result<DataDirectory, 
 #[derive(Debug)]
 pub struct OfflineStore {
     directory: DataDirectory,
-    disk: Arc<dyn Disk>,
 }
 
 /// The result of reading and verifying a hub's files.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HubReport {
     /// The log's epoch, or `None` if it cannot be read.
     pub epoch: Option<LogEpoch>,
@@ -137,39 +135,36 @@ impl OfflineStore {
     ///
     /// # Errors
     /// Fails if the path is not a data directory, is in use, or has an unknown version.
-    pub fn open(path: &Path) -> Result<Self, StoreError> {
-        let disk: Arc<dyn Disk> = Arc::new(SystemDisk);
-        let directory = DataDirectory::open_read_only(path, Arc::clone(&disk))?;
+    pub fn open(path: &Path) -> Result<Self> {
+        let directory = DataDirectory::open_read_only(path, Arc::new(SystemDisk))?;
         directory.warn_about_unknown_files()?;
-        Ok(Self { directory, disk })
+        Ok(Self { directory })
     }
 
     /// Returns the hub `hub_filter`, or all hubs if it is `None`.
     ///
     /// # Errors
     /// Fails if the directory cannot be read or the named hub does not exist.
-    pub fn hubs(&self, hub_filter: Option<&HubName>) -> Result<Vec<HubName>, StoreError> {
+    pub fn hubs(&self, hub_filter: Option<&HubName>) -> Result<Vec<HubName>> {
         self.directory.select_hubs(hub_filter)
     }
 
-    /// Backs up the data directory to `target`, which must be empty or not exist. `on_hub_done` receives each hub's
-    /// result.
+    /// Backs up the data directory to `target`, which must be empty or not exist. `on_hub_done` receives each
+    /// hub's result.
     ///
     /// # Errors
     /// Fails on an I/O error or an unsuitable target. The partial backup is removed.
-    pub fn back_up(
-        &self,
-        target: &Path,
-        on_hub_done: impl FnMut(&HubName, HubBackupOutcome),
-    ) -> Result<(), StoreError> {
-        back_up_offline(&self.disk, &self.directory, target, kernel_boot_id().as_deref(), on_hub_done)
+    pub fn back_up(&self, target: &Path, on_hub_done: impl FnMut(&HubName, HubBackupOutcome)) -> Result<()> {
+        let (source, is_cancelled, boot_id) = (&self.directory, &AtomicBool::new(false), kernel_boot_id());
+        let backup = Backup { disk: &SystemDisk, source, target, is_cancelled, boot_id: boot_id.as_deref() };
+        backup.run(|hub| backup.copy_closed_hub(hub), on_hub_done)
     }
 
     /// Returns the total size of a hub's files, in bytes.
     ///
     /// # Errors
     /// Fails if the hub's directory cannot be read.
-    pub fn file_bytes(&self, hub: &HubName) -> Result<u64, StoreError> {
+    pub fn file_bytes(&self, hub: &HubName) -> Result<u64> {
         let path = self.directory.hub_path(hub);
         let segments = segment_bases(&path)?.into_iter().map(|base| file_bytes(&segment::path(&path, base)));
         Ok(file_bytes(&path.join(META_FILE)) + segments.sum::<u64>())
@@ -178,74 +173,60 @@ impl OfflineStore {
     /// Reads a whole hub and verifies every page, checkpoint, record batch and record. Damage is added to the
     /// report, and reading continues after it.
     pub fn scan(&self, hub: &HubName, mut visit: impl FnMut(ScanItem<'_>)) -> HubReport {
-        let path = self.directory.hub_path(hub);
-        let mut report = HubReport {
-            epoch: None,
-            is_unsynced: false,
-            is_backup: false,
-            segments: Vec::new(),
-            checkpoints: 0,
-            checkpoint_bytes: 0,
-            meta_file_bytes: file_bytes(&path.join(META_FILE)),
-            problems: Vec::new(),
-        };
-        if !path.exists() && self.directory.high_water_path(hub).exists() {
-            report
-                .problems
-                .push(history_lost(&self.directory, hub, "all files of the hub are missing").cause);
-            return report;
-        }
-        let requirements = self.read_meta(&path, &mut report, &mut visit).unwrap_or_else(|error| {
-            report.problems.push(error.cause);
-            LogRequirements::default()
-        });
-        visit(ScanItem::Progress(report.meta_file_bytes));
-        let bases = match segment_bases(&path) {
-            Ok(bases) => bases,
-            Err(error) => {
-                report.problems.push(error.cause);
-                return report;
-            }
-        };
-        if bases.is_empty() && requirements.has_segments {
-            report.problems.push(damaged(&path, "all segments of the log are missing"));
-        }
-        let mut end = None;
-        for base in bases {
-            let file = segment::path(&path, base);
-            if end.is_some_and(|end| end != base) {
-                let detail = "it does not begin where the segment before it ends";
-                report.problems.push(damaged(&file, detail));
-            }
-            let result = self.read_segment(&path, base, &mut report.problems, &mut visit);
-            end = match result {
-                Ok(segment) => {
-                    let end = segment.end;
-                    report.segments.push(segment);
-                    Some(end)
-                }
-                Err(error) => {
-                    report.problems.push(error.cause);
-                    None
-                }
-            };
-        }
-        if requirements.must_reach_high_water
-            && report.problems.is_empty()
-            && let Err(error) = self.check_high_water_mark(hub, &report)
-        {
+        let mut report = HubReport::default();
+        if let Err(error) = self.scan_into(hub, &mut report, &mut visit) {
             report.problems.push(error.cause);
         }
         report
     }
 
-    fn check_high_water_mark(&self, hub: &HubName, report: &HubReport) -> Result<(), StoreError> {
+    /// Fills `report`. Returns an error for a problem that ends the scan.
+    fn scan_into(
+        &self,
+        hub: &HubName,
+        report: &mut HubReport,
+        visit: &mut impl FnMut(ScanItem<'_>),
+    ) -> Result<()> {
+        let path = self.directory.hub_path(hub);
+        report.meta_file_bytes = file_bytes(&path.join(META_FILE));
+        if !path.exists() && self.directory.high_water_path(hub).exists() {
+            return Err(history_lost(&self.directory, hub, "all files of the hub are missing"));
+        }
+        let requirements = self.read_meta(&path, report, visit).unwrap_or_else(|error| {
+            report.problems.push(error.cause);
+            LogRequirements::default()
+        });
+        visit(ScanItem::Progress(report.meta_file_bytes));
+        let bases = segment_bases(&path)?;
+        if bases.is_empty() && requirements.has_segments {
+            return Err(damaged(&path, "all segments of the log are missing"));
+        }
+        let mut previous_end = None;
+        for base in bases {
+            if previous_end.is_some_and(|end| end != base) {
+                let detail = "the segment does not start where the previous one ends";
+                report.problems.push(damaged(&segment::path(&path, base), detail).cause);
+            }
+            let result = self.read_segment(&path, base, &mut report.problems, visit);
+            previous_end = result.as_ref().ok().map(|segment| segment.end);
+            match result {
+                Ok(segment) => report.segments.push(segment),
+                Err(error) => report.problems.push(error.cause),
+            }
+        }
+        if requirements.must_reach_high_water && report.problems.is_empty() {
+            self.check_high_water_mark(hub, report)?;
+        }
+        Ok(())
+    }
+
+    fn check_high_water_mark(&self, hub: &HubName, report: &HubReport) -> Result<()> {
         let (Some(mark), Some(epoch)) = (HighWaterMark::read(&self.directory, hub)?, report.epoch) else {
             return Ok(());
         };
         let (base, end) = report.segments.last().map(|last| (last.first, last.end)).unwrap_or_default();
         let checksum_at = |offset| {
-            let segment = SealedSegment::open(&*self.disk, &self.directory.hub_path(hub), base, false)?;
+            let segment = SealedSegment::open(&SystemDisk, &self.directory.hub_path(hub), base, false)?;
             segment.contents().checksum_at(offset)
         };
         mark.check(&self.directory, hub, LogState { epoch, end, checksum_at })
@@ -256,9 +237,9 @@ impl OfflineStore {
         directory: &Path,
         report: &mut HubReport,
         visit: &mut impl FnMut(ScanItem<'_>),
-    ) -> Result<LogRequirements, StoreError> {
+    ) -> Result<LogRequirements> {
         let path = directory.join(META_FILE);
-        let database = open_overlay(&*self.disk, &path, CHECK_CACHE_BYTES, true)?;
+        let database = open_overlay(&SystemDisk, &path, CHECK_CACHE_BYTES, true)?;
         let contents = MetaContents::new(&path, &database);
         report.epoch = Some(contents.epoch()?);
         let unsynced_boot = contents.unsynced_boot()?;
@@ -286,38 +267,39 @@ impl OfflineStore {
         base: Offset,
         problems: &mut Vec<StoreErrorCause>,
         visit: &mut impl FnMut(ScanItem<'_>),
-    ) -> Result<SegmentReport, StoreError> {
+    ) -> Result<SegmentReport> {
         let file = segment::path(directory, base);
         let file_bytes = file_bytes(&file);
-        let segment = SealedSegment::open(&*self.disk, directory, base, true)?;
-        let contents = segment.contents();
+        let segment = SealedSegment::open(&SystemDisk, directory, base, true)?;
+
         let mut report =
             SegmentReport { file, first: base, end: base, batches: 0, record_bytes: 0, file_bytes };
-        contents.visit_batches(base, |first, encoded| {
+        segment.contents().visit_batches(base, |first, encoded| {
             if first != report.end {
-                let detail = format!("the group at offset {} does not follow the one before it", first.0);
-                problems.push(damaged(&report.file, detail));
+                let detail =
+                    format!("record batch at offset {}: it does not follow the previous one", first.0);
+                problems.push(damaged(&report.file, detail).cause);
             }
             report.batches += 1;
             let records = match record_batch::split(first, encoded) {
                 Ok(records) => records,
                 Err(error) => {
-                    problems.push(contents.damaged_batch(first, &error));
-                    return Ok(ControlFlow::Continue(()));
+                    problems.push(segment::batch_error(&report.file, first, &error).cause);
+                    return Ok(true);
                 }
             };
             let mut offset = first;
             for bytes in records {
                 match record_batch::decode_record(offset, bytes) {
                     Ok(record) => visit(ScanItem::Record(offset, Box::new(record))),
-                    Err(error) => problems.push(contents.damaged_batch(first, &error)),
+                    Err(error) => problems.push(segment::batch_error(&report.file, first, &error).cause),
                 }
                 report.record_bytes += bytes.len() as u64;
                 offset.0 += 1;
             }
             report.end = offset;
             visit(ScanItem::Progress(encoded.len() as u64));
-            Ok(ControlFlow::Continue(()))
+            Ok(true)
         })?;
         visit(ScanItem::Progress(file_bytes.saturating_sub(report.record_bytes)));
         Ok(report)

@@ -1,4 +1,5 @@
-//! Shares the free space of the data directory's volume, so that a log which fills it can still be trimmed.
+//! Tracks and rations the free space of the data directory's volume, so that a log which fills it can still
+//! be trimmed.
 //!
 //! Only a checkpoint lets a log be trimmed, and only acks and ends of sessions free messages. So every write
 //! claims its space first, and must leave an amount free that depends on its [`Priority`]:
@@ -22,8 +23,8 @@ use oncewire_protocol::hub::StoragePressure;
 use parking_lot::Mutex;
 use rustix::fs::FallocateFlags;
 
-use super::disk::redb_file::definite;
 use super::disk::{Disk, Volume};
+use crate::store::error::{Result, definite};
 use crate::store::{StoreError, StoreErrorCause};
 
 /// The ballast's name in the data directory.
@@ -44,9 +45,9 @@ const COMMIT_OVERHEAD_BYTES: u64 = 64 * 1024;
 const UNMEASURED_BYTES_MAX: u64 = 32 * MIB;
 /// The minimum interval between scans of the store's files, which are slow with many hubs.
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
-/// The levels of the data directory that hold the store's files.
+/// The number of directory levels that a scan of the store's files descends.
 const DEPTH_MAX: usize = 3;
-/// Space counts as short for this long after a write found none, because the free space does not show a
+/// Space counts as low for this long after a write found none, because the free space does not show a
 /// quota.
 const LOW_SPACE_PERIOD: Duration = Duration::from_secs(30);
 
@@ -125,7 +126,7 @@ impl SpaceTracker {
 
     /// Claims the space for a write of `data_bytes`. Fails with [`StoreErrorCause::Full`] if too little would
     /// be left.
-    pub fn claim(&self, priority: Priority, data_bytes: u64) -> Result<Claim<'_>, StoreError> {
+    pub fn claim(&self, priority: Priority, data_bytes: u64) -> Result<Claim<'_>> {
         // redb rounds a value up to a power of two.
         let bytes = 2 * data_bytes + COMMIT_OVERHEAD_BYTES;
         let mut state = self.state.lock();
@@ -160,7 +161,7 @@ impl SpaceTracker {
         self.is_low.load(Ordering::Relaxed)
     }
 
-    /// Metrics the volume, creates the ballast if it is missing and there is space, and returns the
+    /// Measures the volume, creates the ballast if it is missing and there is space, and returns the
     /// pressure. This call blocks.
     pub fn check(&self) -> StoragePressure {
         self.measure_capacity();
@@ -179,6 +180,7 @@ impl SpaceTracker {
         }
     }
 
+    /// Measures the free space and, if it is scarce, also the size of the store's own files.
     fn measure_capacity(&self) {
         let mut state = self.state.lock();
         self.measure(&mut state);
@@ -221,7 +223,7 @@ impl SpaceTracker {
 
     fn release_ballast(&self, state: &mut State) {
         if state.ballast_bytes > 0 {
-            // It only fails if the file is gone already, or nothing can be written.
+            // This fails only if the file is already gone or the volume is read-only.
             let _ = fs::remove_file(self.path.join(BALLAST_FILE));
             (state.ballast_bytes, state.ballast_lost_at) = (0, Some(Instant::now()));
             self.measure(state);
@@ -230,6 +232,7 @@ impl SpaceTracker {
 }
 
 impl State {
+    /// Returns true if a write of `bytes` leaves as much space free as its priority requires.
     fn fits(&self, priority: Priority, bytes: u64) -> bool {
         let min_free = match priority {
             Priority::Publish => self.reserve_bytes() + self.missing_ballast_bytes(),
@@ -253,6 +256,7 @@ impl State {
     }
 }
 
+/// Returns true if `time` is less than `period` ago.
 fn is_within(time: Option<Instant>, period: Duration) -> bool {
     time.is_some_and(|time| time.elapsed() < period)
 }

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_nats::jetstream::stream::PeerInfo;
 use async_nats::{Client, Request};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt};
@@ -12,12 +13,13 @@ use oncewire_protocol::log::BootId;
 
 use super::client::connection::Connection;
 use super::client::space::Priority;
-use super::client::stream::{Stream, StreamInfo};
-use super::errors::{Result, unreachable};
+use super::client::stream::{Stream, StreamInfo, is_active};
+use super::errors::transient;
 use super::layout::StreamKind;
 use super::log::NatsLog;
 use super::losses::LossTracker;
 use super::validation;
+use crate::store::error::Result;
 use crate::store::{
     Cluster, ClusterReport, Log, ProbeResult, ReplicaReport, StoreError, StoreErrorCause, StreamReport,
 };
@@ -27,6 +29,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The number of streams that a report queries concurrently.
 const REPORT_CONCURRENCY: usize = 32;
 
+/// The heartbeat log, probes and status report of a NATS store.
 pub struct NatsCluster {
     pub connection: Arc<Connection>,
     pub heartbeats: Arc<NatsLog>,
@@ -44,11 +47,11 @@ impl NatsCluster {
     }
 
     async fn answer_probes_on(&self, client: &Client, boot: BootId) -> Result<()> {
-        let own_probes = client.subscribe(self.probe_subject(Some(boot))).await.map_err(unreachable)?;
-        let broadcast_probes = client.subscribe(self.probe_subject(None)).await.map_err(unreachable)?;
+        let own_probes = client.subscribe(self.probe_subject(Some(boot))).await.map_err(transient)?;
+        let broadcast_probes = client.subscribe(self.probe_subject(None)).await.map_err(transient)?;
         let (client, fetcher) = (client.clone(), Arc::clone(&self.heartbeats.fetcher));
         let mut probes = stream::select(own_probes, broadcast_probes)
-            .take_until(async move { fetcher.wait_for(|_| None::<()>).await }.boxed());
+            .take_until(async move { fetcher.stopped().await }.boxed());
         tokio::spawn(async move {
             while let Some(probe) = probes.next().await {
                 if let Some(reply) = probe.reply {
@@ -76,9 +79,8 @@ impl NatsCluster {
     }
 
     fn probe_subject(&self, boot: Option<BootId>) -> String {
-        self.connection
-            .settings
-            .subject(&boot.map_or("node.any".to_owned(), |boot| format!("node.{:032x}", boot.0)))
+        let token = boot.map_or("any".to_owned(), |boot| format!("{:032x}", boot.0));
+        self.connection.settings.subject(&format!("node.{token}"))
     }
 }
 
@@ -126,13 +128,8 @@ async fn report(connection: Arc<Connection>) -> Result<ClusterReport> {
         StoreErrorCause::Full(detail) => detail,
         other => other.to_string(),
     });
-    let mut report = ClusterReport {
-        server: server.server_name,
-        version: server.version,
-        streams: Vec::new(),
-        full_reason,
-        problems,
-    };
+    let (server, version) = (server.server_name, server.version);
+    let mut report = ClusterReport { server, version, streams: Vec::new(), full_reason, problems };
     let kinds: Vec<_> = [StreamKind::Heartbeats, StreamKind::Keys, StreamKind::Checkpoints]
         .into_iter()
         .chain(hubs.into_iter().map(StreamKind::Hub))
@@ -156,6 +153,7 @@ async fn report(connection: Arc<Connection>) -> Result<ClusterReport> {
     Ok(report)
 }
 
+/// Adds a stream's state and problems to `report`.
 fn add_stream(
     report: &mut ClusterReport,
     Stream { connection, name }: &Stream,
@@ -172,12 +170,8 @@ fn add_stream(
             "stream {name} has no leader: if this lasts over 10 s, start the NATS servers that are down"
         ));
     }
-    for replica in info
-        .cluster
-        .replicas
-        .iter()
-        .filter(|replica| has_leader && (replica.offline || !(replica.is_active() || is_out_of_space)))
-    {
+    let is_down = |replica: &&PeerInfo| replica.offline || !(is_active(replica) || is_out_of_space);
+    for replica in info.cluster.replicas.iter().filter(is_down).filter(|_| has_leader) {
         let problem = format!(
             "NATS server {} does not answer: bring it back, and stop no other until then",
             replica.name
@@ -192,8 +186,8 @@ fn add_stream(
     }
     let replicas = info.cluster.replicas.into_iter().map(|replica| ReplicaReport {
         is_current: replica.current,
-        is_offline: replica.offline || !replica.is_active(),
-        lag: replica.lag,
+        is_offline: replica.offline || !is_active(&replica),
+        lag: replica.lag.unwrap_or(0),
         name: replica.name,
     });
     report.streams.push(StreamReport {

@@ -1,24 +1,14 @@
 //! Constructors for the errors of the NATS store.
 
-use oncewire_protocol::log::FailureCertainty;
-
+use crate::store::error::definite;
 use crate::store::{StoreError, StoreErrorCause};
 
+/// Appended to the evidence in each error about lost history.
 const LOSS_ADVICE: &str = ". Run `oncewire log new-epoch --hub NAME --config FILE` for each lost hub. It \
                            discards the hub's sessions and messages. The gateways may keep running";
 
-pub type Result<T, E = StoreError> = std::result::Result<T, E>;
-
-pub fn definite(cause: StoreErrorCause) -> StoreError {
-    StoreError { certainty: FailureCertainty::Definite, cause }
-}
-
-pub fn in_doubt(error: StoreError) -> StoreError {
-    StoreError { certainty: FailureCertainty::Indefinite, ..error }
-}
-
 /// Returns a transient error, for which a retry may succeed.
-pub fn unreachable(detail: impl ToString) -> StoreError {
+pub fn transient(detail: impl ToString) -> StoreError {
     definite(StoreErrorCause::Unreachable(detail.to_string()))
 }
 
@@ -27,6 +17,7 @@ pub fn misconfigured(detail: impl ToString) -> StoreError {
     definite(StoreErrorCause::Misconfigured(detail.to_string()))
 }
 
+/// Returns the error for corrupt data in `stream`.
 pub fn damaged(stream: &str, detail: impl ToString) -> StoreError {
     definite(StoreErrorCause::Damaged {
         location: format!("NATS stream {stream}"),

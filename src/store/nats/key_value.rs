@@ -1,9 +1,9 @@
-//! A key-value stream for small values: the reconnection secret, each log's *note* (its high-water mark), and
-//! the entries of `losses.rs`.
+//! A key-value stream for small values: the reconnection secret, each log's high-water mark, and the
+//! entries of `losses.rs`.
 //!
-//! A note lets a starting gateway detect a stream that was wiped or restored while no gateway ran. It holds
-//! the epoch as u128 and a sequence as u64, both little-endian. It can't detect that all streams were
-//! restored together.
+//! A high-water mark lets a starting gateway detect a stream that was wiped or restored while no gateway ran.
+//! It holds the epoch as u128 and a sequence as u64, both little-endian. It can't detect that all streams
+//! were restored together.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,84 +15,89 @@ use oncewire_protocol::wire::HubName;
 
 use super::client::connection::{Connection, REQUEST_TIMEOUT};
 use super::client::stream::Stream;
-use super::errors::{Result, damaged};
+use super::errors::damaged;
 use super::layout::StreamKind;
 use super::records::fetcher::Fetcher;
 use super::settings::{hub_of_token, hub_token};
+use crate::store::error::Result;
 
-/// The interval at which a log's note is updated while the log grows.
+/// The interval at which a log's high-water mark is updated while the log grows.
 const HIGH_WATER_INTERVAL: Duration = Duration::from_secs(10);
 /// The number of successive leaders to ask before the secret is considered lost.
 const SECRET_LEADERS_MAX: usize = 3;
 
+/// A handle to the key-value stream.
 #[derive(Clone)]
-pub struct KeyValueStore(Stream);
+pub struct KeyValueStore {
+    stream: Stream,
+}
 
 impl KeyValueStore {
     pub fn new(connection: &Arc<Connection>) -> Self {
-        Self(StreamKind::Keys.stream(connection))
+        Self { stream: StreamKind::Keys.stream(connection) }
     }
 
     /// Reads the reconnection secret, or creates it if there is none. Does not retry, and fails if another
     /// gateway creates the secret first.
     pub async fn secret(&self) -> Result<[u8; 32]> {
-        let subject = self.0.connection.settings.subject("keys.reconnection");
-        let mut message = self.0.last_message(&subject).await?;
+        let subject = self.subject("reconnection");
+        let mut message = self.stream.last_message(&subject).await?;
         let is_missing =
-            message.is_none() && self.0.info().await?.is_some_and(|info| info.state.last_seq > 0);
+            message.is_none() && self.stream.info().await?.is_some_and(|info| info.state.last_seq > 0);
         if is_missing {
             // Another gateway may have just created it, or only this leader may lack it.
             for _ in 0..SECRET_LEADERS_MAX {
-                message = self.0.last_message(&subject).await?;
+                message = self.stream.last_message(&subject).await?;
                 if message.is_some() {
                     break;
                 }
-                self.0.step_down().await;
+                self.stream.step_down().await;
             }
         }
         if let Some(message) = message {
-            return message.bytes[..]
-                .try_into()
-                .map_err(|_| damaged(&self.0.name, "the secret is not 32 bytes long"));
+            let secret = message.bytes[..].try_into();
+            return secret.map_err(|_| damaged(&self.stream.name, "the secret is not 32 bytes long"));
         }
         if is_missing {
             tracing::warn!(
-                stream = self.0.name,
+                stream = self.stream.name,
                 "the reconnection secret is missing: sessions that used it are lost"
             );
         }
         let (secret, mut create_only_headers) = (rand::random::<[u8; 32]>(), HeaderMap::new());
         create_only_headers.insert(header::NATS_EXPECTED_LAST_SUBJECT_SEQUENCE, "0");
-        self.0
-            .connection
-            .publish(&subject, Some(create_only_headers), Bytes::copy_from_slice(&secret), REQUEST_TIMEOUT)
-            .await?;
+        let bytes = Bytes::copy_from_slice(&secret);
+        self.stream.connection.publish(&subject, Some(create_only_headers), bytes, REQUEST_TIMEOUT).await?;
         Ok(secret)
     }
 
-    /// Returns the hubs that have a note.
+    /// Returns the hubs that have a high-water mark.
     pub async fn hubs(&self) -> Result<Vec<HubName>> {
         self.hubs_under("hub").await
     }
 
     /// Returns the hubs that have a key `<parent>.<hub>`.
     pub async fn hubs_under(&self, parent: &str) -> Result<Vec<HubName>> {
-        let tokens = self.0.tokens_under(&self.subject(parent)).await?;
+        let tokens = self.stream.tokens_under(&self.subject(parent)).await?;
         Ok(tokens.iter().filter_map(|(token, _)| hub_of_token(token)).collect())
     }
 
     /// Reads a value from the leader, without retrying.
     pub async fn get(&self, key: &str) -> Result<Option<Bytes>> {
-        Ok(self.0.last_message(&self.subject(key)).await?.map(|message| message.bytes))
+        Ok(self.stream.last_message(&self.subject(key)).await?.map(|message| message.bytes))
     }
 
     /// Stores a value, without retrying.
     pub async fn put(&self, key: &str, value: Vec<u8>) -> Result<()> {
-        self.0.connection.publish(&self.subject(key), None, value.into(), REQUEST_TIMEOUT).await.map(drop)
+        self.stream
+            .connection
+            .publish(&self.subject(key), None, value.into(), REQUEST_TIMEOUT)
+            .await
+            .map(drop)
     }
 
     pub async fn delete(&self, key: &str) -> Result<()> {
-        self.0.purge(Some(&self.subject(key)), None).await
+        self.stream.purge(Some(&self.subject(key)), None).await
     }
 
     /// Returns a log's epoch and a sequence that its stream has reached.
@@ -100,21 +105,21 @@ impl KeyValueStore {
         let key = high_water_key(kind);
         let Some(mut bytes) = self.get(&key).await? else { return Ok(None) };
         let mark = bytes.try_get_u128_le().map(LogEpoch).ok().zip(bytes.try_get_u64_le().ok());
-        mark.map(Some).ok_or_else(|| damaged(&self.0.name, format!("the note {key} is too short")))
+        mark.map(Some)
+            .ok_or_else(|| damaged(&self.stream.name, format!("the high-water mark {key} is too short")))
     }
 
-    /// Stores the fetcher's position as the log's note, without retrying.
+    /// Stores the fetcher's position as the log's high-water mark, without retrying.
     pub async fn write_high_water_mark(&self, kind: &StreamKind, fetcher: &Fetcher) -> Result<()> {
-        let mark =
-            [&fetcher.source.epoch.0.to_le_bytes()[..], &fetcher.state.lock().last_sequence.to_le_bytes()]
-                .concat();
+        let last_sequence = fetcher.state.lock().last_sequence;
+        let mark = [&fetcher.source.epoch.0.to_le_bytes()[..], &last_sequence.to_le_bytes()].concat();
         self.put(&high_water_key(kind), mark).await
     }
 
-    /// Updates a log's note periodically until its fetcher stops.
+    /// Updates a log's high-water mark periodically until its fetcher stops.
     pub async fn maintain_high_water_mark(self, kind: StreamKind, fetcher: Arc<Fetcher>) {
         let mut written_sequence = 0;
-        while tokio::time::timeout(HIGH_WATER_INTERVAL, fetcher.wait_for(|_| None::<()>)).await.is_err() {
+        while tokio::time::timeout(HIGH_WATER_INTERVAL, fetcher.stopped()).await.is_err() {
             let last_sequence = fetcher.state.lock().last_sequence;
             if last_sequence > written_sequence && self.refresh_high_water_mark(&kind, &fetcher).await.is_ok()
             {
@@ -123,8 +128,8 @@ impl KeyValueStore {
         }
     }
 
-    /// Updates a log's note. Checks with the leader first, so that a gateway that was paused does not
-    /// recreate the note of a removed hub.
+    /// Updates a log's high-water mark. Checks with the leader first, so that a gateway that was paused does
+    /// not recreate the high-water mark of a removed hub.
     pub async fn refresh_high_water_mark(&self, kind: &StreamKind, fetcher: &Fetcher) -> Result<()> {
         fetcher.query_leader().await??;
         self.write_high_water_mark(kind, fetcher).await
@@ -135,7 +140,7 @@ impl KeyValueStore {
     }
 
     fn subject(&self, key: &str) -> String {
-        self.0.connection.settings.subject(&format!("keys.{key}"))
+        self.stream.connection.settings.subject(&format!("keys.{key}"))
     }
 }
 

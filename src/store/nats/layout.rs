@@ -1,21 +1,25 @@
 //! The streams that the store keeps in NATS, and their settings.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use async_nats::jetstream::stream::{Config, Republish, RetentionPolicy, StorageType};
 use oncewire_protocol::log::LogEpoch;
 use oncewire_protocol::wire::HubName;
 use serde_json::{Value, json};
 
 use super::client::connection::Connection;
 use super::client::stream::{Stream, StreamInfo};
-use super::errors::{Result, definite, misconfigured};
+use super::errors::misconfigured;
 use super::settings::{NatsSettings, hub_token};
-use crate::store::StoreErrorCause;
+use crate::store::error::{Result, unknown_version};
 
 /// The version of this layout, kept in each stream's metadata.
 pub const NATS_LAYOUT_VERSION: u64 = 1;
-/// The retention of heartbeats, in nanoseconds: one hour.
-const HEARTBEAT_RETENTION_NS: u64 = 3_600_000_000_000;
+/// The age at which NATS deletes a heartbeat.
+const HEARTBEAT_RETENTION: Duration = Duration::from_secs(3600);
+/// The value of a stream limit that disables it.
+const UNLIMITED: i64 = -1;
 
 /// The role of a stream.
 #[derive(Clone)]
@@ -53,44 +57,35 @@ impl StreamKind {
 
     /// Returns the stream's configuration. A hub's stream has no `max_bytes`, because NATS would reserve that
     /// much disk space for each hub.
-    fn config(&self, settings: &NatsSettings, epoch: LogEpoch) -> Value {
+    fn config(&self, settings: &NatsSettings, epoch: LogEpoch) -> Config {
         let subject = self.subject(settings, epoch);
-        let mut config = json!({
-            "name": self.name(settings),
-            "subjects": [subject],
-            "num_replicas": settings.replicas,
-            "storage": "file",
-            "retention": "limits",
-            "max_age": 0,
-            "max_bytes": -1,
-            "max_msgs": -1,
-            "max_msgs_per_subject": -1,
-            "max_msg_size": -1,
-            "allow_direct": true,
-            "deny_delete": true,
-            "deny_purge": false,
-            "sealed": false,
-            "metadata": { "format": NATS_LAYOUT_VERSION.to_string(), "epoch": format!("{:032x}", epoch.0) },
-        });
-        if matches!(self, Self::Hub(_) | Self::Heartbeats) {
-            config["republish"] = json!({ "src": subject, "dest": live_subject(settings, epoch) });
+        let destination = live_subject(settings, epoch);
+        let republish = Republish { source: subject.clone(), destination, headers_only: false };
+        let metadata = [("format", NATS_LAYOUT_VERSION.to_string()), ("epoch", format!("{:032x}", epoch.0))];
+        Config {
+            name: self.name(settings),
+            subjects: vec![subject],
+            num_replicas: settings.replicas.into(),
+            storage: StorageType::File,
+            retention: RetentionPolicy::Limits,
+            max_age: if matches!(self, Self::Heartbeats) { HEARTBEAT_RETENTION } else { Duration::ZERO },
+            max_bytes: UNLIMITED,
+            max_messages: UNLIMITED,
+            max_messages_per_subject: if matches!(self, Self::Keys) { 1 } else { UNLIMITED },
+            max_message_size: UNLIMITED as i32,
+            allow_direct: true,
+            deny_delete: true,
+            republish: matches!(self, Self::Hub(_) | Self::Heartbeats).then_some(republish),
+            metadata: metadata.map(|(key, value)| (key.to_owned(), value)).into(),
+            ..Config::default()
         }
-        match self {
-            Self::Heartbeats => config["max_age"] = json!(HEARTBEAT_RETENTION_NS),
-            Self::Keys => config["max_msgs_per_subject"] = json!(1),
-            Self::Hub(_) | Self::Checkpoints => {}
-        }
-        config
     }
 
     /// Returns the subject prefix of a log's checkpoints. `cp._` can't collide with a hub, because no hub
     /// name starts with `_`.
     pub fn checkpoint_subject(&self, settings: &NatsSettings) -> String {
-        settings.subject(&if let Self::Hub(hub) = self {
-            format!("cp.{}", hub_token(hub))
-        } else {
-            "cp._".to_owned()
-        })
+        let token = if let Self::Hub(hub) = self { hub_token(hub) } else { "_".to_owned() };
+        settings.subject(&format!("cp.{token}"))
     }
 
     /// Returns the size in bytes at which batchers treat the stream as full. Only hub streams have a limit.
@@ -103,7 +98,8 @@ impl StreamKind {
         self.ensure_with_generation(connection, 0).await
     }
 
-    /// Like [`StreamKind::ensure`], but stores `generation` (see `losses.rs`) in the metadata of a new stream.
+    /// Like [`StreamKind::ensure`], but stores `generation` (see `losses.rs`) in the metadata of a new
+    /// stream.
     pub async fn ensure_with_generation(
         &self,
         connection: &Arc<Connection>,
@@ -115,9 +111,9 @@ impl StreamKind {
             None => {
                 let mut config = self.config(&connection.settings, LogEpoch(rand::random()));
                 if generation > 0 {
-                    config["metadata"]["generation"] = json!(generation.to_string());
+                    config.metadata.insert("generation".to_owned(), generation.to_string());
                 }
-                stream.create(&config).await?
+                stream.create(config).await?
             }
         };
         self.check(&connection.settings, &info).map(|()| info)
@@ -126,8 +122,8 @@ impl StreamKind {
     /// Checks a stream before a gateway uses it. It may have more replicas than the settings ask for.
     pub fn check(&self, settings: &NatsSettings, info: &StreamInfo) -> Result<()> {
         self.check_settings(settings, info)?;
-        let (name, actual, expected) = (self.name(settings), &info.config["num_replicas"], settings.replicas);
-        if actual.as_u64() < Some(expected.into()) {
+        let (name, actual, expected) = (self.name(settings), info.config.num_replicas, settings.replicas);
+        if actual < usize::from(expected) {
             return Err(misconfigured(format!(
                 "NATS stream {name} has num_replicas = {actual}: run `nats stream edit {name} --replicas {expected}`, or lower \
              nats_replicas"
@@ -138,10 +134,12 @@ impl StreamKind {
 
     /// Checks the settings that no operator may change.
     pub fn check_settings(&self, settings: &NatsSettings, info: &StreamInfo) -> Result<()> {
-        let (name, config) = (self.name(settings), self.config(settings, epoch_of(info)?));
-        for (key, expected) in config.as_object().into_iter().flatten() {
-            let actual = &info.config[key];
-            if actual != expected && !["metadata", "num_replicas"].contains(&key.as_str()) {
+        let (config, actual_settings) =
+            (self.config(settings, epoch_of(info)?), fixed_settings(&info.config));
+        for (key, expected) in fixed_settings(&config).as_object().into_iter().flatten() {
+            let (name, actual) = (&config.name, &actual_settings[key]);
+            // `expected` is null only for `republish` on a stream that does not need it.
+            if actual != expected && !expected.is_null() {
                 return Err(misconfigured(format!(
                     "NATS stream {name} has {key} = {actual}: set it to {expected} with `nats stream edit`"
                 )));
@@ -151,31 +149,47 @@ impl StreamKind {
     }
 }
 
+/// Returns the settings that no operator may change, under their names in the JetStream API.
+fn fixed_settings(config: &Config) -> Value {
+    json!({
+        "name": config.name,
+        "subjects": config.subjects,
+        "storage": config.storage,
+        "retention": config.retention,
+        "max_age": config.max_age.as_nanos() as u64,
+        "max_bytes": config.max_bytes,
+        "max_msgs": config.max_messages,
+        "max_msgs_per_subject": config.max_messages_per_subject,
+        "max_msg_size": config.max_message_size,
+        "allow_direct": config.allow_direct,
+        "deny_delete": config.deny_delete,
+        "deny_purge": config.deny_purge,
+        "sealed": config.sealed,
+        "republish": config.republish,
+    })
+}
+
 /// Returns the subject on which NATS republishes a log's stored messages.
 pub fn live_subject(settings: &NatsSettings, LogEpoch(epoch): LogEpoch) -> String {
     settings.subject(&format!("live.{epoch:032x}"))
 }
 
-/// Returns the generation in which a stream was created.
+/// Returns the generation (see `losses.rs`) in which a stream was created.
 pub fn generation_of(info: &StreamInfo) -> u64 {
-    info.config["metadata"]["generation"].as_str().and_then(|text| text.parse().ok()).unwrap_or(0)
+    info.config.metadata.get("generation").and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
 /// Returns a stream's epoch. Fails if the stream has another layout version or was not created by Oncewire.
 pub fn epoch_of(info: &StreamInfo) -> Result<LogEpoch> {
-    let location = format!("NATS stream {}", info.config["name"].as_str().unwrap_or_default());
-    let entry = |key| info.config["metadata"][key].as_str().unwrap_or_default();
+    let location = format!("NATS stream {}", info.config.name);
+    let entry = |key: &str| info.config.metadata.get(key).map_or("", String::as_str);
     match (entry("format").parse(), u128::from_str_radix(entry("epoch"), 16)) {
         (Ok(NATS_LAYOUT_VERSION), Ok(epoch)) => Ok(LogEpoch(epoch)),
-        (Ok(stored_version), _) if stored_version != NATS_LAYOUT_VERSION => {
-            Err(definite(StoreErrorCause::UnknownVersion {
-                location,
-                stored_version,
-                supported_version: NATS_LAYOUT_VERSION,
-            }))
+        (Ok(version), _) if version != NATS_LAYOUT_VERSION => {
+            Err(unknown_version(location, version, NATS_LAYOUT_VERSION))
         }
         _ => Err(misconfigured(format!(
-            "{location} was not made by Oncewire: delete it, or choose another nats_prefix"
+            "{location} was not created by Oncewire: delete it, or choose another nats_prefix"
         ))),
     }
 }

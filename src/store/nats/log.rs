@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use super::checkpoints::CheckpointSets;
 use super::client::connection::Connection;
 use super::client::stream::StreamInfo;
-use super::errors::{Result, definite, in_doubt, unreachable};
+use super::errors::transient;
 use super::layout::{StreamKind, epoch_of, live_subject};
 use super::losses::LossTracker;
 use super::records::batcher::Batcher;
@@ -21,11 +21,13 @@ use super::records::fetcher::Fetcher;
 use super::records::record_batch::{offset_of, sequence_of};
 use super::records::source::LogSource;
 use super::records::tail::tail;
+use crate::store::error::{Result, definite, in_doubt};
 use crate::store::{Bounds, CheckpointChange, CheckpointStream, Log, LogHealth, StoreErrorCause, Tail};
 
 /// The maximum number of checkpoint parts that `load_checkpoints` yields at once.
 const PAGE_CHECKPOINTS_MAX: usize = 256;
 
+/// A hub's log or the heartbeat log, stored in one stream.
 pub struct NatsLog {
     pub fetcher: Arc<Fetcher>,
     batcher: Arc<Batcher>,
@@ -68,10 +70,10 @@ impl NatsLog {
     /// Waits for pending appends to resolve, then stops the task. Fails if they do not resolve in time.
     pub async fn close(&self) -> Result<()> {
         self.batcher.close();
-        let time_limit = self.fetcher.source.stream.connection.timeouts.operation;
-        let result = timeout(time_limit, self.fetcher.wait_for(|_| None::<()>)).await;
+        let time_limit = self.fetcher.connection().timeouts.operation;
+        let result = timeout(time_limit, self.fetcher.stopped()).await;
         self.abort();
-        result.map(drop).map_err(|_| in_doubt(unreachable("the last append was not acknowledged")))
+        result.map(drop).map_err(|_| in_doubt(transient("the last append was not acknowledged")))
     }
 }
 
@@ -91,12 +93,7 @@ async fn run_fetcher(
 /// Asks the leader for the stream's last sequence, retrying during an election.
 async fn last_sequence(fetcher: &Fetcher) -> Result<u64> {
     // Treat a suspected loss as transient here. The fetcher confirms or dismisses it.
-    fetcher
-        .source
-        .stream
-        .connection
-        .with_retries(|| async { fetcher.query_leader().await?.map_err(unreachable) })
-        .await
+    fetcher.connection().with_retries(|| async { fetcher.query_leader().await?.map_err(transient) }).await
 }
 
 impl Drop for NatsLog {
@@ -126,7 +123,7 @@ impl Log for NatsLog {
     fn fetch_end(&self) -> BoxFuture<'static, Result<Offset>> {
         let (fetcher, last_end_query, called_at) =
             (Arc::clone(&self.fetcher), Arc::clone(&self.last_end_query), Instant::now());
-        let time_limit = fetcher.source.stream.connection.timeouts.operation;
+        let time_limit = fetcher.connection().timeouts.operation;
         // Spawn a task, so that a caller that stops polling does not hold the lock and block other callers.
         let task = tokio::spawn(timeout(time_limit, async move {
             let mut last_end_query = last_end_query.lock().await;
@@ -139,13 +136,10 @@ impl Log for NatsLog {
             // The end offset depends on the number of records in the last batch, so wait for that batch.
             fetcher.wait_for(|state| (state.last_sequence >= sequence).then_some(state.end)).await
         }));
-        let space = Arc::clone(&self.fetcher.source.stream.connection.space);
-        let timeout_error = move |_| {
-            space.explain_error(unreachable(
-                "no leader has told where the log ends: are most of the servers up?",
-            ))
-        };
-        async move { task.await.map_err(unreachable)?.map_err(timeout_error)? }.boxed()
+        let space = Arc::clone(&self.fetcher.connection().space);
+        let no_leader_error = transient("no leader reported the end of the log: are most of the servers up?");
+        let timeout_error = move |_| space.explain_error(no_leader_error);
+        async move { task.await.map_err(transient)?.map_err(timeout_error)? }.boxed()
     }
 
     fn is_shared(&self) -> bool {
@@ -176,7 +170,7 @@ impl Log for NatsLog {
         // Spawn a task, so that a busy shard does not hold the writer's lock and block other shards.
         let checkpoint_sets = Arc::clone(&self.checkpoint_sets);
         let task = tokio::spawn(async move { checkpoint_sets.write(term, changes).await });
-        async move { task.await.map_err(|error| in_doubt(unreachable(error)))? }.boxed()
+        async move { task.await.map_err(|error| in_doubt(transient(error)))? }.boxed()
     }
 
     fn delete_checkpoints_before(&self, term: Offset) -> BoxFuture<'static, Result<()>> {
@@ -187,11 +181,8 @@ impl Log for NatsLog {
     fn load_checkpoints(&self, prefix: &str) -> CheckpointStream {
         let (checkpoint_sets, prefix) = (Arc::clone(&self.checkpoint_sets), prefix.to_owned());
         let load = async move {
-            let parts = checkpoint_sets
-                .load_newest()
-                .await?
-                .into_iter()
-                .filter(move |(key, _)| key.starts_with(&prefix));
+            let mut parts = checkpoint_sets.load_newest().await?;
+            parts.retain(|key, _| key.starts_with(&prefix));
             Ok(futures_util::stream::iter(parts).chunks(PAGE_CHECKPOINTS_MAX).map(Ok))
         };
         load.try_flatten_stream().boxed()

@@ -4,7 +4,7 @@
 //! | subject below `ow.keys` | content, little-endian | meaning |
 //! |---|---|---|
 //! | `lost.<hub>` | epoch u128, text | The hub's log went back in time. The text is the evidence. |
-//! | `generation` | u64 | Raised when the cluster stream is rolled back. Hubs of a lower one are lost. |
+//! | `generation` | u64 | Raised when the cluster stream (the heartbeat log) is rolled back. Hubs created in a lower generation are lost. |
 //! | `retired.<epoch>` | nothing | An operator removed the log of this epoch, so its absence is not a loss. |
 //!
 //! A rollback may delete these entries too. Each gateway therefore remembers them and writes them again if
@@ -24,12 +24,13 @@ use tokio::time::{sleep, timeout};
 
 use super::client::connection::Connection;
 use super::client::stream::{Stream, StreamInfo};
-use super::errors::{Result, damaged, history_lost, strip_loss_advice};
+use super::errors::{damaged, history_lost, strip_loss_advice};
 use super::key_value::KeyValueStore;
 use super::layout::{StreamKind, epoch_of, generation_of};
 use super::records::fetcher::Fetcher;
 use super::records::source::LogSource;
 use super::settings::hub_token;
+use crate::store::error::Result;
 use crate::store::{StoreError, StoreErrorCause};
 
 /// The interval at which a gateway synchronizes its known losses with those in NATS.
@@ -54,6 +55,7 @@ pub struct LossTracker {
     open_fetchers: Mutex<BTreeMap<HubName, (Weak<Fetcher>, u64)>>,
 }
 
+/// A hub's loss of history: the epoch that it happened in, and how it was detected.
 #[derive(Clone)]
 struct Loss {
     epoch: LogEpoch,
@@ -73,7 +75,8 @@ impl LossTracker {
         })
     }
 
-    /// Returns a hub's stream, if it has one. Fails with `HistoryLost` if a loss is recorded, or is found now.
+    /// Returns a hub's stream, if it has one. Fails with `HistoryLost` if a loss is recorded, or is found
+    /// now.
     pub async fn check_hub(&self, hub: &HubName) -> Result<Option<StreamInfo>> {
         if let Some(loss) = self.sync_hub(hub).await? {
             return Err(loss);
@@ -119,7 +122,7 @@ impl LossTracker {
 
     /// Synchronizes losses with NATS until the fetcher of the cluster stream stops.
     pub async fn keep_in_sync(self: Arc<Self>, heartbeats: Arc<Fetcher>) {
-        while timeout(SYNC_INTERVAL, heartbeats.wait_for(|_| None::<()>)).await.is_err() {
+        while timeout(SYNC_INTERVAL, heartbeats.stopped()).await.is_err() {
             if let Err(error) = self.sync().await {
                 tracing::debug!(%error, "the recorded losses could not be read");
             }
@@ -146,7 +149,7 @@ impl LossTracker {
         Ok(self.known_losses.lock().keys().cloned().chain(stored_hubs).collect())
     }
 
-    /// Returns a line for each hub that is lost or in doubt.
+    /// Returns a description of each hub that has lost history, or may have.
     pub async fn problems(&self) -> Result<Vec<String>> {
         let mut losses = BTreeMap::new();
         let generation = self.generation().await?;
@@ -164,16 +167,15 @@ impl LossTracker {
         Ok(losses.iter().map(|(hub, loss)| format!("hub {hub}: {loss}")).collect())
     }
 
-    /// Clears the loss of a hub whose stream an operator has deleted. `deleted_epoch` is the epoch that the stream
-    /// had.
+    /// Clears the loss of a hub whose stream an operator has deleted. `deleted_epoch` is the epoch that the
+    /// stream had.
     pub async fn retire(&self, hub: &HubName, deleted_epoch: Option<LogEpoch>) -> Result<()> {
         let kind = StreamKind::Hub(hub.clone());
         let mark_epoch = self.keys.high_water_mark(&kind).await?.map(|(epoch, _)| epoch);
         let stored_epoch = self.read_loss(hub).await?.map(|loss| loss.epoch);
         let known_epoch = self.known_losses.lock().get(hub).map(|loss| loss.epoch);
-        let epochs =
-            [deleted_epoch, mark_epoch, stored_epoch, known_epoch].into_iter().flatten().map(|epoch| epoch.0);
-        for epoch in BTreeSet::from_iter(epochs) {
+        let epochs = [deleted_epoch, mark_epoch, stored_epoch, known_epoch].into_iter().flatten();
+        for epoch in BTreeSet::from_iter(epochs.map(|epoch| epoch.0)) {
             self.keys.put(&retired_key(LogEpoch(epoch)), Vec::new()).await?;
         }
         self.keys.delete_high_water_mark(&kind).await?;
@@ -189,9 +191,7 @@ impl LossTracker {
         for (loss, is_stored) in [(stored_loss, true), (known_loss, false)] {
             let Some(loss) = loss else { continue };
             if self.is_retired(loss.epoch).await? {
-                self.known_losses
-                    .lock()
-                    .retain(|other_hub, known_loss| other_hub != hub || known_loss.epoch != loss.epoch);
+                self.known_losses.lock().retain(|other, known| other != hub || known.epoch != loss.epoch);
                 continue;
             }
             if is_stored {
@@ -205,11 +205,14 @@ impl LossTracker {
         Ok(None)
     }
 
+    /// Stops the fetchers that a recorded loss affects, and stores the losses that only this gateway knows.
     async fn sync(&self) -> Result<()> {
         StreamKind::Keys.ensure(&self.connection).await?;
         let generation = self.generation().await?;
-        for (hub, fetcher, _) in self.live_fetchers().into_iter().filter(|entry| entry.2 < generation) {
-            fetcher.report_loss(self.cluster_rollback_error(&hub));
+        for (hub, fetcher, hub_generation) in self.live_fetchers() {
+            if hub_generation < generation {
+                fetcher.report_loss(self.cluster_rollback_error(&hub));
+            }
         }
         for hub in self.hubs().await? {
             // Get the fetcher first, because one that is opened later may belong to the hub's next epoch.
@@ -221,12 +224,13 @@ impl LossTracker {
         Ok(())
     }
 
-    /// Compares a stream with its note. The inner error is a loss, with the epoch that it happened in.
+    /// Compares a stream with its high-water mark. The inner error is a loss, with the epoch that it happened
+    /// in.
     async fn check_high_water_mark(
         &self,
         kind: &StreamKind,
     ) -> Result<Result<Option<StreamInfo>, (LogEpoch, StoreError)>> {
-        // Read the note first, so that the stream's state is at least as recent as the note.
+        // Read the mark first, so that the stream's state is at least as recent.
         let mark = self.keys.high_water_mark(kind).await?;
         let info = kind.stream(&self.connection).info().await?;
         // A stream of another format is not a loss.
@@ -267,7 +271,7 @@ impl LossTracker {
             sleep(SYNC_INTERVAL).await;
         }
         // Each hub records its own loss too, since the rollback may have removed its stream.
-        join_all(fetchers.iter().map(|(_, fetcher, _)| fetcher.wait_for(|_| None::<()>))).await;
+        join_all(fetchers.iter().map(|(_, fetcher, _)| fetcher.stopped())).await;
     }
 
     /// Raises the generation above `old_generation`, unless another gateway has done so already.
@@ -298,6 +302,7 @@ impl LossTracker {
         Ok(self.keys.get(&retired_key(epoch)).await?.is_some())
     }
 
+    /// Returns each open hub with its fetcher and the generation of its stream.
     fn live_fetchers(&self) -> Vec<(HubName, Arc<Fetcher>, u64)> {
         let open_fetchers = self.open_fetchers.lock();
         open_fetchers

@@ -1,21 +1,17 @@
 //! Logs on NATS JetStream, shared by several gateways.
 //!
 //! This module maps logs to streams and subjects. Sessions and the choice of a leading gateway are handled
-//! elsewhere. It uses only the client library's connect, publish, request and subscribe.
+//! elsewhere. `client` talks to NATS, `records` writes and reads logs, and `checkpoints` stores their
+//! checkpoints.
 //!
 //! | stream | subjects | holds |
 //! |---|---|---|
-//! | `OW_H_<hub>` | `ow.log.<hub>.<epoch>` | a hub's log, in record batches (`group.rs`) |
+//! | `OW_H_<hub>` | `ow.log.<hub>.<epoch>` | a hub's log, in record batches (`records/record_batch.rs`) |
 //! | `OW_CLUSTER` | `ow.cluster.<epoch>` | the heartbeat log, kept for an hour |
-//! | `OW_CHECKPOINTS` | `ow.cp.<hub>.<epoch>.<term>` | sets of checkpoints (`set.rs`) |
-//! | `OW_KEYS` | `ow.keys.reconnection`, `ow.keys.hub.<hub>`, ... | see `keys.rs` and `losses.rs` |
+//! | `OW_CHECKPOINTS` | `ow.cp.<hub>.<epoch>.<term>` | sets of checkpoints (`checkpoints/format.rs`) |
+//! | `OW_KEYS` | `ow.keys.reconnection`, `ow.keys.hub.<hub>`, ... | see `key_value.rs` and `losses.rs` |
 //!
 //! NATS republishes each log to `ow.live.<epoch>`. Probes go to `ow.node.<boot>`.
-//!
-//! ```text
-//! append --> batcher --> stream --> fetcher --> tail, one for each shard
-//!                           '--------------------^ while the tail lags
-//! ```
 
 mod checkpoints;
 mod client;
@@ -42,12 +38,13 @@ use oncewire_protocol::log::{BootId, Time};
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 
+use super::error::{Result, definite};
 use super::{Cluster, Log, ProbeResult, Store, StoreError, StoreErrorCause};
 use client::connection::Connection;
 use client::failover;
 use client::stream::{Stream, StreamInfo};
 use cluster::NatsCluster;
-use errors::{Result, definite, misconfigured, unreachable};
+use errors::{misconfigured, transient};
 use key_value::KeyValueStore;
 use layout::StreamKind;
 use log::NatsLog;
@@ -64,7 +61,7 @@ pub struct NatsStore {
     cluster: Arc<NatsCluster>,
     keys: KeyValueStore,
     losses: Arc<LossTracker>,
-    /// False for a tool, which creates nothing.
+    /// False for a command-line tool, which creates nothing.
     is_gateway: bool,
     /// The open logs, or `None` once the store is closed.
     logs: Mutex<Option<HashMap<HubName, Arc<NatsLog>>>>,
@@ -78,7 +75,8 @@ impl NatsStore {
     /// streams.
     ///
     /// # Errors
-    /// `Unreachable` if NATS does not answer within 15 s. `Misconfigured` if a setting must be changed; the text says which.
+    /// `Unreachable` if NATS does not respond within 15 s.
+    /// `Misconfigured` if a setting must be changed; the text says which.
     pub async fn connect(settings: NatsSettings, boot: BootId) -> Result<Self, StoreError> {
         Self::connect_with(settings, boot, Timeouts::default()).await
     }
@@ -86,16 +84,15 @@ impl NatsStore {
     /// Connects as a command-line tool, which creates nothing, checks no settings and answers no probes.
     ///
     /// # Errors
-    /// `Unreachable` if NATS does not answer within 15 s. `Misconfigured` if the login fails or no gateway has used the prefix.
+    /// `Unreachable` if NATS does not respond within 15 s.
+    /// `Misconfigured` if the login fails or no gateway has used the prefix.
     pub async fn connect_as_tool(settings: NatsSettings) -> Result<Self, StoreError> {
         let connection = Arc::new(Connection::open(settings, Timeouts::default()).await?);
-        failover::spawn(&connection);
+        failover::spawn(&connection, StreamKind::Heartbeats.name(&connection.settings));
         let stream = StreamKind::Heartbeats.stream(&connection);
+        let name = &stream.name;
         let no_stream_error = || {
-            misconfigured(format!(
-                "NATS has no stream {}: start a gateway first, or check nats_prefix",
-                stream.name
-            ))
+            misconfigured(format!("NATS has no stream {name}: start a gateway first, or check nats_prefix"))
         };
         let heartbeats = connection.with_retries(|| stream.info()).await?.ok_or_else(no_stream_error)?;
         let losses = LossTracker::new(&connection, false);
@@ -106,7 +103,7 @@ impl NatsStore {
     pub async fn has_gateways(&self) -> bool {
         let attempt = || async {
             match self.cluster.send_probe(None).await {
-                ProbeResult::Unknown => Err(unreachable("a probe was not answered")),
+                ProbeResult::Unknown => Err(transient("a probe got no response")),
                 probe => Ok(probe == ProbeResult::Alive),
             }
         };
@@ -116,7 +113,7 @@ impl NatsStore {
     async fn connect_with(settings: NatsSettings, boot: BootId, timeouts: Timeouts) -> Result<Self> {
         validation::check_replicas(&settings)?;
         let connection = Arc::new(Connection::open(settings, timeouts).await?);
-        failover::spawn(&connection);
+        failover::spawn(&connection, StreamKind::Heartbeats.name(&connection.settings));
         connection.with_retries(|| validation::check_servers(&connection)).await?;
         tokio::try_join!(
             connection.with_retries(|| StreamKind::Keys.ensure(&connection)),
@@ -127,9 +124,8 @@ impl NatsStore {
         let heartbeats = connection.with_retries(|| StreamKind::Heartbeats.ensure(&connection)).await?;
         let store = Self::new(connection, &heartbeats, Arc::clone(&losses), true).await?;
         let heartbeats = &store.cluster.heartbeats.fetcher;
-        tokio::spawn(
-            store.keys.clone().maintain_high_water_mark(StreamKind::Heartbeats, Arc::clone(heartbeats)),
-        );
+        let keys = store.keys.clone();
+        tokio::spawn(keys.maintain_high_water_mark(StreamKind::Heartbeats, Arc::clone(heartbeats)));
         tokio::spawn(losses.keep_in_sync(Arc::clone(heartbeats)));
         store.connection.with_retries(|| store.cluster.answer_probes(boot)).await?;
         Ok(store)
@@ -144,12 +140,10 @@ impl NatsStore {
         let heartbeats = connection
             .with_retries(|| NatsLog::open(&connection, &StreamKind::Heartbeats, heartbeats, &losses))
             .await?;
+        let cluster =
+            NatsCluster { connection: Arc::clone(&connection), heartbeats, losses: Arc::clone(&losses) };
         Ok(Self {
-            cluster: Arc::new(NatsCluster {
-                connection: Arc::clone(&connection),
-                heartbeats,
-                losses: Arc::clone(&losses),
-            }),
+            cluster: Arc::new(cluster),
             losses,
             keys: KeyValueStore::new(&connection),
             connection,
@@ -179,10 +173,8 @@ impl NatsStore {
             Some(info) => info,
             None if self.is_gateway => self.create(hub).await?,
             None => {
-                return Err(definite(StoreErrorCause::NoSuchHub {
-                    hub: hub.to_string(),
-                    directory: "NATS".to_owned(),
-                }));
+                let (hub, directory) = (hub.to_string(), "NATS".to_owned());
+                return Err(definite(StoreErrorCause::NoSuchHub { hub, directory }));
             }
         };
         let log = NatsLog::open(&self.connection, &kind, &info, &self.losses).await?;
@@ -200,15 +192,14 @@ impl NatsStore {
         if hubs.len() >= hubs_max && !hubs.contains(hub) {
             return Err(definite(StoreErrorCause::TooManyHubs(hubs_max)));
         }
-        StreamKind::Hub(hub.clone())
-            .ensure_with_generation(&self.connection, self.losses.generation().await?)
-            .await
+        let generation = self.losses.generation().await?;
+        StreamKind::Hub(hub.clone()).ensure_with_generation(&self.connection, generation).await
     }
 
     async fn close_log(&self, hub: &HubName, log: &NatsLog) -> Result<()> {
         log.close().await?;
         if self.is_gateway {
-            // Ignore a failure: the previous note is still a valid lower bound.
+            // Ignore a failure: the previous high-water mark is still a valid lower bound.
             let _ = self.keys.refresh_high_water_mark(&StreamKind::Hub(hub.clone()), &log.fetcher).await;
         }
         Ok(())
@@ -269,9 +260,9 @@ impl Store for NatsStore {
         async move {
             let (hubs_with_stream, hubs_with_mark, lost_hubs) =
                 tokio::try_join!(Stream::hubs(&self.connection), self.keys.hubs(), self.losses.hubs())?;
-            Ok(BTreeSet::from_iter(hubs_with_stream.into_iter().chain(hubs_with_mark).chain(lost_hubs))
-                .into_iter()
-                .collect())
+            let hubs: BTreeSet<_> =
+                hubs_with_stream.into_iter().chain(hubs_with_mark).chain(lost_hubs).collect();
+            Ok(Vec::from_iter(hubs))
         }
         .boxed()
     }
@@ -296,7 +287,7 @@ impl Store for NatsStore {
             let refresh_mark = self.is_gateway.then(|| {
                 self.keys.refresh_high_water_mark(&StreamKind::Heartbeats, &self.cluster.heartbeats.fetcher)
             });
-            // Ignore a failed update of the note: the previous one is still a valid lower bound.
+            // Ignore a failed update: the previous high-water mark is still a valid lower bound.
             let (results, _) = tokio::join!(close_logs, OptionFuture::from(refresh_mark));
             // Close the heartbeat log last, because that also stops answering probes. A heartbeat in flight
             // no longer matters.

@@ -56,7 +56,7 @@ impl NatsSettings {
     }
 }
 
-/// The reverse of [`hub_token`].
+/// Decodes a hub's name. This is the inverse of [`hub_token`].
 pub fn hub_of_token(token: &str) -> Option<HubName> {
     let decode_char = |c| PUNCTUATION.iter().find(|pair| pair.1 == c).map_or(c, |pair| pair.0);
     HubName::new(&token.chars().map(decode_char).collect::<String>()).ok()

@@ -2,13 +2,12 @@
 //! setting to change.
 
 use futures_util::future::join_all;
-use tokio::time::timeout;
 
-use super::client::connection::{Connection, REQUEST_TIMEOUT};
-use super::client::monitor::fetch_monitor_page;
-use super::errors::{Result, misconfigured, unreachable};
+use super::client::connection::Connection;
+use super::errors::{misconfigured, transient};
 use super::settings::NatsSettings;
 use crate::store::StoreError;
+use crate::store::error::Result;
 
 /// The minimum NATS server version (major, minor). Earlier versions are too slow with replicated streams that
 /// sync every write.
@@ -16,6 +15,7 @@ pub const NATS_VERSION_MIN: [u32; 2] = [2, 15];
 /// The allowance for a record's size beyond its message, in bytes.
 const RECORD_OVERHEAD_BYTES: usize = 64 << 10;
 
+/// Checks that a single replica is used only if the settings explicitly allow it.
 pub fn check_replicas(settings: &NatsSettings) -> Result<()> {
     if settings.replicas == 1 && !settings.allow_single_replica {
         return Err(misconfigured(
@@ -34,9 +34,9 @@ pub async fn check_servers(connection: &Connection) -> Result<()> {
     {
         return Err(problem.clone());
     }
-    problems
-        .iter()
-        .for_each(|error| tracing::warn!(%error, "the settings of a NATS server were not checked"));
+    for error in &problems {
+        tracing::warn!(%error, "the settings of a NATS server were not checked");
+    }
     if monitor_count == 0 {
         tracing::warn!(
             "NATS must run with `sync_interval: always` and must never reach its max_file_store; set \
@@ -51,11 +51,13 @@ pub async fn find_problems(connection: &Connection) -> Vec<StoreError> {
     let (settings, server) = (&connection.settings, connection.client.server_info());
     let connected_result = check_server(settings, &server.server_name, &server.version, server.max_payload);
     let monitored_results =
-        join_all(settings.monitor_urls.iter().map(|url| check_monitored_server(settings, url))).await;
+        join_all(settings.monitor_urls.iter().map(|url| check_monitored_server(connection, url))).await;
+    // The connected server is usually monitored too. Report its problem only once.
     let connected_result = Some(connected_result).filter(|outcome| !monitored_results.contains(outcome));
     connected_result.into_iter().chain(monitored_results).filter_map(Result::err).collect()
 }
 
+/// Checks a server's version, and that its `max_payload` fits the largest record.
 pub fn check_server(settings: &NatsSettings, name: &str, version: &str, max_payload: usize) -> Result<()> {
     if version.split('.').map_while(|number| number.parse::<u32>().ok()).lt(NATS_VERSION_MIN) {
         let [major, minor] = NATS_VERSION_MIN;
@@ -73,25 +75,15 @@ pub fn check_server(settings: &NatsSettings, name: &str, version: &str, max_payl
     Ok(())
 }
 
-async fn check_monitored_server(settings: &NatsSettings, url: &str) -> Result<()> {
-    let no_response_error = || {
-        unreachable(format!(
-            "{url} does not answer as a monitoring port: start that server, or correct nats_monitor_urls"
-        ))
-    };
-    let server = timeout(REQUEST_TIMEOUT, fetch_monitor_page(url, "varz"))
-        .await
-        .ok()
-        .flatten()
-        .ok_or_else(no_response_error)?;
-    let (name, version) =
-        server["server_name"].as_str().zip(server["version"].as_str()).ok_or_else(no_response_error)?;
-    check_server(
-        settings,
-        name,
-        version,
-        server["max_payload"].as_u64().ok_or_else(no_response_error)? as usize,
-    )?;
+/// Checks a server through its monitoring port, which also shows whether it syncs every write.
+async fn check_monitored_server(connection: &Connection, url: &str) -> Result<()> {
+    const ADVICE: &str = "start that server, or correct nats_monitor_urls";
+    let no_response_error = || transient(format!("{url} does not respond as a monitoring port: {ADVICE}"));
+    let server = connection.monitor.fetch_page(url, "varz").await.ok_or_else(no_response_error)?;
+    let name = server["server_name"].as_str().ok_or_else(no_response_error)?;
+    let version = server["version"].as_str().ok_or_else(no_response_error)?;
+    let max_payload = server["max_payload"].as_u64().ok_or_else(no_response_error)?;
+    check_server(&connection.settings, name, version, max_payload as usize)?;
     // A server that is still starting does not report its JetStream settings yet.
     if server["jetstream"].get("config").ok_or_else(no_response_error)?["sync_always"] != true {
         return Err(misconfigured(format!(

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use redb::StorageBackend;
 
-use super::{DiskFile, is_full};
+use super::DiskFile;
+use crate::store::embedded::errors::is_full;
 
 /// The first I/O failure on a file. redb stops using the file after it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,8 +66,8 @@ pub struct FileBackend {
 }
 
 impl FileBackend {
-    /// Creates a backend. If `sync_enabled` is false, commits skip the sync and leave flushing to the operating
-    /// system.
+    /// Creates a backend. If `sync_enabled` is false, commits skip the sync and leave flushing to the
+    /// operating system.
     pub fn new(file: Arc<dyn DiskFile>, sync_enabled: bool) -> Self {
         Self { file, sync_enabled, failure: FailureCell::default() }
     }

@@ -16,9 +16,13 @@ use prometheus_client::metrics::histogram::Histogram;
 use rustix::fs::{FallocateFlags, StatVfs};
 use rustix::io::Errno;
 
+use super::errors::IoResultExt;
 use crate::store::StoreErrorCause;
+use crate::store::error::{Result, definite};
 use crate::telemetry;
 
+/// The suffix of temporary files.
+pub const TEMP_SUFFIX: &str = ".tmp";
 /// A growing file preallocates at most the free space divided by this.
 const PREALLOCATION_DIVISOR: u64 = 16;
 
@@ -47,7 +51,7 @@ pub trait Disk: Debug + Send + Sync + 'static {
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
         self.open_directory(path)?.sync()
     }
-    /// Metrics the file system that a path is on.
+    /// Returns the size and free space of the file system that `path` is on.
     fn volume(&self, path: &Path) -> io::Result<Volume> {
         Ok(Volume::from(rustix::fs::statvfs(path)?))
     }
@@ -175,6 +179,10 @@ impl Disk for CachedDirectoryDisk {
     fn open_directory(&self, path: &Path) -> io::Result<Arc<dyn DiskDirectory>> {
         if path == self.path { Ok(Arc::clone(&self.directory)) } else { self.disk.open_directory(path) }
     }
+
+    fn volume(&self, path: &Path) -> io::Result<Volume> {
+        self.disk.volume(path)
+    }
 }
 
 #[derive(Debug)]
@@ -224,26 +232,6 @@ impl DiskFile for SystemFile {
     }
 }
 
-/// Converts an I/O error on `path` to a store error cause.
-pub fn io_cause(path: &Path, error: &io::Error) -> StoreErrorCause {
-    let text = format!("{}: {error}", path.display());
-    match error.kind() {
-        io::ErrorKind::ReadOnlyFilesystem | io::ErrorKind::PermissionDenied => {
-            StoreErrorCause::ReadOnly(path.display().to_string())
-        }
-        _ if is_full(error) => StoreErrorCause::Full(text),
-        _ => StoreErrorCause::Io(text),
-    }
-}
-
-/// Returns true if the error is a full disk, an exceeded quota or a file size limit.
-pub fn is_full(error: &io::Error) -> bool {
-    matches!(
-        error.kind(),
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::FileTooLarge
-    )
-}
-
 /// Returns the temporary path under which a file is written before it is renamed to `path`.
 pub fn temp_path(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
@@ -251,11 +239,8 @@ pub fn temp_path(path: &Path) -> PathBuf {
     PathBuf::from(name)
 }
 
-/// The suffix of temporary files.
-pub const TEMP_SUFFIX: &str = ".tmp";
-
 /// Writes a small file atomically and durably.
-pub fn write_atomically(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<(), StoreErrorCause> {
+pub fn write_atomically(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<()> {
     let temp = temp_path(path);
     let write = || {
         let file = disk.create(&temp)?;
@@ -263,7 +248,7 @@ pub fn write_atomically(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<()
         file.write(0, bytes)?;
         file.sync()
     };
-    write().map_err(|error| io_cause(path, &error))?;
+    write().with_path(path)?;
     persist_temp_file(disk, path)
 }
 
@@ -271,13 +256,17 @@ pub fn write_atomically(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<()
 ///
 /// A failure after the rename is fatal, because the new name may or may not survive a power failure. The
 /// directory is therefore opened first, so that running out of file descriptors changes nothing.
-pub fn persist_temp_file(disk: &dyn Disk, path: &Path) -> Result<(), StoreErrorCause> {
-    let Some(parent) = path.parent() else {
-        return disk.rename(&temp_path(path), path).map_err(|error| io_cause(path, &error));
-    };
-    let directory = disk.open_directory(parent).map_err(|error| io_cause(parent, &error))?;
-    disk.rename(&temp_path(path), path).map_err(|error| io_cause(path, &error))?;
+pub fn persist_temp_file(disk: &dyn Disk, path: &Path) -> Result<()> {
+    let Some(parent) = path.parent() else { return disk.rename(&temp_path(path), path).with_path(path) };
+    let directory = disk.open_directory(parent).with_path(parent)?;
+    disk.rename(&temp_path(path), path).with_path(path)?;
     directory.sync().map_err(|error| {
-        StoreErrorCause::Fatal(format!("{}: the directory could not be synced: {error}", parent.display()))
+        let detail = format!("{}: the directory could not be synced: {error}", parent.display());
+        definite(StoreErrorCause::Fatal(detail))
     })
+}
+
+/// Makes the contents of the file at `path` durable.
+pub fn sync_file(disk: &dyn Disk, path: &Path) -> Result<()> {
+    disk.open(path).and_then(|file| file.sync()).with_path(path)
 }

@@ -3,11 +3,12 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use oncewire_protocol::log::FailureCertainty;
-use redb::{Builder, Database, ReadableDatabase as _, TableDefinition, TableError};
+use redb::{Builder, Database, ReadableDatabase as _, TableDefinition, TableError, WriteTransaction};
 
 use super::backend::{Failure, FailureCell, FileBackend, OverlayBackend, database_len};
-use super::{Disk, DiskFile, io_cause, persist_temp_file, temp_path};
+use super::{Disk, DiskFile, persist_temp_file, temp_path};
+use crate::store::embedded::errors::{IoResultExt, damaged, io_error};
+use crate::store::error::{Result, definite, unknown_version};
 use crate::store::{StoreError, StoreErrorCause};
 
 /// The version of the files' layout that this build writes and reads.
@@ -41,9 +42,9 @@ impl RedbFile {
         disk: &dyn Disk,
         path: &Path,
         options: OpenOptions,
-        fill: impl Fn(&redb::WriteTransaction) -> Result<(), redb::Error>,
-    ) -> Result<Self, StoreError> {
-        Self::create_with(disk, path, options, fill, |_| Ok(()))
+        fill: impl FnOnce(&WriteTransaction) -> Result<(), redb::Error>,
+    ) -> Result<Self> {
+        Self::create_with(disk, path, options, fill, false)
     }
 
     /// Like `create`, but also compacts the file, because redb grows files in large steps.
@@ -51,77 +52,64 @@ impl RedbFile {
         disk: &dyn Disk,
         path: &Path,
         options: OpenOptions,
-        fill: impl Fn(&redb::WriteTransaction) -> Result<(), redb::Error>,
-    ) -> Result<Self, StoreError> {
-        Self::create_with(disk, path, options, fill, |database| {
-            database.compact()?;
-            Ok(())
-        })
+        fill: impl FnOnce(&WriteTransaction) -> Result<(), redb::Error>,
+    ) -> Result<Self> {
+        Self::create_with(disk, path, options, fill, true)
     }
 
     fn create_with(
         disk: &dyn Disk,
         path: &Path,
         options: OpenOptions,
-        fill: impl Fn(&redb::WriteTransaction) -> Result<(), redb::Error>,
-        finish: impl Fn(&mut Database) -> Result<(), redb::Error>,
-    ) -> Result<Self, StoreError> {
+        fill: impl FnOnce(&WriteTransaction) -> Result<(), redb::Error>,
+        should_compact: bool,
+    ) -> Result<Self> {
         let temp = temp_path(path);
-        let create = || {
-            let file = disk.create(&temp).map_err(|error| io_cause(&temp, &error))?;
+        let create = || -> Result<Self> {
+            let file = disk.create(&temp).with_path(&temp)?;
             let backend = FileBackend::new(Arc::clone(&file), options.sync_enabled);
             let failure = backend.failure();
             let initialize = || -> Result<Database, redb::Error> {
-                let mut database = builder(options.cache_bytes).create_with_backend(backend)?;
+                let mut database = builder(options.cache_bytes, false).create_with_backend(backend)?;
                 let transaction = database.begin_write()?;
                 transaction.open_table(STATE)?.insert(LAYOUT_KEY, &LAYOUT_VERSION.to_le_bytes()[..])?;
                 fill(&transaction)?;
                 transaction.commit()?;
-                finish(&mut database)?;
+                if should_compact {
+                    database.compact()?;
+                }
                 Ok(database)
             };
-            let database = initialize().map_err(|error| redb_cause(&temp, &failure, error))?;
+            let database = initialize().map_err(|error| write_error(&temp, &failure, error))?;
             persist_temp_file(disk, path)?;
             Ok(Self { database, failure, file })
         };
-        create().map_err(|cause| {
-            let _ = disk.remove(&temp);
-            StoreError { certainty: FailureCertainty::Definite, cause }
-        })
+        create().inspect_err(|_| drop(disk.remove(&temp)))
     }
 
     /// Opens an existing file for writing, after verifying its integrity.
-    pub fn open(disk: &dyn Disk, path: &Path, options: OpenOptions) -> Result<Self, StoreError> {
-        let open = || {
-            let file = disk.open(path).map_err(|error| io_cause(path, &error))?;
-            check_not_empty(path, &*file)?;
-            let backend = FileBackend::new(Arc::clone(&file), options.sync_enabled);
-            let failure = backend.failure();
-            let database = builder(options.cache_bytes)
-                .set_check_integrity_on_open(true)
-                .create_with_backend(backend)
-                .map_err(|error| redb_cause(path, &failure, error))?;
-            check_layout(path, &database)?;
-            Ok(Self { database, failure, file })
-        };
-        open().map_err(definite)
-    }
-
-    /// Converts a redb error from this file to a store error cause.
-    pub fn cause(&self, path: &Path, error: impl Into<redb::Error>) -> StoreErrorCause {
-        redb_cause(path, &self.failure, error)
+    pub fn open(disk: &dyn Disk, path: &Path, options: OpenOptions) -> Result<Self> {
+        let file = disk.open(path).with_path(path)?;
+        check_not_empty(path, &*file)?;
+        let backend = FileBackend::new(Arc::clone(&file), options.sync_enabled);
+        let failure = backend.failure();
+        let database = builder(options.cache_bytes, true)
+            .create_with_backend(backend)
+            .map_err(|error| write_error(path, &failure, error))?;
+        check_layout(path, &database)?;
+        Ok(Self { database, failure, file })
     }
 }
 
-/// Opens a file for reading without modifying it. If `check_integrity` is true, its integrity is verified first.
+/// Opens a file for reading without modifying it. If `check_integrity` is true, its integrity is verified
+/// first.
 pub fn open_overlay(
     disk: &dyn Disk,
     path: &Path,
     cache_bytes: usize,
     check_integrity: bool,
-) -> Result<Database, StoreError> {
-    let file = disk.open_read_only(path).map_err(|error| definite(io_cause(path, &error)))?;
-    overlay_from_file(file, path, cache_bytes, check_integrity)
+) -> Result<Database> {
+    overlay_from_file(disk.open_read_only(path).with_path(path)?, path, cache_bytes, check_integrity)
 }
 
 /// Like `open_overlay`, for a file that is already open. Needs no new file descriptor.
@@ -130,85 +118,67 @@ pub fn overlay_from_file(
     path: &Path,
     cache_bytes: usize,
     check_integrity: bool,
-) -> Result<Database, StoreError> {
-    let open = || {
-        check_not_empty(path, &*file)?;
-        let backend = OverlayBackend::new(Arc::clone(&file)).map_err(|error| io_cause(path, &error))?;
-        let database = builder(cache_bytes)
-            .set_check_integrity_on_open(check_integrity)
-            .create_with_backend(backend)
-            .map_err(|error| redb_cause(path, &FailureCell::default(), error))?;
-        check_layout(path, &database)?;
-        Ok(database)
-    };
-    open().map_err(definite)
+) -> Result<Database> {
+    check_not_empty(path, &*file)?;
+    let database = builder(cache_bytes, check_integrity)
+        .create_with_backend(OverlayBackend::new(file).with_path(path)?)
+        .map_err(|error| redb_error(path, error))?;
+    check_layout(path, &database)?;
+    Ok(database)
 }
 
-fn builder(cache_bytes: usize) -> Builder {
+fn builder(cache_bytes: usize, check_integrity: bool) -> Builder {
     let mut builder = Builder::new();
-    builder.set_cache_size(cache_bytes);
+    builder.set_cache_size(cache_bytes).set_check_integrity_on_open(check_integrity);
     builder
 }
 
 /// Reports an empty file as damaged. redb would silently initialize it as a new database.
-fn check_not_empty(path: &Path, file: &dyn DiskFile) -> Result<(), StoreErrorCause> {
-    match database_len(file) {
-        Ok(0) => Err(damaged(path, "the file is empty or truncated")),
-        Ok(_) => Ok(()),
-        Err(error) => Err(io_cause(path, &error)),
+fn check_not_empty(path: &Path, file: &dyn DiskFile) -> Result<()> {
+    match database_len(file).with_path(path)? {
+        0 => Err(damaged(path, "the file is empty or truncated")),
+        _ => Ok(()),
     }
 }
 
-fn check_layout(path: &Path, database: &Database) -> Result<(), StoreErrorCause> {
-    let read = || -> Result<Option<Vec<u8>>, redb::Error> {
+fn check_layout(path: &Path, database: &Database) -> Result<()> {
+    let read_version = || -> Result<Option<u32>, redb::Error> {
         let transaction = database.begin_read()?;
         let state = match transaction.open_table(STATE) {
             Err(TableError::TableDoesNotExist(_)) => return Ok(None),
             state => state?,
         };
-        Ok(redb::ReadableTable::get(&state, LAYOUT_KEY)?.map(|value| value.value().to_vec()))
+        let entry = redb::ReadableTable::get(&state, LAYOUT_KEY)?;
+        Ok(entry.and_then(|entry| entry.value().try_into().ok()).map(u32::from_le_bytes))
     };
-    let encoded_version = read().map_err(|error| redb_cause(path, &FailureCell::default(), error))?;
-    match encoded_version.as_deref().map(<[u8; 4]>::try_from) {
-        Some(Ok(version)) if u32::from_le_bytes(version) == LAYOUT_VERSION => Ok(()),
-        Some(Ok(version)) => Err(StoreErrorCause::UnknownVersion {
-            location: path.display().to_string(),
-            stored_version: u32::from_le_bytes(version).into(),
-            supported_version: LAYOUT_VERSION.into(),
-        }),
-        _ => Err(damaged(path, "the file does not say its format version")),
+    match read_version().map_err(|error| redb_error(path, error))? {
+        Some(LAYOUT_VERSION) => Ok(()),
+        Some(version) => Err(unknown_version(path.display(), version, LAYOUT_VERSION)),
+        None => Err(damaged(path, "the file has no format version")),
     }
 }
 
-/// Returns an error for an operation that definitely had no effect.
-pub fn definite(cause: StoreErrorCause) -> StoreError {
-    StoreError { certainty: FailureCertainty::Definite, cause }
+/// Converts a redb error on a writable file. The file's recorded I/O `failure`, if any, takes precedence.
+pub fn write_error(path: &Path, failure: &FailureCell, error: impl Into<redb::Error>) -> StoreError {
+    let location = path.display();
+    definite(match failure.get() {
+        Some(Failure::Full(detail)) => StoreErrorCause::Full(format!("{location}: {detail}")),
+        Some(Failure::Sync(detail)) => StoreErrorCause::Fatal(format!("{location}: a sync failed: {detail}")),
+        Some(Failure::Other(detail)) => StoreErrorCause::Io(format!("{location}: {detail}")),
+        None => return redb_error(path, error),
+    })
 }
 
-/// Returns the error cause for corrupt or missing data at `path`.
-pub fn damaged(path: &Path, detail: impl ToString) -> StoreErrorCause {
-    StoreErrorCause::Damaged { location: path.display().to_string(), detail: detail.to_string() }
-}
-
-/// Converts a redb error to a store error cause. A recorded I/O failure takes precedence over the error.
-pub fn redb_cause(path: &Path, failure: &FailureCell, error: impl Into<redb::Error>) -> StoreErrorCause {
-    let with_path = |detail: &str| format!("{}: {detail}", path.display());
-    match failure.get() {
-        Some(Failure::Full(detail)) => return StoreErrorCause::Full(with_path(&detail)),
-        Some(Failure::Sync(detail)) => {
-            return StoreErrorCause::Fatal(with_path(&format!("a sync failed: {detail}")));
-        }
-        Some(Failure::Other(detail)) => return StoreErrorCause::Io(with_path(&detail)),
-        None => {}
-    }
+/// Converts a redb error on the file at `path`.
+pub fn redb_error(path: &Path, error: impl Into<redb::Error>) -> StoreError {
     match error.into() {
         redb::Error::Corrupted(detail) => damaged(path, detail),
         // No data directory of this version was ever written with an older redb format.
         error @ redb::Error::UpgradeRequired(_) => damaged(path, error),
         redb::Error::Io(error) => match error.kind() {
             std::io::ErrorKind::InvalidData | std::io::ErrorKind::UnexpectedEof => damaged(path, error),
-            _ => io_cause(path, &error),
+            _ => io_error(path, &error),
         },
-        error => StoreErrorCause::Io(with_path(&error.to_string())),
+        error => definite(StoreErrorCause::Io(format!("{}: {error}", path.display()))),
     }
 }

@@ -1,4 +1,4 @@
-//! The background thread that writes checkpoints and removes trimmed segments, so that the committer never
+//! The worker that writes checkpoints and removes trimmed segments, so that the committer never
 //! waits for either. When idle, it shrinks the checkpoint file.
 
 use std::collections::VecDeque;
@@ -8,23 +8,23 @@ use oncewire_protocol::log::{CheckpointKey, Offset};
 use tokio::sync::oneshot;
 
 use super::committer::AppendQueue;
-use super::high_water::HighWaterWriter;
+use super::files::LogFiles;
 use super::worker::{NextStep, WorkQueue, Worker};
-use crate::store::embedded::disk::redb_file::definite;
-use crate::store::embedded::meta::Meta;
-use crate::store::embedded::segments::SegmentList;
 use crate::store::embedded::space::{Priority, SpaceTracker};
-use crate::store::{CheckpointChange, StoreError, StoreErrorCause};
+use crate::store::error::{Result, definite};
+use crate::store::{CheckpointChange, StoreErrorCause};
 
-/// Maximum number of commands queued for the checkpoint thread.
+/// Maximum number of commands queued for the checkpoint worker.
 pub const COMMANDS_MAX: usize = 1024;
 
 /// The channel that returns the result of a command.
-pub type Reply = oneshot::Sender<Result<(), StoreError>>;
+pub type Reply = oneshot::Sender<Result<()>>;
 
-/// A command for the checkpoint thread.
+/// A command for the checkpoint worker.
 pub enum Command {
+    /// Applies checkpoint changes atomically.
     ApplyChanges(Vec<CheckpointChange>, Reply),
+    /// Removes the sealed segments that lie entirely before the offset.
     Trim(Offset, Reply),
     /// Starts a new epoch.
     StartEpoch(Reply),
@@ -39,7 +39,7 @@ pub struct QueueState {
     is_closed: bool,
 }
 
-/// The handle for sending commands to the checkpoint thread.
+/// The handle for sending commands to the checkpoint worker.
 pub type CommandQueue = WorkQueue<CheckpointWorker>;
 
 impl CommandQueue {
@@ -47,7 +47,7 @@ impl CommandQueue {
     pub fn send(
         self: &Arc<Self>,
         build_command: impl FnOnce(Reply) -> Command,
-    ) -> Result<oneshot::Receiver<Result<(), StoreError>>, StoreError> {
+    ) -> Result<oneshot::Receiver<Result<()>>> {
         let (reply, receiver) = oneshot::channel();
         self.submit(|state| {
             if state.is_closed {
@@ -81,10 +81,9 @@ impl CommandQueue {
 /// The worker that executes the commands.
 pub struct CheckpointWorker {
     queue: Arc<AppendQueue>,
-    segments: Arc<SegmentList>,
-    meta: Arc<Meta>,
-    high_water: Arc<HighWaterWriter>,
+    files: LogFiles,
     space: Arc<SpaceTracker>,
+    /// The command that `take_job` has selected.
     command: Option<Command>,
 }
 
@@ -105,10 +104,10 @@ impl Worker for CheckpointWorker {
         match self.command.take() {
             None => {}
             Some(Command::ApplyChanges(changes, reply)) => drop(reply.send(self.apply_changes(&changes))),
-            Some(Command::Trim(before, reply)) => drop(reply.send(self.segments.trim(before))),
+            Some(Command::Trim(before, reply)) => drop(reply.send(self.files.segments.trim(before))),
             Some(Command::StartEpoch(reply)) => drop(reply.send(self.start_epoch())),
             Some(Command::RetryTrim) => {
-                if let Err(error) = self.segments.trim(self.queue.trim_offset()) {
+                if let Err(error) = self.files.segments.trim(self.queue.trim_offset()) {
                     tracing::warn!(%error, "trimmed segments of the log could not be removed");
                 }
             }
@@ -120,10 +119,10 @@ impl Worker for CheckpointWorker {
         if self.queue.check_not_failed().is_err() {
             return true;
         }
-        let shrink_result = self.meta.shrink_when_idle(&self.space);
+        let shrink_result = self.files.meta.shrink_when_idle(&self.space);
         let is_done = *shrink_result.as_ref().unwrap_or(&true);
         if let Err(error) = self.fail_log_if_fatal(shrink_result.map(drop)) {
-            tracing::warn!(%error, "room that checkpoints do not need could not be given back");
+            tracing::warn!(%error, "the checkpoint file could not be shrunk");
         }
         is_done
     }
@@ -136,17 +135,11 @@ impl Worker for CheckpointWorker {
 }
 
 impl CheckpointWorker {
-    pub fn new(
-        queue: Arc<AppendQueue>,
-        segments: Arc<SegmentList>,
-        meta: Arc<Meta>,
-        high_water: Arc<HighWaterWriter>,
-        space: Arc<SpaceTracker>,
-    ) -> Self {
-        Self { queue, segments, meta, high_water, space, command: None }
+    pub fn new(queue: Arc<AppendQueue>, files: LogFiles, space: Arc<SpaceTracker>) -> Self {
+        Self { queue, files, space, command: None }
     }
 
-    fn apply_changes(&self, changes: &[CheckpointChange]) -> Result<(), StoreError> {
+    fn apply_changes(&self, changes: &[CheckpointChange]) -> Result<()> {
         self.queue.check_not_failed()?;
         let (mut priority, mut total_bytes) = (Priority::Essential, 0);
         for change in changes {
@@ -158,20 +151,17 @@ impl CheckpointWorker {
             }
         }
         let _claim = self.space.claim(priority, total_bytes)?;
-        self.fail_log_if_fatal(
-            self.meta
-                .apply_changes(changes, &self.space)
-                .inspect_err(|error| self.space.record_write_failure(error)),
-        )
+        let outcome = self.files.meta.apply_changes(changes, &self.space);
+        self.fail_log_if_fatal(outcome.inspect_err(|error| self.space.record_write_failure(error)))
     }
 
-    fn start_epoch(&self) -> Result<(), StoreError> {
+    fn start_epoch(&self) -> Result<()> {
         self.queue.check_not_failed()?;
-        self.fail_log_if_fatal(self.high_water.change_epoch(|| self.meta.start_epoch()))
+        self.fail_log_if_fatal(self.files.high_water.change_epoch(|| self.files.meta.start_epoch()))
     }
 
     /// Passes `outcome` through. A fatal error also fails the log, so that it accepts no more writes.
-    fn fail_log_if_fatal(&self, outcome: Result<(), StoreError>) -> Result<(), StoreError> {
+    fn fail_log_if_fatal(&self, outcome: Result<()>) -> Result<()> {
         if let Err(error) = &outcome
             && error.is_fatal()
         {

@@ -13,13 +13,12 @@ use bytes::Bytes;
 use oncewire_protocol::log::{FailureCertainty, Offset, Record};
 use tokio::sync::oneshot;
 
-use super::high_water::HighWaterWriter;
+use super::files::LogFiles;
 use super::tail_buffer::TailBuffer;
 use super::worker::{NextStep, WorkQueue, Worker};
-use crate::store::embedded::disk::redb_file::definite;
-use crate::store::embedded::segments::SegmentList;
-use crate::store::embedded::segments::record_batch;
+use crate::store::embedded::segments::{SegmentList, record_batch};
 use crate::store::embedded::space::{Claim, Priority, SpaceTracker};
+use crate::store::error::{Result, definite};
 use crate::store::{StoreError, StoreErrorCause};
 
 /// Approximate limit on queued bytes. An empty queue accepts an append of any size.
@@ -33,7 +32,7 @@ const RECORD_BYTES_MAX: usize = 1024 * 1024 * 1024;
 /// Maximum size of a commit, in bytes. A larger record is committed alone.
 pub const COMMIT_BYTES_MAX: usize = 1024 * 1024;
 
-/// While space is short, a segment of at least this many bytes is sealed as soon as any of it is trimmed.
+/// While space is low, a segment of at least this many bytes is sealed as soon as any of it is trimmed.
 const LOW_SPACE_SEGMENT_BYTES_MIN: u64 = 128 * 1024;
 
 /// The sizes at which the active segment is sealed and a new one started.
@@ -77,7 +76,7 @@ struct ActiveSize {
     bytes: u64,
 }
 
-type Reply = oneshot::Sender<Result<(), StoreError>>;
+type Reply = oneshot::Sender<Result<()>>;
 
 /// One queued call to `append`.
 struct Append {
@@ -110,10 +109,7 @@ impl QueueState {
 
 impl AppendQueue {
     /// Queues records and returns the receiver for the result.
-    pub fn append(
-        self: &Arc<Self>,
-        records: Vec<Arc<Record>>,
-    ) -> Result<oneshot::Receiver<Result<(), StoreError>>, StoreError> {
+    pub fn append(self: &Arc<Self>, records: Vec<Arc<Record>>) -> Result<oneshot::Receiver<Result<()>>> {
         let mut bytes = 0;
         for record in &records {
             let record_bytes = record.memory_bytes();
@@ -137,7 +133,7 @@ impl AppendQueue {
         })
     }
 
-    /// Calls `run_job` with the state that tails share, under the queue's lock.
+    /// Calls `action` with the buffer that tails read from, under the queue's lock.
     pub fn with_tail_buffer<T>(&self, action: impl FnOnce(&mut TailBuffer) -> T) -> T {
         self.with_state(|state| action(&mut state.tail_buffer))
     }
@@ -163,7 +159,7 @@ impl AppendQueue {
     }
 
     /// Returns an error if the log has had a fatal failure.
-    pub fn check_not_failed(&self) -> Result<(), StoreError> {
+    pub fn check_not_failed(&self) -> Result<()> {
         self.with_state(|state| state.check_not_failed())
     }
 
@@ -191,15 +187,16 @@ impl QueueState {
         self.appends.drain(..).for_each(|append| append.refuse(definite(cause.clone())));
     }
 
-    fn check_not_failed(&self) -> Result<(), StoreError> {
+    fn check_not_failed(&self) -> Result<()> {
         self.failure.as_ref().map_or(Ok(()), |cause| Err(definite(cause.clone())))
     }
 
-    fn check_open(&self) -> Result<(), StoreError> {
+    fn check_open(&self) -> Result<()> {
         self.check_not_failed()?;
         if self.is_closing { Err(definite(StoreErrorCause::Closed)) } else { Ok(()) }
     }
 
+    /// Returns true if the active segment should be sealed: it is full, or enough of it is trimmed.
     fn should_roll(&self) -> bool {
         let limits = &self.limits;
         let records = self.tail_buffer.end().0 - self.active.base.0;
@@ -215,6 +212,7 @@ impl QueueState {
 }
 
 impl Append {
+    /// Fails the append. The error becomes indefinite if some of its records are already committed.
     fn refuse(self, mut error: StoreError) {
         if self.committed_records > 0 {
             error.certainty = FailureCertainty::Indefinite;
@@ -226,10 +224,9 @@ impl Append {
 
 /// The worker that commits queued appends and starts new segments.
 pub struct Committer {
-    segments: Arc<SegmentList>,
-    high_water: Arc<HighWaterWriter>,
+    files: LogFiles,
     space: Arc<SpaceTracker>,
-    /// Called when there may be segments to remove.
+    /// Called after rolling over to a new segment, when older ones may have become removable.
     on_roll: Box<dyn Fn() + Send>,
     /// The offset at which to start a new segment, if one is due.
     roll_offset: Option<Offset>,
@@ -239,34 +236,22 @@ pub struct Committer {
 }
 
 impl Committer {
-    pub fn new(
-        segments: Arc<SegmentList>,
-        high_water: Arc<HighWaterWriter>,
-        space: Arc<SpaceTracker>,
-        on_roll: Box<dyn Fn() + Send>,
-    ) -> Self {
-        Self {
-            segments,
-            high_water,
-            space,
-            on_roll,
-            roll_offset: None,
-            appends: VecDeque::new(),
-            next_encoded: None,
-        }
+    pub fn new(files: LogFiles, space: Arc<SpaceTracker>, on_roll: Box<dyn Fn() + Send>) -> Self {
+        Self { files, space, on_roll, roll_offset: None, appends: VecDeque::new(), next_encoded: None }
     }
 
+    /// Seals the active segment and starts a new one at `end`.
     fn roll(&self, queue: &AppendQueue, end: Offset) {
-        match self.segments.roll(end) {
+        match self.files.segments.roll(end) {
             Ok(()) => {
-                let (base, bytes) = self.segments.active_size();
+                let (base, bytes) = self.files.segments.active_size();
                 queue.with_state(|state| state.active = ActiveSize { base, bytes });
                 (self.on_roll)();
             }
             Err(error) if error.is_fatal() => queue.fail(error.cause),
             // The current segment keeps growing, and the next commit tries again.
             Err(error) if error.is_full() => self.space.record_write_failure(&error),
-            Err(error) => tracing::warn!(%error, "a new segment of the log could not be begun"),
+            Err(error) => tracing::warn!(%error, "a new segment of the log could not be created"),
         }
     }
 
@@ -279,9 +264,8 @@ impl Committer {
         let mut claims = Vec::new();
         for append in std::mem::take(&mut self.appends) {
             let is_essential = append.records.iter().all(|record| record.body.is_essential());
-            match space
-                .claim(if is_essential { Priority::Essential } else { Priority::Publish }, append.bytes)
-            {
+            let priority = if is_essential { Priority::Essential } else { Priority::Publish };
+            match space.claim(priority, append.bytes) {
                 Ok(claim) => {
                     claims.push(claim);
                     self.appends.push_back(append);
@@ -314,19 +298,19 @@ impl Committer {
         }
         let first = queue.with_tail_buffer(|tail_buffer| tail_buffer.end());
         let batches = record_batch::build(first, &encoded_records);
-        match self.segments.commit(&batches) {
+        match self.files.segments.commit(&batches) {
             Ok(()) => {
-                let last_batch_checksum =
-                    batches.last().and_then(|(_, encoded)| record_batch::checksum(encoded));
-                self.high_water.advance(Offset(first.0 + encoded_records.len() as u64), last_batch_checksum);
+                let checksum = batches.last().and_then(|(_, encoded)| record_batch::checksum(encoded));
+                self.files.high_water.advance(Offset(first.0 + encoded_records.len() as u64), checksum);
                 self.complete_commit(queue, records_per_append, bytes as u64);
             }
             Err(error) => self.fail_commit(queue, records_per_append.len(), error),
         }
     }
 
+    /// Passes the committed records to the tails, then resolves the appends that are now complete.
     fn complete_commit(&mut self, queue: &AppendQueue, records_per_append: VecDeque<usize>, bytes: u64) {
-        let base = self.segments.active_base();
+        let base = self.files.segments.active_base();
         let records = self.appends.iter().zip(&records_per_append).flat_map(|(append, count)| {
             append.records[append.committed_records..append.committed_records + count].iter().cloned()
         });
@@ -353,7 +337,8 @@ impl Committer {
         }
     }
 
-    /// Fails the first `appends` appends, which were in a failed commit. A fatal error also fails all others.
+    /// Fails the first `append_count` appends, which were in a failed commit. A fatal error also fails all
+    /// others.
     fn fail_commit(&mut self, queue: &AppendQueue, append_count: usize, error: StoreError) {
         self.next_encoded = None;
         self.space.record_write_failure(&error);
@@ -398,7 +383,7 @@ impl Worker for Committer {
     }
 
     fn on_stop(self) {
-        self.segments.close();
+        self.files.segments.close();
     }
 
     fn on_panic(state: &mut QueueState) {

@@ -24,8 +24,9 @@ use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::store::embedded::directory::{DataDirectory, create_directory};
-use crate::store::embedded::disk::redb_file::definite;
-use crate::store::embedded::disk::{Disk, DiskFile, io_cause, write_atomically};
+use crate::store::embedded::disk::{Disk, DiskFile, write_atomically};
+use crate::store::embedded::errors::{IoResultExt, io_error};
+use crate::store::error::{Result, definite};
 use crate::store::{StoreError, StoreErrorCause};
 use crate::telemetry::LogThrottle;
 
@@ -39,7 +40,7 @@ pub struct HighWaterMark {
     last_batch_checksum: Option<u64>,
 }
 
-/// The state in which a log was found.
+/// The state of a stored log, for comparison with its mark.
 pub struct LogState<F> {
     pub epoch: LogEpoch,
     pub end: Offset,
@@ -49,14 +50,14 @@ pub struct LogState<F> {
 
 impl HighWaterMark {
     /// Reads a hub's mark. Returns `None` if there is none or it is damaged.
-    pub fn read(directory: &DataDirectory, hub: &HubName) -> Result<Option<Self>, StoreError> {
+    pub fn read(directory: &DataDirectory, hub: &HubName) -> Result<Option<Self>> {
         let path = directory.high_water_path(hub);
         let mut bytes = [0; MARK_BYTES];
         let mark = match directory.disk().open_read_only(&path).and_then(|file| file.read(0, &mut bytes)) {
             Ok(()) => Self::decode(&bytes),
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => None,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(definite(io_cause(&path, &error))),
+            Err(error) => return Err(io_error(&path, &error)),
         };
         if mark.is_none() {
             tracing::warn!(
@@ -72,14 +73,11 @@ impl HighWaterMark {
         &self,
         directory: &DataDirectory,
         hub: &HubName,
-        log: LogState<impl FnOnce(Offset) -> Result<Option<u64>, StoreError>>,
-    ) -> Result<(), StoreError> {
+        log: LogState<impl FnOnce(Offset) -> Result<Option<u64>>>,
+    ) -> Result<()> {
         if self.epoch.is_some_and(|epoch| epoch != log.epoch) {
-            return Err(history_lost(
-                directory,
-                hub,
-                "meta.redb and the high-water mark are of different epochs",
-            ));
+            let detail = "meta.redb and the high-water mark have different epochs";
+            return Err(history_lost(directory, hub, detail));
         }
         if log.end < self.end {
             let detail = format!("the log ends at offset {}, but it had reached {}", log.end.0, self.end.0);
@@ -118,7 +116,7 @@ impl HighWaterMark {
 /// Returns the error for a hub that has lost history. It names the remedy.
 pub fn history_lost(directory: &DataDirectory, hub: &HubName, evidence: &str) -> StoreError {
     let detail = format!(
-        "{evidence}. To go on with an empty hub, stop the gateway and run \
+        "{evidence}. To continue with an empty hub, stop the gateway and run \
          `oncewire log new-epoch --data-dir {} --hub {hub}`",
         directory.path().display()
     );
@@ -140,7 +138,8 @@ struct State {
 }
 
 impl HighWaterWriter {
-    /// Continues from a mark that the log was checked against, or else begins at the log's end.
+    /// Creates a writer that continues from `checked_mark`, which the log has been checked against. Without
+    /// one, it starts at the log's `end`.
     pub fn open(
         directory: &DataDirectory,
         hub: &HubName,
@@ -149,15 +148,11 @@ impl HighWaterWriter {
         end: Offset,
     ) -> Self {
         let mark = checked_mark.unwrap_or(HighWaterMark { epoch: None, end, last_batch_checksum: None });
-        let high_water = Self {
-            disk: Arc::clone(directory.disk()),
-            path: directory.high_water_path(hub),
-            state: Mutex::new(State { mark, file: None }),
-            failure_log_throttle: LogThrottle::new(
-                "a high-water mark could not be written",
-                format!("hub {hub}"),
-            ),
-        };
+        let failure_log_throttle =
+            LogThrottle::new("a high-water mark could not be written", format!("hub {hub}"));
+        let (disk, path) = (Arc::clone(directory.disk()), directory.high_water_path(hub));
+        let high_water =
+            Self { disk, path, state: Mutex::new(State { mark, file: None }), failure_log_throttle };
         high_water.update(|mark| mark.epoch = Some(epoch));
         high_water
     }
@@ -167,16 +162,13 @@ impl HighWaterWriter {
         self.update(|mark| (mark.end, mark.last_batch_checksum) = (end, last_batch_checksum));
     }
 
-    /// Runs `change`, which stores and returns a new epoch. A crash at any point leaves a mark that fits the
-    /// log.
-    pub fn change_epoch(
-        &self,
-        change: impl FnOnce() -> Result<LogEpoch, StoreError>,
-    ) -> Result<(), StoreError> {
+    /// Runs `change`, which stores and returns a new epoch. A crash at any point leaves a mark that matches
+    /// the log.
+    pub fn change_epoch(&self, change: impl FnOnce() -> Result<LogEpoch>) -> Result<()> {
         let mut state = self.state.lock();
         state.mark.epoch = None;
-        let file = self.write(&mut state).map_err(definite)?;
-        file.sync().map_err(|error| definite(io_cause(&self.path, &error)))?;
+        let file = self.write(&mut state)?;
+        file.sync().with_path(&self.path)?;
         drop(state);
         let epoch = change()?;
         self.update(|mark| mark.epoch = Some(epoch));
@@ -203,25 +195,24 @@ impl HighWaterWriter {
         }
     }
 
-    fn write<'a>(&self, state: &'a mut State) -> Result<&'a dyn DiskFile, StoreErrorCause> {
+    fn write<'a>(&self, state: &'a mut State) -> Result<&'a dyn DiskFile> {
         let bytes = state.mark.encode();
         let file = match state.file.take() {
             Some(file) => file,
             None => self.open_file(&bytes)?,
         };
         let file = state.file.insert(file);
-        file.write(0, &bytes).map_err(|error| io_cause(&self.path, &error))?;
+        file.write(0, &bytes).with_path(&self.path)?;
         Ok(&**file)
     }
 
-    fn open_file(&self, initial_bytes: &[u8]) -> Result<Arc<dyn DiskFile>, StoreErrorCause> {
-        let to_cause = |error: io::Error| io_cause(&self.path, &error);
+    fn open_file(&self, initial_bytes: &[u8]) -> Result<Arc<dyn DiskFile>> {
         if !self.path.exists() {
-            create_directory(self.path.parent().unwrap_or(Path::new("."))).map_err(to_cause)?;
+            create_directory(self.path.parent().unwrap_or(Path::new("."))).with_path(&self.path)?;
             write_atomically(&*self.disk, &self.path, initial_bytes)?;
         }
-        let file = self.disk.open(&self.path).map_err(to_cause)?;
-        file.set_len(MARK_BYTES as u64).map_err(to_cause)?;
+        let file = self.disk.open(&self.path).with_path(&self.path)?;
+        file.set_len(MARK_BYTES as u64).with_path(&self.path)?;
         Ok(file)
     }
 }

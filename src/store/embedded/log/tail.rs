@@ -10,28 +10,28 @@ use tokio::task::JoinHandle;
 
 use super::committer::AppendQueue;
 use super::tail_buffer::{TailId, TailPoll};
-use crate::store::embedded::disk::redb_file::definite;
 use crate::store::embedded::segments::SegmentList;
-use crate::store::{RecordPage, StoreError, StoreErrorCause};
+use crate::store::error::{Result, definite};
+use crate::store::{RecordPage, StoreErrorCause};
 
-/// A reader of a log, as a stream of batches of records.
+/// A reader of a log, as a stream of pages of records.
 pub struct EmbeddedTail {
     queue: Arc<AppendQueue>,
     segments: Arc<SegmentList>,
     id: TailId,
     /// The disk read in flight, on Tokio's blocking pool.
-    disk_read: Option<JoinHandle<Result<RecordPage, StoreError>>>,
+    disk_read: Option<JoinHandle<Result<RecordPage>>>,
 }
 
 impl EmbeddedTail {
     pub fn new(queue: Arc<AppendQueue>, segments: Arc<SegmentList>, from: Offset) -> Self {
-        let id = queue.with_tail_buffer(|tail_buffer| tail_buffer.add_tail(from));
+        let id = queue.with_tail_buffer(|buffer| buffer.add_tail(from));
         Self { queue, segments, id, disk_read: None }
     }
 }
 
 impl Stream for EmbeddedTail {
-    type Item = Result<RecordPage, StoreError>;
+    type Item = Result<RecordPage>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
@@ -39,24 +39,20 @@ impl Stream for EmbeddedTail {
                 let result = ready!(Pin::new(disk_read).poll(context));
                 self.disk_read = None;
                 let result = result.unwrap_or_else(|error| {
-                    let detail = format!("a read of the log did not end: {error}");
-                    Err(definite(StoreErrorCause::Io(detail)))
+                    Err(definite(StoreErrorCause::Io(format!("a task that reads the log failed: {error}"))))
                 });
                 if let Ok(page) = &result
                     && let Some((last_offset, _)) = page.last()
                 {
-                    self.queue.with_tail_buffer(|tail_buffer| {
-                        tail_buffer.advance(self.id, Offset(last_offset.0 + 1))
-                    });
+                    self.queue.with_tail_buffer(|buffer| buffer.advance(self.id, Offset(last_offset.0 + 1)));
                 }
                 return Poll::Ready(Some(result));
             }
             let first = self.segments.first();
-            if self.queue.with_tail_buffer(|tail_buffer| tail_buffer.position(self.id)) < first {
-                let cause = StoreErrorCause::Trimmed { first: first.0 };
-                return Poll::Ready(Some(Err(definite(cause))));
+            if self.queue.with_tail_buffer(|buffer| buffer.position(self.id)) < first {
+                return Poll::Ready(Some(Err(definite(StoreErrorCause::Trimmed { first: first.0 }))));
             }
-            match self.queue.with_tail_buffer(|tail_buffer| tail_buffer.poll_next(self.id, context.waker())) {
+            match self.queue.with_tail_buffer(|buffer| buffer.poll_next(self.id, context.waker())) {
                 TailPoll::Records(page) => return Poll::Ready(Some(Ok(page))),
                 TailPoll::Pending => return Poll::Pending,
                 TailPoll::OnDisk(from, end) => {
@@ -70,6 +66,6 @@ impl Stream for EmbeddedTail {
 
 impl Drop for EmbeddedTail {
     fn drop(&mut self) {
-        self.queue.with_tail_buffer(|tail_buffer| tail_buffer.remove_tail(self.id));
+        self.queue.with_tail_buffer(|buffer| buffer.remove_tail(self.id));
     }
 }

@@ -89,7 +89,7 @@ impl TailBuffer {
         self.tails.get(&id).map_or(self.end, |tail| tail.next_offset)
     }
 
-    /// Moves a tail to `next` after it has read the earlier records from disk.
+    /// Moves a tail to `next_offset` after it has read the earlier records from disk.
     pub fn advance(&mut self, id: TailId, next_offset: Offset) {
         if let Some(tail) = self.tails.get_mut(&id) {
             tail.next_offset = next_offset;
@@ -124,6 +124,7 @@ impl TailBuffer {
         Offset(self.end.0 - self.records.len() as u64)
     }
 
+    /// Drops the records that all tails have read, and the oldest ones while over a limit.
     fn shrink(&mut self) {
         let slowest_offset = self.tails.values().map(|tail| tail.next_offset).min().unwrap_or(self.end);
         while !self.records.is_empty()

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
-use crate::store::embedded::disk::redb_file::definite;
-use crate::store::{StoreError, StoreErrorCause};
+use crate::store::StoreErrorCause;
+use crate::store::error::{Result, definite};
 
 /// The worker's next step, as returned by `Worker::take_job`.
 pub enum NextStep {
@@ -30,7 +30,7 @@ pub trait Worker: Send + Sized + 'static {
     /// Takes the next job. Called with the queue locked.
     fn take_job(&mut self, queue_state: &mut Self::QueueState) -> NextStep;
 
-    /// Runs the job that `take` selected. Called with the queue unlocked.
+    /// Runs the job that `take_job` selected. Called with the queue unlocked.
     fn run_job(&mut self, queue: &WorkQueue<Self>);
 
     /// Called after an idle period, before the thread exits. Returns false to be called again after another
@@ -62,7 +62,7 @@ struct State<W: Worker> {
 }
 
 impl<W: Worker> WorkQueue<W> {
-    /// Creates a queue with no worker yet. The thread will exit after being idle for `rest`.
+    /// Creates a queue with no worker yet. The thread will exit after being idle for `idle_timeout`.
     pub fn new(queue_state: W::QueueState, idle_timeout: Duration) -> Arc<Self> {
         let state = State { queue_state, idle_worker: None, thread: None };
         Arc::new(Self { state: Mutex::new(state), wakeup: Condvar::new(), idle_timeout })
@@ -72,21 +72,20 @@ impl<W: Worker> WorkQueue<W> {
     ///
     /// # Errors
     /// Fails if the thread cannot be spawned.
-    pub fn start(self: &Arc<Self>, worker: W) -> Result<(), StoreError> {
+    pub fn start(self: &Arc<Self>, worker: W) -> Result<()> {
         self.state.lock().idle_worker = Some(worker);
         self.submit(|_| Ok(()))
     }
 
-    /// Calls `submit` to queue work, and wakes the worker, spawning its thread if necessary.
+    /// Calls `enqueue` to queue work, and wakes the worker, spawning its thread if necessary.
     ///
     /// # Errors
-    /// Returns the error from `submit`. Also fails, without calling `submit`, if the thread cannot be spawned.
-    pub fn submit<T>(
-        self: &Arc<Self>,
-        enqueue: impl FnOnce(&mut W::QueueState) -> Result<T, StoreError>,
-    ) -> Result<T, StoreError> {
+    /// Returns the error from `enqueue`. Also fails, without calling `enqueue`, if the thread cannot be
+    /// spawned.
+    pub fn submit<T>(self: &Arc<Self>, enqueue: impl FnOnce(&mut W::QueueState) -> Result<T>) -> Result<T> {
         let mut state = self.state.lock();
         if let Some(worker) = state.idle_worker.take() {
+            // Shared with the closure, so that the worker can be taken back if the spawn fails.
             let worker = Arc::new(Mutex::new(Some(worker)));
             let (queue, thread_worker) = (Arc::clone(self), Arc::clone(&worker));
             let run = move || {
@@ -97,7 +96,7 @@ impl<W: Worker> WorkQueue<W> {
                 Ok(thread) => state.thread = Some(thread),
                 Err(error) => {
                     state.idle_worker = worker.lock().take();
-                    return Err(definite(StoreErrorCause::Io(format!("no thread: {error}"))));
+                    return Err(definite(StoreErrorCause::Io(format!("cannot spawn a thread: {error}"))));
                 }
             }
         }
@@ -107,13 +106,13 @@ impl<W: Worker> WorkQueue<W> {
         result
     }
 
-    /// Calls `work` with the queue locked, without waking the worker.
+    /// Calls `action` with the queue locked, without waking the worker.
     pub fn with_state<T>(&self, action: impl FnOnce(&mut W::QueueState) -> T) -> T {
         action(&mut self.state.lock().queue_state)
     }
 
-    /// Calls `request_stop`, which must make `take` return `Stop` eventually, and waits for the worker to shut down.
-    /// Returns false if its thread panicked.
+    /// Calls `request_stop`, which must make `take_job` return `Stop` eventually, and waits for the worker to
+    /// shut down. Returns false if its thread panicked.
     pub fn stop(&self, request_stop: impl FnOnce(&mut W::QueueState)) -> bool {
         let mut state = self.state.lock();
         request_stop(&mut state.queue_state);
@@ -153,6 +152,7 @@ impl<W: Worker> WorkQueue<W> {
     }
 }
 
+/// Calls [`Worker::on_panic`] if it is dropped during a panic.
 struct PanicGuard<'a, W: Worker>(&'a WorkQueue<W>);
 
 impl<W: Worker> Drop for PanicGuard<'_, W> {

@@ -13,6 +13,7 @@ use redb::TableDefinition;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::store::Checkpoint;
+use crate::store::error::Result;
 
 /// The table that maps keys to encoded checkpoints.
 pub const CHECKPOINTS: TableDefinition<&str, &[u8]> = TableDefinition::new("checkpoints");
@@ -31,11 +32,11 @@ pub enum CheckpointError {
 }
 
 /// Encodes a checkpoint for storage.
-pub fn encode(key: &str, covers: Offset, bytes: &[u8]) -> Vec<u8> {
+pub fn encode(key: &str, covered_offset: Offset, bytes: &[u8]) -> Vec<u8> {
     let mut encoded = Vec::with_capacity(HEADER_BYTES + bytes.len());
     encoded.put_u8(CHECKPOINT_VERSION);
     encoded.put_u64(0);
-    encoded.put_u64_le(covers.0);
+    encoded.put_u64_le(covered_offset.0);
     encoded.extend_from_slice(bytes);
     let checksum = checksum(key, &encoded[CHECKSUM_END..]);
     encoded[1..CHECKSUM_END].copy_from_slice(&checksum.to_le_bytes());
@@ -53,8 +54,11 @@ pub fn decode(key: &str, encoded: &[u8]) -> Result<Checkpoint, CheckpointError> 
     if header[1..CHECKSUM_END] != checksum(key, &encoded[CHECKSUM_END..]).to_le_bytes() {
         return Err(CheckpointError::Damaged);
     }
-    let (_, covers) = header.split_last_chunk().ok_or(CheckpointError::Damaged)?;
-    Ok(Checkpoint { covers: Offset(u64::from_le_bytes(*covers)), bytes: Bytes::copy_from_slice(bytes) })
+    let (_, covered_offset) = header.split_last_chunk().ok_or(CheckpointError::Damaged)?;
+    Ok(Checkpoint {
+        covered_offset: Offset(u64::from_le_bytes(*covered_offset)),
+        bytes: Bytes::copy_from_slice(bytes),
+    })
 }
 
 fn checksum(key: &str, bytes: &[u8]) -> u64 {
@@ -67,8 +71,8 @@ mod tests {
 
     #[test]
     fn bit_flips_truncation_and_a_wrong_key_are_detected() {
-        let checkpoint = Checkpoint { covers: Offset(7), bytes: Bytes::from_static(b"content") };
-        let encoded = encode("key", checkpoint.covers, &checkpoint.bytes);
+        let checkpoint = Checkpoint { covered_offset: Offset(7), bytes: Bytes::from_static(b"content") };
+        let encoded = encode("key", checkpoint.covered_offset, &checkpoint.bytes);
         assert_eq!(decode("key", &encoded), Ok(checkpoint));
         assert_eq!(decode("yek", &encoded), Err(CheckpointError::Damaged));
         for index in 0..encoded.len() {

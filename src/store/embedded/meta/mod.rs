@@ -6,23 +6,23 @@
 
 pub mod checkpoint_format;
 
-use std::cell::Cell;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use oncewire_protocol::log::{FailureCertainty, LogEpoch, Offset, Time};
+use oncewire_protocol::log::{LogEpoch, Offset, Time};
 use parking_lot::{Mutex, RwLock};
-use redb::{Database, ReadableDatabase as _, ReadableTable as _, Table, WriteTransaction};
+use redb::{Database, ReadableDatabase as _, ReadableTable as _, WriteTransaction};
 
-use super::disk::backend::FailureCell;
 use super::disk::redb_file::{
-    OpenOptions, RedbFile, STATE, damaged, definite, open_overlay, overlay_from_file, redb_cause,
+    OpenOptions, RedbFile, STATE, open_overlay, overlay_from_file, redb_error, write_error,
 };
 use super::disk::{Disk, DiskFile};
+use super::errors::{damaged, fatal};
 use super::space::{Priority, SpaceTracker};
+use crate::store::error::{Result, definite, in_doubt, unknown_version};
 use crate::store::{Checkpoint, CheckpointChange, StoreError, StoreErrorCause};
-use checkpoint_format::{self, CHECKPOINT_VERSION, CHECKPOINTS, CheckpointError};
+use checkpoint_format::{CHECKPOINT_VERSION, CHECKPOINTS, CheckpointError};
 
 /// The file's name in its hub's directory.
 pub const META_FILE: &str = "meta.redb";
@@ -50,7 +50,7 @@ const ACTIVE_REWRITE_THRESHOLD: RewriteThreshold =
 const IDLE_REWRITE_THRESHOLD: RewriteThreshold =
     RewriteThreshold { file_bytes_min: 4 * 1024 * 1024, content_percent: 150 };
 
-/// Replaces [`RewriteThreshold::file_bytes_min`] while space is short.
+/// Replaces [`RewriteThreshold::file_bytes_min`] while space is low.
 const LOW_SPACE_FILE_BYTES_MIN: u64 = 1024 * 1024;
 
 /// The log's epoch: 16 bytes, u128 LE.
@@ -59,14 +59,13 @@ const EPOCH_KEY: &str = "epoch";
 const UNSYNCED_BOOT_KEY: &str = "unsynced-boot";
 /// Present, with an empty value, while the log is a backup that has not started its own epoch.
 const BACKUP_KEY: &str = "copy";
+/// Present, with an empty value, once the log has had a segment.
 const HAS_SEGMENTS_KEY: &str = "segments";
 /// The time since which the hub has been empty and unused, in ms, and the log's end at that time; both u64
 /// LE.
 const EMPTY_SINCE_KEY: &str = "empty";
 /// The commit counter, u64 LE. It shows whether a commit that reported an error took effect.
 const COMMIT_COUNT_KEY: &str = "changes";
-
-type StateTable<'a> = Table<'a, &'static str, &'static [u8]>;
 
 /// An open `meta.redb`.
 pub struct Meta {
@@ -87,7 +86,7 @@ struct Stats {
 
 impl Meta {
     /// Opens a hub's `meta.redb`, or creates it with a new epoch.
-    pub fn open(disk: Arc<dyn Disk>, directory: &Path) -> Result<Self, StoreError> {
+    pub fn open(disk: Arc<dyn Disk>, directory: &Path) -> Result<Self> {
         let path = directory.join(META_FILE);
         if !path.exists() {
             return Self::create(disk, directory);
@@ -104,7 +103,7 @@ impl Meta {
     }
 
     /// Creates `meta.redb` with a new epoch, replacing any existing file.
-    pub fn create(disk: Arc<dyn Disk>, directory: &Path) -> Result<Self, StoreError> {
+    pub fn create(disk: Arc<dyn Disk>, directory: &Path) -> Result<Self> {
         let path = directory.join(META_FILE);
         let epoch: u128 = rand::random();
         let file = RedbFile::create(&*disk, &path, OPTIONS, |transaction| {
@@ -117,7 +116,7 @@ impl Meta {
         Self::from_file(disk, path, Some(file))
     }
 
-    fn from_file(disk: Arc<dyn Disk>, path: PathBuf, file: Option<RedbFile>) -> Result<Self, StoreError> {
+    fn from_file(disk: Arc<dyn Disk>, path: PathBuf, file: Option<RedbFile>) -> Result<Self> {
         let epoch = Mutex::new(LogEpoch(0));
         let meta = Self { disk, path, epoch, file: RwLock::new(file), stats: Mutex::default() };
         let (epoch, stats) = meta.read(|contents| Ok((contents.epoch()?, contents.stats()?)))?;
@@ -132,7 +131,7 @@ impl Meta {
     }
 
     /// Starts a new epoch and clears the backup flag.
-    pub fn start_epoch(&self) -> Result<LogEpoch, StoreError> {
+    pub fn start_epoch(&self) -> Result<LogEpoch> {
         let epoch: u128 = rand::random();
         self.commit(|transaction| {
             let mut state = transaction.open_table(STATE)?;
@@ -145,40 +144,22 @@ impl Meta {
     }
 
     /// Flags the log as a backup.
-    pub fn set_backup_flag(&self) -> Result<(), StoreError> {
-        self.commit(|transaction| {
-            transaction.open_table(STATE)?.insert(BACKUP_KEY, &[][..])?;
-            Ok(0)
-        })
+    pub fn set_backup_flag(&self) -> Result<()> {
+        self.set_state(BACKUP_KEY, Some(b""))
     }
 
     /// Records that the log has a segment, so that the loss of all segments can be detected.
-    pub fn set_has_segments(&self) -> Result<(), StoreError> {
-        self.commit(|transaction| {
-            transaction.open_table(STATE)?.insert(HAS_SEGMENTS_KEY, &[][..])?;
-            Ok(0)
-        })
+    pub fn set_has_segments(&self) -> Result<()> {
+        self.set_state(HAS_SEGMENTS_KEY, Some(b""))
     }
 
     /// Records the time since which the hub has been empty and unused, and the log's current end.
-    pub fn set_empty_since(&self, since: Time, end: Offset) -> Result<(), StoreError> {
-        self.commit(|transaction| {
-            let value = [since.0.to_le_bytes(), end.0.to_le_bytes()].concat();
-            transaction.open_table(STATE)?.insert(EMPTY_SINCE_KEY, value.as_slice())?;
-            Ok(0)
-        })
-    }
-
-    /// Writes a consistent snapshot of the file to `directory`, flagged as a backup.
-    pub fn back_up(&self, disk: &dyn Disk, directory: &Path) -> Result<(), StoreError> {
-        self.read(|contents| contents.back_up(disk, directory))
+    pub fn set_empty_since(&self, since: Time, end: Offset) -> Result<()> {
+        self.set_state(EMPTY_SINCE_KEY, Some(&[since.0.to_le_bytes(), end.0.to_le_bytes()].concat()))
     }
 
     /// Calls `read` with the file's contents. Works even while the file is closed or cannot be written.
-    pub fn read<T>(
-        &self,
-        read: impl FnOnce(&MetaContents<'_>) -> Result<T, StoreError>,
-    ) -> Result<T, StoreError> {
+    pub fn read<T>(&self, read: impl FnOnce(&MetaContents<'_>) -> Result<T>) -> Result<T> {
         let file = self.file.read();
         if let Some(file) = &*file {
             return read(&MetaContents { path: &self.path, database: &file.database });
@@ -189,23 +170,24 @@ impl Meta {
 
     /// Stores the kernel boot id under which the log may have unsynced writes. `None` means that all are
     /// synced.
-    pub fn set_unsynced_boot(&self, boot_id: Option<&str>) -> Result<(), StoreError> {
+    pub fn set_unsynced_boot(&self, boot_id: Option<&str>) -> Result<()> {
+        self.set_state(UNSYNCED_BOOT_KEY, boot_id.map(str::as_bytes))
+    }
+
+    /// Sets a key of the `state` table, or removes it if `value` is `None`.
+    fn set_state(&self, key: &str, value: Option<&[u8]>) -> Result<()> {
         self.commit(|transaction| {
             let mut state = transaction.open_table(STATE)?;
-            match boot_id {
-                Some(boot_id) => state.insert(UNSYNCED_BOOT_KEY, boot_id.as_bytes())?,
-                None => state.remove(UNSYNCED_BOOT_KEY)?,
+            match value {
+                Some(value) => state.insert(key, value)?,
+                None => state.remove(key)?,
             };
             Ok(0)
         })
     }
 
     /// Applies checkpoint changes atomically.
-    pub fn apply_changes(
-        &self,
-        changes: &[CheckpointChange],
-        space: &SpaceTracker,
-    ) -> Result<(), StoreError> {
+    pub fn apply_changes(&self, changes: &[CheckpointChange], space: &SpaceTracker) -> Result<()> {
         if changes.is_empty() {
             return Ok(());
         }
@@ -214,8 +196,8 @@ impl Meta {
             let mut size_delta = 0_i64;
             for change in changes {
                 let (key, old_value) = match change {
-                    CheckpointChange::Save { key, covered_offset: covers, bytes } => {
-                        let encoded = checkpoint_format::encode(key, *covers, bytes);
+                    CheckpointChange::Save { key, covered_offset, bytes } => {
+                        let encoded = checkpoint_format::encode(key, *covered_offset, bytes);
                         size_delta += content_bytes(key, encoded.len()) as i64;
                         (key, table.insert(key.as_str(), encoded.as_slice())?)
                     }
@@ -232,12 +214,12 @@ impl Meta {
     }
 
     /// Shrinks the file if it exceeds the idle threshold. Returns false if a reader prevented the check.
-    pub fn shrink_when_idle(&self, space: &SpaceTracker) -> Result<bool, StoreError> {
+    pub fn shrink_when_idle(&self, space: &SpaceTracker) -> Result<bool> {
         self.rewrite_if_exceeds(IDLE_REWRITE_THRESHOLD, space)
     }
 
     /// Runs `fill` in a transaction and commits it. `fill` returns the change in content size, in bytes.
-    fn commit(&self, fill: impl Fn(&WriteTransaction) -> Result<i64, redb::Error>) -> Result<(), StoreError> {
+    fn commit(&self, fill: impl Fn(&WriteTransaction) -> Result<i64, redb::Error>) -> Result<()> {
         self.reopen_after_failure()?;
         let commit_count = self.stats.lock().commit_count + 1;
         let guard = self.file.read();
@@ -247,9 +229,7 @@ impl Meta {
         let commit = || -> Result<i64, redb::Error> {
             let transaction = file.database.begin_write()?;
             let size_delta = fill(&transaction)?;
-            let mut state: StateTable<'_> = transaction.open_table(STATE)?;
-            state.insert(COMMIT_COUNT_KEY, &commit_count.to_le_bytes()[..])?;
-            drop(state);
+            transaction.open_table(STATE)?.insert(COMMIT_COUNT_KEY, &commit_count.to_le_bytes()[..])?;
             transaction.commit()?;
             Ok(size_delta)
         };
@@ -261,12 +241,12 @@ impl Meta {
                 Ok(())
             }
             Err(error) => {
-                let cause = file.cause(&self.path, error);
+                let error = write_error(&self.path, &file.failure, error);
                 let file = Arc::clone(&file.file);
                 let sync_result = file.sync();
                 drop(guard);
                 *self.file.write() = None;
-                self.resolve_failed_commit(cause, file, sync_result, commit_count)
+                self.resolve_failed_commit(error, file, sync_result, commit_count)
             }
         }
     }
@@ -274,32 +254,23 @@ impl Meta {
     /// Determines whether a commit that reported an error took effect anyway, and returns `Ok` if it did.
     fn resolve_failed_commit(
         &self,
-        cause: StoreErrorCause,
+        error: StoreError,
         file: Arc<dyn DiskFile>,
         sync_result: std::io::Result<()>,
         commit_count: u64,
-    ) -> Result<(), StoreError> {
-        let fatal = |cause| StoreError { certainty: FailureCertainty::Indefinite, cause };
-        if matches!(cause, StoreErrorCause::Fatal(_)) {
-            return Err(fatal(cause));
+    ) -> Result<()> {
+        if error.is_fatal() {
+            return Err(in_doubt(error));
         }
-        if let Err(error) = sync_result {
-            return Err(fatal(StoreErrorCause::Fatal(format!(
-                "{}: a sync failed: {error}",
-                self.path.display()
-            ))));
-        }
+        sync_result.map_err(|error| fatal(format!("{}: a sync failed: {error}", self.path.display())))?;
         // Reuse the open file, so that the check needs no new file descriptor.
         let stored_count = overlay_from_file(file, &self.path, CACHE_BYTES, false)
-            .and_then(|database| MetaContents::new(&self.path, &database).commit_count());
-        match stored_count {
-            Ok(stored_count) if stored_count >= commit_count => Ok(()),
-            Ok(_) => Err(definite(cause)),
-            Err(error) => Err(fatal(StoreErrorCause::Fatal(format!("{cause}; then {error}")))),
-        }
+            .and_then(|database| MetaContents::new(&self.path, &database).commit_count())
+            .map_err(|read_error| fatal(format!("{error}; then {read_error}")))?;
+        if stored_count >= commit_count { Ok(()) } else { Err(error) }
     }
 
-    fn reopen_after_failure(&self) -> Result<(), StoreError> {
+    fn reopen_after_failure(&self) -> Result<()> {
         if self.file.read().is_some() {
             return Ok(());
         }
@@ -313,11 +284,7 @@ impl Meta {
     ///
     /// A failed rewrite keeps the old file and is only logged, unless it is unknown which of the two files
     /// will survive. That is a fatal error.
-    fn rewrite_if_exceeds(
-        &self,
-        threshold: RewriteThreshold,
-        space: &SpaceTracker,
-    ) -> Result<bool, StoreError> {
+    fn rewrite_if_exceeds(&self, threshold: RewriteThreshold, space: &SpaceTracker) -> Result<bool> {
         // Do not wait for the lock: a scan of all checkpoints can take a long time.
         let Some(mut guard) = self.file.try_write() else { return Ok(false) };
         let Some(file) = &*guard else { return Ok(true) };
@@ -330,15 +297,12 @@ impl Meta {
         let Ok(_claim) = space.claim(Priority::Checkpoint, content_bytes) else { return Ok(true) };
         let result = RedbFile::create_compact(&*self.disk, &self.path, OPTIONS, |transaction| {
             let read_transaction = file.database.begin_read()?;
-            let mut state = transaction.open_table(STATE)?;
-            for entry in read_transaction.open_table(STATE)?.iter()? {
-                let (key, value) = entry?;
-                state.insert(key.value(), value.value())?;
-            }
-            let mut checkpoints = transaction.open_table(CHECKPOINTS)?;
-            for entry in read_transaction.open_table(CHECKPOINTS)?.iter()? {
-                let (key, value) = entry?;
-                checkpoints.insert(key.value(), value.value())?;
+            for definition in [STATE, CHECKPOINTS] {
+                let mut table = transaction.open_table(definition)?;
+                for entry in read_transaction.open_table(definition)?.iter()? {
+                    let (key, value) = entry?;
+                    table.insert(key.value(), value.value())?;
+                }
             }
             Ok(())
         });
@@ -348,9 +312,7 @@ impl Meta {
                 *guard = None;
                 return Err(error);
             }
-            Err(error) => {
-                tracing::warn!(%error, "a file of checkpoints is larger than it has to be and could not be written anew");
-            }
+            Err(error) => tracing::warn!(%error, "the checkpoint file could not be rewritten"),
         }
         Ok(true)
     }
@@ -361,6 +323,7 @@ impl Meta {
     }
 }
 
+/// Returns one checkpoint's share of [`Stats::content_bytes`].
 fn content_bytes(key: &str, stored_len: usize) -> u64 {
     (key.len() + stored_len) as u64
 }
@@ -376,45 +339,47 @@ impl<'a> MetaContents<'a> {
         Self { path, database }
     }
 
-    pub fn epoch(&self) -> Result<LogEpoch, StoreError> {
+    pub fn epoch(&self) -> Result<LogEpoch> {
         let encoded = self.state_value(EPOCH_KEY)?.and_then(|bytes| bytes.try_into().ok());
         let epoch = encoded.map(|bytes| LogEpoch(u128::from_le_bytes(bytes)));
-        epoch.ok_or_else(|| definite(damaged(self.path, "the epoch is missing")))
+        epoch.ok_or_else(|| damaged(self.path, "the epoch is missing"))
     }
 
     /// Returns the kernel boot id under which the log may have unsynced writes, if any.
-    pub fn unsynced_boot(&self) -> Result<Option<String>, StoreError> {
+    pub fn unsynced_boot(&self) -> Result<Option<String>> {
         let encoded = self.state_value(UNSYNCED_BOOT_KEY)?;
         Ok(encoded.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
     }
 
     /// Returns true if the log is a backup that has not started its own epoch.
-    pub fn is_backup(&self) -> Result<bool, StoreError> {
+    pub fn is_backup(&self) -> Result<bool> {
         Ok(self.state_value(BACKUP_KEY)?.is_some())
     }
 
     /// Returns true if the log has ever had a segment, in which case it must still have one.
-    pub fn has_segments(&self) -> Result<bool, StoreError> {
+    pub fn has_segments(&self) -> Result<bool> {
         Ok(self.state_value(HAS_SEGMENTS_KEY)?.is_some())
     }
 
     /// Returns the time since which the hub has been empty and unused, if the log ended at `end` at that
     /// time.
-    pub fn empty_since(&self, end: Offset) -> Result<Option<Time>, StoreError> {
+    pub fn empty_since(&self, end: Offset) -> Result<Option<Time>> {
         let Some(encoded) = self.state_value(EMPTY_SINCE_KEY)? else { return Ok(None) };
         let Some((since, stored_end)) = encoded.split_first_chunk() else { return Ok(None) };
         Ok((stored_end == end.0.to_le_bytes()).then_some(Time(u64::from_le_bytes(*since))))
     }
 
-    /// Writes a consistent snapshot to `directory`, flagged as a backup. The unsynced boot id does not apply
-    /// to the backup and is omitted.
-    pub fn back_up(&self, disk: &dyn Disk, directory: &Path) -> Result<(), StoreError> {
-        let decode_error = Cell::new(None);
-        let read_transaction =
-            self.database.begin_read().map_err(|error| self.to_store_error(error.into()))?;
+    /// Writes a consistent snapshot to `directory`, flagged as a backup. `has_segments` must be true if the
+    /// backup will include a segment. The unsynced boot id does not apply to the backup and is omitted.
+    pub fn back_up(&self, disk: &dyn Disk, directory: &Path, has_segments: bool) -> Result<()> {
+        let read_transaction = self.database.begin_read().map_err(|error| redb_error(self.path, error))?;
+        let mut decode_result = Ok(());
         let result = RedbFile::create_compact(disk, &directory.join(META_FILE), OPTIONS, |transaction| {
             let mut state = transaction.open_table(STATE)?;
             state.insert(BACKUP_KEY, &[][..])?;
+            if has_segments {
+                state.insert(HAS_SEGMENTS_KEY, &[][..])?;
+            }
             let source_state = read_transaction.open_table(STATE)?;
             for key in [EPOCH_KEY, COMMIT_COUNT_KEY] {
                 if let Some(value) = source_state.get(key)? {
@@ -424,19 +389,18 @@ impl<'a> MetaContents<'a> {
             let mut checkpoints = transaction.open_table(CHECKPOINTS)?;
             for entry in read_transaction.open_table(CHECKPOINTS)?.iter()? {
                 let (key, encoded) = entry?;
-                if let Err(error) = self.decode(key.value(), encoded.value()) {
-                    decode_error.set(Some(error));
+                decode_result = self.decode(key.value(), encoded.value()).map(drop);
+                if decode_result.is_err() {
                     break;
                 }
                 checkpoints.insert(key.value(), encoded.value())?;
             }
             Ok(())
         });
-        decode_error.take().map_or(Ok(()), Err)?;
-        result.map(drop)
+        decode_result.and(result.map(drop))
     }
 
-    fn stats(&self) -> Result<Stats, StoreError> {
+    fn stats(&self) -> Result<Stats> {
         let mut stats = Stats { content_bytes: 0, commit_count: self.commit_count()? };
         self.scan_checkpoints("", |key, encoded| {
             stats.content_bytes += content_bytes(key, encoded.len());
@@ -445,28 +409,28 @@ impl<'a> MetaContents<'a> {
         Ok(stats)
     }
 
-    fn commit_count(&self) -> Result<u64, StoreError> {
+    fn commit_count(&self) -> Result<u64> {
         let encoded = self.state_value(COMMIT_COUNT_KEY)?.and_then(|bytes| bytes.try_into().ok());
         let commit_count = encoded.map(u64::from_le_bytes);
-        commit_count.ok_or_else(|| definite(damaged(self.path, "the number of changes is missing")))
+        commit_count.ok_or_else(|| damaged(self.path, "the commit counter is missing"))
     }
 
-    fn state_value(&self, key: &str) -> Result<Option<Vec<u8>>, StoreError> {
+    fn state_value(&self, key: &str) -> Result<Option<Vec<u8>>> {
         let read = || -> Result<_, redb::Error> {
             let state = self.database.begin_read()?.open_table(STATE)?;
             Ok(state.get(key)?.map(|value| value.value().to_vec()))
         };
-        read().map_err(|error| self.to_store_error(error))
+        read().map_err(|error| redb_error(self.path, error))
     }
 
     /// Visits the checkpoints whose keys start with `prefix`, in key order, until `visit` returns false.
     pub fn scan_checkpoints(
         &self,
         prefix: &str,
-        mut visit: impl FnMut(&str, &[u8]) -> Result<bool, StoreError>,
-    ) -> Result<(), StoreError> {
-        let mut outcome = Ok(());
-        let mut scan = || -> Result<(), redb::Error> {
+        mut visit: impl FnMut(&str, &[u8]) -> Result<bool>,
+    ) -> Result<()> {
+        // The outer error is redb's, and the inner one the visitor's.
+        let mut scan = || -> Result<Result<()>, redb::Error> {
             let table = self.database.begin_read()?.open_table(CHECKPOINTS)?;
             for entry in table.range::<&str>((Bound::Included(prefix), Bound::Unbounded))? {
                 let (key, encoded) = entry?;
@@ -475,33 +439,22 @@ impl<'a> MetaContents<'a> {
                 }
                 match visit(key.value(), encoded.value()) {
                     Ok(true) => {}
-                    Ok(false) => break,
-                    Err(error) => {
-                        outcome = Err(error);
-                        break;
-                    }
+                    result => return Ok(result.map(drop)),
                 }
             }
-            Ok(())
+            Ok(Ok(()))
         };
-        scan().map_err(|error| self.to_store_error(error))?;
-        outcome
+        scan().map_err(|error| redb_error(self.path, error))?
     }
 
-    pub fn decode(&self, key: &str, encoded: &[u8]) -> Result<Checkpoint, StoreError> {
-        checkpoint_format::decode(key, encoded).map_err(|error| {
-            definite(match error {
-                CheckpointError::Damaged => damaged(self.path, format!("checkpoint {key:?} is damaged")),
-                CheckpointError::UnknownVersion(version) => StoreErrorCause::UnknownVersion {
-                    location: format!("{}, checkpoint {key:?}", self.path.display()),
-                    stored_version: version.into(),
-                    supported_version: CHECKPOINT_VERSION.into(),
-                },
-            })
+    /// Verifies and decodes a stored checkpoint.
+    pub fn decode(&self, key: &str, encoded: &[u8]) -> Result<Checkpoint> {
+        checkpoint_format::decode(key, encoded).map_err(|error| match error {
+            CheckpointError::Damaged => damaged(self.path, format!("checkpoint {key:?} is damaged")),
+            CheckpointError::UnknownVersion(version) => {
+                let location = format!("{}, checkpoint {key:?}", self.path.display());
+                unknown_version(location, version, CHECKPOINT_VERSION)
+            }
         })
-    }
-
-    fn to_store_error(&self, error: redb::Error) -> StoreError {
-        definite(redb_cause(self.path, &FailureCell::default(), error))
     }
 }

@@ -15,14 +15,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
-use oncewire_protocol::log::{FailureCertainty, Offset};
+use oncewire_protocol::log::Offset;
 use parking_lot::{Mutex, RwLock};
 
-use super::disk::redb_file::{damaged, definite};
-use super::disk::{Disk, io_cause};
+use super::disk::{Disk, sync_file};
+use super::errors::{IoResultExt, damaged, fatal, io_error};
+use crate::store::error::{Result, definite, in_doubt};
 use crate::store::{RecordPage, StoreError, StoreErrorCause};
 use crate::telemetry::LogThrottle;
-use segment::{self, ActiveSegment, EncodedBatches, SealedSegment};
+use segment::{ActiveSegment, EncodedBatches, SealedSegment, SegmentContents};
 
 /// The approximate limits of one read from disk.
 const READ_RECORDS_MAX: usize = 1024;
@@ -43,7 +44,7 @@ pub struct SegmentList {
     open_sealed: Mutex<Vec<(Offset, Arc<SealedSegment>)>>,
     /// Segments from an earlier run that have not been checked for damage. Each is checked on its first read.
     unchecked_bases: Mutex<BTreeSet<Offset>>,
-    /// The number of live `PinGuard` guards. No segment is removed while it is above zero.
+    /// The number of live [`PinGuard`]s. No segment is removed while it is above zero.
     pin_count: Mutex<usize>,
     commit_log_throttle: LogThrottle,
 }
@@ -64,7 +65,7 @@ impl SegmentList {
         directory: PathBuf,
         bases: BTreeSet<Offset>,
         sync_enabled: bool,
-    ) -> Result<(Self, Offset), StoreError> {
+    ) -> Result<(Self, Offset)> {
         let commit_log_throttle =
             LogThrottle::new("commits to a log failed", directory.display().to_string());
         let mut segments = Self {
@@ -78,8 +79,7 @@ impl SegmentList {
             pin_count: Mutex::default(),
             commit_log_throttle,
         };
-        let last_base = segments.bases.lock().last().copied();
-        let Some(last_base) = last_base else {
+        let Some(&last_base) = segments.bases.get_mut().last() else {
             segments.create(Offset(0))?;
             return Ok((segments, Offset(0)));
         };
@@ -118,46 +118,41 @@ impl SegmentList {
     }
 
     /// Returns the checksum of the record batch that contains `offset`, if that is in the last segment.
-    pub fn checksum_at(&self, offset: Offset) -> Result<Option<u64>, StoreError> {
-        if let Some(active) = &*self.active.read() {
-            return active.contents().checksum_at(offset);
-        }
-        self.sealed_segment(self.active_base())?.contents().checksum_at(offset)
+    pub fn checksum_at(&self, offset: Offset) -> Result<Option<u64>> {
+        self.with_segment(self.active_base(), |segment| segment.checksum_at(offset))
     }
 
     /// Appends record batches in one commit. The first must start at the log's end. An error is either
     /// definite (nothing was stored) or fatal.
-    pub fn commit(&self, batches: &[(Offset, Vec<u8>)]) -> Result<(), StoreError> {
+    pub fn commit(&self, batches: &[(Offset, Vec<u8>)]) -> Result<()> {
         let Some((first, _)) = batches.first() else { return Ok(()) };
         loop {
             self.ensure_active(*first)?;
-            let active = self.active.read();
-            let outcome = match &*active {
+            let outcome = match &*self.active.read() {
                 Some(segment) => segment.commit(batches),
-                None => Err(StoreErrorCause::Io("the log has no active segment".to_owned())),
+                None => Err(definite(StoreErrorCause::Io("the log has no active segment".to_owned()))),
             };
-            drop(active);
-            let Err(cause) = outcome else { return Ok(()) };
-            let (is_stored, was_empty) = self.seal_after_failure(*first, &cause)?;
+            let Err(error) = outcome else { return Ok(()) };
+            let (is_stored, was_empty) = self.seal_after_failure(*first, &error)?;
             if is_stored {
                 return Ok(());
             }
-            // Retry in a new segment: it is small, so it may fit on a disk where the old one could not grow.
             if was_empty {
-                return Err(definite(cause));
+                return Err(error);
             }
+            // Retry in a new segment: it is small, so it may fit on a disk where the old one could not grow.
         }
     }
 
     /// Starts a new segment at `end`, the log's end offset, unless one starts there already.
-    pub fn roll(&self, end: Offset) -> Result<(), StoreError> {
+    pub fn roll(&self, end: Offset) -> Result<()> {
         if self.bases.lock().last() == Some(&end) {
             return Ok(());
         }
         self.create(end)
     }
 
-    fn create(&self, base: Offset) -> Result<(), StoreError> {
+    fn create(&self, base: Offset) -> Result<()> {
         let segment = ActiveSegment::create(&*self.disk, &self.directory, base, self.sync_enabled)?;
         // Close the old segment before a reader can open it as sealed.
         let mut active = self.active.write();
@@ -167,7 +162,8 @@ impl SegmentList {
         Ok(())
     }
 
-    fn ensure_active(&self, end: Offset) -> Result<(), StoreError> {
+    /// Restores an active segment that starts at `end`, if a failure has left the log without one.
+    fn ensure_active(&self, end: Offset) -> Result<()> {
         if self.active.read().is_some() {
             return Ok(());
         }
@@ -183,65 +179,48 @@ impl SegmentList {
     /// Seals the active segment after a failed commit. Returns two flags: the commit was stored despite the
     /// error, and the segment was empty before the commit. The file is synced first, so both survive a power
     /// loss.
-    fn seal_after_failure(&self, first: Offset, cause: &StoreErrorCause) -> Result<(bool, bool), StoreError> {
-        let fatal = |text: String| StoreError {
-            certainty: FailureCertainty::Indefinite,
-            cause: StoreErrorCause::Fatal(text),
-        };
-        if let StoreErrorCause::Fatal(text) = cause {
-            return Err(fatal(text.clone()));
+    fn seal_after_failure(&self, first: Offset, error: &StoreError) -> Result<(bool, bool)> {
+        if error.is_fatal() {
+            return Err(in_doubt(error.clone()));
         }
         let Some(segment) = self.active.write().take() else { return Ok((false, true)) };
         let base = segment.base;
-        let sync_result = segment.sync();
-        sync_result.map_err(|error| fatal(format!("{cause}; then a sync failed: {error}")))?;
+        segment.sync().map_err(|sync_error| fatal(format!("{error}; then a sync failed: {sync_error}")))?;
         // After a failure redb writes nothing more, not even when it closes the file.
         let is_stored = segment.seal().and_then(|sealed| sealed.contents().has_batch_at(first));
-        let is_stored = is_stored.map_err(|error| fatal(format!("{cause}; then {error}")))?;
+        let is_stored = is_stored.map_err(|read_error| fatal(format!("{error}; then {read_error}")))?;
         if self.commit_log_throttle.should_log(Instant::now()) {
-            tracing::warn!(error = %cause, is_stored, "commits to the log fail");
+            tracing::warn!(%error, is_stored, "commits to the log are failing");
         } else {
-            tracing::debug!(error = %cause, is_stored, "a commit to the log failed");
+            tracing::debug!(%error, is_stored, "a commit to the log failed");
         }
         Ok((is_stored, base == first))
     }
 
-    /// Reads the first batch of records in `from..end`.
-    pub fn read(&self, from: Offset, end: Offset) -> Result<RecordPage, StoreError> {
-        let mut base = self.base_for(from)?;
-        loop {
-            let page = self.read_segment(base, from, end)?;
-            if !page.is_empty() {
-                return Ok(page);
-            }
-            // A failed commit can leave an empty segment. Try the next one.
-            let next = self.bases.lock().range(Offset(base.0 + 1)..).next().copied();
-            match next {
-                Some(next) if next < end && next <= from => base = next,
-                _ => break,
-            }
+    /// Reads a non-empty page of the records in `from..end`, starting at `from`.
+    pub fn read(&self, from: Offset, end: Offset) -> Result<RecordPage> {
+        let base = self.base_for(from)?;
+        let page =
+            self.with_segment(base, |segment| segment.read(from, end, READ_RECORDS_MAX, READ_BYTES_MAX));
+        if page.as_ref().is_ok_and(|page| !page.is_empty()) {
+            return page;
         }
-        // The segment may have been trimmed during the read.
+        // If the segment was trimmed during the read, report that instead.
         self.base_for(from)?;
         let detail = format!("no record at offset {} in a log that ends at {}", from.0, end.0);
-        let location = segment::path(&self.directory, base).display().to_string();
-        Err(definite(StoreErrorCause::Damaged { location, detail }))
+        page.and(Err(damaged(&segment::path(&self.directory, base), detail)))
     }
 
-    fn read_segment(&self, base: Offset, from: Offset, end: Offset) -> Result<RecordPage, StoreError> {
-        let active = self.active.read();
-        if let Some(active) = active.as_ref().filter(|active| active.base == base) {
-            return active.contents().read(from, end, READ_RECORDS_MAX, READ_BYTES_MAX);
+    /// Calls `read` with the contents of the segment at `base`, whether that is active or sealed.
+    fn with_segment<T>(
+        &self,
+        base: Offset,
+        read: impl FnOnce(SegmentContents<'_>) -> Result<T>,
+    ) -> Result<T> {
+        if let Some(active) = self.active.read().as_ref().filter(|active| active.base == base) {
+            return read(active.contents());
         }
-        drop(active);
-        let result = self
-            .sealed_segment(base)
-            .and_then(|sealed| sealed.contents().read(from, end, READ_RECORDS_MAX, READ_BYTES_MAX));
-        // If a trim removed the file, report that instead of the read error.
-        if result.is_err() {
-            self.base_for(from)?;
-        }
-        result
+        read(self.sealed_segment(base)?.contents())
     }
 
     /// Prevents the removal of segments until the guard is dropped. A later trim removes any that were
@@ -257,32 +236,20 @@ impl SegmentList {
     }
 
     /// Returns encoded record batches in `from..end` of the segment at `base`, up to about `READ_BYTES_MAX`.
-    pub fn encoded_batches(
-        &self,
-        base: Offset,
-        from: Offset,
-        end: Offset,
-    ) -> Result<EncodedBatches, StoreError> {
-        let active = self.active.read();
-        if let Some(active) = active.as_ref().filter(|active| active.base == base) {
-            return active.contents().encoded_batches(from, end, READ_BYTES_MAX);
-        }
-        drop(active);
-        self.sealed_segment(base)?.contents().encoded_batches(from, end, READ_BYTES_MAX)
+    pub fn encoded_batches(&self, base: Offset, from: Offset, end: Offset) -> Result<EncodedBatches> {
+        self.with_segment(base, |segment| segment.encoded_batches(from, end, READ_BYTES_MAX))
     }
 
-    fn base_for(&self, offset: Offset) -> Result<Offset, StoreError> {
+    /// Returns the base offset of the segment that contains `offset`. Fails if that has been trimmed.
+    fn base_for(&self, offset: Offset) -> Result<Offset> {
         let bases = self.bases.lock();
-        match bases.range(..=offset).next_back() {
-            Some(base) => Ok(*base),
-            None => {
-                let first = bases.first().map_or(0, |first| first.0);
-                Err(definite(StoreErrorCause::Trimmed { first }))
-            }
-        }
+        let trimmed_error =
+            || definite(StoreErrorCause::Trimmed { first: bases.first().map_or(0, |first| first.0) });
+        bases.range(..=offset).next_back().copied().ok_or_else(trimmed_error)
     }
 
-    fn sealed_segment(&self, base: Offset) -> Result<Arc<SealedSegment>, StoreError> {
+    /// Returns the sealed segment at `base`, opening it if necessary.
+    fn sealed_segment(&self, base: Offset) -> Result<Arc<SealedSegment>> {
         let mut open_segments = self.open_sealed.lock();
         if let Some((_, segment)) = open_segments.iter().find(|(open_base, _)| *open_base == base) {
             return Ok(Arc::clone(segment));
@@ -293,7 +260,7 @@ impl SegmentList {
             let next = self.bases.lock().range(Offset(base.0 + 1)..).next().copied();
             if next.is_some() && segment.contents().end()? > next {
                 let path = segment::path(&self.directory, base);
-                return Err(definite(damaged(&path, "it overlaps the next segment")));
+                return Err(damaged(&path, "it overlaps the next segment"));
             }
             self.unchecked_bases.lock().remove(&base);
         }
@@ -310,7 +277,7 @@ impl SegmentList {
     }
 
     /// Removes the sealed segments that lie entirely before `before`. Does nothing while they are pinned.
-    pub fn trim(&self, before: Offset) -> Result<(), StoreError> {
+    pub fn trim(&self, before: Offset) -> Result<()> {
         loop {
             // Hold the lock during the removal, so that a new pin can't include the segment being removed.
             let pin_count = self.pin_count.lock();
@@ -328,13 +295,13 @@ impl SegmentList {
             self.open_sealed.lock().retain(|(base, _)| *base != first);
             let path = segment::path(&self.directory, first);
             // Remove oldest first and sync each removal, so that a power loss can't leave a gap in the log.
-            let remove_result =
-                self.disk.remove(&path).and_then(|()| self.disk.sync_directory(&self.directory));
-            if let Err(error) = remove_result {
+            if let Err(error) =
+                self.disk.remove(&path).and_then(|()| self.disk.sync_directory(&self.directory))
+            {
                 if path.exists() {
                     self.bases.lock().insert(first);
                 }
-                return Err(definite(io_cause(&path, &error)));
+                return Err(io_error(&path, &error));
             }
         }
     }
@@ -346,14 +313,10 @@ impl SegmentList {
     }
 
     /// Syncs all segments and their directory to disk, even if commits are configured not to sync.
-    pub fn sync_all(&self) -> Result<(), StoreError> {
-        let bases: Vec<_> = self.bases.lock().iter().copied().collect();
-        for base in bases {
-            let path = segment::path(&self.directory, base);
-            let sync_result = self.disk.open(&path).and_then(|file| file.sync());
-            sync_result.map_err(|error| definite(io_cause(&path, &error)))?;
+    pub fn sync_all(&self) -> Result<()> {
+        for base in self.bases() {
+            sync_file(&*self.disk, &segment::path(&self.directory, base))?;
         }
-        let sync_result = self.disk.sync_directory(&self.directory);
-        sync_result.map_err(|error| definite(io_cause(&self.directory, &error)))
+        self.disk.sync_directory(&self.directory).with_path(&self.directory)
     }
 }

@@ -1,4 +1,4 @@
-//! The format of record batches (called groups in the code), which commits add to a segment.
+//! The format of record batches, which commits add to a segment.
 //!
 //! ```text
 //! byte 0       format version, now 1
@@ -13,6 +13,7 @@ use oncewire_protocol::log::{Offset, Record};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::store::RecordPage;
+use crate::store::error::Result;
 
 /// The version that this build writes.
 pub const BATCH_VERSION: u8 = 1;
@@ -28,11 +29,11 @@ const PAGE_OVERHEAD_BYTES: usize = 64;
 /// An error decoding a stored record batch.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BatchError {
-    #[error("group version {0} is unknown; this build reads version {BATCH_VERSION}")]
+    #[error("record batch version {0} is unknown; this build reads version {BATCH_VERSION}")]
     UnknownVersion(u8),
-    #[error("a group with a wrong checksum")]
+    #[error("wrong checksum")]
     Checksum,
-    #[error("a group that ends within a record")]
+    #[error("the data is truncated")]
     Truncated,
     #[error("{0}")]
     Record(String),
@@ -71,7 +72,8 @@ pub fn stored_bytes(record: &Bytes) -> usize {
     LENGTH_BYTES + record.len()
 }
 
-/// Returns the size limit for the next batch, in bytes, given the bytes left to pack.
+/// Returns the size limit for the next batch, in bytes, given the bytes left to pack. The rest is split at
+/// half a page if its two parts then need at most 7/8 of the page that it would need as a whole.
 fn batch_bytes_max(bytes_left: usize) -> usize {
     let page_bytes = |bytes: usize| (bytes + PAGE_OVERHEAD_BYTES).next_power_of_two().max(PAGE_BYTES);
     let page = page_bytes(bytes_left);
@@ -125,8 +127,7 @@ pub fn decode(first: Offset, encoded: &[u8], from: Offset) -> Result<RecordPage,
 
 /// Decodes one record of a batch.
 pub fn decode_record(offset: Offset, bytes: &[u8]) -> Result<Record, BatchError> {
-    let record = Record::decode(bytes);
-    record.map_err(|error| BatchError::Record(format!("offset {}: {error}", offset.0)))
+    Record::decode(bytes).map_err(|error| BatchError::Record(format!("offset {}: {error}", offset.0)))
 }
 
 /// Returns the checksum of a stored record batch.
@@ -173,7 +174,7 @@ mod tests {
             let waste = written as f64 / bytes.max(PAGE_BYTES) as f64;
             let is_divisible = record_bytes * 4 < bytes;
             assert!(waste < if is_divisible { 1.6 } else { 2.1 }, "{count} of {record_bytes}: {waste}");
-            assert!(batches.len() <= 6, "{} groups", batches.len());
+            assert!(batches.len() <= 6, "{} batches", batches.len());
         }
     }
 
@@ -199,7 +200,7 @@ mod tests {
             // Even a batch truncated to its header fails, because the checksum no longer matches.
             assert!(split(Offset(7), &encoded[..index]).is_err(), "cut at {index}");
         }
-        assert_eq!(split(Offset(8), &encoded), Err(BatchError::Checksum), "a group at another's offset");
+        assert_eq!(split(Offset(8), &encoded), Err(BatchError::Checksum), "a batch at the wrong offset");
         let mut newer = encoded;
         newer[0] = 2;
         assert_eq!(split(Offset(7), &newer), Err(BatchError::UnknownVersion(2)));

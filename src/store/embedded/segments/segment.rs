@@ -1,19 +1,19 @@
 //! A segment: one redb file of a hub's log, holding record batches from its base (first) offset on.
 
-use std::cell::Cell;
-use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use oncewire_protocol::log::Offset;
-use redb::{Database, ReadableDatabase as _, ReadableTable as _, TableDefinition};
+use redb::{Database, ReadOnlyTable, ReadableDatabase as _, ReadableTable as _, TableDefinition};
 
-use super::record_batch::{self, BatchError};
+use super::record_batch;
+use super::record_batch::BatchError;
 use crate::store::embedded::disk::Disk;
-use crate::store::embedded::disk::backend::FailureCell;
 use crate::store::embedded::disk::redb_file::{
-    OpenOptions, RedbFile, damaged, definite, open_overlay, overlay_from_file, redb_cause,
+    OpenOptions, RedbFile, open_overlay, overlay_from_file, redb_error, write_error,
 };
-use crate::store::{RecordPage, StoreError, StoreErrorCause};
+use crate::store::embedded::errors::damaged;
+use crate::store::error::{Result, unknown_version};
+use crate::store::{RecordPage, StoreError};
 
 /// Record batches, keyed by the offset of their first record.
 const LOG: TableDefinition<u64, &[u8]> = TableDefinition::new("log");
@@ -59,12 +59,7 @@ pub struct ActiveSegment {
 
 impl ActiveSegment {
     /// Creates an empty segment.
-    pub fn create(
-        disk: &dyn Disk,
-        directory: &Path,
-        base: Offset,
-        sync_enabled: bool,
-    ) -> Result<Self, StoreError> {
+    pub fn create(disk: &dyn Disk, directory: &Path, base: Offset, sync_enabled: bool) -> Result<Self> {
         let path = path(directory, base);
         let file = RedbFile::create(disk, &path, active_options(sync_enabled), |transaction| {
             transaction.open_table(LOG)?;
@@ -74,19 +69,14 @@ impl ActiveSegment {
     }
 
     /// Opens an existing segment for appending.
-    pub fn open(
-        disk: &dyn Disk,
-        directory: &Path,
-        base: Offset,
-        sync_enabled: bool,
-    ) -> Result<Self, StoreError> {
+    pub fn open(disk: &dyn Disk, directory: &Path, base: Offset, sync_enabled: bool) -> Result<Self> {
         let path = path(directory, base);
         let file = RedbFile::open(disk, &path, active_options(sync_enabled))?;
         Ok(Self { base, path, file })
     }
 
     /// Appends record batches in one commit. After an error the segment must be dropped.
-    pub fn commit(&self, batches: &[(Offset, Vec<u8>)]) -> Result<(), StoreErrorCause> {
+    pub fn commit(&self, batches: &[(Offset, Vec<u8>)]) -> Result<()> {
         let commit = || -> Result<(), redb::Error> {
             let transaction = self.file.database.begin_write()?;
             let mut table = transaction.open_table(LOG)?;
@@ -96,7 +86,7 @@ impl ActiveSegment {
             drop(table);
             Ok(transaction.commit()?)
         };
-        commit().map_err(|error| self.file.cause(&self.path, error))
+        commit().map_err(|error| write_error(&self.path, &self.file.failure, error))
     }
 
     /// Returns a read-only view of the segment.
@@ -105,7 +95,7 @@ impl ActiveSegment {
     }
 
     /// Closes the database and reopens it as a sealed segment, reusing the file descriptor.
-    pub fn seal(self) -> Result<SealedSegment, StoreError> {
+    pub fn seal(self) -> Result<SealedSegment> {
         let Self { path, file: RedbFile { database, file, .. }, .. } = self;
         // Drop first, so that any final writes reach the file before it is read.
         drop(database);
@@ -127,12 +117,7 @@ pub struct SealedSegment {
 
 impl SealedSegment {
     /// Opens a sealed segment. If `check_integrity` is true, the whole file is first checked for damage.
-    pub fn open(
-        disk: &dyn Disk,
-        directory: &Path,
-        base: Offset,
-        check_integrity: bool,
-    ) -> Result<Self, StoreError> {
+    pub fn open(disk: &dyn Disk, directory: &Path, base: Offset, check_integrity: bool) -> Result<Self> {
         let path = path(directory, base);
         let database = open_overlay(disk, &path, SEALED_CACHE_BYTES, check_integrity)?;
         Ok(Self { path, database })
@@ -147,35 +132,43 @@ impl SealedSegment {
 /// Encoded record batches, each with the offset of its first record.
 pub type EncodedBatches = Vec<(Offset, Vec<u8>)>;
 
-/// Creates a complete segment from the record batches that `next_batches` returns, in order. `next_batches` is called until
-/// it returns an empty list or an error, which is passed on.
+/// Creates a complete segment from the record batches that `next_batches` returns, in order. It is called
+/// until it returns an empty list or an error, which is passed on.
 pub fn create_from_batches(
     disk: &dyn Disk,
     directory: &Path,
     base: Offset,
-    next_batches: impl Fn() -> Result<EncodedBatches, StoreError>,
-) -> Result<(), StoreError> {
-    let first_error = Cell::new(None);
-    let result =
-        RedbFile::create_compact(disk, &path(directory, base), active_options(true), |transaction| {
-            let mut table = transaction.open_table(LOG)?;
-            loop {
-                match next_batches() {
-                    Ok(batches) if batches.is_empty() => return Ok(()),
-                    Ok(batches) => {
-                        for (first, encoded) in batches {
-                            table.insert(first.0, encoded.as_slice())?;
-                        }
-                    }
-                    Err(error) => {
-                        first_error.set(Some(error));
-                        return Ok(());
+    mut next_batches: impl FnMut() -> Result<EncodedBatches>,
+) -> Result<()> {
+    let (path, mut read_result) = (path(directory, base), Ok(()));
+    let write_result = RedbFile::create_compact(disk, &path, active_options(true), |transaction| {
+        let mut table = transaction.open_table(LOG)?;
+        loop {
+            match next_batches() {
+                Ok(batches) if !batches.is_empty() => {
+                    for (first, encoded) in batches {
+                        table.insert(first.0, encoded.as_slice())?;
                     }
                 }
+                last_result => {
+                    read_result = last_result.map(drop);
+                    return Ok(());
+                }
             }
-        });
-    first_error.take().map_or(Ok(()), Err)?;
-    result.map(drop)
+        }
+    });
+    read_result.and(write_result.map(drop))
+}
+
+/// Converts the decoding error of the record batch that starts at `first` in the segment at `path`.
+pub fn batch_error(path: &Path, first: Offset, error: &BatchError) -> StoreError {
+    let position = format!("record batch at offset {}", first.0);
+    match *error {
+        BatchError::UnknownVersion(version) => {
+            unknown_version(format!("{}, {position}", path.display()), version, record_batch::BATCH_VERSION)
+        }
+        _ => damaged(path, format!("{position}: {error}")),
+    }
 }
 
 /// A read-only view of a segment's record batches.
@@ -186,39 +179,29 @@ pub struct SegmentContents<'a> {
 
 impl SegmentContents<'_> {
     /// Returns the offset after the last record, or `None` if the segment is empty.
-    pub fn end(&self) -> Result<Option<Offset>, StoreError> {
-        let mut end = None;
+    pub fn end(&self) -> Result<Option<Offset>> {
         self.with_table(|table| {
-            if let Some((first, bytes)) = table.last()? {
-                end = Some((first.value(), record_batch::record_count(Offset(first.value()), bytes.value())));
-            }
-            Ok(())
-        })?;
-        let Some((first, records)) = end else { return Ok(None) };
-        let records = records.map_err(|error| definite(self.damaged_batch(Offset(first), &error)))?;
-        Ok(Some(Offset(first + records)))
+            let Some((key, encoded)) = table.last()? else { return Ok(Ok(None)) };
+            let first = Offset(key.value());
+            Ok(match record_batch::record_count(first, encoded.value()) {
+                Ok(count) => Ok(Some(Offset(first.0 + count))),
+                Err(error) => Err(batch_error(self.path, first, &error)),
+            })
+        })?
     }
 
     /// Returns true if a record batch starts at `first`.
-    pub fn has_batch_at(&self, first: Offset) -> Result<bool, StoreError> {
-        let mut exists = false;
-        self.with_table(|table| {
-            exists = table.get(first.0)?.is_some();
-            Ok(())
-        })?;
-        Ok(exists)
+    pub fn has_batch_at(&self, first: Offset) -> Result<bool> {
+        self.with_table(|table| Ok(table.get(first.0)?.is_some()))
     }
 
     /// Returns the checksum of the record batch that contains `offset`, or `None` if the offset is before
     /// this segment.
-    pub fn checksum_at(&self, offset: Offset) -> Result<Option<u64>, StoreError> {
-        let mut checksum = None;
+    pub fn checksum_at(&self, offset: Offset) -> Result<Option<u64>> {
         self.with_table(|table| {
             let entry = table.range(..=offset.0)?.next_back().transpose()?;
-            checksum = entry.and_then(|(_, encoded)| record_batch::checksum(encoded.value()));
-            Ok(())
-        })?;
-        Ok(checksum)
+            Ok(entry.and_then(|(_, encoded)| record_batch::checksum(encoded.value())))
+        })
     }
 
     /// Reads records in `from..end`. Stops after the record batch that reaches `records_max` or `bytes_max`,
@@ -229,7 +212,7 @@ impl SegmentContents<'_> {
         end: Offset,
         records_max: usize,
         bytes_max: usize,
-    ) -> Result<RecordPage, StoreError> {
+    ) -> Result<RecordPage> {
         let mut page = RecordPage::new();
         let mut bytes_left = bytes_max;
         self.visit_batches(from, |first, bytes| {
@@ -237,20 +220,14 @@ impl SegmentContents<'_> {
             records.retain(|(offset, _)| *offset < end);
             page.append(&mut records);
             bytes_left = bytes_left.saturating_sub(bytes.len());
-            let is_limit_reached = page.len() >= records_max || bytes_left == 0 || first >= end;
-            Ok(if is_limit_reached { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+            Ok(page.len() < records_max && bytes_left > 0 && first < end)
         })?;
         Ok(page)
     }
 
     /// Returns the encoded record batches that start in `from..end`. Stops after the batch that reaches
     /// `bytes_max`.
-    pub fn encoded_batches(
-        &self,
-        from: Offset,
-        end: Offset,
-        bytes_max: usize,
-    ) -> Result<EncodedBatches, StoreError> {
+    pub fn encoded_batches(&self, from: Offset, end: Offset, bytes_max: usize) -> Result<EncodedBatches> {
         let mut batches = EncodedBatches::new();
         let mut bytes = 0;
         self.visit_batches(from, |first, encoded| {
@@ -258,62 +235,39 @@ impl SegmentContents<'_> {
                 bytes += encoded.len();
                 batches.push((first, encoded.to_vec()));
             }
-            Ok(if bytes >= bytes_max || first >= end {
-                ControlFlow::Break(())
-            } else {
-                ControlFlow::Continue(())
-            })
+            Ok(bytes < bytes_max && first < end)
         })?;
         Ok(batches)
     }
 
-    /// Visits record batches in order, starting with the one that contains `from`.
+    /// Visits record batches in order, starting with the one that contains `from`, until `visit` returns
+    /// false.
     pub fn visit_batches(
         &self,
         from: Offset,
-        mut visit: impl FnMut(Offset, &[u8]) -> Result<ControlFlow<()>, BatchError>,
-    ) -> Result<(), StoreError> {
-        let mut first_error = None;
+        mut visit: impl FnMut(Offset, &[u8]) -> Result<bool, BatchError>,
+    ) -> Result<()> {
         self.with_table(|table| {
-            let start =
-                table.range(..=from.0)?.next_back().transpose()?.map_or(0, |(first, _)| first.value());
+            let start = table.range(..=from.0)?.next_back().transpose()?.map_or(0, |(key, _)| key.value());
             for entry in table.range(start..)? {
-                let (first, bytes) = entry?;
-                match visit(Offset(first.value()), bytes.value()) {
-                    Ok(ControlFlow::Continue(())) => {}
-                    Ok(ControlFlow::Break(())) => break,
-                    Err(error) => {
-                        first_error = Some(self.damaged_batch(Offset(first.value()), &error));
-                        break;
-                    }
+                let (key, encoded) = entry?;
+                let first = Offset(key.value());
+                match visit(first, encoded.value()) {
+                    Ok(true) => {}
+                    Ok(false) => break,
+                    Err(error) => return Ok(Err(batch_error(self.path, first, &error))),
                 }
             }
-            Ok(())
-        })?;
-        first_error.map_or(Ok(()), |cause| Err(definite(cause)))
+            Ok(Ok(()))
+        })?
     }
 
-    fn with_table(
+    fn with_table<T>(
         &self,
-        read: impl FnOnce(&redb::ReadOnlyTable<u64, &'static [u8]>) -> Result<(), redb::Error>,
-    ) -> Result<(), StoreError> {
-        let scan = || {
-            let transaction = self.database.begin_read()?;
-            read(&transaction.open_table(LOG)?)
-        };
-        scan().map_err(|error| definite(redb_cause(self.path, &FailureCell::default(), error)))
-    }
-
-    /// Converts a record batch's decoding error into a cause that names the file and the offset.
-    pub fn damaged_batch(&self, first: Offset, error: &BatchError) -> StoreErrorCause {
-        match error {
-            BatchError::UnknownVersion(version) => StoreErrorCause::UnknownVersion {
-                location: format!("{}, group at offset {}", self.path.display(), first.0),
-                stored_version: u64::from(*version),
-                supported_version: u64::from(record_batch::BATCH_VERSION),
-            },
-            _ => damaged(self.path, format!("group at offset {}: {error}", first.0)),
-        }
+        read: impl FnOnce(&ReadOnlyTable<u64, &'static [u8]>) -> Result<T, redb::Error>,
+    ) -> Result<T> {
+        let scan = || read(&self.database.begin_read()?.open_table(LOG)?);
+        scan().map_err(|error| redb_error(self.path, error))
     }
 }
 

@@ -16,7 +16,7 @@ struct HookedDisk<F>(F);
 
 impl<F> std::fmt::Debug for HookedDisk<F> {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str("Watched")
+        formatter.write_str("HookedDisk")
     }
 }
 
@@ -140,6 +140,25 @@ async fn a_backup_has_all_data_and_is_flagged_as_a_backup() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_that_loses_all_segments_before_its_first_start_is_reported_as_damaged() {
+    for is_open in [true, false] {
+        let harness = populated_harness().await;
+        let store = Arc::new(harness.store().unwrap());
+        if is_open {
+            store.open(&chat()).await.unwrap();
+        }
+        let target = TempDir::new().unwrap();
+        back_up(&store, target.path()).await.unwrap();
+        let backup = harness_for_backup(target);
+        backup.segments().iter().for_each(|segment| fs::remove_file(segment).unwrap());
+
+        let error = backup.open().await.err().expect("the backup started as if it were empty");
+        assert!(error.to_string().contains("all segments of the log are missing"), "{error}");
+        assert_eq!(OfflineStore::open(backup.path()).unwrap().scan(&chat(), |_| {}).problems, [error.cause]);
+    }
+}
+
 #[tokio::test]
 async fn an_offline_directory_can_be_backed_up() {
     let harness = populated_harness().await;
@@ -196,9 +215,15 @@ async fn a_backup_taken_during_writes_is_a_prefix_of_the_log() {
             (first.0..opened.log.bounds().await.unwrap().end.0).map(|n| (n, n)).collect::<Vec<_>>()
         );
         assert!(numbers.len() as u64 + first.0 >= before, "an acknowledged record is missing");
-        let covers = opened.log.load("newest").await.unwrap().unwrap().covers;
-        assert!(covers.0 + 1 >= before && covers < opened.log.bounds().await.unwrap().end, "{covers:?}");
-        assert!(first.0 <= covers.0.saturating_sub(20), "{first:?} is behind what was kept for {covers:?}");
+        let covered_offset = opened.log.load("newest").await.unwrap().unwrap().covered_offset;
+        assert!(
+            covered_offset.0 + 1 >= before && covered_offset < opened.log.bounds().await.unwrap().end,
+            "{covered_offset:?}"
+        );
+        assert!(
+            first.0 <= covered_offset.0.saturating_sub(20),
+            "{first:?} is behind what was kept for {covered_offset:?}"
+        );
     }
     should_stop.store(true, Ordering::SeqCst);
     writer.await.unwrap();
@@ -250,11 +275,11 @@ async fn a_backup_target_must_be_empty_and_outside_the_source() {
     std::os::unix::fs::symlink(harness.path(), temp_dir.path().join("link")).unwrap();
     for (to, expected) in [
         (temp_dir.path().to_owned(), "it is not empty"),
-        (temp_dir.path().join("file"), "it is no directory"),
-        (harness.path().join("copy"), "it is within"),
-        (harness.path().join("hubs/chat/a/b"), "it is within"),
-        (temp_dir.path().join("link/copy"), "it is within"),
-        (harness.path().to_owned(), "it is within"),
+        (temp_dir.path().join("file"), "it is not a directory"),
+        (harness.path().join("copy"), "it is inside"),
+        (harness.path().join("hubs/chat/a/b"), "it is inside"),
+        (temp_dir.path().join("link/copy"), "it is inside"),
+        (harness.path().to_owned(), "it is inside"),
     ] {
         let error = offline.back_up(&to, |_, _| {}).unwrap_err();
         let StoreErrorCause::BadBackupTarget { location, detail } = &error.cause else { panic!("{error}") };

@@ -57,10 +57,10 @@ async fn files_of_version_3_are_read() {
     assert_eq!(opened.numbers().await, (0..10).map(|n| (n, n)).collect::<Vec<_>>());
     let mut checkpoints = opened.log.load_checkpoints("");
     let checkpoints = checkpoints.next().await.unwrap().unwrap();
-    let CheckpointChange::Save { covered_offset: covers, bytes, .. } = save("a", 3, 100) else { panic!() };
-    let checkpoint = Checkpoint { covers, bytes };
+    let CheckpointChange::Save { covered_offset, bytes, .. } = save("a", 3, 100) else { panic!() };
+    let checkpoint = Checkpoint { covered_offset, bytes };
     assert_eq!(checkpoints[0], ("a".to_owned(), checkpoint));
-    assert_eq!(checkpoints[1].1.covers, Offset(4));
+    assert_eq!(checkpoints[1].1.covered_offset, Offset(4));
     assert_eq!(opened.append(10..11, 40).await.unwrap(), [Offset(10)]);
 }
 
@@ -159,7 +159,9 @@ async fn a_report_lists_records_checkpoints_and_segments() {
     let (mut records, mut checkpoints, mut bytes) = (Vec::new(), Vec::new(), 0);
     let report = offline.scan(&chat(), |item| match item {
         ScanItem::Record(offset, record) => records.push((offset.0, number(&record))),
-        ScanItem::Checkpoint(key, checkpoint) => checkpoints.push((key.to_owned(), checkpoint.covers.0)),
+        ScanItem::Checkpoint(key, checkpoint) => {
+            checkpoints.push((key.to_owned(), checkpoint.covered_offset.0))
+        }
         ScanItem::Progress(progress_bytes) => bytes += progress_bytes,
     });
     assert_eq!(records, (0..10).map(|n| (n, n)).collect::<Vec<_>>());

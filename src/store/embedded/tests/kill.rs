@@ -133,8 +133,9 @@ async fn kill_many_times(durability: &str, kills: u64) {
         assert!(possible.contains(&bounds.end.0), "kill {kill}: {bounds:?} {progress:?}");
         let expected: Vec<_> = (bounds.first.0..bounds.end.0).map(|n| (n, n)).collect();
         assert_eq!(opened.numbers().await, expected, "kill {kill}");
-        let one = opened.log.load("one").await.unwrap().map_or(0, |checkpoint| checkpoint.covers.0);
-        let other = opened.log.load("other").await.unwrap().map_or(0, |checkpoint| checkpoint.covers.0);
+        let one = opened.log.load("one").await.unwrap().map_or(0, |checkpoint| checkpoint.covered_offset.0);
+        let other =
+            opened.log.load("other").await.unwrap().map_or(0, |checkpoint| checkpoint.covered_offset.0);
         assert_eq!(one, other, "kill {kill}: all or none");
         let possible = progress.checkpoint..=progress.checkpoint_attempted.max(progress.checkpoint);
         assert!(possible.contains(&one), "kill {kill}: checkpoint {one} {progress:?}");

@@ -21,7 +21,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::store::conformance::CheckpointLookup;
-use crate::store::{Checkpoint, CheckpointChange};
+use crate::store::{Checkpoint, CheckpointChange, StoreError};
 
 /// A store in a directory of its own.
 struct Harness {
@@ -146,9 +146,9 @@ fn number(record: &Record) -> u64 {
     record.time.0
 }
 
-fn save(key: &str, covers: u64, bytes: usize) -> CheckpointChange {
-    let bytes = vec![covers as u8; bytes].into();
-    CheckpointChange::Save { key: key.to_owned(), covered_offset: Offset(covers), bytes }
+fn save(key: &str, covered_offset: u64, bytes: usize) -> CheckpointChange {
+    let bytes = vec![covered_offset as u8; bytes].into();
+    CheckpointChange::Save { key: key.to_owned(), covered_offset: Offset(covered_offset), bytes }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -60,8 +60,8 @@ async fn check(harness: &Harness, acknowledged: &Acknowledged, context: &str) {
     }
     let expected: Vec<_> = (bounds.first.0..bounds.end.0).map(|n| (n, n)).collect();
     assert_eq!(opened.numbers().await, expected, "{context}");
-    let one = opened.log.load("one").await.unwrap().map_or(0, |checkpoint| checkpoint.covers.0);
-    let other = opened.log.load("other").await.unwrap().map_or(0, |checkpoint| checkpoint.covers.0);
+    let one = opened.log.load("one").await.unwrap().map_or(0, |checkpoint| checkpoint.covered_offset.0);
+    let other = opened.log.load("other").await.unwrap().map_or(0, |checkpoint| checkpoint.covered_offset.0);
     assert_eq!(one, other, "{context}: all or none");
     assert!(
         (acknowledged.checkpoint..=acknowledged.attempted_checkpoint).contains(&one),

@@ -6,7 +6,7 @@
 //! 0..8    number of the write, from 1    byte 0   1 if it is a base, which holds the whole set; else 0
 //! 8..16   XXH3-64 of the write           then, for each change:
 //! 16..20  index of the piece                key: length u32, text
-//! 20..24  how many pieces there are         0 to delete; or 1, covers u64, length u32, bytes
+//! 20..24  how many pieces there are         0 to delete; or 1, covered offset u64, length u32, bytes
 //! then    the piece's bytes
 //! ```
 //! A write takes effect once all its pieces are stored, and only then is the next write sent. So writes are
@@ -38,22 +38,15 @@ pub fn encode_pieces(
         let (CheckpointChange::Save { key, .. } | CheckpointChange::Delete { key }) = &change;
         put_length_prefixed(&mut write, key.as_bytes());
         write.put_u8(matches!(change, CheckpointChange::Save { .. }).into());
-        if let CheckpointChange::Save { covered_offset: covers, bytes, .. } = change {
-            write.put_u64_le(covers.0);
+        if let CheckpointChange::Save { covered_offset, bytes, .. } = change {
+            write.put_u64_le(covered_offset.0);
             put_length_prefixed(&mut write, &bytes);
         }
     }
     let (hash, piece_count) = (xxh3_64(&write), write.len().div_ceil(piece_bytes) as u32);
+    let header = [&write_number.to_le_bytes()[..], &hash.to_le_bytes()].concat();
     let encode_piece = |(bytes, index): (&[u8], u32)| {
-        [
-            &write_number.to_le_bytes()[..],
-            &hash.to_le_bytes(),
-            &index.to_le_bytes(),
-            &piece_count.to_le_bytes(),
-            bytes,
-        ]
-        .concat()
-        .into()
+        [&header[..], &index.to_le_bytes(), &piece_count.to_le_bytes(), bytes].concat().into()
     };
     write.chunks(piece_bytes).zip(0..).map(encode_piece).collect()
 }
@@ -61,6 +54,7 @@ pub fn encode_pieces(
 /// A checkpoint set, rebuilt from the messages read so far.
 #[derive(Default)]
 pub struct CheckpointSet {
+    /// The checkpoints, by key.
     pub parts: BTreeMap<String, Checkpoint>,
     /// The number of the last applied write.
     pub write_number: u64,
@@ -111,9 +105,9 @@ impl CheckpointSet {
                 self.parts.remove(key);
                 continue;
             }
-            let covers = Offset(changes.try_get_u64_le().ok()?);
+            let covered_offset = Offset(changes.try_get_u64_le().ok()?);
             let bytes = Bytes::copy_from_slice(get_length_prefixed(&mut changes)?);
-            self.parts.insert(key.to_owned(), Checkpoint { covers, bytes });
+            self.parts.insert(key.to_owned(), Checkpoint { covered_offset, bytes });
         }
         Some(())
     }

@@ -1,5 +1,5 @@
 //! Reads and writes the checkpoint sets of one log. Each term's set has its own subject and a single writing
-//! process. `set.rs` defines the format.
+//! process. Each checkpoint in a set is called a *part*. `format.rs` defines the format.
 //!
 //! When a set's stored size exceeds twice the size of its live parts, the writer compacts it: it writes the
 //! whole set as one *base* and purges the earlier messages. Like loading at startup, this briefly needs twice
@@ -17,7 +17,8 @@ use tokio::sync::Mutex;
 use super::client::connection::REQUEST_TIMEOUT;
 use super::client::space::Priority;
 use super::client::stream::{READ_BYTES, Stream};
-use super::errors::{Result, damaged, definite, in_doubt};
+use super::errors::damaged;
+use crate::store::error::{Result, definite, in_doubt};
 use crate::store::{Checkpoint, CheckpointChange, StoreError};
 use format::{CheckpointSet, PART_HEADER_BYTES, PIECE_BYTES, PIECE_HEADER_BYTES, encode_pieces};
 
@@ -35,9 +36,10 @@ const PIECES_IN_FLIGHT: usize = 4;
 /// make a write seem missing.
 const LOAD_ATTEMPTS: usize = 5;
 
+/// The checkpoint sets of one log, one for each term.
 pub struct CheckpointSets {
     stream: Stream,
-    /// The subject prefix. A set's subject is `<subject>.<term>`.
+    /// A set's subject is `<subject_prefix>.<term>`.
     subject_prefix: String,
     writer: Mutex<Option<SetWriter>>,
 }
@@ -99,11 +101,11 @@ impl CheckpointSets {
         space.measure_if_due().await;
         space.check(priority, bytes)?;
         let claim = space.claim(bytes);
-        let (hub_key, mut completes_round) = (CheckpointKey::Hub.to_string(), false);
+        let (hub_key, mut completes_set) = (CheckpointKey::Hub.to_string(), false);
         for change in &changes {
             match change {
                 CheckpointChange::Save { key, bytes, .. } => {
-                    completes_round |= *key == hub_key;
+                    completes_set |= *key == hub_key;
                     writer.track_part(key, Some(bytes));
                 }
                 CheckpointChange::Delete { key } => writer.track_part(key, None),
@@ -115,7 +117,7 @@ impl CheckpointSets {
         drop(claim);
         // The caller trims the log after a complete checkpoint, so check that its earlier writes are still
         // stored.
-        if completes_round && self.terms().await.map_err(in_doubt)?.get(&term) < Some(&writer.messages) {
+        if completes_set && self.terms().await.map_err(in_doubt)?.get(&term) < Some(&writer.messages) {
             return Err(in_doubt(self.damaged_error()));
         }
         Ok(())
@@ -154,15 +156,16 @@ impl CheckpointSets {
         let set = self.read(writer.term).await?.filter(|set| set.write_number == writer.write_number);
         let parts = set.ok_or_else(|| self.damaged_error())?.parts.into_iter();
         (writer.stored_bytes, writer.messages) = (0, 0);
-        let saves = parts.map(|(key, Checkpoint { covers, bytes })| CheckpointChange::Save {
+        let saves = parts.map(|(key, Checkpoint { covered_offset, bytes })| CheckpointChange::Save {
             key,
-            covered_offset: covers,
+            covered_offset,
             bytes,
         });
         self.start_write(writer, true, saves);
         self.finish_write(writer).await
     }
 
+    /// Encodes the next write into the writer's unsent pieces.
     fn start_write(
         &self,
         writer: &mut SetWriter,
@@ -178,6 +181,7 @@ impl CheckpointSets {
         writer.messages += writer.unsent_pieces.len() as u64;
     }
 
+    /// Stores the writer's unsent pieces, if any. After a base, purges the messages before it.
     async fn finish_write(&self, writer: &mut SetWriter) -> Result<()> {
         let (connection, subject) = (&self.stream.connection, self.subject_of(writer.term));
         let mut sequences = Vec::new();
@@ -203,12 +207,12 @@ impl CheckpointSets {
         let (mut set, mut next_sequence) = (CheckpointSet::default(), 1);
         while next_sequence <= last_message.sequence {
             let read = || async move {
-                let direct_messages = self.stream.read_direct(subject, next_sequence, READ_BYTES).await?;
-                Ok(if direct_messages.is_empty() {
-                    Vec::from_iter(self.stream.next_message(subject, next_sequence).await?)
-                } else {
-                    direct_messages
-                })
+                let mut messages = self.stream.read_direct(subject, next_sequence, READ_BYTES).await?;
+                if messages.is_empty() {
+                    // The replica may lag, so ask the leader.
+                    messages.extend(self.stream.next_message(subject, next_sequence).await?);
+                }
+                Ok(messages)
             };
             let mut messages = connection.with_retries(read).await?;
             messages.retain(|message| message.sequence <= last_message.sequence);
@@ -226,10 +230,8 @@ impl CheckpointSets {
     /// Returns the terms that have a set, each with the set's message count.
     async fn terms(&self) -> Result<BTreeMap<Offset, u64>> {
         let tokens = self.stream.tokens_under(&self.subject_prefix).await?;
-        Ok(tokens
-            .into_iter()
-            .filter_map(|(term, messages)| Some((Offset(term.parse().ok()?), messages)))
-            .collect())
+        let parse = |(term, messages): (String, u64)| Some((Offset(term.parse().ok()?), messages));
+        Ok(tokens.into_iter().filter_map(parse).collect())
     }
 
     fn subject_of(&self, term: Offset) -> String {
@@ -237,12 +239,12 @@ impl CheckpointSets {
     }
 
     fn damaged_error(&self) -> StoreError {
-        let advice =
-            "If two gateways still serve the hub, restart the one that leads it: the other writes a new set";
-        damaged(
-            &self.stream.name,
-            format!("checkpoints under {} are missing or damaged. {advice}", self.subject_prefix),
-        )
+        let detail = format!(
+            "checkpoints under {} are missing or damaged. If two gateways still serve the hub, restart the one \
+             that leads it: the other writes a new set",
+            self.subject_prefix
+        );
+        damaged(&self.stream.name, detail)
     }
 }
 

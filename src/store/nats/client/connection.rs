@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_nats::connection::State;
+use async_nats::jetstream::response::Response;
+use async_nats::jetstream::{self, ErrorCode};
 use async_nats::{
     Client, ConnectErrorKind, ConnectOptions, Event, HeaderMap, Message, ReconnectToServer, Request,
     RequestErrorKind, ServerAddr, Subscriber,
@@ -17,10 +19,13 @@ use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use super::api::{ApiError, NO_RESPONDERS_ADVICE};
+use super::monitor::Monitor;
 use super::space::SpaceTracker;
-use crate::store::nats::errors::{Result, definite, in_doubt, misconfigured, unreachable};
+use crate::store::StoreError;
+use crate::store::error::{Result, definite, in_doubt};
+use crate::store::nats::errors::{misconfigured, transient};
 use crate::store::nats::settings::{NatsSettings, Timeouts};
-use crate::store::{StoreError, StoreErrorCause};
 
 /// The capacity of a subscription, in messages. The client drops any more, and the fetcher then reads them
 /// from the stream.
@@ -35,58 +40,6 @@ const PING_INTERVAL: Duration = Duration::from_secs(1);
 const STANDBY_RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The part of `max_payload` that is left for headers, in bytes.
 const HEADERS_BYTES: usize = 1024;
-
-/// JetStream's error codes.
-pub mod code {
-    pub const ACCOUNT_FULL: u32 = 10002;
-    pub const NO_PEERS: u32 = 10005;
-    pub const SERVER_FULL: u32 = 10023;
-    pub const TOO_MANY_STREAMS: u32 = 10027;
-    pub const NO_MESSAGE: u32 = 10037;
-    pub const NOT_FOR_ACCOUNT: u32 = 10039;
-    pub const MESSAGE_TOO_LARGE: u32 = 10054;
-    pub const NAME_IN_USE: u32 = 10058;
-    pub const NO_STREAM: u32 = 10059;
-    pub const SUBJECTS_OVERLAP: u32 = 10065;
-    pub const WRONG_LAST_SEQUENCE: u32 = 10071;
-    pub const NOT_CLUSTERED: u32 = 10074;
-    pub const SEALED: u32 = 10109;
-    pub const TOO_MANY_REQUESTS: u32 = 10167;
-}
-
-/// An error response from JetStream.
-#[derive(Debug, Deserialize)]
-pub struct JetStreamError {
-    #[serde(default, rename = "err_code")]
-    pub code: u32,
-    #[serde(default)]
-    description: String,
-}
-
-impl From<JetStreamError> for StoreError {
-    /// An error is definite only if the leader returns it before proposing the message to its replicas.
-    fn from(JetStreamError { code, description }: JetStreamError) -> Self {
-        let text = format!("{description} (JetStream error {code})");
-        match code {
-            code::ACCOUNT_FULL | code::SERVER_FULL => {
-                definite(StoreErrorCause::Full(format!("{text}: give JetStream more file storage")))
-            }
-            code::NO_PEERS => {
-                unreachable(format!("{text}: a new stream needs nats_replicas running servers"))
-            }
-            code::TOO_MANY_STREAMS => misconfigured(format!("{text}: raise max_streams of the NATS account")),
-            code::NOT_FOR_ACCOUNT => misconfigured(format!("{text}: enable JetStream for the NATS account")),
-            code::SUBJECTS_OVERLAP => misconfigured(format!("{text}: choose another nats_prefix")),
-            code::NOT_CLUSTERED => misconfigured(format!(
-                "{text}: run three NATS servers as a cluster, or set nats_replicas = 1 and allow_single_replica = true"
-            )),
-            code::MESSAGE_TOO_LARGE | code::SEALED | code::TOO_MANY_REQUESTS | code::WRONG_LAST_SEQUENCE => {
-                unreachable(text)
-            }
-            _ => in_doubt(unreachable(text)),
-        }
-    }
-}
 
 /// An idle connection to one URL (see `failover.rs`).
 #[derive(Clone)]
@@ -104,22 +57,26 @@ impl NextServer {
         *self.0.lock() = Some(address);
     }
 
+    /// Makes the client that `options` creates dial this server when it next reconnects.
     fn install(&self, options: ConnectOptions) -> ConnectOptions {
         let next = self.clone();
         options.reconnect_to_server_callback(move |pool, _| {
-            let selected_server = next.0.lock().take().and_then(|next| {
-                pool.into_iter()
-                    .find(|server| (server.addr.host(), server.addr.port()) == (next.host(), next.port()))
+            let address = next.0.lock().take().and_then(|next| {
+                let mut addresses = pool.into_iter().map(|server| server.addr);
+                addresses.find(|address| (address.host(), address.port()) == (next.host(), next.port()))
             });
-            std::future::ready(
-                selected_server.map(|server| ReconnectToServer { addr: server.addr, delay: None }),
-            )
+            std::future::ready(address.map(|addr| ReconnectToServer { addr, delay: None }))
         })
     }
 }
 
+/// The connections of one process to NATS, and the state that all its streams share.
 pub struct Connection {
+    /// The main connection, which carries all reads and writes.
     pub client: Client,
+    /// The JetStream API over `client`. Pass its requests to [`Connection::call`].
+    pub jetstream: jetstream::Context,
+    pub monitor: Monitor,
     pub settings: NatsSettings,
     pub timeouts: Timeouts,
     /// Changes on each connect and disconnect.
@@ -139,9 +96,21 @@ impl Connection {
         let client =
             retry(timeouts.operation, || dial(&settings, &next_server, state_sender.clone())).await?;
         let (standbys, leader_failures) = (dial_standbys(&settings).await?, watch::Sender::default());
-        let space = Arc::new(SpaceTracker::new(client.clone(), &settings));
+        let (jetstream, monitor) = (jetstream::new(client.clone()), Monitor::new()?);
+        let space = Arc::new(SpaceTracker::new(client.clone(), monitor.clone(), &settings));
         space.measure().await;
-        Ok(Self { client, settings, timeouts, state_changes, standbys, space, next_server, leader_failures })
+        Ok(Self {
+            client,
+            jetstream,
+            monitor,
+            settings,
+            timeouts,
+            state_changes,
+            standbys,
+            space,
+            next_server,
+            leader_failures,
+        })
     }
 
     pub fn is_connected(&self) -> bool {
@@ -168,10 +137,7 @@ impl Connection {
 
     pub async fn subscribe(&self, subject: String) -> Result<Subscriber> {
         self.check_connected()?;
-        timeout(REQUEST_TIMEOUT, self.client.subscribe(subject))
-            .await
-            .map_err(unreachable)?
-            .map_err(unreachable)
+        timeout(REQUEST_TIMEOUT, self.client.subscribe(subject)).await.map_err(transient)?.map_err(transient)
     }
 
     /// Sends a request once. Returns `None` if the subject has no subscriber, so the request was not
@@ -188,35 +154,54 @@ impl Connection {
             Ok(Ok(response)) => Ok(Some(response)),
             Ok(Err(error)) => match error.kind() {
                 RequestErrorKind::NoResponders => Ok(None),
-                RequestErrorKind::MaxPayloadExceeded => Err(unreachable(error)),
-                _ => Err(in_doubt(unreachable(error))),
+                RequestErrorKind::MaxPayloadExceeded => Err(transient(error)),
+                _ => Err(in_doubt(transient(error))),
             },
-            Err(_) => Err(in_doubt(unreachable(format!("no answer to {subject}")))),
+            Err(_) => Err(in_doubt(transient(format!("no response to {subject}")))),
         }
     }
 
-    /// Calls the JetStream API once. Returns `None` if the response has the error code `tolerated_code`.
-    pub async fn call<T: DeserializeOwned>(
+    /// Runs one JetStream API `request` under the request timeout. `stream` is the stream that it concerns,
+    /// if any. Returns `None` if the response has the error code `tolerated_code`.
+    pub async fn call<T>(
         &self,
-        operation: &str,
-        body: &Value,
-        tolerated_code: u32,
+        stream: Option<&str>,
+        tolerated_code: ErrorCode,
+        request: impl Future<Output = Result<T, ApiError>>,
     ) -> Result<Option<T>> {
-        let body = if body.is_null() { Bytes::new() } else { body.to_string().into() };
-        let outcome = match self
-            .request_json(&format!("$JS.API.{operation}"), Request::new().payload(body), REQUEST_TIMEOUT)
-            .await
-        {
-            Ok(Ok(response)) => Ok(Some(response)),
-            Ok(Err(jetstream_error)) if jetstream_error.code == tolerated_code => Ok(None),
-            // All API calls are safe to retry, so their failures can count as definite.
-            Ok(Err(jetstream_error)) => Err(definite(StoreError::from(jetstream_error).cause)),
-            Err(error) => Err(definite(error.cause)),
+        let attempt = async {
+            self.check_connected()?;
+            // The library's own timeout does not cover waiting for space in its queue.
+            match timeout(REQUEST_TIMEOUT, request).await {
+                Ok(Ok(response)) => Ok(Some(response)),
+                Ok(Err(error)) if error.code == Some(tolerated_code) => Ok(None),
+                // All API calls are safe to retry, so their failures can count as definite.
+                Ok(Err(error)) => Err(definite(StoreError::from(error).cause)),
+                Err(_) => Err(transient(format!("no response from {}", stream.unwrap_or("JetStream")))),
+            }
         };
-        outcome.inspect_err(|error| self.report_failure(None, error))
+        attempt.await.inspect_err(|error| self.report_failure(stream, error))
+    }
+
+    /// Returns a request for [`Connection::call`] that the library has no suitable method for. `subject` is
+    /// relative to `$JS.API`.
+    pub async fn api_request<T: DeserializeOwned>(
+        &self,
+        subject: String,
+        body: &Value,
+    ) -> Result<T, ApiError> {
+        match self.jetstream.request(subject, body).await {
+            Ok(Response::Ok(response)) => Ok(response),
+            Ok(Response::Err { error }) => Err(error.into()),
+            Err(error) => Err(ApiError::without_response(&error)),
+        }
     }
 
     /// Makes one attempt to store a message, and returns its sequence. A definite failure has stored nothing.
+    ///
+    /// This is a plain request, because each attempt has a time limit of its own. `Context::publish` has one
+    /// limit for all, and keeps a permit for each abandoned attempt, although the batcher abandons most
+    /// attempts as soon as the fetcher sees their message.
     pub async fn publish(
         &self,
         subject: &str,
@@ -226,14 +211,22 @@ impl Connection {
     ) -> Result<u64> {
         #[derive(Deserialize)]
         struct Ack {
-            seq: u64,
+            error: Option<jetstream::Error>,
+            seq: Option<u64>,
         }
         let request = headers.into_iter().fold(Request::new().payload(bytes), Request::headers);
-        let outcome = self.request_json::<Ack>(subject, request, time_limit).await?.map_err(StoreError::from);
+        let Some(response) = self.request(subject, request, time_limit).await? else {
+            return Err(transient(format!("no server responds to {subject}: {NO_RESPONDERS_ADVICE}")));
+        };
+        let outcome: Result<u64> = match serde_json::from_slice(&response.payload) {
+            Ok(Ack { error: Some(error), .. }) => Err(ApiError::from(error).into()),
+            Ok(Ack { seq: Some(sequence), .. }) => Ok(sequence),
+            _ => Err(in_doubt(transient(format!("the response to {subject} is malformed")))),
+        };
         if outcome.as_ref().err().is_none_or(StoreError::is_full) {
             self.space.set_rejecting(outcome.is_err());
         }
-        outcome.map(|ack| ack.seq)
+        outcome
     }
 
     /// Reports a failed request to a stream's leader. If another server reaches that leader, the connection
@@ -244,36 +237,14 @@ impl Connection {
         }
     }
 
-    async fn request_json<T: DeserializeOwned>(
-        &self,
-        subject: &str,
-        request: Request,
-        time_limit: Duration,
-    ) -> Result<Result<T, JetStreamError>> {
-        #[derive(Deserialize)]
-        struct ErrorEnvelope {
-            error: Option<JetStreamError>,
-        }
-        let no_responders_error = || {
-            unreachable(format!("no server answers {subject}: are most of the servers up, with JetStream?"))
-        };
-        let response =
-            self.request(subject, request, time_limit).await?.ok_or_else(no_responders_error)?.payload;
-        let parse_error =
-            |error| in_doubt(unreachable(format!("the answer to {subject} can't be read: {error}")));
-        match serde_json::from_slice::<ErrorEnvelope>(&response).map_err(parse_error)?.error {
-            Some(jetstream_error) => Ok(Err(jetstream_error)),
-            None => serde_json::from_slice(&response).map(Ok).map_err(parse_error),
-        }
-    }
-
     /// Fails while disconnected. The client would otherwise buffer the request and send it after
     /// reconnecting, which would make the failure indefinite.
     fn check_connected(&self) -> Result<()> {
-        if self.is_connected() { Ok(()) } else { Err(unreachable("no server is connected")) }
+        if self.is_connected() { Ok(()) } else { Err(transient("no server is connected")) }
     }
 }
 
+/// Repeats `attempt` on transient errors until `time_limit` has passed.
 async fn retry<T, F: Future<Output = Result<T>>>(
     time_limit: Duration,
     mut attempt: impl FnMut() -> F,
@@ -281,11 +252,10 @@ async fn retry<T, F: Future<Output = Result<T>>>(
     let started_at = Instant::now();
     loop {
         match attempt().await {
-            Err(error) if error.is_transient() && started_at.elapsed() < time_limit => {
-                sleep(RETRY_PAUSE).await
-            }
+            Err(error) if error.is_transient() && started_at.elapsed() < time_limit => {}
             outcome => return outcome,
         }
+        sleep(RETRY_PAUSE).await;
     }
 }
 
@@ -332,6 +302,7 @@ async fn dial_standbys(settings: &NatsSettings) -> Result<Vec<Standby>> {
     Ok(standbys)
 }
 
+/// Makes one attempt to open the main connection. `state_sender` is notified of each connect and disconnect.
 async fn dial(
     settings: &NatsSettings,
     next_server: &NextServer,
@@ -346,14 +317,14 @@ async fn dial(
                 Event::Connected => tracing::info!("connected to NATS"),
                 Event::Disconnected => tracing::warn!("the connection to NATS is lost; reconnecting"),
                 Event::ServerError(error) => tracing::warn!(%error, "NATS reports an error"),
-                event => tracing::debug!(%event, "an event of the NATS client"),
+                event => tracing::debug!(%event, "NATS client event"),
             }
             state_sender.send_if_modified(|()| matches!(event, Event::Connected | Event::Disconnected));
             std::future::ready(())
         });
     options.connect(&settings.urls).await.map_err(|error| match error.kind() {
         ConnectErrorKind::Authentication | ConnectErrorKind::AuthorizationViolation => {
-            misconfigured("NATS refuses the login: check nats_credentials, or nats_user and nats_password")
+            misconfigured("NATS rejected the login: check nats_credentials, or nats_user and nats_password")
         }
         // The client reports an untrusted certificate as an I/O error.
         kind if kind == ConnectErrorKind::Tls || error.to_string().contains("certificate") => {
@@ -363,6 +334,6 @@ async fn dial(
         ConnectErrorKind::ServerParse | ConnectErrorKind::Configuration => {
             misconfigured("nats_urls can't be used: write each as nats://HOST:PORT or tls://HOST:PORT")
         }
-        _ => unreachable(format!("{error}: check nats_urls, and that the servers run")),
+        _ => transient(format!("{error}: check nats_urls, and that the servers are running")),
     })
 }

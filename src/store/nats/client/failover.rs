@@ -13,10 +13,9 @@ use futures_util::future::{join, join_all};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use super::api::query;
 use super::connection::{Connection, NextServer, RETRY_PAUSE, Standby};
-use super::monitor::query;
 use super::stream::StreamInfo;
-use crate::store::nats::layout::StreamKind;
 
 /// The timeout of one comparison of the servers.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -26,16 +25,15 @@ const COMPARE_PAUSE: Duration = Duration::from_millis(250);
 const COMPARISONS_MAX: usize = 40;
 
 /// Starts the failover of a connection in the background. It ends with the connection.
-pub fn spawn(connection: &Connection) {
-    let Connection { client, next_server, standbys, leader_failures: failures, settings, .. } = connection;
-    if !standbys.is_empty() {
+pub fn spawn(connection: &Connection, heartbeat_stream: String) {
+    if !connection.standbys.is_empty() {
         let failover = Failover {
-            main_client: client.clone(),
-            next_server: next_server.clone(),
-            standbys: standbys.clone(),
-            heartbeat_stream: StreamKind::Heartbeats.name(settings),
+            main_client: connection.client.clone(),
+            next_server: connection.next_server.clone(),
+            standbys: connection.standbys.clone(),
+            heartbeat_stream,
         };
-        tokio::spawn(failover.run(failures.subscribe()));
+        tokio::spawn(failover.run(connection.leader_failures.subscribe()));
     }
 }
 
@@ -53,8 +51,8 @@ impl Failover {
         while failures.changed().await.is_ok() {
             let failed_at = Instant::now();
             let mut streams = vec![self.heartbeat_stream.clone()];
-            streams
-                .extend(failures.borrow_and_update().clone().filter(|name| *name != self.heartbeat_stream));
+            streams.extend(failures.borrow_and_update().clone());
+            streams.dedup();
             for _ in 0..COMPARISONS_MAX {
                 let is_resolved = self.compare(&streams, failed_at.elapsed()).await;
                 sleep(COMPARE_PAUSE).await;
@@ -73,17 +71,13 @@ impl Failover {
             return true;
         }
         let current_server = self.main_client.server_info();
-        // A leader that is cut off keeps answering, so only one that heard its followers after the failure is
-        // worth a move.
-        let standby_counts = self
-            .standbys
-            .iter()
-            .map(|standby| count_reachable_leaders(&standby.client, streams, failing_for));
-        let (main_count, standby_counts) = join(
-            count_reachable_leaders(&self.main_client, streams, Duration::MAX),
-            join_all(standby_counts),
-        )
-        .await;
+        // A leader that is cut off keeps responding, so only one that heard from its followers after the
+        // failure is worth a move.
+        let count_via = |client, max_age| count_reachable_leaders(client, streams, max_age);
+        let standby_counts =
+            join_all(self.standbys.iter().map(|standby| count_via(&standby.client, failing_for)));
+        let (main_count, standby_counts) =
+            join(count_via(&self.main_client, Duration::MAX), standby_counts).await;
         if main_count == streams.len() || self.main_client.server_info().client_id != current_server.client_id
         {
             return true;
@@ -91,15 +85,15 @@ impl Failover {
         let is_on_other_server = |standby: &Standby| {
             standby.client.try_server_info().is_none_or(|server| server.server_id != current_server.server_id)
         };
-        let better_standbys =
-            self.standbys.iter().zip(standby_counts).filter(|(standby, standby_count)| {
-                *standby_count > main_count && is_on_other_server(standby)
-            });
-        if let Some((standby, standby_count)) =
-            better_standbys.max_by_key(|(_, standby_count)| *standby_count)
-        {
-            // An election may have ended between the two answers.
-            if count_reachable_leaders(&self.main_client, streams, Duration::MAX).await >= standby_count {
+        let best_standby = self
+            .standbys
+            .iter()
+            .zip(standby_counts)
+            .filter(|(standby, count)| *count > main_count && is_on_other_server(standby))
+            .max_by_key(|(_, count)| *count);
+        if let Some((standby, standby_count)) = best_standby {
+            // An election may have ended between the two responses.
+            if count_via(&self.main_client, Duration::MAX).await >= standby_count {
                 return false;
             }
             let (from, to) = (current_server.server_name, standby.client.server_info().server_name);
@@ -116,13 +110,12 @@ impl Failover {
     }
 }
 
-/// Counts the streams whose leader answers through `client` and has heard a majority within `max_age`.
+/// Counts the streams whose leader responds through `client` and has heard from a majority within `max_age`.
 async fn count_reachable_leaders(client: &Client, streams: &[String], max_age: Duration) -> usize {
-    let responses =
-        streams.iter().map(|name| query(client, format!("$JS.API.STREAM.INFO.{name}"), COMPARE_TIMEOUT));
-    let infos =
-        join_all(responses).await.into_iter().filter_map(|response| serde_json::from_value(response?).ok());
-    infos.filter(|info: &StreamInfo| info.has_majority_within(max_age)).count()
+    let query_info =
+        |name| query::<StreamInfo>(client, format!("$JS.API.STREAM.INFO.{name}"), COMPARE_TIMEOUT);
+    let infos = join_all(streams.iter().map(query_info)).await;
+    infos.iter().flatten().filter(|info| info.has_majority_within(max_age)).count()
 }
 
 async fn reconnect(client: &Client) {

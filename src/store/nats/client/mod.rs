@@ -1,5 +1,6 @@
 //! Access to NATS: connections, stream operations and free space. It does not know what the streams hold.
 
+pub mod api;
 pub mod connection;
 pub mod failover;
 pub mod monitor;

@@ -1,35 +1,28 @@
-//! Best-effort queries about the state of NATS. They are not retried, and return `None` on any failure.
+//! A client for the HTTP monitoring ports of the NATS servers.
 
 use std::time::Duration;
 
-use async_nats::connection::State;
-use async_nats::{Client, Request};
-use bytes::Bytes;
-use http_body_util::{BodyExt, Empty, Limited};
-use hyper_util::client::legacy::Client as HttpClient;
-use hyper_util::rt::TokioExecutor;
 use serde_json::Value;
-use tokio::time::timeout;
 
-/// The size limit of a response from a monitoring port, in bytes.
-const MONITOR_RESPONSE_BYTES_MAX: usize = 1 << 20;
+use crate::http::{HttpClient, Limits};
+use crate::store::error::Result;
+use crate::store::nats::errors::misconfigured;
 
-/// Makes one request without a body to the JetStream API. Returns `None` if it fails, is refused or is not
-/// answered in time.
-pub async fn query(client: &Client, subject: String, time_limit: Duration) -> Option<Value> {
-    if client.connection_state() != State::Connected {
-        return None;
+/// The time and size limits of a request to a monitoring port.
+const LIMITS: Limits = Limits { timeout: Duration::from_secs(2), body_bytes_max: 1 << 20 };
+
+/// Fetches pages from monitoring ports. Clones share their connections.
+#[derive(Clone)]
+pub struct Monitor(HttpClient);
+
+impl Monitor {
+    pub fn new() -> Result<Self> {
+        HttpClient::new(false, None).map(Self).map_err(misconfigured)
     }
-    // Use a separate inbox, because the client never frees an unanswered request on the shared one.
-    let request = Request::new().inbox(client.new_inbox());
-    let response = timeout(time_limit, client.send_request(subject, request)).await.ok()?.ok()?;
-    serde_json::from_slice(&response.payload).ok().filter(|response: &Value| response.get("error").is_none())
-}
 
-/// Fetches a page of a server's monitoring port.
-pub async fn fetch_monitor_page(url: &str, page: &str) -> Option<Value> {
-    let client = HttpClient::builder(TokioExecutor::new()).build_http::<Empty<Bytes>>();
-    let response = client.get(format!("{}/{page}", url.trim_end_matches('/')).parse().ok()?).await.ok()?;
-    let body = Limited::new(response.into_body(), MONITOR_RESPONSE_BYTES_MAX).collect().await.ok()?;
-    serde_json::from_slice(&body.to_bytes()).ok()
+    /// Fetches a JSON page, such as `varz`, from the server at `url`. Returns `None` on any failure.
+    pub async fn fetch_page(&self, url: &str, page: &str) -> Option<Value> {
+        let page_url = format!("{}/{page}", url.trim_end_matches('/')).parse().ok()?;
+        serde_json::from_slice(self.0.get(&page_url, LIMITS).await.ok()?.body()).ok()
+    }
 }

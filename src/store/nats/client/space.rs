@@ -14,14 +14,16 @@ use std::time::{Duration, Instant};
 
 use async_nats::Client;
 use async_nats::connection::State as ConnectionState;
+use async_nats::jetstream::account::Account;
 use futures_util::future::{join, join_all};
 use oncewire_protocol::hub::StoragePressure;
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::time::timeout;
 
-use super::monitor::{fetch_monitor_page, query};
-use crate::store::nats::errors::{Result, definite, unreachable};
+use super::api::query;
+use super::monitor::Monitor;
+use crate::store::error::{Result, definite};
 use crate::store::nats::settings::NatsSettings;
 use crate::store::{StoreError, StoreErrorCause};
 
@@ -34,7 +36,7 @@ const EXHAUSTED_BYTES: u64 = 4 << 10;
 /// A gateway measures again after writing the free space divided by this, because it can't see all other
 /// writers.
 const MEASURE_DIVISOR: u64 = 32;
-/// The timeout of each request of a measurement.
+/// The timeout of the request for the account's usage.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Writers wait this long for a measurement, so that a silent server does not stall them.
 const WRITER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -62,6 +64,7 @@ pub enum Priority {
 /// One gateway's estimate of the free space in NATS.
 pub struct SpaceTracker {
     client: Client,
+    monitor: Monitor,
     monitor_urls: Vec<String>,
     replicas: u8,
     state: Mutex<State>,
@@ -79,10 +82,11 @@ struct State {
     is_rejecting: bool,
 }
 
+/// The owner of a storage limit.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Scope {
     Account,
-    /// Holds the host and port of its monitoring URL.
+    /// A server, identified by the host and port of its monitoring URL.
     Server(String),
 }
 
@@ -92,13 +96,14 @@ struct Usage {
     capacity: u64,
 }
 
+/// One storage limit and its estimated usage.
 struct Limit {
     reported_usage: Usage,
     measured_at: Instant,
     /// Stored bytes that `reported_usage` may not include yet.
     unreported_bytes: u64,
-    /// Bytes stored since `rotated_at`, and in the period before. They bound `unreported_bytes`, so that space
-    /// freed by trims becomes visible.
+    /// Bytes stored since `rotated_at`, and in the period before. They bound `unreported_bytes`, so that
+    /// space freed by trims becomes visible.
     recent_bytes: [u64; 2],
     rotated_at: Instant,
 }
@@ -110,30 +115,29 @@ pub struct Claim<'a> {
 }
 
 impl SpaceTracker {
-    pub fn new(client: Client, settings: &NatsSettings) -> Self {
+    pub fn new(client: Client, monitor: Monitor, settings: &NatsSettings) -> Self {
         let (monitor_urls, replicas) = (settings.monitor_urls.clone(), settings.replicas);
-        Self { client, monitor_urls, replicas, state: Mutex::default(), measure_lock: Default::default() }
+        let (state, measure_lock) = Default::default();
+        Self { client, monitor, monitor_urls, replicas, state, measure_lock }
     }
 
-    /// Asks NATS for all limits. Answers that come after [`WRITER_TIMEOUT`] are recorded in the background.
+    /// Asks NATS for all limits. Responses that arrive after [`WRITER_TIMEOUT`] are recorded in the
+    /// background.
     pub async fn measure(self: &Arc<Self>) {
         let space = Arc::clone(self);
         let _ = timeout(WRITER_TIMEOUT, tokio::spawn(async move { space.measure_all().await })).await;
     }
 
-    /// Asks NATS for all limits, and waits for each answer or its timeout.
+    /// Asks NATS for all limits, and waits for each response or its timeout.
     pub async fn measure_all(&self) {
         self.state.lock().unmeasured_bytes = 0;
         let account = async {
-            let Some(info) = query(&self.client, "$JS.API.INFO".to_owned(), MEASURE_TIMEOUT).await else {
-                return;
-            };
-            self.record(Scope::Account, account_usage(&info, self.replicas));
+            if let Some(account) = query(&self.client, "$JS.API.INFO".to_owned(), MEASURE_TIMEOUT).await {
+                self.record(Scope::Account, account_usage(&account, self.replicas));
+            }
         };
         let servers = self.monitor_urls.iter().map(|url| async move {
-            let Ok(Some(page)) = timeout(MEASURE_TIMEOUT, fetch_monitor_page(url, "jsz")).await else {
-                return;
-            };
+            let Some(page) = self.monitor.fetch_page(url, "jsz").await else { return };
             // Only the host and port, because a URL may hold a password.
             let address = url.rsplit(['@', '/']).find(|part| !part.is_empty()).unwrap_or_default();
             self.record(Scope::Server(address.to_owned()), server_usage(&page));
@@ -142,7 +146,7 @@ impl SpaceTracker {
         self.state.lock().limits.retain(|_, limit| limit.measured_at.elapsed() < LIMIT_EXPIRY);
     }
 
-    /// Metrics if this gateway has written much since the last measurement. Call it before a write.
+    /// Measures again if this gateway has written enough since the last measurement. Call it before a write.
     pub async fn measure_if_due(self: &Arc<Self>) {
         while self.state.lock().is_measurement_due() {
             let _guard = self.measure_lock.lock().await;
@@ -155,11 +159,8 @@ impl SpaceTracker {
     /// Fails with `Full` if a write of this kind and size must be refused.
     pub fn check(&self, priority: Priority, bytes: usize) -> Result<()> {
         let state = self.state.lock();
-        match state
-            .limits
-            .iter()
-            .find(|(_, limit)| !limit.admits(priority, bytes as u64, state.in_flight_bytes))
-        {
+        let admits = |limit: &Limit| limit.admits(priority, bytes as u64, state.in_flight_bytes);
+        match state.limits.iter().find(|(_, limit)| !admits(limit)) {
             Some((scope, limit)) => Err(definite(StoreErrorCause::Full(describe(scope, limit)))),
             None => Ok(()),
         }
@@ -177,10 +178,8 @@ impl SpaceTracker {
         for (scope, limit) in &mut self.state.lock().limits {
             // Other gateways can't see checkpoint writes, and the usage of an account is reported late.
             let is_hidden_from_peers = priority == Priority::MessageCopy && *scope == Scope::Account;
-            limit.add(
-                (bytes as u64 + MESSAGE_OVERHEAD_BYTES)
-                    * if is_hidden_from_peers { CONCURRENT_GATEWAYS } else { 1 },
-            );
+            let weight = if is_hidden_from_peers { CONCURRENT_GATEWAYS } else { 1 };
+            limit.add((bytes as u64 + MESSAGE_OVERHEAD_BYTES) * weight);
         }
     }
 
@@ -212,10 +211,10 @@ impl SpaceTracker {
     /// Replaces the reason of a timeout or a missing leader if a lack of space is the likely cause.
     pub fn explain_error(&self, error: StoreError) -> StoreError {
         match self.exhaustion_reason().filter(|_| error.is_transient()) {
-            Some(detail) => StoreError {
-                certainty: error.certainty,
-                ..unreachable(format!("its storage is full: {detail}"))
-            },
+            Some(detail) => {
+                let cause = StoreErrorCause::Unreachable(format!("its storage is full: {detail}"));
+                StoreError { cause, ..error }
+            }
             None => error,
         }
     }
@@ -279,6 +278,7 @@ impl Limit {
         RESERVE_BYTES_MAX.min(self.reported_usage.capacity / 3)
     }
 
+    /// Returns true if a write of `bytes` leaves as much of the reserve free as its priority requires.
     fn admits(&self, priority: Priority, bytes: u64, in_flight_bytes: u64) -> bool {
         let reserve = self.reserve();
         let required_bytes = match priority {
@@ -318,44 +318,48 @@ fn describe(scope: &Scope, limit: &Limit) -> String {
     format!("{owner} has used {percent} % of its {setting}{reserve_note}: raise that limit if this lasts")
 }
 
-/// Reads an answer of `$JS.API.INFO`. Usage counts all replicas. A tier's limit is for one replica, a plain
-/// limit for all.
-fn account_usage(info: &Value, replicas: u8) -> Option<Usage> {
+/// Returns an account's usage per replica, or `None` if it has no limit. NATS reports the usage of all
+/// replicas. A tier's limit is for one replica, and an account-wide limit for all.
+fn account_usage(account: &Account, replicas: u8) -> Option<Usage> {
     let replicas = u64::from(replicas.max(1));
-    let (tier, divisor) = match info["tiers"].get(format!("R{replicas}")) {
-        Some(tier) => (tier, 1),
-        None => (info, replicas),
+    let (storage, limits, divisor) = match account.tiers.get(&format!("R{replicas}")) {
+        Some(tier) => (tier.storage, tier.limits, 1),
+        None => (account.storage, account.limits, replicas),
     };
-    let capacity = tier["limits"]["max_storage"].as_u64().filter(|bytes| *bytes > 0)? / divisor;
-    Some(Usage { used: stored_bytes(tier)? / replicas, capacity })
+    let capacity = limits.max_storage.filter(|bytes| *bytes > 0)?.cast_unsigned() / divisor;
+    Some(Usage { used: clamp_counter(storage) / replicas, capacity })
 }
 
+/// Returns a server's usage from its `/jsz` page, or `None` if it has no limit.
 fn server_usage(page: &Value) -> Option<Usage> {
     let capacity = page["config"]["max_storage"].as_u64().filter(|bytes| *bytes > 0)?;
-    Some(Usage { used: stored_bytes(page)?, capacity })
+    Some(Usage { used: clamp_counter(page["storage"].as_u64()?), capacity })
 }
 
-/// A counter of NATS can drift below zero for a moment, and is then reported as a huge unsigned number.
-fn stored_bytes(usage: &Value) -> Option<u64> {
-    usage["storage"].as_u64().map(|bytes| bytes.cast_signed().max(0).cast_unsigned())
+/// Clamps a usage counter to zero. It can drift below zero for a moment, and NATS then reports it as a huge
+/// unsigned number.
+fn clamp_counter(bytes: u64) -> u64 {
+    bytes.cast_signed().max(0).cast_unsigned()
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use async_nats::jetstream::account::{Limits, Tier};
 
     use super::*;
 
     #[test]
     fn account_limits_are_converted_to_one_replica() {
-        let tier = |storage: i64, max: i64| json!({ "storage": storage, "limits": { "max_storage": max } });
-        assert_eq!(account_usage(&tier(30, 96), 3), Some(Usage { used: 10, capacity: 32 }));
-        assert_eq!(account_usage(&tier(30, -1), 3), None);
-        let mut tiered = tier(35, 0);
-        tiered["tiers"] = json!({ "R1": tier(5, 7), "R3": tier(30, 96) });
+        let limits = |max_storage| Limits { max_storage, ..Limits::default() };
+        let account = |storage, max| Account { storage, limits: limits(max), ..Account::default() };
+        let tier = |storage, max| Tier { storage, limits: limits(Some(max)), ..Tier::default() };
+        assert_eq!(account_usage(&account(30, Some(96)), 3), Some(Usage { used: 10, capacity: 32 }));
+        assert_eq!(account_usage(&account(30, None), 3), None);
+        let tiers = [("R1".to_owned(), tier(5, 7)), ("R3".to_owned(), tier(30, 96))].into();
+        let tiered = Account { tiers, ..account(35, Some(0)) };
         assert_eq!(account_usage(&tiered, 3), Some(Usage { used: 10, capacity: 96 }));
         assert_eq!(account_usage(&tiered, 5), None);
-        assert_eq!(stored_bytes(&json!({ "storage": u64::MAX })), Some(0));
+        assert_eq!(clamp_counter(u64::MAX), 0);
     }
 
     #[test]

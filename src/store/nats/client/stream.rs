@@ -4,23 +4,27 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
+use async_nats::jetstream::ErrorCode;
+use async_nats::jetstream::stream::{ClusterInfo, Config, PeerInfo, RawMessageBuilder};
 use async_nats::{Message, StatusCode, Subscriber, header};
-use base64::prelude::{BASE64_STANDARD, Engine};
+
 use bytes::Bytes;
-use futures_util::future::select_all;
+use futures_util::future::{TryFutureExt, select_all};
 use futures_util::stream::{StreamExt, iter};
 use oncewire_protocol::wire::HubName;
 use serde::Deserialize;
-use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use tokio::time::{sleep, timeout};
 
-use super::connection::{Connection, REQUEST_TIMEOUT, SUBSCRIPTION_MESSAGES_MAX, code};
-use crate::store::nats::errors::{Result, unreachable};
+use super::api::ApiError;
+use super::connection::{Connection, REQUEST_TIMEOUT, SUBSCRIPTION_MESSAGES_MAX};
+use crate::store::error::Result;
+use crate::store::nats::errors::transient;
 
 /// A direct read ends with the message that reaches this many bytes.
 pub const READ_BYTES: usize = 2 << 20;
@@ -34,6 +38,7 @@ const LEADER_LEASE: Duration = Duration::from_secs(3);
 /// The time to wait for a new leader after a step-down.
 const STEP_DOWN_WAIT: Duration = Duration::from_millis(600);
 
+/// A handle to a stream, which may or may not exist.
 #[derive(Clone)]
 pub struct Stream {
     pub connection: Arc<Connection>,
@@ -54,14 +59,15 @@ impl StoredMessage {
     }
 }
 
-/// A server's response to `STREAM.INFO`.
+/// A server's response to `STREAM.INFO`. It replaces the library's `Info`, which omits the server's clock and
+/// hides the message counts of subjects.
 #[derive(Deserialize)]
 pub struct StreamInfo {
-    pub config: Value,
+    pub config: Config,
     pub state: StreamState,
     #[serde(default)]
     pub cluster: ClusterInfo,
-    /// The server's clock when it answered.
+    /// The server's clock when it responded.
     #[serde(default)]
     ts: String,
     /// The minimum amount by which this machine's clock is ahead of the server's, in milliseconds. Negative
@@ -70,6 +76,7 @@ pub struct StreamInfo {
     pub clock_skew_ms: Option<i64>,
 }
 
+/// The contents of a stream. The fields are named as in the JetStream API.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub struct StreamState {
@@ -83,36 +90,18 @@ pub struct StreamState {
     subjects: BTreeMap<String, u64>,
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub struct ClusterInfo {
-    pub leader: Option<String>,
-    pub replicas: Vec<Replica>,
+/// Returns true if the leader has heard from `replica` within its lease.
+pub fn is_active(replica: &PeerInfo) -> bool {
+    is_active_within(replica, LEADER_LEASE)
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub struct Replica {
-    pub name: String,
-    pub offline: bool,
-    pub lag: u64,
-    pub current: bool,
-    /// Nanoseconds since the leader last heard from this replica, or 0 if it never did.
-    active: i64,
+fn is_active_within(replica: &PeerInfo, period: Duration) -> bool {
+    // `active` is the time since the leader last heard from the replica, or zero if it never did.
+    (replica.current || !replica.active.is_zero()) && replica.active < period.min(LEADER_LEASE)
 }
 
-impl Replica {
-    pub fn is_active(&self) -> bool {
-        self.is_active_within(LEADER_LEASE)
-    }
-
-    fn is_active_within(&self, period: Duration) -> bool {
-        (self.current || self.active != 0) && self.active < period.min(LEADER_LEASE).as_nanos() as i64
-    }
-}
-
-/// Returns how far the server's timestamp lies outside `asked..=answered`, in milliseconds. The result is
-/// positive if the local clock is ahead.
+/// Returns how far the server's timestamp lies outside `requested_at..=responded_at`, in milliseconds. The
+/// result is positive if the local clock is ahead.
 pub fn clock_skew_ms(
     requested_at: OffsetDateTime,
     server_time: &str,
@@ -122,11 +111,6 @@ pub fn clock_skew_ms(
     (server_time.max(requested_at).min(responded_at) - server_time).whole_milliseconds().try_into().ok()
 }
 
-/// Returns the wall-clock time.
-fn now() -> OffsetDateTime {
-    OffsetDateTime::UNIX_EPOCH + std::time::UNIX_EPOCH.elapsed().unwrap_or_default()
-}
-
 impl StreamInfo {
     /// Returns true if the response is from a leader with a valid lease. During an election any replica
     /// responds, and a partitioned leader keeps responding for a while.
@@ -134,14 +118,12 @@ impl StreamInfo {
         self.has_majority_within(LEADER_LEASE)
     }
 
-    /// Returns true if this answer is from a leader that has heard from a majority within `period`, and
+    /// Returns true if the response is from a leader that has heard from a majority within `period`, and
     /// within its lease.
     pub fn has_majority_within(&self, period: Duration) -> bool {
-        let active_servers =
-            1 + self.cluster.replicas.iter().filter(|replica| replica.is_active_within(period)).count()
-                as u64;
-        let replicas = self.config["num_replicas"].as_u64().unwrap_or(1);
-        replicas == 1 || (self.cluster.leader.is_some() && active_servers > replicas / 2)
+        let followers = self.cluster.replicas.iter().filter(|replica| is_active_within(replica, period));
+        let replicas = self.config.num_replicas;
+        replicas == 1 || (self.cluster.leader.is_some() && 1 + followers.count() > replicas / 2)
     }
 }
 
@@ -156,10 +138,10 @@ impl Stream {
         let (subjects, mut names) = (connection.settings.subject("log.>"), Vec::new());
         loop {
             let body = json!({ "subject": subjects, "offset": names.len() });
-            let page: Page = connection
-                .with_retries(|| connection.call("STREAM.NAMES", &body, code::NO_STREAM))
-                .await?
-                .unwrap_or_default();
+            // `Context::stream_names` can't filter by subject.
+            let request = || connection.api_request("STREAM.NAMES".to_owned(), &body);
+            let attempt = || connection.call(None, ErrorCode::STREAM_NOT_FOUND, request());
+            let page: Page = connection.with_retries(attempt).await?.unwrap_or_default();
             let previous_len = names.len();
             names.extend(page.streams.into_iter().flatten());
             if names.len() >= page.total || names.len() == previous_len {
@@ -170,12 +152,12 @@ impl Stream {
 
     /// Returns the stream's state from its leader, or `None` if the stream does not exist.
     pub async fn info(&self) -> Result<Option<StreamInfo>> {
-        self.query_leader(&Value::Null).await
+        self.query_leader(&json!({})).await
     }
 
     /// Like `info`, but also accepts another replica's response during an election.
     pub async fn info_from_any_replica(&self) -> Result<Option<StreamInfo>> {
-        self.call("INFO", &Value::Null, code::NO_STREAM).await
+        self.request_info(&json!({})).await
     }
 
     /// Returns the last token and message count of each subject directly below `parent`. Retries during an
@@ -190,32 +172,36 @@ impl Stream {
     }
 
     async fn query_leader(&self, query: &Value) -> Result<Option<StreamInfo>> {
-        let requested_at = now();
-        let info: Option<StreamInfo> = self.call("INFO", query, code::NO_STREAM).await?;
-        if !info.as_ref().is_none_or(StreamInfo::is_from_leader) {
-            let error = unreachable(format!(
+        let requested_at = OffsetDateTime::from(SystemTime::now());
+        let Some(info) = self.request_info(query).await? else { return Ok(None) };
+        if !info.is_from_leader() {
+            let error = transient(format!(
                 "stream {} has no leader: are most of the servers up, and below their max_file_store?",
                 self.name
             ));
             self.connection.report_failure(Some(&self.name), &error);
             return Err(error);
         }
-        Ok(info
-            .map(|info| StreamInfo { clock_skew_ms: clock_skew_ms(requested_at, &info.ts, now()), ..info }))
+        let clock_skew_ms = clock_skew_ms(requested_at, &info.ts, SystemTime::now().into());
+        Ok(Some(StreamInfo { clock_skew_ms, ..info }))
+    }
+
+    async fn request_info(&self, query: &Value) -> Result<Option<StreamInfo>> {
+        let request = self.connection.api_request(format!("STREAM.INFO.{}", self.name), query);
+        self.call(ErrorCode::STREAM_NOT_FOUND, request).await
     }
 
     /// Creates the stream. If it already exists, returns the existing stream's state.
-    pub async fn create(&self, config: &Value) -> Result<StreamInfo> {
-        self.call::<IgnoredAny>("CREATE", config, code::NAME_IN_USE).await?;
-        self.info().await?.ok_or_else(|| unreachable(format!("stream {} is still being created", self.name)))
+    pub async fn create(&self, config: Config) -> Result<StreamInfo> {
+        let request = self.connection.jetstream.create_stream(config).err_into();
+        self.call(ErrorCode::STREAM_NAME_EXIST, request).await?;
+        self.info().await?.ok_or_else(|| transient(format!("stream {} is still being created", self.name)))
     }
 
     /// Deletes the stream if it exists. Retries during an election.
     pub async fn delete(&self) -> Result<()> {
-        self.connection
-            .with_retries(|| self.call::<IgnoredAny>("DELETE", &Value::Null, code::NO_STREAM))
-            .await
-            .map(drop)
+        let request = || self.connection.jetstream.delete_stream(&self.name).err_into();
+        self.connection.with_retries(|| self.call(ErrorCode::STREAM_NOT_FOUND, request())).await.map(drop)
     }
 
     /// Asks the leader to hand over to another replica, if there is one. NATS does not repair a replica whose
@@ -224,7 +210,9 @@ impl Stream {
         if self.connection.settings.replicas == 1 {
             return;
         }
-        match self.call::<IgnoredAny>("LEADER.STEPDOWN", &Value::Null, code::NO_STREAM).await {
+        let (subject, body) = (format!("STREAM.LEADER.STEPDOWN.{}", self.name), json!({}));
+        let request = self.connection.api_request::<IgnoredAny>(subject, &body);
+        match self.call(ErrorCode::STREAM_NOT_FOUND, request).await {
             Ok(_) => sleep(STEP_DOWN_WAIT).await,
             Err(error) => tracing::debug!(%error, stream = self.name, "a leader did not step down"),
         }
@@ -237,25 +225,28 @@ impl Stream {
         if before.is_some_and(|before| before <= 1) {
             return Ok(());
         }
-        let body = json!({ "filter": subjects, "seq": before });
-        self.connection
-            .with_retries(|| self.call::<IgnoredAny>("PURGE", &body, code::NO_STREAM))
-            .await
-            .map(drop)
+        let request = || async move {
+            let stream = self.connection.jetstream.get_stream_no_info(&self.name).await?;
+            // NATS ignores an empty filter and a sequence of zero.
+            Ok(stream.purge().filter(subjects.unwrap_or("")).sequence(before.unwrap_or(0)).await?)
+        };
+        self.connection.with_retries(|| self.call(ErrorCode::STREAM_NOT_FOUND, request())).await.map(drop)
     }
 
     /// Returns the first message on `subject` at or after the sequence `from`.
     pub async fn next_message(&self, subject: &str, from: u64) -> Result<Option<StoredMessage>> {
-        self.get(json!({ "seq": from, "next_by_subj": subject })).await
+        self.get(|request| request.sequence(from).next_by_subject(subject)).await
     }
 
     /// Returns the last message on `subject`.
     pub async fn last_message(&self, subject: &str) -> Result<Option<StoredMessage>> {
-        self.get(json!({ "last_by_subj": subject })).await
+        self.get(|request| request.last_by_subject(subject)).await
     }
 
     /// Reads a batch of messages on `subject` from the sequence `from` on, from any replica. The caller must
     /// check for gaps.
+    ///
+    /// This is a plain request, because the library's direct get returns only one message at a time.
     pub async fn read_direct(
         &self,
         subject: &str,
@@ -280,7 +271,7 @@ impl Stream {
         Ok(messages)
     }
 
-    /// Sends a direct read after a delay. Returns its first answer, and the subscription for the others.
+    /// Sends a direct read after a delay. Returns its first response, and the subscription for the others.
     async fn query_replica(&self, delay: Duration, body: &Value) -> Result<(Option<Message>, Subscriber)> {
         if !delay.is_zero() {
             sleep(delay).await;
@@ -288,36 +279,29 @@ impl Stream {
         let client = &self.connection.client;
         let (subject, inbox) = (format!("$JS.API.DIRECT.GET.{}", self.name), client.new_inbox());
         let mut responses = self.connection.subscribe(inbox.clone()).await?;
-        client.publish_with_reply(subject, inbox, body.to_string().into()).await.map_err(unreachable)?;
+        client.publish_with_reply(subject, inbox, body.to_string().into()).await.map_err(transient)?;
         Ok((responses.next().await, responses))
     }
 
-    async fn get(&self, query: Value) -> Result<Option<StoredMessage>> {
-        #[derive(Deserialize)]
-        struct GetResponse {
-            message: EncodedMessage,
-        }
-        #[derive(Deserialize)]
-        struct EncodedMessage {
-            seq: u64,
-            #[serde(default)]
-            data: String,
-        }
-        let Some(GetResponse { message }) = self.call("MSG.GET", &query, code::NO_MESSAGE).await? else {
-            return Ok(None);
+    /// Reads one message from the leader. `select` specifies which.
+    async fn get(
+        &self,
+        select: impl FnOnce(RawMessageBuilder) -> RawMessageBuilder,
+    ) -> Result<Option<StoredMessage>> {
+        let request = async {
+            let stream = self.connection.jetstream.get_stream_no_info(&self.name).await?;
+            let message = select(stream.raw_message_builder()).send().await?;
+            Ok(StoredMessage { sequence: message.sequence, bytes: message.payload })
         };
-        let bytes = BASE64_STANDARD.decode(message.data).map_err(unreachable)?.into();
-        Ok(Some(StoredMessage { sequence: message.seq, bytes }))
+        self.call(ErrorCode::NO_MESSAGE_FOUND, request).await
     }
 
-    async fn call<T: DeserializeOwned>(
+    /// Like [`Connection::call`], for a request that concerns this stream.
+    async fn call<T>(
         &self,
-        operation: &str,
-        body: &Value,
-        tolerated_code: u32,
+        tolerated_code: ErrorCode,
+        request: impl Future<Output = Result<T, ApiError>>,
     ) -> Result<Option<T>> {
-        let outcome =
-            self.connection.call(&format!("STREAM.{operation}.{}", self.name), body, tolerated_code).await;
-        outcome.inspect_err(|error| self.connection.report_failure(Some(&self.name), error))
+        self.connection.call(Some(&self.name), tolerated_code, request).await
     }
 }

@@ -1,4 +1,4 @@
-//! The batcher (`Batcher`): a gateway's only writer to a log's stream. It keeps one record batch in flight at a
+//! The batcher: a gateway's only writer to a log's stream. It keeps one record batch in flight at a
 //! time, so batches are stored in order.
 //!
 //! ```text
@@ -21,9 +21,10 @@ use tokio::time::{sleep, timeout};
 
 use super::fetcher::Fetcher;
 use super::record_batch::{BATCH_RECORDS_MAX, BatchHeader, EncodedRecords, HEADER_BYTES};
+use crate::store::error::{Result, definite, in_doubt};
 use crate::store::nats::client::connection::{Connection, RETRY_PAUSE};
 use crate::store::nats::client::space::{Priority, SpaceTracker};
-use crate::store::nats::errors::{Result, definite, history_lost, in_doubt, unreachable};
+use crate::store::nats::errors::{history_lost, transient};
 use crate::store::{StoreError, StoreErrorCause};
 
 /// The memory limit of the append queue, in bytes.
@@ -42,6 +43,7 @@ pub fn fits_reserve(body: &Body, excess: u64) -> bool {
     }
 }
 
+/// Queues the appends to one log, and sends them as record batches.
 pub struct Batcher {
     fetcher: Arc<Fetcher>,
     /// The size in bytes at which the stream counts as full.
@@ -58,6 +60,7 @@ struct Queue {
     refusal: Option<StoreError>,
 }
 
+/// One queued call to `append`.
 struct Append {
     records: Vec<Arc<Record>>,
     encoded: EncodedRecords,
@@ -65,11 +68,13 @@ struct Append {
     stored_end: Position,
     /// The end of the part that is stored or in flight.
     sent_end: Position,
+    /// The memory that this append uses, in bytes.
     bytes: usize,
     queued_at: Instant,
     reply: oneshot::Sender<Result<()>>,
 }
 
+/// A position within an append, as a number of records and of their encoded bytes.
 #[derive(Default, Clone, Copy)]
 struct Position {
     records: usize,
@@ -100,9 +105,8 @@ impl Queue {
     fn build_batch(&mut self, header: BatchHeader, bytes_max: usize) -> Option<(Vec<Arc<Record>>, Bytes)> {
         let (mut records, mut slices, mut bytes) = (Vec::new(), Vec::new(), HEADER_BYTES);
         for Append { records: append_records, encoded, stored_end, sent_end, .. } in &mut self.appends {
-            for (record, size) in
-                append_records[stored_end.records..].iter().zip(encoded.sizes_from(stored_end.bytes))
-            {
+            let sizes = encoded.sizes_from(stored_end.bytes);
+            for (record, size) in append_records[stored_end.records..].iter().zip(sizes) {
                 bytes += size;
                 if records.len() == BATCH_RECORDS_MAX || (bytes > bytes_max && !records.is_empty()) {
                     break;
@@ -137,6 +141,7 @@ impl Queue {
         }
     }
 
+    /// Fails the appends that `should_fail` selects. The error is indefinite for those that were partly sent.
     fn fail(&mut self, error: &StoreError, should_fail: impl Fn(&Append) -> bool) {
         for append in std::mem::take(&mut self.appends) {
             if should_fail(&append) {
@@ -171,15 +176,8 @@ impl Batcher {
         let bytes =
             encoded.memory_bytes() + records.iter().map(|record| record.memory_bytes()).sum::<usize>();
         let ((reply, receiver), start) = (oneshot::channel(), Position::default());
-        let append = Append {
-            records,
-            encoded,
-            stored_end: start,
-            sent_end: start,
-            bytes,
-            queued_at: Instant::now(),
-            reply,
-        };
+        let queued_at = Instant::now();
+        let append = Append { records, encoded, stored_end: start, sent_end: start, bytes, queued_at, reply };
         let mut queue = self.queue.lock();
         if let Some(refusal) = &queue.refusal {
             return Err(refusal.clone());
@@ -239,9 +237,8 @@ impl Batcher {
             {
                 let mut queue = self.queue.lock();
                 self.refuse_if_full(&mut queue);
-                if let Some(batch) =
-                    queue.build_batch(header, BATCH_BYTES_MAX.min(self.connection().payload_bytes_max()))
-                {
+                let bytes_max = BATCH_BYTES_MAX.min(self.connection().payload_bytes_max());
+                if let Some(batch) = queue.build_batch(header, bytes_max) {
                     return Ok(batch);
                 }
                 // Resolve any empty appends.
@@ -250,11 +247,12 @@ impl Batcher {
             }
             tokio::select! {
                 () = self.wakeup.notified() => {}
-                ended = self.fetcher.wait_for(|_| None) => return ended,
+                error = self.fetcher.stopped() => return Err(error),
             }
         }
     }
 
+    /// Fails the unsent appends that exceed NATS's free space or the log's size limit.
     fn refuse_if_full(&self, queue: &mut Queue) {
         let Some(bytes_max) = self.bytes_max else { return };
         let space = &self.connection().space;
@@ -289,19 +287,17 @@ impl Batcher {
         };
         self.fetcher.update_known_sequence(sequence);
         loop {
-            let not_seen = self.fetcher.wait_for(|state| {
+            // The fetcher passed `sequence` without seeing this batch, so NATS has reused the sequence.
+            let missed_batch = self.fetcher.wait_for(|state| {
                 (state.last_sequence >= sequence && state.in_flight_sequence.is_none()).then_some(())
             });
-            if let Ok(not_seen) = timeout(connection.timeouts.resend, not_seen).await {
-                not_seen?;
-                let loss = history_lost(
-                    &source.stream.name,
-                    &format!("two messages were stored as message {sequence}"),
-                );
-                self.fetcher.report_loss(loss);
-                return self.fetcher.wait_for(|_| None).await;
+            if let Ok(missed_batch) = timeout(connection.timeouts.resend, missed_batch).await {
+                missed_batch?;
+                let evidence = format!("two messages were stored as message {sequence}");
+                self.fetcher.report_loss(history_lost(&source.stream.name, &evidence));
+                return Err(self.fetcher.stopped().await);
             }
-            self.back_off(&unreachable(format!("stream {} can't be read", source.stream.name))).await;
+            self.back_off(&transient(format!("stream {} can't be read", source.stream.name))).await;
         }
     }
 
@@ -313,13 +309,12 @@ impl Batcher {
         // Fail at once if the store is full, because that lasts longer than an election.
         let time_limit = if error.is_full() { Duration::ZERO } else { connection.timeouts.operation };
         let error = connection.space.explain_error(error.clone());
-        self.queue
-            .lock()
-            .fail(&error, |append| append.is_unsent() && append.queued_at.elapsed() >= time_limit);
+        let has_timed_out = |append: &Append| append.is_unsent() && append.queued_at.elapsed() >= time_limit;
+        self.queue.lock().fail(&error, has_timed_out);
         sleep(RETRY_PAUSE).await;
     }
 
     fn connection(&self) -> &Connection {
-        &self.fetcher.source.stream.connection
+        self.fetcher.connection()
     }
 }

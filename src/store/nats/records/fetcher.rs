@@ -1,4 +1,4 @@
-//! The fetcher (`Fetcher`): follows the end of a log's stream and decodes each record batch once for all tails.
+//! The fetcher: follows the end of a log's stream and decodes each record batch once for all tails.
 //!
 //! NATS republishes each stored message, but without a delivery guarantee. So the fetcher accepts only the
 //! next sequence number, and reads from the stream after a gap or a silence. It never waits for a tail: a
@@ -17,16 +17,17 @@ use std::time::Duration;
 use async_nats::Subscriber;
 use futures_util::{FutureExt, StreamExt};
 use oncewire_protocol::log::{Offset, Record};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
 use super::record_batch::{BatchHeader, RecordBatch, offset_of};
 use super::source::LogSource;
-use crate::store::nats::client::connection::{RETRY_PAUSE, SUBSCRIPTION_MESSAGES_MAX};
+use crate::store::error::{Result, definite};
+use crate::store::nats::client::connection::{Connection, RETRY_PAUSE, SUBSCRIPTION_MESSAGES_MAX};
 use crate::store::nats::client::space::Priority;
 use crate::store::nats::client::stream::{READ_BYTES, StoredMessage, StreamInfo};
-use crate::store::nats::errors::{Result, definite, history_lost, unreachable};
+use crate::store::nats::errors::{history_lost, transient};
 use crate::store::{LogHealth, StoreError, StoreErrorCause};
 
 /// The memory limit for buffered record batches, in bytes. The newest batch is exempt.
@@ -38,6 +39,7 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_secs(4);
 /// The interval between requests for the stream's state from the leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
+/// Follows the end of one log, and buffers its newest record batches.
 pub struct Fetcher {
     pub source: LogSource,
     pub state: Mutex<State>,
@@ -48,6 +50,7 @@ pub struct Fetcher {
     lag_signal: Notify,
 }
 
+/// The fetcher's position and buffer, shared with the batcher and the tails.
 #[derive(Default)]
 pub struct State {
     /// The stream's first sequence when the leader was last asked.
@@ -66,16 +69,18 @@ pub struct State {
     /// The sequence at which the batcher's in-flight record batch was first seen.
     pub in_flight_sequence: Option<u64>,
     pub buffer_bytes: usize,
+    /// The error that stopped the fetcher, if it has stopped.
     pub failure: Option<StoreError>,
     /// A loss found outside the fetcher. It becomes `failure` once it is recorded in NATS.
     reported_loss: Option<StoreError>,
-    /// The `Connection::connect_count` at which the stream was last verified to continue the accepted history.
+    /// The `Connection::connect_count` at which the stream was last verified to continue the accepted
+    /// history.
     verified_connection: Option<u64>,
     /// The batcher's in-flight record batch, kept so that it need not be decoded.
     in_flight_batch: Option<(BatchHeader, Arc<[Arc<Record>]>)>,
     /// The header and size of the last accepted message.
     last_message: Option<(BatchHeader, usize)>,
-    /// The record batches up to `last` that a tail still needs, each with its size in memory.
+    /// The record batches up to `last_sequence` that a tail still needs, each with its size in memory.
     buffer: VecDeque<(RecordBatch, usize)>,
     /// The sequence that each tail needs next.
     cursors: Vec<Weak<AtomicU64>>,
@@ -120,22 +125,21 @@ impl Fetcher {
         let mut state = State { last_sequence: info.state.last_seq, ..State::default() };
         state.verified_connection = Some(source.stream.connection.connect_count());
         state.update_from_info(info);
-        if let Some(stored_message) = source.stream.last_message(&source.subject).await? {
-            let batch = RecordBatch::decode(&source.stream.name, &stored_message)?;
+        if let Some(message) = source.stream.last_message(&source.subject).await? {
+            let batch = RecordBatch::decode(&source.stream.name, &message)?;
             (state.last_sequence, state.end) = (batch.sequence, batch.end());
-            state.last_message = Some((batch.header, stored_message.bytes.len()));
+            state.last_message = Some((batch.header, message.bytes.len()));
         } else if state.last_sequence > 0 {
             state.end = offset_of(state.last_sequence + 1);
         }
         state.known_sequence = state.last_sequence.max(info.state.last_seq);
         let health = watch::Sender::new(LogHealth::LOCAL);
-        Ok(Self {
-            source,
-            state: Mutex::new(state),
-            health,
-            state_changed: Notify::new(),
-            lag_signal: Notify::new(),
-        })
+        let (state_changed, lag_signal) = (Notify::new(), Notify::new());
+        Ok(Self { source, state: Mutex::new(state), health, state_changed, lag_signal })
+    }
+
+    pub fn connection(&self) -> &Connection {
+        &self.source.stream.connection
     }
 
     /// Follows the stream until the log is closed or fails. Returns the error to pass to [`Fetcher::fail`].
@@ -157,7 +161,7 @@ impl Fetcher {
 
     /// Returns true if the stream is known to continue the history that the fetcher has accepted.
     pub fn is_verified(&self) -> bool {
-        self.state.lock().verified_connection == Some(self.source.stream.connection.connect_count())
+        self.state.lock().verified_connection == Some(self.connection().connect_count())
     }
 
     /// Returns the fetcher's failure if it is a loss of history.
@@ -184,6 +188,12 @@ impl Fetcher {
                 None => state_changed.await,
             }
         }
+    }
+
+    /// Waits until the fetcher stops, and returns its error.
+    pub async fn stopped(&self) -> StoreError {
+        let Err(error) = self.wait_for(|_| None::<Infallible>).await;
+        error
     }
 
     /// Registers a tail's cursor. Record batches from the cursor on stay buffered, up to the memory limit.
@@ -222,6 +232,7 @@ impl Fetcher {
         }))
     }
 
+    /// Periodically checks the stream with its leader. Fails on a confirmed loss, or if the fetcher is stuck.
     async fn monitor(&self) -> Result<Infallible> {
         let (stream, mut stuck_for) = (&self.source.stream, Duration::ZERO);
         loop {
@@ -238,7 +249,7 @@ impl Fetcher {
             match response {
                 Ok(Err(_)) => self.confirm_loss().await?,
                 _ if stuck_for > 2 * stream.connection.timeouts.operation => {
-                    return Err(unreachable(format!(
+                    return Err(transient(format!(
                         "stream {} has a leader, but its next message can't be read: check the link and the permissions",
                         stream.name
                     )));
@@ -262,6 +273,7 @@ impl Fetcher {
         }
     }
 
+    /// Accepts republished messages, and reads from the stream after a gap, a silence or a reconnect.
     async fn follow(&self, mut subscription: Subscriber) -> Result<Infallible> {
         let connection = &self.source.stream.connection;
         let (mut state_changes, mut poll_interval) = (connection.state_changes.clone(), POLL_INTERVAL_MIN);
@@ -273,8 +285,8 @@ impl Fetcher {
                 biased;
                 Some(message) = subscription.next() => {
                     poll_interval = POLL_INTERVAL_MIN;
-                    let Some(stored_message) = StoredMessage::from_message(message) else { continue };
-                    if self.accept(&stored_message)? {
+                    let Some(message) = StoredMessage::from_message(message) else { continue };
+                    if self.accept(&message)? {
                         continue;
                     }
                 }
@@ -298,16 +310,14 @@ impl Fetcher {
         };
         // Read the last message again, to check that the history is unchanged.
         let LogSource { stream, subject, .. } = &self.source;
-        for stored_message in
-            stream.read_direct(subject, last_sequence.max(1), last_bytes + READ_BYTES).await?
-        {
-            self.accept(&stored_message)?;
+        for message in stream.read_direct(subject, last_sequence.max(1), last_bytes + READ_BYTES).await? {
+            self.accept(&message)?;
         }
         self.verify(subscription).await?;
         while let Some(next) = self.next_missing().filter(|next| *next <= known_sequence) {
             self.verify(subscription).await?;
-            for stored_message in self.source.read(next).await? {
-                self.accept(&stored_message)?;
+            for message in self.source.read(next).await? {
+                self.accept(&message)?;
             }
         }
         Ok(())
@@ -328,17 +338,11 @@ impl Fetcher {
         }
         if let Some((header, _)) = last_message {
             let too_short_error =
-                || unreachable(format!("stream {} does not reach message {last_sequence}", stream.name));
+                || transient(format!("stream {} does not reach message {last_sequence}", stream.name));
             // A later message means that this one was trimmed.
-            let stored_message =
-                stream.next_message(subject, last_sequence).await?.ok_or_else(too_short_error)?;
-            if stored_message.sequence == last_sequence
-                && BatchHeader::decode(&stored_message.bytes) != Some(header)
-            {
-                return Err(history_lost(
-                    &stream.name,
-                    &format!("message {last_sequence} is not what it was"),
-                ));
+            let message = stream.next_message(subject, last_sequence).await?.ok_or_else(too_short_error)?;
+            if message.sequence == last_sequence && BatchHeader::decode(&message.bytes) != Some(header) {
+                return Err(history_lost(&stream.name, &format!("message {last_sequence} has changed")));
             }
         }
         self.state.lock().verified_connection = connect_count;
@@ -353,9 +357,9 @@ impl Fetcher {
 
     /// Accepts a message if it is the next in sequence, and ignores an older one. Returns false if there is a
     /// gap before it or the history must be verified first.
-    fn accept(&self, stored_message: &StoredMessage) -> Result<bool> {
+    fn accept(&self, message: &StoredMessage) -> Result<bool> {
         let (name, sequence, header) =
-            (&self.source.stream.name, stored_message.sequence, BatchHeader::decode(&stored_message.bytes));
+            (&self.source.stream.name, message.sequence, BatchHeader::decode(&message.bytes));
         let mut state = self.state.lock();
         state.known_sequence = state.known_sequence.max(sequence);
         if sequence == state.last_sequence
@@ -364,29 +368,26 @@ impl Fetcher {
             // Any replica may have sent it, so the leader decides.
             state.verified_connection = None;
         }
-        if state.verified_connection != Some(self.source.stream.connection.connect_count()) {
+        if state.verified_connection != Some(self.connection().connect_count()) {
             return Ok(false);
         }
         if sequence != state.last_sequence + 1 {
             return Ok(sequence <= state.last_sequence);
         }
-        let batch =
-            match state.in_flight_batch.take_if(|(in_flight_header, _)| Some(*in_flight_header) == header) {
-                Some((header, records)) => {
-                    state.in_flight_sequence = Some(sequence);
-                    RecordBatch { sequence, header, records }
-                }
-                None => parking_lot::MutexGuard::unlocked(&mut state, || {
-                    RecordBatch::decode(name, stored_message)
-                })?,
-            };
+        let batch = match state.in_flight_batch.take_if(|(sent_header, _)| Some(*sent_header) == header) {
+            Some((header, records)) => {
+                state.in_flight_sequence = Some(sequence);
+                RecordBatch { sequence, header, records }
+            }
+            None => MutexGuard::unlocked(&mut state, || RecordBatch::decode(name, message))?,
+        };
         let bytes = size_of::<RecordBatch>()
             + batch.records.iter().map(|record| record.memory_bytes()).sum::<usize>();
         (state.last_sequence, state.end) = (sequence, batch.end());
-        state.last_message = Some((batch.header, stored_message.bytes.len()));
+        state.last_message = Some((batch.header, message.bytes.len()));
         if sequence > state.counted_sequence {
-            state.stream_bytes += stored_message.bytes.len() as u64;
-            self.source.stream.connection.space.record_stored(Priority::Publish, stored_message.bytes.len());
+            state.stream_bytes += message.bytes.len() as u64;
+            self.connection().space.record_stored(Priority::Publish, message.bytes.len());
         }
         state.buffer_bytes += bytes;
         state.buffer.push_back((batch, bytes));
@@ -401,7 +402,7 @@ impl Fetcher {
         let mut state = self.state.lock();
         let needed_sequence = state.release_batches();
         let health = LogHealth {
-            is_connected: self.source.stream.connection.is_connected(),
+            is_connected: self.connection().is_connected(),
             // A lower bound: each record batch counts as one record.
             lag_records: state.known_sequence + 1 - needed_sequence,
         };

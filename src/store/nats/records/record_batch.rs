@@ -1,4 +1,4 @@
-//! The format of a record batch (`RecordBatch`): the records in one message of a log's stream. All integers are
+//! The format of a record batch: the records in one message of a log's stream. All integers are
 //! little-endian.
 //!
 //! ```text
@@ -16,9 +16,10 @@ use std::sync::Arc;
 use bytes::{Buf, BufMut, Bytes};
 use oncewire_protocol::log::{Offset, RECORD_VERSION, Record, RecordError};
 
+use crate::store::RecordPage;
+use crate::store::error::{Result, unknown_version};
 use crate::store::nats::client::stream::StoredMessage;
-use crate::store::nats::errors::{Result, damaged, definite, history_lost};
-use crate::store::{RecordPage, StoreErrorCause};
+use crate::store::nats::errors::{damaged, history_lost};
 
 const FORMAT_VERSION: u8 = 1;
 /// The maximum number of records in a batch. Offsets depend on it, so it is part of the format.
@@ -39,6 +40,7 @@ pub fn sequence_of(offset: Offset) -> u64 {
     (offset.0 / BATCH_RECORDS_MAX as u64).max(1)
 }
 
+/// The header of a record batch. It identifies the batch and links it to its batcher's previous one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BatchHeader {
     pub batcher_id: u128,
@@ -114,19 +116,19 @@ pub struct RecordBatch {
 
 impl RecordBatch {
     pub fn decode(stream: &str, StoredMessage { sequence, bytes }: &StoredMessage) -> Result<Self> {
-        let malformed = || damaged(stream, format!("message {sequence} is not a group of records"));
+        let malformed = || damaged(stream, format!("message {sequence} is not a record batch"));
         let header = BatchHeader::decode(bytes).ok_or_else(malformed)?;
         let (mut remaining, mut records) = (&bytes[HEADER_BYTES..], Vec::new());
         while records.len() < BATCH_RECORDS_MAX {
             let length = remaining.try_get_u32_le().map_err(|_| malformed())? as usize;
             let encoded = remaining.split_off(..length).ok_or_else(malformed)?;
             let record = Record::decode(encoded).map_err(|error| match error {
-                RecordError::UnknownVersion(version) => definite(StoreErrorCause::UnknownVersion {
-                    location: format!("NATS stream {stream}, message {sequence}"),
-                    stored_version: version.into(),
-                    supported_version: RECORD_VERSION.into(),
-                }),
-                error => damaged(stream, format!("message {sequence} holds {error}")),
+                RecordError::UnknownVersion(version) => unknown_version(
+                    format!("NATS stream {stream}, message {sequence}"),
+                    version,
+                    RECORD_VERSION,
+                ),
+                error => damaged(stream, format!("message {sequence} is invalid: {error}")),
             })?;
             records.push(Arc::new(record));
             if remaining.is_empty() {
@@ -151,8 +153,8 @@ impl RecordBatch {
 /// Detects record batches that NATS acknowledged and then lost. This works because a batcher sends a batch
 /// only after its previous one is stored.
 ///
-/// The check needs `BatchHeader::previous_sequence` as well as the batch numbers: the first batch that a reader sees from a
-/// batcher may be a late duplicate of an old one.
+/// The check needs `BatchHeader::previous_sequence` as well as the batch numbers: the first batch that a
+/// reader sees from a batcher may be a late duplicate of an old one.
 pub struct ContinuityChecker {
     /// The sequence from which all record batches have been checked.
     start_sequence: u64,
@@ -175,7 +177,7 @@ impl ContinuityChecker {
         let highest_number = self.highest_numbers.entry(batcher_id).or_default();
         if previous_sequence >= self.start_sequence && number.saturating_sub(1) > *highest_number {
             let evidence = format!(
-                "message {sequence} follows a group that was stored as message {previous_sequence} and is gone"
+                "message {sequence} follows a record batch that was stored as message {previous_sequence} and is missing"
             );
             return Err(history_lost(stream, &evidence));
         }

@@ -8,18 +8,20 @@ use oncewire_protocol::log::LogEpoch;
 
 use super::record_batch::offset_of;
 use crate::store::StoreErrorCause;
+use crate::store::error::{Result, definite};
 use crate::store::nats::client::connection::Connection;
 use crate::store::nats::client::stream::{READ_BYTES, StoredMessage, Stream, StreamInfo};
-use crate::store::nats::errors::{Result, definite, history_lost, unreachable};
+use crate::store::nats::errors::{history_lost, transient};
 use crate::store::nats::layout::{StreamKind, epoch_of};
 
-/// The number of consecutive answers that must show a loss. A single one may come from a deposed leader.
+/// The number of consecutive responses that must show a loss. A single one may come from a deposed leader.
 const LOSS_RESPONSES_MIN: usize = 3;
-/// After this many answers, a loss is accepted even if no other server has become the leader.
+/// After this many responses, a loss is accepted even if no other server has become the leader.
 const LOSS_RESPONSES_MAX: usize = 10;
-/// The pause between two of these answers.
+/// The pause between two of these responses.
 const LOSS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The stream and subject that hold one epoch of a log.
 pub struct LogSource {
     pub stream: Stream,
     pub subject: String,
@@ -47,7 +49,7 @@ impl LogSource {
             Some(info) if info.state.first_seq > from && self.check(Some(&info), from).is_ok() => {
                 Err(definite(StoreErrorCause::Trimmed { first: offset_of(info.state.first_seq).0 }))
             }
-            _ => Err(unreachable(format!("no server has message {from} of stream {}", self.stream.name))),
+            _ => Err(transient(format!("no server has message {from} of stream {}", self.stream.name))),
         }
     }
 
@@ -60,7 +62,7 @@ impl LogSource {
         loop {
             let info = self.stream.connection.with_retries(|| self.stream.info()).await?;
             let Err(loss) = self.check(info.as_ref(), known_sequence) else {
-                let info = info.ok_or_else(|| unreachable("the stream has no leader"))?;
+                let info = info.ok_or_else(|| transient("the stream has no leader"))?;
                 for server in leaders.iter().filter(|server| info.cluster.leader.as_ref() != Some(server)) {
                     tracing::warn!(
                         server,
@@ -77,7 +79,7 @@ impl LogSource {
                 }
                 None if self.stream.read_direct(&self.subject, 1, 1).await?.is_empty() => {}
                 None => {
-                    return Err(unreachable(format!("the servers disagree on stream {}", self.stream.name)));
+                    return Err(transient(format!("the servers disagree on stream {}", self.stream.name)));
                 }
             }
             response_count += 1;
@@ -92,8 +94,8 @@ impl LogSource {
         }
     }
 
-    /// Checks that the leader's `info` shows this log intact up to `known_sequence`. That sequence must have been
-    /// known before `info` was requested.
+    /// Checks that the leader's `info` shows this log intact up to `known_sequence`. That sequence must have
+    /// been known before `info` was requested.
     pub fn check<'a>(&self, info: Option<&'a StreamInfo>, known_sequence: u64) -> Result<&'a StreamInfo> {
         let evidence = match info {
             None => "the stream is gone".to_owned(),
@@ -102,7 +104,7 @@ impl LogSource {
                 format!("the stream ends at message {}, but it had message {known_sequence}", state.last_seq)
             }
             // Only the heartbeat stream expires messages. Old ones are never read, so gaps are harmless.
-            Some(info) if info.config["max_age"] != 0 => return Ok(info),
+            Some(info) if !info.config.max_age.is_zero() => return Ok(info),
             Some(StreamInfo { state, .. }) if state.num_deleted > 0 => {
                 format!("{} messages are missing inside the stream", state.num_deleted)
             }
@@ -116,9 +118,9 @@ impl LogSource {
     }
 }
 
+/// Returns the leading messages whose sequences are `from`, `from + 1` and so on.
 fn contiguous_prefix(from: u64, messages: impl IntoIterator<Item = StoredMessage>) -> Vec<StoredMessage> {
-    let with_sequences = messages.into_iter().zip(from..);
-    with_sequences
-        .map_while(|(message, expected)| (message.sequence == expected).then_some(message))
-        .collect()
+    let prefix =
+        messages.into_iter().zip(from..).take_while(|(message, expected)| message.sequence == *expected);
+    prefix.map(|(message, _)| message).collect()
 }

@@ -14,9 +14,9 @@ use tokio::time::sleep;
 
 use super::fetcher::Fetcher;
 use super::record_batch::{ContinuityChecker, RecordBatch, offset_of, sequence_of};
+use crate::store::error::Result;
 use crate::store::nats::client::connection::RETRY_PAUSE;
 use crate::store::nats::client::stream::StoredMessage;
-use crate::store::nats::errors::Result;
 use crate::store::{RecordPage, StoreErrorCause, Tail};
 
 /// The number of records at which a tail stops adding record batches to the item that it yields.
@@ -25,14 +25,13 @@ const PAGE_RECORDS: usize = 1024;
 /// Streams the records from `from` on, until the log is closed.
 pub fn tail(fetcher: Arc<Fetcher>, from: Offset) -> Tail {
     let first_sequence = sequence_of(from);
+    // A record batch that begins before `from` is not checked, because an earlier reader has done that.
+    let first_checked = first_sequence + u64::from(offset_of(first_sequence) < from);
     let reader = Reader {
         next_sequence: fetcher.register_cursor(first_sequence),
         fetcher,
         from,
-        // A record batch that begins before `from` is not checked, because an earlier reader has done that.
-        continuity: ContinuityChecker::starting_at(
-            first_sequence + u64::from(offset_of(first_sequence) < from),
-        ),
+        continuity: ContinuityChecker::starting_at(first_checked),
         unread_messages: VecDeque::new(),
     };
     try_unfold(reader, |mut reader| async move {
@@ -64,7 +63,7 @@ impl Reader {
                         && let Err(loss) = self.continuity.check(stream, batch.sequence, batch.header)
                     {
                         self.fetcher.report_loss(loss);
-                        return self.fetcher.wait_for(|_| None).await;
+                        return Err(self.fetcher.stopped().await);
                     }
                     batch.copy_to(&mut page, self.from);
                     self.next_sequence.store(batch.sequence + 1, Ordering::Relaxed);
@@ -78,14 +77,10 @@ impl Reader {
 
     /// Returns the next record batch, if it is in memory.
     fn next_buffered_batch(&mut self) -> Result<Option<RecordBatch>> {
+        let next_sequence = self.next_sequence.load(Ordering::Relaxed);
         match self.unread_messages.pop_front() {
             Some(message) => RecordBatch::decode(&self.fetcher.source.stream.name, &message).map(Some),
-            None => Ok(self
-                .fetcher
-                .state
-                .lock()
-                .buffered_batch(self.next_sequence.load(Ordering::Relaxed))
-                .cloned()),
+            None => Ok(self.fetcher.state.lock().buffered_batch(next_sequence).cloned()),
         }
     }
 

@@ -59,14 +59,13 @@ async fn a_repeatedly_written_set_is_compacted_and_stays_complete() {
             rewrites += 1;
             assert_eq!(reader.list().await.unwrap(), ["hub", "kept"]);
             let part = reader.load("hub").await.unwrap().unwrap();
-            assert!(part.covers == Offset(round) && part.bytes == large);
+            assert!(part.covered_offset == Offset(round) && part.bytes == large);
         }
     }
     assert_eq!(rewrites, 2);
 }
 
 #[test]
-#[ignore = "needs nats-server"]
 fn a_write_applies_atomically_and_once_and_a_missing_one_is_detected() {
     let first = encode_pieces(1, false, [save("a", 1, "one"), save("b", 1, "one")], 10);
     let second = encode_pieces(2, false, [save("a", 2, "two"), delete("b")], 10);
@@ -75,7 +74,7 @@ fn a_write_applies_atomically_and_once_and_a_missing_one_is_detected() {
         let mut set = CheckpointSet::default();
         messages.concat().into_iter().try_for_each(|piece| set.add_piece(piece))?;
         set.is_complete().then(|| {
-            set.parts.iter().map(|(key, part)| format!("{key}{}", part.covers.0)).collect::<String>()
+            set.parts.iter().map(|(key, part)| format!("{key}{}", part.covered_offset.0)).collect::<String>()
         })
     };
     for killed_at in 0..second.len() {
@@ -92,7 +91,6 @@ fn a_write_applies_atomically_and_once_and_a_missing_one_is_detected() {
 }
 
 #[test]
-#[ignore = "needs nats-server"]
 fn a_write_has_the_documented_bytes() {
     let write = b"\x01\x01\0\0\0a\x01\x05\0\0\0\0\0\0\0\x01\0\0\0x\x01\0\0\0b\0";
     let hash = xxhash_rust::xxh3::xxh3_64(write).to_le_bytes();

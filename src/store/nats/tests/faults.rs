@@ -104,8 +104,9 @@ async fn a_wiped_server_is_rebuilt_and_then_covers_the_failure_of_another() {
     nats.restart(wiped).unwrap();
     nats.wait_until_healthy().unwrap();
     log.append(records(200..300)).await.unwrap();
-    let is_rebuilt =
-        |info: &StreamInfo| info.cluster.replicas.iter().all(|replica| replica.current && replica.lag == 0);
+    let is_rebuilt = |info: &StreamInfo| {
+        info.cluster.replicas.iter().all(|replica| replica.current && replica.lag.unwrap_or(0) == 0)
+    };
     eventually(async || log.fetcher.source.stream.info().await.ok()?.filter(is_rebuilt)).await;
     nats.kill((wiped + 1) % 3);
     log.append(records(300..400)).await.unwrap();
@@ -242,11 +243,13 @@ async fn a_read_does_not_wait_for_a_frozen_replica() {
 }
 
 #[test]
-#[ignore = "needs nats-server"]
 fn only_a_leader_in_contact_with_a_majority_is_trusted() {
     let is_trusted = |leader: Option<&str>, silent_seconds: [u64; 2]| {
-        let replicas = silent_seconds.map(|seconds| json!({ "active": seconds * 1_000_000_000 }));
-        let info = json!({ "config": { "num_replicas": 3 }, "state": {}, "cluster": { "leader": leader, "replicas": replicas } });
+        let replicas = silent_seconds
+            .map(|seconds| json!({ "name": "n", "current": false, "active": seconds * 1_000_000_000 }));
+        let config = async_nats::jetstream::stream::Config { num_replicas: 3, ..Default::default() };
+        let info =
+            json!({ "config": config, "state": {}, "cluster": { "leader": leader, "replicas": replicas } });
         serde_json::from_value::<StreamInfo>(info).unwrap().is_from_leader()
     };
     assert!(is_trusted(Some("n0"), [2, 60]));

@@ -46,7 +46,7 @@ async fn a_rolled_back_and_regrown_log_stays_lost_even_if_its_loss_entry_is_dele
     for log in [&witness, &unaware] {
         assert!(fails_with(
             Err::<(), _>(wait_for_failure(log).await),
-            "history is lost: message 2 is not what it was"
+            "history is lost: message 2 has changed"
         ));
     }
     assert_eq!(witness.bounds().await.unwrap().end, end, "it took nothing of the other history");

@@ -33,7 +33,7 @@ async fn misconfigured_servers_and_streams_are_refused_with_advice() {
     reconfigure(&nats, json!({ "max_msgs": 10 }));
     expect_misconfigured(good(), "OW_H_chat has max_msgs = 10: set it to -1").await;
     reconfigure(&nats, json!({ "metadata": {} }));
-    expect_misconfigured(good(), "not made by Oncewire").await;
+    expect_misconfigured(good(), "not created by Oncewire").await;
     reconfigure(&nats, json!({ "metadata": { "format": "2" } }));
     assert!(fails_with(connect(good()).await.open(&hub()).await, "format version 2 is unknown"));
 
@@ -52,6 +52,86 @@ async fn misconfigured_servers_and_streams_are_refused_with_advice() {
             "{version}"
         );
     }
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn streams_have_the_settings_of_layout_version_1() {
+    let nats = Nats::start(1).unwrap();
+    connect_log(settings(&nats)).await;
+    let call = |operation: &str, stream: &str, body: &str| {
+        let response = nats.request(&format!("$JS.API.STREAM.{operation}.{stream}"), body).unwrap();
+        assert!(response["error"].is_null(), "{response}");
+        response
+    };
+    for (name, subject, is_log, max_age, max_msgs_per_subject) in [
+        (STREAM, "ow.log.chat.EPOCH", true, 0_u64, -1),
+        ("OW_CLUSTER", "ow.cluster.EPOCH", true, 3_600_000_000_000, -1),
+        ("OW_CHECKPOINTS", "ow.cp.>", false, 0, -1),
+        ("OW_KEYS", "ow.keys.>", false, 0, 1),
+    ] {
+        let actual = call("INFO", name, "")["config"].take();
+        let epoch = actual["metadata"]["epoch"].as_str().unwrap();
+        let subject = subject.replace("EPOCH", epoch);
+        let mut config = json!({
+            "name": name, "subjects": [subject], "num_replicas": 1, "storage": "file", "retention": "limits",
+            "max_age": max_age, "max_bytes": -1, "max_msgs": -1, "max_msgs_per_subject": max_msgs_per_subject,
+            "max_msg_size": -1, "allow_direct": true, "deny_delete": true, "deny_purge": false, "sealed": false,
+            "metadata": { "format": "1", "epoch": epoch },
+        });
+        if is_log {
+            config["republish"] = json!({ "src": subject, "dest": format!("ow.live.{epoch}") });
+        }
+        // Let the server fill in its defaults, so that every setting is compared.
+        call("DELETE", name, "");
+        assert_eq!(call("CREATE", name, &config.to_string())["config"], actual);
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn every_change_to_a_fixed_stream_setting_is_detected() {
+    let nats = Nats::start(1).unwrap();
+    let log = connect_log(settings(&nats)).await;
+    let original = stream_request(&nats, "INFO", "");
+    let check = |key: &str, value: Value| {
+        let mut info = original.clone();
+        info["config"][key] = value;
+        StreamKind::Hub(hub())
+            .check(&log.fetcher.connection().settings, &serde_json::from_value(info).unwrap())
+    };
+    let mut headers_only = original["config"]["republish"].clone();
+    headers_only["headers_only"] = json!(true);
+    for (key, value) in [
+        ("subjects", json!(["other"])),
+        ("storage", json!("memory")),
+        ("retention", json!("interest")),
+        ("max_age", json!(1)),
+        ("max_bytes", json!(1)),
+        ("max_msgs", json!(1)),
+        ("max_msgs_per_subject", json!(1)),
+        ("max_msg_size", json!(1)),
+        ("allow_direct", json!(false)),
+        ("deny_delete", json!(false)),
+        ("deny_purge", json!(true)),
+        ("sealed", json!(true)),
+        ("republish", Value::Null),
+        ("republish", headers_only),
+    ] {
+        assert!(fails_with(check(key, value.clone()), &format!("has {key} = ")), "{key} = {value}");
+    }
+    assert_eq!((check("num_replicas", json!(3)), check("description", json!("x"))), (Ok(()), Ok(())));
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn the_storage_limit_of_the_account_is_measured() {
+    let accounts =
+        "accounts { A { jetstream { max_file: 9000000 }, users: [{ user: ann }] } }\nno_auth_user: ann";
+    let nats = Nats::start_with(1, accounts).unwrap();
+    let space = Arc::clone(&connect(settings(&nats)).await.connection.space);
+    eventually(async || space.measure_all().map(|()| (space.capacity() == 9_000_000).then_some(())).await)
+        .await;
 }
 
 #[tokio::test]
@@ -198,7 +278,6 @@ async fn gateways_share_heartbeats_and_answer_probes_until_they_close() {
 }
 
 #[test]
-#[ignore = "needs nats-server"]
 fn a_slow_response_is_not_mistaken_for_clock_skew() {
     let at = |seconds| OffsetDateTime::from_unix_timestamp(seconds).unwrap();
     let skew = |requested_at, responded_at| {

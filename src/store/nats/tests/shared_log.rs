@@ -111,7 +111,6 @@ async fn closing_resolves_pending_appends_and_refuses_later_ones() {
 }
 
 #[test]
-#[ignore = "needs nats-server"]
 fn a_record_batch_has_the_documented_bytes_and_a_truncated_one_is_refused() {
     let encoded = record(5, 8).encode();
     let bytes = BatchHeader { batcher_id: 2, number: 3, previous_sequence: 4 }
@@ -126,7 +125,6 @@ fn a_record_batch_has_the_documented_bytes_and_a_truncated_one_is_refused() {
 }
 
 #[test]
-#[ignore = "needs nats-server"]
 fn a_lost_batch_is_detected_and_a_late_duplicate_is_not_a_loss() {
     let mut continuity = ContinuityChecker::starting_at(20);
     let mut is_continuous = |sequence, batcher_id, number, previous_sequence| {

@@ -66,7 +66,7 @@ fn restore(
         ScanItem::Progress(bytes) => progress.inc(bytes),
         _ if outcome.is_err() => {}
         ScanItem::Checkpoint(key, checkpoint) => {
-            outcome = loader.load(key, checkpoint.covers, checkpoint.bytes)
+            outcome = loader.load(key, checkpoint.covered_offset, checkpoint.bytes)
         }
         ScanItem::Record(offset, record) => {
             // The store yields all checkpoints before the first record.

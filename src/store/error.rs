@@ -1,0 +1,187 @@
+//! The error type of all stores.
+
+use oncewire_protocol::log::FailureCertainty;
+
+pub(super) type Result<T, E = StoreError> = std::result::Result<T, E>;
+
+/// Returns the error for an operation that definitely had no effect.
+pub(super) fn definite(cause: StoreErrorCause) -> StoreError {
+    StoreError { certainty: FailureCertainty::Definite, cause }
+}
+
+/// Marks an error as indefinite: the operation may have taken effect anyway.
+pub(super) fn in_doubt(error: StoreError) -> StoreError {
+    StoreError { certainty: FailureCertainty::Indefinite, ..error }
+}
+
+/// Returns the error for data at `location` whose format version this build can't read.
+pub(super) fn unknown_version<V: Into<u64>>(location: impl ToString, stored: V, supported: V) -> StoreError {
+    let (stored_version, supported_version) = (stored.into(), supported.into());
+    definite(StoreErrorCause::UnknownVersion {
+        location: location.to_string(),
+        stored_version,
+        supported_version,
+    })
+}
+
+/// The error of a store operation.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{cause}{}", certainty_suffix(.certainty))]
+pub struct StoreError {
+    /// Indicates whether the operation may have taken effect anyway.
+    pub certainty: FailureCertainty,
+    /// The underlying cause.
+    pub cause: StoreErrorCause,
+}
+
+/// Returns the suffix of the error message, which is empty for a definite failure.
+fn certainty_suffix(certainty: &FailureCertainty) -> &'static str {
+    match certainty {
+        FailureCertainty::Definite => "",
+        FailureCertainty::Indefinite => " (it may have taken effect)",
+    }
+}
+
+impl StoreError {
+    /// Returns true if the store is unusable and the process must exit: only a restart can determine what is
+    /// stored. After any other error the store keeps working.
+    pub fn is_fatal(&self) -> bool {
+        matches!(self.cause, StoreErrorCause::Fatal(_))
+    }
+
+    /// Returns true if the store or the hub's log had no space for the write.
+    pub fn is_full(&self) -> bool {
+        matches!(self.cause, StoreErrorCause::Full(_) | StoreErrorCause::LogFull { .. })
+    }
+
+    /// Returns true if the log has lost history.
+    pub fn is_history_lost(&self) -> bool {
+        matches!(self.cause, StoreErrorCause::HistoryLost { .. })
+    }
+
+    /// Returns true if the error is transient: the store was unreachable, so a retry may succeed.
+    pub fn is_transient(&self) -> bool {
+        matches!(self.cause, StoreErrorCause::Unreachable(_))
+    }
+}
+
+/// The cause of a `StoreError`.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum StoreErrorCause {
+    /// A tail asked for an offset that has been trimmed.
+    #[error("the log begins at offset {first}")]
+    Trimmed {
+        /// The log's current first offset.
+        first: u64,
+    },
+    /// The storage is full. Nothing has changed, and writes succeed again once there is space.
+    #[error("storage is full: {0}")]
+    Full(String),
+    /// An I/O operation failed. Nothing has changed.
+    #[error("{0}")]
+    Io(String),
+    /// An I/O failure left the stored state unknown, or the store found an internal inconsistency.
+    #[error("the store has failed: {0}")]
+    Fatal(String),
+    /// Stored data is corrupt.
+    #[error("{location}: {detail}")]
+    Damaged {
+        /// The file or stream, and the position in it if known.
+        location: String,
+        /// A description of the damage.
+        detail: String,
+    },
+    /// The log has gone back in time: data that was acknowledged is no longer stored. The hub's sessions are
+    /// over, and opening the hub keeps failing until an operator starts a new epoch.
+    #[error("{location}: history is lost: {detail}")]
+    HistoryLost {
+        /// The directory or stream that holds the log.
+        location: String,
+        /// The evidence of the loss.
+        detail: String,
+    },
+    /// The data has a format version that this build can't read.
+    #[error(
+        "{location}: format version {stored_version} is unknown; this build reads version {supported_version}"
+    )]
+    UnknownVersion {
+        /// The file or stream that holds the data.
+        location: String,
+        /// The version of the stored data.
+        stored_version: u64,
+        /// The version that this build reads.
+        supported_version: u64,
+    },
+    /// The hub does not exist.
+    #[error("there is no hub {hub} in {directory}")]
+    NoSuchHub {
+        /// The hub's name.
+        hub: String,
+        /// The data directory, or `NATS`.
+        directory: String,
+    },
+    /// The data directory does not exist.
+    #[error("there is no data directory {0}: pass the --data-dir of a gateway")]
+    NoDirectory(String),
+    /// The directory exists, but no gateway has initialized it as a data directory.
+    #[error("{0} is not a data directory: pass the --data-dir of a gateway")]
+    NotDataDirectory(String),
+    /// The path of the data directory refers to a file.
+    #[error("the data directory {0} is a file")]
+    DirectoryIsFile(String),
+    /// The directory holds an incomplete backup.
+    #[error("{0} is an incomplete backup and can't be used: remove it and run the backup again")]
+    IncompleteBackup(String),
+    /// The destination can't be used for a backup.
+    #[error("cannot write a backup to {location}: {detail}")]
+    BadBackupTarget {
+        /// The destination path.
+        location: String,
+        /// The reason why it can't be used.
+        detail: String,
+    },
+    /// Another backup is in progress.
+    #[error("another backup is in progress")]
+    BackupInProgress,
+    /// The backup was cancelled because its requester went away or the gateway is stopping.
+    #[error("the backup was cancelled")]
+    BackupCancelled,
+    /// Another process uses the data directory.
+    #[error(
+        "{0} is in use by another process: stop that gateway first, or inspect a backup from `oncewire log backup`"
+    )]
+    Locked(String),
+    /// The data directory cannot be written to.
+    #[error("{0} cannot be written to")]
+    ReadOnly(String),
+    /// The queue of pending writes is full. Nothing has changed.
+    #[error("the store's write queue is full")]
+    Overloaded,
+    /// A record exceeds the store's size limit. Nothing has changed.
+    #[error("a record of {bytes} bytes is too large")]
+    TooLarge {
+        /// The record's encoded size, in bytes.
+        bytes: usize,
+    },
+    /// NATS did not respond, or has no leader. A retry may succeed.
+    #[error("NATS is not available: {0}")]
+    Unreachable(String),
+    /// A setting of NATS or of the gateway must be changed. The text says which.
+    #[error("{0}")]
+    Misconfigured(String),
+    /// A shared log has reached its limit. Nothing has changed; it works again after the next trim.
+    #[error("the hub's log is full at {bytes_max} bytes until it is trimmed: raise hub_log_bytes_max")]
+    LogFull {
+        /// The limit, in bytes.
+        bytes_max: u64,
+    },
+    /// The cluster has reached `hubs_max`.
+    #[error("the cluster has {0} hubs already: raise hubs_max, or remove one with `oncewire log remove`")]
+    TooManyHubs(usize),
+    /// The store has been closed.
+    #[error("the store has been closed")]
+    Closed,
+    /// A test injected this fault.
+    #[error("a fault was injected")]
+    Injected,
+}

@@ -1,0 +1,131 @@
+//! Classifies the errors of the JetStream API, and makes best-effort queries to it.
+
+use std::error::Error;
+use std::time::Duration;
+
+use async_nats::connection::State;
+use async_nats::jetstream::context::{
+    CreateStreamError, CreateStreamErrorKind, GetStreamError, GetStreamErrorKind, RequestError,
+    RequestErrorKind,
+};
+use async_nats::jetstream::response::Response;
+use async_nats::jetstream::stream::{PurgeError, PurgeErrorKind, RawMessageError, RawMessageErrorKind};
+use async_nats::jetstream::{self, ErrorCode};
+use async_nats::{Client, Request};
+use serde::de::DeserializeOwned;
+use tokio::time::timeout;
+
+use crate::store::error::{definite, in_doubt};
+use crate::store::nats::errors::{misconfigured, transient};
+use crate::store::{StoreError, StoreErrorCause};
+
+/// The advice for a request whose subject no server subscribes to.
+pub const NO_RESPONDERS_ADVICE: &str = "are most of the servers up, with JetStream?";
+
+/// A failed JetStream request. The library has one error type per operation, and they all convert to this.
+pub struct ApiError {
+    /// The code of JetStream's error response, or `None` if there was no valid response.
+    pub code: Option<ErrorCode>,
+    text: String,
+}
+
+impl ApiError {
+    /// Converts a failure to send a request or to parse its response.
+    pub fn without_response(error: &(dyn Error + 'static)) -> Self {
+        let request_error = error.downcast_ref().or_else(|| error.source()?.downcast_ref());
+        let text = match request_error.map(RequestError::kind) {
+            // The library's own text would claim that a resource does not exist.
+            Some(RequestErrorKind::NoResponders) => format!("no server responds: {NO_RESPONDERS_ADVICE}"),
+            _ => error.to_string(),
+        };
+        Self { code: None, text }
+    }
+}
+
+impl From<jetstream::Error> for ApiError {
+    fn from(response: jetstream::Error) -> Self {
+        Self { code: Some(response.error_code()), text: response.to_string() }
+    }
+}
+
+impl From<CreateStreamError> for ApiError {
+    fn from(error: CreateStreamError) -> Self {
+        match error.kind() {
+            CreateStreamErrorKind::JetStream(response) => response.into(),
+            _ => Self::without_response(&error),
+        }
+    }
+}
+
+impl From<GetStreamError> for ApiError {
+    fn from(error: GetStreamError) -> Self {
+        match error.kind() {
+            GetStreamErrorKind::JetStream(response) => response.into(),
+            _ => Self::without_response(&error),
+        }
+    }
+}
+
+impl From<PurgeError> for ApiError {
+    fn from(error: PurgeError) -> Self {
+        match error.kind() {
+            PurgeErrorKind::JetStream(response) => response.into(),
+            _ => Self::without_response(&error),
+        }
+    }
+}
+
+impl From<RawMessageError> for ApiError {
+    fn from(error: RawMessageError) -> Self {
+        match error.kind() {
+            RawMessageErrorKind::JetStream(response) => response.into(),
+            RawMessageErrorKind::NoMessageFound => {
+                Self { code: Some(ErrorCode::NO_MESSAGE_FOUND), text: error.to_string() }
+            }
+            _ => Self::without_response(&error),
+        }
+    }
+}
+
+impl From<ApiError> for StoreError {
+    /// An error is definite only if the leader returns it before proposing the message to its replicas.
+    fn from(ApiError { code, text }: ApiError) -> Self {
+        let needs_change = |advice| misconfigured(format!("{text}: {advice}"));
+        match code.unwrap_or_default() {
+            ErrorCode::ACCOUNT_RESOURCES_EXCEEDED | ErrorCode::INSUFFICIENT_RESOURCES => {
+                definite(StoreErrorCause::Full(format!("{text}: give JetStream more file storage")))
+            }
+            ErrorCode::CLUSTER_NO_PEERS => {
+                transient(format!("{text}: a new stream needs nats_replicas running servers"))
+            }
+            ErrorCode::MAXIMUM_STREAMS_LIMIT => needs_change("raise max_streams of the NATS account"),
+            ErrorCode::JETSTREAM_NOT_ENABLED_FOR_ACCOUNT => {
+                needs_change("enable JetStream for the NATS account")
+            }
+            ErrorCode::STREAM_SUBJECT_OVERLAP => needs_change("choose another nats_prefix"),
+            ErrorCode::STREAM_REPLICAS_NOT_SUPPORTED => needs_change(
+                "run three NATS servers as a cluster, or set nats_replicas = 1 and allow_single_replica = true",
+            ),
+            ErrorCode::STREAM_MESSAGE_EXCEEDS_MAXIMUM
+            | ErrorCode::STREAM_SEALED
+            | ErrorCode::STREAM_TOO_MANY_REQUESTS
+            | ErrorCode::STREAM_WRONG_LAST_SEQUENCE => transient(text),
+            _ => in_doubt(transient(text)),
+        }
+    }
+}
+
+/// Makes one request without a body to the JetStream API. Returns `None` if it fails, is refused or times
+/// out.
+///
+/// This is for requests that are repeated throughout an outage. It uses an inbox of its own instead of a
+/// [`jetstream::Context`], because the client never frees an unanswered request on the shared inbox.
+pub async fn query<T: DeserializeOwned>(client: &Client, subject: String, time_limit: Duration) -> Option<T> {
+    if client.connection_state() != State::Connected {
+        return None;
+    }
+    let request = Request::new().inbox(client.new_inbox());
+    let message = timeout(time_limit, client.send_request(subject, request)).await.ok()?.ok()?;
+    let Ok(Response::Ok(response)) = serde_json::from_slice(&message.payload) else { return None };
+    Some(response)
+}
