@@ -95,18 +95,28 @@ fn start(directory: &Path, durability: &str) -> Child {
         .unwrap()
 }
 
-/// Starts the process, kills it some time after it was started, and hears all that it said.
-fn run_and_kill(directory: &Path, durability: &str, after: Duration, progress: &mut Progress) {
+/// The event from which the delay before a kill is counted.
+#[derive(Clone, Copy, PartialEq)]
+enum DelayFrom {
+    Spawn,
+    LogOpen,
+}
+
+/// Starts the writer process, kills it after `delay`, and adds its output to `progress`.
+fn run_and_kill(
+    directory: &Path,
+    durability: &str,
+    delay: Duration,
+    from: DelayFrom,
+    progress: &mut Progress,
+) {
     let mut child = start(directory, durability);
-    let out = child.stdout.take().unwrap();
-    let reader_thread = std::thread::spawn(move || {
-        let mut lines = Vec::new();
-        for line in BufReader::new(out).lines() {
-            lines.push(line.unwrap());
-        }
-        lines
-    });
-    std::thread::sleep(after);
+    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
+    while from == DelayFrom::LogOpen && !progress.opened {
+        progress.parse_line(&lines.next().expect("the writer exited before it opened the log"));
+    }
+    let reader_thread = std::thread::spawn(move || lines.collect::<Vec<_>>());
+    std::thread::sleep(delay);
     child.kill().unwrap();
     child.wait().unwrap();
     for line in reader_thread.join().unwrap() {
@@ -124,7 +134,9 @@ async fn kill_many_times(durability: &str, kills: u64) {
         progress.opened = false;
         // From before the first file is there to after many segments.
         let after = Duration::from_micros(2_000 + kill * 7_919 % 60_000);
-        run_and_kill(harness.path(), durability, after, &mut progress);
+        // On a loaded machine, a process may need longer than any of these delays to start.
+        let from = if kill % 2 == 0 { DelayFrom::Spawn } else { DelayFrom::LogOpen };
+        run_and_kill(harness.path(), durability, after, from, &mut progress);
         opened_by_children += u64::from(progress.opened);
 
         let opened = harness.open().await.unwrap_or_else(|error| panic!("kill {kill}: {error}"));
@@ -165,7 +177,8 @@ async fn kills_during_the_first_start_leave_a_directory_that_opens() {
     for kill in 0..40 {
         let harness = Harness::new();
         let mut progress = Progress::default();
-        run_and_kill(harness.path(), "sync", Duration::from_micros(1_000 + kill * 500), &mut progress);
+        let delay = Duration::from_micros(1_000 + kill * 500);
+        run_and_kill(harness.path(), "sync", delay, DelayFrom::Spawn, &mut progress);
         unopened += u64::from(!progress.opened);
         let opened = harness.open().await.unwrap_or_else(|error| panic!("kill {kill}: {error}"));
         assert!(opened.log.bounds().await.unwrap().end.0 >= progress.records, "kill {kill}");
