@@ -59,10 +59,10 @@
 //! 4. `driver::ShardDriver` combines the records proposed in one iteration of its loop into a single append.
 //! 5. `store` appends the record, durably if the store is durable. Nothing is delivered or acknowledged
 //!    before that (R3). Every shard then reads the record back in log order.
-//! 6. `hub::state` validates the record. A duplicate left by a retried append is ignored (R8).
+//! 6. `hub::apply::state` validates the record. A duplicate left by a retried append is ignored (R8).
 //! 7. `hub::apply` adds the message to the *outbox* (the queue of outgoing messages) of each group member.
 //!    The members share one copy, and each outbox assigns its session's next sequence id.
-//! 8. `hub::proposals` sends the ack to the publisher.
+//! 8. `hub::sessions::requests` sends the ack to the publisher.
 //! 9. `edge::socket::writer` and `driver::socket::writer` write each outbox to its socket. A reliable session
 //!    keeps the message until its client acknowledges it.
 

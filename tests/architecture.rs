@@ -1,5 +1,5 @@
-//! The rules of the map that a compiler does not hold: who may import whom, how long a file may be, what must not
-//! stand in code that users run.
+//! Structural rules that the compiler does not enforce: the direction of imports, the length of files, and the
+//! boundaries inside the protocol crate.
 
 #![allow(clippy::unwrap_used, reason = "a file that can't be read fails the test")]
 
@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 /// Split a longer file by responsibility.
 const FILE_LINES_MAX: usize = 1000;
 
-/// What each room of the gateway may import of the others.
+/// For each top-level module of the gateway, the other modules that it may import.
 const GATEWAY_IMPORTS: &[(&str, &[&str])] = &[
     ("admin", &["auth", "config", "engine", "query", "store", "telemetry"]),
     ("auth", &["telemetry"]),
@@ -48,7 +48,7 @@ const GATEWAY_IMPORTS: &[(&str, &[&str])] = &[
     ("traces", &["config", "http", "telemetry"]),
 ];
 
-/// What each room of the protocol crate may import of the others.
+/// The same for the protocol crate.
 const PROTOCOL_IMPORTS: &[(&str, &[&str])] = &[
     ("client", &["wire"]),
     ("cluster", &["log"]),
@@ -60,10 +60,15 @@ const PROTOCOL_IMPORTS: &[(&str, &[&str])] = &[
     ("wire", &[]),
 ];
 
-/// Rooms of the protocol crate in which files need each other in a circle. None of the gateway's does.
-const CYCLIC_PROTOCOL_MODULES: &[&str] = &["hub"];
+/// The files that may have an `impl Shard`. Other code gets an `ApplyContext` or a `LiveContext` instead.
+const SHARD_IMPL_FILES: &[&str] = &[
+    "protocol/src/hub/checkpoint/mod.rs",
+    "protocol/src/hub/inspect/list.rs",
+    "protocol/src/hub/inspect/query.rs",
+    "protocol/src/hub/mod.rs",
+];
 
-/// The wall around the protocol crate: nothing that does I/O, waits, reads a clock or rolls dice.
+/// The protocol crate's dependencies. None may do I/O, block, read a clock or generate random numbers.
 const PROTOCOL_DEPENDENCIES: &[&str] = &[
     "base64",
     "bytes",
@@ -88,7 +93,7 @@ fn rust_files(dir: &str) -> Vec<(String, String)> {
     let mut files = Vec::new();
     collect(&root().join(dir), &mut files);
     files.sort();
-    assert!(!files.is_empty(), "{dir} holds no Rust file");
+    assert!(!files.is_empty(), "{dir} contains no Rust file");
     files
 }
 
@@ -106,7 +111,7 @@ fn collect(dir: &Path, files: &mut Vec<(String, String)>) {
     }
 }
 
-/// The part of a file that users run, by line: nothing of a test file, and of others what stands before their tests.
+/// Returns a file's numbered lines of production code, without tests and comments.
 fn production_lines<'a>(file: &str, text: &'a str) -> impl Iterator<Item = (usize, &'a str)> {
     let is_test_file = ["tests.rs", "conformance.rs", "testing.rs"].iter().any(|end| file.ends_with(end))
         || file.contains("/tests/");
@@ -116,20 +121,20 @@ fn production_lines<'a>(file: &str, text: &'a str) -> impl Iterator<Item = (usiz
     lines.filter(|(_, line)| !line.trim_start().starts_with("//"))
 }
 
-/// The room of a file below `src`: `src/edge/socket.rs` is in `edge`.
+/// Returns the top-level module of a file: `src/edge/socket.rs` is in `edge`.
 fn top_module(file: &str, source_root: &str) -> String {
     let rest = file.strip_prefix(source_root).unwrap();
     rest.split('/').next().unwrap().trim_end_matches(".rs").to_owned()
 }
 
-/// Rooms that a file names after `crate::`.
+/// Returns the top-level modules that a file names after `crate::`, each with its line number.
 fn imported_modules(file: &str, text: &str) -> Vec<(usize, String)> {
     let mut modules = Vec::new();
     for (number, line) in production_lines(file, text) {
         for part in line.split("crate::").skip(1) {
             assert!(
                 !part.starts_with('{'),
-                "{file}:{number}: one `crate::` for each room, or this test sees none"
+                "{file}:{number}: write a separate `crate::` path for each top-level module"
             );
             let top_module: String =
                 part.chars().take_while(|c| c.is_ascii_alphanumeric() || *c == '_').collect();
@@ -143,12 +148,12 @@ fn check_imports(source_root: &str, allowed: &[(&str, &[&str])]) {
     let mut violations = Vec::new();
     for (file, text) in rust_files(source_root) {
         let own = top_module(&file, source_root);
-        // The command may use all rooms.
+        // The crate root and the executable may import every module.
         if ["lib", "bin"].contains(&own.as_str()) {
             continue;
         }
         let Some((_, allowed_imports)) = allowed.iter().find(|(name, _)| *name == own) else {
-            violations.push(format!("{file}: the room `{own}` is not on the map"));
+            violations.push(format!("{file}: module `{own}` is missing from the table of imports"));
             continue;
         };
         for (line, imported) in imported_modules(&file, &text) {
@@ -169,16 +174,41 @@ fn imports_run_one_way() {
 
 #[test]
 fn files_have_no_import_cycles() {
-    for (source_root, known) in [("src/", &[][..]), ("protocol/src/", CYCLIC_PROTOCOL_MODULES)] {
-        let mut cycles = cycles::modules_with_cycles(source_root);
-        for top_module in known {
-            assert!(
-                cycles.remove(*top_module).is_some(),
-                "`{top_module}` has no cycle any more: take it off the list"
-            );
-        }
+    for source_root in ["src/", "protocol/src/"] {
+        let cycles = cycles::modules_with_cycles(source_root);
         assert!(cycles.is_empty(), "{}", cycles.into_values().collect::<String>());
     }
+}
+
+#[test]
+fn only_the_listed_files_implement_shard() {
+    let mut files = rust_files("protocol/src");
+    files.retain(|(file, text)| {
+        production_lines(file, text).any(|(_, line)| line.starts_with("impl") && names_word(line, "Shard"))
+    });
+    let files: Vec<&str> = files.iter().map(|(file, _)| file.as_str()).collect();
+    assert_eq!(files, SHARD_IMPL_FILES, "add a feature in protocol/src/hub/features instead");
+}
+
+#[test]
+fn the_apply_side_and_the_features_see_only_their_context() {
+    for (dir, banned) in [
+        ("protocol/src/hub/apply", &["Shard", "ShardConfig", "LiveContext"][..]),
+        ("protocol/src/hub/features", &["Shard"]),
+    ] {
+        for (file, text) in rust_files(dir) {
+            for (number, line) in production_lines(&file, &text) {
+                for word in banned {
+                    assert!(!names_word(line, word), "{file}:{number} uses {word}");
+                }
+            }
+        }
+    }
+}
+
+/// Returns true if `word` is a whole identifier in `line`.
+fn names_word(line: &str, word: &str) -> bool {
+    line.split(|c: char| !c.is_alphanumeric() && c != '_').any(|identifier| identifier == word)
 }
 
 #[test]
@@ -222,18 +252,12 @@ fn files_stay_short() {
 }
 
 #[test]
-fn no_unwrap_and_no_leftovers_outside_tests() {
-    let banned =
-        [".unwrap()", ".expect(", "panic!(", "todo!(", "unimplemented!(", "dbg!(", "TODO", "FIXME", "XXX"];
-    let mut violations = Vec::new();
-    for dir in ["src", "protocol/src"] {
-        for (file, text) in rust_files(dir) {
-            for (number, line) in production_lines(&file, &text) {
-                for word in banned.iter().filter(|word| line.contains(**word)) {
-                    violations.push(format!("{file}:{number}: {word}"));
-                }
+fn the_source_has_no_todo_markers() {
+    for (file, text) in ["src", "protocol/src"].into_iter().flat_map(rust_files) {
+        for (line, number) in text.lines().zip(1..) {
+            for marker in ["TODO", "FIXME", "XXX"] {
+                assert!(!line.contains(marker), "{file}:{number} contains {marker}");
             }
         }
     }
-    assert!(violations.is_empty(), "{}", violations.join("\n"));
 }

@@ -7,7 +7,7 @@ use proc_macro2::{Delimiter, Spacing, TokenStream, TokenTree};
 
 use super::{production_lines, rust_files, top_module};
 
-/// `["edge", "socket", "link"]` of `src/edge/socket/link.rs`.
+/// A module path, such as `["edge", "socket", "link"]` for `src/edge/socket/link.rs`.
 type Module = Vec<String>;
 type ImportGraph = BTreeMap<Module, BTreeSet<Module>>;
 
@@ -36,7 +36,7 @@ pub(super) fn modules_with_cycles(source_root: &str) -> BTreeMap<String, String>
         let text = modules.entry(module[0].clone()).or_default();
         needed
             .iter()
-            .for_each(|other| *text += &format!("{} needs {}\n", module.join("::"), other.join("::")));
+            .for_each(|other| *text += &format!("{} imports {}\n", module.join("::"), other.join("::")));
     }
     modules
 }
@@ -133,9 +133,9 @@ fn origin<'a>(
 ) -> &'a Module {
     let reexport = named.path.first().and_then(|name| {
         let names = names.get(module)?;
-        names.iter().find(|(from, passed)| passed.alias == *name && from != module)
+        names.iter().find(|(from, reexport)| reexport.alias == *name && from != module)
     });
-    reexport.map_or(module, |(from, passed)| origin(names, from, passed))
+    reexport.map_or(module, |(from, reexport)| origin(names, from, reexport))
 }
 
 fn tokens(stream: TokenStream) -> Vec<Token> {

@@ -22,7 +22,7 @@ mod world;
 
 use arbitrary::{Arbitrary, Unstructured};
 use oncewire_protocol::hub::ShardConfig;
-use oncewire_protocol::session::{OutboxLimits, RequestLimits, SessionLimits};
+use oncewire_protocol::session::OutboxLimits;
 
 pub use replay::{BOOT, outcome};
 use steps::Case;
@@ -45,11 +45,8 @@ pub fn hub(data: &[u8]) {
 pub fn settings() -> ShardConfig {
     ShardConfig {
         outbox: OutboxLimits { messages_max: usize::MAX, bytes_max: usize::MAX },
-        requests: RequestLimits { requests_max: 1024, request_bytes_max: 4 << 20, reply_bytes_max: 64 << 10 },
         ack_window_ids: 1000,
-        session_retention_seconds: 60,
-        sessions: SessionLimits::default(),
         groups_per_session_max: 100,
-        closes_on_event_failure: false,
+        ..ShardConfig::default()
     }
 }

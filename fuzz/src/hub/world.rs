@@ -13,9 +13,7 @@ use oncewire_protocol::log::{
     Audience, Body, BootId, EndReason, FailureCertainty, HandlerState, Permission, Record, Selection,
     SessionIdentity, Time,
 };
-use oncewire_protocol::session::{
-    MemoryBudget, OutboxLimits, Request, RequestLimits, SessionLimits, TransmitStatus,
-};
+use oncewire_protocol::session::{MemoryBudget, OutboxLimits, Request, RequestLimits, TransmitStatus};
 use oncewire_protocol::wire::{
     AckId, ConnectionId, EventName, GroupName, Metadata, Payload, PayloadKind, ReconnectionToken,
     Subprotocol, Upstream, UserId,
@@ -77,9 +75,9 @@ impl World {
             requests: RequestLimits { requests_max: 16, request_bytes_max: 1000, reply_bytes_max: 1000 },
             ack_window_ids: limits.ack_window.pick([1, 4, 1000]) as u32,
             session_retention_seconds: RETENTION_SECONDS,
-            sessions: SessionLimits::default(),
             groups_per_session_max: limits.groups.pick([1, 2, 100]),
             closes_on_event_failure: limits.closes_on_event_failure,
+            ..ShardConfig::default()
         };
         let budget = Arc::new(MemoryBudget::new(limits.budget.pick([1000, 100_000, usize::MAX])));
         let now = Time(1_000_000);

@@ -1,16 +1,92 @@
-//! Inputs and outputs of the shard state machine.
+//! The inputs of the shard state machine.
 
 use std::sync::Arc;
 
-use super::commands::MEMBERSHIPS_PER_REQUEST_MAX;
-use super::{
-    CallId, Command, CommandOutcome, ConnectedEvent, EventError, HandlerResponse, SessionKey, UserEvent,
-};
+use super::SessionKey;
 use crate::log::{
-    BootId, Disconnected, EndReason, FailureCertainty, HandlerState, Offset, Record, Refusal, SessionIdentity,
+    BootId, FailureCertainty, HandlerReply, HandlerState, IdempotencyKey, Offset, Permission, Record,
+    Refusal, Selection, Sent, SessionIdentity,
 };
-use crate::session::{AttachEpoch, PermissionError, RateLimits, Request, SharedOutbox};
-use crate::wire::{Close, ConnectionId, GroupName, ReconnectionToken, Subprotocol, Upstream, UserId};
+use crate::session::{AttachEpoch, RateLimits, Request};
+use crate::wire::{Close, ConnectionId, GroupName, ReconnectionToken, Subprotocol};
+
+/// The maximum number of memberships (sessions times groups) that one request may add. Applying this many
+/// takes about a second, during which the hub's other records wait.
+pub const MEMBERSHIPS_PER_REQUEST_MAX: usize = 1_000_000;
+
+/// An event for a shard to handle.
+#[derive(Debug)]
+pub enum Input {
+    /// A socket opens a new session; answered by [`Output::Opened`](super::Output::Opened).
+    Open(Box<OpenRequest>),
+    /// A socket resumes a session; answered by [`Output::Opened`](super::Output::Opened).
+    Resume(ResumeRequest),
+    /// All requests of one read, in order.
+    Requests {
+        /// The session and socket that sent the requests.
+        session: SessionHandle,
+        /// The messages that [`Attachment::receive`](super::Attachment::receive) returned.
+        requests: Vec<Request>,
+    },
+    /// A socket ended.
+    SocketClosed {
+        /// The session and socket concerned.
+        session: SessionHandle,
+        /// The way in which the socket ended.
+        end: SocketEnd,
+    },
+    /// A command from the application; answered by [`Output::CommandDone`](super::Output::CommandDone).
+    Command(Box<Command>),
+    /// An event handler call has completed or failed.
+    CallDone {
+        /// The id from [`Output::Call`](super::Output::Call).
+        call: CallId,
+        /// The call's result.
+        response: Result<HandlerResponse, EventError>,
+    },
+    /// End a session without a socket, so that its user can open a new one. Ignored if the session has
+    /// resumed meanwhile.
+    Evict(ConnectionId),
+    /// The `disconnected` notifications for these sessions are complete.
+    Notified(Vec<ConnectionId>),
+    /// Sets whether the application has a handler for `disconnected` events.
+    SetNotifyDisconnected(bool),
+    /// Sets the clients' rate limits.
+    SetRateLimits(Box<RateLimits>),
+    /// [`Shard::poll_acknowledged`](super::Shard::poll_acknowledged) has completed.
+    Acknowledged,
+    /// The process is shutting down and the log does not persist, so every session ends.
+    EndAllSessions,
+    /// The process is shutting down and the log persists, so pending ack floors must be appended.
+    FlushAckFloors,
+    /// The next records from the log, in order and without gaps. They queue after any waiting records. To
+    /// limit the backlog, a driver sends none while
+    /// [`Shard::has_pending_records`](super::Shard::has_pending_records) is true.
+    Records(Vec<(Offset, Arc<Record>)>),
+    /// Continue applying the waiting records, now that other work has been served.
+    Continue,
+    /// An append failed. Success is not reported, because the records are read back from the log.
+    AppendFailed {
+        /// The failed append.
+        append: AppendId,
+        /// Says whether the records may have reached the log anyway.
+        certainty: FailureCertainty,
+    },
+    /// Propose that a boot is gone: a suspected peer, or this boot when it stops. Ignored if the boot is not
+    /// live or the proposal is already in flight.
+    DeclareGone(BootId),
+    /// Sets whether the gateway is isolated from its cluster. No session expires while it is, because clients
+    /// may be unable to resume. Afterwards every retention period restarts.
+    SetIsolated(bool),
+    /// The deadline from [`Shard::poll_timeout`](super::Shard::poll_timeout) has passed.
+    Timeout,
+}
+
+impl From<OpenRequest> for Input {
+    fn from(request: OpenRequest) -> Self {
+        Self::Open(Box::new(request))
+    }
+}
 
 /// An id that the driver assigns to a socket waiting to be attached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -43,40 +119,6 @@ pub struct SessionHandle {
     pub key: SessionKey,
     /// The attachment's epoch, which distinguishes this socket from the session's earlier and later ones.
     pub epoch: AttachEpoch,
-}
-
-/// An attached socket's access to its session.
-#[derive(Debug, Clone)]
-pub struct Attachment {
-    /// The handle to pass in later inputs.
-    pub session: SessionHandle,
-    /// The outbox from which the socket's writer pulls frames.
-    pub outbox: SharedOutbox,
-}
-
-impl Attachment {
-    /// Handles pings and sequence acks immediately, since they need no append. Returns any other message for
-    /// [`Input::Requests`], including a sequence ack for an id that the log never assigned (R12).
-    pub fn receive(&self, message: Upstream) -> Option<Upstream> {
-        match message {
-            Upstream::Ping => {
-                let writer = self.outbox.lock().pong(self.session.epoch);
-                if let Some(writer) = writer {
-                    writer.wake();
-                }
-                None
-            }
-            Upstream::SequenceAck { sequence_id } => {
-                let mut outbox = self.outbox.lock();
-                if !outbox.check_sequence_ack(self.session.epoch, sequence_id) {
-                    return Some(message);
-                }
-                outbox.sequence_ack(self.session.epoch, sequence_id);
-                None
-            }
-            request => Some(request),
-        }
-    }
 }
 
 /// A request to open a session for a new socket.
@@ -129,195 +171,86 @@ pub enum SocketEnd {
     Violation(Close),
 }
 
-/// An event for a shard to handle.
+/// A request from the application.
 #[derive(Debug)]
-pub enum Input {
-    /// A socket opens a new session; answered by [`Output::Opened`].
-    Open(Box<OpenRequest>),
-    /// A socket resumes a session; answered by [`Output::Opened`].
-    Resume(ResumeRequest),
-    /// All requests of one read, in order.
-    Requests {
-        /// The session and socket that sent the requests.
-        session: SessionHandle,
-        /// The messages that [`Attachment::receive`] returned.
-        requests: Vec<Request>,
-    },
-    /// A socket ended.
-    SocketClosed {
-        /// The session and socket concerned.
-        session: SessionHandle,
-        /// The way in which the socket ended.
-        end: SocketEnd,
-    },
-    /// A command from the application; answered by [`Output::CommandDone`].
-    Command(Box<Command>),
-    /// An event handler call has completed or failed.
-    CallDone {
-        /// The id from [`Output::Call`].
-        call: CallId,
-        /// The call's result.
-        response: Result<HandlerResponse, EventError>,
-    },
-    /// End a session without a socket, so that its user can open a new one. Ignored if the session has
-    /// resumed meanwhile.
-    Evict(ConnectionId),
-    /// The `disconnected` notifications for these sessions are complete.
-    Notified(Vec<ConnectionId>),
-    /// Sets whether the application has a handler for `disconnected` events.
-    SetNotifyDisconnected(bool),
-    /// Sets the clients' rate limits.
-    SetRateLimits(Box<RateLimits>),
-    /// [`Shard::poll_acknowledged`](super::Shard::poll_acknowledged) has completed.
-    Acknowledged,
-    /// The process is shutting down and the log does not persist, so every session ends.
-    EndAllSessions,
-    /// The process is shutting down and the log persists, so pending ack floors must be appended.
-    FlushAckFloors,
-    /// The next records from the log, in order and without gaps. They queue after any waiting records. To
-    /// limit the backlog, a driver sends none while [`Shard::has_pending_records`](super::Shard::has_pending_records) is
-    /// true.
-    Records(Vec<(Offset, Arc<Record>)>),
-    /// Continue applying the waiting records, now that other work has been served.
-    Continue,
-    /// An append failed. Success is not reported, because the records are read back from the log.
-    AppendFailed {
-        /// The failed append.
-        append: AppendId,
-        /// Says whether the records may have reached the log anyway.
-        certainty: FailureCertainty,
-    },
-    /// Propose that a boot is gone: a suspected peer, or this boot when it stops. Ignored if the boot is not
-    /// live or the proposal is already in flight.
-    DeclareGone(BootId),
-    /// Sets whether the gateway is isolated from its cluster. No session expires while it is, because clients
-    /// may be unable to resume. Afterwards every retention period restarts.
-    SetIsolated(bool),
-    /// The deadline from [`Shard::poll_timeout`](super::Shard::poll_timeout) has passed.
-    Timeout,
+pub struct Command {
+    /// The id that the driver assigned to the command.
+    pub id: CommandId,
+    /// The key for detecting duplicates. Without one, the command is always treated as new.
+    pub idempotency_key: Option<IdempotencyKey>,
+    /// The operation to perform.
+    pub action: Action,
 }
 
-/// The reason why a socket was not attached.
+/// The operation that a command performs.
+#[derive(Debug, Clone)]
+pub enum Action {
+    /// Send a message.
+    Send(Sent),
+    /// Add sessions to groups. If the audience is a single connection, it must exist.
+    Add {
+        /// The sessions.
+        selection: Selection,
+        /// The groups to join. Not empty.
+        groups: Vec<GroupName>,
+    },
+    /// Remove sessions from groups.
+    Remove {
+        /// The sessions.
+        selection: Selection,
+        /// The groups to leave. Empty means all groups.
+        groups: Vec<GroupName>,
+    },
+    /// Close sessions.
+    Close {
+        /// The sessions.
+        selection: Selection,
+        /// The reason sent to the clients.
+        reason: String,
+    },
+    /// Grant or revoke a permission.
+    ChangeRule {
+        /// The session.
+        connection_id: ConnectionId,
+        /// The permission to change.
+        permission: Permission,
+        /// The group that the rule applies to, matched literally.
+        group: GroupName,
+        /// True to grant, false to revoke.
+        allow: bool,
+    },
+    /// Refuse the request, as already decided by the caller. A duplicate still gets its original outcome.
+    Refuse(Refusal),
+}
+
+/// Identifies an event handler call in flight.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct CallId {
+    /// The session that sent the event.
+    pub session: SessionKey,
+    /// The number of the event's batch within the session.
+    pub batch: u64,
+}
+
+/// A handler's successful response to a user event.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct HandlerResponse {
+    /// The message to deliver to the session, if any.
+    pub reply: Option<HandlerReply>,
+    /// The session's new handler state. `None` leaves it unchanged.
+    pub state: Option<HandlerState>,
+}
+
+/// The reason why a user event was not handled. The client may resend the event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum OpenError {
-    /// The resume can never succeed (R10).
-    #[error("the connection cannot be recovered")]
-    Refused,
-    /// The request cannot be decided or stored now. The client may retry.
-    #[error("the hub is not available now")]
-    Unavailable,
-    /// The limit on sessions or on their memory is reached. The client may retry.
-    #[error("there is no room for another session")]
-    AtCapacity,
-    /// The user is at the session limit. [`Input::Evict`] can end an older session.
-    #[error("the user has reached the session limit")]
-    UserAtCapacity,
-    /// The client is in a reconnect loop. The driver must wait and then submit the resume again.
-    #[error("the client has to wait for {delay_ms} ms")]
-    TooEarly {
-        /// The delay in milliseconds. The session's retention is extended by the same amount.
-        delay_ms: u64,
-        /// True for the first delayed resume of this loop.
-        is_first: bool,
-        /// The payload and metadata size of the first unacknowledged message, in bytes.
-        first_message_bytes: usize,
-    },
-    /// The initial groups exceed the limit on their number or on the total length of their names.
-    #[error("too many groups")]
-    TooManyGroups,
-}
-
-/// The reason why a command was not executed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum CommandError {
-    /// No such session.
-    #[error("no such connection")]
-    UnknownConnection,
-    /// The user has no session.
-    #[error("no such user")]
-    UnknownUser,
-    /// The session has reached its limit of permission rules.
-    #[error(transparent)]
-    Permission(#[from] PermissionError),
-    /// A session would exceed the limit on its number of groups or on the total length of their names.
-    #[error("a connection would be in too many groups")]
-    TooManyGroups,
-    /// The request would add more than `MEMBERSHIPS_PER_REQUEST_MAX` memberships.
-    #[error("more than {MEMBERSHIPS_PER_REQUEST_MAX} memberships by one request")]
-    TooManyMemberships,
-    /// A different request has already used the same id.
-    #[error("another request was executed under this id")]
-    IdConflict,
-    /// The request was first sent so long ago that it may have been executed and forgotten.
-    #[error("it may have been executed before, which is forgotten")]
-    OutcomeUnknown,
-    /// The command could not be stored, or memory is short. It may be retried.
-    #[error("the hub is not available now")]
-    Unavailable,
-}
-
-impl From<Refusal> for CommandError {
-    fn from(refusal: Refusal) -> Self {
-        match refusal {
-            Refusal::UnknownConnection => Self::UnknownConnection,
-            Refusal::UnknownUser => Self::UnknownUser,
-            Refusal::TooManyRules => Self::Permission(PermissionError::TooManyRules),
-            Refusal::TooManyGroups => Self::TooManyGroups,
-        }
-    }
-}
-
-/// The end of a session in this shard, reported for logs and metrics.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SessionEnded {
-    /// The session.
-    pub connection_id: ConnectionId,
-    /// The session's user, or `None` if it was anonymous.
-    pub user_id: Option<UserId>,
-    /// The reason for the end. `None` if the session ended because it could not outlive its gateway.
-    pub reason: Option<EndReason>,
-}
-
-/// An action or event for the driver.
-#[derive(Debug)]
-pub enum Output {
-    /// Append these records, in this order, after all earlier ones.
-    Append {
-        /// The id to report in [`Input::AppendFailed`].
-        append: AppendId,
-        /// The records. Not empty.
-        records: Vec<Arc<Record>>,
-    },
-    /// The result of attaching a socket.
-    Opened {
-        /// The id that the driver assigned to the socket.
-        open_id: OpenId,
-        /// The outcome.
-        outcome: Result<Attachment, OpenError>,
-    },
-    /// Send a user event to its handler, and report the result with [`Input::CallDone`].
-    Call {
-        /// The call's id.
-        call: CallId,
-        /// The event.
-        event: Box<UserEvent>,
-    },
-    /// Notify the application that a session has started.
-    Connected(Box<ConnectedEvent>),
-    /// Notify the application that a session has ended, and eventually confirm with [`Input::Notified`].
-    Disconnected(Box<Disconnected>),
-    /// This boot's start record had no effect, because another boot took or gave up the node name in the
-    /// meantime. The driver must append a new one with a later `seen` offset.
-    StartRecordStale,
-    /// The log has declared this boot gone, so its later records are ignored. The process must exit.
-    Fenced,
-    /// Report the end of a session to logs and metrics. Replaying the log does not report it again.
-    Ended(Box<SessionEnded>),
-    /// The result of a command.
-    CommandDone {
-        /// The id that the driver assigned to the command.
-        command: CommandId,
-        /// The outcome.
-        outcome: Result<CommandOutcome, CommandError>,
-    },
+pub enum EventError {
+    /// None of the hub's handlers accepts the event.
+    #[error("no event handler is configured for this event")]
+    NoHandler,
+    /// The handler has reached its limit of calls in flight.
+    #[error("the event handler is busy")]
+    Busy,
+    /// The handler refused the event, returned an invalid response or timed out.
+    #[error("the event handler failed")]
+    Failed,
 }

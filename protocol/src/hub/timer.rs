@@ -12,11 +12,11 @@ pub enum Timer {
     Expire(SessionKey),
     /// A failed append is due for a retry.
     Retry(AppendId),
-    /// Ack floors are due to be written to the log.
-    AckFloors,
+    /// A feature's timer has expired.
+    Feature(FeatureTimer),
     /// The data restored by this boot counts against the memory budget again.
     ResetBudget,
-    /// The next batch of a census of memory is due.
+    /// The next batch of a scan of memory usage is due.
     UsageScan,
     /// The pause after an eviction round without victims is over.
     EvictionPause,
@@ -24,6 +24,13 @@ pub enum Timer {
     Pause(SessionKey),
     /// A request delayed by a rate limit may continue.
     RateLimit(SessionKey),
+}
+
+/// The timers that `Features::on_timer` handles.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum FeatureTimer {
+    /// Ack floors are due to be written to the log.
+    AckFloors,
 }
 
 /// The delay before a failed append is retried, in milliseconds.
@@ -70,6 +77,7 @@ impl Timers {
         self.entries.first().map(|(deadline, _)| *deadline)
     }
 
+    /// Removes and returns the earliest timer, if it has expired.
     pub fn pop_due(&mut self, now: Time) -> Option<Timer> {
         self.entries.first().filter(|(deadline, _)| *deadline <= now)?;
         self.entries.pop_first().map(|(_, timer)| timer)

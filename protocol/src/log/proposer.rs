@@ -55,11 +55,6 @@ impl Proposer {
         self.unresolved.remove(counter);
     }
 
-    /// Returns true if `key` belongs to the record that starts this boot.
-    pub fn is_own_first_key(&self, key: &AppendKey) -> bool {
-        key.boot == self.boot && key.counter == 0
-    }
-
     /// Returns true if `key` has this proposer's boot and shard.
     pub fn is_own_key(&self, key: &AppendKey) -> bool {
         key.boot == self.boot && key.shard == self.shard

@@ -4,7 +4,7 @@
 //! states.
 
 use oncewire_protocol::hub::{CheckpointConfig, ShardConfig};
-use oncewire_protocol::session::{OutboxLimits, RequestLimits, SessionLimits};
+use oncewire_protocol::session::{OutboxLimits, RequestLimits};
 
 use crate::random::Random;
 
@@ -353,9 +353,9 @@ fn settings(random: &mut Random) -> ShardConfig {
         },
         ack_window_ids: ack_window_ids(random),
         session_retention_seconds: draw(random, &[8, 3], RETENTION_SECONDS) as u32,
-        sessions: SessionLimits::default(),
         groups_per_session_max: random.pick(&[100, 100, 3]),
         closes_on_event_failure: random.permille(200),
+        ..ShardConfig::default()
     }
 }
 

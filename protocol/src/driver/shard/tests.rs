@@ -3,7 +3,7 @@ use std::task::Waker;
 use super::*;
 use crate::hub::{NewSession, OpenRequest, ShardConfig, ShardId};
 use crate::log::{BootId, SessionIdentity};
-use crate::session::{MemoryBudget, OutboxLimits, Request, RequestLimits, SessionLimits};
+use crate::session::{MemoryBudget, OutboxLimits, Request, RequestLimits};
 use crate::wire::{ConnectionId, GroupName, ReconnectionToken, Subprotocol, Upstream};
 
 const NOW: Time = Time(1_000_000);
@@ -15,9 +15,8 @@ fn settings() -> ShardConfig {
         requests: RequestLimits { requests_max: 100, request_bytes_max: 1 << 20, reply_bytes_max: 1 << 20 },
         ack_window_ids: 100,
         session_retention_seconds: 60,
-        sessions: SessionLimits::default(),
         groups_per_session_max: 10,
-        closes_on_event_failure: false,
+        ..ShardConfig::default()
     }
 }
 

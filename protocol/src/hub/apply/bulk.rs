@@ -4,97 +4,112 @@
 //! record is applied between batches, and the bulk record counts as applied only after its last batch.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
-use super::scheduler::{INDEXING_STEPS, LOOKUP_STEPS};
-use super::{SessionKey, Shard};
-use crate::log::{Body, Offset, Record};
+use crate::hub::sessions::table::INDEXING_STEPS;
+use crate::hub::{ApplyContext, EndCause, SessionKey, ValidatedRecord};
+use crate::log::Offset;
+use crate::session::Memberships;
 use crate::wire::GroupName;
+
+/// The cost of looking up one of a session's groups, in steps.
+const LOOKUP_STEPS: usize = 5;
+
+/// The change that a bulk record makes to each selected session.
+#[derive(Debug, Clone, Copy)]
+pub enum BulkChange<'a> {
+    /// The session joins these groups.
+    Join(&'a [GroupName]),
+    /// The session leaves these groups, or all of its groups if the list is empty.
+    Leave(&'a [GroupName]),
+    /// The session leaves all of its groups and ends. If `notify` is true, the application is notified.
+    Close { reason: &'a str, notify: bool },
+}
 
 /// A partially applied bulk record.
 #[derive(Debug)]
 pub struct BulkApply {
-    pub(super) record: Arc<Record>,
+    pub validated: ValidatedRecord,
     /// The last offset applied before this record.
-    pub(super) previous_offset: Option<Offset>,
-    /// The sessions not yet processed.
-    recipients: std::vec::IntoIter<SessionKey>,
-    /// The current session, and the groups that it has yet to join or leave.
-    current: Option<(SessionKey, std::vec::IntoIter<GroupName>)>,
-    /// The record's groups.
-    groups: BTreeSet<GroupName>,
+    pub previous_offset: Option<Offset>,
+    pub progress: BulkProgress,
 }
 
-impl BulkApply {
-    /// Starts applying a bulk record, taking the sessions from `recipients`. Returns `None` for other records.
-    pub(super) fn start(
-        record: &Arc<Record>,
-        previous_offset: Option<Offset>,
-        recipients: &mut Vec<SessionKey>,
-    ) -> Option<Self> {
-        let groups = match &record.body {
-            Body::Added { groups, .. } | Body::Removed { groups, .. } => groups.iter().cloned().collect(),
-            Body::Closed { .. } => BTreeSet::new(),
-            _ => return None,
-        };
-        let recipients = std::mem::take(recipients);
-        Some(Self {
-            record: Arc::clone(record),
-            previous_offset,
-            recipients: recipients.into_iter(),
-            current: None,
-            groups,
-        })
+/// A bulk record's change, and the position up to which it has been made.
+#[derive(Debug, Default)]
+pub struct BulkProgress {
+    /// The groups to join or leave.
+    groups: BTreeSet<GroupName>,
+    is_join: bool,
+    /// Set if the sessions end: the message for their clients, and true if the application is notified.
+    close: Option<(String, bool)>,
+    /// The index of the next recipient to start on.
+    next_recipient: usize,
+    /// The current session, and the groups that it has yet to join or leave.
+    current: Option<(SessionKey, std::vec::IntoIter<GroupName>)>,
+}
+
+impl BulkChange<'_> {
+    /// Returns the progress before the first session.
+    pub fn start(self) -> BulkProgress {
+        let mut progress = BulkProgress { is_join: matches!(self, Self::Join(_)), ..BulkProgress::default() };
+        match self {
+            Self::Join(groups) | Self::Leave(groups) => progress.groups.extend(groups.iter().cloned()),
+            Self::Close { reason, notify } => {
+                let label = if reason.is_empty() { "" } else { " Reason: " };
+                let message = format!("Application server closed the connection.{label}{reason}");
+                progress.close = Some((message, notify));
+            }
+        }
+        progress
     }
 }
 
-impl Shard {
-    /// Continues applying a bulk record until `steps` runs out. Returns true when it is complete.
-    pub(super) fn advance_bulk(&mut self, bulk: &mut BulkApply, steps: &mut usize) -> bool {
-        let is_add = matches!(bulk.record.body, Body::Added { .. });
+impl BulkProgress {
+    /// Continues applying the record until `steps` runs out. Returns true when it is complete.
+    pub fn advance(&mut self, ctx: &mut ApplyContext, steps: &mut usize) -> bool {
         loop {
-            let Some((key, groups)) = &mut bulk.current else {
-                let Some(key) = bulk.recipients.next() else { return true };
-                let groups = self.groups_to_change(key, bulk, is_add);
+            let Some((key, groups)) = &mut self.current else {
+                let Some(&key) = ctx.recipients.get(self.next_recipient) else { return true };
+                self.next_recipient += 1;
+                let Some(session) = ctx.sessions.get(key) else { continue };
+                let groups = self.groups_to_change(&session.groups);
                 *steps = steps.saturating_sub(1 + LOOKUP_STEPS * groups.len());
-                bulk.current = Some((key, groups.into_iter()));
+                self.current = Some((key, groups.into_iter()));
                 continue;
             };
-            let key = *key;
             while *steps > 0
                 && let Some(group) = groups.next()
+                && let Some(mut session) = ctx.sessions.get(*key)
             {
-                if is_add {
-                    self.add_member(key, &group)
+                if self.is_join {
+                    session.join(&group)
                 } else {
-                    self.remove_member(key, &group)
+                    session.leave(&group)
                 }
-                *steps = steps.saturating_sub(std::mem::take(&mut self.scheduler.steps_used));
+                *steps = steps.saturating_sub(ctx.sessions.take_steps());
             }
             if groups.len() > 0 {
                 return false;
             }
-            bulk.current = None;
-            if let Body::Closed { reason, notify_disconnected: takes_disconnected, .. } = &bulk.record.body {
-                self.close_session(key, reason, *takes_disconnected);
+            if let Some((message, notify)) = self.close.clone() {
+                ctx.end_session(*key, EndCause::Closed { message, notify });
                 *steps = steps.saturating_sub(INDEXING_STEPS);
             }
-            if *steps == 0 && bulk.recipients.len() > 0 {
+            self.current = None;
+            if *steps == 0 && self.next_recipient < ctx.recipients.len() {
                 return false;
             }
         }
     }
 
-    /// Returns the groups that the record makes this session join or leave.
-    fn groups_to_change(&self, key: SessionKey, bulk: &BulkApply, is_add: bool) -> Vec<GroupName> {
-        let Some(session) = self.sessions.get(key) else { return Vec::new() };
-        let (current_groups, record_groups) = (&session.groups, &bulk.groups);
-        if is_add {
-            return record_groups.iter().filter(|group| !current_groups.contains(*group)).cloned().collect();
+    /// Returns the groups that a session with these memberships joins or leaves.
+    fn groups_to_change(&self, memberships: &Memberships) -> Vec<GroupName> {
+        if self.is_join {
+            self.groups.iter().filter(|group| !memberships.contains(*group)).cloned().collect()
+        } else if self.groups.is_empty() {
+            memberships.iter().cloned().collect()
+        } else {
+            memberships.intersection(&self.groups).into_iter().cloned().collect()
         }
-        if record_groups.is_empty() {
-            return current_groups.iter().cloned().collect();
-        }
-        current_groups.intersection(record_groups).into_iter().cloned().collect()
     }
 }

@@ -9,8 +9,8 @@ use std::hash::{BuildHasherDefault, DefaultHasher};
 
 use indexmap::IndexMap;
 
-use super::{SessionKey, Shard};
-use crate::filter::{Filter, IndexLookup, SUBJECTS_MAX, set_bit_indexes};
+use crate::filter::{Filter, IndexLookup, SUBJECTS_MAX, Subject, set_bit_indexes};
+use crate::hub::{SessionKey, SessionTable};
 use crate::log::{Audience, Selection};
 use crate::session::Session;
 
@@ -44,58 +44,52 @@ struct Window {
 
 impl RecipientSearch {
     /// Collects all candidates at once, and deducts one step for each from `steps`.
-    pub fn new(shard: &Shard, selection: &Selection, steps: &mut usize) -> Self {
+    pub fn new(sessions: &SessionTable, selection: &Selection, steps: &mut usize) -> Self {
         let filter = selection.filter.clone();
-        let mut candidates = shard.candidates(&selection.audience, filter.as_ref());
+        let mut candidates = candidates(sessions, selection);
         *steps = steps.saturating_sub(candidates.len());
         if !selection.excluded.is_empty() {
-            let keys = selection.excluded.iter().filter_map(|id| shard.by_connection_id.get(id));
-            let excluded: BTreeSet<SessionKey> = keys.copied().collect();
+            let excluded: BTreeSet<_> =
+                selection.excluded.iter().filter_map(|id| sessions.key_of(id)).collect();
             candidates.retain(|key| !excluded.contains(key));
         }
         Self { filter, candidates, evaluated: 0, window: Window::default(), recipients: Vec::new() }
     }
 
-    /// Evaluates candidates until `steps` runs out. Returns true when the search is complete.
-    pub fn advance(&mut self, shard: &Shard, steps: &mut usize) -> bool {
-        let Some(filter) = &self.filter else {
-            self.recipients = std::mem::take(&mut self.candidates);
-            return true;
-        };
+    /// Evaluates candidates until `steps` runs out. When the search is complete, returns the matching
+    /// sessions, without duplicates and in a deterministic order.
+    pub fn advance(&mut self, sessions: &SessionTable, steps: &mut usize) -> Option<Vec<SessionKey>> {
+        let Some(filter) = &self.filter else { return Some(std::mem::take(&mut self.candidates)) };
         let group_count = filter.groups().len();
         let mut subjects: Vec<&Session> = Vec::with_capacity(SUBJECTS_MAX);
         while self.evaluated < self.candidates.len() {
             if *steps == 0 {
-                return false;
+                return None;
             }
             if self.evaluated == self.window.end {
                 self.window.reset(&self.candidates, self.evaluated, group_count);
             }
             if let Some(group) = filter.group(self.window.groups_done) {
-                let steps_used = self.window.load_next_group(shard, group, group_count);
+                let steps_used = self.window.load_next_group(sessions, group, group_count);
                 *steps = steps.saturating_sub(steps_used);
                 continue;
             }
             let end = self.window.end.min(self.evaluated + SUBJECTS_MAX);
             let keys = &self.candidates[self.evaluated..end];
             subjects.clear();
-            subjects.extend(keys.iter().map(|key| &shard.sessions[*key]));
+            subjects.extend(keys.iter().map(|key| &sessions[*key]));
             let (selected_mask, steps_used) =
                 filter.select(&subjects, self.window.block_masks(self.evaluated, group_count));
             self.recipients.extend(set_bit_indexes(selected_mask).map(|bit| keys[bit]));
             self.evaluated = end;
             *steps = steps.saturating_sub(steps_used);
         }
-        true
-    }
-
-    /// Returns the matching sessions, without duplicates and in a deterministic order.
-    pub fn into_recipients(self) -> Vec<SessionKey> {
-        self.recipients
+        Some(std::mem::take(&mut self.recipients))
     }
 }
 
 impl Window {
+    /// Moves the window to the candidates from index `start` on.
     fn reset(&mut self, candidates: &[SessionKey], start: usize, group_count: usize) {
         self.end = candidates.len().min(start + WINDOW_SESSIONS);
         self.groups_done = 0;
@@ -110,19 +104,17 @@ impl Window {
 
     /// Looks up the next group's memberships by scanning its members or the candidates, whichever are fewer.
     /// Returns the steps taken.
-    fn load_next_group(&mut self, shard: &Shard, group: &str, group_count: usize) -> usize {
+    fn load_next_group(&mut self, sessions: &SessionTable, group: &str, group_count: usize) -> usize {
         let group_index = self.groups_done;
         self.groups_done += 1;
-        let Some(members) = shard.groups.get(group) else { return 1 };
+        let Some(members) = sessions.groups().get(group) else { return 1 };
         let masks = &mut self.membership_masks;
         let mut set_member_bit = |position: usize| {
             masks[position / SUBJECTS_MAX * group_count + group_index] |= 1 << (position % SUBJECTS_MAX);
         };
         if members.len() < self.indexes.len() {
-            members
-                .keys()
-                .filter_map(|key| self.indexes.get(key))
-                .for_each(|position| set_member_bit(*position));
+            let positions = members.keys().filter_map(|key| self.indexes.get(key));
+            positions.for_each(|position| set_member_bit(*position));
         } else {
             let window_members = self.indexes.iter().filter(|(key, _)| members.contains_key(*key));
             window_members.for_each(|(_, position)| set_member_bit(*position));
@@ -138,70 +130,75 @@ impl Window {
     }
 }
 
-impl Shard {
-    /// Returns the audience's sessions, without duplicates and in a deterministic order. For `Audience::All`,
-    /// the filter narrows them through the indexes where possible.
-    fn candidates(&self, audience: &Audience, filter: Option<&Filter>) -> Vec<SessionKey> {
-        match audience {
-            Audience::All => match filter.and_then(Filter::index_lookups) {
-                Some(narrowed) => self.narrowed(&narrowed),
-                None => self.by_connection_id.values().copied().collect(),
-            },
-            Audience::Group(group) => {
-                self.groups.get(group).into_iter().flatten().map(|(key, _)| *key).collect()
-            }
-            Audience::User(user_id) => self.users.get(user_id).into_iter().flatten().copied().collect(),
-            Audience::Connection(id) => self.by_connection_id.get(id).copied().into_iter().collect(),
+/// Returns the selected sessions that satisfy `predicate`, in one go. The filter runs only on sessions that do.
+pub fn selected_where(
+    sessions: &SessionTable,
+    selection: &Selection,
+    predicate: impl Fn(SessionKey) -> bool,
+) -> Vec<SessionKey> {
+    let mut steps = usize::MAX;
+    let mut search = RecipientSearch::new(sessions, selection, &mut steps);
+    search.candidates.retain(|key| predicate(*key));
+    loop {
+        if let Some(recipients) = search.advance(sessions, &mut steps) {
+            return recipients;
+        }
+        steps = usize::MAX;
+    }
+}
+
+/// Returns the sessions in the selection's audience, without duplicates and in a deterministic order. For
+/// `Audience::All`, the filter narrows them through the indexes where possible.
+pub fn candidates(sessions: &SessionTable, selection: &Selection) -> Vec<SessionKey> {
+    match &selection.audience {
+        Audience::All => {
+            let lookups = selection.filter.as_ref().and_then(Filter::index_lookups);
+            let narrowed = lookups.and_then(|lookups| candidates_from_indexes(sessions, &lookups));
+            narrowed.unwrap_or_else(|| sessions.by_connection_id().values().copied().collect())
+        }
+        Audience::Group(group) => sessions.keys_in_group(group.as_str()).collect(),
+        Audience::User(user_id) => sessions.keys_of_user(user_id.as_str()).collect(),
+        Audience::Connection(id) => sessions.key_of(id).into_iter().collect(),
+    }
+}
+
+/// Returns the union of the index lookups, or `None` if they overlap so much that scanning all sessions is no
+/// more expensive.
+fn candidates_from_indexes(sessions: &SessionTable, lookups: &[IndexLookup<'_>]) -> Option<Vec<SessionKey>> {
+    let mut keys: Vec<SessionKey> = Vec::new();
+    for lookup in lookups {
+        match *lookup {
+            IndexLookup::Connection(id) => keys.extend(sessions.by_connection_id().get(id)),
+            IndexLookup::User(user_id) => keys.extend(sessions.keys_of_user(user_id)),
+            IndexLookup::Group(group) => keys.extend(sessions.keys_in_group(group)),
+        }
+        if keys.len() > sessions.len() {
+            return None;
         }
     }
+    keys.sort_unstable();
+    keys.dedup();
+    Some(keys)
+}
 
-    /// Returns the union of the given index lookups.
-    fn narrowed(&self, narrowed: &[IndexLookup<'_>]) -> Vec<SessionKey> {
-        let mut keys = Vec::new();
-        for narrowed in narrowed {
-            match *narrowed {
-                IndexLookup::Connection(id) => keys.extend(self.by_connection_id.get(id)),
-                IndexLookup::User(user_id) => keys.extend(self.users.get(user_id).into_iter().flatten()),
-                IndexLookup::Group(group) => {
-                    keys.extend(self.groups.get(group).into_iter().flat_map(|members| members.keys()));
-                }
-            }
-            if keys.len() > self.sessions.len() {
-                // The lookups overlap so much that scanning all sessions is no more expensive.
-                return self.by_connection_id.values().copied().collect();
-            }
-        }
-        keys.sort_unstable();
-        keys.dedup();
-        keys
+impl Subject for Session {
+    fn connection_id(&self) -> &str {
+        self.identity.connection_id.as_str()
     }
 
-    /// Returns an upper limit on the number of selected sessions, without evaluating the filter.
-    pub(super) fn count_candidates(&self, selection: &Selection) -> usize {
-        self.candidates(&selection.audience, selection.filter.as_ref()).len()
+    fn user_id(&self) -> Option<&str> {
+        self.identity.user_id.as_ref().map(|user_id| user_id.as_str())
     }
 
-    /// Returns the exact number of selected sessions.
-    pub(super) fn count_selected(&self, selection: &Selection) -> usize {
-        self.selected_where(selection, |_| true).len()
+    fn protocol(&self) -> Option<&str> {
+        self.identity.subprotocol.name()
     }
 
-    /// Returns true if any selected session satisfies `predicate`. The filter runs only on sessions that do.
-    pub(super) fn has_selected(&self, selection: &Selection, predicate: impl Fn(SessionKey) -> bool) -> bool {
-        !self.selected_where(selection, predicate).is_empty()
+    fn group_count(&self) -> usize {
+        self.groups.len()
     }
 
-    fn selected_where(
-        &self,
-        selection: &Selection,
-        predicate: impl Fn(SessionKey) -> bool,
-    ) -> Vec<SessionKey> {
-        let mut steps = usize::MAX;
-        let mut search = RecipientSearch::new(self, selection, &mut steps);
-        search.candidates.retain(|key| predicate(*key));
-        while !search.advance(self, &mut steps) {
-            steps = usize::MAX;
-        }
-        search.recipients
+    fn is_in_group(&self, group: &str) -> bool {
+        self.groups.contains(group)
     }
 }

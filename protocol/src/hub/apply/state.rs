@@ -3,15 +3,11 @@
 //! This state is the same function of the log in every shard and on every gateway. It contains no sessions,
 //! so duplicate ack ids are detected by the session's shard instead.
 
-use std::sync::Arc;
-
-use super::append_dedup::AppendDedup;
-use super::nodes::Nodes;
-use super::request_window::{Lookup, RequestWindow};
-use crate::log::{
-    Body, BootId, HubCheckpoint, IdempotencyKey, Offset, Record, Refusal, RememberedRequest, RequestPage,
-    Time,
-};
+use super::verdict::{IgnoreReason, Verdict};
+use crate::hub::features::dedup::window::RequestWindow;
+use crate::hub::features::dedup::{Dedup, StoredPages};
+use crate::hub::ownership::nodes::Nodes;
+use crate::log::{Body, BootId, HubCheckpoint, Offset, Record, Time};
 
 /// The hub-wide part of the fold.
 #[derive(Debug, Default)]
@@ -19,66 +15,23 @@ pub struct HubState {
     applied: Option<Offset>,
     applied_bytes: u64,
     time: Time,
-    append_dedup: AppendDedup,
-    requests: RequestWindow,
+    dedup: Dedup,
     nodes: Nodes,
-}
-
-/// The result of validating a record.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
-    /// The record takes effect.
-    TakesEffect,
-    /// The record is ignored. At most, it advances the hub's time.
-    Ignored(IgnoreReason),
-}
-
-/// The reason for ignoring a record.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum IgnoreReason {
-    /// The record is a second copy of an append.
-    DuplicateAppend,
-    /// The application request was already executed (`None`) or refused for the given reason.
-    DuplicateRequest(Option<Refusal>),
-    /// Another gateway has already executed a different request with the same strict id.
-    IdConflict,
-    /// Another gateway may have executed the request, too long ago to be remembered.
-    OutcomeUnknown,
-    /// The session has already executed a request with this ack id.
-    DuplicateAckId,
-    /// The boot that proposed the record is gone, or has not joined the log.
-    GoneBoot,
-    /// The record carries a condition that no longer holds. See [`Body`].
-    ConditionFailed,
 }
 
 impl HubState {
     /// Restores the state from a checkpoint. Returns `None` if a page of requests is missing or too short.
-    pub fn restore(
-        applied: Offset,
-        stored: &HubCheckpoint,
-        page: impl Fn(RequestPage) -> Option<Arc<Vec<RememberedRequest>>>,
-    ) -> Option<Self> {
-        Some(Self {
-            applied: Some(applied),
-            applied_bytes: 0,
-            time: stored.time,
-            append_dedup: AppendDedup::restore(&stored.proposers),
-            requests: RequestWindow::restore(&stored.requests, page)?,
-            nodes: Nodes::restore(&stored.nodes),
-        })
+    pub fn restore(applied: Offset, stored: &HubCheckpoint, pages: &StoredPages) -> Option<Self> {
+        let (dedup, nodes) = (Dedup::restore(stored, pages)?, Nodes::restore(&stored.nodes));
+        Some(Self { applied: Some(applied), applied_bytes: 0, time: stored.time, dedup, nodes })
     }
 
     /// Returns the state in checkpoint form, without the chunk offsets, chunk hashes and request pages.
     pub fn to_checkpoint(&self) -> HubCheckpoint {
-        HubCheckpoint {
-            time: self.time,
-            proposers: self.append_dedup.to_checkpoint(),
-            requests: self.requests.to_checkpoint(),
-            chunk_offsets: Vec::new(),
-            chunk_hashes: Vec::new(),
-            nodes: self.nodes.to_checkpoint(),
-        }
+        let (proposers, requests) = self.dedup.to_checkpoint();
+        let (time, nodes) = (self.time, self.nodes.to_checkpoint());
+        let (chunk_offsets, chunk_hashes) = (Vec::new(), Vec::new());
+        HubCheckpoint { time, proposers, requests, chunk_offsets, chunk_hashes, nodes }
     }
 
     /// Returns the offset of the last validated record.
@@ -98,7 +51,7 @@ impl HubState {
 
     /// Returns the deduplication window for application requests.
     pub fn requests(&self) -> &RequestWindow {
-        &self.requests
+        self.dedup.requests()
     }
 
     /// Returns the gateways that share the log.
@@ -113,11 +66,11 @@ impl HubState {
 
     /// Returns the live boot that `record` ends if it takes effect.
     pub fn boot_ended_by(&self, record: &Record) -> Option<BootId> {
-        match &record.body {
-            Body::NodeStarted(started) => self.nodes.live_boot_of(&started.node),
-            Body::NodeGone(gone) => Some(gone.boot).filter(|boot| self.nodes.is_live(*boot)),
-            _ => None,
+        if let Body::NodeStarted(started) = &record.body {
+            return self.nodes.live_boot_of(&started.node);
         }
+        let Body::NodeGone(gone) = &record.body else { return None };
+        self.nodes.is_live(gone.boot).then_some(gone.boot)
     }
 
     /// Returns true if the record at `offset` has already been validated.
@@ -139,14 +92,8 @@ impl HubState {
             return Verdict::Ignored(IgnoreReason::GoneBoot);
         }
         self.time = self.time.max(record.time);
-        if !self.append_dedup.insert(&record.key.append) {
-            return Verdict::Ignored(IgnoreReason::DuplicateAppend);
-        }
-        if let Some(request) = &record.key.request {
-            if let Some(reason) = self.validate_request(request) {
-                return Verdict::Ignored(reason);
-            }
-            self.requests.insert(request, self.time, record.body.refusal());
+        if let Err(reason) = self.dedup.validate(record, self.time, self.is_shared()) {
+            return Verdict::Ignored(reason);
         }
         if let Body::NodeGone(gone) = &record.body
             && !self.nodes.end(offset, gone.boot)
@@ -154,35 +101,19 @@ impl HubState {
             return Verdict::Ignored(IgnoreReason::ConditionFailed);
         }
         if let Some(ended_boot) = ended_boot {
-            self.append_dedup.remove_boot(ended_boot);
+            self.dedup.remove_boot(ended_boot);
+        }
+        if let Body::Booted { .. } = record.body {
+            self.dedup.retain_boot(boot);
         }
         Verdict::TakesEffect
-    }
-
-    fn validate_request(&self, request: &IdempotencyKey) -> Option<IgnoreReason> {
-        match self.requests.look_up(request, self.time) {
-            Lookup::Duplicate(refusal) => Some(IgnoreReason::DuplicateRequest(refusal)),
-            // In an unshared log, the gateway has refused the remaining cases before the append.
-            _ if !self.is_shared() => None,
-            Lookup::IdConflict if request.is_strict || request.is_repeatable() => {
-                Some(IgnoreReason::IdConflict)
-            }
-            Lookup::OutcomeUnknown => Some(IgnoreReason::OutcomeUnknown),
-            Lookup::New | Lookup::IdConflict => None,
-        }
-    }
-
-    /// Forgets the appends of earlier boots after `boot` has taken over the log. None of them can still
-    /// arrive.
-    pub fn remove_earlier_boots(&mut self, boot: BootId) {
-        self.append_dedup.retain_boot(boot);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::log::{AppendKey, Body, Key, RequestDigest};
+    use crate::log::{AppendKey, IdempotencyKey, Key, RequestDigest};
 
     fn record(time: u64, counter: u64, request: Option<u128>) -> Record {
         let boot = AppendKey { boot: BootId(1), shard: 0, counter, resolved_below: 0 };

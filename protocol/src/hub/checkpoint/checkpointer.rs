@@ -69,72 +69,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::Shard;
 use super::inventory::{Inventory, StoredChunk};
 use super::rounds::{FinalStep, Rounds};
-use crate::log::{
-    CHUNKS, CheckpointChange, CheckpointKey, MessageRef, Offset, RequestPage, Time, encode_requests,
-};
+use crate::hub::{CheckpointConfig, Shard, StoragePressure};
+use crate::log::{CheckpointChange, CheckpointKey, MessageRef, Offset, RequestPage, Time, encode_requests};
 use crate::session::SharedMessage;
-
-/// Thresholds that start a checkpoint round, and limits on the work per step.
-#[derive(Debug, Clone, Copy)]
-pub struct CheckpointConfig {
-    /// The minimum log growth since the last round started, in bytes, before a new round starts.
-    pub log_bytes_min: u64,
-    /// The log must also have grown by this multiple of a full checkpoint's size, so that checkpoints never
-    /// dominate writes.
-    pub log_bytes_per_state_byte: u64,
-    /// The log size at which appends are refused, in bytes. Growth by a quarter of this always suffices to
-    /// start a round.
-    pub log_bytes_max: u64,
-    /// The log size, in bytes, above which a quiet hub is checkpointed to reclaim disk space. The log must
-    /// also be larger than a full checkpoint. The round starts `idle_delay_ms` after the previous one, or
-    /// immediately if nothing has been appended since.
-    pub idle_log_bytes_min: u64,
-    /// The delay before a round triggered by `idle_log_bytes_min`, in milliseconds.
-    pub idle_delay_ms: u64,
-    /// The delay before a new round after a failed write, in milliseconds.
-    pub retry_ms: u64,
-    /// In a shared log, the minimum delay before a round after the previous round or after becoming leader,
-    /// in milliseconds. A gateway that lags further behind may find the log trimmed, and must restart.
-    pub shared_pause_ms: u64,
-    /// The size at which buffered chunks and message copies are written, in bytes.
-    pub write_bytes: usize,
-    /// The maximum number of chunks visited in one step.
-    pub step_chunks: usize,
-    /// The approximate limit on the chunks and message copies encoded in one step, in bytes.
-    pub step_bytes: usize,
-}
-
-impl Default for CheckpointConfig {
-    fn default() -> Self {
-        Self {
-            log_bytes_min: 64 << 20,
-            log_bytes_per_state_byte: 2,
-            idle_log_bytes_min: 1 << 20,
-            idle_delay_ms: 60_000,
-            retry_ms: 10_000,
-            log_bytes_max: u64::MAX,
-            shared_pause_ms: 30_000,
-            write_bytes: 256 << 10,
-            step_chunks: 16,
-            step_bytes: 32 << 10,
-        }
-    }
-}
-
-/// The store's shortage of space. Under pressure, rounds start earlier than [`CheckpointConfig`] specifies.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum StoragePressure {
-    /// There is enough space.
-    #[default]
-    Normal,
-    /// Space is running out. A log that is larger than its checkpoint is trimmed without the usual delay.
-    Low,
-    /// Publishes are refused. Every record that can be trimmed is trimmed.
-    Full,
-}
 
 /// The result of a checkpoint step.
 #[derive(Debug, PartialEq, Eq)]
@@ -172,11 +111,14 @@ struct ShardState {
 /// A shard's progress in a round.
 #[derive(Debug, Default)]
 struct Progress {
+    /// The round's number.
     round: u64,
     /// The number of chunks visited.
     visited_chunks: usize,
+    /// Messages that visited chunks need, and that have yet to be copied into the checkpoint.
     to_copy: VecDeque<Arc<SharedMessage>>,
     buffer: WriteBuffer,
+    /// True once all chunks are visited and all messages copied.
     is_done: bool,
 }
 
@@ -200,7 +142,8 @@ struct WriteBuffer {
 }
 
 impl Checkpointer {
-    pub(super) fn new(
+    /// Creates the checkpointer for a store that holds `stored`, whose hub part is at offset `applied`.
+    pub(crate) fn new(
         shards: u16,
         config: CheckpointConfig,
         applied: Option<Offset>,
@@ -219,13 +162,11 @@ impl Checkpointer {
     /// configured limits, except that a single chunk, message or page is never split.
     pub fn step(&self, now: Time, shard: &Shard) -> CheckpointStep {
         let index = usize::from(shard.id().index);
-        let Some(mut shard_state) = self.shard_states.get(index).map(Mutex::lock) else {
-            return CheckpointStep::Idle;
-        };
-        let shard_state = &mut *shard_state;
+        let Some(shard_state) = self.shard_states.get(index) else { return CheckpointStep::Idle };
+        let shard_state = &mut *shard_state.lock();
         let mut rounds = self.rounds.lock();
         rounds.record_step(now);
-        if let Some(term) = shard.handoff.leader_since {
+        if let Some(term) = shard.role.leader_since() {
             rounds.become_leader(now, term);
         }
         if !rounds.is_in_round() {
@@ -242,7 +183,7 @@ impl Checkpointer {
             rounds.start();
         }
         if rounds.number() != shard_state.progress.round {
-            rounds.snapshot_hub_state(shard);
+            rounds.snapshot_hub_state(&shard.state);
             shard_state.progress = Progress { round: rounds.number(), ..Progress::default() };
             // A failed round trimmed nothing, so the retry replaces it in `round_start_bytes`.
             let is_retry = shard_state.completed_rounds == rounds.completed();
@@ -283,19 +224,13 @@ impl Checkpointer {
                     *stored_chunk = StoredChunk { hash: new_chunk.hash.filter(|_| is_stored), ..new_chunk };
                 }
                 rounds.on_copies_written(messages, is_stored);
-                None
             }
-            PendingWrite::Deletes { messages, pages } => {
-                rounds.on_deleted(messages, pages, is_stored);
-                None
-            }
-            PendingWrite::Pages(pages) => {
-                rounds.on_pages_written(pages, is_stored);
-                None
-            }
-            PendingWrite::Hub(applied) if is_stored => rounds.complete(now, applied),
-            PendingWrite::Hub(_) => None,
+            PendingWrite::Deletes { messages, pages } => rounds.on_deleted(messages, pages, is_stored),
+            PendingWrite::Pages(pages) => rounds.on_pages_written(pages, is_stored),
+            PendingWrite::Hub(applied) if is_stored => return rounds.complete(now, applied),
+            PendingWrite::Hub(_) => {}
         }
+        None
     }
 
     /// Sets the storage pressure. Returns true if it changed, in which case every shard should take a step.
@@ -333,43 +268,29 @@ impl Checkpointer {
         let mut step_bytes = 0;
         while step_bytes < config.step_bytes && buffer.bytes < config.write_bytes {
             let Some(message) = to_copy.pop_front() else { break };
-            let encoded_message = message.to_checkpoint().encode();
-            step_bytes += encoded_message.len();
-            buffer.messages.push(message.message_ref());
-            buffer.save(
-                CheckpointKey::Message(message.message_ref()),
-                message.message_ref().offset,
-                encoded_message,
-            );
+            let (message_ref, encoded) = (message.message_ref(), message.to_checkpoint().encode());
+            step_bytes += encoded.len();
+            buffer.messages.push(message_ref);
+            buffer.save(CheckpointKey::Message(message_ref), message_ref.offset, encoded);
         }
-        let chunks = (*visited_chunks..)
-            .zip((index + *visited_chunks * shard_count..usize::from(CHUNKS)).step_by(shard_count));
-        for (index_in_shard, chunk) in chunks.take(config.step_chunks) {
+        for index_in_shard in (*visited_chunks..stored.len()).take(config.step_chunks) {
             let is_at_limit = step_bytes >= config.step_bytes || buffer.bytes >= config.write_bytes;
             if is_at_limit || !to_copy.is_empty() {
                 break;
             }
             *visited_chunks += 1;
+            let chunk = index + index_in_shard * shard_count;
             let chunk_number = chunk as u16;
-            let mut needed_messages = Vec::new();
-            shard.for_each_message(chunk_number, copied_up_to, |message| {
-                needed_messages.push(Arc::clone(message))
-            });
+            let needed_messages = shard.needed_messages(chunk_number, copied_up_to);
             let encoded = shard.chunk_to_checkpoint(chunk_number).encode();
             step_bytes += encoded.len();
             let new_chunk = StoredChunk::from_bytes(&encoded);
-            rounds.lock().record_visit(
-                *round,
-                chunk,
-                (applied, new_chunk.short_hash()),
-                needed_messages,
-                to_copy,
-            );
-            if stored.get(index_in_shard).is_some_and(|stored_chunk| stored_chunk.hash == new_chunk.hash) {
-                continue;
+            let visit = (applied, new_chunk.short_hash());
+            to_copy.extend(rounds.lock().record_visit(*round, chunk, visit, needed_messages));
+            if stored[index_in_shard].hash != new_chunk.hash {
+                buffer.chunks.push((index_in_shard, new_chunk));
+                buffer.save(CheckpointKey::Chunk(chunk_number), applied, encoded);
             }
-            buffer.chunks.push((index_in_shard, new_chunk));
-            buffer.save(CheckpointKey::Chunk(chunk_number), applied, encoded);
         }
         *is_done = *visited_chunks == stored.len() && to_copy.is_empty();
         if buffer.changes.is_empty() || (buffer.bytes < config.write_bytes && !*is_done) {
@@ -382,9 +303,9 @@ impl Checkpointer {
 }
 
 impl WriteBuffer {
-    fn save(&mut self, key: CheckpointKey, covers: Offset, bytes: Bytes) {
+    fn save(&mut self, key: CheckpointKey, covered_offset: Offset, bytes: Bytes) {
         self.bytes += bytes.len();
-        self.changes.push(CheckpointChange::Save { key, covered_offset: covers, bytes });
+        self.changes.push(CheckpointChange::Save { key, covered_offset, bytes });
     }
 }
 
@@ -400,26 +321,17 @@ fn finish_round(next_step: FinalStep, shard_state: &mut ShardState) -> Checkpoin
             let changes = keys.map(|key| CheckpointChange::Delete { key }).collect();
             (PendingWrite::Deletes { messages, pages }, changes)
         }
-        FinalStep::Pages(pages) => {
-            let changes = pages.iter().map(|(page, covers, requests)| CheckpointChange::Save {
-                key: CheckpointKey::Requests(*page),
-                covered_offset: *covers,
-                bytes: encode_requests(requests),
+        FinalStep::Pages(covered_offset, pages) => {
+            let lengths = pages.iter().map(|(page, requests)| (*page, requests.len()));
+            let changes = pages.iter().map(|(page, requests)| {
+                let key = CheckpointKey::Requests(*page);
+                CheckpointChange::Save { key, covered_offset, bytes: encode_requests(requests) }
             });
-            let changes = changes.collect();
-            (
-                PendingWrite::Pages(
-                    pages.into_iter().map(|(page, _, requests)| (page, requests.len())).collect(),
-                ),
-                changes,
-            )
+            (PendingWrite::Pages(lengths.collect()), changes.collect())
         }
-        FinalStep::Hub(applied, hub) => {
-            let bytes = hub.encode(applied);
-            (
-                PendingWrite::Hub(applied),
-                vec![CheckpointChange::Save { key: CheckpointKey::Hub, covered_offset: applied, bytes }],
-            )
+        FinalStep::Hub(covered_offset, hub) => {
+            let (key, bytes) = (CheckpointKey::Hub, hub.encode(covered_offset));
+            (PendingWrite::Hub(covered_offset), vec![CheckpointChange::Save { key, covered_offset, bytes }])
         }
     };
     shard_state.write_in_flight = Some(pending_write);

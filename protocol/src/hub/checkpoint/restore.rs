@@ -3,7 +3,7 @@
 //! ```text
 //! log      first ................ applied | ............. covers .......... end
 //! read     to rebuild referenced messages, in one pass from the first missing message
-//! folded                                  | by `apply`; a chunk's sessions only after the offset it covers
+//! folded                                  | by the shards; a chunk's sessions only after the offset it covers
 //! ```
 //!
 //! 1. `CheckpointLoader` loads every part of the checkpoint, in any order.
@@ -18,24 +18,25 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::checkpoint::Coverage;
-use super::inventory::Inventory;
-use super::messages::rebuild_message;
-use super::state::HubState;
-use super::{CheckpointConfig, Checkpointer, Shard, ShardConfig, ShardId};
+use super::inventory::{Inventory, StoredChunk};
+use crate::hub::features::dedup::StoredPages;
+use crate::hub::sessions::table::Coverage;
+use crate::hub::{
+    Change, CheckpointConfig, Checkpointer, HubState, RecordClass, Shard, ShardConfig, ShardId, classify,
+};
 use crate::log::{
     BootId, CheckpointError, CheckpointKey, ChunkCheckpoint, HubCheckpoint, MessageCheckpoint, MessageRef,
-    Offset, Record, RememberedRequest, RequestPage, decode_requests,
+    Offset, Record, Time, decode_requests,
 };
-use crate::session::{MemoryBudget, Session, SharedMessage};
+use crate::session::{MemoryBudget, SharedMessage};
 
 /// The first stage of a restore: collects the parts of a hub's checkpoint.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct CheckpointLoader {
     hub: Option<(Offset, HubCheckpoint)>,
     chunks: BTreeMap<u16, (Offset, ChunkCheckpoint)>,
     messages: BTreeMap<MessageRef, Bytes>,
-    requests: BTreeMap<RequestPage, Arc<Vec<RememberedRequest>>>,
+    requests: StoredPages,
     stored: Inventory,
 }
 
@@ -43,10 +44,7 @@ pub struct CheckpointLoader {
 #[derive(Debug)]
 pub struct MessageResolver {
     shards: Vec<(Shard, NeededMessages)>,
-    hub: Option<(Offset, HubCheckpoint)>,
-    chunks: BTreeMap<u16, (Offset, ChunkCheckpoint)>,
-    requests: BTreeMap<RequestPage, Arc<Vec<RememberedRequest>>>,
-    stored: Inventory,
+    parts: CheckpointLoader,
 }
 
 /// A hub in the state of its checkpoint.
@@ -60,41 +58,32 @@ pub struct RestoredHub {
     pub applied: Option<Offset>,
 }
 
-impl Default for CheckpointLoader {
-    fn default() -> Self {
-        Self {
-            hub: None,
-            chunks: BTreeMap::new(),
-            messages: BTreeMap::new(),
-            requests: BTreeMap::new(),
-            stored: Inventory::empty(),
-        }
-    }
-}
-
 impl CheckpointLoader {
-    /// Loads one part of the checkpoint.
+    /// Loads one part of the checkpoint, which includes the log up to `covered_offset`.
     ///
     /// # Errors
     /// Fails if the key or the part cannot be decoded. The hub must not be used then.
-    pub fn load(&mut self, key: &str, covers: Offset, bytes: Bytes) -> Result<(), CheckpointError> {
+    pub fn load(&mut self, key: &str, covered_offset: Offset, bytes: Bytes) -> Result<(), CheckpointError> {
         match CheckpointKey::parse(key).ok_or(CheckpointError::Invalid("key"))? {
             CheckpointKey::Hub => {
-                let hub = HubCheckpoint::decode(bytes, covers)?;
-                self.stored.record_needed_pages(&hub.requests);
-                self.hub = Some((covers, hub));
+                let hub = HubCheckpoint::decode(bytes, covered_offset)?;
+                let ranges = [hub.requests.plain, hub.requests.repeatable];
+                self.stored.first_needed_pages = ranges.map(|numbers| numbers.pages().start);
+                self.hub = Some((covered_offset, hub));
             }
             CheckpointKey::Chunk(chunk) => {
-                self.stored.record_chunk(chunk, &bytes);
-                self.chunks.insert(chunk, (covers, ChunkCheckpoint::decode(bytes)?));
+                if let Some(stored) = self.stored.chunks.get_mut(usize::from(chunk)) {
+                    *stored = StoredChunk::from_bytes(&bytes);
+                }
+                self.chunks.insert(chunk, (covered_offset, ChunkCheckpoint::decode(bytes)?));
             }
             CheckpointKey::Requests(page) => {
                 let requests = decode_requests(page.kind, bytes)?;
-                self.stored.record_page(page, requests.len());
+                self.stored.pages.insert(page, Some(requests.len()));
                 self.requests.insert(page, Arc::new(requests));
             }
             CheckpointKey::Message(message_ref) => {
-                self.stored.record_message(message_ref);
+                self.stored.messages.insert(message_ref, true);
                 self.messages.insert(message_ref, bytes);
             }
         }
@@ -108,38 +97,44 @@ impl CheckpointLoader {
     /// Fails if a part cannot be decoded, if a chunk is missing or stale, or if the checkpoint covers or
     /// refers to an offset at or after `log_end`.
     pub fn into_resolver(
-        self,
-        settings: &ShardConfig,
+        mut self,
+        config: &ShardConfig,
         shards: u16,
         boot: BootId,
         budget: &Arc<MemoryBudget>,
         log_end: Offset,
     ) -> Result<MessageResolver, CheckpointError> {
         self.check_chunks()?;
-        let Self { hub, chunks, messages, requests, mut stored } = self;
-        if hub.as_ref().is_some_and(|(_, hub)| !hub.nodes.is_empty()) {
+        if self.hub.as_ref().is_some_and(|(_, hub)| !hub.nodes.is_empty()) {
             // In a shared log, this boot writes its own complete set of parts if it becomes the leader.
-            stored = Inventory::empty();
+            self.stored = Inventory::default();
         }
-        if build_coverage(hub.as_ref(), &chunks).max_offset().is_some_and(|last| last >= log_end) {
+        let copies = std::mem::take(&mut self.messages);
+        if self.coverage().max_offset() >= Some(log_end) {
             return Err(CheckpointError::AheadOfLog);
         }
         let new_shard = |index| {
             let id = ShardId { index, count: shards };
-            let shard = Shard::new(settings.clone(), id, boot, Arc::clone(budget));
-            let own_chunks = chunks.iter().filter(|(chunk, _)| id.owns_chunk(**chunk));
+            let shard = Shard::new(config.clone(), id, boot, Arc::clone(budget));
+            let own_chunks = self.chunks.iter().filter(|(chunk, _)| id.owns_chunk(**chunk));
             let sessions = own_chunks.flat_map(|(_, (_, chunk))| &chunk.sessions);
-            let message_refs = sessions
-                .flat_map(|session| session.unacknowledged.iter().map(|(_, message_ref)| *message_ref));
-            let message_refs: Vec<MessageRef> = message_refs.collect();
+            let unacknowledged = sessions.flat_map(|session| &session.unacknowledged);
+            let message_refs: Vec<MessageRef> = unacknowledged.map(|(_, message_ref)| *message_ref).collect();
             if message_refs.iter().any(|message_ref| message_ref.offset >= log_end) {
                 return Err(CheckpointError::AheadOfLog);
             }
-            let needed = NeededMessages::new(message_refs, &messages, &shard.budget)?;
+            let needed = NeededMessages::new(message_refs, &copies, &shard.budget)?;
             Ok((shard, needed))
         };
         let shards = (0..shards.max(1)).map(new_shard).collect::<Result<_, CheckpointError>>()?;
-        Ok(MessageResolver { shards, hub, chunks, requests, stored })
+        Ok(MessageResolver { shards, parts: self })
+    }
+
+    /// Returns the offset up to which each chunk covers the log. The hub part lists an offset for every chunk.
+    /// A chunk that was stored later carries its own offset.
+    fn coverage(&self) -> Coverage {
+        let visits = (0..).zip(self.hub.iter().flat_map(|(_, hub)| hub.chunk_offsets.iter().copied()));
+        Coverage::new(visits.chain(self.chunks.iter().map(|(chunk, (offset, _))| (*chunk, *offset))))
     }
 
     /// Checks that each chunk is the version that the hub part refers to, or a later one.
@@ -148,10 +143,9 @@ impl CheckpointLoader {
     /// Without this check, a missing chunk would look empty.
     fn check_chunks(&self) -> Result<(), CheckpointError> {
         let Some((_, hub)) = &self.hub else { return Ok(()) };
-        for ((chunk, hash), (visited_at, stored)) in
-            (0..).zip(&hub.chunk_hashes).zip(hub.chunk_offsets.iter().zip(&self.stored.chunks))
-        {
-            let is_later = self.chunks.get(&chunk).is_some_and(|(covers, _)| covers >= visited_at);
+        let visits = hub.chunk_offsets.iter().zip(&hub.chunk_hashes);
+        for ((chunk, stored), (visited_at, hash)) in (0..).zip(&self.stored.chunks).zip(visits) {
+            let is_later = self.chunks.get(&chunk).is_some_and(|(offset, _)| offset >= visited_at);
             if !is_later && stored.short_hash() != *hash {
                 return Err(CheckpointError::StaleChunk);
             }
@@ -163,11 +157,7 @@ impl CheckpointLoader {
 impl MessageResolver {
     /// Returns the offset of the first missing message, or `None` if all have been found.
     pub fn first_missing_offset(&self) -> Option<Offset> {
-        self.shards
-            .iter()
-            .filter_map(|(_, needed)| needed.first_missing())
-            .map(|message_ref| message_ref.offset)
-            .min()
+        self.shards.iter().filter_map(|(_, needed)| needed.first_missing_offset()).min()
     }
 
     /// Rebuilds the missing messages that `record` contains. Pass records in log order.
@@ -185,57 +175,36 @@ impl MessageResolver {
         if self.first_missing_offset().is_some() {
             return Err(CheckpointError::MissingMessage);
         }
-        let Self { shards, hub, chunks, requests, stored } = self;
-        let mut restored = Vec::with_capacity(shards.len());
-        let mut needed = Vec::with_capacity(shards.len());
-        for (mut shard, shard_messages) in shards {
-            let coverage = build_coverage(hub.as_ref(), &chunks);
-            let state = match &hub {
-                Some((applied, hub)) => HubState::restore(*applied, hub, |page| requests.get(&page).cloned())
-                    .ok_or(CheckpointError::Invalid("list of requests"))?,
-                None => HubState::default(),
-            };
-            shard.restore(state, coverage);
-            restored.push(shard);
-            needed.push(shard_messages);
-        }
-        let count = restored.len();
-        for (chunk, (_, stored)) in chunks {
-            let index = usize::from(chunk) % count;
-            for disconnected in stored.pending_notifications {
-                restored[index].restore_notification(disconnected);
+        let Self { mut shards, parts } = self;
+        for (shard, _) in &mut shards {
+            if let Some((applied, hub)) = &parts.hub {
+                let state = HubState::restore(*applied, hub, &parts.requests);
+                shard.state = state.ok_or(CheckpointError::Invalid("list of requests"))?;
             }
-            for mut session in stored.sessions {
-                let (shard, needed) = (&mut restored[index], &needed[index]);
-                let unacked_refs = std::mem::take(&mut session.unacknowledged);
-                let messages = unacked_refs
-                    .into_iter()
-                    .filter_map(|(id, message_ref)| Some((id, needed.get(message_ref)?)));
-                let (outbox, requests) = (shard.settings.outbox, shard.settings.requests);
-                let session = Session::restore(session, messages, outbox, requests, &shard.budget);
-                shard.insert_session(session);
-            }
+            shard.proposer.advance_time(shard.state.time());
+            shard.sessions.set_coverage(parts.coverage());
         }
-        let applied = hub.map(|(applied, _)| applied);
-        let checkpointer = Checkpointer::new(restored.len() as u16, config, applied, stored);
-        Ok(RestoredHub { shards: restored, checkpointer, applied })
+        let shard_count = shards.len();
+        for (chunk, (_, checkpoint)) in parts.chunks {
+            let (shard, needed) = &mut shards[usize::from(chunk) % shard_count];
+            restore_chunk(shard, checkpoint, needed);
+        }
+        let applied = parts.hub.map(|(applied, _)| applied);
+        let checkpointer = Checkpointer::new(shard_count as u16, config, applied, parts.stored);
+        let shards = shards.into_iter().map(|(shard, _)| shard).collect();
+        Ok(RestoredHub { shards, checkpointer, applied })
     }
 }
 
-/// Returns the offset up to which each chunk covers the log. The hub part lists an offset for every chunk. A
-/// chunk that was stored later carries its own offset.
-fn build_coverage(
-    hub: Option<&(Offset, HubCheckpoint)>,
-    chunks: &BTreeMap<u16, (Offset, ChunkCheckpoint)>,
-) -> Coverage {
-    let mut coverage = Coverage::empty();
-    for (covers, chunk) in hub.iter().flat_map(|(_, hub)| &hub.chunk_offsets).zip(0..) {
-        coverage.record(chunk, *covers);
+fn restore_chunk(shard: &mut Shard, mut checkpoint: ChunkCheckpoint, needed: &NeededMessages) {
+    shard.features.restore(&mut checkpoint);
+    for mut session in checkpoint.sessions {
+        let message_refs = std::mem::take(&mut session.unacknowledged).into_iter();
+        let messages = message_refs.filter_map(|(id, message_ref)| Some((id, needed.get(message_ref)?)));
+        shard.effects.changes.push(Change::Added(shard.sessions.restore(session, messages)));
     }
-    for (chunk, (covers, _)) in chunks {
-        coverage.record(*chunk, *covers);
-    }
-    coverage
+    // The time has no effect, because the shard is not live yet.
+    shard.dispatcher(Time(0)).react_to_changes();
 }
 
 /// The messages that a shard's outboxes refer to.
@@ -244,6 +213,7 @@ struct NeededMessages {
     /// Sorted, without duplicates.
     message_refs: Vec<MessageRef>,
     index: BucketIndex,
+    /// The message for each reference, once it has been found.
     messages: Vec<Option<Arc<SharedMessage>>>,
     /// The index of the first message that has not been found.
     first_missing_index: usize,
@@ -269,22 +239,22 @@ impl NeededMessages {
         Ok(needed)
     }
 
-    fn first_missing(&self) -> Option<MessageRef> {
-        self.message_refs.get(self.first_missing_index).copied()
+    fn first_missing_offset(&self) -> Option<Offset> {
+        self.message_refs.get(self.first_missing_index).map(|message_ref| message_ref.offset)
     }
 
+    /// Rebuilds the missing messages that the record at `offset` contains.
     fn read(&mut self, offset: Offset, record: &Record, budget: &Arc<MemoryBudget>) {
-        if self.first_missing().is_none_or(|message_ref| message_ref.offset > offset) {
+        let RecordClass::Delivery(source) = classify(&record.body) else { return };
+        if self.first_missing_offset().is_none_or(|first_missing| first_missing > offset) {
             return;
         }
         let start = self.message_refs.partition_point(|message_ref| message_ref.offset < offset);
-        for position in start..self.message_refs.len() {
-            let message_ref = self.message_refs[position];
-            if message_ref.offset != offset {
-                break;
-            }
-            if self.messages[position].is_none() {
-                self.messages[position] = rebuild_message(message_ref, record, budget);
+        let in_record =
+            self.message_refs[start..].iter().take_while(|message_ref| message_ref.offset == offset);
+        for (message_ref, message) in in_record.zip(&mut self.messages[start..]) {
+            if message.is_none() {
+                *message = source.build(*message_ref, record.time, budget);
             }
         }
         self.skip_found();
@@ -305,7 +275,7 @@ impl NeededMessages {
 
 /// A bucket index over sorted message references.
 ///
-/// The offset range is divided into equal buckets ("stretches"), about one per reference. Many sessions may
+/// The offset range is divided into equal buckets, about one per reference. Many sessions may
 /// refer to the same messages, and a full binary search for each would be noticeably slow.
 #[derive(Debug)]
 struct BucketIndex {

@@ -4,13 +4,13 @@
 //! that belongs to no session. A *message copy* is a message stored in the checkpoint so that the log can be
 //! trimmed.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::Arc;
 
 use super::inventory::Inventory;
-use super::request_pages::RequestPages;
-use super::{CheckpointConfig, Shard, StoragePressure};
+use crate::hub::features::dedup::pages::RequestPages;
+use crate::hub::{CheckpointConfig, HubState, StoragePressure};
 use crate::log::{
     CHUNKS, HubCheckpoint, MessageRef, Offset, RememberedRequest, RequestKind, RequestPage, Time,
 };
@@ -29,19 +29,15 @@ const PRESSURE_DELAY_MS: u64 = 1000;
 const FULL_PAUSE_DIVISOR: u64 = 3;
 
 /// Schedules a hub's checkpoint rounds and tracks their progress.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Rounds {
     config: CheckpointConfig,
     /// The total stored size of all chunks, in bytes.
     chunk_bytes: u64,
-    /// The message copies. The value is true if the copy is known to be stored.
-    messages: BTreeMap<MessageRef, bool>,
-    /// The number of requests in each stored page, or `None` if unknown.
-    pages: BTreeMap<RequestPage, Option<usize>>,
+    /// The stored parts. Its chunks are not kept up to date, because each shard tracks its own.
+    stored: Inventory,
     /// The offset of the hub part of the last completed round.
     applied: Option<Offset>,
-    /// For each request kind, the first page that the stored hub part needs.
-    first_needed_pages: [u64; 2],
     /// The number of rounds started.
     number: u64,
     round: Option<Round>,
@@ -54,6 +50,7 @@ pub(super) struct Rounds {
     paused_at: Option<Time>,
     /// The time of the last failure, until a round completes.
     failed_at: Option<Time>,
+    /// The number of rounds completed.
     completed: u64,
     pressure: StoragePressure,
     /// True if the log may still contain records that an earlier boot checkpointed.
@@ -62,7 +59,8 @@ pub(super) struct Rounds {
     is_leader: bool,
 }
 
-#[derive(Debug)]
+/// A round in progress.
+#[derive(Debug, Default)]
 struct Round {
     /// The hub-wide state of the shard with the lowest applied offset at the start of the round.
     hub: Option<HubSnapshot>,
@@ -92,41 +90,26 @@ pub(super) enum FinalStep {
     Wait,
     /// Call `next_final_step` again.
     Continue,
-    Delete {
-        messages: Vec<MessageRef>,
-        pages: Vec<RequestPage>,
-    },
-    Pages(Vec<(RequestPage, Offset, Arc<Vec<RememberedRequest>>)>),
+    /// Delete these message copies and request pages.
+    Delete { messages: Vec<MessageRef>, pages: Vec<RequestPage> },
+    /// Write these request pages, as of this offset.
+    Pages(Offset, Vec<(RequestPage, Arc<Vec<RememberedRequest>>)>),
+    /// Write the hub part, as of this offset.
     Hub(Offset, Box<HubCheckpoint>),
 }
 
 const KINDS: [RequestKind; 2] = [RequestKind::Plain, RequestKind::Repeatable];
 
 impl Rounds {
-    pub fn new(
-        shard_count: usize,
-        config: CheckpointConfig,
-        applied: Option<Offset>,
-        stored: Inventory,
-    ) -> Self {
+    pub fn new(shards: usize, config: CheckpointConfig, applied: Option<Offset>, stored: Inventory) -> Self {
         Self {
             config,
             chunk_bytes: stored.chunks.iter().map(|chunk| chunk.bytes).sum(),
-            messages: stored.messages,
-            pages: stored.pages,
+            stored,
             applied,
-            first_needed_pages: stored.first_needed_pages,
-            number: 0,
-            round: None,
-            writing_shards: BTreeSet::new(),
-            shard_count,
-            idle_since: None,
-            paused_at: None,
-            failed_at: None,
-            completed: 0,
-            pressure: StoragePressure::Normal,
+            shard_count: shards,
             has_old_log: applied.is_some(),
-            is_leader: false,
+            ..Self::default()
         }
     }
 
@@ -154,6 +137,7 @@ impl Rounds {
         std::mem::replace(&mut self.pressure, pressure) != pressure
     }
 
+    /// Starts the idle time at the first step.
     pub fn record_step(&mut self, now: Time) {
         self.idle_since.get_or_insert(now);
     }
@@ -174,57 +158,47 @@ impl Rounds {
     /// Returns the earliest start of the next round, after a failure or in the pause of a shared log.
     fn earliest_start(&self) -> Option<Time> {
         let divisor = if self.pressure == StoragePressure::Full { FULL_PAUSE_DIVISOR } else { 1 };
-        let retry_at = self.failed_at.map(|at| at.plus_ms(self.delay_ms(self.config.retry_ms)));
-        retry_at.max(self.paused_at.map(|at| at.plus_ms(self.config.shared_pause_ms / divisor)))
+        let retry_at = self.failed_at.map(|time| time.plus_ms(self.delay_ms(self.config.retry_ms)));
+        retry_at.max(self.paused_at.map(|time| time.plus_ms(self.config.shared_pause_ms / divisor)))
     }
 
+    /// Shortens a delay under storage pressure.
     fn delay_ms(&self, normal_ms: u64) -> u64 {
         if self.pressure == StoragePressure::Normal { normal_ms } else { normal_ms.min(PRESSURE_DELAY_MS) }
     }
 
     pub fn start(&mut self) {
         self.number += 1;
-        self.round = Some(Round {
-            hub: None,
-            visits: vec![None; usize::from(CHUNKS)],
-            needed_messages: BTreeSet::new(),
-            done_shards: BTreeSet::new(),
-            scanned_up_to: None,
-            first_needed_pages: [0; 2],
-        });
+        self.round = Some(Round { visits: vec![None; usize::from(CHUNKS)], ..Round::default() });
     }
 
     /// Snapshots the hub-wide state of a shard that joins the round, if its applied offset is the lowest so
     /// far.
-    pub fn snapshot_hub_state(&mut self, shard: &Shard) {
-        let (Some(round), Some(applied)) = (&mut self.round, shard.applied_offset()) else { return };
+    pub fn snapshot_hub_state(&mut self, state: &HubState) {
+        let (Some(round), Some(applied)) = (&mut self.round, state.applied()) else { return };
         if round.hub.as_ref().is_none_or(|lowest| applied < lowest.applied) {
-            let pages = KINDS.map(|kind| shard.state.requests().pages(kind).clone());
-            round.hub = Some(HubSnapshot { applied, state: shard.state.to_checkpoint(), pages });
+            let pages = KINDS.map(|kind| state.requests().pages(kind).clone());
+            round.hub = Some(HubSnapshot { applied, state: state.to_checkpoint(), pages });
         }
     }
 
-    /// Records a chunk's visit in round `number`. `at` is the offset of the visit and the chunk's hash. Adds
-    /// the messages in `needed_messages` that have no stored copy to `to_copy`.
+    /// Records a chunk's visit in round `number`. `visit` is its offset and the chunk's hash. Returns the
+    /// messages in `needed_messages` that the caller must copy.
     pub fn record_visit(
         &mut self,
         number: u64,
         chunk: usize,
         visit: (Offset, u64),
-        needed_messages: Vec<Arc<SharedMessage>>,
-        to_copy: &mut VecDeque<Arc<SharedMessage>>,
-    ) {
+        mut needed_messages: Vec<Arc<SharedMessage>>,
+    ) -> Vec<Arc<SharedMessage>> {
         // Ignore a visit that belongs to a round that has failed since.
-        let Some(round) = self.round.as_mut().filter(|_| number == self.number) else { return };
+        let Some(round) = self.round.as_mut().filter(|_| number == self.number) else { return Vec::new() };
         round.visits[chunk] = Some(visit);
-        for message in needed_messages {
-            let message_ref = message.message_ref();
-            let has_copy = self.messages.get(&message_ref) == Some(&true);
-            if round.needed_messages.insert(message_ref) && !has_copy {
-                self.messages.insert(message_ref, false);
-                to_copy.push_back(message);
-            }
-        }
+        needed_messages.retain(|message| {
+            let has_copy = *self.stored.messages.entry(message.message_ref()).or_insert(false);
+            round.needed_messages.insert(message.message_ref()) && !has_copy
+        });
+        needed_messages
     }
 
     /// Records a shard's progress. `is_done` means that it has visited all its chunks, and `is_writing` that it
@@ -247,23 +221,20 @@ impl Rounds {
         }
         let Some(hub) = &round.hub else { return FinalStep::Wait };
         let scan_start = round.scanned_up_to.map_or(Bound::Unbounded, Bound::Excluded);
-        let copies = self.messages.range((scan_start, Bound::Unbounded)).take(SCAN_COPIES_MAX);
-        let copies: Vec<MessageRef> = copies.map(|(message_ref, _)| *message_ref).collect();
-        if let Some(last) = copies.last() {
+        let copies = self.stored.messages.range((scan_start, Bound::Unbounded)).take(SCAN_COPIES_MAX);
+        let mut messages: Vec<MessageRef> = copies.map(|(message_ref, _)| *message_ref).collect();
+        if let Some(last) = messages.last() {
             round.scanned_up_to = Some(*last);
-            let messages: Vec<_> = copies
-                .into_iter()
-                .filter(|message_ref| !round.needed_messages.contains(message_ref))
-                .collect();
+            messages.retain(|message_ref| !round.needed_messages.contains(message_ref));
             if messages.is_empty() {
                 return FinalStep::Continue;
             }
             self.writing_shards.insert(shard);
             return FinalStep::Delete { messages, pages: Vec::new() };
         }
-        let is_obsolete = |page: &&RequestPage| page.number < self.first_needed_pages[page.kind as usize];
-        let pages: Vec<RequestPage> =
-            self.pages.keys().filter(is_obsolete).take(DELETE_PAGES_MAX).copied().collect();
+        let first_needed = self.stored.first_needed_pages;
+        let obsolete = self.stored.pages.keys().filter(|page| page.number < first_needed[page.kind as usize]);
+        let pages: Vec<RequestPage> = obsolete.take(DELETE_PAGES_MAX).copied().collect();
         if !pages.is_empty() {
             self.writing_shards.insert(shard);
             return FinalStep::Delete { messages: Vec::new(), pages };
@@ -274,20 +245,21 @@ impl Rounds {
             for number in pages.numbers().pages() {
                 let page = RequestPage { kind, number };
                 let Some(requests) = pages.page(number) else { continue };
-                let is_stored = self.pages.get(&page) == Some(&Some(requests.len()));
+                let is_stored = self.stored.pages.get(&page) == Some(&Some(requests.len()));
                 if !is_stored && bytes < write_bytes {
                     bytes += requests.len() * REQUEST_BYTES;
-                    pages_to_write.push((page, hub.applied, Arc::clone(requests)));
+                    pages_to_write.push((page, Arc::clone(requests)));
                 }
             }
         }
-        self.writing_shards.insert(shard);
         if !pages_to_write.is_empty() {
-            return FinalStep::Pages(pages_to_write);
+            self.writing_shards.insert(shard);
+            return FinalStep::Pages(hub.applied, pages_to_write);
         }
         let Some(HubSnapshot { applied, mut state, pages }) = round.hub.take() else {
             return FinalStep::Wait;
         };
+        self.writing_shards.insert(shard);
         round.first_needed_pages = pages.map(|pages| pages.numbers().pages().start);
         (state.chunk_offsets, state.chunk_hashes) =
             round.visits.iter().map(|visit| visit.unwrap_or((applied, 0))).unzip();
@@ -307,36 +279,37 @@ impl Rounds {
         self.failed_at = Some(now);
     }
 
+    /// Records that a stored chunk has changed its size.
     pub fn update_chunk_bytes(&mut self, from_bytes: u64, to_bytes: u64) {
         self.chunk_bytes = self.chunk_bytes - from_bytes + to_bytes;
     }
 
     pub fn on_copies_written(&mut self, messages: Vec<MessageRef>, is_stored: bool) {
-        self.messages.extend(messages.into_iter().map(|message_ref| (message_ref, is_stored)));
+        self.stored.messages.extend(messages.into_iter().map(|message_ref| (message_ref, is_stored)));
     }
 
     pub fn on_deleted(&mut self, messages: Vec<MessageRef>, pages: Vec<RequestPage>, is_stored: bool) {
         if !is_stored {
             self.on_copies_written(messages, false);
-            return self.pages.extend(pages.into_iter().map(|page| (page, None)));
+            return self.stored.pages.extend(pages.into_iter().map(|page| (page, None)));
         }
         for message_ref in messages {
-            self.messages.remove(&message_ref);
+            self.stored.messages.remove(&message_ref);
         }
         for page in pages {
-            self.pages.remove(&page);
+            self.stored.pages.remove(&page);
         }
     }
 
     pub fn on_pages_written(&mut self, pages: Vec<(RequestPage, usize)>, is_stored: bool) {
-        self.pages.extend(pages.into_iter().map(|(page, len)| (page, is_stored.then_some(len))));
+        self.stored.pages.extend(pages.into_iter().map(|(page, len)| (page, is_stored.then_some(len))));
     }
 
     /// Completes the round after the hub part is stored. Returns the offset before which the log may be
     /// trimmed.
     pub fn complete(&mut self, now: Time, applied: Offset) -> Option<Offset> {
         if let Some(round) = self.round.take() {
-            self.first_needed_pages = round.first_needed_pages;
+            self.stored.first_needed_pages = round.first_needed_pages;
         }
         self.completed += 1;
         self.failed_at = None;
@@ -349,7 +322,7 @@ impl Rounds {
     /// Returns true if a round should start. `round_start_bytes` is the shard's `applied_bytes` at the start of
     /// the last round and of the round before it.
     pub fn is_due(&self, now: Time, applied_bytes: u64, round_start_bytes: [u64; 2]) -> bool {
-        if self.earliest_start().is_some_and(|at| now < at) {
+        if self.earliest_start().is_some_and(|earliest| now < earliest) {
             return false;
         }
         let [last_start_bytes, _] = round_start_bytes;
@@ -369,8 +342,8 @@ impl Rounds {
             return self.earliest_start();
         }
         let since = self.idle_since.filter(|_| self.is_log_too_large(applied_bytes, round_start_bytes))?;
-        let at = since.plus_ms(self.idle_delay_ms(applied_bytes, round_start_bytes[0]));
-        Some(self.earliest_start().map_or(at, |earliest| earliest.max(at)))
+        let due_at = since.plus_ms(self.idle_delay_ms(applied_bytes, round_start_bytes[0]));
+        Some(self.earliest_start().map_or(due_at, |earliest| earliest.max(due_at)))
     }
 
     /// Returns the delay between rounds when the log is too large. It is zero if no record has arrived since

@@ -1,8 +1,8 @@
 //! The shard's side of event handler (webhook) calls and notifications.
 //!
 //! ```text
-//! event --dequeued----> Output::Call --driver, handler--> Input::Called --record--> reply, state, ack
-//! end   --record------> Output::Disconnected --driver, handler--> Input::Told --record--> removed
+//! event --dequeued----> Output::Call --driver, handler--> Input::CallDone --record--> reply, state, ack
+//! end   --record------> Output::Disconnected --driver, handler--> Input::Notified --record--> removed
 //! ```
 //! If a crash interrupts a call, the call is repeated with the same event id when the client resends the
 //! event. A `disconnected` notification stays in the fold's state, across restarts, until the handler has
@@ -11,89 +11,94 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::lifecycle::Purpose;
-use super::{AppendId, Output, SessionKey, Shard};
-use crate::log::{
-    Body, BootId, Disconnected, EndReason, EventId, EventSubject, HandlerReply, HandlerState, Offset, Time,
-    chunk_of,
+use crate::hub::apply::messages::MessageSource;
+use crate::hub::sessions::{end, requests};
+use crate::hub::{
+    AppendId, ApplyContext, CallId, EndCause, EndedSession, EventError, HandlerResponse, LiveContext, Output,
+    Purpose, SessionKey,
 };
-use crate::session::{CallOutcome, CloseRequest, EventCall, MemoryBudget, Phase};
-use crate::wire::{
-    AckError, Close, ConnectionId, Encoding, ErrorName, EventName, Metadata, Payload, allocation_bytes,
-};
+use crate::log::{Body, BootId, Disconnected, EndReason, EventId, HandlerReply, HandlerState, chunk_of};
+use crate::session::{CallOutcome, CloseRequest, MemoryBudget, Phase};
+use crate::wire::{AckError, Close, ConnectionId, Encoding, ErrorName, allocation_bytes};
 
 /// The limit on pending `disconnected` notifications per shard. At this limit, or when they fill their share
 /// of the memory budget, further sessions end without a notification. Ending many sessions at once, as a
 /// shutdown does, can exceed the limit.
 pub const PENDING_NOTIFICATIONS_MAX: usize = 100_000;
 
-/// Identifies an event handler call in flight.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct CallId {
-    /// The session that sent the event.
-    pub session: SessionKey,
-    /// The number of the event's batch within the session.
-    pub batch: u64,
+/// Handles the result of a handler call. It is ignored if the session has ended or is ending.
+pub fn on_call_done(ctx: &mut LiveContext, call: CallId, response: Result<HandlerResponse, EventError>) {
+    let CallId { session: key, batch } = call;
+    let Some(session) = ctx.sessions.get_mut(key) else { return };
+    if matches!(session.phase, Phase::Ending(_)) {
+        return;
+    }
+    let bytes_max = ctx.config.outbox.bytes_max;
+    let fits = |reply: &HandlerReply| reply.payload.bytes.len() + reply.metadata.bytes() <= bytes_max;
+    let response = match response {
+        // The reply would overflow the outbox and end the session, so refuse it before the append (R4).
+        Ok(HandlerResponse { reply: Some(reply), .. }) if !fits(&reply) => Err(EventError::Failed),
+        other => other.map(|HandlerResponse { reply, state }| (reply, state)),
+    };
+    let close = response.as_ref().err().map_or(Close::INTERNAL_ERROR, |error| error.close_frame());
+    match session.complete_call(ctx.now, batch, response.map_err(EventError::to_ack_error), ctx.proposer) {
+        CallOutcome::NotPending => {}
+        CallOutcome::Resolved => requests::respond_to_resolved(ctx, key),
+        CallOutcome::Append(record) => {
+            ctx.append(AppendId::Batch { session: key, number: batch }, vec![record])
+        }
+        CallOutcome::Failed => on_event_failed(ctx, key, close),
+    }
 }
 
-/// A client event to send to its handler.
-#[derive(Debug, Clone, PartialEq)]
-pub struct UserEvent {
-    /// The session that sent the event.
-    pub subject: EventSubject,
-    /// The event's id. It stays the same if the client resends the event with the same ack id.
-    pub id: EventId,
-    /// The time at which the shard issued the call.
-    pub time: Time,
-    /// The event name, as the client sent it.
-    pub event: EventName,
-    /// The event's data.
-    pub payload: Payload,
-    /// The metadata sent with the payload.
-    pub metadata: Metadata,
+fn on_event_failed(ctx: &mut LiveContext, key: SessionKey, close: Close) {
+    if ctx.sessions[key].identity.subprotocol.encoding() == Encoding::Raw {
+        end::close_for_refusal(ctx, key, CloseRequest::Now(close));
+        requests::respond_to_resolved(ctx, key);
+    } else if ctx.config.closes_on_event_failure {
+        // Drop the queued requests first, or `respond_to_resolved` would start them.
+        end::drop_queued_requests(&mut ctx.sessions[key]);
+        // Queue the ack now, because none can be sent after the close.
+        requests::respond_to_resolved(ctx, key);
+        end::close_for_refusal(ctx, key, CloseRequest::AfterFlush(close));
+        requests::append_next_batch(ctx, key);
+    } else {
+        requests::respond_to_resolved(ctx, key);
+    }
 }
 
-/// A handler's successful response to a user event.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub struct HandlerResponse {
-    /// The message to deliver to the session, if any.
-    pub reply: Option<HandlerReply>,
-    /// The session's new handler state. `None` leaves it unchanged.
-    pub state: Option<HandlerState>,
+/// Applies a handler's response. The reply is delivered like any other message, so the ack follows it and a
+/// disconnected client receives it after resuming.
+pub fn apply_handled(ctx: &mut ApplyContext, reply: Option<&HandlerReply>, state: Option<&HandlerState>) {
+    if let Some(state) = state {
+        ctx.update_session(|session| session.events.state = Some(state.clone()));
+    }
+    if let (Some(reply), Some(key)) = (reply, ctx.session) {
+        ctx.deliver(MessageSource::Reply(reply), &[key]);
+    }
 }
 
-/// The reason why a user event was not handled. The client may resend the event.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum EventError {
-    /// None of the hub's handlers accepts the event.
-    #[error("no event handler is configured for this event")]
-    NoHandler,
-    /// The handler has reached its limit of calls in flight.
-    #[error("the event handler is busy")]
-    Busy,
-    /// The handler refused the event, returned an invalid response or timed out.
-    #[error("the event handler failed")]
-    Failed,
+/// Sends an ended session's `disconnected` notification, if it has one and this boot is the notifier.
+pub fn notify_disconnected(ctx: &mut LiveContext, ended: &EndedSession) {
+    if ctx.role.is_live_as(ended.notifier) {
+        ctx.outputs.extend(disconnected_event(ended).map(|event| Output::Disconnected(Box::new(event))));
+    }
 }
 
-/// The `connected` notification for a new session's event handler.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ConnectedEvent {
-    /// The session.
-    pub subject: EventSubject,
-    /// The event's id.
-    pub id: EventId,
-    /// The time at which the session started.
-    pub time: Time,
+/// Proposes the record that removes completed notifications.
+pub fn propose_notified(ctx: &mut LiveContext, connection_ids: Vec<ConnectionId>) {
+    ctx.propose(Body::Notified { connection_ids }, Purpose::Background);
 }
 
-/// The pending `disconnected` notifications of ended sessions.
+/// The pending `disconnected` notifications of ended sessions. They are per-chunk state.
 #[derive(Debug)]
-pub(super) struct Notifications {
+pub struct Notifications {
     by_chunk: BTreeMap<u16, BTreeMap<ConnectionId, PendingNotification>>,
     len: usize,
     bytes: usize,
     budget: Arc<MemoryBudget>,
+    /// True if an event handler of the application subscribes to `disconnected` events.
+    is_enabled: bool,
 }
 
 #[derive(Debug)]
@@ -115,10 +120,71 @@ fn memory_bytes(notification: &PendingNotification) -> usize {
 
 impl Notifications {
     pub fn new(budget: &Arc<MemoryBudget>) -> Self {
-        Self { by_chunk: BTreeMap::new(), len: 0, bytes: 0, budget: Arc::clone(budget) }
+        Self { by_chunk: BTreeMap::new(), len: 0, bytes: 0, budget: Arc::clone(budget), is_enabled: false }
     }
 
-    pub fn insert(&mut self, disconnected: Disconnected, notifier: Option<BootId>) {
+    pub fn set_enabled(&mut self, is_enabled: bool) {
+        self.is_enabled = is_enabled;
+    }
+
+    pub fn len(&self) -> usize {
+        self.len
+    }
+
+    /// Returns true if there is capacity for another notification.
+    pub fn has_capacity(&self) -> bool {
+        self.len < PENDING_NOTIFICATIONS_MAX && self.budget.has_capacity_for_notification()
+    }
+
+    /// Returns true if a session that ends now should get a notification.
+    pub fn should_notify(&self) -> bool {
+        self.is_enabled && self.has_capacity()
+    }
+
+    /// Stores an ended session's notification, if it has one.
+    pub fn on_session_removed(&mut self, ended: &EndedSession) {
+        if let Some(disconnected) = disconnected_event(ended) {
+            self.insert(disconnected, ended.notifier);
+        }
+    }
+
+    /// Removes the completed notifications that a `Notified` record lists.
+    pub fn apply(&mut self, ctx: &ApplyContext, connection_ids: &[ConnectionId]) {
+        for id in connection_ids.iter().filter(|id| ctx.sessions.contains_chunk(chunk_of(id))) {
+            self.remove(id);
+        }
+    }
+
+    /// Takes over and sends the notifications whose notifier is gone, if this boot leads.
+    pub fn adopt_orphans(&mut self, ctx: &mut LiveContext) {
+        if !ctx.role.leads(ctx.state) {
+            return;
+        }
+        for notification in self.by_chunk.values_mut().flat_map(BTreeMap::values_mut) {
+            if !notification.notifier.is_some_and(|notifier| ctx.state.nodes().is_live(notifier)) {
+                notification.notifier = Some(ctx.boot);
+                ctx.outputs.push_back(Output::Disconnected(Box::new(notification.disconnected.clone())));
+            }
+        }
+    }
+
+    /// Returns the chunks that have pending notifications.
+    pub fn chunks(&self) -> impl Iterator<Item = u16> {
+        self.by_chunk.keys().copied()
+    }
+
+    /// Returns a chunk's notifications, ordered by connection id.
+    pub fn in_chunk(&self, chunk: u16) -> impl Iterator<Item = &Disconnected> {
+        let notifications = self.by_chunk.get(&chunk).into_iter().flat_map(BTreeMap::values);
+        notifications.map(|notification| &notification.disconnected)
+    }
+
+    /// Adds the notifications from a chunk's checkpoint.
+    pub fn restore(&mut self, stored: Vec<Disconnected>) {
+        stored.into_iter().for_each(|disconnected| self.insert(disconnected, None));
+    }
+
+    fn insert(&mut self, disconnected: Disconnected, notifier: Option<BootId>) {
         let id = disconnected.subject.identity.connection_id.clone();
         let notification = PendingNotification { disconnected, notifier };
         let bytes = memory_bytes(&notification);
@@ -138,159 +204,15 @@ impl Notifications {
         self.set_bytes(self.bytes - removed.as_ref().map_or(0, memory_bytes));
     }
 
-    /// Returns true if there is capacity for another notification.
-    pub fn has_capacity(&self) -> bool {
-        self.len < PENDING_NOTIFICATIONS_MAX && self.budget.has_capacity_for_notification()
-    }
-
     fn set_bytes(&mut self, bytes: usize) {
         self.budget.adjust_notification_bytes(bytes as isize - self.bytes as isize);
         self.bytes = bytes;
-    }
-
-    /// Returns a chunk's notifications, ordered by connection id.
-    pub fn in_chunk(&self, chunk: u16) -> impl Iterator<Item = &Disconnected> {
-        self.by_chunk
-            .get(&chunk)
-            .into_iter()
-            .flat_map(BTreeMap::values)
-            .map(|notification| &notification.disconnected)
-    }
-
-    /// Returns the chunks that have pending notifications.
-    pub fn chunks(&self) -> impl Iterator<Item = u16> {
-        self.by_chunk.keys().copied()
     }
 }
 
 impl Drop for Notifications {
     fn drop(&mut self) {
         self.set_bytes(0);
-    }
-}
-
-impl Shard {
-    /// Returns the number of pending `disconnected` notifications.
-    pub fn pending_notifications(&self) -> usize {
-        self.notifications.len
-    }
-
-    /// Returns true if there is capacity for another `disconnected` notification.
-    pub fn has_notification_capacity(&self) -> bool {
-        self.notifications.has_capacity()
-    }
-
-    pub(super) fn call(&mut self, now: Time, key: SessionKey, call: EventCall) {
-        let Some(session) = self.sessions.get(key) else { return };
-        let EventCall { id, event, payload, metadata } = call;
-        let event = UserEvent { subject: session.event_subject(), id, time: now, event, payload, metadata };
-        let call = CallId { session: key, batch: session.requests.batch_number() };
-        self.outputs.push_back(Output::Call { call, event: Box::new(event) });
-    }
-
-    /// Handles the result of a handler call. It is ignored if the session has ended or is ending.
-    pub(super) fn on_call_done(
-        &mut self,
-        now: Time,
-        call: CallId,
-        response: Result<HandlerResponse, EventError>,
-    ) {
-        let CallId { session: key, batch } = call;
-        let Some(session) = self.sessions.get_mut(key) else { return };
-        if matches!(session.phase, Phase::Ending(_)) {
-            return;
-        }
-        let bytes_max = self.settings.outbox.bytes_max;
-        let fits = |reply: &HandlerReply| reply.payload.bytes.len() + reply.metadata.bytes() <= bytes_max;
-        let response = match response {
-            // The reply would overflow the outbox and end the session, so refuse it before the append (R4).
-            Ok(HandlerResponse { reply: Some(reply), .. }) if !fits(&reply) => Err(EventError::Failed),
-            other => other,
-        };
-        let close = response.as_ref().err().map_or(Close::INTERNAL_ERROR, |error| error.close_frame());
-        let response =
-            response.map(|HandlerResponse { reply, state }| (reply, state)).map_err(EventError::to_ack_error);
-        match session.complete_call(now, batch, response, &mut self.proposer) {
-            CallOutcome::NotPending => {}
-            CallOutcome::Resolved => self.respond_to_resolved(now, key),
-            CallOutcome::Append(record) => {
-                let append = AppendId::Batch { session: key, number: batch };
-                self.outputs.push_back(Output::Append { append, records: vec![record] });
-            }
-            CallOutcome::Failed => self.on_event_failed(now, key, close),
-        }
-    }
-
-    fn on_event_failed(&mut self, now: Time, key: SessionKey, close: Close) {
-        if self.sessions[key].identity.subprotocol.encoding() == Encoding::Raw {
-            self.close_for_refusal(key, CloseRequest::Now(close));
-            self.respond_to_resolved(now, key);
-        } else if self.settings.closes_on_event_failure {
-            // Drop the queued requests first, or `respond_to_resolved` would start them.
-            self.drop_queued_requests(key);
-            // Queue the ack now, because none can be sent after the close.
-            self.respond_to_resolved(now, key);
-            self.close_for_refusal(key, CloseRequest::AfterFlush(close));
-            self.append_next_batch(now, key);
-        } else {
-            self.respond_to_resolved(now, key);
-        }
-    }
-
-    /// Returns the event number for the session's `disconnected` notification, or `None` if none will be
-    /// sent.
-    pub(super) fn disconnected_event_number(&mut self, key: SessionKey) -> Option<u64> {
-        let should_notify = self.notify_disconnected && self.notifications.has_capacity();
-        let session = self.sessions.get_mut(key).filter(|_| should_notify)?;
-        Some(match session.ownership.holder {
-            Some(holder) if holder == self.proposer.boot() => session.events.next_number(),
-            // Only the last holder knows the session's event counter.
-            Some(_) | None => EventId::last_number(session.events.boot_count),
-        })
-    }
-
-    /// Returns the boot that reports a session's end: its holder, or the leader if it has none.
-    fn notifier_of(&self, key: SessionKey) -> Option<BootId> {
-        self.sessions[key].ownership.holder.or(self.leader())
-    }
-
-    /// Returns true if this boot reports the session's end.
-    pub(super) fn is_notifier_of(&self, key: SessionKey) -> bool {
-        self.is_live && self.notifier_of(key) == Some(self.proposer.boot())
-    }
-
-    /// Stores a session's `disconnected` notification as pending, and sends it if this boot is the notifier.
-    pub(super) fn queue_notification(&mut self, key: SessionKey, event_number: u64, reason: String) {
-        let Some(session) = self.sessions.get(key) else { return };
-        let disconnected = session.disconnected_event(event_number, self.state.time(), reason);
-        if self.is_notifier_of(key) {
-            self.outputs.push_back(Output::Disconnected(Box::new(disconnected.clone())));
-        }
-        self.notifications.insert(disconnected, self.notifier_of(key));
-    }
-
-    /// Takes over and sends the notifications whose notifier is gone.
-    pub(super) fn adopt_orphaned_notifications(&mut self) {
-        for notification in self.notifications.by_chunk.values_mut().flat_map(BTreeMap::values_mut) {
-            if !notification.notifier.is_some_and(|notifier| self.state.nodes().is_live(notifier)) {
-                notification.notifier = Some(self.proposer.boot());
-                self.outputs.push_back(Output::Disconnected(Box::new(notification.disconnected.clone())));
-            }
-        }
-    }
-
-    pub(super) fn propose_notified(&mut self, now: Time, connection_ids: Vec<ConnectionId>) {
-        self.propose(now, Body::Notified { connection_ids }, None, Purpose::Background);
-    }
-
-    /// Removes completed notifications. Like every record, this skips chunks whose checkpoint already
-    /// includes it.
-    pub(super) fn apply_notified(&mut self, offset: Offset, connection_ids: &[ConnectionId]) {
-        for id in connection_ids {
-            if !self.coverage.as_ref().is_some_and(|coverage| coverage.contains(chunk_of(id), offset)) {
-                self.notifications.remove(id);
-            }
-        }
     }
 }
 
@@ -315,8 +237,20 @@ impl EventError {
     }
 }
 
+/// Builds an ended session's `disconnected` event, or returns `None` if the application is not to be notified.
+fn disconnected_event(ended: &EndedSession) -> Option<Disconnected> {
+    // Only the session's holder knows its event counter, so other records use the highest number.
+    let last_number = EventId::last_number(ended.session.events.boot_count);
+    let (number, reason) = match &ended.cause {
+        EndCause::Decided { reason, event_number } => ((*event_number)?, reason_text(*reason)),
+        EndCause::Closed { message, notify } => (notify.then_some(last_number)?, message.as_str()),
+        EndCause::BootGone { notify } => (notify.then_some(last_number)?, "The gateway was restarted."),
+    };
+    Some(ended.session.disconnected_event(number, ended.time, reason.to_owned()))
+}
+
 /// Returns the reason text for a `disconnected` notification.
-pub(super) fn reason_text(reason: EndReason) -> &'static str {
+fn reason_text(reason: EndReason) -> &'static str {
     match reason {
         EndReason::ClientClosed => "",
         EndReason::ProtocolViolation => "The client broke the protocol or one of its requests failed.",
@@ -327,6 +261,3 @@ pub(super) fn reason_text(reason: EndReason) -> &'static str {
         EndReason::Stopped => "The gateway was stopped.",
     }
 }
-
-/// The `disconnected` reason for a session that cannot be resumed after its gateway crashed.
-pub(super) const GATEWAY_RESTARTED_REASON: &str = "The gateway was restarted.";

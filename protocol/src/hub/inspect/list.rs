@@ -1,17 +1,17 @@
-//! Paged listings of a shard's sessions and groups, for operators.
+//! Paged listings of a shard's sessions, groups and group members.
 //!
-//! Each call examines one page, so that the shard can serve other work in between (R15). Pages are ordered by
+//! Each call returns one page, so that the shard can serve other work in between (R15). Pages are ordered by
 //! name, so an entry that exists from the first call to the last is returned exactly once.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use super::Shard;
-use crate::log::{NodeCheckpoint, NodeName};
+use crate::hub::Shard;
+use crate::log::{NodeCheckpoint, NodeName, SessionIdentity};
 use crate::session::{Phase, Session};
 use crate::wire::{ConnectionId, GroupName, Subprotocol, UserId};
 
-/// The maximum number of sessions or groups that one call examines.
+/// The maximum number of sessions or groups that one page examines.
 pub const LIST_PAGE_MAX: usize = 512;
 
 /// One page of a listing.
@@ -59,7 +59,36 @@ pub struct SessionSummary {
     pub outbox_millionths: u64,
 }
 
+/// An entry in a list of group members.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Member {
+    /// The session's connection id.
+    pub connection_id: ConnectionId,
+    /// The session's user, if any.
+    pub user_id: Option<UserId>,
+}
+
 impl Shard {
+    /// Returns up to `count_max` members of a group in connection id order, starting after the id `after`.
+    pub fn list_members(
+        &self,
+        group: &GroupName,
+        after: Option<&ConnectionId>,
+        count_max: usize,
+    ) -> Vec<Member> {
+        let sessions = self.sessions.keys_in_group(group.as_str()).map(|key| &self.sessions[key]);
+        let identities =
+            sessions.filter(|session| session.phase == Phase::Live).map(|session| &session.identity);
+        let mut rows: Vec<_> = identities.filter(|identity| Some(&identity.connection_id) > after).collect();
+        if rows.len() > count_max {
+            rows.select_nth_unstable_by_key(count_max, |identity| &identity.connection_id);
+            rows.truncate(count_max);
+        }
+        rows.sort_unstable_by_key(|identity| &identity.connection_id);
+        let to_member = |SessionIdentity { connection_id, user_id, .. }| Member { connection_id, user_id };
+        rows.into_iter().cloned().map(to_member).collect()
+    }
+
     /// Returns the page of sessions after the id `after`. If `group` is set, the page is filtered to that
     /// group's members.
     pub fn list_sessions(
@@ -67,11 +96,11 @@ impl Shard {
         after: Option<&ConnectionId>,
         group: Option<&GroupName>,
     ) -> Page<SessionSummary, ConnectionId> {
-        if group.is_some_and(|group| !self.groups.contains_key(group)) {
+        if group.is_some_and(|group| !self.sessions.groups().contains_key(group)) {
             return Page { rows: Vec::new(), next_cursor: None };
         }
         let nodes = self.nodes();
-        paginate(&self.by_connection_id, after, |_, key| {
+        paginate(self.sessions.by_connection_id(), after, |_, key| {
             let session = &self.sessions[*key];
             group.is_none_or(|group| session.groups.contains(group)).then(|| self.summary(session, &nodes))
         })
@@ -79,18 +108,18 @@ impl Shard {
 
     /// Returns the page of groups after the name `after`, each with its number of members in this shard.
     pub fn list_groups(&self, after: Option<&GroupName>) -> Page<(GroupName, usize), GroupName> {
-        paginate(&self.groups, after, |group, members| Some((group.clone(), members.len())))
+        paginate(self.sessions.groups(), after, |group, members| Some((group.clone(), members.len())))
     }
 
     /// Returns a session's summary and the first page of its groups.
     pub fn describe_session(&self, connection_id: &ConnectionId) -> Option<(SessionSummary, Vec<GroupName>)> {
-        let session = &self.sessions[*self.by_connection_id.get(connection_id)?];
+        let session = &self.sessions[self.sessions.key_of(connection_id)?];
         let groups = session.groups.iter().take(LIST_PAGE_MAX).cloned().collect();
         Some((self.summary(session, &self.nodes()), groups))
     }
 
     fn summary(&self, session: &Session, nodes: &[NodeCheckpoint]) -> SessionSummary {
-        let (outbox, limits) = (session.outbox.lock(), &self.settings.outbox);
+        let (outbox, limits) = (session.outbox.lock(), &self.config.outbox);
         let holder = nodes.iter().find(|node| session.ownership.is_held_by(node.boot));
         let client_state = if session.phase != Phase::Live {
             ClientState::Ending

@@ -1,99 +1,171 @@
-//! Answers the application's queries about sessions: existence, permissions and group members.
+//! Answers the driver's and the application's questions about a shard's current state.
 
-use super::{SessionKey, Shard};
-use crate::filter::Subject;
-use crate::log::{Audience, Permission};
-use crate::session::{Phase, Session};
+use crate::hub::features::dedup::window::Lookup;
+use crate::hub::sessions::expiry;
+use crate::hub::{CommandError, CommandId, HolderCounts, Purpose, SessionHandle, Shard, ShardId, commands};
+use crate::log::{
+    AppendKey, Audience, BootId, IdempotencyKey, NodeCheckpoint, Offset, Permission, Refusal, Selection, Time,
+};
+use crate::session::Phase;
 use crate::wire::{ConnectionId, GroupName, UserId};
 
-/// An entry in a list of group members.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Member {
-    /// The session's connection id.
-    pub connection_id: ConnectionId,
-    /// The session's user, if any.
-    pub user_id: Option<UserId>,
-}
-
 impl Shard {
+    /// Returns this shard's id.
+    pub fn id(&self) -> ShardId {
+        self.sessions.shard_id()
+    }
+
+    /// Returns true if the shard accepts sockets: this boot's start record has taken effect, and the boot is
+    /// not gone.
+    pub fn is_live(&self) -> bool {
+        self.role.is_live()
+    }
+
+    /// Returns true if the shard is live and has no sessions and no pending work. An idle shard may be closed
+    /// and later restored from its log.
+    pub fn is_idle(&self) -> bool {
+        let has_no_work = self.features.is_idle() && self.proposals.is_empty() && self.scheduler.is_idle();
+        self.is_live() && self.session_count() == 0 && has_no_work
+    }
+
+    /// Returns true if records are still waiting to be applied. The driver must then serve other work and
+    /// call [`Shard::handle`] with [`Input::Continue`](crate::hub::Input::Continue), and must supply no new
+    /// records meanwhile.
+    pub fn has_pending_records(&self) -> bool {
+        !self.scheduler.is_idle()
+    }
+
+    /// Returns the offset of the last fully applied record.
+    pub fn applied_offset(&self) -> Option<Offset> {
+        // A partly applied record does not count.
+        self.scheduler.bulk.as_ref().map_or(self.state.applied(), |bulk| bulk.previous_offset)
+    }
+
+    /// Returns the latest timestamp of the records applied so far.
+    pub fn time(&self) -> Time {
+        self.state.time()
+    }
+
+    /// Returns the approximate bytes of the records applied since the shard was created or restored.
+    pub fn applied_bytes(&self) -> u64 {
+        self.state.applied_bytes()
+    }
+
+    /// Returns the number of sessions, including detached ones.
+    pub fn session_count(&self) -> usize {
+        self.sessions.len()
+    }
+
+    /// Returns a session's user id, or `None` if the session has no user or does not exist.
+    pub fn user_of(&self, session: SessionHandle) -> Option<UserId> {
+        self.sessions.get(session.key)?.identity.user_id.clone()
+    }
+
     /// Returns true if `audience` contains a session that is not ending. Detached sessions count.
     pub fn has_session_in(&self, audience: &Audience) -> bool {
+        let is_live = |key| self.sessions[key].phase == Phase::Live;
         match audience {
-            Audience::All => self.sessions.values().any(is_live),
-            Audience::Group(group) => {
-                self.groups.get(group).into_iter().flatten().any(|(key, _)| is_live(&self.sessions[*key]))
-            }
-            Audience::User(user_id) => {
-                self.users.get(user_id).into_iter().flatten().any(|key| is_live(&self.sessions[*key]))
-            }
-            Audience::Connection(id) => self.live_session(id).is_some(),
+            Audience::All => self.sessions.values().any(|session| session.phase == Phase::Live),
+            Audience::Group(group) => self.sessions.keys_in_group(group.as_str()).any(is_live),
+            Audience::User(user_id) => self.sessions.keys_of_user(user_id.as_str()).any(is_live),
+            Audience::Connection(id) => self.sessions.find_live(id).is_some(),
         }
     }
 
     /// Returns true if the session exists, is not ending, and has `permission` for `group`.
-    pub fn has_permission(
+    pub fn has_permission(&self, id: &ConnectionId, permission: Permission, group: &GroupName) -> bool {
+        self.sessions.find_live(id).is_some_and(|session| session.permissions.allows(permission, group))
+    }
+
+    /// Returns the opening offset and the id of the user's oldest session in this shard that
+    /// [`Input::Evict`](crate::hub::Input::Evict) would end.
+    pub fn oldest_evictable(&self, user_id: &UserId) -> Option<(Offset, ConnectionId)> {
+        let sessions = self.sessions.keys_of_user(user_id.as_str()).map(|key| &self.sessions[key]);
+        let own_boot = self.proposer.boot();
+        let evictable = sessions.filter(|session| expiry::is_evictable(session, own_boot, &self.handoffs));
+        let oldest = evictable.min_by_key(|session| session.number)?;
+        Some((oldest.number, oldest.identity.connection_id.clone()))
+    }
+
+    /// Returns true if the request with this key is in the deduplication window at `now`.
+    pub fn is_duplicate_request(&self, key: &IdempotencyKey, now: Time) -> bool {
+        matches!(self.state.requests().look_up(key, now), Lookup::Duplicate(_))
+    }
+
+    /// Checks that the selected sessions in this shard can join `groups`. The application's limit is twice
+    /// the client's, so a client cannot make the request fail by joining many groups itself.
+    ///
+    /// # Errors
+    /// Returns `TooManyGroups` if a session would exceed the limit on its number of groups or on the total
+    /// length of their names.
+    pub fn check_group_limits(&self, selection: &Selection, groups: &[GroupName]) -> Result<(), Refusal> {
+        commands::check_group_limits(&self.sessions, &self.config, selection, groups)
+    }
+
+    /// Checks that adding this shard's selected sessions to `groups` fits the per-request limit and the
+    /// memory budget. Each shard checks its own share of both. Returns the number of bytes to reserve.
+    ///
+    /// # Errors
+    /// Returns `TooManyMemberships` if the request is too large, and `Unavailable` if memory is short.
+    pub fn check_memberships(
         &self,
-        connection_id: &ConnectionId,
-        permission: Permission,
-        group: &GroupName,
-    ) -> bool {
-        let session = self.live_session(connection_id);
-        session.is_some_and(|key| self.sessions[key].permissions.allows(permission, group))
+        selection: &Selection,
+        groups: &[GroupName],
+    ) -> Result<usize, CommandError> {
+        commands::check_memberships(&self.sessions, &self.budget, selection, groups)
     }
 
-    /// Returns up to `count_max` members of a group in connection id order, starting after the id `after`.
-    pub fn list_members(
-        &self,
-        group: &GroupName,
-        after: Option<&ConnectionId>,
-        count_max: usize,
-    ) -> Vec<Member> {
-        let Some(members) = self.groups.get(group) else { return Vec::new() };
-        let sessions = members.keys().map(|key| &self.sessions[*key]).filter(|session| is_live(session));
-        let mut rows: Vec<&Session> =
-            sessions.filter(|session| after.is_none_or(|id| session.identity.connection_id > *id)).collect();
-        let by_id = |a: &&Session, b: &&Session| a.identity.connection_id.cmp(&b.identity.connection_id);
-        if rows.len() > count_max {
-            rows.select_nth_unstable_by(count_max, by_id);
-            rows.truncate(count_max);
-        }
-        rows.sort_unstable_by(by_id);
-        let to_member = |session: &Session| Member {
-            connection_id: session.identity.connection_id.clone(),
-            user_id: session.identity.user_id.clone(),
-        };
-        rows.into_iter().map(to_member).collect()
+    /// Returns the key of the record just proposed for a command, or `None` if the command was refused or is
+    /// a duplicate.
+    pub fn last_proposed_key(&self, id: CommandId) -> Option<AppendKey> {
+        let (_, last) = self.proposals.last_key_value()?;
+        matches!(last.purpose, Purpose::Command { command, .. } if command == id)
+            .then_some(last.record.key.append)
     }
 
-    /// Returns the session with this id, unless it is ending.
-    pub(super) fn live_session(&self, connection_id: &ConnectionId) -> Option<SessionKey> {
-        let key = self.by_connection_id.get(connection_id).copied()?;
-        is_live(&self.sessions[key]).then_some(key)
-    }
-}
-
-fn is_live(session: &Session) -> bool {
-    session.phase == Phase::Live
-}
-
-impl Subject for Session {
-    fn connection_id(&self) -> &str {
-        self.identity.connection_id.as_str()
+    /// Returns true if no ack floor update is queued or in flight.
+    pub fn are_ack_floors_flushed(&self) -> bool {
+        self.features.ack_floors.is_flushed()
     }
 
-    fn user_id(&self) -> Option<&str> {
-        self.identity.user_id.as_ref().map(|user_id| user_id.as_str())
+    /// Returns the number of pending `disconnected` notifications.
+    pub fn pending_notifications(&self) -> usize {
+        self.features.notifications.len()
     }
 
-    fn protocol(&self) -> Option<&str> {
-        self.identity.subprotocol.name()
+    /// Returns true if there is capacity for another `disconnected` notification.
+    pub fn has_notification_capacity(&self) -> bool {
+        self.features.notifications.has_capacity()
     }
 
-    fn group_count(&self) -> usize {
-        self.groups.len()
+    /// Returns the gateways that share the log, including those that are gone.
+    pub fn nodes(&self) -> Vec<NodeCheckpoint> {
+        self.state.nodes().to_checkpoint()
     }
 
-    fn is_in_group(&self, group: &str) -> bool {
-        self.groups.contains(group)
+    /// Returns true if several gateways may write to the log.
+    pub fn is_shared(&self) -> bool {
+        self.state.is_shared()
+    }
+
+    /// Returns the leader: the live boot that started first. `None` in a single gateway's log.
+    pub fn leader(&self) -> Option<BootId> {
+        self.state.nodes().leader()
+    }
+
+    /// Returns this shard's session counts by holder.
+    pub fn holder_counts(&self) -> HolderCounts {
+        self.sessions.ownership().counts()
+    }
+
+    /// Returns true if this boot holds the session, so that a resume need not wait for the log.
+    pub fn is_holder_of(&self, connection_id: &ConnectionId) -> bool {
+        self.sessions.key_if_held_by(connection_id, self.proposer.boot()).is_some()
+    }
+
+    /// Returns the owner whose release has been outstanding longest, and the attachment offset at which the
+    /// wait started.
+    pub fn oldest_awaited_release(&self) -> Option<(BootId, Offset)> {
+        self.sessions.ownership().oldest_awaited_release()
     }
 }

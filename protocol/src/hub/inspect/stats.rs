@@ -3,8 +3,6 @@
 //! The counters are plain integers that the driver publishes once per turn, so a delivery needs no atomic
 //! operation. The fold does not depend on them.
 
-use super::Shard;
-use crate::log::{Body, Record};
 use crate::wire::{Downstream, ErrorName};
 
 /// A count of messages and their total size.
@@ -17,7 +15,7 @@ pub struct Traffic {
 }
 
 impl Traffic {
-    pub(super) fn add(&mut self, messages: usize, bytes: usize) {
+    pub(in crate::hub) fn add(&mut self, messages: usize, bytes: usize) {
         self.messages += messages as u64;
         self.bytes += bytes as u64;
     }
@@ -48,17 +46,8 @@ pub struct Stats {
 }
 
 impl Stats {
-    /// Counts a record of this shard that took effect.
-    pub(super) fn record_applied(&mut self, record: &Record) {
-        if let Some(bytes) = record.body.message_bytes() {
-            self.incoming.add(1, bytes);
-        } else if let Body::Acked { ack_floors } = &record.body {
-            self.ack_floors += ack_floors.len() as u64;
-        }
-    }
-
     /// Counts the answer to a request.
-    pub(super) fn record_response(&mut self, response: &Downstream) {
+    pub(in crate::hub) fn record_response(&mut self, response: &Downstream) {
         let Downstream::Ack { error, .. } = response else { return };
         match error {
             None => self.acks_succeeded += 1,
@@ -70,15 +59,8 @@ impl Stats {
     }
 
     /// Counts the outbox contents that are redelivered to a newly attached socket.
-    pub(super) fn record_redelivery(&mut self, messages: usize, bytes: usize) {
+    pub(in crate::hub) fn record_redelivery(&mut self, messages: usize, bytes: usize) {
         self.redelivered += messages as u64;
         self.outgoing.add(messages, bytes);
-    }
-}
-
-impl Shard {
-    /// Returns the statistics since the last call, and resets them.
-    pub fn take_stats(&mut self) -> Stats {
-        std::mem::take(&mut self.stats)
     }
 }

@@ -4,9 +4,9 @@
 
 use std::fmt::Debug;
 
-use super::lifecycle::Purpose;
-use super::{CommandId, SessionKey, Shard};
-use crate::log::{AppendKey, Body, Record, SessionIdentity};
+use crate::hub::apply::messages::MessageSource;
+use crate::hub::{RecordClass, SessionKey, SessionTable, ValidatedRecord, classify};
+use crate::log::{Proposer, Record, SessionIdentity};
 use crate::session::DeliveryObserver;
 
 /// The maximum number of receivers that a shard traces for one message.
@@ -29,57 +29,32 @@ pub trait FoldObserver {
     fn on_deliver(&self, receiver: &SessionIdentity) -> Option<Box<dyn DeliveryObserver>>;
 }
 
-impl Shard {
-    /// Sets the observer that is notified of all later records.
-    pub fn set_observer(&mut self, observer: Box<dyn Observer>) {
-        self.observer = Some(observer);
-    }
-
-    /// Returns the key of the record just proposed for a command, or `None` if the command was refused or is
-    /// a duplicate.
-    pub fn last_proposed_key(&self, id: CommandId) -> Option<AppendKey> {
-        let (_, last) = self.proposals.last_key_value()?;
-        matches!(last.purpose, Purpose::Command { command, .. } if command == id)
-            .then_some(last.record.key.append)
-    }
-
-    /// Notifies the observer of a record. Must run before the fan-out, because afterwards a writer on another
-    /// thread may already have taken the message.
-    pub(super) fn observe_fold(
-        &self,
-        record: &Record,
-        publisher: Option<SessionKey>,
-        recipients: &[SessionKey],
-    ) -> Option<Box<dyn FoldObserver>> {
-        let observer = self.observer.as_ref().filter(|_| self.is_live)?;
-        let fold_observer = observer.on_apply(record, self.proposer.is_own_key(&record.key.append))?;
-        match &record.body {
-            Body::Published(published) => {
-                let excluded = publisher.filter(|_| published.no_echo);
-                let members = published.groups.iter().find_map(|group| self.groups.get(group));
-                let members = members.into_iter().flat_map(|members| members.keys());
-                self.observe_receivers(&*fold_observer, members.filter(|key| Some(**key) != excluded));
-            }
-            Body::Sent(_) => self.observe_receivers(&*fold_observer, recipients.iter()),
-            _ => {}
+/// Notifies the observer of a record that takes effect. Must run before the fan-out, because afterwards a
+/// writer on another thread may already have taken the message.
+pub fn observe(
+    observer: &dyn Observer,
+    validated: &ValidatedRecord,
+    sessions: &SessionTable,
+    proposer: &Proposer,
+) -> Option<Box<dyn FoldObserver>> {
+    let record = &validated.record;
+    let fold_observer = observer.on_apply(record, proposer.is_own_key(&record.key.append))?;
+    let candidates: Vec<&SessionKey> = match classify(&record.body) {
+        RecordClass::Delivery(MessageSource::Published(published)) => {
+            let excluded = validated.session.filter(|_| published.no_echo);
+            let members = published.groups.iter().find_map(|group| sessions.groups().get(group));
+            let members = members.into_iter().flat_map(|members| members.keys());
+            members.filter(|key| Some(**key) != excluded).take(CANDIDATES_MAX).collect()
         }
-        Some(fold_observer)
-    }
-
-    fn observe_receivers<'a>(
-        &self,
-        fold_observer: &dyn FoldObserver,
-        receivers: impl Iterator<Item = &'a SessionKey>,
-    ) {
-        let sessions = receivers.take(CANDIDATES_MAX).map(|key| &self.sessions[*key]);
-        let local_sessions = sessions.filter(|session| session.ownership.is_held_by(self.proposer.boot()));
-        for session in local_sessions
-            .filter(|session| session.outbox.lock().can_add_observer())
-            .take(OBSERVED_RECEIVERS_MAX)
-        {
-            if let Some(observer) = fold_observer.on_deliver(&session.identity) {
-                session.outbox.lock().observe_next(observer);
-            }
+        _ => validated.recipients.iter().take(CANDIDATES_MAX).collect(),
+    };
+    let receivers = candidates.into_iter().map(|key| &sessions[*key]).filter(|session| {
+        session.ownership.is_held_by(proposer.boot()) && session.outbox.lock().can_add_observer()
+    });
+    for session in receivers.take(OBSERVED_RECEIVERS_MAX) {
+        if let Some(observer) = fold_observer.on_deliver(&session.identity) {
+            session.outbox.lock().observe_next(observer);
         }
     }
+    Some(fold_observer)
 }

@@ -13,49 +13,22 @@ const NODES_MAX: usize = 1_000;
 /// The membership of a shared log: the latest boot of each gateway.
 #[derive(Debug, Default)]
 pub struct Nodes {
-    by_name: BTreeMap<NodeName, Node>,
+    by_name: BTreeMap<NodeName, NodeCheckpoint>,
     /// Live boots by the offset at which they joined. The first is the leader.
     live: BTreeMap<Offset, BootId>,
-}
-
-#[derive(Debug)]
-struct Node {
-    boot: BootId,
-    joined_at: Offset,
-    changed_at: Offset,
-    is_live: bool,
-    record_version: u8,
 }
 
 impl Nodes {
     /// Restores the membership from a checkpoint.
     pub fn restore(stored: &[NodeCheckpoint]) -> Self {
-        let node = |node: &NodeCheckpoint| {
-            let NodeCheckpoint {
-                boot,
-                joined_offset: joined_at,
-                changed_offset: changed_at,
-                is_live,
-                record_version,
-                ..
-            } = *node;
-            (node.name.clone(), Node { boot, joined_at, changed_at, is_live, record_version })
-        };
+        let by_name = stored.iter().map(|node| (node.name.clone(), node.clone()));
         let live = stored.iter().filter(|node| node.is_live).map(|node| (node.joined_offset, node.boot));
-        Self { live: live.collect(), by_name: stored.iter().map(node).collect() }
+        Self { live: live.collect(), by_name: by_name.collect() }
     }
 
     /// Returns the membership in checkpoint form.
     pub fn to_checkpoint(&self) -> Vec<NodeCheckpoint> {
-        let node = |(name, node): (&NodeName, &Node)| NodeCheckpoint {
-            name: name.clone(),
-            boot: node.boot,
-            joined_offset: node.joined_at,
-            changed_offset: node.changed_at,
-            is_live: node.is_live,
-            record_version: node.record_version,
-        };
-        self.by_name.iter().map(node).collect()
+        self.by_name.values().cloned().collect()
     }
 
     /// Returns true if no gateway has ever joined, which means that the log is not shared.
@@ -78,22 +51,23 @@ impl Nodes {
         self.by_name.get(name).filter(|node| node.is_live).map(|node| node.boot)
     }
 
-    /// Adds `boot` at offset `offset`, replacing any earlier boot of the same gateway. Returns false, and changes
+    /// Adds `boot` at `offset`, replacing any earlier boot of the same gateway. Returns false, and changes
     /// nothing, if the record is stale or a duplicate.
     pub fn start(&mut self, offset: Offset, boot: BootId, started: &NodeStarted) -> bool {
-        let NodeStarted { node: name, observed_end: log_end, record_version, .. } = started;
+        let NodeStarted { node: ref name, observed_end, record_version, .. } = *started;
         if let Some(node) = self.by_name.get(name) {
-            if node.changed_at >= *log_end || node.boot == boot {
+            if node.changed_offset >= observed_end || node.boot == boot {
                 return false;
             }
-            self.live.remove(&node.joined_at);
+            self.live.remove(&node.joined_offset);
         }
-        let node = Node {
+        let node = NodeCheckpoint {
+            name: name.clone(),
             boot,
-            joined_at: offset,
-            changed_at: offset,
+            joined_offset: offset,
+            changed_offset: offset,
             is_live: true,
-            record_version: *record_version,
+            record_version,
         };
         self.by_name.insert(name.clone(), node);
         self.live.insert(offset, boot);
@@ -101,14 +75,14 @@ impl Nodes {
         true
     }
 
-    /// Marks `boot` as gone at offset `offset`. Returns true if it was live.
+    /// Marks `boot` as gone at `offset`. Returns true if it was live.
     pub fn end(&mut self, offset: Offset, boot: BootId) -> bool {
         let Some(node) = self.by_name.values_mut().find(|node| node.is_live && node.boot == boot) else {
             return false;
         };
         node.is_live = false;
-        node.changed_at = offset;
-        self.live.remove(&node.joined_at);
+        node.changed_offset = offset;
+        self.live.remove(&node.joined_offset);
         true
     }
 
@@ -117,7 +91,9 @@ impl Nodes {
             return;
         }
         let gone_nodes = self.by_name.iter().filter(|(_, node)| !node.is_live);
-        if let Some(name) = gone_nodes.min_by_key(|(_, node)| node.changed_at).map(|(name, _)| name.clone()) {
+        if let Some(name) =
+            gone_nodes.min_by_key(|(_, node)| node.changed_offset).map(|(name, _)| name.clone())
+        {
             self.by_name.remove(&name);
         }
     }

@@ -1,5 +1,5 @@
-//! Session resume in a log that several gateways share. The order of `Attached` records determines which
-//! socket is the newest (R6).
+//! Resumes sessions on new sockets. A single gateway decides at once. In a shared log, the order of `Attached`
+//! records determines which socket is the newest (R6):
 //!
 //! ```text
 //! held elsewhere   resume --Attached--> applied: the socket is served
@@ -14,141 +14,136 @@
 //! in the log and will close the other socket. This socket is closed only if that record fails, or if a
 //! request of the other socket is executed first.
 
-use std::collections::btree_map::Entry;
-
-use super::lifecycle::Purpose;
-use super::{OpenError, ResumeRequest, SessionKey, Shard};
-use crate::log::{Body, Record, Time};
+use super::pending::PendingAttachment;
+use crate::hub::apply::verdict::Condition;
+use crate::hub::sessions::{end, expiry, sockets};
+use crate::hub::{LiveContext, OpenError, Purpose, ResumeRequest, SessionKey, ValidatedRecord};
+use crate::log::{Body, SessionIdentity};
+use crate::session::Phase;
 use crate::wire::{ConnectionId, Subprotocol};
 
-/// The state of an `Attached` record in flight. A session has at most one.
-#[derive(Debug)]
-pub(super) struct PendingAttachment {
-    /// The newest socket, unless it is already being served.
-    waiting_resume: Option<ResumeRequest>,
-    /// True if another socket has arrived since the record was proposed.
-    has_newer_socket: bool,
+/// Resumes a session. If this boot already holds it, the socket is attached without waiting for an append.
+pub fn resume(ctx: &mut LiveContext, request: ResumeRequest) {
+    if let Some(key) = try_resume(ctx, request)
+        && ctx.state.is_shared()
+    {
+        confirm_attachment(ctx, key);
+    }
 }
 
-impl Shard {
-    /// Starts a resume for a session that, in the applied state, this boot does not hold. The socket waits
-    /// for the `Attached` record.
-    pub(super) fn begin_remote_resume(&mut self, now: Time, request: ResumeRequest) {
-        self.propose_attached(now, request.connection_id.clone(), request.subprotocol, Some(request));
-    }
-
-    /// Proposes an `Attached` record to confirm the new socket of a session that this boot already holds.
-    pub(super) fn confirm_attachment(&mut self, now: Time, key: SessionKey) {
-        let identity = &self.sessions[key].identity;
-        self.propose_attached(now, identity.connection_id.clone(), identity.subprotocol, None);
-    }
-
-    fn propose_attached(
-        &mut self,
-        now: Time,
-        connection_id: ConnectionId,
-        subprotocol: Subprotocol,
-        waiting_resume: Option<ResumeRequest>,
-    ) {
-        match self.pending_attachments.entry(connection_id.clone()) {
-            Entry::Occupied(mut entry) => {
-                if let Some(older) =
-                    entry.insert(PendingAttachment { waiting_resume, has_newer_socket: true }).waiting_resume
-                {
-                    self.refuse_open(older.open_id, OpenError::Unavailable);
-                }
-            }
-            Entry::Vacant(entry) => {
-                entry.insert(PendingAttachment { waiting_resume, has_newer_socket: false });
-                let body = Body::Attached { connection_id: connection_id.clone(), subprotocol };
-                self.propose(now, body, None, Purpose::Attach(connection_id));
-            }
+/// Attaches, refuses or defers a resume. Returns the session if the socket was attached immediately.
+fn try_resume(ctx: &mut LiveContext, request: ResumeRequest) -> Option<SessionKey> {
+    match validate_resume(ctx, &request) {
+        Ok(Some(key)) => {
+            sockets::attach_resumed(ctx, key, request.open_id);
+            return Some(key);
         }
+        Ok(None) => propose_attached(ctx, request.connection_id.clone(), request.subprotocol, Some(request)),
+        Err(error) => ctx.refuse_open(request.open_id, error),
     }
+    None
+}
 
-    /// Continues a resume after its `Attached` record was applied, was ignored, or definitely failed to
-    /// append.
-    pub(super) fn on_attachment_resolved(
-        &mut self,
-        now: Time,
-        connection_id: &ConnectionId,
-        outcome: Result<(), OpenError>,
-    ) {
-        let Some(PendingAttachment { waiting_resume, has_newer_socket }) =
-            self.pending_attachments.remove(connection_id)
-        else {
-            return;
-        };
-        let key = self.locally_held_session(connection_id);
-        if key.is_none()
-            && let Some(&lost_key) = self.by_connection_id.get(connection_id)
-        {
-            self.drop_socket(lost_key);
-        }
-        match (waiting_resume, outcome) {
-            // The record may name a different subprotocol than the newer socket uses.
-            (Some(waiting_resume), Ok(()) | Err(OpenError::Refused)) if has_newer_socket => {
-                self.resume(now, waiting_resume)
-            }
-            (Some(waiting_resume), Ok(())) => drop(self.try_resume(now, waiting_resume)),
-            (Some(waiting_resume), Err(error)) => self.refuse_open(waiting_resume.open_id, error),
-            (None, _) => {
-                if let Some(key) = key.filter(|_| has_newer_socket) {
-                    self.confirm_attachment(now, key);
-                }
-            }
-        }
-        self.handoff.changed_sessions.extend(key);
+/// Validates a resume. Returns the session if the socket can be attached immediately, or `Ok(None)` if an
+/// `Attached` record must decide.
+fn validate_resume(ctx: &mut LiveContext, request: &ResumeRequest) -> Result<Option<SessionKey>, OpenError> {
+    if !ctx.role.is_live() {
+        return Err(OpenError::Unavailable);
     }
+    let Some(key) = ctx.sessions.key_of(&request.connection_id) else {
+        // Another gateway may have opened the session in a record that is not applied here yet (R10).
+        return if ctx.state.is_shared() { Ok(None) } else { Err(OpenError::Refused) };
+    };
+    let session = &ctx.sessions[key];
+    if !Condition::ResumableWith(request.subprotocol).holds_for(session) {
+        return Err(OpenError::Refused);
+    }
+    if let Phase::Finishing(reason) | Phase::Ending(reason) = session.phase {
+        // If the client caused the end, the refusal is certain even before the `Ended` record is stored.
+        return Err(if end::is_caused_by_client(reason) {
+            OpenError::Refused
+        } else {
+            OpenError::Unavailable
+        });
+    }
+    if !session.ownership.is_held_by(ctx.boot) {
+        return Ok(None);
+    }
+    if !request.has_waited {
+        check_backoff(ctx, key)?;
+    }
+    Ok(Some(key))
+}
 
-    /// Returns true if the session is held here or has a socket here, and the log has yet to confirm that
-    /// socket as the newest.
-    pub(super) fn is_unconfirmed(&self, key: SessionKey) -> bool {
-        self.sessions.get(key).is_some_and(|session| {
-            self.pending_attachments.contains_key(&session.identity.connection_id)
-                && (session.ownership.is_held_by(self.proposer.boot()) || session.outbox.lock().is_attached())
-        })
-    }
+/// Fails with `TooEarly` if this resume must back off because earlier resumes made no progress. Extends the
+/// session's retention by the delay.
+fn check_backoff(ctx: &mut LiveContext, key: SessionKey) -> Result<(), OpenError> {
+    let session = &mut ctx.sessions[key];
+    let Some((delay_ms, is_first)) = session.reconnect_loop.resume_delay() else { return Ok(()) };
+    let bytes = session.outbox.lock().first_unacknowledged().map(|(_, message)| message.content_bytes());
+    let deadline = session.expires_at.map(|deadline| deadline.plus_ms(delay_ms));
+    expiry::set_deadline(ctx, key, deadline);
+    Err(OpenError::TooEarly { delay_ms, is_first, first_message_bytes: bytes.unwrap_or_default() })
+}
 
-    /// Closes an unconfirmed socket when the session's new holder executes a request, because the requests
-    /// that wait here may be older.
-    pub(super) fn detach_if_superseded(&mut self, record: &Record, key: SessionKey) {
-        let (session, author) = (&self.sessions[key], record.key.append.boot);
-        if author != self.proposer.boot()
-            && self.pending_attachments.contains_key(&session.identity.connection_id)
-            && session.ownership.is_held_and_owned_by(author)
-            && !matches!(record.body, Body::Attached { .. })
-        {
-            self.drop_socket(key);
-        }
-    }
+/// Proposes an `Attached` record to confirm the new socket of a session that this boot already holds.
+fn confirm_attachment(ctx: &mut LiveContext, key: SessionKey) {
+    let SessionIdentity { connection_id, subprotocol, .. } = ctx.sessions[key].identity.clone();
+    propose_attached(ctx, connection_id, subprotocol, None);
+}
 
-    /// Discards the batch's acks while another gateway holds the session. That gateway sends them, and an
-    /// unconfirmed socket must not receive them again.
-    pub(super) fn discard_acks_sent_by_holder(&mut self, key: SessionKey) {
-        let session = &mut self.sessions[key];
-        if !session.ownership.is_held_by(self.proposer.boot()) {
-            while let Some(resolved) = session.requests.resolve_next(&session.ack_window) {
-                session.outbox.lock().resolve_requests(1, resolved.bytes);
-            }
-        }
+/// Proposes an `Attached` record, unless one is in flight. In that case, an older waiting socket is refused.
+fn propose_attached(
+    ctx: &mut LiveContext,
+    connection_id: ConnectionId,
+    subprotocol: Subprotocol,
+    waiting_resume: Option<ResumeRequest>,
+) {
+    let Some(previous) = ctx.handoffs.add_socket(connection_id.clone(), waiting_resume) else {
+        let purpose = Purpose::Attach(connection_id.clone());
+        return ctx.propose(Body::Attached { connection_id, subprotocol }, purpose);
+    };
+    if let Some(older) = previous.waiting_resume {
+        ctx.refuse_open(older.open_id, OpenError::Unavailable);
     }
+}
 
-    fn drop_socket(&mut self, key: SessionKey) {
-        self.sessions[key].outbox.lock().release_socket();
-        self.drop_queued_requests(key);
-        self.handoff.changed_sessions.push(key);
+/// Continues a resume after its `Attached` record was applied, was ignored, or definitely failed to append.
+pub fn on_attachment_resolved(ctx: &mut LiveContext, id: &ConnectionId, outcome: Result<(), OpenError>) {
+    let Some(attachment) = ctx.handoffs.take_attachment(id) else { return };
+    let PendingAttachment { waiting_resume, has_newer_socket } = attachment;
+    let held_key = ctx.sessions.key_if_held_by(id, ctx.boot);
+    if let Some(lost_key) = ctx.sessions.key_of(id).filter(|_| held_key.is_none()) {
+        drop_socket(ctx, lost_key);
     }
+    match (waiting_resume, outcome, held_key) {
+        // The record may name a different subprotocol than the newer socket uses.
+        (Some(request), Ok(()) | Err(OpenError::Refused), _) if has_newer_socket => resume(ctx, request),
+        (Some(request), Ok(()), _) => drop(try_resume(ctx, request)),
+        (Some(request), Err(error), _) => ctx.refuse_open(request.open_id, error),
+        (None, _, Some(key)) if has_newer_socket => confirm_attachment(ctx, key),
+        (None, _, _) => {}
+    }
+    if let Some(key) = held_key {
+        ctx.handoffs.mark_changed(key);
+    }
+}
 
-    /// Returns the session's key if this boot holds it.
-    pub(super) fn locally_held_session(&self, connection_id: &ConnectionId) -> Option<SessionKey> {
-        let key = *self.by_connection_id.get(connection_id)?;
-        self.sessions[key].ownership.is_held_by(self.proposer.boot()).then_some(key)
+/// Closes an unconfirmed socket when the session's new holder executes a request, because the requests that
+/// wait here may be older.
+pub fn detach_if_superseded(ctx: &mut LiveContext, validated: &ValidatedRecord) {
+    let author = validated.record.key.append.boot;
+    if let Some(key) = validated.session.filter(|_| author != ctx.boot && validated.takes_effect())
+        && ctx.handoffs.is_attaching(&ctx.sessions[key])
+        && ctx.sessions[key].ownership.is_held_and_owned_by(author)
+        && !matches!(validated.record.body, Body::Attached { .. })
+    {
+        drop_socket(ctx, key);
     }
+}
 
-    /// Returns true if the session can be resumed by a socket with this subprotocol.
-    pub(super) fn can_attach(&self, key: SessionKey, subprotocol: Subprotocol) -> bool {
-        let session_subprotocol = self.sessions[key].identity.subprotocol;
-        session_subprotocol.is_reliable() && session_subprotocol == subprotocol
-    }
+fn drop_socket(ctx: &mut LiveContext, key: SessionKey) {
+    ctx.sessions[key].outbox.lock().release_socket();
+    end::drop_queued_requests(&mut ctx.sessions[key]);
+    ctx.handoffs.mark_changed(key);
 }

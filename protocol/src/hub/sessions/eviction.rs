@@ -1,22 +1,27 @@
 //! Ends sessions to free memory (R9): those whose outbox is over its limits, and the victims of eviction
 //! rounds.
 //!
-//! A round spans all shards of the process (see [`EvictionParticipant`]). This module is one shard's part in it.
+//! A round spans all shards of the process (see [`EvictionParticipant`]). Each shard scans its sessions and
+//! reports their memory usage, and then ends those of them that the round picks as victims.
 
 use std::cmp::Reverse;
 use std::ops::Bound;
+use std::sync::Arc;
 
 use slotmap::{Key as _, KeyData};
 
-use super::timer::Timer;
-use super::{SessionKey, Shard};
-use crate::log::{EndReason, Time};
-use crate::session::{EvictionCandidate, EvictionParticipant, EvictionWork, Phase, Usage, UsageReport};
+use super::end;
+use crate::hub::{LiveContext, SessionKey, Timer};
+use crate::log::EndReason;
+use crate::session::{
+    AckFloorQueue, EvictionCandidate, EvictionParticipant, EvictionWork, MemoryBudget, Phase, Usage,
+    UsageReport,
+};
 use crate::wire::{Close, ConnectionId};
 
-/// The work limit for one batch of a census, about 4 ms (R15). An outbox entry costs one step.
-pub(super) const USAGE_SCAN_STEPS_MAX: usize = 200_000;
-/// The steps that a session costs in a census, apart from its outbox entries.
+/// The work limit for one batch of a usage scan, about 4 ms (R15). An outbox entry costs one step.
+pub const USAGE_SCAN_STEPS_MAX: usize = 200_000;
+/// The steps that a session costs in a usage scan, apart from its outbox entries.
 const SESSION_STEPS: usize = 20;
 /// The pause after a round without victims, in milliseconds. The pressure may last until another gateway
 /// acts.
@@ -24,135 +29,126 @@ const EVICTION_PAUSE_MS: u64 = 200;
 
 /// A shard's state in the eviction rounds.
 #[derive(Debug, Default)]
-pub(super) struct Eviction {
+pub struct Eviction {
     /// Set once the shard is live.
     participant: Option<EvictionParticipant>,
-    /// A census in progress, and the position of its next batch.
-    usage_report: Option<(UsageReport, Bound<ConnectionId>)>,
+    /// The report of a usage scan in progress, and the position of its next batch.
+    scan: Option<(UsageReport, Bound<ConnectionId>)>,
 }
 
-impl Shard {
-    /// Raises the memory budget by the restored bytes for one retention period (R14). That data was within
+impl Eviction {
+    /// Joins the eviction rounds when the shard becomes live. They wake the shard through `wakeup`.
+    ///
+    /// Also raises the memory budget by the restored bytes for one retention period (R14). That data was within
     /// the budget before the restart, and clients need time to resume and acknowledge it.
-    pub(super) fn raise_budget_for_restore(&mut self, now: Time) {
-        let restored_bytes = self.budget.used_bytes();
-        if restored_bytes == 0 {
-            return;
+    pub fn start(&mut self, ctx: &mut LiveContext, wakeup: &Arc<AckFloorQueue>) {
+        let restored_bytes = ctx.budget.used_bytes();
+        if restored_bytes > 0 {
+            ctx.budget.raise_limit(restored_bytes);
+            let retention = u64::from(ctx.config.session_retention_seconds);
+            ctx.timers.set(ctx.now.plus_seconds(retention), Timer::ResetBudget);
         }
-        self.budget.raise_limit(restored_bytes);
-        let retention = u64::from(self.settings.session_retention_seconds);
-        self.timers.set(now.plus_seconds(retention), Timer::ResetBudget);
+        self.participant.get_or_insert_with(|| ctx.budget.join_eviction_rounds(wakeup.clone()));
     }
 
-    pub(super) fn reset_budget(&mut self, now: Time) {
-        self.budget.restore_limit();
-        self.end_overflowed(now);
+    /// Lowers the memory budget to its normal size after `start` has raised it.
+    pub fn reset_budget(&self, ctx: &mut LiveContext) {
+        ctx.budget.restore_limit();
+        self.end_overflowed(ctx);
     }
 
     /// Ends the sessions whose outbox has overflowed since the last call, if this boot decides for them (R5).
-    pub(super) fn end_overflowed(&mut self, now: Time) {
-        let mut overflowed = std::mem::take(&mut self.overflowed);
-        for key in overflowed.drain(..) {
-            if self.is_responsible_for(key) && self.sessions[key].outbox.lock().is_over_limits() {
-                self.end_for_memory(now, key, EndReason::OutboxFull);
+    pub fn end_overflowed(&self, ctx: &mut LiveContext) {
+        for key in std::mem::take(ctx.overflowed) {
+            if ctx.is_responsible_for(key) && ctx.sessions[key].outbox.lock().is_over_limits() {
+                let is_reliable = ctx.sessions[key].identity.subprotocol.is_reliable();
+                let close = if is_reliable { Close::OUTBOX_FULL } else { Close::SLOW_CONSUMER };
+                end::end_session(ctx, key, EndReason::OutboxFull, Some(close));
             }
         }
-        self.overflowed = overflowed;
-        if self.is_live && self.eviction.participant.is_none() {
-            self.eviction.participant = Some(self.budget.join_eviction_rounds(self.ack_floors.queue.clone()));
-        }
-        self.check_pressure();
-    }
-
-    /// Carries out this shard's orders, if an eviction round has any. Called after every input, so that no
-    /// kind of load can delay a round.
-    pub(super) fn serve_eviction_round(&mut self, now: Time) {
-        if let Some(usage_report) = self.run_eviction_tasks(now)
-            && self.eviction.usage_report.is_none()
-        {
-            self.eviction.usage_report = Some((usage_report, Bound::Unbounded));
-            self.continue_usage_scan(now);
-        }
-    }
-
-    /// Counts the next batch of sessions, and submits the census after the last.
-    pub(super) fn continue_usage_scan(&mut self, now: Time) {
-        let Some((mut usage_report, from)) = self.eviction.usage_report.take() else { return };
-        if let Some(next) = self.scan_batch(&mut usage_report, from) {
-            self.eviction.usage_report = Some((usage_report, Bound::Included(next)));
-            return self.timers.set(now.plus_ms(1), Timer::UsageScan);
-        }
-        let Some(participant) = &self.eviction.participant else { return };
-        if self.budget.submit_report(participant, usage_report) {
-            self.timers.set(now.plus_ms(EVICTION_PAUSE_MS), Timer::EvictionPause);
-        }
-        if let Some(usage_report) = self.run_eviction_tasks(now) {
-            // Another shard has started the next round already.
-            self.eviction.usage_report = Some((usage_report, Bound::Unbounded));
-            self.timers.set(now.plus_ms(1), Timer::UsageScan);
-        }
-        self.check_pressure();
-    }
-
-    pub(super) fn end_eviction_pause(&self) {
-        if let Some(participant) = &self.eviction.participant {
-            participant.end_pause();
-        }
+        self.check_pressure(ctx.budget);
     }
 
     /// Starts an eviction round if the process is over its budget.
-    pub(super) fn check_pressure(&self) {
-        if let Some(participant) = &self.eviction.participant {
-            self.budget.check_pressure(participant);
+    pub fn check_pressure(&self, budget: &MemoryBudget) {
+        if let Some(participant) = &self.participant {
+            budget.check_pressure(participant);
         }
     }
 
-    /// Ends this shard's victims. Returns the census to fill, if a round asks for one.
-    fn run_eviction_tasks(&mut self, now: Time) -> Option<UsageReport> {
-        let EvictionWork { victims, report: usage_report } =
-            self.eviction.participant.as_ref()?.take_work()?;
+    /// Does the work that an eviction round has for this shard, if any. Called after every input, so that no
+    /// kind of load can delay a round.
+    pub fn serve_round(&mut self, ctx: &mut LiveContext) {
+        if let Some(report) = self.end_victims(ctx)
+            && self.scan.is_none()
+        {
+            self.scan = Some((report, Bound::Unbounded));
+            self.continue_scan(ctx);
+        }
+    }
+
+    /// Scans the next batch of sessions, and submits the report after the last.
+    pub fn continue_scan(&mut self, ctx: &mut LiveContext) {
+        let Some((mut report, from)) = self.scan.take() else { return };
+        if let Some(next) = scan_batch(ctx, &mut report, from) {
+            self.scan = Some((report, Bound::Included(next)));
+            return ctx.timers.set(ctx.now.plus_ms(1), Timer::UsageScan);
+        }
+        let Some(participant) = &self.participant else { return };
+        if ctx.budget.submit_report(participant, report) {
+            ctx.timers.set(ctx.now.plus_ms(EVICTION_PAUSE_MS), Timer::EvictionPause);
+        }
+        if let Some(report) = self.end_victims(ctx) {
+            // Another shard has started the next round already.
+            self.scan = Some((report, Bound::Unbounded));
+            ctx.timers.set(ctx.now.plus_ms(1), Timer::UsageScan);
+        }
+        self.check_pressure(ctx.budget);
+    }
+
+    /// Ends the pause that follows a round without victims.
+    pub fn end_pause(&self) {
+        self.participant.iter().for_each(EvictionParticipant::end_pause);
+    }
+
+    /// Ends this shard's victims. Returns the report to fill, if a round asks for a usage scan.
+    fn end_victims(&self, ctx: &mut LiveContext) -> Option<UsageReport> {
+        let EvictionWork { victims, report } = self.participant.as_ref()?.take_work()?;
         for victim in victims {
             let key = SessionKey::from(KeyData::from_ffi(victim));
-            // It may have moved to another gateway since the census.
-            if self.is_responsible_for(key) {
-                self.end_for_memory(now, key, EndReason::Evicted);
+            // It may have moved to another gateway since the scan.
+            if ctx.is_responsible_for(key) {
+                end::end_session(ctx, key, EndReason::Evicted, Some(Close::MEMORY_EXHAUSTED));
             }
         }
-        usage_report
+        report
     }
+}
 
-    /// Adds sessions to a census. Returns the first one that did not fit into this batch.
-    fn scan_batch(&self, usage_report: &mut UsageReport, from: Bound<ConnectionId>) -> Option<ConnectionId> {
-        let mut steps = 0;
-        for (id, &key) in self.by_connection_id.range((from, Bound::Unbounded)) {
-            if steps >= USAGE_SCAN_STEPS_MAX {
-                return Some(id.clone());
-            }
-            steps += SESSION_STEPS;
-            let session = &self.sessions[key];
-            if matches!(session.phase, Phase::Ending(_)) {
-                continue;
-            }
-            let (outbox, state_bytes) = (session.outbox.lock(), session.state_bytes());
-            steps += outbox.message_count();
-            let mut usage = outbox.usage();
-            usage += Usage::exclusive(state_bytes);
-            let is_local = self.is_responsible_for(key);
-            let candidate =
-                EvictionCandidate { usage, session: Reverse(key.data().as_ffi()), state_bytes, is_local };
-            usage_report.add(session.principal(), candidate);
+/// Adds sessions to a usage report. Returns the first one that did not fit into this batch.
+fn scan_batch(
+    ctx: &LiveContext,
+    report: &mut UsageReport,
+    from: Bound<ConnectionId>,
+) -> Option<ConnectionId> {
+    let mut steps = 0;
+    for (id, &key) in ctx.sessions.by_connection_id().range((from, Bound::Unbounded)) {
+        if steps >= USAGE_SCAN_STEPS_MAX {
+            return Some(id.clone());
         }
-        None
+        steps += SESSION_STEPS;
+        let session = &ctx.sessions[key];
+        if matches!(session.phase, Phase::Ending(_)) {
+            continue;
+        }
+        let (outbox, state_bytes) = (session.outbox.lock(), session.state_bytes());
+        steps += outbox.message_count();
+        let mut usage = outbox.usage();
+        usage += Usage::exclusive(state_bytes);
+        let is_local = ctx.role.is_responsible_for(session);
+        let candidate =
+            EvictionCandidate { usage, session: Reverse(key.data().as_ffi()), state_bytes, is_local };
+        report.add(session.principal(), candidate);
     }
-
-    /// Ends a session because of its memory use, with the close code that matches `reason`.
-    fn end_for_memory(&mut self, now: Time, key: SessionKey, reason: EndReason) {
-        let Some(session) = self.sessions.get(key) else { return };
-        let close = match (reason, session.identity.subprotocol.is_reliable()) {
-            (EndReason::Evicted, _) => Close::MEMORY_EXHAUSTED,
-            (_, true) => Close::OUTBOX_FULL,
-            (_, false) => Close::SLOW_CONSUMER,
-        };
-        self.end_session(now, key, reason, Some(close));
-    }
+    None
 }

@@ -1,99 +1,73 @@
 //! Rate limiting. Requests are delayed before they are validated or appended (R4). A session whose backlog
 //! grows too long is ended.
 
-use super::timer::Timer;
-use super::{SessionKey, Shard};
-use crate::log::Time;
+use super::end;
+use crate::hub::{LiveContext, SessionKey, Timer};
 use crate::session::{Backlog, CloseRequest, Request, Session, Throttle};
 use crate::wire::Close;
 
-impl Shard {
-    /// Queues requests for the session's next batch, subject to the rate limits and in order.
-    pub(super) fn queue_requests(&mut self, now: Time, key: SessionKey, requests: Vec<Request>) {
-        let session = &mut self.sessions[key];
-        if self.rate_limits.is_unlimited() && session.throttled_count() == 0 {
-            return requests.into_iter().for_each(|request| session.requests.push(request));
-        }
-        let (count, user) = (requests.len(), &session.identity.user_id);
-        let throttle = session.throttle.get_or_insert_with(|| Box::new(Throttle::new(user.clone())));
-        requests.into_iter().for_each(|request| throttle.push(now, request));
-        self.release_throttled(now, key);
-        let delayed = self.sessions[key].throttled_count().min(count);
-        self.stats.throttled += delayed as u64;
+/// Queues requests for the session's next batch, subject to the rate limits and in order.
+pub fn queue_requests(ctx: &mut LiveContext, key: SessionKey, requests: Vec<Request>) {
+    let session = &mut ctx.sessions[key];
+    if ctx.rate_limits.is_unlimited() && session.throttled_count() == 0 {
+        return requests.into_iter().for_each(|request| session.requests.push(request));
     }
+    let (count, user) = (requests.len(), &session.identity.user_id);
+    let throttle = session.throttle.get_or_insert_with(|| Box::new(Throttle::new(user.clone())));
+    requests.into_iter().for_each(|request| throttle.push(ctx.now, request));
+    release_throttled(ctx, key);
+    ctx.stats.throttled += ctx.sessions[key].throttled_count().min(count) as u64;
+}
 
-    pub(super) fn on_rate_timer(&mut self, now: Time, key: SessionKey) {
-        self.release_throttled(now, key);
-        self.append_next_batch(now, key);
+/// Moves the delayed requests that the limits now allow to the session's queue, and sets a timer for the rest.
+pub fn release_throttled(ctx: &mut LiveContext, key: SessionKey) -> Backlog {
+    let Some(Session { throttle: Some(throttle), ack_window, requests, .. }) = ctx.sessions.get_mut(key)
+    else {
+        return Backlog::Empty;
+    };
+    let retention_ms = u64::from(ctx.config.session_retention_seconds) * 1_000;
+    let rates = (ctx.rate_limits, &*ctx.config.sessions.user_rates, retention_ms);
+    let backlog = throttle.release(ctx.now, rates, ctx.config.requests, ack_window, requests);
+    if let Backlog::Until(deadline) = backlog {
+        ctx.timers.set(deadline, Timer::RateLimit(key));
     }
+    backlog
+}
 
-    /// Continues a session that has only throttled requests. A session is ended for its rate only here, when
-    /// all earlier requests have their acks and the ack window contains every executed ack id.
-    pub(super) fn serve_throttled(&mut self, now: Time, key: SessionKey) {
-        let backlog = self.release_throttled(now, key);
-        if self.sessions[key].requests.is_empty() {
-            if backlog != Backlog::TooLong {
-                return;
-            }
-            self.refuse_throttled(key);
-        }
-        self.append_next_batch(now, key);
+/// Continues a session that has only delayed requests. Returns false if they must all keep waiting.
+///
+/// A session is ended for its rate only here, when all earlier requests have their acks and the ack window
+/// contains every executed ack id.
+pub fn serve_throttled(ctx: &mut LiveContext, key: SessionKey) -> bool {
+    let backlog = release_throttled(ctx, key);
+    let Session { throttle, ack_window, requests, outbox, .. } = &mut ctx.sessions[key];
+    if !requests.is_empty() || backlog != Backlog::TooLong {
+        return !requests.is_empty();
     }
-
-    /// Drops throttled requests after the socket is lost, from the first one with an ack id onwards.
-    ///
-    /// Official clients resend requests that have an ack id, some with a new id, so keeping them would
-    /// execute them twice. Requests without an ack id are never resent, so they are kept as long as that
-    /// leaves no gap.
-    pub(super) fn drop_resendable(&mut self, now: Time, key: SessionKey) {
-        let Session { throttle: Some(throttle), outbox, .. } = &mut self.sessions[key] else { return };
-        for request in throttle.take_from_first_ack_id() {
-            outbox.lock().resolve_requests(1, request.bytes);
-        }
-        if throttle.delayed_count() > 0 {
-            self.timers.set(now, Timer::RateLimit(key));
-        }
-    }
-
-    /// Drops all of a session's throttled requests.
-    pub(super) fn drop_throttled(&mut self, key: SessionKey) {
-        let Some(Session { throttle: Some(throttle), outbox, .. }) = self.sessions.get_mut(key) else {
-            return;
-        };
-        while let Some(request) = throttle.pop() {
-            outbox.lock().resolve_requests(1, request.bytes);
+    while let Some(request) = throttle.as_mut().and_then(|throttle| throttle.pop()) {
+        let mut outbox = outbox.lock();
+        outbox.resolve_requests(1, request.bytes);
+        if let Some(response) = Throttle::refusal(&request, ack_window) {
+            ctx.stats.record_response(&response);
+            ctx.wakers.extend(outbox.reply(response));
         }
     }
+    ctx.stats.ended_for_rate += 1;
+    end::close_for_refusal(ctx, key, CloseRequest::AfterFlush(Close::RATE_LIMIT_EXCEEDED));
+    true
+}
 
-    fn release_throttled(&mut self, now: Time, key: SessionKey) -> Backlog {
-        let Some(Session { throttle: Some(throttle), ack_window: window, requests, .. }) =
-            self.sessions.get_mut(key)
-        else {
-            return Backlog::Empty;
-        };
-        let retention_ms = u64::from(self.settings.session_retention_seconds) * 1_000;
-        let rates = (&self.rate_limits, &*self.settings.sessions.user_rates, retention_ms);
-        let backlog = throttle.release(now, rates, self.settings.requests, window, requests);
-        if let Backlog::Until(deadline) = backlog {
-            self.timers.set(deadline, Timer::RateLimit(key));
-        }
-        backlog
+/// Drops delayed requests after the socket is lost, from the first one with an ack id onwards.
+///
+/// Official clients resend requests that have an ack id, some with a new id, so keeping them would
+/// execute them twice. Requests without an ack id are never resent, so they are kept as long as that
+/// leaves no gap.
+pub fn drop_resendable(ctx: &mut LiveContext, key: SessionKey) {
+    let Session { throttle: Some(throttle), outbox, .. } = &mut ctx.sessions[key] else { return };
+    for request in throttle.take_from_first_ack_id() {
+        outbox.lock().resolve_requests(1, request.bytes);
     }
-
-    fn refuse_throttled(&mut self, key: SessionKey) {
-        let Session { throttle: Some(throttle), ack_window: window, outbox, .. } = &mut self.sessions[key]
-        else {
-            return;
-        };
-        while let Some(request) = throttle.pop() {
-            let mut outbox = outbox.lock();
-            outbox.resolve_requests(1, request.bytes);
-            if let Some(response) = Throttle::refusal(&request, window) {
-                self.stats.record_response(&response);
-                self.wakers.extend(outbox.reply(response));
-            }
-        }
-        self.stats.ended_for_rate += 1;
-        self.close_for_refusal(key, CloseRequest::AfterFlush(Close::RATE_LIMIT_EXCEEDED));
+    if throttle.delayed_count() > 0 {
+        ctx.timers.set(ctx.now, Timer::RateLimit(key));
     }
 }

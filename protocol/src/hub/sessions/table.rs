@@ -1,113 +1,413 @@
-//! A shard's session indexes: by connection id, session number, chunk, group and user.
+//! The table that owns a shard's sessions and their indexes.
+//!
+//! The chunks of a checkpoint are saved at different offsets. During the replay after a restore, some sessions
+//! therefore already include the record that is being applied: their checkpoint *covers* it. The apply side
+//! sees the table only through [`UncoveredSessions`], which hides those sessions.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasherDefault, DefaultHasher};
+use std::ops::{Deref, DerefMut, Index, IndexMut};
 use std::sync::Arc;
 
-use super::scheduler::INDEXING_STEPS;
-use super::timer::Timer;
-use super::{SessionKey, Shard};
-use crate::session::{AckFloorTracker, Session};
-use crate::wire::GroupName;
+use indexmap::IndexMap;
+use slotmap::SlotMap;
 
-impl Shard {
-    /// Adds a session to the shard and to all indexes.
-    pub(super) fn insert_session(&mut self, mut session: Session) -> SessionKey {
-        session.acquire_user_permit(&self.settings.sessions);
-        let (id, number, chunk) = (session.identity.connection_id.clone(), session.number, session.chunk);
-        if session.identity.subprotocol.is_reliable() {
-            let ack_floor_tracker = AckFloorTracker::new(number, Arc::clone(&self.ack_floors.queue));
-            session.outbox.lock().set_ack_floor_tracker(ack_floor_tracker);
+use crate::hub::ownership::counts::OwnershipTracker;
+use crate::hub::{SessionKey, ShardConfig, ShardId};
+use crate::log::{BootId, CHUNKS, Offset, Opened, Ownership, SessionCheckpoint, chunk_of};
+use crate::session::{
+    MemoryBudget, OutboxLimits, Phase, RequestLimits, Session, SharedMessage, SharedOutbox,
+};
+use crate::wire::{ConnectionId, GroupName, SequenceId, UserId};
+
+/// The cost of adding or removing a group membership, in the scheduler's steps. About a microsecond.
+pub const INDEXING_STEPS: usize = 50;
+/// The cost of delivering a message to one session, in the scheduler's steps.
+const DELIVERY_STEPS: usize = 5;
+/// The number of outboxes that a fan-out prefetches into the CPU cache at a time.
+const PREFETCH_OUTBOXES: usize = 32;
+
+/// A group's members in fan-out order. Each entry has the outbox, so fan-out needs no session lookup.
+pub type Members = IndexMap<SessionKey, SharedOutbox, BuildHasherDefault<DefaultHasher>>;
+
+/// A shard's sessions, indexed by connection id, session number, chunk, group and user.
+#[derive(Debug)]
+pub struct SessionTable {
+    shard_id: ShardId,
+    sessions: SlotMap<SessionKey, Session>,
+    indexes: Indexes,
+    ownership: OwnershipTracker,
+    /// The offsets that the restored chunks cover. Set until the fold has passed them.
+    coverage: Option<Coverage>,
+    /// The work done since the last `take_steps`.
+    steps_used: usize,
+    /// The limits and the budget that each new session's outbox is created with.
+    limits: (OutboxLimits, RequestLimits),
+    budget: Arc<MemoryBudget>,
+}
+
+#[derive(Debug, Default)]
+struct Indexes {
+    by_connection_id: BTreeMap<ConnectionId, SessionKey>,
+    /// Reliable sessions only, by the offset of their `Opened` record.
+    by_number: BTreeMap<Offset, SessionKey>,
+    by_chunk: BTreeMap<u16, BTreeSet<SessionKey>>,
+    by_group: BTreeMap<GroupName, Members>,
+    by_user: BTreeMap<UserId, BTreeSet<SessionKey>>,
+}
+
+impl SessionTable {
+    pub fn new(shard_id: ShardId, boot: BootId, config: &ShardConfig, budget: &Arc<MemoryBudget>) -> Self {
+        Self {
+            shard_id,
+            sessions: SlotMap::with_key(),
+            indexes: Indexes::default(),
+            ownership: OwnershipTracker::new(boot),
+            coverage: None,
+            steps_used: 0,
+            limits: (config.outbox, config.requests),
+            budget: Arc::clone(budget),
         }
-        let groups: Vec<GroupName> = session.groups.iter().cloned().collect();
-        let user_id = session.identity.user_id.clone();
-        let is_reliable = session.identity.subprotocol.is_reliable();
+    }
+
+    pub fn shard_id(&self) -> ShardId {
+        self.shard_id
+    }
+
+    pub fn len(&self) -> usize {
+        self.sessions.len()
+    }
+
+    pub fn get(&self, key: SessionKey) -> Option<&Session> {
+        self.sessions.get(key)
+    }
+
+    pub fn get_mut(&mut self, key: SessionKey) -> Option<&mut Session> {
+        self.sessions.get_mut(key)
+    }
+
+    pub fn values(&self) -> impl Iterator<Item = &Session> {
+        self.sessions.values()
+    }
+
+    /// Returns the keys of the sessions that satisfy `predicate`, in a deterministic order.
+    pub fn keys_where(&self, predicate: impl Fn(&Session) -> bool) -> Vec<SessionKey> {
+        self.sessions.iter().filter(|(_, session)| predicate(session)).map(|(key, _)| key).collect()
+    }
+
+    pub fn key_of(&self, connection_id: &ConnectionId) -> Option<SessionKey> {
+        self.indexes.by_connection_id.get(connection_id).copied()
+    }
+
+    pub fn key_if_held_by(&self, connection_id: &ConnectionId, boot: BootId) -> Option<SessionKey> {
+        self.key_of(connection_id).filter(|key| self[*key].ownership.is_held_by(boot))
+    }
+
+    pub fn keys_in_group(&self, group: &str) -> impl Iterator<Item = SessionKey> {
+        self.indexes.by_group.get(group).into_iter().flat_map(Members::keys).copied()
+    }
+
+    pub fn keys_of_user(&self, user_id: &str) -> impl Iterator<Item = SessionKey> {
+        self.indexes.by_user.get(user_id).into_iter().flatten().copied()
+    }
+
+    /// Returns the session with this id, unless it is finishing or ending.
+    pub fn find_live(&self, connection_id: &ConnectionId) -> Option<&Session> {
+        self.get(self.key_of(connection_id)?).filter(|session| session.phase == Phase::Live)
+    }
+
+    /// Returns the reliable session whose `Opened` record is at offset `number`.
+    pub fn find_by_number(&self, number: Offset) -> Option<&Session> {
+        self.get(*self.indexes.by_number.get(&number)?)
+    }
+
+    pub fn by_connection_id(&self) -> &BTreeMap<ConnectionId, SessionKey> {
+        &self.indexes.by_connection_id
+    }
+
+    pub fn by_chunk(&self) -> &BTreeMap<u16, BTreeSet<SessionKey>> {
+        &self.indexes.by_chunk
+    }
+
+    #[cfg(test)]
+    pub fn by_number(&self) -> &BTreeMap<Offset, SessionKey> {
+        &self.indexes.by_number
+    }
+
+    /// Returns the groups that have members.
+    pub fn groups(&self) -> &BTreeMap<GroupName, Members> {
+        &self.indexes.by_group
+    }
+
+    pub fn ownership(&self) -> &OwnershipTracker {
+        &self.ownership
+    }
+
+    /// Returns the steps spent on indexing and deliveries since the last call.
+    pub fn take_steps(&mut self) -> usize {
+        std::mem::take(&mut self.steps_used)
+    }
+
+    /// Sets the offsets that the restored chunks cover.
+    pub fn set_coverage(&mut self, coverage: Coverage) {
+        self.coverage = Some(coverage);
+    }
+
+    /// Returns true until the fold has passed the offsets that the restored chunks cover.
+    pub fn is_catching_up(&self) -> bool {
+        self.coverage.is_some()
+    }
+
+    /// Adds a session from a checkpoint. `unacknowledged` yields the messages in its outbox.
+    pub fn restore(
+        &mut self,
+        stored: SessionCheckpoint,
+        unacknowledged: impl Iterator<Item = (SequenceId, Arc<SharedMessage>)>,
+    ) -> SessionKey {
+        let (outbox_limits, request_limits) = self.limits;
+        self.insert(Session::restore(stored, unacknowledged, outbox_limits, request_limits, &self.budget))
+    }
+
+    /// Returns the view for applying the record at `offset`.
+    pub fn uncovered_at(&mut self, offset: Offset) -> UncoveredSessions<'_> {
+        self.coverage.take_if(|coverage| coverage.max_offset < Some(offset));
+        UncoveredSessions { table: self, offset }
+    }
+
+    fn insert(&mut self, session: Session) -> SessionKey {
         let key = self.sessions.insert(session);
-        self.ownership_tracker.record_change(
-            self.proposer.boot(),
-            key,
-            None,
-            Some(self.sessions[key].ownership),
-        );
-        if !is_reliable && !self.is_responsible_for(key) {
-            // This shard never sends to the session: it is not reliable, so it ends with the boot that holds
-            // it.
-            self.sessions[key].outbox.lock().free();
+        let (session, indexes) = (&self.sessions[key], &mut self.indexes);
+        self.ownership.record_change(key, None, Some(session.ownership));
+        indexes.by_connection_id.insert(session.identity.connection_id.clone(), key);
+        if session.identity.subprotocol.is_reliable() {
+            indexes.by_number.insert(session.number, key);
         }
-        self.by_connection_id.insert(id, key);
-        if is_reliable {
-            self.by_number.insert(number, key);
+        if let Some(user_id) = &session.identity.user_id {
+            indexes.by_user.entry(user_id.clone()).or_default().insert(key);
         }
-        if let Some(user_id) = user_id {
-            self.users.entry(user_id).or_default().insert(key);
-        }
-        self.by_chunk.entry(chunk).or_default().insert(key);
-        groups.iter().for_each(|group| self.index_member(key, group));
+        indexes.by_chunk.entry(session.chunk).or_default().insert(key);
+        session.groups.iter().for_each(|group| indexes.add_member(group, key, session));
+        self.steps_used += INDEXING_STEPS * session.groups.len();
         key
     }
 
-    pub(super) fn add_member(&mut self, key: SessionKey, group: &GroupName) {
-        if self.sessions[key].groups.insert(group.clone()) {
-            self.sessions[key].charge_state();
-            self.index_member(key, group);
+    fn remove(&mut self, key: SessionKey) -> Option<Session> {
+        let (session, indexes) = (self.sessions.remove(key)?, &mut self.indexes);
+        self.ownership.record_change(key, Some(session.ownership), None);
+        indexes.by_connection_id.remove(&session.identity.connection_id);
+        indexes.by_number.remove(&session.number);
+        if let Some(user_id) = &session.identity.user_id {
+            remove_from_set(&mut indexes.by_user, user_id, key);
+        }
+        remove_from_set(&mut indexes.by_chunk, &session.chunk, key);
+        session.groups.iter().for_each(|group| indexes.remove_member(group, key));
+        self.steps_used += INDEXING_STEPS * session.groups.len();
+        Some(session)
+    }
+}
+
+impl Index<SessionKey> for SessionTable {
+    type Output = Session;
+
+    fn index(&self, key: SessionKey) -> &Session {
+        &self.sessions[key]
+    }
+}
+
+impl IndexMut<SessionKey> for SessionTable {
+    fn index_mut(&mut self, key: SessionKey) -> &mut Session {
+        &mut self.sessions[key]
+    }
+}
+
+impl Indexes {
+    fn add_member(&mut self, group: &GroupName, key: SessionKey, session: &Session) {
+        self.by_group.entry(group.clone()).or_default().insert(key, Arc::clone(&session.outbox));
+    }
+
+    fn remove_member(&mut self, group: &GroupName, key: SessionKey) {
+        let Some(members) = self.by_group.get_mut(group) else { return };
+        members.swap_remove(&key);
+        if members.is_empty() {
+            self.by_group.remove(group);
+        }
+    }
+}
+
+/// Removes `key` from the set under `name`, and the set if it becomes empty.
+fn remove_from_set<Name: Ord>(sets: &mut BTreeMap<Name, BTreeSet<SessionKey>>, name: &Name, key: SessionKey) {
+    if sets.get_mut(name).is_some_and(|keys| keys.remove(&key) && keys.is_empty()) {
+        sets.remove(name);
+    }
+}
+
+/// The sessions whose checkpoint lacks the record that is being applied. To this view, others do not exist.
+pub struct UncoveredSessions<'a> {
+    table: &'a mut SessionTable,
+    offset: Offset,
+}
+
+impl UncoveredSessions<'_> {
+    /// Returns true if the record applies to the state in `chunk`, because its checkpoint lacks the record.
+    pub fn contains_chunk(&self, chunk: u16) -> bool {
+        self.table.coverage.as_ref().is_none_or(|coverage| coverage.offset_of(chunk) < Some(self.offset))
+    }
+
+    /// Returns true if the record applies to the session with this key, which must not be stale.
+    pub fn contains(&self, key: SessionKey) -> bool {
+        // Outside a replay, avoid the cache miss of reading the session.
+        !self.table.is_catching_up() || self.contains_chunk(self.table[key].chunk)
+    }
+
+    /// Returns the keys of all sessions, in a deterministic order.
+    pub fn keys(&self) -> Vec<SessionKey> {
+        self.table.keys_where(|session| self.contains_chunk(session.chunk))
+    }
+
+    pub fn get(&mut self, key: SessionKey) -> Option<SessionMut<'_>> {
+        self.contains_chunk(self.table.get(key)?.chunk).then_some(SessionMut { table: self.table, key })
+    }
+
+    pub fn find(&mut self, connection_id: &ConnectionId) -> Option<SessionMut<'_>> {
+        self.get(self.table.key_of(connection_id)?)
+    }
+
+    /// Returns the reliable session whose `Opened` record is at offset `number`.
+    pub fn find_by_number(&mut self, number: Offset) -> Option<SessionMut<'_>> {
+        self.get(*self.table.indexes.by_number.get(&number)?)
+    }
+
+    /// Creates a session that `boot` holds and owns. Returns `None` if the session exists, belongs to another
+    /// shard, or is covered. A covered session has either been restored or has already ended.
+    pub fn open(&mut self, opened: &Opened, boot: BootId) -> Option<SessionMut<'_>> {
+        let id = &opened.identity.connection_id;
+        let chunk = chunk_of(id);
+        let belongs_here = self.table.shard_id.owns_chunk(chunk);
+        if !belongs_here || !self.contains_chunk(chunk) || self.table.key_of(id).is_some() {
+            return None;
+        }
+        let ownership = Ownership::new(boot, self.offset);
+        let (outbox_limits, request_limits) = self.table.limits;
+        let session = Session::new(opened, ownership, outbox_limits, request_limits, &self.table.budget);
+        Some(SessionMut { key: self.table.insert(session), table: self.table })
+    }
+
+    /// Returns the outboxes of these sessions, and counts the steps of one delivery to each.
+    pub fn outboxes(&mut self, keys: &[SessionKey]) -> impl Iterator<Item = (SessionKey, &SharedOutbox)> {
+        self.table.steps_used += DELIVERY_STEPS * keys.len();
+        let view = &*self;
+        keys.iter().filter(|key| view.contains(**key)).map(|key| (*key, &view.table[*key].outbox))
+    }
+
+    /// Like `outboxes`, for the members of a group. Returns `None` if the group has none.
+    pub fn group_outboxes(
+        &mut self,
+        group: &GroupName,
+    ) -> Option<impl Iterator<Item = (SessionKey, &SharedOutbox)>> {
+        let members = self.table.indexes.by_group.get(group)?;
+        self.table.steps_used += DELIVERY_STEPS * members.len();
+        let view = &*self;
+        Some(members.iter().enumerate().filter_map(move |(index, (&key, outbox))| {
+            if index % PREFETCH_OUTBOXES == 0 {
+                prefetch(members[index..].values());
+            }
+            view.contains(key).then_some((key, outbox))
+        }))
+    }
+
+    /// Returns the steps spent on indexing and deliveries since the last call.
+    pub fn take_steps(&mut self) -> usize {
+        self.table.take_steps()
+    }
+}
+
+/// Prefetches the next outboxes by reading one byte of each. The CPU overlaps these cache misses, whereas
+/// taking the locks would incur them one at a time.
+fn prefetch<'a>(outboxes: impl Iterator<Item = &'a SharedOutbox>) {
+    std::hint::black_box(outboxes.take(PREFETCH_OUTBOXES).filter(|outbox| outbox.is_locked()).count());
+}
+
+/// A session that a record may change. Its methods keep the table's indexes and counts up to date.
+pub struct SessionMut<'a> {
+    table: &'a mut SessionTable,
+    key: SessionKey,
+}
+
+impl SessionMut<'_> {
+    pub fn key(&self) -> SessionKey {
+        self.key
+    }
+
+    pub fn join(&mut self, group: &GroupName) {
+        if self.groups.insert(group.clone()) {
+            self.charge_state();
+            self.table.indexes.add_member(group, self.key, &self.table.sessions[self.key]);
+            self.table.steps_used += INDEXING_STEPS;
         }
     }
 
-    fn index_member(&mut self, key: SessionKey, group: &GroupName) {
-        self.scheduler.steps_used += INDEXING_STEPS;
-        let outbox = Arc::clone(&self.sessions[key].outbox);
-        self.groups.entry(group.clone()).or_default().insert(key, outbox);
-    }
-
-    pub(super) fn remove_member(&mut self, key: SessionKey, group: &GroupName) {
-        if self.sessions[key].groups.remove(group) {
-            self.sessions[key].charge_state();
-            self.unindex_member(key, group);
+    pub fn leave(&mut self, group: &GroupName) {
+        if self.groups.remove(group) {
+            self.charge_state();
+            self.table.indexes.remove_member(group, self.key);
+            self.table.steps_used += INDEXING_STEPS;
         }
     }
 
-    fn unindex_member(&mut self, key: SessionKey, group: &GroupName) {
-        self.scheduler.steps_used += INDEXING_STEPS;
-        if let Some(members) = self.groups.get_mut(group) {
-            members.swap_remove(&key);
-            if members.is_empty() {
-                self.groups.remove(group);
+    /// Changes the session's ownership. All changes must go through here to keep the counts correct.
+    pub fn update_ownership<T>(&mut self, update: impl FnOnce(&mut Ownership) -> T) -> T {
+        let before = self.ownership;
+        let (result, after) = (update(&mut self.ownership), self.ownership);
+        self.table.ownership.record_change(self.key, Some(before), Some(after));
+        result
+    }
+
+    /// Removes the session from the table.
+    pub fn remove(self) -> Option<Session> {
+        self.table.remove(self.key)
+    }
+}
+
+impl Deref for SessionMut<'_> {
+    type Target = Session;
+
+    fn deref(&self) -> &Session {
+        &self.table[self.key]
+    }
+}
+
+impl DerefMut for SessionMut<'_> {
+    fn deref_mut(&mut self) -> &mut Session {
+        &mut self.table[self.key]
+    }
+}
+
+/// The offset up to which each restored chunk's checkpoint covers the log.
+#[derive(Debug)]
+pub struct Coverage {
+    /// The covered offset per chunk, or `None` if the chunk has no completed checkpoint.
+    chunks: Vec<Option<Offset>>,
+    max_offset: Option<Offset>,
+}
+
+impl Coverage {
+    /// Collects pairs of a chunk and an offset that it covers. A chunk's highest offset wins.
+    pub fn new(covered: impl Iterator<Item = (u16, Offset)>) -> Self {
+        let mut chunks = vec![None; usize::from(CHUNKS)];
+        for (chunk, offset) in covered {
+            if let Some(current) = chunks.get_mut(usize::from(chunk)) {
+                *current = Some(offset).max(*current);
             }
         }
+        Self { max_offset: chunks.iter().copied().max().flatten(), chunks }
     }
 
-    /// Removes a session from the shard and from all indexes. Closes its socket, if it has one.
-    pub(super) fn remove_session(&mut self, key: SessionKey) {
-        let Some(session) = self.sessions.remove(key) else { return };
-        self.expiry_queue.remove(key);
-        self.handoff.remove(key);
-        self.ownership_tracker.record_change(self.proposer.boot(), key, Some(session.ownership), None);
-        self.by_connection_id.remove(&session.identity.connection_id);
-        self.by_number.remove(&session.number);
-        if let Some(keys) = self.by_chunk.get_mut(&session.chunk) {
-            keys.remove(&key);
-            if keys.is_empty() {
-                self.by_chunk.remove(&session.chunk);
-            }
-        }
-        for group in session.groups.iter() {
-            self.unindex_member(key, group);
-        }
-        if let Some(user_id) = &session.identity.user_id
-            && let Some(keys) = self.users.get_mut(user_id)
-        {
-            keys.remove(&key);
-            if keys.is_empty() {
-                self.users.remove(user_id);
-            }
-        }
-        if let Some(deadline) = session.expires_at {
-            self.timers.cancel(deadline, Timer::Expire(key));
-        }
-        for record in session.requests.unresolved_records() {
-            self.proposer.resolve(record.key.append.counter);
-        }
-        let mut outbox = session.outbox.lock();
-        // The socket may keep a reference to the outbox for a while.
-        outbox.reset_requests();
-        self.wakers.extend(outbox.end());
+    /// Returns the highest offset that any chunk covers.
+    pub fn max_offset(&self) -> Option<Offset> {
+        self.max_offset
+    }
+
+    fn offset_of(&self, chunk: u16) -> Option<Offset> {
+        self.chunks.get(usize::from(chunk)).copied().flatten()
     }
 }

@@ -17,6 +17,7 @@ use crate::log::{
     SessionCheckpoint,
 };
 use crate::wire::SequenceId;
+use crate::wire::{ConnectionId, GroupName};
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
@@ -129,7 +130,7 @@ impl World {
             store: BTreeMap::new(),
             shards: Vec::new(),
             folded: Vec::new(),
-            checkpointer: Checkpointer::new(1, CONFIG, None, inventory::Inventory::empty()),
+            checkpointer: Checkpointer::new(1, CONFIG, None, checkpoint::inventory::Inventory::default()),
             writes: Vec::new(),
             acknowledged: BTreeMap::new(),
             rounds: 0,
@@ -147,7 +148,7 @@ impl World {
             Action::Fold(shard, records) => self.fold(shard % self.shards.len(), *records),
             Action::Step(shard) => {
                 let shard = shard % self.shards.len();
-                if let checkpointer::CheckpointStep::Write(changes) = self.step(shard) {
+                if let CheckpointStep::Write(changes) = self.step(shard) {
                     self.writes[shard] = Some(changes);
                 }
             }
@@ -167,7 +168,7 @@ impl World {
             }
             Action::Acknowledge(id, sequence_id) => {
                 for hub in &self.shards {
-                    if let Some(&key) = hub.by_connection_id.get(*id) {
+                    if let Some(&key) = hub.sessions.by_connection_id().get(*id) {
                         hub.sessions[key].outbox.lock().acknowledge(*sequence_id);
                         let highest_acked = self.acknowledged.entry(id).or_default();
                         *highest_acked = (*highest_acked).max(*sequence_id);
@@ -178,7 +179,7 @@ impl World {
         }
     }
 
-    fn step(&mut self, shard: usize) -> checkpointer::CheckpointStep {
+    fn step(&mut self, shard: usize) -> CheckpointStep {
         self.checkpointer.step(NOW, &self.shards[shard])
     }
 
@@ -315,7 +316,8 @@ fn hub_part(shard: &Shard) -> (Option<Offset>, HubCheckpoint, Vec<RememberedRequ
 fn state(shards: &[Shard]) -> SessionStates {
     let mut state = SessionStates::new();
     for hub in shards {
-        for (key, session) in &hub.sessions {
+        for key in hub.sessions.keys_where(|_| true) {
+            let session = &hub.sessions[key];
             let outbox = session.outbox.lock();
             let messages: Vec<_> =
                 outbox.unacknowledged().map(|(_, message)| message.to_checkpoint()).collect();
@@ -328,8 +330,11 @@ fn state(shards: &[Shard]) -> SessionStates {
         }
         // Beside the sessions' own: when what was restored counts again.
         assert!((hub.sessions.len()..=hub.sessions.len() + 1).contains(&hub.timers.len()));
-        let in_chunks: usize = hub.by_chunk.values().map(BTreeSet::len).sum();
-        assert_eq!((in_chunks, hub.by_connection_id.len()), (hub.sessions.len(), hub.sessions.len()));
+        let in_chunks: usize = hub.sessions.by_chunk().values().map(BTreeSet::len).sum();
+        assert_eq!(
+            (in_chunks, hub.sessions.by_connection_id().len()),
+            (hub.sessions.len(), hub.sessions.len())
+        );
     }
     state
 }
@@ -337,8 +342,10 @@ fn state(shards: &[Shard]) -> SessionStates {
 /// What the application is still to be told, in the order of connection ids.
 fn pending_notifications(shards: &[Shard]) -> Vec<Disconnected> {
     let notifications_of = |hub: &Shard| {
-        let notifications =
-            (0..CHUNKS).flat_map(|chunk| hub.notifications.in_chunk(chunk)).cloned().collect::<Vec<_>>();
+        let notifications = (0..CHUNKS)
+            .flat_map(|chunk| hub.features.notifications.in_chunk(chunk))
+            .cloned()
+            .collect::<Vec<_>>();
         assert_eq!(notifications.len(), hub.pending_notifications());
         notifications
     };
@@ -351,7 +358,7 @@ fn pending_notifications(shards: &[Shard]) -> Vec<Disconnected> {
 fn members(shards: &[Shard]) -> BTreeMap<GroupName, BTreeSet<ConnectionId>> {
     let mut members_by_group: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
     for hub in shards {
-        for (group, members) in &hub.groups {
+        for (group, members) in hub.sessions.groups() {
             let ids = members.keys().map(|key| hub.sessions[*key].identity.connection_id.clone());
             members_by_group.entry(group.clone()).or_default().extend(ids);
         }

@@ -171,7 +171,7 @@ fn membership_changes_apply_to_the_sessions_selected_at_that_time() {
     let mut world = World::new();
     let clients = open_three_clients(&mut world);
     let groups_of = |world: &World, client: &Client| -> Vec<String> {
-        let session = &world.shard.sessions[world.shard.by_connection_id[&client.id]];
+        let session = &world.shard.sessions[world.shard.sessions.by_connection_id()[&client.id]];
         session.groups.iter().map(GroupName::to_string).collect()
     };
     let all_groups =

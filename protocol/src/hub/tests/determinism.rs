@@ -14,6 +14,7 @@ use crate::log::{
     AppendKey, Audience, Body, CHUNKS, HandlerState, Key, Permission, RequestDigest, Selection,
 };
 use crate::session::testing::read_until_idle;
+use crate::wire::GroupName;
 
 /// For each session what its client would be sent, as `<sequence id> <payload>`; the groups that it is in; and whether
 /// it may publish to the first of [`GROUPS`]; and what event handlers have noted. For each that the application is to be told
@@ -77,12 +78,15 @@ fn outcome(shards: &[Shard]) -> Outcome {
         assert_eq!(outcome.insert(session.identity.connection_id.to_string(), state), None);
     }
     let notifications_of = |shard: &Shard| {
-        (0..CHUNKS).flat_map(|chunk| shard.notifications.in_chunk(chunk)).cloned().collect::<Vec<_>>()
+        (0..CHUNKS)
+            .flat_map(|chunk| shard.features.notifications.in_chunk(chunk))
+            .cloned()
+            .collect::<Vec<_>>()
     };
     for disconnected in shards.iter().flat_map(notifications_of) {
         let handler_state = disconnected.subject.state.as_ref().map(text_of).unwrap_or_default();
         let notification = (vec![disconnected.number.to_string()], BTreeSet::new(), false, handler_state);
-        let name = format!("untold {}", disconnected.subject.identity.connection_id);
+        let name = format!("pending notification {}", disconnected.subject.identity.connection_id);
         assert_eq!(outcome.insert(name, notification), None);
     }
     outcome
@@ -169,7 +173,7 @@ fn model_fold(log: &Log) -> Outcome {
                 sessions.retain(|name, session| {
                     let survives = session.is_reliable && !ends_all;
                     if !survives && *notify_disconnected {
-                        notifications.insert(format!("untold {name}"), session.notification());
+                        notifications.insert(format!("pending notification {name}"), session.notification());
                     }
                     session.boots += 1;
                     survives
@@ -225,7 +229,7 @@ fn model_fold(log: &Log) -> Outcome {
                 let ended = sessions.remove(&name);
                 if let (Some(session), Some(number)) = (ended, disconnected) {
                     let notification = (vec![number.to_string()], BTreeSet::new(), false, session.state);
-                    notifications.insert(format!("untold {name}"), notification);
+                    notifications.insert(format!("pending notification {name}"), notification);
                 }
             }
             Body::Handled { reply, state, .. } => {
@@ -249,7 +253,7 @@ fn model_fold(log: &Log) -> Outcome {
             Body::Refused(_) => {}
             Body::Notified { connection_ids } => {
                 for id in connection_ids {
-                    notifications.remove(&format!("untold {id}"));
+                    notifications.remove(&format!("pending notification {id}"));
                 }
             }
             Body::Sent(sent) => {
@@ -272,7 +276,7 @@ fn model_fold(log: &Log) -> Outcome {
                 for_each_selected(&mut sessions, selection, |session| session.is_closed = true);
                 sessions.retain(|name, session| {
                     if session.is_closed && *notify_disconnected {
-                        notifications.insert(format!("untold {name}"), session.notification());
+                        notifications.insert(format!("pending notification {name}"), session.notification());
                     }
                     !session.is_closed
                 });

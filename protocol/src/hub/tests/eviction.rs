@@ -5,7 +5,7 @@ use std::task::{Context, Waker};
 
 use super::cluster::{A, B, Cluster};
 use super::harness::*;
-use crate::hub::eviction::USAGE_SCAN_STEPS_MAX;
+use crate::hub::sessions::eviction::USAGE_SCAN_STEPS_MAX;
 use crate::hub::{Action, CommandOutcome, Input, NewSession, OpenError, ShardConfig};
 use crate::log::{Audience, Selection};
 use crate::session::{HubId, MemoryBudget, OutboxLimits, tagged_connection_id};

@@ -13,8 +13,10 @@ use crate::log::{
     SessionIdentity,
 };
 use crate::session::testing::drain;
-use crate::session::{Request, TransmitStatus};
-use crate::wire::{Metadata, Payload, PayloadKind, ReconnectionToken, Subprotocol, Upstream, UserId};
+use crate::session::{OutboxLimits, Request, TransmitStatus};
+use crate::wire::{
+    ConnectionId, GroupName, Metadata, Payload, PayloadKind, ReconnectionToken, Subprotocol, Upstream, UserId,
+};
 
 pub(super) const RETENTION_MS: u64 = 60_000;
 pub(super) const START: Time = Time(1_000_000);
@@ -22,12 +24,10 @@ pub(super) const START: Time = Time(1_000_000);
 pub(super) fn settings() -> ShardConfig {
     ShardConfig {
         outbox: OutboxLimits { messages_max: 10_000, bytes_max: 1 << 24 },
-        requests: RequestLimits { requests_max: 1024, request_bytes_max: 4 << 20, reply_bytes_max: 64 << 10 },
         ack_window_ids: 1000,
         session_retention_seconds: RETENTION_MS as u32 / 1000,
-        sessions: SessionLimits::default(),
         groups_per_session_max: 100,
-        closes_on_event_failure: false,
+        ..ShardConfig::default()
     }
 }
 
@@ -477,9 +477,9 @@ pub(super) fn record_summary(record: &Record) -> String {
             format!("handled {text}")
         }
         Body::Acked { ack_floors } => format!("acked {}", ack_floors.len()),
-        Body::Notified { connection_ids } => format!("told {}", connection_ids[0]),
+        Body::Notified { connection_ids } => format!("notified {}", connection_ids[0]),
         Body::NodeStarted(started) => format!("started {}", started.node),
-        Body::Heartbeat(_) => "beat".to_owned(),
+        Body::Heartbeat(_) => "heartbeat".to_owned(),
         Body::NodeGone(gone) => format!("gone {}", gone.boot.0),
         Body::Attached { .. } => "attached".to_owned(),
         Body::Released { releases } => format!("released {}", releases[0].connection_id),

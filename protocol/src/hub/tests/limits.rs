@@ -281,7 +281,7 @@ fn a_small_session_is_not_evicted_for_the_pending_events_of_others() {
     world.commit_all();
     (2..=20).for_each(|n| drop(world.round_trip(&alice, publish(n, "h", "m"))));
     assert_eq!(world.read_frames(&victim).len(), 1, "it lives");
-    let ended = world.record_summaries().into_iter().filter(|body| body.contains("Shed")).count();
+    let ended = world.record_summaries().into_iter().filter(|body| body.contains("Evicted")).count();
     assert!(ended > 0 && ended < 10, "{ended}");
 }
 
@@ -456,13 +456,19 @@ fn nothing_grows_over_ten_thousand_sessions() {
     world.wait_ms(ACK_FLOOR_DELAY_MS);
     world.commit_all();
     let shard = &world.shard;
-    assert_eq!((shard.session_count(), shard.by_connection_id.len(), shard.groups.len()), (1, 1, 1));
-    assert_eq!((shard.by_number.len(), shard.are_ack_floors_flushed()), (1, true));
-    assert_eq!((shard.proposals.len(), shard.poll_timeout(), shard.overflowed.len()), (0, None, 0));
-    assert_eq!((world.budget.used_bytes(), shard.wakers.len(), shard.outputs.len()), (0, 0, 0));
+    assert_eq!(
+        (shard.session_count(), shard.sessions.by_connection_id().len(), shard.sessions.groups().len()),
+        (1, 1, 1)
+    );
+    assert_eq!((shard.sessions.by_number().len(), shard.are_ack_floors_flushed()), (1, true));
+    assert_eq!((shard.proposals.len(), shard.poll_timeout(), shard.effects.overflowed.len()), (0, None, 0));
+    assert_eq!(
+        (world.budget.used_bytes(), shard.effects.wakers.len(), shard.effects.outputs.len()),
+        (0, 0, 0)
+    );
     let largest = state_sizes.iter().max().unwrap();
     assert!(*largest < 1_000, "{largest} characters about applied appends");
-    assert_eq!(shard.groups.keys().collect::<Vec<_>>(), [&GroupName::new("everybody").unwrap()]);
+    assert_eq!(shard.sessions.groups().keys().collect::<Vec<_>>(), [&GroupName::new("everybody").unwrap()]);
 }
 
 #[test]

@@ -219,7 +219,8 @@ fn unreliable_sessions_end_with_their_gateway_and_queue_nothing_on_others() {
     cluster[A].send(&alice, [publish(1, "g", "hi")]);
     cluster.commit_all();
     assert_eq!(frames_of(&cluster[B], &bob), ["hi"]);
-    let (_, key) = cluster[A].shard.by_connection_id.iter().find(|(id, _)| id.as_str() == "bob").unwrap();
+    let (_, key) =
+        cluster[A].shard.sessions.by_connection_id().iter().find(|(id, _)| id.as_str() == "bob").unwrap();
     assert_eq!(cluster[A].shard.sessions[*key].outbox.lock().message_count(), 0);
     cluster.nodes.iter_mut().for_each(|node| node.handle(Input::SetNotifyDisconnected(true)));
     cluster.declare_gone(A, B);

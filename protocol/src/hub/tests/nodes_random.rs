@@ -12,7 +12,7 @@ use proptest::prelude::*;
 
 use super::cluster::Cluster;
 use super::harness::*;
-use crate::hub::state::{HubState, Verdict};
+use crate::hub::{HubState, Verdict};
 use crate::hub::{Input, OpenId, SocketEnd};
 use crate::log::{Body, FailureCertainty, Offset, Record};
 

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 
 use crate::hub::Shard;
-use crate::hub::state::{HubState, Verdict};
+use crate::hub::{HubState, Verdict};
 use crate::log::{AppendKey, Body, BootId, Key, NodeGone, NodeName, Offset, Ownership, Record, Time};
 
 /// What is left out.

@@ -14,7 +14,7 @@ use crate::log::{
     AckFloor, AckKey, Audience, Body, EndReason, Fingerprint, HandlerReply, HandlerState, IdempotencyKey,
     Key, Opened, Permission, Published, Refusal, RequestDigest, Selection, Sent, SessionIdentity,
 };
-use crate::wire::{Metadata, Payload, PayloadKind, Subprotocol, Upstream};
+use crate::wire::{ConnectionId, Metadata, Payload, PayloadKind, Subprotocol, Upstream, UserId};
 
 pub(super) const SESSIONS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 pub(super) const GROUPS: [&str; 3] = ["g", "h", "i"];

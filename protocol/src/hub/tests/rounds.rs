@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::harness::*;
-use crate::hub::checkpointer::CheckpointStep;
-use crate::hub::inventory::Inventory;
+use crate::hub::CheckpointStep;
+use crate::hub::checkpoint::inventory::Inventory;
 use crate::hub::{CheckpointConfig, CheckpointLoader, Checkpointer, OpenError, ShardConfig, StoragePressure};
 use crate::log::{BootId, CheckpointChange, CheckpointKey, EndReason, Offset, Time};
 use crate::session::OutboxLimits;
@@ -44,7 +44,7 @@ fn run_round(world: &World, checkpointer: &mut Checkpointer) -> (Vec<usize>, Opt
 }
 
 fn checkpointer() -> Checkpointer {
-    Checkpointer::new(1, CONFIG, None, Inventory::empty())
+    Checkpointer::new(1, CONFIG, None, Inventory::default())
 }
 
 /// Lets the log grow by so many bytes, about.
@@ -104,7 +104,7 @@ fn an_idle_log_is_trimmed_completely() {
     let mut world = World::new();
     let alice = world.open("alice");
     let config = CheckpointConfig { idle_log_bytes_min: IDLE_LOG_BYTES, ..CONFIG };
-    let mut checkpointer = Checkpointer::new(1, config, None, Inventory::empty());
+    let mut checkpointer = Checkpointer::new(1, config, None, Inventory::default());
     assert_eq!(run_round(&world, &mut checkpointer).0.len(), 0);
     grow_log(&mut world, &alice, IDLE_LOG_BYTES);
     let deadline = checkpointer.poll_timeout(&world.shard).unwrap();
@@ -127,7 +127,7 @@ fn idle_rounds_keep_their_delay_while_records_arrive() {
     let mut world = World::new();
     let alice = world.open("alice");
     let config = CheckpointConfig { idle_log_bytes_min: IDLE_LOG_BYTES, ..CONFIG };
-    let mut checkpointer = Checkpointer::new(1, config, None, Inventory::empty());
+    let mut checkpointer = Checkpointer::new(1, config, None, Inventory::default());
     run_round(&world, &mut checkpointer);
     grow_log(&mut world, &alice, IDLE_LOG_BYTES);
     world.now = checkpointer.poll_timeout(&world.shard).unwrap();
@@ -167,7 +167,7 @@ fn failed_rounds_are_retried_without_new_records_until_the_log_is_trimmed() {
     let mut world = World::new();
     let alice = world.open("alice");
     let config = CheckpointConfig { idle_log_bytes_min: IDLE_LOG_BYTES, ..CONFIG };
-    let mut checkpointer = Checkpointer::new(1, config, None, Inventory::empty());
+    let mut checkpointer = Checkpointer::new(1, config, None, Inventory::default());
     grow_log(&mut world, &alice, CONFIG.log_bytes_min);
     for _ in 0..5 {
         while checkpointer.step(world.now, &world.shard) == CheckpointStep::Continue {}
@@ -238,7 +238,7 @@ fn a_session_that_was_ending_ends_after_a_restore() {
     }
     assert_eq!(world.pending_record_count(), 1, "bob's end, which is not stored");
     let config = CheckpointConfig { log_bytes_min: 0, log_bytes_per_state_byte: 0, ..CONFIG };
-    let checkpointer = Checkpointer::new(1, config, None, Inventory::empty());
+    let checkpointer = Checkpointer::new(1, config, None, Inventory::default());
     let mut stored: BTreeMap<CheckpointKey, (Offset, Bytes)> = BTreeMap::new();
     while !stored.contains_key(&CheckpointKey::Hub) {
         if let CheckpointStep::Write(changes) = checkpointer.step(world.now, &world.shard) {

@@ -5,6 +5,7 @@ use super::harness::*;
 use crate::filter::{FILTER_COST_MAX, Filter};
 use crate::hub::FOLD_STEPS_MAX;
 use crate::log::{Audience, Selection};
+use crate::wire::GroupName;
 use crate::wire::Subprotocol;
 
 fn filtered(filter: &str) -> Selection {
@@ -245,7 +246,14 @@ fn a_bulk_request_is_applied_in_batches() {
         let mut batches = 1;
         while world.shard.has_pending_records() {
             assert_eq!(world.shard.applied_offset(), before, "a part of it is nothing");
-            assert!(!world.shard.outputs.iter().any(|output| matches!(output, Output::CommandDone { .. })));
+            assert!(
+                !world
+                    .shard
+                    .effects
+                    .outputs
+                    .iter()
+                    .any(|output| matches!(output, Output::CommandDone { .. }))
+            );
             world.shard.handle(world.now, Input::Continue);
             batches += 1;
         }
@@ -270,7 +278,7 @@ fn removing_sessions_from_many_empty_groups_takes_one_batch() {
 }
 
 fn all_memberships(world: &World) -> usize {
-    world.shard.groups.values().map(|members| members.len()).sum()
+    world.shard.sessions.groups().values().map(|members| members.len()).sum()
 }
 
 #[test]

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::cluster::*;
 use super::harness::*;
-use crate::hub::inventory::Inventory;
+use crate::hub::checkpoint::inventory::Inventory;
 use crate::hub::{CheckpointConfig, CheckpointLoader, CheckpointStep, Checkpointer};
 use crate::log::{BootId, CheckpointChange, CheckpointError, CheckpointKey, Offset, chunk_of};
 
@@ -21,7 +21,7 @@ fn checkpointer() -> Checkpointer {
         1,
         CheckpointConfig { shared_pause_ms: PAUSE_MS, ..eager_config },
         None,
-        Inventory::empty(),
+        Inventory::default(),
     )
 }
 
@@ -102,7 +102,7 @@ fn a_log_with_a_small_limit_is_checkpointed_before_it_fills() {
     let (mut cluster, mut set) = (Cluster::new(1), CheckpointSet::new());
     let config =
         CheckpointConfig { log_bytes_max: 4_000, shared_pause_ms: PAUSE_MS, ..CheckpointConfig::default() };
-    let checkpoints = Checkpointer::new(1, config, None, Inventory::empty());
+    let checkpoints = Checkpointer::new(1, config, None, Inventory::default());
     let alice = cluster.open(A, "alice");
     cluster[A].send(&alice, [publish(1, "nobody", &"x".repeat(1_000))]);
     cluster.commit_all();

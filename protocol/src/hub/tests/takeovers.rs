@@ -2,7 +2,7 @@
 
 use super::cluster::*;
 use super::harness::*;
-use crate::hub::handoff::RELEASES_PER_RECORD_MAX;
+use crate::hub::ownership::handoff::RELEASES_PER_RECORD_MAX;
 use crate::hub::{Action, CommandError, CommandOutcome, HolderCounts, Input, ShardConfig};
 use crate::log::{Audience, Body, EndReason, FailureCertainty, IdempotencyKey, RequestDigest, Selection};
 use crate::session::OutboxLimits;

@@ -7,8 +7,8 @@ use super::harness::*;
 use crate::log::{
     Audience, Disconnected, EndReason, FailureCertainty, HandlerReply, HandlerState, Selection,
 };
-use crate::session::RequestLimits;
-use crate::wire::{EventName, Metadata, Payload, PayloadKind, Subprotocol, Upstream, UserId};
+use crate::session::{OutboxLimits, RequestLimits};
+use crate::wire::{ConnectionId, EventName, Metadata, Payload, PayloadKind, Subprotocol, Upstream, UserId};
 
 pub(super) fn event(ack_id: impl Into<Option<u64>>, text: &str) -> Upstream {
     Upstream::Event {
@@ -279,7 +279,7 @@ fn disconnected_is_resent_with_the_same_id_until_confirmed() {
     world.fail(FailureCertainty::Definite);
     world.wait_ms(1000);
     world.commit_all();
-    assert_eq!(world.record_summaries().last().unwrap(), "told alice");
+    assert_eq!(world.record_summaries().last().unwrap(), "notified alice");
     world.restart();
     assert!(world.disconnected.is_empty());
     assert_eq!(world.shard.pending_notifications(), 0);
@@ -352,7 +352,7 @@ fn beyond_the_notification_limit_disconnected_is_not_sent() {
     for n in 2..PENDING_NOTIFICATIONS_MAX {
         let mut other = notification.clone();
         other.subject.identity.connection_id = ConnectionId::new(&n.to_string());
-        world.shard.restore_notification(other);
+        world.shard.features.notifications.restore(vec![other]);
     }
     world.close(&bob, SocketEnd::ClosedNormally);
     world.commit_all();

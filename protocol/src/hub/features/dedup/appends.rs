@@ -54,14 +54,9 @@ impl AppendDedup {
         true
     }
 
-    /// Forgets a boot that is gone. Its late records are ignored anyway, because the boot is not live.
-    pub fn remove_boot(&mut self, boot: BootId) {
-        self.proposers.retain(|(entry_boot, _), _| *entry_boot != boot);
-    }
-
-    /// Forgets all other boots. No record of theirs can still arrive.
-    pub fn retain_boot(&mut self, boot: BootId) {
-        self.proposers.retain(|(entry_boot, _), _| *entry_boot == boot);
+    /// Forgets the boots for which `should_keep` returns false.
+    pub fn retain_boots(&mut self, should_keep: impl Fn(BootId) -> bool) {
+        self.proposers.retain(|(boot, _), _| should_keep(*boot));
     }
 }
 
@@ -80,7 +75,7 @@ mod tests {
         assert!(!dedup.insert(&key(5, 1)));
         assert!(dedup.insert(&key(9, 9)));
         assert!(!dedup.insert(&key(5, 1)));
-        assert!(!dedup.insert(&key(8, 1)), "everything below the floor had its outcome");
+        assert!(!dedup.insert(&key(8, 1)), "all counters below 9 are resolved");
     }
 
     #[test]
@@ -89,7 +84,7 @@ mod tests {
         assert!(dedup.insert(&key(5, 1)));
         assert!(dedup.insert(&AppendKey { shard: 1, ..key(5, 1) }));
         assert!(dedup.insert(&AppendKey { boot: BootId(2), ..key(5, 1) }));
-        dedup.retain_boot(BootId(2));
+        dedup.retain_boots(|boot| boot == BootId(2));
         assert!(!dedup.insert(&AppendKey { boot: BootId(2), ..key(5, 1) }));
         assert_eq!(dedup.proposers.len(), 1);
     }

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::request_pages::RequestPages;
+use super::pages::RequestPages;
 use crate::log::{
     IdempotencyKey, Refusal, RememberedRequest, RequestDigest, RequestKind, RequestPage, RequestsCheckpoint,
     Time,
@@ -30,7 +30,7 @@ pub struct RequestWindow {
 #[derive(Debug, Default)]
 struct RequestSet {
     /// The number of each request. A request that is inserted again gets a new number.
-    by_name: BTreeMap<RequestDigest, u64>,
+    by_digest: BTreeMap<RequestDigest, u64>,
     pages: RequestPages,
 }
 
@@ -72,8 +72,8 @@ impl RequestWindow {
     ) -> Option<Self> {
         let restore_set = |kind, numbers| {
             let pages = RequestPages::restore(numbers, |number| page(RequestPage { kind, number }))?;
-            let by_name = pages.iter().map(|(number, request)| (request.digest, number)).collect();
-            Some(RequestSet { by_name, pages })
+            let by_digest = pages.iter().map(|(number, request)| (request.digest, number)).collect();
+            Some(RequestSet { by_digest, pages })
         };
         Some(Self {
             plain: restore_set(RequestKind::Plain, stored.plain)?,
@@ -89,10 +89,10 @@ impl RequestWindow {
             let request = set.pages.get(*number)?;
             (key.is_repeatable() || !has_expired(request.time, key, time)).then_some(request)
         };
-        if let Some(request) = set.by_name.get(&key.digest).and_then(unexpired) {
+        if let Some(request) = set.by_digest.get(&key.digest).and_then(unexpired) {
             return Lookup::Duplicate(request.refusal);
         }
-        if entries_with_id(&set.by_name, key.digest.id).any(|(_, number)| unexpired(number).is_some()) {
+        if entries_with_id(&set.by_digest, key.digest.id).any(|(_, number)| unexpired(number).is_some()) {
             return Lookup::IdConflict;
         }
         if key.first_sent_at.is_some_and(|first_sent| Some(first_sent) <= self.evicted_first_sent) {
@@ -118,18 +118,18 @@ impl RequestSet {
     /// Inserts a request and evicts old ones. Returns the latest `first_sent_at` of the evicted requests.
     fn insert(&mut self, key: &IdempotencyKey, request: RememberedRequest) -> Option<u64> {
         let number = self.pages.push(request);
-        self.by_name.insert(key.digest, number);
+        self.by_digest.insert(key.digest, number);
         let mut latest_evicted = None;
         while let Some(oldest) = self.pages.get(self.pages.numbers().first).copied() {
-            let is_indexed = self.by_name.get(&oldest.digest) == Some(&self.pages.numbers().first);
+            let is_indexed = self.by_digest.get(&oldest.digest) == Some(&self.pages.numbers().first);
             let is_within_limits = !has_expired(oldest.time, key, request.time)
-                && self.by_name.len() <= key.window_size as usize;
+                && self.by_digest.len() <= key.window_size as usize;
             if is_indexed && is_within_limits {
                 break;
             }
             self.pages.pop_first();
             if is_indexed {
-                self.by_name.remove(&oldest.digest);
+                self.by_digest.remove(&oldest.digest);
                 latest_evicted = latest_evicted.max(oldest.first_sent_at);
             }
         }
@@ -139,10 +139,10 @@ impl RequestSet {
 
 /// Iterates over the entries with this request id, whatever their fingerprint.
 pub fn entries_with_id<V>(
-    by_name: &BTreeMap<RequestDigest, V>,
+    by_digest: &BTreeMap<RequestDigest, V>,
     id: u128,
 ) -> impl Iterator<Item = (&RequestDigest, &V)> {
-    by_name.range(RequestDigest { id, fingerprint: 0 }..=RequestDigest { id, fingerprint: u128::MAX })
+    by_digest.range(RequestDigest { id, fingerprint: 0 }..=RequestDigest { id, fingerprint: u128::MAX })
 }
 
 fn has_expired(executed_at: Time, key: &IdempotencyKey, time: Time) -> bool {
@@ -187,8 +187,8 @@ mod tests {
         window.insert(&key(2, 1), Time(30_000), None);
         window.insert(&key(1, 1), Time(60_000), None);
         let requests = window.plain.pages.iter();
-        let names: Vec<_> = requests.map(|(_, request)| request.digest.id).collect();
-        assert_eq!(names, [2, 1]);
+        let ids: Vec<_> = requests.map(|(_, request)| request.digest.id).collect();
+        assert_eq!(ids, [2, 1]);
         assert_eq!(window.look_up(&key(1, 1), Time(90_000)), DUPLICATE);
     }
 
@@ -201,7 +201,7 @@ mod tests {
         assert_eq!(window.look_up(&key(1, 1), Time(4)), Lookup::New);
         assert_eq!(window.look_up(&key(2, 1), Time(4)), DUPLICATE);
         window.insert(&key(5, 1), Time(100_000), None);
-        assert_eq!((window.plain.by_name.len(), window.plain.pages.iter().count()), (1, 1));
+        assert_eq!((window.plain.by_digest.len(), window.plain.pages.iter().count()), (1, 1));
     }
 
     #[test]

@@ -1,0 +1,82 @@
+//! Applies the records that open sessions, publish to them, and move them from one boot to another.
+
+use super::messages::MessageSource;
+use crate::hub::{ApplyContext, Change, EndCause};
+use crate::log::{Opened, Ownership, Published, Release};
+
+/// Creates a session, which the record's proposer holds and owns.
+pub fn apply_opened(ctx: &mut ApplyContext, opened: &Opened) {
+    let Some(mut session) = ctx.sessions.open(opened, ctx.record.key.append.boot) else { return };
+    session.last_active_at = ctx.record.time;
+    let key = session.key();
+    ctx.report(Change::Added(key));
+}
+
+/// Delivers a publish to the members of each of its groups.
+pub fn apply_published(ctx: &mut ApplyContext, published: &Published) {
+    let excluded = ctx.session.filter(|_| published.no_echo);
+    for (group, part) in published.groups.iter().zip(0..) {
+        ctx.fan_out(MessageSource::Published(published), part, group, excluded);
+    }
+    let time = ctx.record.time;
+    ctx.update_session(|publisher| publisher.last_active_at = time);
+}
+
+/// Applies the start of a single gateway. It takes over the reliable sessions of earlier boots and ends the
+/// others. With `ends_all`, set after restoring a backup, it ends them all.
+pub fn apply_booted(ctx: &mut ApplyContext, notify: bool, ends_all: bool) {
+    let new_ownership = Ownership::new(ctx.record.key.append.boot, ctx.offset);
+    for key in ctx.sessions.keys() {
+        let Some(mut session) = ctx.sessions.get(key) else { continue };
+        if session.identity.subprotocol.is_reliable() && !ends_all {
+            session.update_ownership(|ownership| *ownership = new_ownership);
+            session.events.on_new_boot();
+            ctx.report(Change::TakenOver(key));
+        } else {
+            ctx.end_session(key, EndCause::BootGone { notify });
+        }
+    }
+    ctx.report(Change::BootsChanged { gone_boot: None });
+}
+
+/// Applies a change in the boots that share a log. If a boot is gone, the reliable sessions that it held
+/// become orphans, and the others end.
+pub fn apply_boots_changed(ctx: &mut ApplyContext, notify: bool) {
+    if let Some(gone_boot) = ctx.gone_boot {
+        for key in ctx.sessions.keys() {
+            let Some(mut session) = ctx.sessions.get(key) else { continue };
+            let was_held = session.ownership.is_held_by(gone_boot);
+            if !session.update_ownership(|ownership| ownership.remove_boot(gone_boot, ctx.offset)) {
+                continue;
+            }
+            match (was_held, session.identity.subprotocol.is_reliable()) {
+                (true, true) => ctx.report(Change::Orphaned { key, gone_boot }),
+                (true, false) => ctx.end_session(key, EndCause::BootGone { notify }),
+                (false, _) => ctx.report(Change::OwnerChanged(key)),
+            }
+        }
+    }
+    ctx.report(Change::BootsChanged { gone_boot: ctx.gone_boot });
+}
+
+/// Makes the record's proposer the holder of the record's session.
+pub fn apply_attached(ctx: &mut ApplyContext) {
+    let Some(mut session) = ctx.session.and_then(|key| ctx.sessions.get(key)) else { return };
+    let (key, previous_holder) = (session.key(), session.ownership.holder);
+    if session.update_ownership(|ownership| ownership.attach(ctx.record.key.append.boot, ctx.offset)) {
+        session.events.on_new_boot();
+    }
+    ctx.report(Change::Attached { key, previous_holder });
+}
+
+/// Passes the ownership of sessions from the record's proposer to their holders.
+pub fn apply_released(ctx: &mut ApplyContext, releases: &[Release]) {
+    let (boot, offset) = (ctx.record.key.append.boot, ctx.offset);
+    for Release { connection_id, attach_offset } in releases {
+        let Some(mut session) = ctx.sessions.find(connection_id) else { continue };
+        let key = session.key();
+        if session.update_ownership(|ownership| ownership.release(boot, *attach_offset, offset)) {
+            ctx.report(Change::OwnerChanged(key));
+        }
+    }
+}

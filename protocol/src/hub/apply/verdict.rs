@@ -1,0 +1,83 @@
+//! The result of validating a record: it takes effect, or it is ignored (R4).
+
+use std::sync::Arc;
+
+use crate::hub::SessionKey;
+use crate::log::{BootId, Offset, Proposer, Record, Refusal};
+use crate::session::Session;
+use crate::wire::Subprotocol;
+
+/// A record with its verdict and the sessions that it concerns.
+#[derive(Debug)]
+pub struct ValidatedRecord {
+    pub offset: Offset,
+    pub record: Arc<Record>,
+    pub verdict: Verdict,
+    /// The record's own session, if this shard had it before the record and its checkpoint lacks the record.
+    pub session: Option<SessionKey>,
+    /// The sessions that the record's selection matched, before the record changed any of them.
+    pub recipients: Vec<SessionKey>,
+    /// The live boot that the record removes from a shared log, if it takes effect.
+    pub gone_boot: Option<BootId>,
+}
+
+impl ValidatedRecord {
+    pub fn takes_effect(&self) -> bool {
+        self.verdict == Verdict::TakesEffect
+    }
+
+    /// Returns true if `proposer` proposed the record and may act on the verdict. A fenced boot must not
+    /// answer its pending requests. The session's next owner does.
+    pub fn resolves_append_of(&self, proposer: &Proposer) -> bool {
+        proposer.is_own_key(&self.record.key.append)
+            && self.verdict != Verdict::Ignored(IgnoreReason::GoneBoot)
+    }
+}
+
+/// The decision whether a record takes effect.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Verdict {
+    /// The record takes effect.
+    TakesEffect,
+    /// The record is ignored. At most, it advances the hub's time.
+    Ignored(IgnoreReason),
+}
+
+/// The reason for ignoring a record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum IgnoreReason {
+    /// The record is a second copy of an append.
+    DuplicateAppend,
+    /// The application request was already executed (`None`) or refused for the given reason.
+    DuplicateRequest(Option<Refusal>),
+    /// Another gateway has already executed a different request with the same strict id.
+    IdConflict,
+    /// Another gateway may have executed the request, too long ago to be remembered.
+    OutcomeUnknown,
+    /// The session has already executed a request with this ack id.
+    DuplicateAckId,
+    /// The boot that proposed the record is gone, or has not joined the log.
+    GoneBoot,
+    /// The record carries a condition that no longer holds.
+    ConditionFailed,
+}
+
+/// A condition on a record's own session, without which the record is ignored.
+#[derive(Debug, Clone, Copy)]
+pub enum Condition {
+    /// The session can be resumed by a socket with this subprotocol.
+    ResumableWith(Subprotocol),
+    /// The session's latest attachment is at this offset.
+    AttachedAt(Offset),
+}
+
+impl Condition {
+    pub fn holds_for(self, session: &Session) -> bool {
+        match self {
+            Self::ResumableWith(subprotocol) => {
+                subprotocol.is_reliable() && session.identity.subprotocol == subprotocol
+            }
+            Self::AttachedAt(offset) => session.ownership.attach_offset == offset,
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! The settings that determine when checkpoints are written.
+
+/// Thresholds that start a checkpoint round, and limits on the work per step.
+#[derive(Debug, Clone, Copy)]
+pub struct CheckpointConfig {
+    /// The minimum log growth since the last round started, in bytes, before a new round starts.
+    pub log_bytes_min: u64,
+    /// The log must also have grown by this multiple of a full checkpoint's size, so that checkpoints never
+    /// dominate writes.
+    pub log_bytes_per_state_byte: u64,
+    /// The log size at which appends are refused, in bytes. Growth by a quarter of this always suffices to
+    /// start a round.
+    pub log_bytes_max: u64,
+    /// The log size, in bytes, above which a quiet hub is checkpointed to reclaim disk space. The log must
+    /// also be larger than a full checkpoint. The round starts `idle_delay_ms` after the previous one, or
+    /// immediately if nothing has been appended since.
+    pub idle_log_bytes_min: u64,
+    /// The delay before a round triggered by `idle_log_bytes_min`, in milliseconds.
+    pub idle_delay_ms: u64,
+    /// The delay before a new round after a failed write, in milliseconds.
+    pub retry_ms: u64,
+    /// In a shared log, the minimum delay before a round after the previous round or after becoming leader,
+    /// in milliseconds. A gateway that lags further behind may find the log trimmed, and must restart.
+    pub shared_pause_ms: u64,
+    /// The size at which buffered chunks and message copies are written, in bytes.
+    pub write_bytes: usize,
+    /// The maximum number of chunks visited in one step.
+    pub step_chunks: usize,
+    /// The approximate limit on the chunks and message copies encoded in one step, in bytes.
+    pub step_bytes: usize,
+}
+
+impl Default for CheckpointConfig {
+    fn default() -> Self {
+        Self {
+            log_bytes_min: 64 << 20,
+            log_bytes_per_state_byte: 2,
+            idle_log_bytes_min: 1 << 20,
+            idle_delay_ms: 60_000,
+            retry_ms: 10_000,
+            log_bytes_max: u64::MAX,
+            shared_pause_ms: 30_000,
+            write_bytes: 256 << 10,
+            step_chunks: 16,
+            step_bytes: 32 << 10,
+        }
+    }
+}
+
+/// The store's shortage of space. Under pressure, rounds start earlier than [`CheckpointConfig`] specifies.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum StoragePressure {
+    /// There is enough space.
+    #[default]
+    Normal,
+    /// Space is running out. A log that is larger than its checkpoint is trimmed without the usual delay.
+    Low,
+    /// Publishes are refused. Every record that can be trimmed is trimmed.
+    Full,
+}

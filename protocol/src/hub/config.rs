@@ -1,0 +1,67 @@
+//! A shard's identity and configuration.
+
+use crate::log::chunk_of;
+use crate::session::{OutboxLimits, RequestLimits, SessionLimits};
+use crate::wire::ConnectionId;
+
+/// Identifies a shard of a hub. Sessions are hashed into chunks, and each chunk belongs to one shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ShardId {
+    /// The shard's index, starting at 0.
+    pub index: u16,
+    /// The number of shards in the hub, at least 1.
+    pub count: u16,
+}
+
+impl ShardId {
+    /// The only shard of an unsharded hub.
+    pub const UNSHARDED: Self = Self { index: 0, count: 1 };
+
+    /// Returns the index of the shard that a session belongs to, out of `count` shards.
+    pub fn index_for(connection_id: &ConnectionId, count: u16) -> u16 {
+        chunk_of(connection_id) % count.max(1)
+    }
+
+    /// Returns true if the sessions of `chunk` belong to this shard.
+    pub fn owns_chunk(self, chunk: u16) -> bool {
+        chunk % self.count.max(1) == self.index
+    }
+}
+
+/// The configuration of a hub's shards. Applying a record never reads it: the values that the fold depends on
+/// are copied into records, such as a session's `Opened` record (R5).
+#[derive(Debug, Clone)]
+pub struct ShardConfig {
+    /// Limits on each session's outbox.
+    pub outbox: OutboxLimits,
+    /// Limits on each socket's pending requests and replies.
+    pub requests: RequestLimits,
+    /// The number of executed ack ids that a new session remembers.
+    pub ack_window_ids: u32,
+    /// The time that a new session waits for its client while detached, in seconds.
+    pub session_retention_seconds: u32,
+    /// Limits on the number of sessions.
+    pub sessions: SessionLimits,
+    /// The maximum number of groups that a session may be in.
+    pub groups_per_session_max: usize,
+    /// If true, a session ends when one of its user events fails. A raw client's session always does.
+    pub closes_on_event_failure: bool,
+}
+
+impl Default for ShardConfig {
+    fn default() -> Self {
+        Self {
+            outbox: OutboxLimits { messages_max: 30_000, bytes_max: 32 << 20 },
+            requests: RequestLimits {
+                requests_max: 1024,
+                request_bytes_max: 4 << 20,
+                reply_bytes_max: 64 << 10,
+            },
+            ack_window_ids: 10_000,
+            session_retention_seconds: 60,
+            sessions: SessionLimits::default(),
+            groups_per_session_max: 10_000,
+            closes_on_event_failure: false,
+        }
+    }
+}

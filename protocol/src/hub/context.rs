@@ -1,0 +1,244 @@
+//! The two views of a shard that its code works with.
+//!
+//! Code that applies a record gets an [`ApplyContext`]. It has no clock, configuration, timers or means to
+//! propose a record, so a replay cannot give a different result (R5). It reports what it did as [`Change`]s.
+//! All other code gets a [`LiveContext`].
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::task::Waker;
+
+use super::apply::messages::MessageSource;
+use super::proposals::Proposal;
+use super::sessions::table::{SessionMut, UncoveredSessions};
+use super::{
+    AppendId, HubState, OpenError, OpenId, Output, PendingHandoffs, Proposals, Purpose, Role, SessionKey,
+    SessionTable, ShardConfig, Stats, Timers, ValidatedRecord,
+};
+use crate::log::{Body, BootId, EndReason, IdempotencyKey, Key, MessageRef, Offset, Proposer, Record, Time};
+use crate::session::{MemoryBudget, RateLimits, Session, SharedMessage, SharedOutbox};
+use crate::wire::GroupName;
+
+/// The view of a shard for applying one record.
+pub struct ApplyContext<'a> {
+    pub record: &'a Record,
+    /// The record's offset.
+    pub offset: Offset,
+    /// The log's time: the latest timestamp of the records so far.
+    pub time: Time,
+    /// The sessions that the record may change.
+    pub sessions: UncoveredSessions<'a>,
+    /// The record's own session, if it is among `sessions`.
+    pub session: Option<SessionKey>,
+    /// The sessions that the record's selection matched.
+    pub recipients: &'a [SessionKey],
+    /// The boot that the record removes from a shared log.
+    pub gone_boot: Option<BootId>,
+    state: &'a HubState,
+    budget: &'a Arc<MemoryBudget>,
+    effects: &'a mut Effects,
+}
+
+impl<'a> ApplyContext<'a> {
+    pub fn new(
+        validated: &'a ValidatedRecord,
+        state: &'a HubState,
+        table: &'a mut SessionTable,
+        budget: &'a Arc<MemoryBudget>,
+        effects: &'a mut Effects,
+    ) -> Self {
+        let ValidatedRecord { offset, ref record, session, ref recipients, gone_boot, .. } = *validated;
+        let (time, sessions) = (state.time(), table.uncovered_at(offset));
+        Self { record, offset, time, sessions, session, recipients, gone_boot, state, budget, effects }
+    }
+
+    /// Changes the record's own session, if it has one here.
+    pub fn update_session(&mut self, update: impl FnOnce(&mut SessionMut<'_>)) {
+        if let Some(mut session) = self.session.and_then(|key| self.sessions.get(key)) {
+            update(&mut session);
+        }
+    }
+
+    /// Delivers the record's only message to `recipients`.
+    pub fn deliver(&mut self, source: MessageSource<'_>, recipients: &[SessionKey]) {
+        let message_ref = MessageRef { offset: self.offset, part: 0 };
+        if !recipients.is_empty()
+            && let Some(message) = source.build(message_ref, self.record.time, self.budget)
+        {
+            self.effects.deliver(&message, self.sessions.outboxes(recipients));
+        }
+    }
+
+    /// Delivers the record's message number `part` to all members of a group but `excluded`.
+    pub fn fan_out(
+        &mut self,
+        source: MessageSource<'_>,
+        part: u32,
+        group: &GroupName,
+        excluded: Option<SessionKey>,
+    ) {
+        let message_ref = MessageRef { offset: self.offset, part };
+        if let Some(outboxes) = self.sessions.group_outboxes(group)
+            && let Some(message) = source.build(message_ref, self.record.time, self.budget)
+        {
+            self.effects.deliver(&message, outboxes.filter(|(key, _)| Some(*key) != excluded));
+        }
+    }
+
+    /// Removes a session permanently.
+    pub fn end_session(&mut self, key: SessionKey, cause: EndCause) {
+        let Some(session) = self.sessions.get(key).and_then(SessionMut::remove) else { return };
+        let notifier = session.ownership.holder.or(self.state.nodes().leader());
+        self.report(Change::Ended(Box::new(EndedSession { key, session, cause, time: self.time, notifier })));
+    }
+
+    /// Queues a change for the live side, which reacts once the record has been applied.
+    pub fn report(&mut self, change: Change) {
+        self.effects.changes.push(change);
+    }
+
+    /// Returns the changes that the live side has yet to react to.
+    pub fn changes(&self) -> &[Change] {
+        &self.effects.changes
+    }
+}
+
+/// A result of applying a record that the live side must react to.
+#[derive(Debug)]
+pub enum Change {
+    /// A session was opened, or restored from a checkpoint.
+    Added(SessionKey),
+    /// A session has ended, and is no longer in the table.
+    Ended(Box<EndedSession>),
+    /// A session has a new attachment. Its holder may be the same as before.
+    Attached { key: SessionKey, previous_holder: Option<BootId> },
+    /// A session has a new owner, but the same holder.
+    OwnerChanged(SessionKey),
+    /// A session has no holder any more, because `gone_boot` is gone.
+    Orphaned { key: SessionKey, gone_boot: BootId },
+    /// A single gateway's new boot has taken over a session of an earlier boot.
+    TakenOver(SessionKey),
+    /// A boot has started, is gone, or both. Follows the changes to the affected sessions.
+    BootsChanged { gone_boot: Option<BootId> },
+}
+
+/// A session that a record has ended.
+#[derive(Debug)]
+pub struct EndedSession {
+    /// The key that the session had.
+    pub key: SessionKey,
+    pub session: Session,
+    pub cause: EndCause,
+    /// The log's time at the end.
+    pub time: Time,
+    /// The boot that notifies the application: the session's holder, or the leader if it had none.
+    pub notifier: Option<BootId>,
+}
+
+/// The way in which a record ended a session. `notify` is true if the application is to be notified.
+#[derive(Debug)]
+pub enum EndCause {
+    /// A gateway decided to end it. `event_number` is set if the application is to be notified.
+    Decided { reason: EndReason, event_number: Option<u64> },
+    /// The application closed it. The client receives `message`.
+    Closed { message: String, notify: bool },
+    /// It could not outlive the boot that held it.
+    BootGone { notify: bool },
+}
+
+/// The buffers in which a shard collects the side effects of an input.
+#[derive(Debug, Default)]
+pub struct Effects {
+    pub outputs: VecDeque<Output>,
+    /// The socket writers that have new data.
+    pub wakers: Vec<Waker>,
+    pub changes: Vec<Change>,
+    /// Sessions whose outbox may be over its limits. The live side decides whether they end (R5).
+    pub overflowed: Vec<SessionKey>,
+    pub stats: Stats,
+}
+
+impl Effects {
+    fn deliver<'a>(
+        &mut self,
+        message: &Arc<SharedMessage>,
+        outboxes: impl Iterator<Item = (SessionKey, &'a SharedOutbox)>,
+    ) {
+        let mut socket_count = 0;
+        for (key, outbox) in outboxes {
+            let mut outbox = outbox.lock();
+            socket_count += usize::from(outbox.is_attached());
+            let was_over_limits = outbox.is_over_limits();
+            self.wakers.extend(outbox.deliver(message));
+            if outbox.is_over_limits() && !was_over_limits {
+                self.overflowed.push(key);
+            }
+        }
+        self.stats.outgoing.add(socket_count, socket_count * message.content_bytes());
+    }
+}
+
+/// The view of a shard for making this gateway's decisions. State that all gateways share must be changed
+/// only by proposing a record.
+pub struct LiveContext<'a> {
+    pub now: Time,
+    /// This gateway's boot.
+    pub boot: BootId,
+    /// True if a record that ends sessions should have the application notified of them.
+    pub notify_disconnected: bool,
+    pub config: &'a ShardConfig,
+    pub rate_limits: &'a RateLimits,
+    pub budget: &'a Arc<MemoryBudget>,
+    pub state: &'a HubState,
+    pub sessions: &'a mut SessionTable,
+    pub role: &'a mut Role,
+    pub proposer: &'a mut Proposer,
+    pub proposals: &'a mut Proposals,
+    pub timers: &'a mut Timers,
+    pub handoffs: &'a mut PendingHandoffs,
+    pub outputs: &'a mut VecDeque<Output>,
+    pub wakers: &'a mut Vec<Waker>,
+    pub overflowed: &'a mut Vec<SessionKey>,
+    pub stats: &'a mut Stats,
+}
+
+impl LiveContext<'_> {
+    /// Appends a record, and tracks it until it is resolved.
+    pub fn propose(&mut self, body: Body, purpose: Purpose) {
+        self.propose_request(body, None, purpose);
+    }
+
+    /// Like `propose`, for an application request that may have an idempotency key.
+    pub fn propose_request(&mut self, body: Body, request: Option<IdempotencyKey>, purpose: Purpose) {
+        let (key, time) = self.proposer.next_key(self.now, None);
+        let record = Arc::new(Record { key: Key { request, ..key }, time, sequence_ack: None, body });
+        self.append(AppendId::Proposal(key.append.counter), vec![Arc::clone(&record)]);
+        self.proposals.insert(key.append.counter, Proposal { record, purpose, is_in_doubt: false });
+    }
+
+    /// Asks the driver to append `records`, unless there are none.
+    pub fn append(&mut self, append: AppendId, records: Vec<Arc<Record>>) {
+        if !records.is_empty() {
+            self.outputs.push_back(Output::Append { append, records });
+        }
+    }
+
+    /// Refuses a socket that waits to be attached.
+    pub fn refuse_open(&mut self, open_id: OpenId, error: OpenError) {
+        self.outputs.push_back(Output::Opened { open_id, outcome: Err(error) });
+    }
+
+    /// Returns true if the session exists and this boot makes the decisions for it (R5).
+    pub fn is_responsible_for(&self, key: SessionKey) -> bool {
+        self.sessions.get(key).is_some_and(|session| self.role.is_responsible_for(session))
+    }
+
+    /// Returns true if the session is held here or has a socket here, and the log has yet to confirm that
+    /// socket as the newest.
+    pub fn is_unconfirmed(&self, key: SessionKey) -> bool {
+        self.sessions.get(key).is_some_and(|session| {
+            self.handoffs.is_attaching(session)
+                && (session.ownership.is_held_by(self.boot) || session.outbox.lock().is_attached())
+        })
+    }
+}

@@ -1,0 +1,202 @@
+//! Routes events to the live side: the changes that records cause, the outcomes of appends, and timers.
+
+use super::proposals::Proposal;
+use super::sessions::{end, rate_limit, requests, sockets};
+use super::timer::APPEND_RETRY_MS;
+use super::{
+    AppendId, Change, CommandError, Eviction, Expiry, Features, IgnoreReason, LiveContext, OpenError,
+    Purpose, Timer, ValidatedRecord, Verdict, commands, handoff, resume,
+};
+use crate::log::FailureCertainty;
+
+/// A [`LiveContext`], together with the components that it is passed to.
+pub struct Dispatcher<'a> {
+    pub ctx: LiveContext<'a>,
+    pub features: &'a mut Features,
+    pub expiry: &'a mut Expiry,
+    pub eviction: &'a mut Eviction,
+    pub changes: &'a mut Vec<Change>,
+}
+
+impl Dispatcher<'_> {
+    /// Does the work that follows every input.
+    pub fn after_input(&mut self) {
+        self.eviction.serve_round(&mut self.ctx);
+        handoff::propose_releases(&mut self.ctx);
+    }
+
+    /// Runs the reactions to a record that need to see the sessions as they were before it.
+    pub fn before_apply(&mut self, validated: &ValidatedRecord) {
+        let ctx = &mut self.ctx;
+        resume::detach_if_superseded(ctx, validated);
+        ctx.role.update(validated, ctx.state, ctx.sessions, ctx.handoffs, ctx.outputs);
+    }
+
+    /// Reacts to a record that was applied or ignored, and answers any request waiting for it.
+    pub fn after_apply(&mut self, validated: &ValidatedRecord) {
+        self.react_to_changes();
+        handoff::after_apply(&mut self.ctx, validated);
+        if validated.resolves_append_of(self.ctx.proposer) {
+            self.resolve_append(validated);
+        }
+        if self.ctx.state.is_shared() {
+            handoff::process_ownership_changes(&mut self.ctx);
+        }
+    }
+
+    /// Enforces limits after a batch of records. `was_live` is true if the shard was live before the batch.
+    pub fn after_batch(&mut self, was_live: bool) {
+        let Self { ctx, features, expiry, eviction, .. } = self;
+        if ctx.role.is_live() && !was_live {
+            eviction.start(ctx, features.ack_floors.queue());
+            end::propose_restored_ends(ctx);
+        }
+        eviction.end_overflowed(ctx);
+        expiry.end_expired(ctx);
+    }
+
+    /// Reacts to the changes that the apply side has reported, in order.
+    pub fn react_to_changes(&mut self) {
+        let Self { ctx, features, expiry, changes, .. } = self;
+        for change in std::mem::take(*changes) {
+            features.on_change(ctx, &change);
+            match change {
+                Change::Added(key) => sockets::on_session_added(ctx, key),
+                Change::Ended(ended) => {
+                    expiry.remove(ended.key);
+                    end::on_session_ended(ctx, *ended);
+                }
+                Change::Attached { key, previous_holder } => handoff::on_attached(ctx, key, previous_holder),
+                Change::OwnerChanged(key) => ctx.handoffs.mark_changed(key),
+                Change::Orphaned { key, gone_boot } => handoff::on_orphaned(ctx, key, gone_boot),
+                Change::TakenOver(key) => handoff::on_taken_over(ctx, key),
+                Change::BootsChanged { gone_boot: Some(boot) } => ctx.role.remove_concurrent_boot(boot),
+                Change::BootsChanged { gone_boot: None } => {}
+            }
+        }
+    }
+
+    /// Handles all timers that have expired.
+    pub fn fire_timers(&mut self) {
+        let Self { ctx, features, expiry, eviction, .. } = self;
+        while let Some(timer) = ctx.timers.pop_due(ctx.now) {
+            match timer {
+                Timer::Expire(key) => expiry.on_timer(ctx, key),
+                Timer::Retry(append) => retry(ctx, append),
+                Timer::Feature(timer) => features.on_timer(ctx, timer),
+                Timer::ResetBudget => eviction.reset_budget(ctx),
+                Timer::UsageScan => eviction.continue_scan(ctx),
+                Timer::EvictionPause => eviction.end_pause(),
+                Timer::Pause(key) => requests::end_pause(ctx, key),
+                Timer::RateLimit(key) => {
+                    rate_limit::release_throttled(ctx, key);
+                    requests::append_next_batch(ctx, key);
+                }
+            }
+        }
+    }
+
+    /// Gives up a failed append, or schedules its retry.
+    pub fn on_append_failed(&mut self, append: AppendId, certainty: FailureCertainty) {
+        let is_resolved = match append {
+            AppendId::Batch { session, number } => {
+                requests::on_batch_failed(&mut self.ctx, session, number, certainty)
+            }
+            AppendId::Proposal(counter) => self.on_proposal_failed(counter, certainty),
+            AppendId::AckFloors(counter) => {
+                return self.features.ack_floors.on_failed(&mut self.ctx, counter);
+            }
+        };
+        if !is_resolved {
+            self.ctx.timers.set(self.ctx.now.plus_ms(APPEND_RETRY_MS), Timer::Retry(append));
+        }
+    }
+
+    /// Fails a proposal if it is definitely not in the log and may be given up. Returns false if the append
+    /// must be retried.
+    fn on_proposal_failed(&mut self, counter: u64, certainty: FailureCertainty) -> bool {
+        let Self { ctx, features, .. } = self;
+        let Some(proposal) = ctx.proposals.get_mut(&counter) else { return true };
+        proposal.is_in_doubt |= certainty == FailureCertainty::Indefinite;
+        // Retry until stored: background records, and the end or attachment that a session waits for.
+        let must_retry = match &proposal.purpose {
+            Purpose::End(key) => ctx.sessions.get(*key).is_some(),
+            Purpose::Attach(connection_id) => ctx.sessions.key_if_held_by(connection_id, ctx.boot).is_some(),
+            Purpose::Background => true,
+            Purpose::Open { .. } | Purpose::Command { .. } => false,
+        };
+        if proposal.is_in_doubt || must_retry {
+            return false;
+        }
+        ctx.proposer.resolve(counter);
+        let Some(Proposal { purpose, record, .. }) = ctx.proposals.remove(&counter) else { return true };
+        match purpose {
+            Purpose::Open { open_id, .. } => ctx.refuse_open(open_id, OpenError::Unavailable),
+            Purpose::Attach(connection_id) => {
+                resume::on_attachment_resolved(ctx, &connection_id, Err(OpenError::Unavailable));
+                handoff::process_ownership_changes(ctx);
+            }
+            Purpose::Command { command, .. } => {
+                let outcome = Err(CommandError::Unavailable);
+                commands::on_resolved(ctx, &mut features.pending_requests, command, &record, outcome);
+            }
+            Purpose::End(_) | Purpose::Background => {}
+        }
+        true
+    }
+
+    /// Resolves an append of this shard whose record has been read back.
+    fn resolve_append(&mut self, validated: &ValidatedRecord) {
+        let Self { ctx, features, expiry, .. } = self;
+        let ValidatedRecord { ref record, verdict, .. } = *validated;
+        ctx.proposer.resolve(record.key.append.counter);
+        if verdict == Verdict::Ignored(IgnoreReason::DuplicateAppend) {
+            // The first copy has already resolved the append.
+            return;
+        }
+        let takes_effect = validated.takes_effect();
+        if takes_effect && let Some(bytes) = record.body.message_bytes() {
+            ctx.stats.incoming.add(1, bytes);
+        }
+        features.on_resolved(ctx, validated);
+        let Some(proposal) = ctx.proposals.remove(&record.key.append.counter) else {
+            return requests::on_record_resolved(ctx, validated);
+        };
+        match proposal.purpose {
+            Purpose::Open { open_id, token, .. } => match record.body.connection_id() {
+                Some(id) if takes_effect => sockets::attach_first(ctx, id, open_id, token),
+                _ => ctx.refuse_open(open_id, OpenError::Unavailable),
+            },
+            Purpose::Attach(connection_id) => {
+                // The refusal is certain: no later record can revive the session.
+                let outcome = if takes_effect { Ok(()) } else { Err(OpenError::Refused) };
+                resume::on_attachment_resolved(ctx, &connection_id, outcome);
+            }
+            Purpose::End(key) if verdict == Verdict::Ignored(IgnoreReason::ConditionFailed) => {
+                expiry.remove(key);
+                end::on_end_cancelled(ctx, key);
+            }
+            Purpose::End(_) | Purpose::Background => {}
+            Purpose::Command { command, .. } => {
+                let outcome = commands::outcome_of(validated);
+                commands::on_resolved(ctx, &mut features.pending_requests, command, record, outcome);
+            }
+        }
+    }
+}
+
+/// Appends the unresolved records again, with the same keys (R8).
+fn retry(ctx: &mut LiveContext, append: AppendId) {
+    let records = match append {
+        AppendId::Batch { session, number } => {
+            let queue = ctx.sessions.get(session).map(|session| &session.requests);
+            let queue = queue.filter(|queue| queue.batch_number() == number);
+            queue.map(|queue| queue.unresolved_records().cloned().collect())
+        }
+        AppendId::Proposal(counter) => {
+            ctx.proposals.get(&counter).map(|proposal| vec![proposal.record.clone()])
+        }
+        AppendId::AckFloors(_) => None,
+    };
+    ctx.append(append, records.unwrap_or_default());
+}

@@ -1,0 +1,73 @@
+//! Deduplication (R8): of records whose append was retried, and of requests that the application repeats.
+
+mod appends;
+pub mod pages;
+pub mod pending;
+pub mod window;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crate::hub::IgnoreReason;
+use crate::log::{
+    AppliedAppends, BootId, HubCheckpoint, Record, RememberedRequest, RequestPage, RequestsCheckpoint, Time,
+};
+use appends::AppendDedup;
+use window::{Lookup, RequestWindow};
+
+/// The pages of remembered requests that a checkpoint contains.
+pub type StoredPages = BTreeMap<RequestPage, Arc<Vec<RememberedRequest>>>;
+
+/// The appends and requests that have taken effect recently. This is hub-wide state.
+#[derive(Debug, Default)]
+pub struct Dedup {
+    appends: AppendDedup,
+    requests: RequestWindow,
+}
+
+impl Dedup {
+    /// Restores the state from a checkpoint. Returns `None` if a page of requests is missing or too short.
+    pub fn restore(stored: &HubCheckpoint, pages: &StoredPages) -> Option<Self> {
+        let requests = RequestWindow::restore(&stored.requests, |page| pages.get(&page).cloned())?;
+        Some(Self { appends: AppendDedup::restore(&stored.proposers), requests })
+    }
+
+    /// Returns the state in checkpoint form, without the pages of requests.
+    pub fn to_checkpoint(&self) -> (Vec<AppliedAppends>, RequestsCheckpoint) {
+        (self.appends.to_checkpoint(), self.requests.to_checkpoint())
+    }
+
+    pub fn requests(&self) -> &RequestWindow {
+        &self.requests
+    }
+
+    /// Remembers a record's keys as of the log's `time`, or returns the reason to ignore the record.
+    pub fn validate(&mut self, record: &Record, time: Time, is_shared_log: bool) -> Result<(), IgnoreReason> {
+        if !self.appends.insert(&record.key.append) {
+            return Err(IgnoreReason::DuplicateAppend);
+        }
+        let Some(request) = &record.key.request else { return Ok(()) };
+        match self.requests.look_up(request, time) {
+            Lookup::Duplicate(refusal) => return Err(IgnoreReason::DuplicateRequest(refusal)),
+            // In an unshared log, the gateway has refused the remaining cases before the append.
+            _ if !is_shared_log => {}
+            Lookup::IdConflict if request.is_strict || request.is_repeatable() => {
+                return Err(IgnoreReason::IdConflict);
+            }
+            Lookup::OutcomeUnknown => return Err(IgnoreReason::OutcomeUnknown),
+            Lookup::New | Lookup::IdConflict => {}
+        }
+        self.requests.insert(request, time, record.body.refusal());
+        Ok(())
+    }
+
+    /// Forgets the appends of a boot that is gone. Its late records are ignored anyway.
+    pub fn remove_boot(&mut self, gone_boot: BootId) {
+        self.appends.retain_boots(|boot| boot != gone_boot);
+    }
+
+    /// Forgets the appends of earlier boots after `new_boot` has taken over the log. None can still arrive.
+    pub fn retain_boot(&mut self, new_boot: BootId) {
+        self.appends.retain_boots(|boot| boot == new_boot);
+    }
+}

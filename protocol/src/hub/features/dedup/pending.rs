@@ -1,0 +1,44 @@
+//! Deduplicates application requests against those that this shard is still appending (R7).
+
+use std::collections::BTreeMap;
+
+use super::window::{Lookup, entries_with_id};
+use crate::hub::{CommandError, CommandId, CommandOutcome, CommandResult};
+use crate::log::{IdempotencyKey, RequestDigest};
+
+/// The application requests that are being appended.
+#[derive(Debug, Default)]
+pub struct PendingRequests {
+    /// For each request, the duplicate commands that wait for its outcome.
+    duplicates: BTreeMap<RequestDigest, Vec<CommandId>>,
+}
+
+impl PendingRequests {
+    pub fn insert(&mut self, key: &IdempotencyKey) {
+        self.duplicates.insert(key.digest, Vec::new());
+    }
+
+    /// Removes a request whose append is resolved. Returns the duplicates that waited for it.
+    pub fn remove(&mut self, key: &IdempotencyKey) -> Vec<CommandId> {
+        self.duplicates.remove(&key.digest).unwrap_or_default()
+    }
+
+    /// Makes `command` wait for the pending request that it duplicates. Returns false if there is none.
+    pub fn wait_for_original(&mut self, key: &IdempotencyKey, command: CommandId) -> bool {
+        self.duplicates.get_mut(&key.digest).map(|duplicates| duplicates.push(command)).is_some()
+    }
+
+    /// Returns the outcome of a request that must not be executed, or `None` if it is new. `lookup` is its
+    /// status among the requests that have been applied.
+    pub fn known_outcome(&self, key: &IdempotencyKey, lookup: Lookup) -> Option<CommandResult> {
+        let is_strict = key.is_strict || key.is_repeatable();
+        let is_id_pending = || entries_with_id(&self.duplicates, key.digest.id).next().is_some();
+        match lookup {
+            Lookup::Duplicate(None) => Some(Ok(CommandOutcome::Duplicate)),
+            Lookup::Duplicate(Some(refusal)) => Some(Err(refusal.into())),
+            Lookup::OutcomeUnknown => Some(Err(CommandError::OutcomeUnknown)),
+            Lookup::IdConflict => is_strict.then_some(Err(CommandError::IdConflict)),
+            Lookup::New => (is_strict && is_id_pending()).then_some(Err(CommandError::IdConflict)),
+        }
+    }
+}

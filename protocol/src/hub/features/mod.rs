@@ -1,0 +1,190 @@
+//! The hub's features, and the dispatch of records and events to them.
+//!
+//! A feature is a struct with private fields. It never sees the shard, only the context of one side:
+//!
+//! * On the apply side it changes the state that all gateways share. That state is either *per chunk*, stored
+//!   with the chunk's sessions and independent of other chunks, or *hub-wide*. Hub-wide state depends only on
+//!   records, never on sessions, and is a field of `HubState`, as [`dedup::Dedup`] is.
+//! * On the live side it reacts to changes and timers, and proposes records.
+//!
+//! [`classify`] and [`Features::apply`] list every kind of record, so the compiler points here for a new one.
+
+pub mod ack_floor;
+pub mod dedup;
+pub mod webhooks;
+
+use std::sync::Arc;
+
+use super::apply::bulk::BulkChange;
+use super::apply::messages::MessageSource;
+use super::apply::sessions;
+use super::apply::verdict::Condition;
+use super::timer::FeatureTimer;
+use super::{ApplyContext, Change, EndCause, LiveContext, ValidatedRecord};
+use crate::log::{Body, ChunkCheckpoint, NodeGone, NodeStarted, Selection};
+use crate::session::MemoryBudget;
+use ack_floor::AckFloors;
+use dedup::pending::PendingRequests;
+use webhooks::Notifications;
+
+/// The special treatment that the fold gives a kind of record.
+#[derive(Debug, Clone, Copy)]
+pub enum RecordClass<'a> {
+    /// The record needs none.
+    Plain,
+    /// The record is ignored unless a condition on its session holds.
+    Conditional(Condition),
+    /// The record contains messages, which a restore must be able to rebuild.
+    Delivery(MessageSource<'a>),
+    /// The record changes each selected session. It is applied in batches, instead of by [`Features::apply`].
+    Bulk(&'a Selection, BulkChange<'a>),
+}
+
+impl<'a> RecordClass<'a> {
+    /// Returns the selection whose sessions must be found before the record is applied.
+    pub fn selection(self) -> Option<&'a Selection> {
+        match self {
+            Self::Delivery(MessageSource::Sent(sent)) => Some(&sent.selection),
+            Self::Bulk(selection, _) => Some(selection),
+            Self::Delivery(MessageSource::Published(_) | MessageSource::Reply(_)) => None,
+            Self::Plain | Self::Conditional(_) => None,
+        }
+    }
+}
+
+/// Returns the class of a record.
+pub fn classify(body: &Body) -> RecordClass<'_> {
+    use RecordClass::{Bulk, Conditional, Delivery, Plain};
+    match body {
+        Body::Published(published) => Delivery(MessageSource::Published(published)),
+        Body::Sent(sent) => Delivery(MessageSource::Sent(sent)),
+        Body::Handled { reply: Some(reply), .. } => Delivery(MessageSource::Reply(reply)),
+        Body::Attached { subprotocol, .. } => Conditional(Condition::ResumableWith(*subprotocol)),
+        Body::Ended { attach_offset: Some(offset), .. } => Conditional(Condition::AttachedAt(*offset)),
+        Body::Added { selection, groups } => Bulk(selection, BulkChange::Join(groups)),
+        Body::Removed { selection, groups } => Bulk(selection, BulkChange::Leave(groups)),
+        Body::Closed { selection, reason, notify_disconnected } => {
+            Bulk(selection, BulkChange::Close { reason, notify: *notify_disconnected })
+        }
+        Body::Opened(_) | Body::Ended { attach_offset: None, .. } | Body::Refused(_) => Plain,
+        Body::Joined { .. } | Body::Left { .. } | Body::Granted { .. } | Body::Revoked { .. } => Plain,
+        Body::Booted { .. } | Body::NodeStarted(_) | Body::NodeGone(_) | Body::Heartbeat(_) => Plain,
+        Body::Released { .. } | Body::Acked { .. } => Plain,
+        Body::Handled { reply: None, .. } | Body::Notified { .. } => Plain,
+    }
+}
+
+/// The state of the features in one shard, except for their hub-wide state.
+#[derive(Debug)]
+pub struct Features {
+    pub ack_floors: AckFloors,
+    pub notifications: Notifications,
+    pub pending_requests: PendingRequests,
+}
+
+impl Features {
+    pub fn new(budget: &Arc<MemoryBudget>) -> Self {
+        Self {
+            ack_floors: AckFloors::default(),
+            notifications: Notifications::new(budget),
+            pending_requests: PendingRequests::default(),
+        }
+    }
+
+    /// Applies the body of a record that takes effect.
+    pub fn apply(&mut self, ctx: &mut ApplyContext) {
+        match &ctx.record.body {
+            Body::Opened(opened) => sessions::apply_opened(ctx, opened),
+            Body::Joined { groups, .. } => {
+                ctx.update_session(|session| groups.iter().for_each(|group| session.join(group)));
+            }
+            Body::Left { groups, .. } => {
+                ctx.update_session(|session| groups.iter().for_each(|group| session.leave(group)));
+            }
+            Body::Granted { permission, group, .. } => {
+                ctx.update_session(|session| session.permissions.grant(*permission, group));
+            }
+            Body::Revoked { permission, group, .. } => {
+                ctx.update_session(|session| session.permissions.revoke(*permission, group));
+            }
+            &Body::Ended { reason, disconnected_number: event_number, .. } => {
+                let Some(key) = ctx.session else { return };
+                ctx.end_session(key, EndCause::Decided { reason, event_number });
+            }
+            Body::Published(published) => sessions::apply_published(ctx, published),
+            Body::Sent(sent) => ctx.deliver(MessageSource::Sent(sent), ctx.recipients),
+            Body::Booted { notify_disconnected, ends_all_sessions } => {
+                sessions::apply_booted(ctx, *notify_disconnected, *ends_all_sessions);
+            }
+            Body::NodeStarted(NodeStarted { notify_disconnected, .. })
+            | Body::NodeGone(NodeGone { notify_disconnected, .. }) => {
+                sessions::apply_boots_changed(ctx, *notify_disconnected);
+            }
+            Body::Attached { .. } => sessions::apply_attached(ctx),
+            Body::Released { releases } => sessions::apply_released(ctx, releases),
+            Body::Acked { ack_floors } => ack_floor::apply(ctx, ack_floors),
+            Body::Handled { reply, state, .. } => {
+                webhooks::apply_handled(ctx, reply.as_ref(), state.as_ref())
+            }
+            Body::Notified { connection_ids } => self.notifications.apply(ctx, connection_ids),
+            // Bulk records are applied in batches.
+            Body::Added { .. } | Body::Removed { .. } | Body::Closed { .. } => {}
+            // These change only hub-wide state.
+            Body::Refused(_) | Body::Heartbeat(_) => {}
+        }
+    }
+
+    /// Updates the features' per-chunk state for the sessions that a record has just ended.
+    pub fn apply_session_ends(&mut self, ctx: &ApplyContext) {
+        for change in ctx.changes() {
+            if let Change::Ended(ended) = change {
+                self.notifications.on_session_removed(ended);
+            }
+        }
+    }
+
+    /// Reacts on the live side to a change that a record has caused.
+    pub fn on_change(&mut self, ctx: &mut LiveContext, change: &Change) {
+        match change {
+            Change::Added(key) => self.ack_floors.on_session_added(&ctx.sessions[*key]),
+            Change::Ended(ended) => webhooks::notify_disconnected(ctx, ended),
+            Change::BootsChanged { .. } => self.notifications.adopt_orphans(ctx),
+            Change::Attached { .. }
+            | Change::OwnerChanged(_)
+            | Change::Orphaned { .. }
+            | Change::TakenOver(_) => {}
+        }
+    }
+
+    /// Reacts to the first copy of a record that this shard proposed, after it was applied or ignored.
+    pub fn on_resolved(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
+        self.ack_floors.on_resolved(ctx, validated);
+    }
+
+    /// Handles an expired timer.
+    pub fn on_timer(&mut self, ctx: &mut LiveContext, timer: FeatureTimer) {
+        match timer {
+            FeatureTimer::AckFloors => self.ack_floors.on_timer(ctx),
+        }
+    }
+
+    /// Returns true if no feature has work that prevents closing the hub.
+    pub fn is_idle(&self) -> bool {
+        self.notifications.len() == 0
+    }
+
+    /// Returns the chunks in which a feature has state. A chunk may be repeated.
+    pub fn chunks(&self) -> impl Iterator<Item = u16> {
+        self.notifications.chunks()
+    }
+
+    /// Adds the features' state in `chunk` to that chunk's checkpoint.
+    pub fn checkpoint(&self, chunk: u16, checkpoint: &mut ChunkCheckpoint) {
+        checkpoint.pending_notifications = self.notifications.in_chunk(chunk).cloned().collect();
+    }
+
+    /// Takes the features' state out of a chunk's checkpoint.
+    pub fn restore(&mut self, checkpoint: &mut ChunkCheckpoint) {
+        self.notifications.restore(std::mem::take(&mut checkpoint.pending_notifications));
+    }
+}

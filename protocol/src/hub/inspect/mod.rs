@@ -1,0 +1,6 @@
+//! Ways to look at a shard without changing it.
+
+pub mod list;
+mod query;
+pub mod stats;
+pub mod trace;

@@ -1,0 +1,210 @@
+//! The outputs of the shard state machine.
+
+use std::sync::Arc;
+
+use super::{AppendId, CallId, CommandId, MEMBERSHIPS_PER_REQUEST_MAX, OpenId, SessionHandle};
+use crate::log::{Disconnected, EndReason, EventId, EventSubject, Record, Refusal, Time};
+use crate::session::{PermissionError, SharedOutbox};
+use crate::wire::{ConnectionId, EventName, Metadata, Payload, Upstream, UserId};
+
+/// An action or event for the driver.
+#[derive(Debug)]
+pub enum Output {
+    /// Append these records, in this order, after all earlier ones.
+    Append {
+        /// The id to report in [`Input::AppendFailed`](super::Input::AppendFailed).
+        append: AppendId,
+        /// The records. Not empty.
+        records: Vec<Arc<Record>>,
+    },
+    /// The result of attaching a socket.
+    Opened {
+        /// The id that the driver assigned to the socket.
+        open_id: OpenId,
+        /// The outcome.
+        outcome: Result<Attachment, OpenError>,
+    },
+    /// Send a user event to its handler, and report the result with
+    /// [`Input::CallDone`](super::Input::CallDone).
+    Call {
+        /// The call's id.
+        call: CallId,
+        /// The event.
+        event: Box<UserEvent>,
+    },
+    /// Notify the application that a session has started.
+    Connected(Box<ConnectedEvent>),
+    /// Notify the application that a session has ended, and eventually confirm with
+    /// [`Input::Notified`](super::Input::Notified).
+    Disconnected(Box<Disconnected>),
+    /// This boot's start record had no effect, because another boot took or gave up the node name in the
+    /// meantime. The driver must append a new one with a later `observed_end`.
+    StartRecordStale,
+    /// The log has declared this boot gone, so its later records are ignored. The process must exit.
+    Fenced,
+    /// Report the end of a session to logs and metrics. Replaying the log does not report it again.
+    Ended(Box<SessionEnded>),
+    /// The result of a command.
+    CommandDone {
+        /// The id that the driver assigned to the command.
+        command: CommandId,
+        /// The outcome.
+        outcome: Result<CommandOutcome, CommandError>,
+    },
+}
+
+/// An attached socket's access to its session.
+#[derive(Debug, Clone)]
+pub struct Attachment {
+    /// The handle to pass in later inputs.
+    pub session: SessionHandle,
+    /// The outbox from which the socket's writer pulls frames.
+    pub outbox: SharedOutbox,
+}
+
+impl Attachment {
+    /// Handles pings and sequence acks immediately, since they need no append. Returns any other message for
+    /// [`Input::Requests`](super::Input::Requests), including a sequence ack for an id that the log never
+    /// assigned (R12).
+    pub fn receive(&self, message: Upstream) -> Option<Upstream> {
+        match message {
+            Upstream::Ping => {
+                let writer = self.outbox.lock().pong(self.session.epoch);
+                if let Some(writer) = writer {
+                    writer.wake();
+                }
+                None
+            }
+            Upstream::SequenceAck { sequence_id } => {
+                let mut outbox = self.outbox.lock();
+                if !outbox.check_sequence_ack(self.session.epoch, sequence_id) {
+                    return Some(message);
+                }
+                outbox.sequence_ack(self.session.epoch, sequence_id);
+                None
+            }
+            request => Some(request),
+        }
+    }
+}
+
+/// The reason why a socket was not attached.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum OpenError {
+    /// The resume can never succeed (R10).
+    #[error("the connection cannot be recovered")]
+    Refused,
+    /// The request cannot be decided or stored now. The client may retry.
+    #[error("the hub is not available now")]
+    Unavailable,
+    /// The limit on sessions or on their memory is reached. The client may retry.
+    #[error("the session limit or memory budget is reached")]
+    AtCapacity,
+    /// The user is at the session limit. [`Input::Evict`](super::Input::Evict) can end an older session.
+    #[error("the user has reached the session limit")]
+    UserAtCapacity,
+    /// The client is in a reconnect loop. The driver must wait and then submit the resume again.
+    #[error("the client has to wait for {delay_ms} ms")]
+    TooEarly {
+        /// The delay in milliseconds. The session's retention is extended by the same amount.
+        delay_ms: u64,
+        /// True for the first delayed resume of this loop.
+        is_first: bool,
+        /// The payload and metadata size of the first unacknowledged message, in bytes.
+        first_message_bytes: usize,
+    },
+    /// The initial groups exceed the limit on their number or on the total length of their names.
+    #[error("too many groups")]
+    TooManyGroups,
+}
+
+/// The response to a command.
+pub type CommandResult = Result<CommandOutcome, CommandError>;
+
+/// The outcome of a successful command.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CommandOutcome {
+    /// The command was executed.
+    Executed,
+    /// The command was a duplicate and changed nothing.
+    Duplicate,
+}
+
+/// The reason why a command was not executed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum CommandError {
+    /// No such session.
+    #[error("no such connection")]
+    UnknownConnection,
+    /// The user has no session.
+    #[error("no such user")]
+    UnknownUser,
+    /// The session has reached its limit of permission rules.
+    #[error(transparent)]
+    Permission(#[from] PermissionError),
+    /// A session would exceed the limit on its number of groups or on the total length of their names.
+    #[error("a connection would be in too many groups")]
+    TooManyGroups,
+    /// The request would add more than `MEMBERSHIPS_PER_REQUEST_MAX` memberships.
+    #[error("more than {MEMBERSHIPS_PER_REQUEST_MAX} memberships by one request")]
+    TooManyMemberships,
+    /// A different request has already used the same id.
+    #[error("a different request has already used this id")]
+    IdConflict,
+    /// The request was first sent so long ago that it may have been executed and forgotten.
+    #[error("the request is too old to check for duplicates")]
+    OutcomeUnknown,
+    /// The command could not be stored, or memory is short. It may be retried.
+    #[error("the hub is not available now")]
+    Unavailable,
+}
+
+impl From<Refusal> for CommandError {
+    fn from(refusal: Refusal) -> Self {
+        match refusal {
+            Refusal::UnknownConnection => Self::UnknownConnection,
+            Refusal::UnknownUser => Self::UnknownUser,
+            Refusal::TooManyRules => Self::Permission(PermissionError::TooManyRules),
+            Refusal::TooManyGroups => Self::TooManyGroups,
+        }
+    }
+}
+
+/// The end of a session in this shard, reported for logs and metrics.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SessionEnded {
+    /// The session.
+    pub connection_id: ConnectionId,
+    /// The session's user, or `None` if it was anonymous.
+    pub user_id: Option<UserId>,
+    /// The reason for the end. `None` if the session ended because it could not outlive its gateway.
+    pub reason: Option<EndReason>,
+}
+
+/// A client event to send to its handler.
+#[derive(Debug, Clone, PartialEq)]
+pub struct UserEvent {
+    /// The session that sent the event.
+    pub subject: EventSubject,
+    /// The event's id. It stays the same if the client resends the event with the same ack id.
+    pub id: EventId,
+    /// The time at which the shard issued the call.
+    pub time: Time,
+    /// The event name, as the client sent it.
+    pub event: EventName,
+    /// The event's data.
+    pub payload: Payload,
+    /// The metadata sent with the payload.
+    pub metadata: Metadata,
+}
+
+/// The `connected` notification for a new session's event handler.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ConnectedEvent {
+    /// The session.
+    pub subject: EventSubject,
+    /// The event's id.
+    pub id: EventId,
+    /// The time at which the session started.
+    pub time: Time,
+}

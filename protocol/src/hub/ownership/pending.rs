@@ -1,0 +1,83 @@
+//! The steps of session handoffs that this boot has started and not yet completed.
+
+use std::collections::BTreeMap;
+
+use crate::hub::{ResumeRequest, SessionKey};
+use crate::log::Offset;
+use crate::session::Session;
+use crate::wire::ConnectionId;
+
+/// A shard's pending attachments, releases and ownership changes.
+#[derive(Debug, Default)]
+pub struct PendingHandoffs {
+    /// The sessions whose `Attached` record is in flight.
+    attachments: BTreeMap<ConnectionId, PendingAttachment>,
+    /// Sessions with an ownership change that this boot has yet to act on.
+    changed_sessions: Vec<SessionKey>,
+    /// Sessions to release, each with the offset of the attachment that the release responds to.
+    queued_releases: Vec<(SessionKey, Offset)>,
+    /// Releases that are queued or in flight.
+    unresolved_releases: BTreeMap<SessionKey, Offset>,
+}
+
+/// The state of an `Attached` record in flight. A session has at most one.
+#[derive(Debug)]
+pub struct PendingAttachment {
+    /// The newest socket, unless it is already being served.
+    pub waiting_resume: Option<ResumeRequest>,
+    /// True if another socket has arrived since the record was proposed.
+    pub has_newer_socket: bool,
+}
+
+impl PendingHandoffs {
+    /// Returns true if this boot has an `Attached` record in flight for the session.
+    pub fn is_attaching(&self, session: &Session) -> bool {
+        self.attachments.contains_key(&session.identity.connection_id)
+    }
+
+    /// Records that a session has a new socket. Returns the previous state if a record is already in flight.
+    pub fn add_socket(
+        &mut self,
+        id: ConnectionId,
+        waiting_resume: Option<ResumeRequest>,
+    ) -> Option<PendingAttachment> {
+        let has_newer_socket = self.attachments.contains_key(&id);
+        self.attachments.insert(id, PendingAttachment { waiting_resume, has_newer_socket })
+    }
+
+    pub fn take_attachment(&mut self, id: &ConnectionId) -> Option<PendingAttachment> {
+        self.attachments.remove(id)
+    }
+
+    /// Queues a session for `handoff::process_ownership_changes`.
+    pub fn mark_changed(&mut self, key: SessionKey) {
+        self.changed_sessions.push(key);
+    }
+
+    pub fn take_changed(&mut self) -> Vec<SessionKey> {
+        std::mem::take(&mut self.changed_sessions)
+    }
+
+    /// Queues the release of an attachment, unless it is already pending. For a session that has moved to
+    /// another boot, call this only once none of its records is in flight here.
+    pub fn queue_release(&mut self, key: SessionKey, attach_offset: Offset) {
+        if self.unresolved_releases.insert(key, attach_offset) != Some(attach_offset) {
+            self.queued_releases.push((key, attach_offset));
+        }
+    }
+
+    pub fn take_queued_releases(&mut self) -> Vec<(SessionKey, Offset)> {
+        std::mem::take(&mut self.queued_releases)
+    }
+
+    /// Completes a release whose record has been read back.
+    pub fn resolve_release(&mut self, key: SessionKey, attach_offset: Offset) {
+        if self.unresolved_releases.get(&key) == Some(&attach_offset) {
+            self.unresolved_releases.remove(&key);
+        }
+    }
+
+    pub fn on_session_removed(&mut self, key: SessionKey) {
+        self.unresolved_releases.remove(&key);
+    }
+}

@@ -1,0 +1,107 @@
+//! Tracks this boot's role in the log, which determines the decisions that it may make (R5).
+
+use std::collections::{BTreeSet, VecDeque};
+
+use crate::hub::{HubState, Output, PendingHandoffs, SessionTable, ValidatedRecord};
+use crate::log::{AppendKey, Body, BootId, Offset};
+use crate::session::Session;
+
+/// This boot's liveness and leadership, according to the records so far.
+#[derive(Debug)]
+pub struct Role {
+    boot: BootId,
+    is_live: bool,
+    /// True once this boot has joined a shared log. It stays true when the boot is gone.
+    has_joined: bool,
+    leader_since: Option<Offset>,
+    concurrent_boots: BTreeSet<BootId>,
+}
+
+impl Role {
+    pub fn new(boot: BootId) -> Self {
+        Self {
+            boot,
+            is_live: false,
+            has_joined: false,
+            leader_since: None,
+            concurrent_boots: BTreeSet::new(),
+        }
+    }
+
+    /// Returns true from when this boot's start record takes effect until the boot is gone. A shard makes
+    /// decisions only while it is live.
+    pub fn is_live(&self) -> bool {
+        self.is_live
+    }
+
+    /// Returns true if `boot` is this boot, and it is live.
+    pub fn is_live_as(&self, boot: Option<BootId>) -> bool {
+        self.is_live && boot == Some(self.boot)
+    }
+
+    /// Returns the offset at which this boot became the leader of a shared log. It leads until it is gone.
+    pub fn leader_since(&self) -> Option<Offset> {
+        self.leader_since
+    }
+
+    /// Returns true if this boot is live, and is either the leader or the log's only gateway.
+    pub fn leads(&self, state: &HubState) -> bool {
+        self.is_live && (self.leader_since.is_some() || !state.is_shared())
+    }
+
+    /// Returns true if this boot makes the decisions for a session: it is both holder and owner, or the
+    /// session has no holder and this boot is the leader.
+    pub fn is_responsible_for(&self, session: &Session) -> bool {
+        match session.ownership.holder {
+            Some(_) => self.is_live && session.ownership.is_held_and_owned_by(self.boot),
+            None => self.is_live && self.leader_since.is_some(),
+        }
+    }
+
+    /// Returns true if `boot` has appended since this boot started. The log can't have been rolled back
+    /// between its records and ours.
+    pub fn is_concurrent_with(&self, boot: BootId) -> bool {
+        self.concurrent_boots.contains(&boot)
+    }
+
+    pub fn remove_concurrent_boot(&mut self, gone_boot: BootId) {
+        self.concurrent_boots.remove(&gone_boot);
+    }
+
+    /// Updates the role for a record that has been validated, but not yet applied to the sessions.
+    pub fn update(
+        &mut self,
+        validated: &ValidatedRecord,
+        state: &HubState,
+        sessions: &SessionTable,
+        handoffs: &mut PendingHandoffs,
+        outputs: &mut VecDeque<Output>,
+    ) {
+        let body = &validated.record.body;
+        let AppendKey { boot: author, counter, .. } = validated.record.key.append;
+        let is_own_join = matches!(body, Body::NodeStarted(_)) && author == self.boot && counter == 0;
+        if !validated.takes_effect() {
+            return outputs.extend((is_own_join && !self.has_joined).then_some(Output::StartRecordStale));
+        }
+        if self.is_live && state.is_shared() {
+            self.concurrent_boots.insert(author);
+        }
+        if let Body::Booted { .. } = body {
+            self.is_live = author == self.boot;
+        }
+        let orphans = || sessions.keys_where(|session| session.ownership.holder.is_none()).into_iter();
+        if is_own_join {
+            (self.is_live, self.has_joined) = (true, true);
+            // Orphans that come from a checkpoint have no resume check yet.
+            orphans().for_each(|key| sessions[key].outbox.lock().start_resume_check(true));
+        }
+        if validated.gone_boot == Some(self.boot) {
+            self.is_live = false;
+            outputs.push_back(Output::Fenced);
+        }
+        if self.leader_since.is_none() && state.nodes().leader() == Some(self.boot) {
+            self.leader_since = Some(validated.offset);
+            orphans().for_each(|key| handoffs.mark_changed(key));
+        }
+    }
+}

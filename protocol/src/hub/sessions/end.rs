@@ -1,0 +1,134 @@
+//! Ends sessions: proposes their `Ended` records, and cleans up once a record has removed them.
+
+use crate::hub::{EndCause, EndedSession, LiveContext, Output, Purpose, SessionEnded, SessionKey, Timer};
+use crate::log::{Body, EndReason, EventId, Offset};
+use crate::session::{CloseRequest, Phase, Session};
+use crate::wire::{Close, Downstream};
+
+/// Proposes a session's end. From now on the session accepts no sockets or requests, and its queued requests
+/// are dropped. Its outbox is freed immediately, unless the socket must flush it first or the log is shared.
+pub fn end_session(ctx: &mut LiveContext, key: SessionKey, reason: EndReason, close: Option<Close>) {
+    let Some(session) = ctx.sessions.get_mut(key) else { return };
+    if matches!(session.phase, Phase::Ending(_)) {
+        return;
+    }
+    session.phase = Phase::Ending(reason);
+    drop_queued_requests(session);
+    let is_shared = ctx.state.is_shared();
+    let mut outbox = session.outbox.lock();
+    ctx.wakers.extend(match close {
+        // In a shared log, a resume on another gateway may overtake the end, so keep the outbox.
+        _ if is_shared => outbox.close(close.map_or(CloseRequest::Abort, CloseRequest::Now)),
+        None => outbox.end(),
+        Some(close) => {
+            outbox.free();
+            outbox.close(CloseRequest::Now(close))
+        }
+    });
+    drop(outbox);
+    // This gateway may lag, and the client may have resumed on another. But a resume can cancel an end for
+    // memory only once: otherwise a client that keeps moving could hold unlimited memory.
+    let yields_to_resume =
+        reason == EndReason::Expired || !(is_caused_by_client(reason) || session.was_end_cancelled);
+    let attach_offset = (is_shared && yields_to_resume).then_some(session.ownership.attach_offset);
+    propose_end(ctx, key, reason, attach_offset, Purpose::End(key));
+}
+
+/// Ends all sessions because the process is stopping.
+pub fn end_all_sessions(ctx: &mut LiveContext) {
+    if ctx.role.is_live() {
+        for key in ctx.sessions.keys_where(|_| true) {
+            end_session(ctx, key, EndReason::Stopped, None);
+        }
+    }
+}
+
+/// Proposes the `Ended` records that an earlier boot decided on but did not get into the log.
+pub fn propose_restored_ends(ctx: &mut LiveContext) {
+    for key in ctx.sessions.keys_where(|_| true) {
+        if let Phase::Ending(reason) = ctx.sessions[key].phase {
+            propose_end(ctx, key, reason, None, Purpose::End(key));
+        }
+    }
+}
+
+/// Proposes an `Ended` record. If `attach_offset` is set, the record takes effect only if that is still the
+/// session's latest attachment.
+pub fn propose_end(
+    ctx: &mut LiveContext,
+    key: SessionKey,
+    reason: EndReason,
+    attach_offset: Option<Offset>,
+    purpose: Purpose,
+) {
+    let Session { identity, ownership, events, .. } = &mut ctx.sessions[key];
+    // Only the holder knows the session's event counter.
+    let is_holder = ownership.is_held_by(ctx.boot);
+    let event_number =
+        || if is_holder { events.next_number() } else { EventId::last_number(events.boot_count) };
+    let disconnected_number = ctx.notify_disconnected.then(event_number);
+    let connection_id = identity.connection_id.clone();
+    ctx.propose(Body::Ended { connection_id, reason, disconnected_number, attach_offset }, purpose);
+}
+
+/// Revives a session whose client resumed before its `Ended` record was appended.
+pub fn on_end_cancelled(ctx: &mut LiveContext, key: SessionKey) {
+    let Some(session) = ctx.sessions.get_mut(key) else { return };
+    session.was_end_cancelled |= session.phase != Phase::Ending(EndReason::Expired);
+    session.phase = Phase::Live;
+    ctx.handoffs.mark_changed(key);
+}
+
+/// Closes the socket of a session that a record has ended, reports the end, and drops the session's timer and
+/// pending appends.
+pub fn on_session_ended(ctx: &mut LiveContext, ended: EndedSession) {
+    let EndedSession { key, session, cause, notifier, .. } = ended;
+    let mut outbox = session.outbox.lock();
+    let (reason, should_report) = match cause {
+        EndCause::Decided { reason, .. } => (Some(reason), ctx.role.is_live_as(notifier)),
+        EndCause::Closed { message, .. } => {
+            // The client first receives its queued messages and the reason.
+            ctx.wakers.extend(outbox.reply(Downstream::Disconnected { message }));
+            ctx.wakers.extend(outbox.close(CloseRequest::AfterFlush(Close::NORMAL)));
+            (Some(EndReason::ClosedByApplication), ctx.role.is_live_as(notifier))
+        }
+        EndCause::BootGone { .. } => (None, ctx.role.leads(ctx.state)),
+    };
+    // The socket may keep a reference to the outbox for a while.
+    outbox.reset_requests();
+    ctx.wakers.extend(outbox.end());
+    if should_report {
+        let (connection_id, user_id) = (session.identity.connection_id, session.identity.user_id);
+        ctx.outputs.push_back(Output::Ended(Box::new(SessionEnded { connection_id, user_id, reason })));
+    }
+    ctx.handoffs.on_session_removed(key);
+    if let Some(deadline) = session.expires_at {
+        ctx.timers.cancel(deadline, Timer::Expire(key));
+    }
+    session.requests.unresolved_records().for_each(|record| ctx.proposer.resolve(record.key.append.counter));
+}
+
+/// Closes the socket to report that a request was not executed, and drops the requests queued after it. Raw
+/// clients have no acks, so this is the only way to notify them.
+pub fn close_for_refusal(ctx: &mut LiveContext, key: SessionKey, close: CloseRequest) {
+    let Some(session) = ctx.sessions.get_mut(key) else { return };
+    drop_queued_requests(session);
+    ctx.wakers.extend(session.outbox.lock().close(close));
+    if session.phase == Phase::Live {
+        session.phase = Phase::Finishing(EndReason::ProtocolViolation);
+    }
+}
+
+/// Drops the session's requests that are not in a batch yet, including those delayed by a rate limit.
+pub fn drop_queued_requests(session: &mut Session) {
+    let mut outbox = session.outbox.lock();
+    let throttled = std::iter::from_fn(|| session.throttle.as_mut()?.pop());
+    for request in throttled.chain(session.requests.take_queued()) {
+        outbox.resolve_requests(1, request.bytes);
+    }
+}
+
+/// Returns true if the client itself caused the session's end.
+pub fn is_caused_by_client(reason: EndReason) -> bool {
+    matches!(reason, EndReason::ClientClosed | EndReason::ProtocolViolation)
+}

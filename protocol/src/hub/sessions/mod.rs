@@ -1,0 +1,14 @@
+//! A shard's sessions: the table that holds them, and the live side's decisions about them.
+
+pub mod end;
+pub mod eviction;
+pub mod expiry;
+pub mod rate_limit;
+pub mod requests;
+pub mod sockets;
+pub mod table;
+
+slotmap::new_key_type! {
+    /// A generational key for a session in its shard. A stale key never matches a later session.
+    pub struct SessionKey;
+}

@@ -1,0 +1,152 @@
+//! Opens sessions, and attaches and detaches their sockets (R6).
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::{expiry, rate_limit, requests};
+use crate::hub::proposals::SessionReservation;
+use crate::hub::{
+    Attachment, ConnectedEvent, LiveContext, NewSession, OpenError, OpenId, OpenRequest, Output, Purpose,
+    SessionHandle, SessionKey, SocketEnd,
+};
+use crate::log::{Body, EndReason, EventId, Opened, SessionIdentity};
+use crate::session::{CloseRequest, Phase, Session, SessionCharge, is_within_group_limits};
+use crate::wire::{ConnectionId, Downstream, GroupName, ReconnectionToken};
+
+/// Proposes a new session for a socket, or refuses the socket.
+pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
+    let OpenRequest { open_id, session } = request;
+    let NewSession { identity, roles, groups, reconnection_token: token, state } = session;
+    if !ctx.role.is_live() {
+        return ctx.refuse_open(open_id, OpenError::Unavailable);
+    }
+    let groups: BTreeSet<GroupName> = groups.into_iter().collect();
+    if !is_within_group_limits(groups.iter(), ctx.config.groups_per_session_max) {
+        return ctx.refuse_open(open_id, OpenError::TooManyGroups);
+    }
+    let groups = groups.into_iter().collect();
+    let ack_window_size = ctx.config.ack_window_ids;
+    let retention_seconds = ctx.config.session_retention_seconds;
+    let opened = Opened { identity, roles, groups, ack_window_size, retention_seconds, state };
+    let user_limit = ctx.config.sessions.per_user.as_ref().zip(opened.identity.user_id.as_ref());
+    match reserve(ctx, &opened) {
+        Some(_reservation) => {
+            ctx.propose(Body::Opened(opened), Purpose::Open { open_id, token, _reservation })
+        }
+        None if user_limit.is_some_and(|(users, user_id)| users.is_full(user_id)) => {
+            ctx.refuse_open(open_id, OpenError::UserAtCapacity);
+        }
+        None => ctx.refuse_open(open_id, OpenError::AtCapacity),
+    }
+}
+
+/// Reserves capacity for a new session. Returns `None` at a session limit or the memory budget.
+fn reserve(ctx: &LiveContext, opened: &Opened) -> Option<SessionReservation> {
+    if ctx.budget.process_sessions() >= ctx.config.sessions.sessions_max {
+        return None;
+    }
+    let principal = Session::principal_of(&opened.identity);
+    let _memory = ctx.budget.reserve_session(principal, Session::initial_state_bytes(opened))?;
+    let _user_permit = match ctx.config.sessions.per_user.as_ref().zip(opened.identity.user_id.as_ref()) {
+        Some((users, user_id)) => Some(users.try_acquire(user_id)?),
+        None => None,
+    };
+    Some(SessionReservation { _charge: SessionCharge::new(ctx.budget, principal), _memory, _user_permit })
+}
+
+/// Counts a new or restored session against its user's limit, and starts its retention: it has no socket yet.
+pub fn on_session_added(ctx: &mut LiveContext, key: SessionKey) {
+    let session = &mut ctx.sessions[key];
+    session.acquire_user_permit(&ctx.config.sessions);
+    if !session.identity.subprotocol.is_reliable() && !ctx.role.is_responsible_for(session) {
+        // This shard never sends to the session: it is not reliable, so it ends with the boot that holds it.
+        session.outbox.lock().free();
+    }
+    expiry::start_retention(ctx, key, ctx.state.time());
+}
+
+/// Attaches the socket that opened a session, and announces the session to the client and the application.
+pub fn attach_first(
+    ctx: &mut LiveContext,
+    id: &ConnectionId,
+    open_id: OpenId,
+    token: Option<ReconnectionToken>,
+) {
+    let Some(key) = ctx.sessions.key_of(id) else { return };
+    attach(ctx, key, open_id);
+    let session = &mut ctx.sessions[key];
+    let SessionIdentity { connection_id, user_id, .. } = session.identity.clone();
+    // No writer waits yet, so there is none to wake.
+    let _ = session.outbox.lock().reply(Downstream::Connected {
+        connection_id,
+        user_id,
+        reconnection_token: token,
+    });
+    let id = EventId::FromCounter(session.events.next_number());
+    let connected = ConnectedEvent { subject: session.event_subject(), id, time: ctx.state.time() };
+    ctx.outputs.push_back(Output::Connected(Box::new(connected)));
+}
+
+/// Attaches a socket that resumes a session, replacing the old socket if there is one.
+pub fn attach_resumed(ctx: &mut LiveContext, key: SessionKey, open_id: OpenId) {
+    if ctx.sessions[key].outbox.lock().is_attached() {
+        on_detached(ctx, key, false);
+    }
+    attach(ctx, key, open_id);
+    let session = &mut ctx.sessions[key];
+    let first_unacked_id = session.outbox.lock().first_unacknowledged().map(|(id, _)| id);
+    session.reconnect_loop.on_resume(ctx.now, first_unacked_id);
+    session.on_resume(ctx.now, ctx.rate_limits);
+}
+
+fn attach(ctx: &mut LiveContext, key: SessionKey, open_id: OpenId) {
+    expiry::set_deadline(ctx, key, None);
+    let shared_outbox = &ctx.sessions[key].outbox;
+    let mut outbox = shared_outbox.lock();
+    let session = SessionHandle { key, epoch: outbox.attach() };
+    ctx.stats.record_redelivery(outbox.message_count(), outbox.content_bytes());
+    let attachment = Attachment { session, outbox: Arc::clone(shared_outbox) };
+    ctx.outputs.push_back(Output::Opened { open_id, outcome: Ok(attachment) });
+}
+
+/// Handles the end of a socket. The session either waits for its client to resume, or starts to finish.
+pub fn on_closed(ctx: &mut LiveContext, handle: SessionHandle, end: SocketEnd) {
+    let SessionHandle { key, epoch } = handle;
+    let Some(session) = ctx.sessions.get_mut(key) else { return };
+    let mut outbox = session.outbox.lock();
+    if !outbox.is_current(epoch) {
+        return;
+    }
+    if let SocketEnd::Violation(close) = end {
+        ctx.wakers.extend(outbox.close(CloseRequest::Now(close)));
+    } else {
+        outbox.detach(epoch);
+    }
+    if matches!(session.phase, Phase::Ending(_)) && !ctx.state.is_shared() {
+        outbox.free();
+    }
+    drop(outbox);
+    if session.phase != Phase::Live {
+        return;
+    }
+    let reason = match end {
+        SocketEnd::Lost | SocketEnd::Closed if session.identity.subprotocol.is_reliable() => {
+            on_detached(ctx, key, end == SocketEnd::Closed);
+            expiry::report_lost_socket(ctx, key);
+            return expiry::start_retention(ctx, key, ctx.now);
+        }
+        SocketEnd::Lost | SocketEnd::Closed | SocketEnd::ClosedNormally => EndReason::ClientClosed,
+        SocketEnd::Violation(_) => EndReason::ProtocolViolation,
+    };
+    session.phase = Phase::Finishing(reason);
+    requests::end_if_awaiting_call(ctx, key);
+    requests::append_next_batch(ctx, key);
+}
+
+fn on_detached(ctx: &mut LiveContext, key: SessionKey, is_closed_by_client: bool) {
+    rate_limit::drop_resendable(ctx, key);
+    let session = &mut ctx.sessions[key];
+    let first_unacked_id = session.outbox.lock().first_unacknowledged().map(|(id, _)| id);
+    session.reconnect_loop.on_disconnect(ctx.now, is_closed_by_client, first_unacked_id);
+    session.on_detach(ctx.now);
+}
