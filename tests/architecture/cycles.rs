@@ -158,8 +158,14 @@ fn tokens(stream: TokenStream) -> Vec<Token> {
             }),
             TokenTree::Group(group) => {
                 let is_braced = group.delimiter() == Delimiter::Brace;
+                let mut inner = self::tokens(group.stream());
+                if is_braced
+                    && matches!(&tokens[..], [.., Token::Word(word), Token::Word(_)] if word == "mod")
+                {
+                    rebase_on_file(&mut inner);
+                }
                 tokens.push(if is_braced { Token::Open } else { Token::Other });
-                tokens.extend(self::tokens(group.stream()));
+                tokens.extend(inner);
                 tokens.push(if is_braced { Token::Close } else { Token::Other });
             }
             TokenTree::Literal(_) => tokens.push(Token::Other),
@@ -167,6 +173,17 @@ fn tokens(stream: TokenStream) -> Vec<Token> {
         is_second_colon = false;
     }
     tokens
+}
+
+/// Makes the paths in an inline module relative to its file: a leading `super` there is the file's `self`.
+fn rebase_on_file(tokens: &mut [Token]) {
+    let mut is_path_start = true;
+    for token in tokens {
+        if is_path_start && matches!(token, Token::Word(word) if word == "super") {
+            *token = Token::Word("self".to_owned());
+        }
+        is_path_start = *token != Token::PathSeparator;
+    }
 }
 
 fn imports_in(tokens: &[Token]) -> Vec<Import> {
@@ -253,4 +270,12 @@ fn a_cycle_is_found_and_imports_that_only_lead_to_it_are_not_reported() {
     let second = [("f", "g"), ("g", "f")];
     let both = [&cycle[..], &second].concat();
     assert_eq!(only_cycles(of(&[&both[..], &around].concat())), of(&both), "e only lies between two cycles");
+}
+
+#[test]
+fn paths_in_an_inline_module_are_relative_to_that_module() {
+    let text = "mod a { use super::B; use super::super::C; } use super::D;";
+    let found: Vec<_> =
+        imports_in(&tokens(text.parse().unwrap())).into_iter().map(|named| named.path.join("::")).collect();
+    assert_eq!(found, ["self::B", "self::super::C", "super::D"]);
 }
