@@ -33,7 +33,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The hosts that are never reached through a proxy, in the syntax of `NO_PROXY`. A name includes its subdomains.
-const LOOPBACK_HOSTS: &str = "localhost, 127.0.0.0/8, ::1, ::ffff:127.0.0.0/104";
+const LOOPBACK_HOSTS: &str = "localhost, localhost., 0.0.0.0, 127.0.0.0/8, ::1, ::ffff:127.0.0.0/104";
 
 /// An error creating an HTTP client.
 #[derive(Debug, thiserror::Error)]
@@ -127,21 +127,20 @@ impl HttpClient {
     /// Also fails if one of the proxy URLs is invalid.
     pub fn with_env_proxies(is_https: bool, tls_ca: Option<&Path>) -> Result<Self, ClientError> {
         let read_env = |name: &str| {
-            let value = std::env::var(name).or_else(|_| std::env::var(name.to_lowercase()));
-            value.ok().filter(|value| !value.is_empty())
+            let mut values = [name, &name.to_lowercase()].map(std::env::var).into_iter().flatten();
+            values.find(|value| !value.is_empty())
         };
         let no_proxy = read_env("NO_PROXY").unwrap_or_default();
-        // reqwest's `*` matches only names, but users expect it to match addresses too.
-        let no_proxy = if no_proxy == "*" { "*, 0.0.0.0/0, ::/0" } else { &no_proxy };
-        let direct_hosts = NoProxy::from_string(&format!("{LOOPBACK_HOSTS}, {no_proxy}"));
+        let hosts: Vec<_> = no_proxy.split([',', ' ']).map(no_proxy_host).chain([LOOPBACK_HOSTS]).collect();
         let mut builder = Client::builder().no_proxy();
-        for (name, proxy) in [
-            ("HTTP_PROXY", read_env("HTTP_PROXY").map(Proxy::http)),
-            ("HTTPS_PROXY", read_env("HTTPS_PROXY").map(Proxy::https)),
-        ] {
-            if let Some(proxy) = proxy.transpose().map_err(|_| ClientError::BadProxy(name))? {
-                builder = builder.proxy(proxy.no_proxy(direct_hosts.clone()));
-            }
+        for (name, new_proxy) in
+            [("HTTP_PROXY", Proxy::http as fn(String) -> _), ("HTTPS_PROXY", Proxy::https)]
+        {
+            let Some(url) = read_env(name) else { continue };
+            // reqwest accepts a SOCKS URL, but would fail each request.
+            let is_http = url.split_once("://").is_none_or(|(scheme, _)| matches!(scheme, "http" | "https"));
+            let proxy = new_proxy(url).ok().filter(|_| is_http).ok_or(ClientError::BadProxy(name))?;
+            builder = builder.proxy(proxy.no_proxy(NoProxy::from_string(&hosts.join(","))));
         }
         Self::build(builder, is_https, tls_ca)
     }
@@ -266,6 +265,16 @@ fn tls_config_with_roots(roots: RootCertStore) -> Result<ClientConfig, ClientErr
         .map_err(|error| ClientError::Setup(error.to_string()))?
         .with_root_certificates(roots)
         .with_no_client_auth())
+}
+
+/// Translates an entry of `NO_PROXY` for reqwest, which silently ignores ports and wildcards, and whose `*` matches
+/// only names. An entry with a port applies to all ports of its host.
+fn no_proxy_host(entry: &str) -> &str {
+    let host = match entry.rsplit_once(':') {
+        Some((host, _)) if host.ends_with(']') || !host.contains(':') => host,
+        _ => entry,
+    };
+    if host == "*" { "*, 0.0.0.0/0, ::/0" } else { host.trim_matches(['*', '[', ']']) }
 }
 
 #[cfg(test)]

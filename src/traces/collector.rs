@@ -65,6 +65,7 @@ fn endpoint(config: &Config) -> Option<String> {
         Some(url) if url.path() == "/" => Some(with_default_path(url.as_str())),
         Some(url) => Some(url.to_string()),
         None if read_env("OTEL_SDK_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true")) => None,
+        None if read_env("OTEL_TRACES_EXPORTER").is_some_and(|names| !names.contains("otlp")) => None,
         None => read_env("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
             .or_else(|| read_env("OTEL_EXPORTER_OTLP_ENDPOINT").map(|base| with_default_path(&base))),
     }

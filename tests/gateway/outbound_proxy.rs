@@ -107,7 +107,7 @@ async fn events_and_traces_go_through_http_proxy() {
     let traces = server.settings(1).replace(&server.address.to_string(), "collector.invalid");
     let config = traces + &handler_config("http://app.invalid");
     let gateway =
-        LoggedGateway::start_with_env(&[("HTTP_PROXY", &proxy.url), ("NO_PROXY", "")], &config).await;
+        LoggedGateway::start_with_env(&[("HTTP_PROXY", &proxy.url), ("NO_PROXY", "none")], &config).await;
     gateway.session(RELIABLE, &Token::user("ann")).await.request_ok(event()).await;
     proxy.wait_for("POST http://app.invalid/events ").await;
     proxy.wait_for("POST http://collector.invalid/v1/traces ").await;
@@ -123,7 +123,7 @@ async fn https_is_tunneled_through_https_proxy() {
     std::fs::write(&ca_file, certificate).unwrap();
     let config = format!("{}tls_ca = {:?}", handler_config("https://app.invalid"), ca_file.path());
     let gateway =
-        LoggedGateway::start_with_env(&[("HTTPS_PROXY", &proxy.url), ("NO_PROXY", "")], &config).await;
+        LoggedGateway::start_with_env(&[("HTTPS_PROXY", &proxy.url), ("NO_PROXY", "none")], &config).await;
     gateway.session(RELIABLE, &Token::user("ann")).await.request_ok(event()).await;
     proxy.wait_for("CONNECT app.invalid:443 ").await;
     assert!(!server.events.lock()[0].contains_key("proxy-authorization"));
@@ -138,7 +138,7 @@ async fn the_keys_of_an_identity_provider_are_fetched_through_https_proxy() {
     std::fs::write(&ca_file, certificate).unwrap();
     let config = format!("[[oidc]]\nissuer = 'https://app.invalid'\ntls_ca = {:?}", ca_file.path());
     let _gateway =
-        LoggedGateway::start_with_env(&[("HTTPS_PROXY", &proxy.url), ("NO_PROXY", "")], &config).await;
+        LoggedGateway::start_with_env(&[("HTTPS_PROXY", &proxy.url), ("NO_PROXY", "none")], &config).await;
     proxy.wait_for("CONNECT app.invalid:443 ").await;
 }
 
@@ -151,13 +151,17 @@ async fn loopback_hosts_and_those_in_no_proxy_are_reached_directly() {
         ("localhost", "other.invalid", true),
         ("[::1]", "", false),
         ("app.invalid", "other.invalid,app.invalid", false),
-        ("[2001:db8::1]", "*", false),
+        ("0.0.0.0", "", true),
+        ("app.invalid", "app.invalid:8080", false),
+        ("app.invalid", "other, *.invalid", false),
+        ("[2001:db8::1]", "other,*", false),
+        ("[2001:db8::1]", "[2001:db8::1]:80", false),
     ] {
         let config =
             handler_config(&format!("http://{host}:{}", server.address.port())) + "timeout_seconds = 2";
-        let gateway =
-            LoggedGateway::start_with_env(&[("HTTP_PROXY", &proxy.url), ("NO_PROXY", no_proxy)], &config)
-                .await;
+        // An empty variable does not hide the one in lower case.
+        let variables = [("HTTP_PROXY", &*proxy.url), ("NO_PROXY", ""), ("no_proxy", no_proxy)];
+        let gateway = LoggedGateway::start_with_env(&variables, &config).await;
         let mut ann = gateway.session(RELIABLE, &Token::user("ann")).await;
         if is_reachable {
             ann.request_ok(event()).await;
@@ -172,12 +176,14 @@ async fn loopback_hosts_and_those_in_no_proxy_are_reached_directly() {
 fn an_invalid_proxy_url_is_refused_by_name_and_is_not_quoted() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, format!("access_key = '{ACCESS_KEY}'\ntraces_url = 'http://collector'")).unwrap();
-    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_oncewire"));
-    command.env("HTTPS_PROXY", "http://ann:s3cret@proxy:port").args(["config", "check"]).arg(file.path());
-    let output = command.output().unwrap();
-    let stderr = String::from_utf8(output.stderr).unwrap();
-    assert!(
-        !output.status.success() && stderr.contains("HTTPS_PROXY") && !stderr.contains("s3cret"),
-        "{stderr}"
-    );
+    for url in ["http://ann:s3cret@proxy:port", "socks5://ann:s3cret@proxy:1080"] {
+        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_oncewire"));
+        command.env("HTTPS_PROXY", url).args(["config", "check"]).arg(file.path());
+        let output = command.output().unwrap();
+        let stderr = String::from_utf8(output.stderr).unwrap();
+        assert!(
+            !output.status.success() && stderr.contains("HTTPS_PROXY") && !stderr.contains("s3cret"),
+            "{stderr}"
+        );
+    }
 }

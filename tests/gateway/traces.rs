@@ -223,16 +223,18 @@ async fn the_configuration_overrides_the_otel_variables() {
 }
 
 #[tokio::test]
-async fn otel_sdk_disabled_overrides_an_endpoint_in_the_environment() {
+async fn a_disabled_sdk_or_exporter_overrides_an_endpoint_in_the_environment() {
     let collector = Collector::start().await;
-    let variables = [
-        ("OTEL_EXPORTER_OTLP_ENDPOINT", &*format!("http://{}", collector.address)),
-        ("OTEL_EXPORTER_OTLP_HEADERS", "authorization=Bearer%20s3cret"),
-        ("OTEL_SDK_DISABLED", "true"),
-    ];
-    // A stop exports all finished spans.
-    publish_with_env(&variables, "traces_sample_one_in = 1").await.stop().await;
-    assert!(collector.exports.lock().is_empty());
+    for off in [("OTEL_SDK_DISABLED", "true"), ("OTEL_TRACES_EXPORTER", "none")] {
+        let variables = [
+            ("OTEL_EXPORTER_OTLP_ENDPOINT", &*format!("http://{}", collector.address)),
+            ("OTEL_EXPORTER_OTLP_HEADERS", "authorization=Bearer%20s3cret"),
+            off,
+        ];
+        // A stop exports all finished spans.
+        publish_with_env(&variables, "traces_sample_one_in = 1").await.stop().await;
+        assert!(collector.exports.lock().is_empty());
+    }
 }
 
 #[tokio::test]

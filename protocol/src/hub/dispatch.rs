@@ -58,7 +58,7 @@ impl Dispatcher<'_> {
     /// Reacts to the changes that the apply side has reported, in order.
     pub fn react_to_changes(&mut self) {
         let Self { ctx, features, expiry, changes, .. } = self;
-        for change in std::mem::take(*changes) {
+        for change in changes.drain(..) {
             features.on_change(ctx, &change);
             match change {
                 Change::Added(key) => sockets::on_session_added(ctx, key),

@@ -27,8 +27,8 @@ pub use proposer::Proposer;
 pub use records::{
     AckFloor, AckKey, AppendKey, Audience, Body, BodyInfo, Disconnected, EndReason, EventId, EventSubject,
     Fingerprint, HandlerReply, HandlerState, Heartbeat, IdempotencyKey, Key, NodeGone, NodeName,
-    NodeNameError, NodeStarted, Opened, Permission, Published, RECORD_VERSION, Record, RecordClass,
-    RecordError, Refusal, Release, RequestDigest, RequestParts, Selection, Sent, SessionIdentity,
+    NodeNameError, NodeStarted, Opened, Permission, Published, RECORD_VERSION, Record, RecordError, Refusal,
+    Release, RequestDigest, RequestParts, ReserveClass, Selection, Sent, SessionIdentity,
 };
 
 use std::fmt;

@@ -260,12 +260,12 @@ pub struct BodyInfo {
     /// The lowest format version that can represent the record.
     pub version: u8,
     /// The treatment of the record when the log is full.
-    pub class: RecordClass,
+    pub class: ReserveClass,
 }
 
 /// Determines whether a full log still accepts a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RecordClass {
+pub enum ReserveClass {
     /// Refused when the log is full.
     Ordinary,
     /// Accepted within a reserve. Such a record starts a gateway, ends or moves sessions, revokes a
@@ -280,7 +280,7 @@ impl Body {
     /// Returns the record's name, format version and class.
     #[inline]
     pub fn info(&self) -> BodyInfo {
-        use RecordClass::{Essential, Ordinary, Unconditional};
+        use ReserveClass::{Essential, Ordinary, Unconditional};
         let (name, version, class) = match self {
             Self::Booted { .. } => ("boots", 1, Essential),
             Self::Opened(_) => ("sessions opened", 1, Ordinary),
@@ -308,9 +308,9 @@ impl Body {
         BodyInfo { name, version, class }
     }
 
-    /// Returns true if a full log may still accept the record. See [`RecordClass`].
+    /// Returns true if a full log may still accept the record. See [`ReserveClass`].
     pub fn is_essential(&self) -> bool {
-        self.info().class != RecordClass::Ordinary
+        self.info().class != ReserveClass::Ordinary
     }
 
     /// Returns the bytes of payload and metadata if a client or the application publishes a message with this

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use oncewire_protocol::log::{Body, FailureCertainty, Record, RecordClass};
+use oncewire_protocol::log::{Body, FailureCertainty, Record, ReserveClass};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{sleep, timeout};
@@ -37,9 +37,9 @@ pub const RESERVE_BYTES: u64 = 64 << 20;
 /// Returns true if a log or queue that is `excess` bytes over its limit still accepts this record.
 pub fn fits_reserve(body: &Body, excess: u64) -> bool {
     match body.info().class {
-        RecordClass::Ordinary => false,
-        RecordClass::Essential => excess < RESERVE_BYTES,
-        RecordClass::Unconditional => true,
+        ReserveClass::Ordinary => false,
+        ReserveClass::Essential => excess < RESERVE_BYTES,
+        ReserveClass::Unconditional => true,
     }
 }
 

@@ -153,8 +153,8 @@ fn a_full_log_accepts_only_the_listed_records() {
         "sessions ended",
         "sessions released",
     ];
-    assert_eq!(names_of(RecordClass::Essential), essential.into());
-    assert_eq!(names_of(RecordClass::Unconditional), ["gateways gone", "gateways started"].into());
+    assert_eq!(names_of(ReserveClass::Essential), essential.into());
+    assert_eq!(names_of(ReserveClass::Unconditional), ["gateways gone", "gateways started"].into());
 }
 
 #[test]
