@@ -1,5 +1,5 @@
-//! One suite for all stores. Each check gets a store of its own from the factory and tests one promise of
-//! [`Log`](super::Log).
+//! The conformance suite for all stores. Each check gets a fresh store from the factory and tests one
+//! guarantee of [`Log`](super::Log).
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use oncewire_protocol::wire::HubName;
 
 use super::{Bounds, Checkpoint, CheckpointChange, Log, LogHealth, Store, StoreError, StoreErrorCause, Tail};
 
-/// Runs the whole suite; `factory` makes an empty store.
+/// Runs the whole suite. `factory` creates an empty store.
 pub async fn run<F: Future<Output = Arc<dyn Store>>>(factory: impl Fn() -> F) {
     checkpoints_are_replaced_listed_and_deleted(&*factory().await).await;
     checkpoint_changes_are_applied_in_order(&*factory().await).await;
@@ -37,7 +37,7 @@ async fn open(store: &dyn Store) -> Arc<dyn Log> {
     store.open(&HubName::new("chat").unwrap()).await.unwrap()
 }
 
-/// A record that its time tells from others.
+/// Returns a record that is identified by its time.
 fn record(time: u64) -> Arc<Record> {
     Arc::new(Shard::booted_record(BootId(1), Time(time), false))
 }
@@ -51,26 +51,26 @@ pub async fn read(tail: &mut Tail, count: usize) -> Vec<(Offset, u64)> {
     let mut read = Vec::new();
     while read.len() < count {
         let page = tail.next().await.unwrap().unwrap();
-        assert!(!page.is_empty(), "a portion holds at least one record");
+        assert!(!page.is_empty(), "a page holds at least one record");
         read.extend(page.into_iter().map(|(offset, record)| (offset, record.time.0)));
     }
     assert_eq!(read.len(), count, "no more than was appended");
     read
 }
 
-/// Appends, and reads at which offsets.
+/// Appends records and returns their offsets.
 async fn append_and_get_offsets(log: &dyn Log, records: Vec<Arc<Record>>) -> Vec<Offset> {
     let (count, end) = (records.len(), log.fetch_end().await.unwrap());
     log.append(records).await.unwrap();
     read(&mut log.tail(end), count).await.into_iter().map(|(offset, _)| offset).collect()
 }
 
-/// What tests ask of checkpoints beside [`Log::load_checkpoints`].
+/// Test helpers built on [`Log::load_checkpoints`].
 pub trait CheckpointLookup {
-    /// The checkpoint under a key.
+    /// Returns the checkpoint stored under `key`.
     async fn load(&self, key: &str) -> Result<Option<Checkpoint>, StoreError>;
 
-    /// The keys of all, sorted.
+    /// Returns all checkpoint keys, sorted.
     async fn list(&self) -> Result<Vec<String>, StoreError>;
 }
 
@@ -234,7 +234,7 @@ async fn checkpoints_are_loaded_by_key_prefix(store: &dyn Store) {
     let mut loaded = Vec::new();
     while let Some(page) = pages.next().await {
         let page = page.unwrap();
-        assert!(!page.is_empty(), "a portion holds at least one");
+        assert!(!page.is_empty(), "a page is never empty");
         loaded.extend(page);
     }
     let expected = (1..count).map(|n| (format!("session/{n:05}"), checkpoint(n, &n.to_string())));
@@ -246,13 +246,13 @@ fn checkpoint(covered_offset: u64, text: &str) -> Checkpoint {
     Checkpoint { covered_offset: Offset(covered_offset), bytes: Bytes::copy_from_slice(text.as_bytes()) }
 }
 
-/// A change that saves a text.
+/// Returns a change that saves `text` under `key`.
 pub fn save(key: &str, covered_offset: u64, text: &str) -> CheckpointChange {
     let Checkpoint { covered_offset, bytes } = checkpoint(covered_offset, text);
     CheckpointChange::Save { key: key.to_owned(), covered_offset, bytes }
 }
 
-/// A change that deletes a part.
+/// Returns a change that deletes `key`.
 pub fn delete(key: &str) -> CheckpointChange {
     CheckpointChange::Delete { key: key.to_owned() }
 }
@@ -272,7 +272,7 @@ async fn a_log_reports_whether_it_is_shared_and_connected(store: &dyn Store) {
 async fn a_hub_exists_from_its_opening_to_its_removal(store: &dyn Store) {
     let hub = HubName::new("chat").unwrap();
     for _ in 0..2 {
-        assert!(!store.exists(&hub).await.unwrap(), "asking makes none");
+        assert!(!store.exists(&hub).await.unwrap(), "checking does not create the hub");
     }
     open(store).await.append(vec![record(1)]).await.unwrap();
     store.close_hub(&hub, Time(1)).await.unwrap();
@@ -331,7 +331,7 @@ async fn a_removed_hub_restarts_empty_and_its_old_log_handle_has_no_effect(store
     let reopened = open(store).await;
     assert_ne!(reopened.epoch().await.unwrap(), first.epoch().await.unwrap());
     assert_eq!(reopened.bounds().await.unwrap().first, reopened.bounds().await.unwrap().end);
-    // Refused or not, it is another log's.
+    // Writes to the old log may succeed or fail, but must not affect the new one.
     let _ = first.append(vec![record(2)]).await;
     let _ = first.checkpoint(Offset(0), vec![save("hub", 1, "one")]).await;
     reopened.append(vec![record(3)]).await.unwrap();

@@ -1,4 +1,4 @@
-//! R14: what clients have acknowledged goes into the log, and a restart does not bring it back.
+//! R14: sequence acks are recorded in the log, so a restart does not redeliver acknowledged messages.
 
 use super::harness::*;
 use crate::hub::{ACK_FLOOR_DELAY_MS, ACK_FLOORS_PER_RECORD_MAX, Input, OpenError, ShardConfig};
@@ -12,7 +12,7 @@ fn with_messages_max(messages_max: usize) -> World {
     World::with_config(ShardConfig { outbox, ..settings() }, usize::MAX)
 }
 
-/// The driver hears that clients have acknowledged something.
+/// Passes pending sequence acks to the shard, as the driver would.
 fn process_acks(world: &mut World) {
     let mut context = std::task::Context::from_waker(std::task::Waker::noop());
     while world.shard.poll_acknowledged(&mut context).is_ready() {
@@ -31,7 +31,7 @@ fn publish_each(world: &mut World, client: &Client, texts: impl IntoIterator<Ite
     }
 }
 
-/// Everything that is due within the next second goes into the log.
+/// Waits for the ack floor delay and commits all pending appends.
 fn ack_floor(world: &mut World) {
     world.wait_ms(ACK_FLOOR_DELAY_MS);
     world.commit_all();
@@ -84,10 +84,10 @@ fn an_ack_floor_is_written_after_a_second_and_identifies_the_session_by_offset()
     assert_eq!(
         (world.pending_record_count(), world.shard.are_ack_floors_flushed()),
         (0, true),
-        "nothing has moved"
+        "no ack floor has changed"
     );
     send_sequence_ack(&mut world, &bob, 2);
-    assert_eq!(world.shard.poll_timeout(), None, "nor by an ack that frees nothing");
+    assert_eq!(world.shard.poll_timeout(), None, "an ack that frees nothing sets no timer");
 }
 
 #[test]
@@ -196,7 +196,7 @@ fn one_ack_floor_record_is_in_flight_and_a_failed_one_is_superseded() {
         world.wait_ms(1);
         world.commit_all();
         assert_eq!(logged_ack_floors(&world).concat().len(), 1);
-        assert_eq!(logged_ack_floors(&world)[0][0].sequence_id, 3, "the next one says more");
+        assert_eq!(logged_ack_floors(&world)[0][0].sequence_id, 3, "the next record has a higher floor");
         if certainty == Indefinite {
             world.log.extend(late);
             world.apply();
@@ -217,7 +217,7 @@ fn a_record_has_at_most_4096_ack_floors() {
     members.iter().for_each(|member| world.send(member, [acknowledge(1)]));
     process_acks(&mut world);
     world.wait_ms(ACK_FLOOR_DELAY_MS);
-    assert_eq!(world.pending_record_count(), 1, "one portion at a time");
+    assert_eq!(world.pending_record_count(), 1, "one batch at a time");
     world.commit_all();
     let lengths: Vec<usize> = logged_ack_floors(&world).iter().map(Vec::len).collect();
     assert_eq!(lengths, [ACK_FLOORS_PER_RECORD_MAX, 1]);
@@ -268,7 +268,7 @@ fn unreliable_sessions_have_no_ack_floors() {
     assert_eq!((world.shard.poll_timeout(), world.shard.sessions.by_number().len()), (None, 1));
 }
 
-/// Restarted and detached, with `unacked` messages that the log does not know to be acknowledged.
+/// Returns a restarted world whose detached subscriber has `unacked` messages above its ack floor.
 fn restarted(messages_max: usize, unacked: u64) -> (World, Client, Client) {
     let mut world = with_messages_max(messages_max);
     let alice = world.open("alice");
@@ -284,7 +284,7 @@ fn messages_restored_by_a_restart_do_not_overflow_an_outbox() {
     let mut world = with_messages_max(8);
     let alice = world.open("alice");
     let bob = world.open_in("bob", &["g"]);
-    // What the client acknowledges is not in the log when the process is killed.
+    // The process is killed before these sequence acks reach the log.
     for n in 1..=12 {
         publish_each(&mut world, &alice, [n]);
         world.send(&bob, [acknowledge(n)]);
@@ -305,7 +305,7 @@ fn messages_restored_by_a_restart_do_not_overflow_an_outbox() {
     assert_eq!(
         world.record_summaries().last().unwrap(),
         &ended_summary("bob", EndReason::OutboxFull),
-        "one bound again"
+        "the normal limit applies again"
     );
 }
 
@@ -319,7 +319,7 @@ fn after_a_restart_an_outbox_holds_at_most_twice_its_limit() {
     assert_eq!(world.resume_error(&bob), OpenError::Refused);
 }
 
-/// A client that acknowledges each message by itself does the same for those that come again.
+/// A client that acknowledges messages one by one also does so for redelivered messages.
 #[test]
 fn the_doubled_limit_lasts_until_all_restored_messages_are_acknowledged() {
     let (mut world, alice, bob) = restarted(8, 8);
@@ -327,10 +327,10 @@ fn the_doubled_limit_lasts_until_all_restored_messages_are_acknowledged() {
     publish_each(&mut world, &alice, 9..=12);
     send_sequence_ack(&mut world, &bob, 1);
     publish_each(&mut world, &alice, [13]);
-    assert_eq!(world.shard.session_count(), 2, "12 wait");
+    assert_eq!(world.shard.session_count(), 2, "12 messages are queued");
     send_sequence_ack(&mut world, &bob, 8);
     publish_each(&mut world, &alice, 14..=16);
-    assert_eq!(world.shard.session_count(), 2, "8 wait");
+    assert_eq!(world.shard.session_count(), 2, "8 messages are queued");
     publish_each(&mut world, &alice, [17]);
     assert_eq!(world.record_summaries().last().unwrap(), &ended_summary("bob", EndReason::OutboxFull));
 }

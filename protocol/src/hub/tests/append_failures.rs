@@ -1,11 +1,11 @@
-//! R7, R8 and R9: appends that fail, or may have.
+//! R7, R8 and R9: appends that fail or whose outcome is unknown.
 
 use super::harness::*;
 use crate::hub::{CommandError, CommandOutcome, OpenError, SocketEnd};
 use crate::log::FailureCertainty::{Definite, Indefinite};
 use crate::log::{EndReason, Permission};
 
-/// Longer than a failed append waits before it is tried again.
+/// A duration longer than the retry delay of a failed append.
 const PAST_RETRY_DELAY_MS: u64 = 1_000;
 
 #[test]
@@ -16,7 +16,7 @@ fn a_definite_failure_is_answered_and_the_same_request_may_be_sent_again() {
     world.fail(Definite);
     assert_eq!(world.read_frames(&alice), ["ack 1 InternalServerError", "ack 2 InternalServerError"]);
     world.wait_ms(PAST_RETRY_DELAY_MS);
-    assert_eq!(world.pending_record_count(), 0, "nobody but the client tries again");
+    assert_eq!(world.pending_record_count(), 0, "only the client retries");
     world.send(&alice, [publish(1, "g", "hi"), join(2, "h")]);
     world.commit_all();
     assert_eq!(world.read_frames(&alice), ["1 hi", "ack 1", "ack 2"]);
@@ -122,8 +122,8 @@ fn r8_only_unresolved_records_are_retried() {
     assert_eq!(world.read_frames(&alice), ["2 b", "ack 2", "3 c", "ack 3"]);
 }
 
-/// The first attempt may have happened: that a later one certainly has not says nothing about it. Taken for a
-/// failure, the client would be told that its request did not happen, and a later request would overtake it.
+/// A definite failure of a retry does not prove that the first attempt failed. If the batch counted as
+/// failed, the client would be told that its request was not executed, and a later request would overtake it.
 #[test]
 fn r8_once_in_doubt_a_batch_stays_in_doubt() {
     let mut world = World::new();
@@ -147,11 +147,7 @@ fn r8_once_in_doubt_a_batch_stays_in_doubt() {
     );
     world.send(&alice, [publish(3, "g", "third")]);
     world.fail(Definite);
-    assert_eq!(
-        world.read_frames(&alice),
-        ["ack 3 InternalServerError"],
-        "the next batch has no doubt of its own"
-    );
+    assert_eq!(world.read_frames(&alice), ["ack 3 InternalServerError"], "the next batch is not in doubt");
 }
 
 #[test]
@@ -196,7 +192,7 @@ fn r8_a_duplicate_opened_record_does_not_reset_the_session() {
     world.apply();
     assert_eq!(world.round_trip(&alice, publish(2, "g", "hi")), ["1 hi", "ack 2"]);
     world.wait_ms(RETENTION_MS);
-    assert_eq!(world.shard.session_count(), 1, "nor is it taken for detached");
+    assert_eq!(world.shard.session_count(), 1, "the session does not count as detached");
     assert_eq!(world.read_frames(&alice), Vec::<String>::new());
 }
 
@@ -305,7 +301,7 @@ fn a_batch_of_an_ended_session_is_not_retried() {
     assert_eq!((world.pending_record_count(), world.shard.poll_timeout()), (0, None));
     world.open("bob");
     let key = world.log.last().unwrap().key.append;
-    assert_eq!(key.resolved_below, key.counter, "nobody waits for its outcome");
+    assert_eq!(key.resolved_below, key.counter, "no earlier append is unresolved");
 }
 
 #[test]

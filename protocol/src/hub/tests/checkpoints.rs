@@ -1,5 +1,5 @@
-//! R11, R13: restoring a checkpoint and folding what is behind it gives what folding the whole log gives, whenever the
-//! process stops, whatever the store has of an unfinished round, and in any number of shards.
+//! R11, R13: restoring a checkpoint and folding the records after it gives the same state as folding the
+//! whole log. This holds for any crash point, any partly stored round and any number of shards.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,7 +35,7 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
-    /// Nearly all that happens is requests and crashes, so that pages come and go between them.
+    /// Generates mostly requests and crashes, so that request pages are created and dropped between crashes.
     #[test]
     fn r8_executed_requests_survive_a_crash_after_any_checkpoint_write(
         requests in vec((0u8..24, 1usize..30, 0usize..3), 20..60),
@@ -64,13 +64,14 @@ enum Action {
     Log(Step),
     /// A shard folds some records.
     Fold(usize, usize),
-    /// A shard takes a step of a round.
+    /// A shard takes one step of a checkpoint round.
     Step(usize),
-    /// A shard's write is done: stored, refused, or stored and reported as failed.
+    /// A shard's write completes: stored, refused, or stored but reported as failed.
     WriteDone(usize, bool, bool),
-    /// A client acknowledges what it has got up to an id. It is in no record.
+    /// A client sends a sequence ack that is not recorded in the log.
     Acknowledge(&'static str, u64),
-    /// A crash; writes under way are stored or not, by bits. So many shards afterwards.
+    /// A crash, with the number of shards after the restart and a bit mask of the in-flight writes that are
+    /// stored.
     Crash(u16, u8),
 }
 
@@ -88,24 +89,24 @@ fn action() -> impl Strategy<Value = Action> {
     ]
 }
 
-/// A hub over a log and a store that outlive it.
+/// A hub whose log and checkpoint store survive crashes.
 struct World {
     writer: LogWriter,
     /// Records before this index are trimmed.
     first_untrimmed: usize,
     store: BTreeMap<String, (Offset, Bytes)>,
     shards: Vec<Shard>,
-    /// How many records each shard has folded.
+    /// The number of records that each shard has folded.
     folded: Vec<usize>,
     checkpointer: Checkpointer,
     writes: Vec<Option<Vec<CheckpointChange>>>,
-    /// What clients acknowledged beside the log since the start.
+    /// The sequence acks since the last start that are not in the log.
     acknowledged: BTreeMap<&'static str, u64>,
-    /// Rounds that were done.
+    /// The number of completed rounds.
     rounds: usize,
 }
 
-/// A session with what its client would get, when it expires, and the messages that wait.
+/// The checkpoint, queued messages and expiry time of each session.
 type SessionStates = BTreeMap<String, (SessionCheckpoint, Vec<MessageCheckpoint>, Option<Time>)>;
 
 const CONFIG: CheckpointConfig = CheckpointConfig {
@@ -142,7 +143,7 @@ impl World {
 
     fn perform(&mut self, action: &Action) {
         match action {
-            // The process writes its boots itself.
+            // Boot records are written by `start`, so this step becomes a crash.
             Action::Log(Step::Boot) => self.crash(1, u8::MAX),
             Action::Log(step) => self.writer.apply_step(step),
             Action::Fold(shard, records) => self.fold(shard % self.shards.len(), *records),
@@ -212,7 +213,7 @@ impl World {
         self.check(&before);
     }
 
-    /// A process starts, restores what is stored, folds the rest and its own boot.
+    /// Starts a process: restores the checkpoint, then folds the remaining records and its own boot record.
     fn start(&mut self, shards: u16) {
         let mut loader = CheckpointLoader::default();
         for (key, (covers, bytes)) in &self.store {
@@ -256,7 +257,7 @@ impl World {
         }
     }
 
-    /// All shards together are what a hub is that has folded everything at once.
+    /// Checks that the shards together match a single shard that has folded the whole log.
     fn check(&self, before: &BTreeMap<String, Vec<SequenceId>>) {
         let mut reference = Shard::new(
             settings(),
@@ -280,7 +281,7 @@ impl World {
         );
         let (mut restored, mut expected) = (state(&self.shards), state(&[reference]));
         for (id, (session, messages, _)) in &mut expected {
-            // Acks that are in no record may be lost, but not come from nowhere.
+            // Unlogged acks may be lost, but only acknowledged messages may be missing.
             let Some((restored, restored_messages, _)) = restored.get_mut(id) else { continue };
             let acknowledged = session.unacknowledged.len().saturating_sub(restored.unacknowledged.len());
             let acked_ids = session.unacknowledged[..acknowledged].iter().map(|(id, _)| *id);
@@ -304,7 +305,7 @@ fn unacked_ids(session: &SessionCheckpoint) -> Vec<SequenceId> {
     session.unacknowledged.iter().map(|(id, _)| *id).collect()
 }
 
-/// What belongs to no session: the offset, the hub's part, and the requests that are remembered.
+/// Returns the state outside of sessions: the applied offset, the hub checkpoint and the remembered requests.
 fn hub_part(shard: &Shard) -> (Option<Offset>, HubCheckpoint, Vec<RememberedRequest>) {
     let requests = [RequestKind::Plain, RequestKind::Repeatable].map(|kind| {
         let pages = shard.state.requests().pages(kind).iter();
@@ -328,7 +329,7 @@ fn state(shards: &[Shard]) -> SessionStates {
             let entry = (session.to_checkpoint(), messages, session.expires_at);
             assert_eq!(state.insert(session.identity.connection_id.to_string(), entry), None);
         }
-        // Beside the sessions' own: when what was restored counts again.
+        // One timer per session, plus at most one that ends the allowance for restored state.
         assert!((hub.sessions.len()..=hub.sessions.len() + 1).contains(&hub.timers.len()));
         let in_chunks: usize = hub.sessions.by_chunk().values().map(BTreeSet::len).sum();
         assert_eq!(
@@ -339,7 +340,7 @@ fn state(shards: &[Shard]) -> SessionStates {
     state
 }
 
-/// What the application is still to be told, in the order of connection ids.
+/// Returns the pending `disconnected` notifications, sorted by connection id.
 fn pending_notifications(shards: &[Shard]) -> Vec<Disconnected> {
     let notifications_of = |hub: &Shard| {
         let notifications = (0..CHUNKS)

@@ -1,4 +1,4 @@
-//! Several gateways over one log, for dialogues.
+//! A test harness for several gateways that share one log.
 
 use std::ops::{Index, IndexMut};
 use std::sync::Arc;
@@ -12,7 +12,7 @@ pub const A: usize = 0;
 pub const B: usize = 1;
 pub const C: usize = 2;
 
-/// Nodes over one log. Nothing happens by itself: the test says whose append lands when, and who reads on.
+/// Nodes that share one log. The test decides when each append is stored and when each node reads the log.
 pub(super) struct Cluster {
     pub nodes: Vec<World>,
     pub log: Vec<Arc<Record>>,
@@ -50,7 +50,7 @@ impl Cluster {
         cluster
     }
 
-    /// A new process of a node reads the log and begins.
+    /// Starts a new process on a node, which reads the log and joins the cluster.
     pub fn start(&mut self, node: usize) {
         self.boots += 1;
         let boot = self.boots;
@@ -69,14 +69,14 @@ impl Cluster {
         self.catch_up(node);
     }
 
-    /// The node's oldest append lands.
+    /// Stores the node's oldest pending append and returns the summaries of its records.
     pub fn store_next_append(&mut self, node: usize) -> Vec<String> {
         let (_, records) = self[node].appends.pop_front().expect("nothing is to be appended");
         self.log.extend(records.iter().cloned());
         records.iter().map(|record| record_summary(record)).collect()
     }
 
-    /// A node reads what it has not read of the log.
+    /// Applies the records that the node has not read yet.
     pub fn catch_up(&mut self, node: usize) {
         self.nodes[node].log.clone_from(&self.log);
         self.nodes[node].apply();
@@ -86,7 +86,7 @@ impl Cluster {
         (0..self.nodes.len()).for_each(|node| self.catch_up(node));
     }
 
-    /// Everything lands and is read by all, until nothing is left; then all know the same.
+    /// Stores and applies appends until none is pending, then checks that all nodes have the same state.
     pub fn commit_all(&mut self) {
         self.catch_up_all();
         while let Some(node) = (0..self.nodes.len()).find(|node| !self[*node].appends.is_empty()) {
@@ -96,7 +96,7 @@ impl Cluster {
         self.expect_equal_folds();
     }
 
-    /// All nodes have folded the log to the same, but for what clients have acknowledged and the log does not say.
+    /// Asserts that all unfenced nodes have the same state, ignoring sequence acks that are not in the log.
     pub fn expect_equal_folds(&self) {
         let folds: Vec<_> = self
             .nodes
@@ -107,13 +107,13 @@ impl Cluster {
         assert!(folds.windows(2).all(|pair| pair[0] == pair[1]), "folds differ: {folds:#?}");
     }
 
-    /// Another node is declared gone.
+    /// Makes node `by` declare node `gone` gone.
     pub fn declare_gone(&mut self, by: usize, gone: usize) {
         let boot = self[gone].shard_boot();
         self[by].handle(Input::DeclareGone(boot));
     }
 
-    /// A reliable session in `g` at a node.
+    /// Opens a reliable session in group `g` on a node.
     pub fn open(&mut self, node: usize, id: &str) -> Client {
         self.open_with(node, NewSession { groups: vec![group("g")], ..new_session(id) })
     }
@@ -129,19 +129,19 @@ impl Cluster {
         client
     }
 
-    /// A client comes to a node; nothing has landed yet.
+    /// Requests a resume on a node without storing any append.
     pub fn request_resume(&mut self, node: usize, client: &Client) -> OpenId {
         self[node].request_resume(client.id.as_str(), Subprotocol::JsonReliable, false)
     }
 
-    /// What became of that.
+    /// Returns the client that results from a successful `request_resume`.
     pub fn take_resumed_client(&mut self, node: usize, client: &Client, open: OpenId) -> Client {
         let attachment: Attachment =
             self[node].open_results.remove(&open).expect("an answer").expect("an attachment");
         Client { id: client.id.clone(), attachment }
     }
 
-    /// A client moves to a node, which holds the session and speaks for it then.
+    /// Resumes a session on a node, which becomes its holder and owner.
     pub fn move_to(&mut self, node: usize, client: &Client) -> Client {
         let open = self.request_resume(node, client);
         self.commit_all();

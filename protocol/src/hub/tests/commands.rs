@@ -1,4 +1,4 @@
-//! What the application asks for.
+//! Commands from the application server.
 
 use super::harness::*;
 use crate::filter::Filter;
@@ -58,7 +58,7 @@ fn plain_key(id: u128, fingerprint: u128) -> Option<IdempotencyKey> {
     })
 }
 
-/// A request that is the same each time, and has one answer.
+/// Returns the key of a repeatable request, whose retries have the same content and get the same response.
 fn repeatable_key(id: u128, first_sent: u64) -> Option<IdempotencyKey> {
     plain_key(id, 1).map(|key| IdempotencyKey { first_sent_at: Some(first_sent), ..key })
 }
@@ -256,11 +256,11 @@ fn a_bulk_add_is_limited_by_membership_count_and_memory() {
         world.command_results[&command]
     };
     assert_eq!(run(to_all(), &names), Ok(CommandOutcome::Executed));
-    // A third of a million for each of three: the bound on one request, whoever is selected.
+    // Three sessions with just over a third of the per-request limit each exceed it together.
     let many = vec!["g"; MEMBERSHIPS_PER_REQUEST_MAX / 3 + 1];
     assert_eq!(run(to_all(), &many), Err(CommandError::TooManyMemberships));
     assert_eq!(run(filtered(to_all(), "userId eq 'v'"), &names), Ok(CommandOutcome::Executed));
-    // Within that bound, but not within memory.
+    // Within the per-request limit, but over the memory budget.
     let long: Vec<String> = (0..1_000).map(|n| format!("{n:0>1000}")).collect();
     let long: Vec<&str> = long.iter().map(String::as_str).collect();
     assert_eq!(run(filtered(to_all(), "userId eq 'v'"), &long), Ok(CommandOutcome::Executed));
@@ -323,7 +323,7 @@ fn r8_a_duplicate_request_is_not_executed_even_after_a_restart() {
     world.now = world.now.plus_ms(59_999);
     assert_eq!(run(&mut world, plain_key(1, 1), "one"), Ok(CommandOutcome::Duplicate));
     world.now = world.now.plus_ms(1);
-    assert_eq!(run(&mut world, plain_key(1, 1), "one"), Ok(CommandOutcome::Executed), "its time is over");
+    assert_eq!(run(&mut world, plain_key(1, 1), "one"), Ok(CommandOutcome::Executed), "the key has expired");
     assert_eq!(world.read_frames(&a), ["4 one"]);
 }
 
@@ -453,7 +453,7 @@ fn r8_an_evicted_repeatable_request_is_not_executed_again_despite_clock_changes(
         assert_eq!(run(&mut world, 3, 11), Ok(CommandOutcome::Duplicate));
         world.restart();
     }
-    // Its time is over by far, and the clock goes back.
+    // Advance far past the expiry of the remembered requests, then set the clock back.
     world.now = world.now.plus_ms(1_000_000);
     assert_eq!(run(&mut world, 4, 11), Ok(CommandOutcome::Executed));
     world.now = crate::log::Time(world.now.0 - 900_000);

@@ -1,4 +1,4 @@
-//! R11: folding the same log in any portions, at any time and in any number of shards gives what a naive fold gives.
+//! R11: the fold matches a naive model, regardless of batch sizes, clock and number of shards.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,9 +16,9 @@ use crate::log::{
 use crate::session::testing::read_until_idle;
 use crate::wire::GroupName;
 
-/// For each session what its client would be sent, as `<sequence id> <payload>`; the groups that it is in; and whether
-/// it may publish to the first of [`GROUPS`]; and what event handlers have noted. For each that the application is to be told
-/// of, the number of its last event, and that note.
+/// For each session: its queued messages as `<sequence id> <payload>`, its groups, whether it may publish to
+/// the first of [`GROUPS`], and the state set by event handlers. For each ended session with a pending
+/// notification: the number of its last event, and that state.
 type Outcome = BTreeMap<String, (Vec<String>, BTreeSet<GroupName>, bool, String)>;
 
 proptest! {
@@ -54,12 +54,12 @@ fn fold(log: &Log, cuts: &[Index], shard: ShardId, now: Time, batch_steps: usize
         from = end;
         hub.handle(now, Input::Records(batch));
         while hub.has_pending_records() {
-            // Others are served in between, and see nothing by halves.
+            // Other inputs are handled between batches and must never see a partly applied record.
             hub.handle(now, Input::Timeout);
             hub.handle(now, Input::Continue);
         }
         hub.handle(now, Input::Timeout);
-        assert!(hub.poll_output().is_none(), "one that is not live decides nothing");
+        assert!(hub.poll_output().is_none(), "a shard that is not live produces no output");
     }
     hub
 }
@@ -102,7 +102,7 @@ fn sequence_id_at(position: usize) -> u64 {
     position + 300 * ((position - 1) / 128)
 }
 
-/// The random logs' filters ask only whether a session is in the first of [`GROUPS`].
+/// Visits the selected sessions. Filters in random logs only test membership in the first of [`GROUPS`].
 fn for_each_selected(
     sessions: &mut BTreeMap<String, ModelSession>,
     selection: &Selection,
@@ -144,7 +144,7 @@ impl ModelSession {
         self.acknowledged = self.acknowledged.max(acknowledged);
     }
 
-    /// What stays of a session whose last record does not say the number of its last event.
+    /// Returns the pending notification of a session whose last record has no event number.
     fn notification(&self) -> (Vec<String>, BTreeSet<GroupName>, bool, String) {
         let last = self.boots * 1_000_000_000 + 999_999_999;
         (vec![last.to_string()], BTreeSet::new(), false, self.state.clone())
@@ -244,7 +244,7 @@ fn model_fold(log: &Log) -> Outcome {
                     }
                 });
             }
-            // Of logs that several write there are tests of their own.
+            // Shared logs have their own tests.
             Body::NodeStarted(_)
             | Body::NodeGone(_)
             | Body::Heartbeat(_)
@@ -284,7 +284,7 @@ fn model_fold(log: &Log) -> Outcome {
         }
     }
     let outcome = sessions.into_iter().map(|(name, session)| {
-        // One that is not reliable ends with the start of a gateway that holds it, which is another one here.
+        // An unreliable session ends only when its own holder restarts, and this shard has another boot id.
         let acknowledged = if session.is_reliable { session.acknowledged } else { session.deliveries.len() };
         (
             name,

@@ -13,7 +13,7 @@ use crate::wire::{HubName, Subprotocol};
 
 const BUDGET_BYTES: usize = 1_000_000;
 
-/// Hubs of one process.
+/// Creates hubs that share one memory budget.
 fn hubs<const N: usize>() -> (Arc<MemoryBudget>, [World; N]) {
     let budget = Arc::new(MemoryBudget::new(BUDGET_BYTES));
     let hub = |n| {
@@ -26,7 +26,7 @@ fn hubs<const N: usize>() -> (Arc<MemoryBudget>, [World; N]) {
     (budget, hubs)
 }
 
-/// Serves the hubs that have been woken, until none is.
+/// Runs the hubs that have been woken until all are idle.
 fn run_until_idle(hubs: &mut [&mut World]) {
     let is_woken =
         |hub: &World| hub.shard.poll_acknowledged(&mut Context::from_waker(Waker::noop())).is_ready();
@@ -44,7 +44,7 @@ fn to_group(name: &str) -> Selection {
     Selection::unfiltered(Audience::Group(group(name)))
 }
 
-/// Leaves a session without a socket, with so many bytes waiting for it alone.
+/// Creates a detached session with a backlog of `bytes` that no other session shares.
 fn open_detached_with_backlog(world: &mut World, session: NewSession, bytes: usize) {
     let client = world.open_with(session);
     world.lose_socket(&client);

@@ -1,4 +1,4 @@
-//! R2, R5 and R11: the fold over a log, live or not, is one and the same.
+//! R2, R5 and R11: replaying a log gives the same state as folding it live.
 
 use super::harness::*;
 use crate::hub::{Input, NewSession, OpenError, Shard, ShardConfig, SocketEnd};
@@ -55,7 +55,7 @@ fn r5_replay_ends_no_session_until_the_shard_is_live() {
     let mut world = World::with_config(ShardConfig { outbox: limits, ..settings() }, usize::MAX);
     let alice = world.open("alice");
     let bob = world.open_in("bob", &["g"]);
-    // More than twice the bound, which is what a restart allows.
+    // Exceeds the doubled limit that applies after a restart.
     world.send(&alice, (1..=5).map(|n| publish(n, "g", "m")));
     world.store();
     world.apply();
@@ -188,7 +188,7 @@ fn another_process_that_boots_takes_over() {
     assert_eq!((world.pending_record_count(), world.resume_error(&alice)), (0, OpenError::Unavailable));
 }
 
-/// The original may go on with them.
+/// The original gateway may still be serving these sessions.
 #[test]
 fn a_boot_from_a_backup_ends_all_sessions_and_queues_their_notifications() {
     let mut world = World::new();
@@ -199,7 +199,7 @@ fn a_boot_from_a_backup_ends_all_sessions_and_queues_their_notifications() {
     world.log.push(boot.into());
     world.apply();
     assert_eq!((world.shard.session_count(), world.shard.pending_notifications()), (0, 1));
-    assert!(!world.shard.is_idle(), "its end is to be told");
+    assert!(!world.shard.is_idle(), "a notification is pending");
     assert_eq!(world.resume_error(&alice), OpenError::Unavailable, "this boot is not the owner any more");
 }
 

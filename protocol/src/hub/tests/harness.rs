@@ -1,6 +1,7 @@
-//! A shard with a vector for a log and clients that read what they are sent.
+//! A test harness: one shard, a vector as its log, and simulated clients.
 //!
-//! Nothing happens by itself: the test says when an append is stored or fails and when records come back.
+//! Nothing runs in the background. The test decides when an append is stored or fails, and when stored
+//! records are applied.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -31,7 +32,7 @@ pub(super) fn settings() -> ShardConfig {
     }
 }
 
-/// A socket that was attached.
+/// A client's socket, attached to a session.
 pub(super) struct Client {
     pub id: ConnectionId,
     pub attachment: Attachment,
@@ -42,20 +43,20 @@ pub(super) struct World {
     pub shard: Shard,
     pub budget: Arc<MemoryBudget>,
     pub log: Vec<Arc<Record>>,
-    /// What the hub wants appended and nobody has decided about, oldest first.
+    /// Appends that the test has not yet stored or failed, oldest first.
     pub appends: VecDeque<(AppendId, Vec<Arc<Record>>)>,
     pub open_results: BTreeMap<OpenId, Result<Attachment, OpenError>>,
     pub command_results: BTreeMap<CommandId, Result<CommandOutcome, CommandError>>,
-    /// Events that wait for their handler, oldest first.
+    /// Event handler calls that await a response, oldest first.
     pub calls: VecDeque<(CallId, UserEvent)>,
     pub connected: Vec<ConnectedEvent>,
     pub disconnected: Vec<Disconnected>,
     pub ended: Vec<SessionEnded>,
-    /// Whether the log has said that this boot is gone.
+    /// Set once the log has declared this boot gone.
     pub is_fenced: bool,
-    /// How often the record that begins this boot has come to nothing.
+    /// The number of times that the shard reported its start record as stale.
     pub stale_start_records: usize,
-    /// Whether its application wants to know of ends.
+    /// True if the application has a handler for `disconnected` events.
     pub notify_disconnected: bool,
     settings: ShardConfig,
     applied: usize,
@@ -63,7 +64,7 @@ pub(super) struct World {
     last_id: u64,
 }
 
-/// About what the frame of a request takes.
+/// Returns the approximate size of a request's frame.
 fn frame_bytes(message: &Upstream) -> usize {
     match message {
         Upstream::Event { payload, .. } => 10 + payload.bytes.len(),
@@ -82,7 +83,7 @@ impl World {
         world
     }
 
-    /// No process has started.
+    /// Creates a world with an empty log, in which no process has started yet.
     pub fn before_first_start(settings: ShardConfig, budget_bytes: usize) -> Self {
         let budget = Arc::new(MemoryBudget::new(budget_bytes));
         Self {
@@ -107,18 +108,18 @@ impl World {
         }
     }
 
-    /// A new process folds what is in the log, then its own boot. What was not stored is lost.
+    /// Starts and boots a new process. Pending appends are lost.
     pub fn restart(&mut self) {
         self.start();
         self.boot();
     }
 
-    /// A new process that has not folded anything.
+    /// Replaces the shard with that of a new process, which has not applied any records.
     pub fn start(&mut self) {
         self.start_as(self.boots + 1);
     }
 
-    /// The same, with a boot of this number.
+    /// Like `start`, with the given boot number.
     pub fn start_as(&mut self, boot: u128) {
         self.boots = boot;
         self.appends.clear();
@@ -130,12 +131,12 @@ impl World {
         self.shard = Shard::new(self.settings.clone(), ShardId::UNSHARDED, BootId(self.boots), budget);
     }
 
-    /// The boot of the process.
+    /// Returns the boot id of the current process.
     pub fn shard_boot(&self) -> BootId {
         BootId(self.boots)
     }
 
-    /// The process's own boot is stored and everything folded.
+    /// Stores the process's boot record and applies the log.
     pub fn boot(&mut self) {
         self.handle(Input::SetNotifyDisconnected(self.notify_disconnected));
         self.log.push(Arc::new(Shard::booted_record(BootId(self.boots), self.now, self.notify_disconnected)));
@@ -169,19 +170,19 @@ impl World {
 
     // The log.
 
-    /// Stores the oldest append; its records have not come back yet.
+    /// Stores the oldest pending append without applying its records.
     pub fn store(&mut self) -> (AppendId, Vec<Arc<Record>>) {
-        let append = self.appends.pop_front().expect("nothing is to be appended");
+        let append = self.appends.pop_front().expect("no append is pending");
         self.log.extend(append.1.iter().cloned());
         append
     }
 
-    /// The records stored so far come back.
+    /// Applies all stored records that the shard has not seen yet.
     pub fn apply(&mut self) {
         self.apply_at_most(usize::MAX);
     }
 
-    /// So many of the records stored so far come back.
+    /// Like `apply`, for at most `count_max` records.
     pub fn apply_at_most(&mut self, count_max: usize) {
         let records = self.log.iter().enumerate().skip(self.applied).take(count_max);
         let batch: Vec<_> =
@@ -190,7 +191,7 @@ impl World {
         self.handle(Input::Records(batch));
     }
 
-    /// Everything that is to be appended is stored and comes back, until nothing is left.
+    /// Stores and applies appends until none is pending.
     pub fn commit_all(&mut self) {
         while !self.appends.is_empty() {
             self.store();
@@ -198,28 +199,28 @@ impl World {
         }
     }
 
-    /// Like `commit_all`, for joins in bulk, which pause once.
+    /// Like `commit_all`, but also waits out the one pause that bulk joins cause.
     pub fn commit_all_across_pause(&mut self) {
         self.commit_all();
         self.wait_ms(crate::hub::timer::PAUSE_MS);
         self.commit_all();
     }
 
-    /// The oldest append fails and has not happened.
+    /// Fails the oldest pending append without storing it.
     pub fn fail(&mut self, certainty: FailureCertainty) -> (AppendId, Vec<Arc<Record>>) {
-        let append = self.appends.pop_front().expect("nothing is to be appended");
+        let append = self.appends.pop_front().expect("no append is pending");
         self.handle(Input::AppendFailed { append: append.0, certainty });
         append
     }
 
-    /// The oldest append fails but has happened.
+    /// Stores the oldest pending append, but reports an indefinite failure to the shard.
     pub fn fail_but_store(&mut self) -> (AppendId, Vec<Arc<Record>>) {
         let append = self.store();
         self.handle(Input::AppendFailed { append: append.0, certainty: FailureCertainty::Indefinite });
         append
     }
 
-    /// Time passes; timers that are due go off.
+    /// Advances the clock and fires the timers that are due.
     pub fn wait_ms(&mut self, ms: u64) {
         self.now = self.now.plus_ms(ms);
         if self.shard.poll_timeout().is_some_and(|at| at <= self.now) {
@@ -227,7 +228,7 @@ impl World {
         }
     }
 
-    /// Records to append that wait for the test.
+    /// Returns the number of records in pending appends.
     pub fn pending_record_count(&self) -> usize {
         self.appends.iter().map(|(_, records)| records.len()).sum()
     }
@@ -238,19 +239,19 @@ impl World {
 
     // Sockets.
 
-    /// Asks for a new session; nothing is stored yet.
+    /// Requests a new session without storing any append.
     pub fn request_open(&mut self, session: NewSession) -> OpenId {
         let open = self.next_id();
         self.handle(OpenRequest { open_id: OpenId(open), session }.into());
         OpenId(open)
     }
 
-    /// A new session, attached.
+    /// Opens a session and attaches a client. Panics if the session is refused.
     pub fn open_with(&mut self, session: NewSession) -> Client {
         self.try_open(session).expect("an attachment")
     }
 
-    /// A new session, attached unless it is refused.
+    /// Opens a session and attaches a client, or returns the refusal.
     pub fn try_open(&mut self, session: NewSession) -> Result<Client, OpenError> {
         let id = session.identity.connection_id.clone();
         let open = self.request_open(session);
@@ -259,13 +260,13 @@ impl World {
         Ok(Client { id, attachment })
     }
 
-    /// Its client ends the session.
+    /// Closes the socket normally, which ends the session, and commits the result.
     pub fn close_normally(&mut self, client: &Client) {
         self.close(client, SocketEnd::ClosedNormally);
         self.commit_all();
     }
 
-    /// A new reliable session that may do everything and whose client has read `connected`.
+    /// Opens a session built by `new_session` and consumes its `connected` frame.
     pub fn open(&mut self, id: &str) -> Client {
         let client = self.open_with(new_session(id));
         assert_eq!(self.read_frames(&client), ["connected"]);
@@ -284,7 +285,7 @@ impl World {
         self.resume_with(id, subprotocol, false)
     }
 
-    /// A resume by a socket that has waited as it was told to.
+    /// Resumes a session on a socket that has already waited for the delay that the shard asked for.
     pub fn resume_after_wait(&mut self, client: &Client) -> Client {
         self.resume_with(client.id.as_str(), Subprotocol::JsonReliable, true).expect("an attachment")
     }
@@ -300,7 +301,7 @@ impl World {
         outcome.map(|attachment| Client { id: ConnectionId::new(id), attachment })
     }
 
-    /// A socket wants a session; nothing is stored yet.
+    /// Requests a resume without storing any append.
     pub fn request_resume(&mut self, id: &str, subprotocol: Subprotocol, has_waited: bool) -> OpenId {
         let open = OpenId(self.next_id());
         let connection_id = ConnectionId::new(id);
@@ -312,7 +313,7 @@ impl World {
         self.try_resume(client.id.as_str(), Subprotocol::JsonReliable).expect("an attachment")
     }
 
-    /// Why a resume is refused.
+    /// Attempts a resume that must fail, and returns its error.
     pub fn resume_error(&mut self, client: &Client) -> OpenError {
         self.try_resume(client.id.as_str(), Subprotocol::JsonReliable).map(|_| "attached").unwrap_err()
     }
@@ -325,7 +326,7 @@ impl World {
         self.close(client, SocketEnd::Lost);
     }
 
-    /// One read of the socket hands over so many requests.
+    /// Passes requests to the shard as if they had arrived in one read of the socket.
     pub fn send(&mut self, client: &Client, requests: impl IntoIterator<Item = Upstream>) {
         let requests: Vec<Request> = requests
             .into_iter()
@@ -337,14 +338,15 @@ impl World {
         self.handle(Input::Requests { session: client.attachment.session, requests });
     }
 
-    /// [`World::send`], stored and applied.
+    /// Sends a request, commits all appends and returns the client's unread frames.
     pub fn round_trip(&mut self, client: &Client, request: Upstream) -> Vec<String> {
         self.send(client, [request]);
         self.commit_all();
         self.read_frames(client)
     }
 
-    /// What the client has not read before; how its socket was closed, if it was.
+    /// Returns summaries of the client's unread frames, followed by `close <code>` if the socket was closed
+    /// or `cut` if it was aborted.
     pub fn read_frames(&self, client: &Client) -> Vec<String> {
         let Attachment { session, outbox } = &client.attachment;
         let (mut read, progress) = drain(&mut outbox.lock(), session.epoch, self.now);
@@ -361,12 +363,12 @@ impl World {
         self.command(Action::ChangeRule { connection_id, permission, group: group(name), allow })
     }
 
-    /// The application asks for something; nothing is stored yet.
+    /// Submits an application command without storing any append.
     pub fn command(&mut self, action: Action) -> CommandId {
         self.request(action, None, false)
     }
 
-    /// [`World::send_command`] with a request key.
+    /// Like `command`, with an optional idempotency key.
     pub fn request(&mut self, action: Action, request: Option<IdempotencyKey>, is_strict: bool) -> CommandId {
         let command = CommandId(self.next_id());
         let request = request.map(|key| IdempotencyKey { is_strict, ..key });
@@ -374,7 +376,7 @@ impl World {
         command
     }
 
-    /// The application sends a text to a selection; it is stored and applied.
+    /// Sends a text from the application to a selection and commits it.
     pub fn send_from_app(&mut self, selection: Selection, text: &str) {
         let command = self.command(send_action(selection, text));
         self.commit_all();
@@ -387,7 +389,7 @@ impl World {
     }
 }
 
-/// A reliable session that may do everything.
+/// Returns a reliable session that may join, leave and publish to any group.
 pub(super) fn new_session(id: &str) -> NewSession {
     NewSession {
         identity: SessionIdentity {
@@ -403,7 +405,7 @@ pub(super) fn new_session(id: &str) -> NewSession {
     }
 }
 
-/// A session that may do nothing but what the roles say.
+/// Returns a reliable session with only the given roles.
 pub(super) fn new_session_with_roles(id: &str, roles: &[&str]) -> NewSession {
     NewSession { roles: roles.iter().map(|role| (*role).to_owned()).collect(), ..new_session(id) }
 }
@@ -454,7 +456,7 @@ pub(super) fn acknowledge(sequence_id: u64) -> Upstream {
     Upstream::SequenceAck { sequence_id }
 }
 
-/// A record in short, with its session where it has one.
+/// Returns a short description of a record, prefixed with its connection id if it has one.
 pub(super) fn record_summary(record: &Record) -> String {
     let summary = match &record.body {
         Body::Booted { .. } => "booted".to_owned(),

@@ -1,4 +1,4 @@
-//! R9: everything that grows has a bound, and what was used is given back.
+//! R9: everything that can grow has a limit, and memory is returned to the budget.
 
 use super::harness::*;
 use crate::hub::{
@@ -141,7 +141,7 @@ fn encoded_frames_count_towards_eviction() {
         .flat_map(|group| [(group, 0), (group, 1)])
         .map(|(group, n)| world.open_in(&format!("{group}-{n}"), &[group]))
         .collect();
-    // Six times as long in JSON.
+    // JSON escaping makes this text six times as long.
     let text = "\u{1}".repeat(10_000);
     for n in 0..20 {
         for (at, group) in groups.iter().enumerate() {
@@ -183,7 +183,7 @@ fn encoded_frames_count_when_choosing_the_session_to_evict() {
     let reader = world.open_in("reader", &["h"]);
     world.round_trip(&alice, publish(1, "g", &"x".repeat(60_000)));
     world.lose_socket(&innocent);
-    // Half of what the reader makes the gateway hold is its own encoding, which it has read.
+    // Half of the memory held for the reader is the encoded frames that it has already read.
     world.round_trip(&alice, publish(2, "h", &"x".repeat(50_000)));
     world.read_frames(&reader);
     world.round_trip(&alice, publish(3, "h", &"x".repeat(5_000)));
@@ -207,7 +207,7 @@ fn queued_requests_cause_eviction_while_the_log_is_stalled() {
     }
     let large = |n| Request { message: publish(n, "g", &"x".repeat(10_000)), bytes: 10_000 };
     for client in &clients {
-        // One is in flight for ever; these wait behind it.
+        // One request never completes, so these are queued behind it.
         let outbox = &client.attachment.outbox;
         outbox.lock().add_requests(2, 20_000);
         world.handle(Input::Requests {
@@ -254,7 +254,7 @@ fn over_the_memory_budget_new_sessions_are_refused_and_recoveries_are_not() {
     world.lose_socket(&bob);
     world.send(&alice, (0..90).map(|n| join(n, &format!("{n:0>500}"))));
     world.commit_all_across_pause();
-    // The joins stop at the bound; their ack ids go beyond it.
+    // Joins stop at the limit, but their ack ids still take memory beyond it.
     assert!(world.budget.state_bytes() > 50_000, "{}", world.budget.state_bytes());
     world.read_frames(&alice);
     assert_eq!(world.try_open(new_session("carol")).map(|_| ()), Err(OpenError::AtCapacity));
@@ -275,12 +275,12 @@ fn a_small_session_is_not_evicted_for_the_pending_events_of_others() {
     world.round_trip(&alice, publish(1, "g", "m"));
     let flooders: Vec<Client> = (0..10).map(|n| world.open(&format!("many-{n}"))).collect();
     for client in &flooders {
-        // Each waits for its handler, which does not answer.
+        // Each event stays queued because the handler never responds.
         world.send(client, [super::webhooks::event(1, &"x".repeat(20_000))]);
     }
     world.commit_all();
     (2..=20).for_each(|n| drop(world.round_trip(&alice, publish(n, "h", "m"))));
-    assert_eq!(world.read_frames(&victim).len(), 1, "it lives");
+    assert_eq!(world.read_frames(&victim).len(), 1, "the session survives");
     let ended = world.record_summaries().into_iter().filter(|body| body.contains("Evicted")).count();
     assert!(ended > 0 && ended < 10, "{ended}");
 }
@@ -311,7 +311,7 @@ fn a_session_that_is_being_opened_counts_against_the_limit() {
     assert_eq!(world.open_results.remove(&second).unwrap().map(|_| ()), Err(OpenError::AtCapacity));
     world.fail(FailureCertainty::Definite);
     assert_eq!(world.open_results.remove(&first).unwrap().map(|_| ()), Err(OpenError::Unavailable));
-    assert!(world.try_open(new_session("bob")).is_ok(), "what failed has given its place back");
+    assert!(world.try_open(new_session("bob")).is_ok(), "the failed open has released its slot");
 }
 
 #[test]
@@ -474,7 +474,7 @@ fn nothing_grows_over_ten_thousand_sessions() {
 #[test]
 fn the_total_length_of_a_sessions_group_names_is_limited() {
     let mut world = world_with_group_limit(10_000);
-    // As long as names get: 1,024 UTF-16 units of three bytes each.
+    // The longest valid name: 1,024 UTF-16 units of three bytes each.
     let longest = |n: usize| format!("{}{n:03}", "\u{2026}".repeat(1021));
     let longest_bytes = longest(0).len();
     let count = GROUP_NAMES_BYTES_MAX / longest_bytes;

@@ -1,4 +1,4 @@
-//! What an operator sees of a shard.
+//! The session and group listings for operators.
 
 use super::harness::*;
 use crate::hub::{ClientState, LIST_PAGE_MAX};
@@ -17,7 +17,7 @@ fn a_listing_scans_one_page_even_if_nothing_matches() {
     let first = world.shard.list_sessions(None, Some(&group("z")));
     assert_eq!(first.rows, []);
 
-    // The place between two portions holds when the session and the group that name it are gone.
+    // A cursor stays valid after the session or group that it refers to is removed.
     world.close_normally(clients.last().unwrap());
     world.commit_all();
     assert_eq!(world.shard.list_groups(groups.next_cursor.as_ref()).rows, [(group("z"), 1)]);

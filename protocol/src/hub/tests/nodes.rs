@@ -1,4 +1,4 @@
-//! Several gateways over one log: sessions that move, gateways that are gone.
+//! Several gateways on one log: sessions that move between them, and gateways that are declared gone.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ fn a_moved_client_receives_immediately_but_its_requests_wait_for_the_release() {
     let alice = cluster.open(A, "alice");
     let bob = cluster.open(A, "bob");
     let open = cluster.request_resume(B, &alice);
-    assert!(!cluster[B].open_results.contains_key(&open), "the log has to say");
+    assert!(!cluster[B].open_results.contains_key(&open), "the resume waits for its record");
     assert_eq!(cluster.store_next_append(B), ["alice attached"]);
     cluster.catch_up(B);
     let moved = cluster.take_resumed_client(B, &alice, open);
@@ -32,7 +32,7 @@ fn a_moved_client_receives_immediately_but_its_requests_wait_for_the_release() {
     cluster[A].send(&bob, [publish(1, "g", "from a")]);
     cluster.store_next_append(A);
     cluster.catch_up(B);
-    assert_eq!(frames_of(&cluster[B], &moved), ["1 from a"], "but it hears");
+    assert_eq!(frames_of(&cluster[B], &moved), ["1 from a"], "messages are delivered before the release");
     cluster.catch_up(A);
     assert_eq!(cluster[A].read_frames(&alice), ["cut"]);
     assert_eq!(cluster.store_next_append(A), ["released alice"]);
@@ -64,7 +64,7 @@ fn a_moved_sessions_batch_is_resolved_before_the_release() {
     assert_eq!(cluster.store_next_append(A), ["released alice"]);
     cluster.commit_all();
     let read = frames_of(&cluster[B], &moved);
-    // Executed at A, so that B's socket gets the ack; B tells the second attempt that it is a duplicate.
+    // A executed the first attempt, whose ack goes to the socket at B. B reports the resend as a duplicate.
     assert_eq!(read, ["1 one", "ack 1", "ack 1 Duplicate", "2 two", "ack 2"]);
 }
 
@@ -82,11 +82,7 @@ fn records_of_a_gone_gateway_are_ignored_and_its_sessions_survive() {
     cluster.store_next_append(B);
     cluster.catch_up(B);
     let moved = cluster.take_resumed_client(B, &alice, open);
-    assert_eq!(
-        frames_of(&cluster[B], &bob),
-        Vec::<String>::new(),
-        "the record of a gone boot is passed over"
-    );
+    assert_eq!(frames_of(&cluster[B], &bob), Vec::<String>::new(), "the record of a gone boot is ignored");
     cluster[B].send(&moved, [publish(1, "g", "late")]);
     assert_eq!(cluster.store_next_append(B), ["alice published late"], "nobody has to release it");
     cluster.catch_up_all();
@@ -124,7 +120,7 @@ fn a_release_for_an_older_attachment_is_ignored() {
     cluster.store_next_append(B);
     cluster.catch_up_all();
     let at_b = cluster.take_resumed_client(B, &alice, first);
-    // A's release is on its way while the client comes back to A, and goes to B again.
+    // While A's release is in flight, the client returns to A and then moves to B again.
     let second = cluster.request_resume(A, &at_b);
     assert_eq!(cluster[A].pending_record_count(), 2);
     let release = cluster[A].appends.pop_front().unwrap();
@@ -185,7 +181,7 @@ fn r10_a_lagging_gateway_does_not_refuse_a_session_it_has_not_seen() {
     cluster.catch_up(A);
     let attachment = cluster[A].open_results.remove(&open).unwrap().unwrap();
     let alice = Client { id: ConnectionId::new("alice"), attachment };
-    // B has not read that there is such a session.
+    // B has not yet read the record that opened the session.
     let open = cluster.request_resume(B, &alice);
     cluster.commit_all();
     cluster.take_resumed_client(B, &alice, open);
@@ -194,7 +190,7 @@ fn r10_a_lagging_gateway_does_not_refuse_a_session_it_has_not_seen() {
         let open = cluster[A].request_resume(id, subprotocol, false);
         cluster.commit_all();
         let outcome = cluster[A].open_results.remove(&open).unwrap();
-        assert_eq!(outcome.map(|_| ()), Err(OpenError::Refused), "{id}: the log has said so");
+        assert_eq!(outcome.map(|_| ()), Err(OpenError::Refused), "{id}: refused after reading the log");
     }
 }
 
@@ -238,7 +234,7 @@ fn the_leader_expires_orphans_and_its_successor_takes_over() {
     cluster.declare_gone(A, C);
     cluster.commit_all();
     let timers: Vec<_> = (A..=B).map(|node| cluster[node].shard.poll_timeout().is_some()).collect();
-    assert_eq!(timers, [true, false], "only who decides waits");
+    assert_eq!(timers, [true, false], "only the deciding node sets a timer");
     cluster.declare_gone(B, A);
     cluster.commit_all();
     assert!(cluster[B].shard.poll_timeout().is_some());
@@ -298,7 +294,7 @@ fn after_a_takeover_outbox_limits_are_doubled_until_the_client_acknowledges() {
     };
     publish_one(&mut cluster, 1);
     publish_one(&mut cluster, 2);
-    // What alice has acknowledged at A is not in the log yet.
+    // The sequence ack that alice sends to A is not in the log yet.
     cluster[A].send(&alice, [acknowledge(2)]);
     let moved = cluster.move_to(B, &alice);
     publish_one(&mut cluster, 3);
@@ -307,7 +303,7 @@ fn after_a_takeover_outbox_limits_are_doubled_until_the_client_acknowledges() {
     for n in 4..=6 {
         publish_one(&mut cluster, n);
     }
-    assert_eq!(cluster[B].shard.session_count(), 1, "the single bound holds again");
+    assert_eq!(cluster[B].shard.session_count(), 1, "the normal limit applies again");
 }
 
 #[test]
@@ -317,13 +313,13 @@ fn a_stale_start_record_is_ignored_and_a_fresh_one_takes_effect() {
     cluster.declare_gone(B, A);
     cluster.commit_all();
     assert!(cluster[A].is_fenced);
-    // A copy of the start that began the gone boot.
+    // A duplicate of the start record of the boot that is gone.
     assert_eq!(cluster[A].stale_start_records, 0);
     let copy = Arc::clone(&cluster.log[0]);
     cluster.log.push(copy);
     cluster.catch_up_all();
     assert!(!cluster[B].shard.state.nodes().is_live(boot));
-    // Two processes start under one name: the one that has seen less has to look again.
+    // Two processes start under the same name. The one that has read less of the log must retry.
     cluster.boots += 1;
     let boot = cluster.boots;
     cluster[A].start_as(boot);
@@ -394,7 +390,7 @@ fn a_handler_call_is_dropped_on_handoff_and_retried_with_the_same_id() {
     let (call, first) = cluster[A].calls.pop_front().unwrap();
     let moved = cluster.move_to(B, &alice);
     cluster[A].handle(Input::CallDone { call, response: Ok(HandlerResponse::default()) });
-    assert!(cluster[A].appends.is_empty(), "the answer comes to nothing");
+    assert!(cluster[A].appends.is_empty(), "the handler's response is dropped");
     cluster[B].send(&moved, [event()]);
     let (call, second) = cluster[B].calls.pop_front().unwrap();
     assert_eq!((first.id, second.id), (EventId::FromAckId(5), EventId::FromAckId(5)));

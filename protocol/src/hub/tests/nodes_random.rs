@@ -1,8 +1,8 @@
-//! Gateways over one log while everything goes wrong that can: sessions move, appends fail, are in doubt or land again, gateways
-//! lag, are declared gone and start again.
+//! Randomized faults in a cluster: sessions move; appends fail, are in doubt or are stored twice; gateways
+//! lag, are declared gone and restart.
 //!
-//! Clients keep trying. In the end each message that was published is there once, in the same order for everybody, under the
-//! ids that it had from the beginning (R1), and all gateways have folded the log to the same (R11).
+//! Clients keep retrying. In the end, all clients have each published message once, in the same order and
+//! under its original sequence id (R1), and all gateways have the same state (R11).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,22 +19,22 @@ use crate::log::{Body, FailureCertainty, Offset, Record};
 const NODES: usize = 3;
 const CLIENTS: usize = 3;
 
-/// A client that comes back until it has its session, and sends again until it has an answer.
+/// A client that reconnects until its session resumes, and resends each request until it is acknowledged.
 struct Actor {
     id: String,
     socket: Option<(usize, Client)>,
     pending_resume: Option<(usize, OpenId)>,
-    /// Published and not acknowledged, by ack id.
+    /// Unacknowledged publishes, by ack id.
     unacknowledged: BTreeMap<u64, String>,
     next_ack_id: u64,
-    /// What it has received, by sequence id.
+    /// Received messages, by sequence id.
     received: BTreeMap<u64, String>,
 }
 
 struct Run {
     cluster: Cluster,
     actors: Vec<Actor>,
-    /// Appends that have landed or failed, of which a copy may still arrive.
+    /// Stored or failed appends, of which a delayed copy may still reach the log.
     past_appends: Vec<Vec<Arc<Record>>>,
     published: BTreeSet<String>,
 }
@@ -87,7 +87,7 @@ impl Run {
         self.published.insert(text);
     }
 
-    /// The client leaves its socket, which the gateway may never hear of, and asks at a node.
+    /// Drops the client's socket without notifying its gateway, and requests a resume on `node`.
     fn request_resume(&mut self, actor: usize, node: usize) {
         let actor = &mut self.actors[actor];
         actor.socket = None;
@@ -115,7 +115,8 @@ impl Run {
         world.apply_at_most(count_max);
     }
 
-    /// An append that is in doubt may still land, whole or in part, whatever becomes of its gateway.
+    /// Fails the node's oldest append. If it is in doubt, all or part of it may be stored later, even after
+    /// its gateway has stopped.
     fn fail(&mut self, node: usize, certainty: FailureCertainty) {
         let world = &mut self.cluster.nodes[node];
         let Some((append, records)) = world.appends.pop_front() else { return };
@@ -135,9 +136,9 @@ impl Run {
         self.cluster.log.extend(records[..count].iter().cloned());
     }
 
-    /// A node's process is killed, or ends since it is gone, and another begins.
+    /// Replaces a node's process, which was killed or fenced, with a new one.
     fn restart(&mut self, node: usize) {
-        // What was on its way may still arrive.
+        // In-flight appends may still reach the log.
         let lost = std::mem::take(&mut self.cluster.nodes[node].appends);
         self.past_appends.extend(lost.into_iter().map(|(_, records)| records));
         for actor in &mut self.actors {
@@ -147,7 +148,7 @@ impl Run {
         self.cluster.start(node);
     }
 
-    /// Clients read what they are sent, and what became of their sockets.
+    /// Lets each client process its resume result and its unread frames.
     fn poll_clients(&mut self) {
         for actor in &mut self.actors {
             if let Some((node, open)) = actor.pending_resume
@@ -185,7 +186,7 @@ impl Run {
         }
     }
 
-    /// Nothing goes wrong any more; clients try until they have all their answers.
+    /// Stops injecting faults and lets clients retry until all their requests are acknowledged.
     fn heal(&mut self) {
         for round in 0..10 {
             for node in 0..NODES {
@@ -212,7 +213,8 @@ impl Run {
         self.poll_clients();
     }
 
-    /// How often each message is published for a shard that knows none of the sessions, and so none of their ack ids.
+    /// Counts the executions of each publish on a shard that has none of the sessions, and so none of their
+    /// ack ids.
     fn execution_counts(&self) -> BTreeMap<String, usize> {
         let mut state = HubState::default();
         let mut executed = BTreeMap::new();
@@ -231,7 +233,7 @@ impl Run {
     fn check(&self) {
         self.cluster.expect_equal_folds();
         for (text, times) in self.execution_counts() {
-            assert_eq!(times, 1, "{text} is executed so often");
+            assert_eq!(times, 1, "{text} must be executed once");
         }
         let lists: Vec<Vec<&String>> =
             self.actors.iter().map(|actor| actor.received.values().collect()).collect();

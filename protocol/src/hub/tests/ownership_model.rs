@@ -1,8 +1,10 @@
-//! All that can happen to one session and one request of its client between gateways that share a log, up to a bound: who
-//! holds, speaks, releases, is gone, crashes, and which appends land late. The fold is the real one; the gateways are small.
+//! A bounded model check of one session and one request on gateways that share a log. It explores moves,
+//! releases, crashes, gateways declared gone and late appends. The fold is the real one, and the gateways are
+//! simplified.
 //!
-//! However it goes, the request is executed once at most. A publish is executed by shards that do not know the session and its
-//! ack ids, so that this has to hold without them. Each of the three protections, left out, gives a counterexample.
+//! The request must be executed at most once. This has to hold without ack ids, because a publish is also
+//! executed by shards that do not have the session. Disabling any of the three safeguards yields a
+//! counterexample.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -11,19 +13,19 @@ use crate::hub::Shard;
 use crate::hub::{HubState, Verdict};
 use crate::log::{AppendKey, Body, BootId, Key, NodeGone, NodeName, Offset, Ownership, Record, Time};
 
-/// What is left out.
+/// The safeguard that the model runs without.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DisabledSafeguard {
     Nothing,
-    /// A holder speaks at once.
+    /// A new holder appends requests without waiting for the release.
     WaitForRelease,
-    /// Records of gateways that are gone count.
+    /// Records of gateways that are gone take effect.
     Fence,
-    /// A release counts whichever attachment it answers.
+    /// A release takes effect even if it responds to another attachment.
     ReleaseMatching,
 }
 
-/// How often what goes wrong may happen.
+/// The maximum number of faults of each kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct FaultBudget {
     moves: u8,
@@ -35,13 +37,13 @@ struct FaultBudget {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum RecordKind {
     Attached,
-    /// Answers the attachment at an offset.
+    /// A release in response to the attachment at this offset.
     Released(u64),
     Request,
     Gone(u8),
 }
 
-/// A record: what, by which node, under which key.
+/// A record's kind, author node and key.
 type Entry = (RecordKind, u8, u8);
 type Log = Vec<Entry>;
 
@@ -51,9 +53,9 @@ struct Node {
     applied: usize,
     append_queue: Vec<Entry>,
     next_key: u8,
-    /// The request waits for its turn.
+    /// The request is queued and not yet being appended.
     is_request_queued: bool,
-    /// It is being appended.
+    /// The request is being appended.
     is_request_in_flight: bool,
     has_socket: bool,
 }
@@ -62,14 +64,14 @@ struct Node {
 struct State {
     log: Log,
     nodes: Vec<Node>,
-    /// Where the client is.
+    /// The node that the client is connected to.
     client_node: u8,
-    /// Copies that have gone astray.
+    /// Copies of appends that may reach the log later.
     delayed_appends: Vec<Entry>,
     faults_left: FaultBudget,
 }
 
-/// What a log comes to.
+/// The result of folding a log.
 #[derive(Debug, Clone)]
 struct Fold {
     live: Vec<bool>,
@@ -83,7 +85,7 @@ struct Model {
     folds: BTreeMap<Log, Rc<Fold>>,
 }
 
-/// Logs are explored up to so many records.
+/// The maximum length of an explored log.
 const RECORDS_MAX: usize = 9;
 
 fn boot(node: u8) -> BootId {
@@ -95,7 +97,8 @@ impl Model {
         Self { disabled, nodes, folds: BTreeMap::new() }
     }
 
-    /// The offset of a place in the log: in front of it the nodes have begun, and the session at the first.
+    /// Converts an index in the model's log to an offset. The preceding records start the nodes and open the
+    /// session on the first node.
     fn offset(&self, index_in_log: usize) -> Offset {
         Offset(u64::from(self.nodes) + 1 + index_in_log as u64)
     }
@@ -153,7 +156,7 @@ impl Model {
         fold
     }
 
-    /// Explores everything; the number of states, or the log in which the request is executed twice.
+    /// Explores all states. Returns their number, or a log in which the request is executed twice.
     fn explore(&mut self, faults_left: FaultBudget) -> Result<usize, Log> {
         let node = |index| Node {
             is_alive: true,
@@ -205,7 +208,7 @@ impl Model {
         successors
     }
 
-    /// What a node can do next, or what can happen to it.
+    /// Adds the states that result from one action or fault of a node.
     fn successors_of(&mut self, state: &State, index: u8, successors: &mut Vec<State>) {
         let node = &state.nodes[usize::from(index)];
         let own_boot = boot(index);
@@ -294,7 +297,7 @@ impl Model {
         }
     }
 
-    /// A node reads one more record.
+    /// Returns the state after a node has applied one more record.
     fn apply_next_record(&mut self, state: &State, index: u8) -> State {
         let mut next = state.clone();
         let node = &mut next.nodes[usize::from(index)];
@@ -342,7 +345,7 @@ fn record(kind: RecordKind, node: u8, key: u8) -> Record {
         RecordKind::Gone(gone) => {
             Body::NodeGone(NodeGone { boot: boot(gone), is_graceful: false, notify_disconnected: false })
         }
-        // What it is does not matter to those who judge it.
+        // The body is irrelevant to validation.
         _ => Body::Notified { connection_ids: Vec::new() },
     };
     let boot = AppendKey { boot: boot(node), shard: 0, counter: key.into(), resolved_below: 0 };

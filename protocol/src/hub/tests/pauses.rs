@@ -1,10 +1,10 @@
-//! R15: requests that take long to judge are judged in portions, and others are served between them.
+//! R15: expensive permission checks run in batches, and other sessions are served between them.
 
 use super::harness::*;
 use crate::hub::timer::PAUSE_MS;
 use crate::hub::{NewSession, SocketEnd};
 
-/// A session with ten wildcard roles of so many letters, each with another digit at the end.
+/// Opens a session with ten wildcard roles, each made of `letters` letters and a different digit.
 fn open_with_wildcard_roles(world: &mut World, id: &str, letters: usize) -> Client {
     let roles = (0..10).map(|n| format!("webpubsub.sendToGroups.*{}{n}*", "a".repeat(letters))).collect();
     let client = world.open_with(NewSession { roles, ..new_session(id) });
@@ -18,7 +18,7 @@ fn sessions_with_long_wildcard_roles_are_paused_in_turn() {
     let clients = ["a", "b", "c"].map(|id| open_with_wildcard_roles(&mut world, id, 1_000));
     let bystander = world.open("bystander");
     for client in &clients {
-        // One by one: small reads must not get around the pause.
+        // Send them one by one: small reads must not bypass the pause.
         (1..=12).for_each(|n| world.send(client, [publish(n, &"a".repeat(1_024), "m")]));
     }
     assert_eq!(world.round_trip(&bystander, publish(1, "g", "m")), ["ack 1"]);
@@ -48,7 +48,7 @@ fn paused_requests_are_executed_in_order_even_if_their_client_has_left() {
 #[test]
 fn usual_wildcard_roles_never_pause() {
     let mut world = World::new();
-    // The longest that are cheap, and one letter more.
+    // The longest pattern that causes no pause, and one that is a letter longer.
     for (letters, pauses) in [(77, false), (78, true)] {
         let client = open_with_wildcard_roles(&mut world, &format!("c{letters}"), letters);
         world.send(&client, (1..=100).map(|n| publish(n, &"a".repeat(100), "m")));

@@ -1,4 +1,4 @@
-//! Random logs.
+//! Generates random logs for property tests.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,23 +30,23 @@ pub(super) enum Step {
     Leave(&'static str, Vec<&'static str>),
     Publish(Option<&'static str>, Vec<&'static str>, bool),
     ChangeRule(&'static str, bool),
-    /// By whom, under which request id, and what.
+    /// A command's target selection, request id and kind.
     Command(SelectionSpec, Option<u8>, CommandKind),
     SequenceAck(&'static str, u64),
     Acked(Vec<&'static str>, u64),
-    /// Whose, and whether the application is to be told.
+    /// Ends a session. The flag requests a `disconnected` notification.
     End(&'static str, bool),
-    /// Whose, and whether the handler gave back a message and a state.
+    /// A handler's response for a session. The flags say whether it has a message and a state.
     Handled(&'static str, bool, bool),
     Notified(&'static str),
     Boot,
-    /// A retried append has happened twice.
+    /// A retried append is stored twice.
     DuplicateAppend(Index),
-    /// A proposal whose outcome stays unknown for long.
+    /// A proposal whose outcome stays unknown for a long time.
     UnresolvedProposal,
 }
 
-/// A selection in short.
+/// A compact description of a selection.
 #[derive(Debug, Clone)]
 pub(super) struct SelectionSpec {
     audience: usize,
@@ -118,21 +118,22 @@ pub(super) fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Where a record of a random log is. Offsets may have gaps.
+/// Returns the offset of the record at `index`. The gaps are deliberate, as real logs may have them.
 pub(super) fn offset_of(index: usize) -> Offset {
     Offset(index as u64 * 3)
 }
 
-/// Writes a log as proposers do: each key is new or a twin's, and says what was known when it was made.
+/// Writes a log as real proposers would. Each append key is new or that of a duplicate, and records which
+/// appends were resolved when it was created.
 pub(super) struct LogWriter {
     pub log: Log,
     /// The current boot.
     pub boot: BootId,
     ack_window_ids: u32,
-    /// Requests of each kind that are remembered.
+    /// The number of requests of each kind that are remembered.
     pub window_requests: u32,
     proposers: [Proposer; 2],
-    /// The number of each session.
+    /// The offset at which each session was opened.
     opened: BTreeMap<&'static str, Offset>,
     first_of_boot: usize,
     steps: u64,
@@ -286,7 +287,7 @@ impl LogWriter {
                     if n.is_multiple_of(7) { Shard::booted_from_backup_record } else { Shard::booted_record };
                 return self.log.push(Arc::new(booted(self.boot, Time(n), n.is_multiple_of(3))));
             }
-            // Nothing of an earlier boot arrives after a boot.
+            // Appends of an earlier boot are never stored after a boot record.
             Step::DuplicateAppend(_) if self.log.len() == self.first_of_boot => return,
             Step::DuplicateAppend(pick) => {
                 let first = self.first_of_boot;

@@ -1,4 +1,4 @@
-//! Rates of sessions and users. In these tests each frame has 10 bytes.
+//! Rate limits of sessions and users. In these tests each frame has 10 bytes.
 
 use std::ops::RangeInclusive;
 
@@ -329,7 +329,7 @@ fn reusing_an_executed_ack_id_does_not_bypass_the_rate_limit() {
 }
 
 proptest! {
-    /// The client sends what has no ack again after each recovery.
+    /// The client resends unacknowledged requests after each resume.
     #[test]
     fn the_log_has_exactly_the_acked_prefix_of_requests_within_the_rate(
         steps in prop::collection::vec((0..5_u8, 1..8_u64), 0..60),

@@ -1,4 +1,4 @@
-//! Raw clients: they have no acks, so what was not executed is shown by closing.
+//! Raw clients. They get no acks, so the gateway reports a failed request by closing the socket.
 
 use std::task::Waker;
 
@@ -18,7 +18,7 @@ fn raw_session(id: &str, roles: &[&str], groups: &[&str]) -> NewSession {
     }
 }
 
-/// A world in which one request that is not settled keeps its socket from being read.
+/// Returns a world in which a single pending request pauses reading from its socket.
 fn strict_world() -> World {
     let requests = RequestLimits { requests_max: 1, ..settings().requests };
     World::with_config(ShardConfig { requests, ..settings() }, usize::MAX)
@@ -60,7 +60,11 @@ fn a_raw_client_publishes_and_receives_only_payloads() {
     let raw = world.open_with(raw_session("raw", &[SEND_ROLE], &["g"]));
     let bob = world.open_in("bob", &["g"]);
     world.send(&raw, [raw_publish("a"), without_echo(raw_publish("b"))]);
-    assert_eq!(world.read_frames(&raw), Vec::<String>::new(), "nothing before its record came back");
+    assert_eq!(
+        world.read_frames(&raw),
+        Vec::<String>::new(),
+        "nothing is delivered before its record is applied"
+    );
     world.commit_all();
     assert_eq!(world.read_frames(&raw), ["a"]);
     assert_eq!(world.read_frames(&bob), ["1 a", "2 b"]);

@@ -1,4 +1,4 @@
-//! R3, R4 and R7: what becomes of a client's requests.
+//! R3, R4 and R7: execution and acknowledgement of client requests.
 
 use super::harness::*;
 use crate::hub::{CommandError, CommandOutcome, NewSession, SocketEnd};
@@ -16,7 +16,7 @@ fn r3_nothing_is_acknowledged_or_delivered_before_its_record_is_applied() {
     assert_eq!(
         (world.read_frames(&alice), world.read_frames(&bob)),
         (vec![], vec![]),
-        "stored is not applied"
+        "stored records have no effect until they are applied"
     );
     world.apply();
     assert_eq!(world.read_frames(&alice), ["ack 1", "1 hi", "ack 2"]);
@@ -97,7 +97,7 @@ fn r7_one_batch_is_in_flight_and_later_requests_form_the_next() {
     world.send(&alice, [publish(3, "g", "c"), publish(4, "g", "d")]);
     assert_eq!(world.appends.len(), 1);
     world.store();
-    assert_eq!(world.appends.len(), 0, "stored is not applied");
+    assert_eq!(world.appends.len(), 0, "stored records have no effect until they are applied");
     world.apply();
     assert_eq!(world.appends.len(), 1);
     assert_eq!(world.store().1.len(), 3);
@@ -181,7 +181,7 @@ fn a_forbidden_request_does_not_use_up_its_ack_id() {
     world.read_frames(&alice);
     assert_eq!(world.round_trip(&alice, publish(1, "g", "hi")), ["ack 1 Forbidden"]);
     let command = world.change_rule("alice", Permission::SendToGroup, "g", true);
-    assert_eq!(world.command_results.get(&command), None, "not before its record came back");
+    assert_eq!(world.command_results.get(&command), None, "no result before the record is applied");
     world.commit_all();
     assert_eq!(world.command_results[&command], Ok(CommandOutcome::Executed));
     assert_eq!(world.round_trip(&alice, publish(1, "g", "hi")), ["ack 1"]);

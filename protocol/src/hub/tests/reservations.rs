@@ -1,4 +1,4 @@
-//! R9 while the log stands still: what records will make sessions keep counts from when they are proposed.
+//! R9 while the log is stalled: the memory that a record will need is reserved when it is proposed.
 
 use super::harness::*;
 use crate::hub::{Action, CommandError, CommandOutcome, NewSession, OpenError};
@@ -32,7 +32,8 @@ fn expect_nothing_reserved(world: &World) {
     );
 }
 
-/// The log goes on. The budget was used, it was kept, and nobody had to be ended for that.
+/// Commits all appends, then asserts that the budget is nearly full, not exceeded, and that no session was
+/// ended.
 fn expect_full(world: &mut World) {
     world.commit_all();
     let bytes = world.budget.state_bytes();

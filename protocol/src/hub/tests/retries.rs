@@ -5,7 +5,7 @@ use crate::log::FailureCertainty::Definite;
 use crate::session::{RETRIES_MAX, RETRY_WAIT_MS};
 use crate::wire::Upstream;
 
-/// A publisher whose requests have failed, and a subscriber.
+/// Returns a world, a publisher whose requests have failed, and a subscriber.
 fn world_with_failed_requests(requests: impl IntoIterator<Item = Upstream>) -> (World, Client, Client) {
     let mut world = World::new();
     let (ann, bob) = (world.open("ann"), world.open_in("bob", &["g"]));

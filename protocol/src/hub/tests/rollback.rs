@@ -1,4 +1,4 @@
-//! A log that went back in time, of which only a client has evidence.
+//! A log that was rolled back, which only a client's sequence ids reveal.
 
 use super::cluster::*;
 use super::harness::*;
@@ -12,7 +12,7 @@ fn publish_many(world: &mut World, publisher: &Client, count: u64) {
     world.commit_all();
 }
 
-/// The subscriber, which has seen 20 messages that the log no longer has, and a new publisher.
+/// Returns a world, a subscriber that has seen 20 messages that the log has lost, and a publisher.
 fn rolled_back() -> (World, Client, Client) {
     let mut world = World::new();
     let (ann, bob) = (world.open_in("ann", &["g"]), world.open("bob"));

@@ -1,4 +1,4 @@
-//! When rounds of checkpoints begin, how much is done at a time, and what becomes of a session that was ending.
+//! Checkpoint rounds: their timing, the size of their writes, and sessions that are ending.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ const CONFIG: CheckpointConfig = CheckpointConfig {
 
 const IDLE_LOG_BYTES: u64 = 5_000;
 
-/// Takes steps and stores what they write, until there is nothing to do. Returns the sizes of the writes, and how far the
+/// Steps the checkpointer until it is idle. Returns the sizes of its writes and the offset up to which the
 /// log may be trimmed.
 fn run_round(world: &World, checkpointer: &mut Checkpointer) -> (Vec<usize>, Option<Offset>) {
     let mut writes = Vec::new();
@@ -47,7 +47,7 @@ fn checkpointer() -> Checkpointer {
     Checkpointer::new(1, CONFIG, None, Inventory::default())
 }
 
-/// Lets the log grow by so many bytes, about.
+/// Grows the log by at least `bytes`.
 fn grow_log(world: &mut World, client: &Client, bytes: u64) {
     let until = world.shard.applied_bytes() + bytes;
     while world.shard.applied_bytes() < until {
@@ -75,7 +75,7 @@ fn a_round_starts_when_the_log_has_grown_and_trims_to_the_previous_round() {
     assert_eq!(
         run_round(&world, &mut checkpointer),
         (vec![1], Some(Offset(first.0 + 1))),
-        "alice is the same"
+        "alice's chunk is unchanged"
     );
 }
 
@@ -158,7 +158,7 @@ fn a_failed_round_is_retried_after_a_delay() {
     assert_eq!(
         run_round(&world, &mut checkpointer),
         (vec![1, 1], None),
-        "what the failed write was about is written again"
+        "the parts of the failed write are written again"
     );
 }
 
@@ -210,7 +210,7 @@ fn steps_and_writes_stay_within_their_limits() {
     run_round(&world, &mut checkpointer);
     grow_log(&mut world, &alice, CONFIG.log_bytes_min);
     let (writes, _) = run_round(&world, &mut checkpointer);
-    // Of copies of a little over 300 bytes, the fourth brings a write over 1,000 bytes.
+    // Each message copy takes just over 300 bytes, so the fourth takes a write past 1,000 bytes.
     assert_eq!(writes, [4, 4, 4, 4, 4, 1], "20 messages, and the hub's part");
     world.lose_socket(&bob);
     let bob = world.resume(&bob);
@@ -220,7 +220,7 @@ fn steps_and_writes_stay_within_their_limits() {
     assert_eq!(
         run_round(&world, &mut checkpointer).0,
         [1, 20, 1],
-        "bob's chunk, the copies' end, the hub's part"
+        "bob's chunk, the deletion of the copies, the hub's part"
     );
 }
 

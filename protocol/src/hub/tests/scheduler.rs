@@ -1,4 +1,4 @@
-//! R15: what costs much is folded in portions, and nobody sees a record by halves.
+//! R15: expensive records are folded in batches, and a partly applied record is never visible.
 
 use super::super::*;
 use super::harness::*;
@@ -12,7 +12,7 @@ fn filtered(filter: &str) -> Selection {
     Selection { filter: Some(Filter::parse(filter).unwrap()), ..Selection::unfiltered(Audience::All) }
 }
 
-/// The records stored so far come back, and nobody lets the hub go on with them.
+/// Passes the stored records to the shard, but lets it run only one batch.
 fn feed_first_batch(world: &mut World) {
     let from = world.shard.applied_offset().map_or(0, |applied| applied.0 as usize + 1);
     let records = world.log.iter().enumerate().skip(from);
@@ -20,7 +20,7 @@ fn feed_first_batch(world: &mut World) {
     world.shard.handle(world.now, Input::Records(records));
 }
 
-/// Lets the hub go on until nothing waits; returns how many portions that took.
+/// Runs batches until no record is pending, and returns their number.
 fn run_remaining_batches(world: &mut World) -> usize {
     let mut batches = 0;
     while world.shard.has_pending_records() {
@@ -58,7 +58,7 @@ fn other_inputs_are_served_while_a_filter_is_evaluated() {
     assert!(world.shard.has_pending_records());
     let applied = world.shard.applied_offset();
 
-    // A client comes back and another one publishes while the filter is at work.
+    // One client resumes and another publishes while the filter is being evaluated.
     world.shard.handle(world.now, Input::Continue);
     let lost = Input::SocketClosed { session: clients[3].attachment.session, end: SocketEnd::Lost };
     world.shard.handle(world.now, lost);
@@ -72,7 +72,10 @@ fn other_inputs_are_served_while_a_filter_is_evaluated() {
     let outputs: Vec<Output> = std::iter::from_fn(|| world.shard.poll_output()).collect();
     assert!(matches!(&*outputs, [Output::Opened { outcome: Ok(_), .. }]), "{outputs:?}");
     assert_eq!((world.shard.applied_offset(), world.shard.has_pending_records()), (applied, true));
-    assert!(world.read_frames(&clients[7]).is_empty(), "not before all are chosen");
+    assert!(
+        world.read_frames(&clients[7]).is_empty(),
+        "nothing is delivered until the selection is complete"
+    );
 
     assert_eq!(run_remaining_batches(&mut world), 4);
     for (n, client) in clients.iter().enumerate().filter(|(n, _)| *n != 3) {
@@ -113,7 +116,7 @@ fn a_stored_filter_over_the_current_limit_selects_the_same_sessions() {
         clauses.join(" or ")
     };
     let filter = clauses(FILTER_COST_MAX + 1);
-    assert!(Filter::parse(&filter).is_err(), "none like it comes in any more");
+    assert!(Filter::parse(&filter).is_err(), "new filters of this cost are rejected");
     let mut world = World::new();
     let clients = open_clients(&mut world, FILTER_COST_MAX + 2);
     let selection = Selection {
@@ -145,7 +148,7 @@ fn a_burst_of_fan_outs_is_applied_in_batches() {
     while !world.appends.is_empty() {
         world.store();
     }
-    // Room for the deliveries of one record.
+    // Enough steps for the deliveries of one record.
     world.shard.set_fold_steps_max(400);
     feed_first_batch(&mut world);
     assert_eq!(run_remaining_batches(&mut world), 19, "others are served after each");
@@ -153,7 +156,7 @@ fn a_burst_of_fan_outs_is_applied_in_batches() {
     assert!(messages.iter().zip(0..).all(|(read, n)| *read == if n < 10 { 21 } else { 20 }), "{messages:?}");
 }
 
-/// What a portion takes about, in milliseconds; see [`FOLD_STEPS_MAX`].
+/// The approximate duration of a batch of [`FOLD_STEPS_MAX`] steps, in milliseconds.
 const BATCH_MS: usize = 8;
 
 #[test]
@@ -245,7 +248,7 @@ fn a_bulk_request_is_applied_in_batches() {
         feed_first_batch(&mut world);
         let mut batches = 1;
         while world.shard.has_pending_records() {
-            assert_eq!(world.shard.applied_offset(), before, "a part of it is nothing");
+            assert_eq!(world.shard.applied_offset(), before, "a partly applied record does not count");
             assert!(
                 !world
                     .shard
@@ -274,7 +277,7 @@ fn removing_sessions_from_many_empty_groups_takes_one_batch() {
     world.command(Action::Remove { selection: Selection::unfiltered(Audience::All), groups });
     world.store();
     feed_first_batch(&mut world);
-    assert!(!world.shard.has_pending_records(), "one portion does");
+    assert!(!world.shard.has_pending_records(), "one batch is enough");
 }
 
 fn all_memberships(world: &World) -> usize {

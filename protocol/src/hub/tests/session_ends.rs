@@ -1,4 +1,4 @@
-//! What those who watch over the gateway hear of the ends of sessions.
+//! The reports of ended sessions that observers receive.
 
 use super::harness::*;
 use crate::hub::{Action, EventError, Input, SessionEnded, SocketEnd};
@@ -36,7 +36,7 @@ fn each_end_is_reported_once_with_its_reason_and_not_again_on_replay() {
     assert_eq!(take_ended(&mut world), [("closed".to_owned(), Some(EndReason::ClosedByApplication))]);
     world.lose_socket(&late);
     world.wait_ms(RETENTION_MS);
-    assert_eq!(take_ended(&mut world), [], "it is over when its record is in the log");
+    assert_eq!(take_ended(&mut world), [], "a session ends only when its record is in the log");
     world.commit_all();
     assert_eq!(take_ended(&mut world), [("late".to_owned(), Some(EndReason::Expired))]);
     world.restart();

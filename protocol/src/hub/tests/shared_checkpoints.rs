@@ -1,4 +1,4 @@
-//! Checkpoints of a shared log: who writes them, when, and what a start takes.
+//! Checkpoints of a shared log: which gateway writes them, when, and what a restart needs.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,8 @@ fn checkpointer() -> Checkpointer {
     )
 }
 
-/// Takes steps for a while; returns how far the log may be trimmed after that.
+/// Advances the clock by `ms` and steps the checkpointer. Returns the offset up to which the log may be
+/// trimmed.
 fn run_steps_after(
     ms: u64,
     node: &mut World,
@@ -54,7 +55,7 @@ fn run_steps_after(
     }
 }
 
-/// The first record that a start from this set needs for its messages.
+/// Returns the offset of the first record that is needed to restore the messages of this set.
 fn first_needed(node: &World, set: &CheckpointSet) -> Result<Option<Offset>, CheckpointError> {
     let mut loader = CheckpointLoader::default();
     set.iter().try_for_each(|(key, (covers, bytes))| loader.load(key, *covers, bytes.clone()))?;

@@ -1,4 +1,4 @@
-//! R6 and R10: sockets come, take over, go, and come back or not.
+//! R6 and R10: attaching, taking over, losing and resuming sockets.
 
 use super::harness::*;
 use crate::hub::{NewSession, OpenError, SocketEnd};
@@ -291,7 +291,7 @@ fn a_client_in_a_reconnect_loop_must_back_off() {
     world.lose_socket(&bob);
     bob = world.resume(&bob);
     world.round_trip(&alice, publish(2, "g", "m"));
-    assert_eq!(world.read_frames(&bob), ["2 m"], "who acknowledges does not wait");
+    assert_eq!(world.read_frames(&bob), ["2 m"], "a client that acknowledges resumes without a delay");
 }
 
 #[test]

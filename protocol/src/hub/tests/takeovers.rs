@@ -1,4 +1,4 @@
-//! What went wrong when sessions, or the lead, passed from one gateway to another.
+//! Regression tests for moving sessions, or the leadership, from one gateway to another.
 
 use super::cluster::*;
 use super::harness::*;
@@ -17,7 +17,7 @@ fn disconnected_counts(cluster: &Cluster) -> Vec<usize> {
     cluster.nodes.iter().map(|node| node.disconnected.len()).collect()
 }
 
-/// A client comes to B, and A has not read of it.
+/// Resumes a session on B without letting A read the record.
 fn move_unnoticed(cluster: &mut Cluster, client: &Client) -> Client {
     let open = cluster.request_resume(B, client);
     cluster.store_next_append(B);
@@ -351,7 +351,7 @@ fn a_repeatable_request_stored_after_its_original_was_evicted_is_not_executed_ag
 
 #[test]
 fn a_small_session_is_spared_for_a_large_remote_one_until_far_over_budget() {
-    // While its own gateway does nothing about the large one, the small one lasts up to 1.5 times the budget.
+    // The small session survives up to 1.5 times the budget while the large one's gateway does not evict it.
     for (messages, remaining) in [(7, 1), (12, 0)] {
         let outbox = OutboxLimits { messages_max: 100, bytes_max: 1 << 20 };
         let mut cluster = Cluster::with_budget(2, ShardConfig { outbox, ..settings() }, 100_000);

@@ -6,7 +6,7 @@ use crate::hub::{Input, OpenError, ShardConfig};
 use crate::session::{SessionLimits, UserSessions};
 use crate::wire::{ConnectionId, Subprotocol, UserId};
 
-/// Two gateways, and both sessions that the user may have at the first.
+/// Returns two gateways and a user at the limit of two sessions, both on the first gateway.
 fn cluster_at_user_limit() -> (Cluster, [Client; 2]) {
     let node = |_| {
         let sessions = SessionLimits { per_user: Some(UserSessions::new(2)), ..SessionLimits::default() };

@@ -1,4 +1,4 @@
-//! Event handlers: what they are asked and told, and what becomes of their answers.
+//! Event handlers: the calls and notifications that they receive, and the effects of their responses.
 
 use bytes::Bytes;
 
@@ -32,13 +32,13 @@ fn no_frames() -> Vec<String> {
     Vec::new()
 }
 
-/// What a handler is told has been noted.
+/// Returns the connection state that an event carries to its handler.
 fn state_of(event: &UserEvent) -> Option<&[u8]> {
     event.subject.state.as_ref().map(|state| &state.0[..])
 }
 
 impl World {
-    /// One whose application wants to know of each end.
+    /// Creates a world whose application handles `disconnected` events.
     fn with_disconnected_handler() -> Self {
         let mut world = Self::new();
         world.notify_disconnected = true;
@@ -46,7 +46,7 @@ impl World {
         world
     }
 
-    /// The handler of the oldest event answers; what it has to keep is stored.
+    /// Completes the oldest handler call, commits the resulting records and returns the call's event.
     fn answer(&mut self, answer: Result<HandlerResponse, EventError>) -> UserEvent {
         let (call, event) = self.calls.pop_front().expect("a call");
         self.handle(Input::CallDone { call, response: answer });
@@ -176,7 +176,7 @@ fn a_call_interrupted_by_a_crash_is_retried_with_the_same_id() {
     world.send(&alice, [event(5, "hi"), event(None, "uncounted before")]);
     assert_eq!(world.answer(Ok(HandlerResponse::default())).id, first);
     let counted = world.answer(Ok(HandlerResponse::default())).id.to_string();
-    assert_eq!(counted, "1000000001", "no number of an earlier boot comes again");
+    assert_eq!(counted, "1000000001", "event numbers of an earlier boot are not reused");
 }
 
 #[test]
@@ -298,7 +298,7 @@ fn the_next_boot_sends_disconnected_for_sessions_ended_by_a_crash() {
     );
     assert_eq!(notification.reason, "The gateway was restarted.");
     world.restart();
-    assert_eq!(world.take_disconnected(), notification, "however many boots it takes");
+    assert_eq!(world.take_disconnected(), notification, "the notification survives further restarts");
 }
 
 #[test]

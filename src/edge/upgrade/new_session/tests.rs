@@ -17,7 +17,7 @@ use crate::store::MemoryStore;
 
 type ConnectResult = Result<ConnectResponse, ConnectError>;
 
-/// Takes `connect` of the hub `asked` alone, and lets the test answer.
+/// Handles `connect` for the hub `asked` only, and lets the test respond.
 struct FakeHandlers {
     calls: mpsc::UnboundedSender<(ConnectRequest, oneshot::Sender<ConnectResult>)>,
     disconnects: mpsc::UnboundedSender<Disconnected>,
@@ -53,14 +53,14 @@ impl EventHandlers for FakeHandlers {
         std::future::ready(Err(EventError::NoHandler)).boxed()
     }
 
-    /// Never comes to an end: so a farewell that is under way stays so.
+    /// Never completes, so the notification stays in flight.
     fn disconnected(&self, _: &HubName, disconnected: Disconnected) -> BoxFuture<'static, bool> {
         self.disconnects.send(disconnected).unwrap();
         std::future::pending().boxed()
     }
 }
 
-/// What the application has heard.
+/// The calls that the fake handlers have received.
 struct HandlerEvents {
     calls: mpsc::UnboundedReceiver<(ConnectRequest, oneshot::Sender<ConnectResult>)>,
     disconnects: mpsc::UnboundedReceiver<Disconnected>,
@@ -72,7 +72,7 @@ impl HandlerEvents {
     }
 }
 
-/// An edge whose hubs are all anonymous, and the application behind it.
+/// Returns an edge whose hubs allow anonymous clients, and the calls that its handlers receive.
 fn edge(mut config: Config) -> (Edge, HandlerEvents) {
     for hub in ["asked", "other"] {
         config.hubs.insert(hub.to_owned(), HubOverrides { anonymous: true, ..HubOverrides::default() });
@@ -94,7 +94,7 @@ fn edge(mut config: Config) -> (Edge, HandlerEvents) {
     (edge, HandlerEvents { calls: calls_rx, disconnects: disconnects_rx })
 }
 
-/// An edge that serves.
+/// An edge that listens on a local port.
 struct TestServer {
     port: u16,
     events: HandlerEvents,
@@ -116,7 +116,7 @@ impl TestServer {
         Self { port, events, stop: Some(stop) }
     }
 
-    /// Asks for an upgrade.
+    /// Connects and sends an upgrade request.
     async fn send_upgrade(&self, target: &str, extra_headers: &str) -> TcpStream {
         let mut socket = TcpStream::connect(("127.0.0.1", self.port)).await.unwrap();
         let request = format!(
@@ -128,7 +128,7 @@ impl TestServer {
     }
 }
 
-/// The head of the answer, in lower case, and what follows up to the length that it tells.
+/// Reads a response. Returns its head in lower case, and its body.
 async fn read_response(socket: &mut TcpStream) -> (String, String) {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
@@ -193,14 +193,14 @@ async fn handler_refusals_and_failures_map_to_http_statuses() {
         assert!(body.starts_with(expected_text), "{body}");
         assert_eq!(head.contains("www-authenticate: bearer"), expected == "401");
     }
-    assert!(server.events.disconnects.try_recv().is_err(), "what was refused has no end");
+    assert!(server.events.disconnects.try_recv().is_err(), "a refused client causes no `disconnected` event");
 }
 
 #[tokio::test]
 async fn a_handler_may_choose_any_subprotocol_that_is_offered() {
     let mut server = TestServer::start(Config::default());
     let offer = "Sec-WebSocket-Protocol: mine, json.webpubsub.azure.v1, JSON.reliable.webpubsub.azure.v1\r\n";
-    // A session of one that is not reliable ends with its socket.
+    // An unreliable session ends with its socket.
     let mut open = Vec::new();
     for (chosen, expected) in [
         (None, Some("json.webpubsub.azure.v1")),
@@ -284,7 +284,6 @@ async fn a_stopping_gateway_waits_for_no_handler() {
     assert!(reply.is_closed());
 }
 
-/// A client of the hub that is asked, before it asks.
 fn shared(edge: Edge) -> Arc<Shared> {
     let admission = crate::edge::Admission::new(&edge.config, Arc::default());
     Shared::new(edge, admission)
@@ -306,7 +305,7 @@ fn request() -> request::Parts {
     axum::http::Request::new(()).into_parts().0
 }
 
-/// Has one accepted, and too many groups keep it from being opened.
+/// Lets the handler accept a client with too many groups, so that opening the session fails.
 async fn accept_then_fail_to_open(
     shared: &Arc<Shared>,
     events: &mut HandlerEvents,
@@ -381,7 +380,7 @@ async fn disconnected_events_in_flight_for_unopened_sessions_are_limited() {
     accept_then_fail_to_open(&shared, &mut events).await;
     assert_eq!(shared.disconnect_event_permits.available_permits(), 0);
     let counters = shared.edge.engine.counters();
-    assert!(counters.events_failed.iter().any(|count| count == ("busy", 1)), "and that is told");
+    assert!(counters.events_failed.iter().any(|count| count == ("busy", 1)), "the failure is counted");
     shared.shutdown_token.cancel();
     shared.tasks.close();
     shared.tasks.wait().await;

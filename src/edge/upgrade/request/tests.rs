@@ -9,7 +9,7 @@ const KEY: &str = "0123456789abcdef0123456789abcdef";
 const NOW: u64 = 1_900_000_000;
 const RELIABLE: &str = "json.reliable.webpubsub.azure.v1";
 
-/// A request as the official JavaScript client makes it, to be changed.
+/// A modifiable request, modelled on that of the official JavaScript client.
 struct TestRequest {
     target: String,
     path_hub: Option<&'static str>,
@@ -257,7 +257,7 @@ fn a_reconnection_token_alone_is_not_a_resume() {
     }
 }
 
-/// An HTTP status would be taken for a failure that passes, and the client would go on trying.
+/// The client would treat an HTTP error as temporary and keep retrying.
 #[test]
 fn a_malformed_resume_is_still_upgraded() {
     let with_token = "awps_connection_id=c&awps_reconnection_token=t";
@@ -282,7 +282,7 @@ fn raw_frames_are_events_unless_the_query_names_a_group() {
         publishing().header("sec-websocket-protocol", "graphql-ws").new_session_params().raw_target,
         target
     );
-    // Whether it is raw is not certain yet: its handler may choose.
+    // The client may still turn out to be raw, because the handler can choose the subprotocol.
     assert_eq!(publishing().new_session_params().raw_target, target);
     let events = request_with_token(Some("chat"), "&group=g").without("sec-websocket-protocol");
     assert_eq!(events.new_session_params().raw_target, None);

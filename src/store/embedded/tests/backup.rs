@@ -1,4 +1,4 @@
-//! Copies of a directory: of one in use and of one that is not, and those that were not finished.
+//! Online, offline and interrupted backups of a data directory.
 
 use std::fs;
 
@@ -11,7 +11,7 @@ fn other_hub() -> HubName {
     HubName::new("other").unwrap()
 }
 
-/// A disk that calls a hook before each file is made, renamed or removed.
+/// A disk that calls a hook before each file is created, renamed or removed.
 struct HookedDisk<F>(F);
 
 impl<F> std::fmt::Debug for HookedDisk<F> {
@@ -44,7 +44,7 @@ impl<F: Fn(&Path) + Send + Sync + 'static> Disk for HookedDisk<F> {
     }
 }
 
-/// The same with another disk.
+/// Replaces the disk of a harness.
 fn with_disk(harness: Harness, disk: impl Disk) -> Harness {
     Harness { environment: Environment { disk: Arc::new(disk), ..harness.environment }, ..harness }
 }
@@ -53,7 +53,7 @@ fn use_small_segments(harness: &mut Harness) {
     harness.environment.limits = SegmentLimits { bytes_max: 200_000, trimmed_bytes_min: 200_000 };
 }
 
-/// Copies while the store is in use; returns what was told.
+/// Backs up a running store and returns the outcome for each hub.
 async fn back_up(
     store: &Arc<EmbeddedStore>,
     to: &Path,
@@ -67,12 +67,12 @@ async fn back_up(
     copied.await.unwrap()
 }
 
-/// A bench over the copy in a directory.
+/// Returns a harness for the backup in `directory`.
 fn harness_for_backup(directory: TempDir) -> Harness {
     Harness { directory, ..Harness::new() }
 }
 
-/// A bench of one hub that is at rest, with records 0 to 39 in some segments and a checkpoint.
+/// Returns a harness with one closed hub, which has a checkpoint and records 0 to 39 in several segments.
 async fn populated_harness() -> Harness {
     populated_harness_on(SystemDisk).await
 }
@@ -119,7 +119,11 @@ async fn a_backup_has_all_data_and_is_flagged_as_a_backup() {
         let harness = harness_for_backup(to);
         let opened = harness.open().await.unwrap();
         assert!(opened.log.is_backup());
-        assert_eq!(opened.log.epoch().await.unwrap(), epoch, "its own begins once its sessions are over");
+        assert_eq!(
+            opened.log.epoch().await.unwrap(),
+            epoch,
+            "the epoch changes only after the sessions have ended"
+        );
         assert_eq!(opened.numbers().await, (0..40).map(|n| (n, n)).collect::<Vec<_>>());
         assert_eq!(opened.log.load("a").await.unwrap().unwrap().bytes.len(), 70_000);
         assert_ne!(opened.store.reconnection_secret().unwrap(), secret);
@@ -131,7 +135,7 @@ async fn a_backup_has_all_data_and_is_flagged_as_a_backup() {
         let opened = harness.open().await.unwrap();
         assert_eq!((opened.log.epoch().await.unwrap(), opened.log.is_backup()), (second_epoch, false));
         assert_eq!(opened.numbers().await.len(), 41);
-        // The original knows nothing of it.
+        // The original is unaffected.
         let log = store.open(&chat()).await.unwrap();
         assert_eq!(
             (log.epoch().await.unwrap(), log.is_backup(), log.bounds().await.unwrap().end),
@@ -167,7 +171,7 @@ async fn an_offline_directory_can_be_backed_up() {
     let offline = OfflineStore::open(harness.path()).unwrap();
     offline.back_up(to.path(), |hub, copied| outcomes.push((hub.clone(), copied))).unwrap();
     assert_eq!(outcomes, [(chat(), HubBackupOutcome::Complete(40))]);
-    // A copy of a copy is one as well.
+    // A backup of a backup is also marked as a backup.
     let reopened = TempDir::new().unwrap();
     OfflineStore::open(to.path()).unwrap().back_up(reopened.path(), |_, _| {}).unwrap();
     let opened = harness_for_backup(reopened);
@@ -175,7 +179,7 @@ async fn an_offline_directory_can_be_backed_up() {
     assert_eq!((opened.numbers().await.len(), opened.log.is_backup()), (40, true));
 }
 
-/// What is appended meanwhile may be in the copy or not; what was acknowledged before is.
+/// The backup has all records acknowledged before it started, and may have later ones.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_taken_during_writes_is_a_prefix_of_the_log() {
     let mut harness = Harness::new();
@@ -194,7 +198,7 @@ async fn a_backup_taken_during_writes_is_a_prefix_of_the_log() {
                 let last = Offset(log.fetch_end().await.unwrap().0 - 1);
                 log.checkpoint(Offset(0), vec![save("newest", last.0, 100)]).await.unwrap();
                 *acknowledged.lock() = last.0 + 1;
-                // Copies need what was there when they began.
+                // A running backup must keep the records that existed when it started.
                 log.trim(Offset(last.0.saturating_sub(20))).await.unwrap();
             }
         }
@@ -237,7 +241,7 @@ async fn a_trim_during_a_backup_is_deferred_until_the_backup_ends() {
     let hook = {
         let log = Arc::clone(&log);
         move |path: &Path| {
-            // The first file of the hub in the copy.
+            // The first file of the hub that the backup writes.
             let is_first = path.ends_with("copy/hubs/chat/meta.redb.tmp");
             if let Some(log) = log.lock().clone().filter(|_| is_first) {
                 runtime.block_on(log.trim(Offset(40))).unwrap();
@@ -296,7 +300,7 @@ async fn an_interrupted_backup_cannot_be_opened() {
     let temp_dir = TempDir::new().unwrap();
     let to = temp_dir.path().join("copy");
     let steps: Arc<Mutex<usize>> = Arc::default();
-    // What is there before each step is what a kill would leave.
+    // A snapshot before each step is what a kill at that point would leave.
     let hook = {
         let (steps, to, kills) = (Arc::clone(&steps), to.clone(), temp_dir.path().to_owned());
         move |path: &Path| {
@@ -317,7 +321,7 @@ async fn an_interrupted_backup_cannot_be_opened() {
         let is_finished = directory.join("format").exists();
         let opened = EmbeddedStore::open(&directory, |_| Durability::Sync);
         if is_finished {
-            // Only that it is being made is still said.
+            // The backup is complete, except that it is still marked as in progress.
             let store = opened.unwrap();
             assert!(store.open(&chat()).await.unwrap().is_backup());
             finished += 1;
@@ -354,7 +358,7 @@ async fn a_backup_that_fills_the_disk_is_removed_and_the_source_keeps_working() 
 
 #[tokio::test]
 async fn a_damaged_hub_is_skipped_and_reported() {
-    // The hub can't be opened with the one damage, and can with the other, until that segment is read.
+    // Damaged metadata prevents opening the hub. A damaged segment is noticed only when it is read.
     for (damage, can_be_opened) in [("meta.redb", false), ("00000000000000000000.redb", true)] {
         let harness = populated_harness().await;
         let opened = harness.open().await.unwrap();
@@ -446,7 +450,7 @@ async fn empty_since_is_stored_until_the_next_append() {
     assert_eq!(opened.log.empty_since(), None);
     opened.store.close_hub(&chat(), Time(5)).await.unwrap();
     let error = opened.append(40..41, 10).await.unwrap_err();
-    assert_eq!(error.cause, StoreErrorCause::Closed, "the old log takes nothing");
+    assert_eq!(error.cause, StoreErrorCause::Closed, "the old log rejects writes");
     let error = opened.log.trim(Offset(30)).await.unwrap_err();
     assert_eq!(error.cause, StoreErrorCause::Closed);
     let reopened = opened.store.open(&chat()).await.unwrap();

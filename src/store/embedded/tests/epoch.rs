@@ -1,9 +1,9 @@
-//! When a hub begins anew, and when it must not.
+//! The conditions under which a hub gets a new epoch.
 
 use super::*;
 use crate::store::conformance::CheckpointLookup;
 
-/// A bench whose kernel says that this is a certain boot.
+/// Returns a harness with the given kernel boot id and durability.
 fn harness(boot_id: Option<&str>, durability: Durability) -> Harness {
     let mut harness = Harness::new();
     harness.durability = durability;
@@ -16,7 +16,7 @@ fn rebooted(harness: Harness, boot_id: Option<&str>, durability: Durability) -> 
     Harness { durability, environment: Environment { boot_id, ..harness.environment }, ..harness }
 }
 
-/// Writes something and goes away in good order or as if killed.
+/// Writes records and a checkpoint, then closes the store or simulates a kill. Returns the epoch.
 async fn write(harness: &Harness, is_closed: bool) -> oncewire_protocol::log::LogEpoch {
     let opened = harness.open().await.unwrap();
     opened.append(0..5, 200).await.unwrap();
@@ -30,7 +30,7 @@ async fn write(harness: &Harness, is_closed: bool) -> oncewire_protocol::log::Lo
     epoch
 }
 
-/// Leaves the files as a kill leaves them, and lets the directory go.
+/// Releases the directory and leaves its files as a kill would.
 fn simulate_kill(harness: &Harness, opened: OpenedHub) {
     let copy = tempfile::tempdir().unwrap();
     let files: Vec<_> =
@@ -56,7 +56,7 @@ async fn has_history(harness: &Harness, epoch: oncewire_protocol::log::LogEpoch)
 #[tokio::test]
 async fn unsynced_history_survives_a_kill_and_not_a_reboot() {
     use Durability::{Os, Sync};
-    // Durability before, closed in good order, boot after, durability after: kept?
+    // Columns: durability before, closed cleanly, boot id after, durability after, epoch is kept.
     let cases = [
         (Os, false, Some("one"), Os, true),
         (Os, false, Some("one"), Sync, true),

@@ -1,8 +1,8 @@
-//! A disk that loses power, fills up and fails.
+//! A disk that simulates power loss, lack of space and I/O errors.
 //!
-//! Files are real ones, but syncs are only counted. When the power fails, each 4 KiB page that was written since its
-//! file's last sync holds the old or the new bytes, each file has the old or the new length, and of what happened to
-//! names since the last sync of their directory some of the newest is undone.
+//! Files are real, but syncs are simulated. After a power loss, each 4 KiB page written since its file's last
+//! sync has either its old or its new bytes, and each file has its old or its new length. Some of the latest
+//! name changes since the last sync of their directory are undone.
 
 use std::collections::{HashMap, HashSet};
 use std::fs;
@@ -19,7 +19,7 @@ use super::super::disk::{Disk, DiskDirectory, DiskFile, SystemDisk, Volume};
 use super::super::space::allocated_bytes_under;
 
 const PAGE_BYTES: u64 = 4096;
-/// The process has as many open files as it may have.
+/// The error number for "too many open files".
 const EMFILE: i32 = 24;
 
 #[derive(Debug, Clone, Default)]
@@ -38,39 +38,39 @@ struct State {
     is_power_off: bool,
     are_syncs_blocked: bool,
     blocked_syncs: u64,
-    /// Bytes of all files together.
+    /// The total size of all files.
     used_bytes: u64,
     files: HashMap<PathBuf, FileState>,
     name_changes: Vec<NameChange>,
     next_backup: u64,
 }
 
-/// What goes wrong.
+/// The faults to inject.
 #[derive(Debug, Default, Clone, Copy)]
 pub(super) struct Faults {
-    /// The power fails when so many syncs have been done and the next one begins.
+    /// The power fails at the start of the next sync after this many.
     pub(super) power_fails_after_syncs: Option<u64>,
-    /// So many bytes fit.
+    /// The capacity of the disk.
     pub(super) bytes_max: Option<u64>,
-    /// The volume seems to have this size, and others seem to use this much of it. Writes do not fail because of it.
+    /// The reported size of the volume, and the bytes that others use of it. Does not make writes fail.
     pub(super) volume_bytes: Option<(u64, u64)>,
-    /// So many files and directories can be opened, then the process has no descriptor left.
+    /// The number of files and directories that can be opened before `EMFILE` is returned.
     pub(super) opens_left: Option<u64>,
     /// Syncs of files fail.
     pub(super) syncs_fail: bool,
     /// Syncs of directories fail.
     pub(super) directory_syncs_fail: bool,
-    /// Writes fail with an error that is not want of room, once so many have been done.
+    /// After this many writes, writes fail with an error other than lack of space.
     pub(super) writes_fail_after: Option<u64>,
-    /// Every write fails for want of room.
+    /// Every write fails for lack of space.
     pub(super) is_full: bool,
 }
 
-/// What a loss of power may bring back.
+/// The last synced state of a file, which a power loss may restore.
 #[derive(Debug, Default)]
 struct FileState {
     synced_len: u64,
-    /// Pages written since the last sync, as they were then.
+    /// The synced contents of the pages that were written since the last sync.
     old_pages: HashMap<u64, Vec<u8>>,
 }
 
@@ -102,7 +102,7 @@ impl FaultyDisk {
         self.0.state.lock().faults = faults;
     }
 
-    /// How many syncs there were, of files and of directories.
+    /// Returns the number of file and directory syncs so far.
     pub(super) fn sync_count(&self) -> u64 {
         self.0.state.lock().sync_count
     }
@@ -111,27 +111,27 @@ impl FaultyDisk {
         self.0.state.lock().is_power_off
     }
 
-    /// Lets every sync wait until it is released.
+    /// Blocks or unblocks all syncs.
     pub(super) fn block_syncs(&self, is_blocked: bool) {
         self.0.state.lock().are_syncs_blocked = is_blocked;
         self.0.syncs_unblocked.notify_all();
     }
 
-    /// Until a sync is held.
+    /// Waits until a sync is blocked.
     pub(super) async fn wait_for_blocked_sync(&self) {
         while self.0.state.lock().blocked_syncs == 0 {
             tokio::time::sleep(std::time::Duration::from_millis(1)).await;
         }
     }
 
-    /// Nothing is written from now on.
+    /// Cuts the power, so that nothing more is written.
     pub(super) fn cut_power(&self) {
         self.0.state.lock().is_power_off = true;
         self.block_syncs(false);
     }
 
-    /// Leaves in the directory what a disk may hold after a loss of power; says how many pages, lengths and names went
-    /// back.
+    /// Cuts the power and randomly reverts unsynced changes. Returns the number of pages, lengths and names
+    /// that were reverted.
     pub(super) fn lose_unsynced(&self, seed: u64) -> usize {
         self.cut_power();
         let mut random = StdRng::seed_from_u64(seed);
@@ -178,7 +178,7 @@ impl FaultyDisk {
         if self.is_power_off() { Err(io::Error::other("the power is off")) } else { Ok(()) }
     }
 
-    /// Counts what is opened; the process may have no descriptor left.
+    /// Counts an open, and fails with `EMFILE` if none is left.
     fn take_descriptor(&self) -> io::Result<()> {
         if let Some(left) = &mut self.0.state.lock().faults.opens_left {
             *left = left.checked_sub(1).ok_or_else(|| io::Error::from_raw_os_error(EMFILE))?;
@@ -186,7 +186,7 @@ impl FaultyDisk {
         Ok(())
     }
 
-    /// Counts a sync; the power may fail before it does anything.
+    /// Counts a sync. The power may fail before the sync takes effect.
     fn start_sync(&self) -> io::Result<()> {
         let mut state = self.0.state.lock();
         while state.are_syncs_blocked {
@@ -202,7 +202,7 @@ impl FaultyDisk {
         self.check_power()
     }
 
-    /// Another name for what a name refers to, outside of the store's sight.
+    /// Preserves a file under a second name outside the store's directory.
     fn back_up(&self, path: &Path) -> PathBuf {
         let mut state = self.0.state.lock();
         state.next_backup += 1;
@@ -224,7 +224,7 @@ impl FaultyDisk {
     }
 }
 
-/// Gives a file this content. Cutting it to nothing first would have some file systems write it out at once.
+/// Overwrites a file in place. Truncating it first would make some file systems flush it immediately.
 pub(super) fn overwrite(path: &Path, bytes: &[u8]) {
     let file = fs::OpenOptions::new().write(true).open(path).unwrap();
     file.write_all_at(bytes, 0).unwrap();
@@ -338,7 +338,7 @@ impl DiskDirectory for FaultyDirectory {
 #[derive(Debug)]
 struct FaultyFile {
     disk: FaultyDisk,
-    /// Its name when it was opened; a file made aside has another one later.
+    /// The path at the time of opening. A temporary file is renamed later.
     path: Mutex<PathBuf>,
     file: Arc<dyn DiskFile>,
 }

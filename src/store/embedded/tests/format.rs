@@ -1,12 +1,12 @@
-//! Files of this version, of a version that nobody knows, and damaged ones.
+//! The file format: the current version, unknown versions and damaged files.
 
 use std::fs;
 
 use super::faulty_disk::overwrite;
 use super::*;
 
-/// Files that this version wrote: a hub `chat` with records 0 to 4 in the segment from 0 on and 5 to 9 in the segment from
-/// 5 on, and two checkpoints. A change of the layout needs a new version and a fixture of its own; this one stays.
+/// Files written by this format version: a hub `chat` with two checkpoints, records 0 to 4 in one segment and
+/// 5 to 9 in another. A layout change needs a new version and a new fixture. Keep this one.
 const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/store/embedded/tests/fixture-3");
 
 pub(super) fn copy_directory(from: &Path, to: &Path) {
@@ -28,7 +28,7 @@ fn fixture() -> Harness {
     harness
 }
 
-/// Makes the fixture's files; what they hold is pinned by the test below.
+/// Writes the fixture. The test below checks its contents.
 #[tokio::test]
 #[ignore = "writes the fixture; run by hand when a new version needs one"]
 async fn manual_write_the_fixture() {
@@ -68,7 +68,7 @@ async fn files_of_version_3_are_read() {
 async fn an_unknown_directory_version_is_refused() {
     let harness = fixture();
     let location = harness.path().join("format").display().to_string();
-    // Records and checkpoints have other forms in those of before.
+    // Earlier versions encode records and checkpoints differently.
     for stored_version in [1, 2, 4] {
         fs::write(harness.path().join("format"), format!("{stored_version}\n")).unwrap();
         let error = harness.store().err().unwrap();
@@ -174,7 +174,7 @@ async fn a_report_lists_records_checkpoints_and_segments() {
     assert!(bytes >= total && bytes < total * 2, "{bytes} of {total}");
 }
 
-/// Each file with some of its bytes overwritten: what is read is what was written, or the report names the file.
+/// Overwrites bytes in each file. Either the data reads back intact, or the report names the file.
 #[tokio::test(flavor = "multi_thread")]
 async fn damage_is_detected_and_its_file_is_reported() {
     let harness = fixture();

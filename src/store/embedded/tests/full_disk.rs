@@ -1,4 +1,4 @@
-//! Disks that are full, broken or only to be read.
+//! Full, failing and read-only disks.
 
 use std::process::Command;
 
@@ -8,10 +8,10 @@ use super::faulty_disk::{Faults, FaultyDisk};
 use super::*;
 use crate::store::conformance::CheckpointLookup;
 
-/// A small file system of its own, while it lives.
+/// A small file system that is unmounted on drop.
 struct Mount {
     directory: TempDir,
-    /// What it is on.
+    /// The directory of the backing image.
     _image: TempDir,
 }
 
@@ -103,14 +103,14 @@ async fn fill_and_free_space(mount: &Mount) {
     }
     assert_eq!(refused, 50);
     assert!(accepted.len() > 150, "{} records of 10 KB in 6 MB", accepted.len());
-    // Smaller ones may still find room, then none does.
+    // Fill the remaining space with smaller records.
     while let Ok(offsets) =
         opened.append(100_000 + accepted.len() as u64..100_001 + accepted.len() as u64, 8).await
     {
         assert_eq!(offsets, [Offset(accepted.len() as u64)]);
         accepted.push(100_000 + accepted.len() as u64);
     }
-    // Reading goes on, and finds what was accepted and nothing else.
+    // Reads still work and return exactly the accepted records.
     let expected: Vec<_> = (0..).zip(accepted.iter().copied()).collect();
     assert_eq!(opened.numbers().await, expected);
     let mut tailed = 0;
@@ -122,7 +122,7 @@ async fn fill_and_free_space(mount: &Mount) {
     }
     assert_eq!(opened.log.list().await.unwrap(), [""; 0]);
 
-    // Room comes back by trimming.
+    // Trimming frees space.
     opened.log.trim(Offset(accepted.len() as u64 - 20)).await.unwrap();
     let end = opened.log.bounds().await.unwrap().end.0;
     assert_eq!(opened.append(7..9, 10_000).await.unwrap(), [Offset(end), Offset(end + 1)]);
@@ -164,7 +164,7 @@ async fn open_when_full(mount: &Mount) {
     opened.append(150..151, 10_000).await.unwrap();
 }
 
-/// After a stop that was none in good order, redb has to repair its files before it can write.
+/// After an unclean shutdown, redb has to repair its files before it can write.
 #[tokio::test]
 async fn a_completely_full_disk_stays_readable_and_is_writable_once_space_is_freed() {
     let disk = FaultyDisk::default();
@@ -213,7 +213,7 @@ async fn a_write_to_a_full_disk_fails_definitely() {
     assert_eq!(reopened.log.list().await.unwrap(), ["a", "b"]);
 }
 
-/// A write fails in the midst of a commit, at each of its writes in turn: the answer says what is there.
+/// Fails each write of a commit in turn. The result of the append must match what is stored.
 #[tokio::test]
 async fn the_result_of_a_failed_write_matches_the_state_after_a_restart() {
     let (mut kept, mut refused) = (0, 0);
@@ -286,7 +286,8 @@ async fn a_failed_checkpoint_sync_is_fatal_for_the_log_too() {
     assert!(opened.append(0..1, 300).await.unwrap_err().is_fatal());
 }
 
-/// Once the new segment has its name, a start would take it for the log's last one: nothing may go to the old one any more.
+/// Once the new segment has its final name, a restart treats it as the last one, so the old segment must not
+/// be written to any more.
 #[tokio::test]
 async fn a_failed_directory_sync_for_a_new_segment_is_fatal() {
     let disk = FaultyDisk::default();
@@ -301,7 +302,7 @@ async fn a_failed_directory_sync_for_a_new_segment_is_fatal() {
             Ok(_) => acknowledged += 1,
             Err(error) => break error,
         }
-        assert!(acknowledged < 100, "it goes on in a segment that is not the last");
+        assert!(acknowledged < 100, "appends continue in a segment that is not the last");
     };
     assert!(failed.is_fatal(), "{failed}");
     disk.set_faults(Faults::default());
@@ -313,7 +314,7 @@ async fn a_failed_directory_sync_for_a_new_segment_is_fatal() {
 
 #[tokio::test]
 async fn running_out_of_descriptors_is_not_fatal_and_loses_nothing() {
-    // Wherever in the making of a segment it is that there is none left.
+    // Run out of file descriptors at each step of creating a segment.
     for opens_left in 0..4 {
         let disk = FaultyDisk::default();
         let mut harness = Harness::with_disk(disk.clone());

@@ -1,4 +1,4 @@
-//! Hubs that come and go: which there are, what is no part of them, and how one is removed.
+//! Listing and removing hubs, and ignoring unrelated files.
 
 use std::fs;
 
@@ -9,7 +9,7 @@ fn other_hub() -> HubName {
     HubName::new("other").unwrap()
 }
 
-/// A bench whose hubs `chat` and `other` have records.
+/// Returns a harness whose hubs `chat` and `other` have records.
 async fn two_hubs() -> Harness {
     let harness = Harness::new();
     let opened = harness.open().await.unwrap();
@@ -31,7 +31,7 @@ async fn unknown_files_and_directories_are_ignored() {
         fs::write(harness.path().join(file), "stray").unwrap();
         fs::write(harness.path().join("hubs").join(file), "stray").unwrap();
     }
-    // One of them has a name that a hub could have, another that of a file which a stop left unfinished.
+    // One has a valid hub name, and another is named like a leftover temporary file.
     for dir in ["hubs/empty", "hubs/lost+found", "hubs/chat/folder", "hubs/chat/folder.tmp", "lost+found"] {
         fs::create_dir(harness.path().join(dir)).unwrap();
     }
@@ -172,7 +172,7 @@ async fn a_hub_whose_only_segment_is_missing_is_reported_as_damaged() {
     assert_eq!(harness.open().await.unwrap().numbers().await, []);
 }
 
-/// Fails for good once so many files have been removed or renamed.
+/// A disk that fails permanently after a given number of removals and renames.
 #[derive(Debug)]
 struct CrashingDisk(Mutex<u32>);
 

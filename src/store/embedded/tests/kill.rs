@@ -1,7 +1,7 @@
-//! Kills a process that writes, at any moment.
+//! Kills a writing process at arbitrary moments.
 //!
-//! The process is this test program again, told by its environment which directory to write in. It says on its standard
-//! output what has been acknowledged.
+//! The process is this test binary, with the data directory in an environment variable. It prints
+//! acknowledged writes to its standard output.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, Command, Stdio};
@@ -13,10 +13,11 @@ use crate::store::conformance::CheckpointLookup;
 const DIRECTORY: &str = "ONCEWIRE_TEST_STORE_DIRECTORY";
 const DURABILITY: &str = "ONCEWIRE_TEST_STORE_DURABILITY";
 
-/// Segments that are full after some appends, so that many kills fall into the making of one.
+/// Small segments, so that many kills happen while a segment is being created.
 const LIMITS: SegmentLimits = SegmentLimits { bytes_max: 100_000, trimmed_bytes_min: 100_000 };
 
-/// The lines of the process: `open END`, `record END`, `checkpoint COVERS`; and what it asks for before, in capitals.
+/// The writer process. Prints `open END`, `record END` and `checkpoint COVERS` after each operation, and
+/// announces writes beforehand in upper case.
 #[tokio::test]
 #[ignore = "started by the tests below"]
 async fn manual_writer_process() {
@@ -54,7 +55,7 @@ async fn manual_writer_process() {
     }
 }
 
-/// What the process has said.
+/// The progress that the writer process has printed.
 #[derive(Debug, Default, Clone, Copy)]
 struct Progress {
     opened: bool,
@@ -132,7 +133,7 @@ async fn kill_many_times(durability: &str, kills: u64) {
     let mut opened_by_children = 0;
     for kill in 0..kills {
         progress.opened = false;
-        // From before the first file is there to after many segments.
+        // The delays range from before the first file exists to after many segments.
         let after = Duration::from_micros(2_000 + kill * 7_919 % 60_000);
         // On a loaded machine, a process may need longer than any of these delays to start.
         let from = if kill % 2 == 0 { DelayFrom::Spawn } else { DelayFrom::LogOpen };
@@ -170,7 +171,7 @@ async fn kills_lose_nothing_that_the_operating_system_has_acknowledged() {
     kill_many_times("os", 40).await;
 }
 
-/// Kills while the first files of a directory are made.
+/// Kills the process while it creates the first files of a directory.
 #[tokio::test]
 async fn kills_during_the_first_start_leave_a_directory_that_opens() {
     let mut unopened = 0;

@@ -1,4 +1,4 @@
-//! The bounds of what waits.
+//! Limits on queued work.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -7,7 +7,7 @@ use super::super::log::committer::{COMMIT_BYTES_MAX, QUEUE_BYTES_MAX, QUEUE_RECO
 use super::faulty_disk::FaultyDisk;
 use super::*;
 
-/// A store whose committer waits for a sync that does not end, with one record.
+/// Returns a store whose committer is blocked in the sync of one record.
 async fn store_with_blocked_commit()
 -> (Harness, FaultyDisk, OpenedHub, futures_util::future::BoxFuture<'static, Result<(), StoreError>>) {
     let disk = FaultyDisk::default();
@@ -78,7 +78,7 @@ async fn queued_appends_share_a_commit_up_to_its_size_limit() {
     let report = OfflineStore::open(_harness.path()).unwrap().scan(&chat(), |_| {});
     let expected = 300_usize.div_ceil(COMMIT_BYTES_MAX / (record_bytes + 100));
     let batches = report.segments[0].batches as usize;
-    assert!((3 + expected..=5 + expected * 4).contains(&batches), "{batches} groups");
+    assert!((3 + expected..=5 + expected * 4).contains(&batches), "{batches} batches");
 }
 
 #[tokio::test]
@@ -107,7 +107,7 @@ async fn the_checkpoint_command_queue_is_limited() {
     futures_util::future::try_join_all(others).await.unwrap();
 }
 
-/// An order that is not answered yet, or the refusal.
+/// Distinguishes a pending command from one that was refused immediately.
 trait PendingCommand: Sized {
     fn pending_or_refused(self) -> Result<Self, StoreError>;
 }
@@ -116,7 +116,7 @@ impl PendingCommand for futures_util::future::BoxFuture<'static, Result<(), Stor
     fn pending_or_refused(mut self) -> Result<Self, StoreError> {
         match futures_util::FutureExt::now_or_never(&mut self) {
             Some(Err(error)) => Err(error),
-            Some(Ok(())) => panic!("the checkpoint thread is held"),
+            Some(Ok(())) => panic!("the checkpoint thread is blocked"),
             None => Ok(self),
         }
     }
@@ -136,7 +136,7 @@ async fn a_lagging_tail_reads_the_same_records_from_disk() {
             fast_tail_count += page.unwrap().unwrap().len() as u64;
         }
     }
-    assert_eq!(fast_tail_count, count, "who keeps up never waits for the disk");
+    assert_eq!(fast_tail_count, count, "a tail that keeps up never waits for the disk");
     let mut next = 0;
     while next < count {
         for (offset, record) in slow_tail.next().await.unwrap().unwrap() {

@@ -1,4 +1,4 @@
-//! The embedded store against the contract, and against what disks and machines do.
+//! Tests of the embedded store: conformance, and disk and machine failures.
 
 mod backup;
 mod epoch;
@@ -83,7 +83,7 @@ struct OpenedHub {
 }
 
 impl OpenedHub {
-    /// Appends, and tells at which offsets; nobody else may append meanwhile.
+    /// Appends records and returns their offsets. Must not race with other appends.
     async fn append(&self, numbers: std::ops::Range<u64>, bytes: usize) -> Result<Vec<Offset>, StoreError> {
         let count = numbers.end - numbers.start;
         self.log.append(numbers.map(|number| publish_record(number, bytes)).collect()).await?;
@@ -91,7 +91,7 @@ impl OpenedHub {
         Ok((end - count..end).map(Offset).collect())
     }
 
-    /// All that is in the log: offset and number.
+    /// Returns the offset and number of every record in the log.
     async fn numbers(&self) -> Vec<(u64, u64)> {
         let bounds = self.log.bounds().await.unwrap();
         let mut tail = self.log.tail(bounds.first);
@@ -112,7 +112,7 @@ fn chat() -> HubName {
     HubName::new("Chat").unwrap()
 }
 
-/// A record with a payload of about so many bytes, none of which a compressing file system makes less of.
+/// Returns a record with an incompressible payload of about `bytes` bytes.
 fn publish_record(number: u64, bytes: usize) -> Arc<Record> {
     let mut payload = number.to_le_bytes().to_vec();
     let mut noise = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
@@ -138,11 +138,11 @@ fn publish_record(number: u64, bytes: usize) -> Arc<Record> {
     })
 }
 
-/// The number of a record, when its payload is what it was made with.
+/// Returns the number of a record, after checking that its payload is intact.
 fn number(record: &Record) -> u64 {
     let Body::Published(Published { payload, .. }) = &record.body else { panic!("{record:?}") };
     let expected = publish_record(record.time.0, payload.bytes.len());
-    assert_eq!(record, &*expected, "a record that nobody wrote");
+    assert_eq!(record, &*expected, "the record differs from what was written");
     record.time.0
 }
 
@@ -236,7 +236,7 @@ async fn a_continuously_trimmed_log_stays_small() {
     let bytes: u64 = harness.segments().iter().map(|path| path.metadata().unwrap().len()).sum();
     assert!(bytes < 3_000_000, "{bytes} bytes for the last 10 of 2,000 records with 16 MB");
     opened.log.trim(Offset(u64::MAX)).await.unwrap();
-    // The roll is the committer's: the next append comes behind it.
+    // The committer rolls the segment, so the next append completes after the roll.
     opened.append(2000..2001, 10).await.unwrap();
     opened.log.trim(Offset(2000)).await.unwrap();
     assert_eq!(opened.numbers().await, [(2000, 2000)]);
@@ -288,13 +288,13 @@ async fn an_idle_checkpoint_file_shrinks_to_150_percent_of_its_content() {
         }
     };
     let before = file_bytes();
-    assert!(before > 2 * content_bytes, "{before}: nothing to give back");
+    assert!(before > 2 * content_bytes, "{before}: no space to reclaim");
     wait_until_shrunk().await;
     opened.log.checkpoint(Offset(0), vec![save("last", 1, 10)]).await.unwrap();
     drop(opened);
     let reopened = harness.open().await.unwrap();
     assert_eq!(reopened.log.list().await.unwrap().len() as u64, MESSAGES + CHUNKS + 1);
-    // Writing has made it larger again.
+    // The writes have grown the file again.
     wait_until_shrunk().await;
 }
 

@@ -1,4 +1,4 @@
-//! Losses of power: at every sync, and with a damaged tail.
+//! Power loss at every sync, and with a damaged end of the log.
 
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
@@ -7,14 +7,14 @@ use super::faulty_disk::{Faults, FaultyDisk, overwrite};
 use super::*;
 use crate::store::conformance::CheckpointLookup;
 
-/// What the store has acknowledged.
+/// The writes that the store has acknowledged, and those that were attempted.
 #[derive(Debug, Default)]
 struct Acknowledged {
     records: u64,
-    /// What a trim was asked for up to.
+    /// The offset of the last requested trim.
     trimmed: u64,
     checkpoint: u64,
-    /// What was asked for when the power failed.
+    /// The end of the log if all attempted appends were stored.
     attempted: u64,
     attempted_checkpoint: u64,
     epoch: Option<oncewire_protocol::log::LogEpoch>,
@@ -25,7 +25,7 @@ async fn run(harness: &Harness, acknowledged: &mut Acknowledged) -> Result<(), S
     let opened = harness.open().await?;
     acknowledged.epoch = Some(opened.log.epoch().await.unwrap());
     for round in 0..8 {
-        // Two appends under way at once, the second larger than a page.
+        // Two concurrent appends, the second larger than a page.
         let start = acknowledged.records;
         acknowledged.attempted = start + 5;
         let one = opened.append(start..start + 2, 300);
@@ -46,7 +46,7 @@ async fn run(harness: &Harness, acknowledged: &mut Acknowledged) -> Result<(), S
     opened.store.close().await
 }
 
-/// What a start finds must be what was acknowledged, and perhaps what was under way.
+/// Checks that a restart finds all acknowledged writes, and at most the in-flight ones in addition.
 async fn check(harness: &Harness, acknowledged: &Acknowledged, context: &str) {
     let opened = harness.open().await.unwrap_or_else(|error| panic!("{context}: {error}"));
     let bounds = opened.log.bounds().await.unwrap();
@@ -139,7 +139,7 @@ async fn a_damaged_unacknowledged_commit_loses_no_acknowledged_records() {
             }
         }
         overwrite(&path, &damaged);
-        // The mark moves only after a commit has been synced.
+        // The high-water mark advances only after a commit has been synced.
         overwrite(&mark_path, &mark);
         harness.environment.disk = Arc::new(FaultyDisk::default());
         let opened = harness.open().await.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
@@ -152,5 +152,5 @@ async fn a_damaged_unacknowledged_commit_loses_no_acknowledged_records() {
         assert!(numbers.iter().all(|(offset, number)| offset == number), "seed {seed}");
         drop(opened);
     }
-    assert!(dropped > 100, "{dropped} tails were taken back, {kept} kept");
+    assert!(dropped > 100, "{dropped} commits were rolled back, {kept} kept");
 }

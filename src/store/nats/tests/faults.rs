@@ -1,4 +1,4 @@
-//! Lost answers, lost messages, and servers that die, freeze or lag.
+//! Lost replies, lost messages, and servers that die, freeze or lag.
 
 use async_nats::{HeaderMap, header};
 use oncewire_proxy::{Action, Direction, Proxy};
@@ -7,7 +7,7 @@ use super::*;
 use crate::store::nats::client::stream::StreamInfo;
 use crate::store::nats::layout::live_subject;
 
-/// Sends a group again as soon as a real gateway does.
+/// Timeouts that resend a batch as quickly as a real gateway does.
 const QUICK_RESEND_TIMEOUTS: Timeouts = Timeouts { resend: Duration::from_secs(1), ..LONG_TIMEOUTS };
 
 async fn connect_through_proxy(nats: &Nats, timeouts: Timeouts) -> (Proxy, Arc<NatsLog>) {
@@ -22,7 +22,7 @@ async fn cut_off(proxy: &Proxy, log: &NatsLog) {
     log.health().wait_for(|health| !health.is_connected).await.unwrap();
 }
 
-/// The numbers in the whole log, without second copies.
+/// Returns the numbers of all records in the log, without duplicates.
 async fn deduplicated_numbers(log: &NatsLog) -> Vec<u64> {
     let end = eventually(async || log.fetch_end().await.ok()).await;
     let (mut tail, mut numbers, mut next) = (log.tail(Offset(0)), Vec::new(), Offset(0));
@@ -54,7 +54,7 @@ async fn an_append_in_doubt_never_fails_and_an_unsent_one_fails_definitely() {
     proxy.refuse(0);
     in_doubt.await.unwrap();
 
-    // A group that certainly failed gives its number back.
+    // The number of a batch that definitely failed is reused.
     cut_off(&proxy, &log).await;
     assert_eq!(log.append(records(2..3)).await.unwrap_err().certainty, FailureCertainty::Definite);
     assert!(log.fetch_end().await.is_err());
@@ -71,7 +71,7 @@ async fn records_stored_while_a_gateway_was_disconnected_reach_its_tail() {
         (connect_through_proxy(&nats, LONG_TIMEOUTS).await, connect_log(settings(&nats)).await);
     let mut tail = reader.tail(Offset(0));
     cut_off(&proxy, &reader).await;
-    // More than one read brings.
+    // More messages than one read returns.
     let count = client::connection::SUBSCRIPTION_MESSAGES_MAX as u64 + 10;
     for n in 0..count {
         writer.append(records(n..n + 1)).await.unwrap();
@@ -134,7 +134,7 @@ async fn a_tail_skips_nothing_despite_gaps_in_live_messages_or_a_replica() {
     let nats = Nats::start(1).unwrap();
     let (writer, reader) = (connect_log(settings(&nats)).await, connect_log(settings(&nats)).await);
     let mut tail = reader.tail(Offset(0));
-    // The test takes over both jobs from the server, and hands out nothing but message 3.
+    // The test replaces the server's republishing and direct reads, and serves only message 3.
     reconfigure(&nats, json!({ "republish": null, "allow_direct": false }));
     for n in 0..3 {
         writer.append(records(n..n + 1)).await.unwrap();
@@ -219,7 +219,7 @@ async fn a_read_does_not_wait_for_a_frozen_replica() {
     let log = connect_log(settings(&nats)).await;
     log.append(records(0..1)).await.unwrap();
     let source = &log.fetcher.source;
-    // Under this name a read reaches the stream only when it is sent for the last time.
+    // Under this stream name, only the last attempt of a read is forwarded to the real stream.
     let frozen = Stream { name: "FROZEN".to_owned(), ..source.stream.clone() };
     let client = frozen.connection.client.clone();
     let mut requests = client.subscribe("$JS.API.DIRECT.GET.FROZEN").await.unwrap();
@@ -233,7 +233,7 @@ async fn a_read_does_not_wait_for_a_frozen_replica() {
             }
         }
     });
-    // A slow machine may need several reads. Their limits tell them apart.
+    // A slow machine may need several reads. Each has a different limit, so that they can be distinguished.
     let mut bytes_max = 10_000;
     let read = eventually(async || {
         bytes_max += 1;

@@ -1,4 +1,4 @@
-//! Losses are recorded until the hub is removed, and nothing else is taken for a loss.
+//! History loss stays recorded until the hub is removed, and other failures are not mistaken for it.
 
 use oncewire_proxy::{Action, Proxy};
 
@@ -12,7 +12,7 @@ async fn wait_for_failure(log: &NatsLog) -> StoreError {
     timeout(LONG_TIMEOUTS.operation, log.fetcher.wait_for(|_| None::<()>)).await.unwrap().unwrap_err()
 }
 
-/// A log whose link to NATS is down until the proxy takes connections again.
+/// Appends records, then disconnects the log from NATS until the proxy accepts connections again.
 async fn append_and_disconnect(nats: &Nats, numbers: Range<u64>) -> (Proxy, Arc<NatsLog>) {
     let proxy = Proxy::start("127.0.0.1:0".parse().unwrap(), nats.address(0)).await.unwrap();
     let log =
@@ -39,7 +39,7 @@ async fn a_rolled_back_and_regrown_log_stays_lost_even_if_its_loss_entry_is_dele
     for n in 10..13 {
         unaware.append(records(n..n + 1)).await.unwrap();
     }
-    // Only the leader's answer can show the difference.
+    // Only a reply from the stream leader can reveal the difference.
     reconfigure(&nats, json!({ "allow_direct": false }));
 
     proxy.refuse(0);
@@ -49,7 +49,7 @@ async fn a_rolled_back_and_regrown_log_stays_lost_even_if_its_loss_entry_is_dele
             "history is lost: message 2 has changed"
         ));
     }
-    assert_eq!(witness.bounds().await.unwrap().end, end, "it took nothing of the other history");
+    assert_eq!(witness.bounds().await.unwrap().end, end, "no record of the other history was accepted");
     nats.request("$JS.API.STREAM.DELETE.OW_KEYS", "").unwrap();
     // A new tool each time, because one that opens the hub before the loss is recorded again keeps that log.
     eventually(async || {

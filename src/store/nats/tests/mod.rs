@@ -23,7 +23,7 @@ use crate::store::Tail;
 use crate::store::conformance::{self, read};
 
 const STREAM: &str = "OW_H_chat";
-/// So patient that a slow machine neither doubles a group nor fails an operation.
+/// Timeouts long enough that a slow machine neither resends a batch nor fails an operation.
 const LONG_TIMEOUTS: Timeouts =
     Timeouts { resend: Duration::from_secs(30), operation: Duration::from_secs(180) };
 
@@ -55,7 +55,7 @@ async fn open(store: &NatsStore) -> Arc<NatsLog> {
     store.open_log(hub()).await.unwrap()
 }
 
-/// The hub's log, over a connection of its own.
+/// Opens the hub's log over a new connection.
 async fn connect_log(settings: NatsSettings) -> Arc<NatsLog> {
     open(&connect(settings).await).await
 }
@@ -78,7 +78,7 @@ async fn eventually<T>(mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
     timeout(LONG_TIMEOUTS.operation, attempts).await.unwrap()
 }
 
-/// A message whose time is its number.
+/// Returns a publish record whose time is `number`.
 fn record(number: u64, bytes: usize) -> Arc<Record> {
     let body = Body::Published(Published {
         publisher: None,
@@ -101,7 +101,7 @@ async fn expect_records(tail: &mut Tail, numbers: Range<u64>) {
     assert_eq!(Vec::from_iter(read.iter().map(|(_, number)| *number)), Vec::from_iter(numbers));
 }
 
-/// Whether something failed with these words.
+/// Returns true if `outcome` is an error whose text contains `message`.
 fn fails_with<T>(outcome: Result<T>, message: &str) -> bool {
     outcome.is_err_and(|error| error.to_string().contains(message))
 }

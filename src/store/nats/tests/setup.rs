@@ -1,4 +1,4 @@
-//! Logins, servers and streams that are refused, lost histories, probes and the report.
+//! Rejected logins, servers and streams; history loss; probes; and the report.
 
 use std::fs;
 
@@ -179,8 +179,8 @@ async fn the_hub_limit_applies_across_gateways() {
     open(&store).await;
 }
 
-/// Writes two groups, lets `damage` loose on the stream, and expects a running gateway and a starting one to say `evidence`.
-/// The damage is given the stream's settings.
+/// Writes two batches, calls `damage` with the stream's settings, and expects both a running and a starting
+/// gateway to fail with `evidence`.
 async fn expect_loss(evidence: &str, damage: impl FnOnce(&Nats, Value)) {
     let nats = Nats::start(1).unwrap();
     let store = connect(settings(&nats)).await;
@@ -226,7 +226,7 @@ async fn a_wiped_restored_or_replaced_stream_fails_open_logs_and_cannot_be_opene
 #[tokio::test]
 #[ignore = "needs nats-server"]
 async fn an_append_to_a_restored_stream_is_never_confirmed() {
-    // Without live messages, the server's answer comes before the feed can notice anything.
+    // Without live messages, the server's reply arrives before the fetcher can notice the loss.
     for changes in [json!({}), json!({ "republish": null })] {
         let nats = Nats::start(1).unwrap();
         let (writer, reader) = (connect_log(settings(&nats)).await, connect_log(settings(&nats)).await);
@@ -236,7 +236,7 @@ async fn an_append_to_a_restored_stream_is_never_confirmed() {
         reconfigure(&nats, changes);
         recreate_stream(&nats, stream_request(&nats, "INFO", "")["config"].take());
         assert!(fails_with(writer.append(records(1..2)).await, "history is lost"));
-        // The stream is as long as it was, so only its content tells.
+        // The stream has its old length again, so only its content reveals the loss.
         assert!(fails_with(
             timeout(LONG_TIMEOUTS.operation, tail.next()).await.unwrap().unwrap(),
             "history is lost"
@@ -267,7 +267,7 @@ async fn gateways_share_heartbeats_and_answer_probes_until_they_close() {
     store.close().await.unwrap();
     wait_for_probe(1, ProbeResult::NoResponders).await;
 
-    // As after an hour without gateways.
+    // Simulates an hour without gateways.
     nats.request("$JS.API.STREAM.PURGE.OW_CLUSTER", "").unwrap();
     let later = connect(settings(&nats)).await.cluster().unwrap().log();
     let mut heartbeats = later.tail(later.fetch_end().await.unwrap());

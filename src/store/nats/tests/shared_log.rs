@@ -1,4 +1,4 @@
-//! Several gateways on one log, and the limits of lane and feed.
+//! Several gateways on one log, and the limits of the batcher and the fetcher.
 
 use super::*;
 use crate::store::nats::client::stream::StoredMessage;
@@ -63,7 +63,7 @@ async fn a_long_append_is_split_and_a_record_over_max_payload_is_refused() {
     writer.append(vec![record(count, (2 << 20) - 2048)]).await.unwrap();
     let read = read(&mut reader.tail(Offset(0)), count as usize + 1).await;
     assert!(read.iter().map(|(_, number)| *number).eq(0..=count));
-    assert_eq!(read[BATCH_RECORDS_MAX - 1].0, Offset(2 * 4096 - 1), "the first group is full");
+    assert_eq!(read[BATCH_RECORDS_MAX - 1].0, Offset(2 * 4096 - 1), "the first batch is full");
     assert_eq!(connect_log(settings(&nats)).await.fetch_end().await.unwrap(), Offset(3 * 4096 + 1));
 }
 
@@ -73,7 +73,7 @@ async fn batcher_and_fetcher_stay_within_their_memory_limits_and_a_slow_tail_mis
     let nats = Nats::start(1).unwrap();
     let log = connect_log(settings(&nats)).await;
     let mut slow = log.tail(Offset(0));
-    // Each waits as a record and as its encoding. The lane does not run before this task waits.
+    // Each queued record also counts its encoding. The batcher does not run until this task yields.
     let count = QUEUE_BYTES_MAX as u64 / (2 << 20);
     let appends: Vec<_> = (0..count).map(|n| log.append(vec![record(n, 1 << 20)])).collect();
     assert_eq!(log.append(records(0..1)).await, Err(definite(StoreErrorCause::Overloaded)));
@@ -134,12 +134,12 @@ fn a_lost_batch_is_detected_and_a_late_duplicate_is_not_a_loss() {
     assert!(is_continuous(21, 0, 10, 19), "its predecessor is before what was read");
     assert!(is_continuous(22, 0, 4, 3) && is_continuous(23, 0, 11, 21));
     assert!(!is_continuous(25, 0, 13, 24));
-    assert!(!is_continuous(26, 1, 2, 22), "a lane's first group is lost");
+    assert!(!is_continuous(26, 1, 2, 22), "a batcher's first batch is lost");
     assert!((2..=BATCHERS_MAX as u64).all(|batcher_id| is_continuous(
         30 + batcher_id,
         batcher_id.into(),
         1,
         0
     )));
-    assert!(is_continuous(9000, 0, 99, 23), "a forgotten lane raises no alarm");
+    assert!(is_continuous(9000, 0, 99, 23), "a batcher that is no longer tracked is not reported as a loss");
 }
