@@ -221,7 +221,7 @@ impl Gateway {
         })
     }
 
-    /// Sets whether a supervisor restarts this process when it is killed.
+    /// Tells the demo whether a supervisor restarts this process when it is killed.
     pub fn with_supervisor(self, is_supervised: bool) -> Self {
         Self { is_supervised, ..self }
     }
@@ -251,9 +251,9 @@ impl Gateway {
 
     /// Serves until `shutdown` completes, then waits up to a few seconds for the sockets to close.
     ///
-    /// The gateway becomes ready ([`Gateway::readiness`]) once every stored hub is live or known to be
-    /// damaged. Until then it serves the hubs that are already live, and responds with 503 for the other hubs
-    /// and the health check.
+    /// The gateway becomes ready ([`Gateway::readiness`]) once it has joined its cluster, if it has one, and
+    /// every stored hub is live or known to be damaged. Until then it serves the hubs that are already live,
+    /// and responds with 503 for the other hubs and the health check.
     ///
     /// # Errors
     /// Fails if the store cannot list its hubs or has a fatal error. After a fatal error, the state on disk

@@ -2,7 +2,8 @@
 //! protocols and adds exactly-once sessions.
 //!
 //! Once a message has been acknowledged to its publisher, every subscribed session that uses a reliable
-//! subprotocol receives it exactly once and in order, even if its connection drops and is resumed.
+//! subprotocol receives it exactly once and in order, even if its connection drops and is resumed. The
+//! exceptions are a session that ends first, and a message whose time to live runs out.
 //!
 //! # Design
 //!

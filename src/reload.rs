@@ -140,7 +140,8 @@ impl<R: Reloadable> Watcher<R> {
         }
     }
 
-    /// Polls on request. The requester has finished writing, so a failure is confirmed and reported at once.
+    /// Polls in response to `poll_now`. The files are assumed to be completely written, so a failure is
+    /// confirmed by an immediate second poll and reported at once.
     fn poll_on_request(&mut self) -> Outcome<R::Error> {
         self.invalid = None;
         let outcome = self.poll();

@@ -12,11 +12,12 @@
 //! # Modules
 //!
 //! * [`wire`]: encodes and decodes client messages; defines limits, error names and close codes.
-//! * [`filter`]: the filter language, evaluated against one connection.
+//! * [`filter`]: the filter language, evaluated against one session.
 //! * [`log`]: records, checkpoints and their stable encoding, independent of where they are stored.
 //! * [`session`]: the state of one session.
 //! * [`hub`]: one shard of a hub, with its sessions, group and user indexes, and timers.
-//! * [`driver`]: orders the work around a shard and on its sockets.
+//! * [`driver`]: sequences the appends, reads and checkpoints of a shard, and the reads and writes of a
+//!   socket.
 //! * [`cluster`]: detects which gateways are alive, and whether this gateway is isolated.
 //! * [`client`]: the client side of the protocol: resume, sequence acks and resending.
 //!
@@ -38,8 +39,8 @@
 //! * A *boot* is one run of a gateway process. In a cluster, several gateways write one *shared log*. A boot
 //!   is *gone* once that log records its end. The *leader* is the live boot that joined the log first.
 //! * A session's *holder* is the gateway that has its socket, or waits for its client to resume. Its *owner*
-//!   is the gateway that may append its records. The two differ only while the session moves between
-//!   gateways.
+//!   is the gateway that may append its requests. The two differ only while the session moves between
+//!   gateways. A session whose holder is gone is an *orphan*.
 //!
 //! # Rules
 //!
@@ -58,14 +59,14 @@
 //!
 //! ## R3: Write to the log first
 //!
-//! Nothing is sent or acknowledged before its record is in the log. If the store is durable, the record must
-//! be durable first.
+//! No message is delivered, and no change is acknowledged, before its record is in the log. If the store is
+//! durable, the record must be durable first.
 //!
 //! ## R4: Refuse requests before the append
 //!
-//! Every refusal (for format, permission, fencing, limits or duplicates) happens before the append. The check
-//! uses the applied state plus the session's own pending records. A record that is in the log always takes
-//! effect, except that the fold ignores it in these cases:
+//! Every refusal (for format, permission, publish order, limits or duplicates) happens before the append. The
+//! check uses the applied state plus the session's own pending records. A record that is in the log always
+//! takes effect, except that the fold ignores it in these cases:
 //!
 //! * Its key is a duplicate (R8).
 //! * Its session has ended.
@@ -78,9 +79,10 @@
 //! ## R5: Applying a record reads no clock and enforces no limit
 //!
 //! The fold's current time is the latest timestamp of the records so far. Exactly one gateway decides that a
-//! session must end because of overflow, expiry or eviction, and that gateway appends an `Ended` record. It
-//! is the session's holder, once the holder is also the owner. If the session has no holder, it is the
-//! leader. A message's time-to-live is checked when the message is transmitted.
+//! session must end because of overflow, expiry or eviction, and that gateway appends an `Ended` record. That
+//! gateway is the session's holder, once the holder is also the owner, or the leader if the session has no
+//! holder. As an exception, any gateway may end a session without a socket to make space for a new session of
+//! the same user. A message's time-to-live is checked when the message is transmitted.
 //!
 //! ## R6: A session has at most one socket
 //!
@@ -131,7 +133,7 @@
 //!
 //! ## R12: Lost history is detected
 //!
-//! Each log has an *epoch*, an id of its history, and each reconnection token contains that epoch. When
+//! Each log has an *epoch*, an id of its history, and each reconnection token is bound to that epoch. When
 //! history may have been lost, the epoch changes, and old tokens are refused with close code 1008. A session
 //! also ends with 1008 if, after a restart or a move to another gateway, its client acknowledges a sequence
 //! id that the log never assigned.
@@ -160,7 +162,7 @@
 //!
 //! The cost of a request does not grow with state that the request does not touch, such as the session's
 //! other groups, the number of sessions or hubs, or the amount of retained data. Work that must visit many
-//! items runs in batches, and other requests are served between the batches.
+//! items runs in slices, and other requests are served between the slices.
 
 pub mod client;
 pub mod cluster;

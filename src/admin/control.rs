@@ -41,7 +41,8 @@ pub const REQUEST_BYTES_MAX: u64 = 16 * 1024;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of response lines queued for the client. The backup pauses while the queue is full.
 const QUEUED_RESPONSES_MAX: usize = 64;
-/// Longest socket path used directly, in bytes, a little below the system's limit. See `with_address`.
+/// Longest socket path used directly, in bytes, a little below the system's limit. Longer paths are reached
+/// through `/proc/self/fd`.
 const ADDRESS_BYTES_MAX: usize = 100;
 
 /// An error from requesting a backup from a running gateway.
@@ -149,6 +150,7 @@ impl Drop for ControlSocket {
     }
 }
 
+/// Reads one backup request, runs the backup, and writes the response.
 async fn serve_connection(stream: UnixStream, store: Arc<EmbeddedStore>) {
     let caller =
         stream.peer_cred().map_or_else(|_| "uid:unknown".to_owned(), |peer| format!("uid:{}", peer.uid()));

@@ -88,7 +88,8 @@ pub struct Health {
     pub readiness: Readiness,
     /// The engine, which reports the state of the hubs, the storage and the cluster.
     pub engine: Engine,
-    /// See [`Config::start_with_damaged_hubs`](crate::config::Config::start_with_damaged_hubs).
+    /// If true, a damaged hub does not fail the health check. See
+    /// [`Config::start_with_damaged_hubs`](crate::config::Config::start_with_damaged_hubs).
     pub start_with_damaged_hubs: bool,
 }
 
@@ -98,19 +99,20 @@ impl Health {
         self.check().1.map_or("ready", |report| report.status)
     }
 
-    /// Returns the HTTP status of the health check, and its body unless all is well.
+    /// Returns the HTTP status and the body of the health check. There is no body if nothing is wrong.
     fn check(&self) -> (StatusCode, Option<HealthReport>) {
         let Self { readiness, engine, start_with_damaged_hubs } = self;
         let (stage, damaged) = (*readiness.0.borrow(), engine.damaged_hubs());
         let (code, report) = evaluate_health(stage, engine.membership(), &damaged, *start_with_damaged_hubs);
         let is_damaged = report.as_ref().is_some_and(|report| report.status == "damaged");
         if is_damaged && engine.is_damage_cluster_wide() {
-            // All gateways would fail their checks together, and the balancer would take the healthy hubs
-            // offline too.
+            // All gateways would fail their checks together, and the load balancer would take the healthy
+            // hubs offline too.
             return (StatusCode::OK, report);
         }
         if code == StatusCode::OK && engine.is_storage_full() {
-            // Still 200: a balancer must let clients resume, because their acks are what frees the space.
+            // Still 200: a load balancer must let clients resume, because their sequence acks allow the logs
+            // to be trimmed.
             return (code, Some(HealthReport { status: "full", ..report.unwrap_or_default() }));
         }
         if engine.is_isolated_by_full_storage() {

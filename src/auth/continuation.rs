@@ -1,4 +1,4 @@
-//! Continuation tokens, which identify the start of the next page of a list.
+//! Continuation tokens, which identify the start of the next page when listing a group's connections.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

@@ -1,6 +1,7 @@
 //! Signs and verifies JSON web tokens: `jsonwebtoken` for the format, `ring` for the signatures.
 //!
-//! TLS needs `ring` anyway. The library's own backends would add a second implementation of RSA and of the curves.
+//! TLS needs `ring` anyway. The backends of `jsonwebtoken` would add a second implementation of RSA and of
+//! the elliptic curves.
 
 use jsonwebtoken::crypto::{CryptoProvider, JwtSigner, JwtVerifier, KeyUtils};
 use jsonwebtoken::errors::{ErrorKind, Result};
@@ -53,7 +54,7 @@ fn signer(algorithm: &Algorithm, key: &EncodingKey) -> Result<Box<dyn JwtSigner>
 }
 
 fn verifier(&algorithm: &Algorithm, key: &DecodingKey) -> Result<Box<dyn JwtVerifier>> {
-    // Without this, a public key could serve as an HMAC secret.
+    // The key must be of the algorithm's family. Otherwise a public key could serve as an HMAC secret.
     if !key.family().algorithms().contains(&algorithm) {
         return Err(ErrorKind::InvalidAlgorithm.into());
     }

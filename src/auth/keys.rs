@@ -34,7 +34,7 @@ pub(super) struct KeySet {
 /// Identifies the primary or the secondary access key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyName {
-    /// The key that signs and verifies.
+    /// The key that signs and verifies tokens.
     Primary,
     /// The additional key during rotation. It verifies tokens but does not sign them.
     Secondary,

@@ -44,6 +44,7 @@ impl PublicKeys {
     }
 }
 
+/// One JSON web key, with the field names of RFC 7517 and RFC 7518.
 #[derive(Deserialize)]
 struct Jwk {
     kty: String,
@@ -78,8 +79,8 @@ impl Jwk {
     }
 }
 
-/// Decodes a base64url integer. Strips the padding and the leading zero bytes that some providers add (Java
-/// does the latter), because `ring` rejects leading zeros.
+/// Decodes a base64url integer. Some providers add base64 padding, and those written in Java add leading zero
+/// bytes, which `ring` rejects. Both are stripped.
 fn decode_integer(base64: &str) -> Option<Vec<u8>> {
     let bytes = URL_SAFE_NO_PAD.decode(base64.trim_end_matches('=')).ok()?;
     Some(bytes.into_iter().skip_while(|byte| *byte == 0).collect())

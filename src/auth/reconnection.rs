@@ -10,9 +10,9 @@ use sha2::Sha256;
 
 /// Lifetime of a reconnection token, in seconds: 365 days.
 ///
-/// A session gets its token once, when it opens, so an older session cannot resume. The protocol requires a
-/// week. A longer lifetime is harmless, because the token is useless once its session ends or the log's epoch
-/// changes.
+/// A session gets its token once, when it opens, so a session older than this cannot resume. The protocol
+/// requires only a week, but a longer lifetime is harmless, because the token is useless once its session
+/// ends or the log's epoch changes.
 pub const RECONNECTION_TOKEN_VALIDITY_SECONDS: u64 = 365 * 24 * 60 * 60;
 
 const VERSION: u8 = 1;
@@ -41,10 +41,10 @@ pub struct ReconnectionTokens {
 
 /// The reason a reconnection token was refused.
 ///
-/// Every variant is final: the client gets HTTP 101 and then close code 1008. If the outcome cannot be
-/// decided yet, as when the log's epoch is still unknown, the caller must respond with 503 without verifying
-/// the token. It must also respond with 503 to a mismatch while the gateways of a cluster have different
-/// secrets.
+/// A refusal is final: the client gets HTTP 101 and then close code 1008 (R10). The exception is `Mismatch`
+/// while the gateways of a cluster have different secrets. Another gateway may accept the token then, so the
+/// caller must respond with 503. It must also respond with 503, without verifying the token, while the log's
+/// epoch is unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ReconnectionError {
     /// The token is not in a format that this gateway has ever issued.
@@ -70,8 +70,8 @@ impl ReconnectionTokens {
         u64::from_be_bytes(std::array::from_fn(|index| mac[index]))
     }
 
-    /// Returns a keyed hash of a client address. It is the same on all gateways that share the secret, and
-    /// does not reveal the address.
+    /// Returns a keyed hash of a client address, which identifies the principal of a session without a user.
+    /// It is the same on all gateways that share the secret, and does not reveal the address.
     pub fn address_tag(&self, address: IpAddr) -> u32 {
         let address = match address {
             IpAddr::V4(address) => address.to_ipv6_mapped(),
@@ -95,7 +95,7 @@ impl ReconnectionTokens {
     /// Verifies that `token` was issued for this session. The MAC is compared in constant time.
     ///
     /// # Errors
-    /// Fails if the token is malformed, mismatched or expired. All are final; see [`ReconnectionError`].
+    /// Fails if the token is malformed, mismatched or expired. See [`ReconnectionError`] for the response.
     pub fn verify(
         &self,
         token: &str,

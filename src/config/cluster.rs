@@ -9,7 +9,8 @@ use super::{Config, Store};
 
 /// Default for [`Config::drain_seconds`] in a cluster.
 const DEFAULT_DRAIN_SECONDS: u64 = 20;
-/// The part of the session retention time reserved for an isolated gateway's clients to find another gateway.
+/// By default, a gateway that is isolated (cut off from NATS) disconnects its clients this long before their
+/// sessions would expire, so that they can resume on another gateway.
 const DEFAULT_FAILOVER_SECONDS: u64 = 20;
 /// Default for [`Config::hubs_max`] in a cluster. Each hub is a NATS stream with its own leader elections,
 /// and is never closed.
@@ -29,7 +30,7 @@ impl Config {
     }
 
     /// Returns the start and end of the period in which an isolated gateway disconnects its clients, in
-    /// seconds.
+    /// seconds since it became isolated.
     ///
     /// The start is [`Config::isolation_close_seconds`] or its default. The end is the longest session
     /// retention of any hub.
@@ -47,6 +48,7 @@ impl Config {
         self.hubs_max.unwrap_or(DEFAULT_CLUSTER_HUBS_MAX)
     }
 
+    /// Parses `node_name`, or the host name if that key is unset.
     pub(super) fn resolve_node_name(&self) -> Result<NodeName, NodeNameError> {
         match &self.node_name {
             Some(name) => NodeName::new(name),

@@ -9,7 +9,7 @@ use oncewire_protocol::wire::NameError;
 use super::secrets::redacted;
 use super::{AdminKeyError, ClusterConfigError, IdentityConfigError, Listener};
 
-/// The reason a configuration was refused. Each message names the key.
+/// The reason a configuration was refused. The message names the key at fault, if there is one.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The file can't be read.
@@ -30,7 +30,7 @@ pub enum ConfigError {
         /// A hint about the key that was probably meant.
         advice: Option<String>,
     },
-    /// The file is not TOML, or a key has the wrong type.
+    /// The file is not TOML, or a value cannot be parsed.
     #[error("configuration file, line {line}: {message}")]
     Malformed {
         /// The line number, starting at 1.
@@ -150,6 +150,7 @@ fn port_conflict_message(
     )
 }
 
+/// Formats `advice` as the suffix of an error message.
 fn hint(advice: &Option<String>) -> String {
     advice.as_ref().map_or_else(String::new, |advice| format!(": {advice}"))
 }

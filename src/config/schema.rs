@@ -26,12 +26,13 @@ impl Config {
     }
 }
 
-/// Removes the parts of a derived schema that make sense only in Rust.
+/// Removes the parts of a derived schema that make sense only in Rust, and joins the lines of each paragraph
+/// in descriptions.
 fn adapt_for_editors(schema: &mut Schema) {
     // Formats such as `uint64` are not standard.
     schema.remove("format");
-    // TOML has no null, and a table's keys have their own defaults. An example replaces a default that is a
-    // placeholder or depends on the machine.
+    // Omit three kinds of default: null, which TOML lacks; a table, whose keys have their own defaults; and
+    // that of a key with an example, which is a placeholder or depends on the machine.
     let is_null_or_table = schema.get("default").is_some_and(|value| value.is_null() || value.is_object());
     if is_null_or_table || schema.get("examples").is_some() {
         schema.remove("default");

@@ -16,7 +16,7 @@ const AZURE_ACK_WINDOW_IDS: usize = 1000;
 /// A setting that is valid but questionable. Each message names the key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigWarning {
-    /// `tls_listen` is set, but there is no certificate.
+    /// `tls_listen` is set, but TLS is off because no certificate is configured.
     #[error(
         "tls_listen is set, but https is off: it needs tls_cert and tls_key, or tls_self_signed (--tls-cert and \
          --tls-key, or --tls-self-signed)"
@@ -131,7 +131,8 @@ impl Config {
     /// Returns true if the operator has set `tls_listen` although TLS is off.
     fn has_unused_tls_listen(&self) -> bool {
         let default_address = Self::default().tls_listen;
-        // The container image changes the IP address of both listeners, even without a certificate.
+        // The container image sets `default_listen` and `tls_listen` to the same IP address even if TLS is
+        // off. That is not the operator's doing, so it gets no warning.
         let container_address = SocketAddr::new(self.default_listen.ip(), default_address.port());
         ![default_address, container_address].contains(&self.tls_listen) && !self.is_tls_on()
     }

@@ -77,12 +77,13 @@ fn client_url(demo: &Demo, base_url: &Url, user: &str) -> Result<Url, SignError>
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct StatusResponse {
-    /// The id of this run of the process, in hexadecimal.
+    /// The boot id, which identifies this run of the process, in hexadecimal.
     boot: String,
     /// The process id.
     process: u32,
     store: &'static str,
     durability: &'static str,
+    /// True if `POST /demo/restart` is available, because a supervisor would restart the process.
     can_restart: bool,
     version: &'static str,
     /// This gateway's name, in a cluster.

@@ -53,8 +53,8 @@ pub struct Demo {
 pub fn router(demo: Demo) -> Router {
     let site = Site::new(&demo.config.public_urls);
     // In a cluster, only the gateway that has a socket can inject faults into it. The page retries until the
-    // load balancer picks that gateway. Some balancers pick once per connection, so close it after each
-    // response.
+    // load balancer picks that gateway. Some balancers pick once per HTTP connection, so close the connection
+    // after each response.
     let close_header = demo.config.node().map(|_| [(header::CONNECTION, "close")]);
     let api_routes = Router::new()
         .route("/demo/negotiate", post(handlers::negotiate))

@@ -45,6 +45,7 @@ pub(super) fn router() -> Router {
     })
 }
 
+/// Returns `file` with its caching and security headers, or 304 if the browser's copy is current.
 fn respond(name: &str, file: EmbeddedFile, base: &Url, request_headers: &HeaderMap) -> Response {
     let etag = format!("\"{}\"", URL_SAFE_NO_PAD.encode(file.metadata.sha256_hash()));
     let is_cached = request_headers.get_all(IF_NONE_MATCH).iter().any(|cached_tag| *cached_tag == etag);
@@ -74,6 +75,7 @@ fn content_type(mime: &str) -> String {
     if mime.starts_with("text/") { format!("{mime}; charset=utf-8") } else { mime.to_owned() }
 }
 
+/// Returns the `Cache-Control` value for a file. A file with a content hash in its name never changes.
 fn cache_control(name: &str) -> &'static str {
     if name.starts_with(HASHED_DIR) { "public, max-age=31536000, immutable" } else { "no-cache" }
 }

@@ -27,7 +27,8 @@ pub(super) struct Site {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct BaseUrl(pub Url);
 
-/// Middleware that refuses foreign requests and adds the `BaseUrl` extension to all others.
+/// Middleware that refuses requests with a foreign `Host` or `Origin`, and adds the `BaseUrl` extension to
+/// all others.
 pub(super) async fn check(State(site): State<Arc<Site>>, mut request: Request, next: Next) -> Response {
     // The scheme comes from the listener, never from a header. Tests without a listener get plain HTTP.
     let scheme = request.extensions().get::<Scheme>().copied().unwrap_or(Scheme::Http);
@@ -60,8 +61,8 @@ impl Site {
         candidates.find(is_origin_allowed).map(BaseUrl).ok_or(DemoError::ForeignOrigin)
     }
 
-    /// Returns the base URLs that match the `Host` header. A public URL matches whatever the listener's
-    /// scheme is, because a proxy may have terminated TLS.
+    /// Returns the base URLs that match the `Host` header. A public URL matches regardless of the listener's
+    /// scheme, because a proxy may have terminated TLS.
     fn matching_base_urls(&self, scheme: Scheme, host: &str) -> impl Iterator<Item = Url> {
         // Parse as an authority first, because the URL parser silently drops some invalid characters.
         let authority = host.parse::<Authority>().ok();

@@ -17,9 +17,9 @@
 //!            write half <--frames--- writer task <--pulls-- outbox <--pushes-- engine
 //! ```
 //!
-//! A session's outbox is the only queue. The writer pulls from it whenever the socket accepts more data, so a
-//! slow socket only makes its own outbox grow, up to the limit. This module knows nothing about stores,
-//! groups or message contents.
+//! A session's outbox is the only queue of outgoing messages. The writer pulls from it whenever the socket
+//! accepts more data, so a slow socket only makes its own outbox grow, up to the limit. This module knows
+//! nothing about stores, groups or message contents.
 //!
 //! # Terms
 //!
@@ -104,7 +104,8 @@ const ADMIN_CONNECTIONS_MAX: usize = 64;
 struct Shared {
     edge: Edge,
     admission: Arc<Admission>,
-    /// Limits concurrent `disconnected` events for sessions that a handler accepted but that never opened.
+    /// Limits concurrent `disconnected` events for sessions that a `connect` handler accepted but that never
+    /// opened.
     disconnect_event_permits: Arc<Semaphore>,
     sockets: Arc<SocketRegistry>,
     partial_messages: Arc<PartialMessages>,
@@ -187,7 +188,8 @@ pub async fn serve(
     }
 }
 
-/// Closes client sockets while the gateway is isolated from its cluster.
+/// Closes client sockets while the gateway is isolated from its cluster, so that the clients resume on
+/// another gateway.
 async fn evacuate(shared: Arc<Shared>) {
     let Some(mut evacuations) = shared.edge.engine.evacuation_orders() else { return };
     while evacuations.changed().await.is_ok() {
@@ -196,8 +198,8 @@ async fn evacuate(shared: Arc<Shared>) {
     }
 }
 
-/// Serves `router`, with routes such as health checks and metrics, until the future is dropped. The
-/// listener has its own connection pool, so it keeps responding when the public listeners are flooded.
+/// Serves `router` (health checks, metrics and the like) on the admin listener until the future is dropped.
+/// The listener has its own connection pool, so it keeps responding when the public listeners are flooded.
 pub async fn serve_admin(
     config: Arc<Config>,
     admission: Arc<Admission>,
@@ -214,14 +216,16 @@ pub async fn serve_admin(
 }
 
 /// Serves `router` on the plain HTTP and admin listeners while the gateway is starting, until the future is
-/// dropped. The listeners stay open for the gateway. Returns only if a listener can't be used.
+/// dropped. The listeners stay open, for `serve` and `serve_admin` to take over. Returns only if a listener
+/// can't be used.
 pub async fn serve_during_startup(
     config: Arc<Config>,
     http: Option<&TcpListener>,
     admin: Option<&TcpListener>,
     router: Router,
 ) -> io::Error {
-    // Disable keep-alive: a connection that stayed open would never reach the real gateway.
+    // Disable keep-alive: a connection that stayed open would keep getting the startup routes after the
+    // gateway has started.
     let router = router.layer(map_response(async |response: Response| ([(CONNECTION, "close")], response)));
     let admission = Admission::new(&config, Arc::default());
     let mut accept_loops = Vec::new();

@@ -1,7 +1,7 @@
 //! Checks the `Origin` header, which browsers send, to decide which web pages may connect.
 //!
-//! An access token is not ambient authority: a page only has one if it was given one. So by default, a
-//! request with a token may come from any origin.
+//! Unlike a cookie, an access token is not sent automatically: a page only has one if it was given one. So by
+//! default, a request with a token may come from any origin.
 //!
 //! If a hub allows anonymous clients, any page that a user visits could connect from inside the user's
 //! network. So by default, a request without a token must come from the gateway's own origin. To prevent DNS
@@ -32,8 +32,8 @@ pub(super) fn is_listed(origin: &str, config: &Config) -> bool {
     config.allowed_origins.iter().any(|allowed| allowed.matches(origin))
 }
 
-/// Returns true if a request is acceptable when the access key is publicly known, and so usable by any web
-/// page.
+/// Returns true if a request passes the stricter check that applies when the access key is publicly known.
+/// Any web page could sign tokens with such a key.
 ///
 /// `Host` must be loopback or the host of a public URL, which prevents DNS rebinding. Any `Origin` must have
 /// such a host too, or be in `allowed_origins`.

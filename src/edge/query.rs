@@ -64,8 +64,9 @@ impl<'a> Query<'a> {
         })
     }
 
-    /// Returns the group that a raw client's frames are published to, or `None` if they are sent as events.
-    /// `group` and `noEcho` are validated only in `sendToGroup` mode.
+    /// Returns the group that a raw client's frames are published to, or `None` if they are sent as events. A
+    /// raw client is one without a Web PubSub subprotocol. `group` and `noEcho` are validated only in
+    /// `sendToGroup` mode.
     pub(super) fn raw_target(&self) -> Result<Option<RawTarget>, InvalidMode> {
         let equals = |text: &str, expected: &str| text.eq_ignore_ascii_case(expected);
         match self.mode.as_deref() {

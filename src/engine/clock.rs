@@ -3,9 +3,11 @@
 //! ```text
 //! wall clock --read once--> boot clock --plus the lead of the hub's log, if any--> hub time
 //!                           (monotonic)
-//! tokens, certificates, dates                     retention, time-to-live, windows, checkpoints
+//! tokens, certificates, dates                     retention, time-to-live, idempotency, checkpoints
 //! ```
-//! See [`HubTime`] for the rationale. Hub time does not advance while the machine is suspended.
+//! A log's *lead* is the amount by which its latest timestamp is ahead of the boot clock. Adding it keeps hub
+//! time from going backwards after a restart; see [`HubTime`]. Hub time does not advance while the machine is
+//! suspended.
 //!
 //! In a cluster, hub time also follows the timestamps in the log. All gateways therefore use the clock that
 //! is furthest ahead, and a time-to-live stamped by one means the same on the others.
@@ -41,8 +43,9 @@ pub(super) struct BootClock(Arc<BootClockState>);
 struct BootClockState {
     start_time: Time,
     started_at: Instant,
+    /// Set once the warning about a log that is ahead of the wall clock has been logged.
     has_warned: AtomicBool,
-    /// The times of hubs whose logs were ahead of this clock. A reopened hub keeps its lead.
+    /// The lead of each hub whose log was ahead of this clock. A reopened hub keeps its lead.
     hub_times: Mutex<HashMap<HubName, HubTime>>,
 }
 
@@ -61,7 +64,8 @@ impl BootClock {
         self.0.start_time.plus_ms(u64::try_from(self.0.started_at.elapsed().as_millis()).unwrap_or(u64::MAX))
     }
 
-    /// Returns the time base for a hub that is being opened. It is never behind that of an earlier opening.
+    /// Returns the lead over this clock for a hub that is being opened. It is never less than at an earlier
+    /// opening.
     fn hub_time(&self, hub: &HubName, last_log_time: Time) -> HubTime {
         let mut hub_times = self.0.hub_times.lock();
         let previous = hub_times.get(hub).copied().unwrap_or_default();
@@ -88,6 +92,7 @@ pub struct HubClock(Arc<HubClockState>);
 struct HubClockState {
     hub: HubName,
     boot: BootClock,
+    /// The hub's lead over the boot clock. Set by `HubClock::start`.
     time: OnceLock<HubTime>,
     /// The milliseconds by which other gateways' records have advanced this clock.
     advanced_ms: AtomicU64,
@@ -115,8 +120,8 @@ impl HubClock {
         BootClock::start(wall_clock()).hub_clock(&HubName::new("test").unwrap_or_else(|_| unreachable!()))
     }
 
-    /// Starts the clock once the existing log has been folded, and returns the current hub time. `last_log_time` is
-    /// the latest timestamp in the log.
+    /// Starts the clock after the existing log has been folded, and returns the current hub time.
+    /// `last_log_time` is the latest timestamp in the log.
     pub(super) fn start(&self, last_log_time: Time) -> Time {
         self.0.time.get_or_init(|| {
             let HubClockState { hub, boot, .. } = &*self.0;

@@ -35,7 +35,7 @@ pub trait EventHandlers: Send + Sync + 'static {
     fn disconnected(&self, hub: &HubName, disconnected: Disconnected) -> BoxFuture<'static, bool>;
 }
 
-/// A client that is requesting a new session. Its access token has been verified.
+/// A client that is requesting a new session. Its access token, if it has one, has been verified.
 #[derive(Debug, Clone)]
 pub struct ConnectRequest {
     /// The hub.
@@ -98,13 +98,13 @@ impl From<ConnectRequest> for ConnectResponse {
 /// The reason that a `connect` event did not accept a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ConnectError {
-    /// The handler refused the session with this HTTP status, which is passed on to the client.
+    /// The handler refused the session with this HTTP status, which the client gets if it is 300 or above.
     #[error("the event handler refused the connection with status {0}")]
     Refused(u16),
     /// The handler could not be reached, or its response was invalid.
     #[error("the event handler gave no valid response")]
     Failed,
-    /// The handler failed with this HTTP status, which is passed on to the client.
+    /// The handler failed with this HTTP status, which the client gets if it is 300 or above.
     #[error("the event handler failed with status {0}")]
     FailedWithStatus(u16),
     /// The limit on events in flight has been reached.

@@ -9,10 +9,11 @@ use crate::store::{StoreError, StoreErrorCause};
 /// An error that ends the process.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FatalError {
-    /// The store can't continue. Its contents are unknown until a restart reads it again.
+    /// The store can't continue. Its contents are unknown until a restart reads it again. A panic in an
+    /// engine task is also reported this way.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// This hub's log declares this boot gone.
+    /// The named hub's log has declared this boot gone: the other gateways have continued without it.
     #[error(
         "the cluster went on without this gateway (hub {0}): it did not respond for too long, or another \
          one was started with its node_name. Its clients resume on the other gateways. Start it again"

@@ -3,8 +3,8 @@
 //!
 //! Each shard is owned by one task. The protocol crate's
 //! [`ShardDriver`](oncewire_protocol::driver::ShardDriver) decides what happens and in which order, and the
-//! task provides I/O and timers. Other tasks reach a shard through its inbox. The only other shared state is
-//! each session's outbox, which its socket's writer reads from.
+//! task provides I/O and timers. Other tasks reach a shard through its inbox. The only session state that is
+//! shared with them is the outbox, which the socket's writer reads from.
 //!
 //! * `hubs/` keeps the registry of hubs, and starts, closes and removes them.
 //! * `handle/` is the interface to a live hub: sessions, commands and queries.
@@ -28,7 +28,7 @@ mod stats;
 mod unavailable;
 
 pub use clock::{HubClock, wall_clock};
-pub use cluster::{CLOCK_SKEW_MS_WARNING, MembershipState, NodeCounts, NodeReport};
+pub use cluster::{CLOCK_SKEW_MS_WARNING, LocalNodeStatus, MembershipState, NodeReport};
 pub use event_handlers::{ConnectError, ConnectRequest, ConnectResponse, EventHandlers, NoEventHandlers};
 pub use fatal::FatalError;
 pub use handle::{AttachedSocket, CommandTarget, HubHandle, ScanThrottle};
@@ -73,7 +73,7 @@ const SESSION_OVERHEAD_BYTES: usize = 2048;
 
 /// The timeout for finishing pending work when the engine is closed.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// The drain timeout in a cluster, which is longer to allow for an election.
+/// The drain timeout in a cluster, which is longer to allow for a NATS leader election.
 const CLUSTER_DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Owns and runs all hubs of a process. Cheap to clone.

@@ -49,7 +49,7 @@ impl HubUnavailable {
         matches!(self, Self::Log(error) if error.is_history_lost())
     }
 
-    /// Returns true if the hub only lacks storage space.
+    /// Returns true if the cause is a lack of storage space.
     pub(super) fn is_storage_full(&self) -> bool {
         matches!(self, Self::Log(error) if error.is_full())
     }

@@ -74,6 +74,7 @@ pub(super) fn request_body(request: &ConnectRequest) -> Result<Bytes, serde_json
 const USER_ID_BYTES_MAX: usize = 64 << 10;
 
 /// Returns the session's initial settings, given the handler's 2xx response.
+/// Values in the response override those in `request`.
 pub(super) fn parse_response(
     request: ConnectRequest,
     response: &HttpResponse,
@@ -100,6 +101,7 @@ pub(super) fn parse_response(
     Ok(ConnectResponse { user_id, roles, groups, subprotocol, state })
 }
 
+/// Parses a JSON object. An empty body or `null` overrides nothing.
 fn parse_body(body: &[u8]) -> Result<ConnectResponseBody, InvalidResponse> {
     let body = body.trim_ascii();
     match body.first() {

@@ -36,6 +36,7 @@ pub(super) struct CookieJars {
     cache: Mutex<JarCache>,
 }
 
+/// The jars, in order of last use.
 struct JarCache {
     by_session: LruCache<SessionKey, Jar>,
     /// The total size of all jars.

@@ -13,7 +13,8 @@ use crate::http::{HttpClient, NetworkError};
 /// The most bytes of a non-2xx body that are read and discarded, so that the connection can be reused.
 const DISCARDED_BYTES_MAX: usize = 16 * 1024;
 
-/// The reason that a request produced no usable response. Messages never quote the request or the response.
+/// The reason that a request produced no usable response. Error messages never quote the request or the
+/// response.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ExchangeError {
     /// The handler can't be reached, or the connection was lost. A retry may succeed.

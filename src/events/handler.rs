@@ -25,7 +25,8 @@ use crate::traces::SpanIds;
 /// The event name in the URL of the validation request, which asks a handler for permission to send events.
 const VALIDATION_EVENT: &str = "validate";
 /// The maximum number of `connected` notifications in flight per handler, and likewise of `disconnected`
-/// ones. They have their own limits so that they don't delay events that clients wait for.
+/// ones, unless `requests_max` is lower. Notifications have their own limits so that they don't delay events
+/// that clients wait for.
 const NOTIFICATIONS_IN_FLIGHT_MAX: usize = 128;
 /// The maximum number of pending `connected` notifications. Further ones are dropped.
 const CONNECTED_PENDING_MAX: usize = 10_000;
@@ -43,7 +44,7 @@ pub(super) struct Handler {
     client: HttpClient,
     context: Arc<SenderContext>,
     authorization: Option<HeaderValue>,
-    /// `None` if abuse protection is off.
+    /// Asks the handler for permission to send events. `None` if `abuse_protection` is off.
     validator: Option<Validator>,
     retry_delays: Vec<Duration>,
     timeout: Duration,
@@ -176,6 +177,7 @@ impl Handler {
         )
     }
 
+    /// Takes one of `permits` and memory for the event. `busy_reason` is logged if no permit is free.
     fn try_reserve_from(
         &self,
         permits: &Arc<Semaphore>,

@@ -17,10 +17,11 @@ const RESPONSE_BUDGET_BYTES_MIN: u64 = 4 * RESPONSE_BYTES_MAX as u64;
 /// Responses of up to this many bytes are not charged. Their number is limited by the events in flight.
 const SMALL_RESPONSE_BYTES: usize = 16 * 1024;
 
-/// The approximate overhead of an event in flight, in bytes: its task, request and share of a connection.
-const EVENT_OVERHEAD_BYTES: usize = 4 * 1024;
-/// The number of copies of an event's contents: in the session, in the request, and on the way to the
+/// The approximate overhead of an event in flight, in bytes: its task, request and share of an HTTP
 /// connection.
+const EVENT_OVERHEAD_BYTES: usize = 4 * 1024;
+/// The number of copies of an event's contents: in the session, in the request, and in the HTTP connection's
+/// write buffer.
 const COPIES_PER_EVENT: usize = 3;
 
 /// The bytes per semaphore permit. Permit counts are 32 bits, too few to count single bytes.
@@ -100,6 +101,7 @@ impl ResponseReservation {
     }
 }
 
+/// Returns the number of semaphore permits that cover `bytes`.
 fn units_of(bytes: usize) -> u32 {
     u32::try_from(bytes.div_ceil(UNIT_BYTES)).unwrap_or(u32::MAX)
 }

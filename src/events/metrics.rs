@@ -17,6 +17,7 @@ pub(super) struct CallMetrics {
 }
 
 impl CallMetrics {
+    /// Starts timing a call. Its span reports a cancellation unless `finish` is called.
     pub(super) fn start(event: &Event<'_>) -> Self {
         let label = match event.kind {
             EventKind::System(event) => event.name(),
@@ -38,6 +39,7 @@ impl CallMetrics {
         self.span.as_deref().map(Span::as_parent)
     }
 
+    /// Records the call's duration and result, and ends its span.
     pub(super) fn finish(self, metrics: &Metrics, outcome: Result<StatusCode, EventFailure>) {
         let error = match outcome {
             Ok(status) if status.is_success() => None,

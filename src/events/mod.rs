@@ -2,12 +2,13 @@
 //! webhooks.
 //!
 //! This module routes events to handlers, builds requests, parses responses, and implements retries, timeouts
-//! and abuse protection. It has no access to shards, sockets or records: each event carries all its data, and
-//! the result is returned to the caller. The protocol crate ensures that a result takes effect only once. A
-//! handler may receive an event more than once, always with the same `ce-id`.
+//! and abuse protection (asking a handler for permission before sending it events). It has no access to
+//! shards, sockets or records: each event carries all its data, and the result is returned to the caller. The
+//! protocol crate ensures that a result takes effect only once. A handler may receive an event more than
+//! once, always with the same `ce-id`.
 //!
 //! Logs and errors from this module never contain the query of a handler's URL, a token, a payload, a cookie
-//! or a connection state.
+//! or a connection state (the opaque value that a handler can attach to a session).
 
 mod compression;
 mod connect;
@@ -52,7 +53,7 @@ use request::{Event, EventKind, SenderContext};
 use retry::is_retryable;
 use routes::Routes;
 
-/// An error in setting up the configured event handlers. Messages never contain secrets.
+/// An error in setting up the configured event handlers. Error messages never contain secrets.
 #[derive(Debug, thiserror::Error)]
 pub enum WebhookConfigError {
     /// The gateway's public host is not a valid header value, so it can't be sent to handlers.
@@ -132,8 +133,8 @@ impl Webhooks {
         self.reload_with(config, || ())
     }
 
-    /// Like `reload`, and calls `on_reload` while the handlers are locked, so that both changes become visible
-    /// together.
+    /// Like `reload`, but also calls `on_reload` while the handlers are locked, so that its effects become
+    /// visible together with the new handlers.
     ///
     /// # Errors
     /// Fails like `reload`, without calling `on_reload`.

@@ -22,11 +22,12 @@ use crate::telemetry::Counters;
 
 /// Identifies the gateway, in the validation request and in every event.
 pub(super) const REQUEST_ORIGIN: HeaderName = HeaderName::from_static("webhook-request-origin");
-/// The version of the event format. The official middleware ignores requests without it.
+/// The version of the event format. Azure's middleware for event handlers ignores requests without it.
 pub(super) const AWPS_VERSION: HeaderName = HeaderName::from_static("ce-awpsversion");
 /// The version of both CloudEvents and the event format.
 pub(super) const VERSION: HeaderValue = HeaderValue::from_static("1.0");
-/// The connection state that handlers set for a session. Used in both requests and responses.
+/// The connection state: an opaque value that a handler sets for a session and receives with later events.
+/// Used in both requests and responses.
 pub(super) const CONNECTION_STATE: HeaderName = HeaderName::from_static("ce-connectionstate");
 /// The prefix of headers that carry metadata. The rest of the name is the key.
 pub(super) const METADATA_PREFIX: &str = "x-webpubsub-metadata-";

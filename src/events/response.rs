@@ -13,7 +13,7 @@ use super::request::{CONNECTION_STATE, METADATA_PREFIX};
 /// The maximum size of the connection state that a handler may set, in bytes.
 const STATE_BYTES_MAX: usize = 8 * 1024;
 
-/// The reason that a 2xx response can't be used. Messages never quote the response.
+/// The reason that a 2xx response can't be used. Error messages never quote the response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum InvalidResponse {
     /// The body's content type is not supported for messages.
@@ -78,6 +78,7 @@ fn parse_metadata(headers: &HeaderMap) -> Result<Metadata, InvalidResponse> {
     Ok(metadata.build())
 }
 
+/// Converts a body to a message payload according to its content type. Without one, the payload is binary.
 fn parse_payload(headers: &HeaderMap, body: Bytes) -> Result<Payload, InvalidResponse> {
     // Treat an empty header as absent.
     let value = headers.get(CONTENT_TYPE).filter(|value| !value.as_bytes().trim_ascii().is_empty());

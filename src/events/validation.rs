@@ -165,8 +165,9 @@ impl Validator {
 
     /// Returns true if an event may be sent.
     ///
-    /// An expired success still admits events while revalidation runs in the background. After a failure,
-    /// events are refused until the backoff ends. The next event then revalidates and waits for the result.
+    /// After a successful validation has expired, events are still admitted while revalidation runs in the
+    /// background. After a failure, events are refused until the backoff ends. The next event then
+    /// revalidates and waits for the result.
     pub(super) async fn is_allowed(&self) -> bool {
         let mut result_rx = {
             let mut state = self.state.lock();
@@ -182,7 +183,7 @@ impl Validator {
                 Some(Outcome::Refused { .. }) | None => self.join_or_start(&mut state),
             }
         };
-        // The sender is dropped without a result only when the process exits.
+        // The sender is dropped without a result only if its task panics or the runtime shuts down.
         result_rx.wait_for(Option::is_some).await.is_ok_and(|outcome| *outcome == Some(true))
     }
 

@@ -10,8 +10,9 @@ use crate::events::{WebhookConfigError, Webhooks};
 use crate::reload::Reloadable;
 use crate::telemetry::{AuditEntry, LogFilter, TelemetryError};
 
-/// Time for which the files must stay unchanged before they are applied. A partly written file can be valid,
-/// and so can an old and a new key that were read before and after a swap.
+/// Time for which the files must stay unchanged before they are applied. Validation alone is not enough: a
+/// partly written file can be valid, and so can a mix of old and new secrets that was read while they were
+/// being replaced.
 const DEBOUNCE: Duration = Duration::from_millis(200);
 
 /// Reloads a running gateway from its configuration file, if it has one, and its secret files.
@@ -24,9 +25,9 @@ pub struct ConfigReloader {
     active_config: ActiveConfig,
     access_keys: AccessKeys,
     events: Webhooks,
-    /// The keys that the last reload changed.
+    /// The configuration keys that the last reload changed.
     applied_keys: Vec<String>,
-    /// The keys whose changes, at the last reload, needed a restart.
+    /// The changed configuration keys that the last reload could not apply without a restart.
     restart_keys: Vec<String>,
 }
 
@@ -48,7 +49,7 @@ pub enum ReloadError {
     /// The access key was removed.
     #[error("access_key is missing")]
     NoAccessKey,
-    /// A key was changed to the public development key, whose safeguards are set up only at startup.
+    /// An access key was changed to the public development key, whose safeguards are set up only at startup.
     #[error("the key of oncewire dev is public: use your own key")]
     DevelopmentKey,
     /// The file was emptied, probably by a program that failed to write it.
@@ -119,7 +120,7 @@ impl Reloadable for ConfigReloader {
     type Error = ReloadError;
 
     fn read(&self) -> Result<Self::Contents, ReloadError> {
-        // A missing file is an error only if the new configuration still names it.
+        // Ignore unreadable secret files here. `apply` fails if the new configuration still names one.
         let secrets = self.secret_files.iter().map(|path| read_secret_file(path).unwrap_or_default());
         Ok((self.read_text()?, secrets.collect()))
     }

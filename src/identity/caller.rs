@@ -50,6 +50,8 @@ impl Right {
         }
     }
 
+    /// Returns true if a right named in a token includes this one. `owner` includes all rights, and `reader`
+    /// all read rights.
     fn is_granted_by(self, claimed_right: &str) -> bool {
         match claimed_right {
             "owner" => true,
@@ -103,9 +105,10 @@ impl Caller {
         }
     }
 
-    /// Prefixes a request id so that it differs from the same id of any other caller. The result stays the
-    /// same when a token is renewed or a key is rotated, so all holders of access keys are one caller. `id`
-    /// must not contain a line feed. Header values never do.
+    /// Scopes a request id to this caller, so that it differs from the same id of any other caller. The
+    /// result must survive a token renewal or key rotation, so it depends only on the issuer and user, and
+    /// everyone with an access key counts as one caller. `id` must not contain a line feed, which is the
+    /// separator.
     pub fn scoped_request_id(&self, id: &str) -> String {
         match &self.0 {
             Credential::AccessKey(_) => id.to_owned(),

@@ -45,7 +45,9 @@ pub enum AuthenticatorError {
 /// Verifies the access tokens of clients and REST callers. Clones share the keys.
 #[derive(Clone)]
 pub struct Authenticator {
+    /// The keys for tokens that no issuer signed: the access keys, or a derived key if `local_auth` is off.
     local_keys: AccessKeys,
+    /// True if tokens signed with the configured access keys are accepted.
     local_auth: bool,
     issuers: Arc<[Issuer]>,
 }

@@ -61,8 +61,8 @@ impl RequestAudit {
         }
     }
 
-    /// Sets the details, formatted as a query string. Only `&` is escaped, so the text is never longer than
-    /// the original query.
+    /// Sets the details, formatted as a query string. Only `&` is escaped, which keeps the pairs apart
+    /// without inflating the entry.
     fn set_details<'a>(&mut self, pairs: impl Iterator<Item = (&'a str, &'a str)>) {
         let pairs: Vec<_> =
             pairs.map(|(name, value)| format!("{name}={}", value.replace('&', "%26"))).collect();

@@ -154,7 +154,7 @@ const SMALL_BODY_BYTES: usize = 64 << 10;
 pub(super) struct MemoryCharge(PartialCharge);
 
 impl MemoryCharge {
-    /// Returns an empty charge to the account of the hub's application.
+    /// Returns an empty charge to the hub's application account, which all REST requests to the hub share.
     pub(super) fn new(budget: &Arc<MemoryBudget>, hub: &HubName) -> Self {
         Self(PartialCharge::new(budget, Account::application(HubId::of(hub)), None))
     }
@@ -162,8 +162,8 @@ impl MemoryCharge {
     /// Sets the charge to `bytes`.
     ///
     /// # Errors
-    /// Fails if the budget is exhausted and `bytes` exceeds `SMALL_BODY_BYTES`. The charge stays until it is
-    /// dropped.
+    /// Fails if the budget is exhausted and `bytes` exceeds `SMALL_BODY_BYTES`. A failure does not release
+    /// the charge.
     pub(super) fn grow_to(&mut self, bytes: usize) -> Result<(), RestError> {
         if self.0.set(bytes) || bytes <= SMALL_BODY_BYTES { Ok(()) } else { Err(RestError::out_of_memory()) }
     }
@@ -195,7 +195,8 @@ pub(super) struct BulkChange {
 
 /// Maximum number of groups in one request. With default settings, a session cannot be in more.
 const GROUPS_PER_REQUEST_MAX: usize = 20_000;
-/// Estimated ratio of a parsed bulk body's size to its raw size. Even a very short name takes 32 bytes.
+/// Estimated ratio of a parsed bulk body's size to its raw size. Even a very short group name takes 32 bytes
+/// once parsed.
 const BULK_SIZE_FACTOR: usize = 8;
 
 #[derive(Deserialize)]

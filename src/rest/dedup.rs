@@ -1,8 +1,9 @@
 //! Deduplication of retried REST requests.
 //!
-//! An application can identify a request in two ways. The SDKs send `x-ms-client-request-id` with every
-//! request, and its effect depends on the hub's `idempotency` setting. The headers of OASIS Repeatable
-//! Requests 1.0 behave the same in every hub:
+//! A hub remembers requests by their ids for a time, its deduplication *window*. An application can
+//! identify a request in two ways. The SDKs send `x-ms-client-request-id` with every request, and its effect
+//! depends on the hub's `idempotency` setting. The headers of OASIS Repeatable Requests 1.0 behave the same
+//! in every hub:
 //!
 //! | Request | Status | `Repeatability-Result` |
 //! |---|---|---|
@@ -13,10 +14,11 @@
 //! | it was not executed because of a problem in the hub or the gateway | 5xx | rejected |
 //! | any other first attempt or retry | the operation's | accepted |
 //!
-//! A request that changes state, or that is refused because of the hub's state, is recorded in the log with
-//! its outcome. A retry gets the original response, even after a crash. An invalid request simply fails
-//! validation again. A client token is derived from the first-sent time, so a retry gets the same token. Only
-//! reads (`HEAD`, `GET`) are evaluated again: they change nothing, and the first response may be stale.
+//! A *repeatable* request is one with those headers. If it changes state, or is refused because of the hub's
+//! state, it is recorded in the log with its outcome. A retry gets the original response, even after a crash.
+//! An invalid request simply fails validation again. `:generateToken` uses the first-sent time as the time of
+//! issue, so a retry gets the same token. Only reads (`HEAD`, `GET`) are evaluated again: they change
+//! nothing, and the first response may be stale.
 
 use std::time::{Duration, UNIX_EPOCH};
 

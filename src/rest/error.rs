@@ -15,8 +15,8 @@ use crate::auth::TokenError;
 use crate::engine::{CommandError, HubUnavailable, MEMBERSHIPS_PER_REQUEST_MAX, TOO_MANY_HUBS_RETRY_SECONDS};
 use crate::identity::Forbidden;
 
-/// An error response. The body is the API's `ErrorDetail`. The code is repeated in `x-ms-error-code` for
-/// responses without a body.
+/// An error response. The body is an `ErrorDetail`, as Azure's API specifies it. The code is repeated in
+/// `x-ms-error-code` for responses without a body.
 #[derive(Debug)]
 pub(super) struct RestError {
     pub(super) status: StatusCode,

@@ -82,7 +82,7 @@ fn rows_that_fit(members: &[Member]) -> usize {
 }
 
 /// Serializes a page. It stays charged to the memory budget until the response body is dropped, because the
-/// client may read it slowly or not at all.
+/// caller may read it slowly or not at all.
 fn page_response(page: &Page, mut charge: MemoryCharge) -> Result<Response, RestError> {
     struct ChargedJson {
         json: Vec<u8>,

@@ -30,6 +30,7 @@ impl RequestMetrics {
         Some(span.as_parent())
     }
 
+    /// Counts the request, records its duration, and ends its span.
     pub(super) fn finish(self, metrics: &Metrics, status: StatusCode, elapsed: Duration) {
         let labels = [("operation", self.kind.map_or("unknown", operation_name))];
         metrics.rest_requests.get_or_create(&(labels, [("status", status.as_u16())])).inc();

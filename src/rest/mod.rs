@@ -56,7 +56,7 @@ const REPEATABILITY_ID_HEADER: &str = "repeatability-request-id";
 const FIRST_SENT_HEADER: &str = "repeatability-first-sent";
 /// Response header set to `accepted` or `rejected` for repeatable requests.
 const REPEATABILITY_RESULT_HEADER: HeaderName = HeaderName::from_static("repeatability-result");
-/// The value of `REPEATABILITY_RESULT_HEADER` if a retry is not guaranteed to be deduplicated.
+/// The value of `REPEATABILITY_RESULT_HEADER` for a request that could not be handled as repeatable.
 const REJECTED: HeaderValue = HeaderValue::from_static("rejected");
 
 /// The parts of the gateway that the REST API uses.

@@ -97,6 +97,7 @@ fn charge_selection(api: &RestApi, call: &Call, selection: &Selection) -> Result
     Ok(charge)
 }
 
+/// Responds with success if the addressed connection, user or group has a session, and with 404 otherwise.
 async fn exists(api: &RestApi, call: &Call) -> Result<Response, RestError> {
     let (code, target) = match call.audience() {
         Audience::User(_) => ("Warning.User.NotExisted", "User"),
@@ -116,6 +117,7 @@ fn target_name(query: &Query) -> Result<GroupName, RestError> {
     route::parse_group_name("targetName", query.get("targetName")?.unwrap_or_default())
 }
 
+/// Grants a permission if `allow` is true, and revokes it otherwise.
 async fn change_permission(api: &RestApi, request: &Request, allow: bool) -> Result<Response, RestError> {
     let Request { call, query, .. } = request;
     let action = Action::ChangeRule {
@@ -164,6 +166,7 @@ async fn execute(
     Ok(target.execute(action, key).await)
 }
 
+/// Converts the hub's outcome of an action to the HTTP response.
 fn build_response(
     request: &Request,
     outcome: Result<CommandOutcome, CommandError>,

@@ -219,7 +219,7 @@ impl RouteMatch<'_> {
     }
 }
 
-/// Validates a group name. `target` is reported as the location of the error.
+/// Validates a group name. `target` names the part of the request that an error refers to.
 pub(super) fn parse_group_name(target: &'static str, name: &str) -> Result<GroupName, RestError> {
     GroupName::new(name).map_err(|_| RestError::bad_request(target, "Invalid group name."))
 }

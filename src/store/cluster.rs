@@ -10,7 +10,8 @@ use super::{Log, StoreError};
 
 /// Heartbeats, liveness probes and status reports for the gateways that share a store.
 pub trait Cluster: Send + Sync + 'static {
-    /// Returns the heartbeat log. Read it from [`Log::fetch_end`], because old records expire automatically.
+    /// Returns the heartbeat log. Start reading at the offset that [`Log::fetch_end`] returns, because old
+    /// records expire automatically.
     fn log(&self) -> Arc<dyn Log>;
 
     /// Checks whether the gateway process `boot` is connected to the store. Takes at most one second. A store
@@ -34,7 +35,7 @@ pub trait Cluster: Send + Sync + 'static {
 pub enum ProbeResult {
     /// The gateway responded.
     Alive,
-    /// The server has no connection from that gateway.
+    /// The store's server reports that the gateway is not connected.
     NoResponders,
     /// No response arrived in time, or this gateway is not connected.
     Unknown,
@@ -55,14 +56,14 @@ pub struct ClusterReport {
     pub problems: Vec<String>,
 }
 
-/// The state of one stream.
+/// The state of one NATS stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StreamReport {
     /// The stream's name in NATS.
     pub name: String,
     /// The hub whose log the stream stores, if any.
     pub hub: Option<HubName>,
-    /// The stream's leader, or `None` during an election.
+    /// The NATS server that leads the stream, or `None` during an election.
     pub leader: Option<String>,
     /// The other servers that replicate the stream.
     pub replicas: Vec<ReplicaReport>,

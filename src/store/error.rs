@@ -44,7 +44,7 @@ fn certainty_suffix(certainty: &FailureCertainty) -> &'static str {
 
 impl StoreError {
     /// Returns true if the store is unusable and the process must exit: only a restart can determine what is
-    /// stored. After any other error the store keeps working.
+    /// stored. Other errors do not require a restart.
     pub fn is_fatal(&self) -> bool {
         matches!(self.cause, StoreErrorCause::Fatal(_))
     }
@@ -91,8 +91,8 @@ pub enum StoreErrorCause {
         /// A description of the damage.
         detail: String,
     },
-    /// The log has gone back in time: data that was acknowledged is no longer stored. The hub's sessions are
-    /// over, and opening the hub keeps failing until an operator starts a new epoch.
+    /// Data that was acknowledged is no longer stored. The hub's sessions can't be resumed, and opening the
+    /// hub keeps failing until an operator starts a new epoch.
     #[error("{location}: history is lost: {detail}")]
     HistoryLost {
         /// The directory or stream that holds the log.
@@ -163,13 +163,14 @@ pub enum StoreErrorCause {
         /// The record's encoded size, in bytes.
         bytes: usize,
     },
-    /// NATS did not respond, or has no leader. A retry may succeed.
+    /// NATS did not respond, or a stream has no leader. A retry may succeed.
     #[error("NATS is not available: {0}")]
     Unreachable(String),
     /// A setting of NATS or of the gateway must be changed. The text says which.
     #[error("{0}")]
     Misconfigured(String),
-    /// A shared log has reached its limit. Nothing has changed; it works again after the next trim.
+    /// A shared log has reached its size limit. Nothing has changed. Appends succeed again once a trim frees
+    /// enough.
     #[error("the hub's log is full at {bytes_max} bytes until it is trimmed: raise hub_log_bytes_max")]
     LogFull {
         /// The limit, in bytes.

@@ -101,9 +101,11 @@ impl Store for FaultyStore {
     }
 }
 
+/// The interceptor that applies the plan to one log.
 struct FaultInjector(Arc<Mutex<PlanState>>);
 
 impl FaultInjector {
+    /// Counts an append that contains a publish, and returns the failure planned for it, if any.
     fn next_fault(&self, records: &[Arc<Record>]) -> Option<FailureCertainty> {
         if !records.iter().any(|record| matches!(record.body, Body::Published(_))) {
             return None;

@@ -1,7 +1,8 @@
 //! Storage for each hub's log and checkpoints.
 //!
-//! A store deals only in records and offsets, and does not interpret them. The doc comments of [`Log`] are
-//! the contract, and one conformance suite (`conformance.rs`) tests all implementations against it.
+//! A store orders and keeps records, but does not apply them. It looks at the kind of a record or checkpoint
+//! only to decide which writes to accept when space is short. The doc comments of [`Log`] are the contract,
+//! and one conformance suite (`conformance.rs`) tests all implementations against it.
 
 mod cluster;
 #[cfg(test)]
@@ -38,7 +39,8 @@ use tokio::sync::watch;
 
 /// A storage backend that holds the logs of all hubs.
 pub trait Store: Send + Sync + 'static {
-    /// Opens a hub's log, creating it if needed. Further calls for the same hub return the same log.
+    /// Opens a hub's log, creating it if needed. While the log is open and intact, further calls return the
+    /// same log.
     fn open(&self, hub: &HubName) -> BoxFuture<'_, Result<Arc<dyn Log>, StoreError>>;
 
     /// Closes an unused hub's log and releases its threads and file descriptors. The next `open` reloads it.
@@ -71,7 +73,8 @@ pub trait Store: Send + Sync + 'static {
         None
     }
 
-    /// Lists the stored hubs, including those from earlier runs and those created by other gateways.
+    /// Lists the hubs that have a persistent log, including those from earlier runs and those created by
+    /// other gateways.
     fn hubs(&self) -> BoxFuture<'_, Result<Vec<HubName>, StoreError>> {
         ready(Ok(Vec::new())).boxed()
     }
@@ -83,7 +86,7 @@ pub trait Store: Send + Sync + 'static {
         ready(StoragePressure::Normal).boxed()
     }
 
-    /// Closes all logs cleanly. Earlier appends are resolved first, and later ones are refused.
+    /// Closes all persistent logs cleanly. Earlier appends are resolved first, and later ones are refused.
     ///
     /// Durability does not depend on this call: it also holds if the store is dropped or the process is
     /// killed.
@@ -117,8 +120,8 @@ pub trait Log: Send + Sync + 'static {
     /// Returns the log's first and end offsets, as far as this process knows them.
     fn bounds(&self) -> BoxFuture<'static, Result<Bounds, StoreError>>;
 
-    /// Returns an up-to-date end offset. Every record that any process saw or had acknowledged before this
-    /// call lies before it.
+    /// Returns an up-to-date end offset. It is past every record that any process had read or successfully
+    /// appended before this call.
     fn fetch_end(&self) -> BoxFuture<'static, Result<Offset, StoreError>>;
 
     /// Returns true if other processes also append to this log.
@@ -151,7 +154,8 @@ pub trait Log: Send + Sync + 'static {
     }
 
     /// Streams the checkpoints whose keys start with `prefix`, sorted by key and in non-empty pages. The
-    /// result is a consistent snapshot taken during the call. Designed for hundreds of thousands of entries.
+    /// result is a consistent snapshot, taken between the call and the first page. Designed for hundreds of
+    /// thousands of entries.
     ///
     /// A shared log reads the complete set with the highest term, or nothing if no set is complete.
     fn load_checkpoints(&self, prefix: &str) -> CheckpointStream;
@@ -181,7 +185,7 @@ pub trait Log: Send + Sync + 'static {
     }
 
     /// Returns the `empty_since` time passed to [`Store::close_hub`], or `None` if records were appended
-    /// since.
+    /// since. Only logs on local disk keep this time; all others return `None`.
     fn empty_since(&self) -> Option<Time> {
         None
     }
@@ -190,7 +194,7 @@ pub trait Log: Send + Sync + 'static {
 /// A stream of a log's records, in non-empty pages.
 pub type Tail = BoxStream<'static, Result<RecordPage, StoreError>>;
 
-/// A page of consecutive records of a log, each with its offset.
+/// A page of successive records of a log, each with its offset. The offsets may have gaps.
 pub type RecordPage = Vec<(Offset, Arc<Record>)>;
 
 /// A stream of checkpoints with their keys, in non-empty pages.

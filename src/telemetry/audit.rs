@@ -1,4 +1,4 @@
-//! The audit log: one line for each requested change, under its own log target.
+//! The audit log: one line for each requested change, under the log target `oncewire::audit`.
 //!
 //! Callers must pass only names, never a payload, a token or a key.
 

@@ -363,11 +363,11 @@ label_values! {
 
     /// The reason why this gateway declared another one gone.
     NodeSuspicion {
-        /// The gateway's heartbeats stopped, and it was not connected to NATS.
+        /// The other gateway's heartbeats stopped, and it was not connected to NATS.
         Absent = "disconnected",
-        /// The gateway's heartbeats stopped.
+        /// The other gateway's heartbeats stopped.
         Silent = "heartbeat_timeout",
-        /// The gateway did not release a session that had moved to this one.
+        /// The other gateway did not release a session that had moved to this one.
         Stuck = "release_timeout",
     }
 }

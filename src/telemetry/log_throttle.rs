@@ -23,7 +23,7 @@ const ENDED: &str = "no recurrence for a minute";
 /// The maximum number of keys that `KeyedLogThrottle` throttles separately. Further keys share one throttle.
 const KEYS_MAX: usize = 256;
 
-/// The throttles with an active episode. The list is global, like the log.
+/// The throttles with an active episode. The list is global, so that the writer thread can find them.
 static ACTIVE_THROTTLES: Mutex<Vec<Arc<Mutex<State>>>> = Mutex::new(Vec::new());
 
 /// A log throttle for one kind of repeated failure. Clones share their state.

@@ -80,8 +80,8 @@ impl LossyWriter {
         }
     }
 
-    /// Writes the buffered lines, waiting up to `POLL_INTERVAL` for some to arrive. `lines` is a reusable buffer that
-    /// is empty before and after the call.
+    /// Writes the buffered lines, waiting up to `POLL_INTERVAL` for some to arrive. `lines` is a reusable
+    /// buffer that is empty before and after the call.
     fn write_next(&self, lines: &mut Vec<u8>, out: &mut impl io::Write) {
         let mut buffer = self.0.buffer.lock();
         if buffer.lines.is_empty() {

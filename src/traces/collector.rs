@@ -52,7 +52,7 @@ pub(super) fn exporter(config: &Config) -> Result<Option<SpanExporter>, Collecto
         .with_endpoint(url)
         .with_retry_policy(RetryPolicy::disabled())
         .build()
-        // Only the URL can be at fault, and the library's error would quote it.
+        // Only the URL can be at fault. Drop the library's error, because it quotes the URL.
         .map_err(|_| CollectorError::BadUrl)?;
     exporter.set_resource(&resource(config));
     Ok(Some(exporter))
@@ -94,7 +94,7 @@ struct Transport {
     limits: Limits,
     /// The value of `traces_authorization`. It is marked as sensitive, so `Debug` hides it.
     authorization: Option<HeaderValue>,
-    /// The gateway's runtime. Exports start on a thread of the OpenTelemetry SDK, which has none.
+    /// The gateway's runtime. Exports start on a thread of the OpenTelemetry SDK, which has no Tokio runtime.
     runtime: Handle,
     failure_throttle: LogThrottle,
 }

@@ -2,7 +2,7 @@
 //!
 //! The log stores no trace data. The trace id of a client's publish is a hash of its record's key, so all
 //! shards and gateways sample the same publishes and derive the same ids. A REST request has its own trace,
-//! which only the receiving gateway knows.
+//! whose id only the gateway that received the request knows.
 
 use std::num::NonZero;
 use std::sync::Arc;
@@ -34,12 +34,13 @@ pub struct MessageTracer {
     hub: HubName,
     /// The hash seed, derived from the hub's name because different hubs use the same record keys.
     seed: u64,
-    /// Sampled records of this gateway, by the hash of their key.
+    /// The sampled records that this gateway appends, by the hash of their key.
     records: Arc<Mutex<LruCache<u128, TracedRecord>>>,
 }
 
 #[derive(Debug)]
 struct TracedRecord {
+    /// The parent of the record's append and fold spans: a client's publish or a REST request.
     parent: SpanIds,
     /// The root span of a client's publish. Open until the publisher's shard has folded the record.
     publish: Option<Span>,
@@ -106,6 +107,7 @@ impl MessageTracer {
         TracedRecord { parent: ids, publish: Some(span), append: None }
     }
 
+    /// Returns the ids of the root span if `record` is a client's publish and is sampled.
     fn sample_publish(&self, record: &Record, hash: u128) -> Option<SpanIds> {
         self.tracer.sample(hash).filter(|_| matches!(record.body, Body::Published(_)))
     }

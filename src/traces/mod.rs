@@ -34,8 +34,8 @@ use crate::telemetry::Counters;
 
 static TRACER: OnceLock<Tracer> = OnceLock::new();
 
-/// Starts tracing if `traces_url` or `OTEL_EXPORTER_OTLP_ENDPOINT` is set. Call it inside the runtime, before
-/// the gateway starts serving.
+/// Starts tracing if a collector is configured, by `traces_url` or the standard `OTEL_*` variables. Call it
+/// inside the runtime, before the gateway starts serving.
 ///
 /// # Errors
 /// Fails if the collector's settings are invalid. An unreachable collector is not an error.

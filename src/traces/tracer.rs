@@ -37,6 +37,7 @@ pub struct Tracer {
     queue_slots: Arc<Semaphore>,
     /// Limits the deliveries that are traced concurrently.
     pub(super) delivery_slots: Semaphore,
+    /// One trace in this many is sampled. Zero samples none.
     sample_one_in: u64,
     counters: Arc<Counters>,
 }

@@ -209,10 +209,10 @@ async fn recoveries_for_nonexistent_hubs_do_not_exhaust_the_handshake_limit() {
     let [known, invented] = [HUB, "invented"].map(|name| HubName::new(name).unwrap());
     engine.get_or_create_hub(&known).await.unwrap();
     // No lookup completes until this task yields.
-    let mut waiting = Vec::from_iter((0..64).map(|_| engine.hub_to_recover(&invented).boxed()));
+    let mut waiting = Vec::from_iter((0..64).map(|_| engine.hub_for_resume(&invented).boxed()));
     assert!(waiting.iter_mut().all(|recovery| recovery.now_or_never().is_none()));
-    assert!(matches!(engine.hub_to_recover(&invented).now_or_never(), Some(Err(_))));
-    assert!(matches!(engine.hub_to_recover(&known).now_or_never(), Some(Ok(Some(_)))));
+    assert!(matches!(engine.hub_for_resume(&invented).now_or_never(), Some(Err(_))));
+    assert!(matches!(engine.hub_for_resume(&known).now_or_never(), Some(Ok(Some(_)))));
     assert!(try_join_all(waiting).await.unwrap().iter().all(Option::is_none));
-    assert!(matches!(engine.hub_to_recover(&invented).await, Ok(None)));
+    assert!(matches!(engine.hub_for_resume(&invented).await, Ok(None)));
 }

@@ -320,8 +320,8 @@ impl World {
     pub(super) fn handle(&mut self, input: Input) {
         self.shard.handle(self.now, input);
         let mut context = Context::from_waker(Waker::noop());
-        if self.shard.poll_acknowledged(&mut context).is_ready() {
-            self.shard.handle(self.now, Input::Acknowledged);
+        if self.shard.poll_wakeup(&mut context).is_ready() {
+            self.shard.handle(self.now, Input::Wakeup);
         }
         while let Some(output) = self.shard.poll_output() {
             match output {

@@ -11,7 +11,8 @@
 //! ```
 //!
 //! An attempt resumes the current session if there is one, and opens a new session otherwise. A socket counts
-//! as useful if a frame arrived on it, or if it stayed open for at least `connect_retry_ms`.
+//! as useful if a frame arrived on it, or if it stayed open for at least `connect_retry_ms`. Losing any other
+//! socket is followed by a pause, to avoid a tight reconnect loop.
 
 use super::sequence::{Arrival, SequenceTracker};
 use super::{Client, ClientTime, Frame, Output, Recovery, SocketId};
@@ -38,12 +39,14 @@ pub(super) struct OpenSocket {
     opened_at: ClientTime,
     /// The time of the last incoming frame, initially the time the socket opened.
     last_received_at: ClientTime,
+    /// True once a frame has arrived on this socket.
     has_received: bool,
     ping_at: Option<ClientTime>,
     /// The deadline for the `connected` message of a new session. The socket is abandoned if it passes.
     connected_deadline: Option<ClientTime>,
 }
 
+/// The client's view of its session, from the `connected` message on.
 #[derive(Debug)]
 pub(super) struct Session {
     connection_id: ConnectionId,
@@ -61,6 +64,7 @@ impl Session {
         self.sequence.largest()
     }
 
+    /// Returns the credentials for a resume, or `None` if the session has no reconnection token.
     fn recovery(&self) -> Option<Recovery> {
         let reconnection_token = self.reconnection_token.clone()?;
         Some(Recovery { connection_id: self.connection_id.clone(), reconnection_token })
@@ -68,6 +72,7 @@ impl Session {
 }
 
 impl Client {
+    /// Returns the socket that is currently open, if any.
     pub(super) fn open_socket(&self) -> Option<SocketId> {
         match &self.state {
             State::Open(open) => Some(open.socket),
@@ -175,7 +180,8 @@ impl Client {
     }
 
     /// Handles the loss of a socket or a failed attempt: reconnects, pauses, or abandons the session.
-    fn on_socket_lost(&mut self, now: ClientTime, is_final: bool) {
+    /// `is_session_over` is true if the gateway closed with 1008, after which no resume can succeed.
+    fn on_socket_lost(&mut self, now: ClientTime, is_session_over: bool) {
         let retry_ms = self.settings.connect_retry_ms;
         let was_useful = match &self.state {
             State::Open(open) => open.has_received || now >= open.opened_at.plus_ms(retry_ms),
@@ -183,7 +189,7 @@ impl Client {
         };
         self.requests.stop_timers();
         let is_recoverable = self.session.as_ref().is_some_and(|session| session.recovery().is_some());
-        if !is_recoverable || is_final {
+        if !is_recoverable || is_session_over {
             self.abandon_session(now);
             return;
         }
@@ -260,6 +266,7 @@ impl Client {
         self.rejoin(now);
     }
 
+    /// Records a message's sequence id. Returns `None` if there is no session.
     fn record_sequence_id(&mut self, now: ClientTime, id: SequenceId) -> Option<Arrival> {
         let ack_ms = self.settings.sequence_ack_ms;
         self.session.as_mut().map(|session| session.sequence.record(now, id, ack_ms))
@@ -335,6 +342,7 @@ impl Client {
         self.settings.idle_timeout_ms.map(|ms| open.last_received_at.plus_ms(ms))
     }
 
+    /// Returns the socket that is open or still connecting, if any.
     fn current_socket(&self) -> Option<SocketId> {
         match &self.state {
             State::Connecting { socket, .. } => Some(*socket),

@@ -155,7 +155,7 @@ pub enum Output {
         /// A human-readable reason.
         message: String,
     },
-    /// A response about an invocation or a stream. The client does not track these and only forwards them.
+    /// The gateway's response to an invocation or a stream request. The client only forwards it.
     Response(Downstream),
     /// A frame could not be decoded in the subprotocol and was ignored.
     Undecodable(DecodeError),
@@ -172,8 +172,8 @@ pub enum Outcome {
     Refused {
         /// The gateway's error.
         error: AckError,
-        /// True if the request may have been executed anyway: it was sent more than once, and another copy is
-        /// still unacknowledged.
+        /// True if the request may have been executed anyway: it was sent more than once, and the gateway has
+        /// not answered every copy.
         may_have_happened: bool,
     },
     /// The request was sent but never acknowledged. It may or may not have been executed.

@@ -4,9 +4,10 @@
 //! input or [`Client::request`] with a request, drains [`Client::poll_output`], and sets a timer for
 //! [`Client::poll_timeout`]. URLs and access tokens are left to the driver.
 //!
-//! With a gateway that follows rules R1 to R13, the client guarantees:
+//! With a gateway that follows rules R1 to R13, and unless `resend_to_new_session` is set, the client
+//! guarantees:
 //!
-//! * Within a session, each message is delivered once, in sequence id order.
+//! * Within a reliable session, each message is delivered once, in sequence id order.
 //! * A request with an ack id gets exactly one [`Outcome`]. After a timeout, a transient failure or a resume,
 //!   requests are resent in their original order and with the same ack id, so the gateway executes each at
 //!   most once. The outcome is [`Outcome::Unknown`] only if the session is lost, the client is stopped, or

@@ -26,6 +26,7 @@ pub(super) enum WaitReason {
     Retry,
 }
 
+/// A request with an ack id that has no outcome yet.
 #[derive(Debug)]
 pub(super) struct PendingRequest {
     pub(super) ack_id: AckId,
@@ -72,6 +73,7 @@ impl PendingRequest {
     }
 }
 
+/// The pending requests in send order, indexed by ack id and by deadline.
 #[derive(Debug, Default)]
 pub(super) struct RequestQueue {
     next_position: u64,
@@ -156,7 +158,8 @@ impl RequestQueue {
         self.deadlines.first().map(|(deadline, _)| *deadline).into_iter().chain(self.retry_at).min()
     }
 
-    /// Returns true while a new request would overtake a failed one.
+    /// Returns true during the pause after a failure. New requests must wait, or they would overtake the
+    /// failed ones.
     pub(super) fn is_backing_off(&self) -> bool {
         self.retry_at.is_some()
     }
@@ -269,6 +272,8 @@ impl Client {
         self.complete_request(position, outcome);
     }
 
+    /// Removes a request, updates the groups to rejoin, and reports the outcome. A rejoin is reported only if
+    /// it failed.
     fn complete_request(&mut self, position: QueuePosition, outcome: Outcome) {
         let Some(pending) = self.requests.remove(position) else { return };
         let succeeded = matches!(outcome, Outcome::Done | Outcome::Duplicate);
@@ -310,9 +315,9 @@ impl Client {
         }
     }
 
-    /// Handles the loss of the session, and with it the gateway's record of executed ack ids. Requests that
-    /// were definitely not executed stay queued. The others become `Unknown`, unless `resend_to_new_session`
-    /// allows a retry.
+    /// Handles the loss of the session. The next session can't recognize its ack ids as duplicates. Requests
+    /// that were definitely not executed stay queued. The others become `Unknown`, unless
+    /// `resend_to_new_session` allows a retry.
     pub(super) fn requeue_after_session_loss(&mut self) {
         for mut pending in self.requests.drain() {
             if let MembershipChange::Leave(group) = &pending.membership {

@@ -5,11 +5,13 @@ use crate::wire::Subprotocol;
 /// Timeouts, limits and retry behavior of a client. Durations are in milliseconds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClientSettings {
-    /// The subprotocol to offer. It must have an envelope, because raw payloads carry no ids to track.
+    /// The subprotocol to offer. It must be a JSON or protobuf one, because raw frames carry no ack ids or
+    /// sequence ids.
     pub subprotocol: Subprotocol,
     /// The time allowed for resuming a session after its socket is lost.
     pub recovery_window_ms: u64,
-    /// The pause after a failed attempt to connect or resume. The first attempt is immediate.
+    /// The pause after a failed attempt to connect or resume. The first attempt after the start, or after
+    /// losing a working socket, is immediate.
     pub connect_retry_ms: u64,
     /// The timeout for one attempt, including the `connected` message of a new session.
     pub connect_timeout_ms: u64,

@@ -1,8 +1,8 @@
 //! Decides when a gateway that is isolated from its cluster disconnects its clients.
 //!
 //! The other gateways may have declared this one gone, which starts the retention period of its sessions. The
-//! clients must reach another gateway before that period ends. After that, disconnecting them no longer
-//! helps, so they may stay.
+//! clients must resume on another gateway before that period ends, so their sockets are closed in rounds.
+//! Once it has ended, the sessions can't be resumed elsewhere, and the rounds stop.
 
 use crate::log::Time;
 
@@ -14,7 +14,8 @@ const ROUND_INTERVAL_MS: u64 = 5_000;
 pub enum EvacuationScope {
     /// All sockets.
     All,
-    /// Sockets that were already open in the previous round. A client that reconnects stays for 5 to 10 s.
+    /// Sockets that were already open in the previous round. A client that reconnects to this gateway
+    /// therefore keeps its socket for 5 to 10 s.
     OpenSinceLastRound,
 }
 

@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::liveness::{Liveness, Suspicion};
 use crate::log::{BootId, Offset};
 
-/// Heartbeats to wait before declaring a suspect gone, for each unsuspected gateway that started before this
-/// one. Staggering the gateways like this means that usually only one appends the record.
+/// The heartbeats to wait before declaring a suspect gone, per rank. A gateway's *rank* is the number of
+/// unsuspected gateways that started before it. The waits differ so that usually only one gateway appends the
+/// `NodeGone` record.
 const HEARTBEATS_PER_RANK: u64 = 2;
 /// Heartbeats after which an owner that has not released a moved session counts as stuck.
 pub(super) const STUCK_HEARTBEATS: u64 = 15;
@@ -18,14 +19,17 @@ pub struct HubFailureDetector {
     heartbeats: u64,
     /// Suspected boots, each with the heartbeat count at which the suspicion started.
     suspects: BTreeMap<BootId, u64>,
-    /// Outstanding releases, each with the number of heartbeats waited so far.
+    /// The releases that this gateway waits for, by owner and attachment offset, each with the number of
+    /// heartbeats waited so far.
     pending_releases: BTreeMap<(BootId, Offset), u64>,
+    /// The boots that `check` has already returned and that are still listed as live.
     declared_gone: BTreeSet<BootId>,
 }
 
 impl HubFailureDetector {
-    /// Returns true if a release is outstanding. The caller must then read the hub's log to its end before
-    /// the next `check`, so that the owner is not blamed for a stalled log or a lagging fold.
+    /// Returns true if a session has moved here and its previous owner has yet to release it (R7). The caller
+    /// must then read the hub's log to its end before the next `check`, so that the owner is not blamed for a
+    /// stalled log or a lagging fold.
     pub fn has_pending_release(&self) -> bool {
         !self.pending_releases.is_empty()
     }

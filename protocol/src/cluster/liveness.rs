@@ -1,4 +1,5 @@
-//! Failure detection from heartbeats and probes.
+//! Failure detection from heartbeats and probes. A *probe* asks the store whether a boot is still connected
+//! to it. A boot that is not is *absent*.
 
 use std::collections::BTreeMap;
 
@@ -10,15 +11,16 @@ pub const HEARTBEAT_INTERVAL_MS: u64 = 1_000;
 pub const PROBE_INTERVAL_MS: u64 = 1_000;
 /// A peer is suspected when this many of our own heartbeats have been read back since its last one.
 const SILENT_HEARTBEATS: u64 = 10;
-/// A peer that is silent for this many of our heartbeats is suspected only if probes also find it absent.
+/// A peer that probes find absent is suspected sooner, after this many of our heartbeats without one of its
+/// own.
 const MISSED_HEARTBEATS: u64 = 2;
 /// Consecutive probes that must find a peer absent. They span three seconds.
 const ABSENT_PROBES: u64 = 4;
 /// Probes are ignored while our own heartbeat has been in flight for longer than this, in milliseconds,
 /// because the fault may be local.
 const STALLED_MS: u64 = 1_000;
-/// A gateway is isolated once its heartbeat has been in flight this long, in milliseconds. A leader election
-/// in the store takes at most 9 s.
+/// A gateway is isolated once its heartbeat has been in flight this long, in milliseconds. This outlasts the
+/// election of a new stream leader in NATS, which takes up to 9 s.
 const ISOLATED_MS: u64 = 12_000;
 /// A peer is forgotten after no hub has listed it as live for this many of our heartbeats.
 pub(super) const PEER_EXPIRY_HEARTBEATS: u64 = 30;
@@ -26,9 +28,9 @@ pub(super) const PEER_EXPIRY_HEARTBEATS: u64 = 30;
 /// The reason why a boot is suspected to be gone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Suspicion {
-    /// Its heartbeats have stopped and it has no connection to the store: the process was killed.
+    /// Its heartbeats have stopped and it has no connection to the store, as when the process is killed.
     Absent,
-    /// Its heartbeats have stopped: the process is frozen or partitioned.
+    /// Its heartbeats have stopped, as when the process is frozen or cut off by the network.
     Silent,
     /// It has not released a session that moved to this gateway.
     Stuck,
@@ -53,6 +55,7 @@ struct Peer {
     last_heartbeat: u64,
     /// The value of `heartbeats` when a hub last listed the peer as live.
     last_listed: u64,
+    /// The number of consecutive probes that found the peer absent since its last heartbeat.
     absent_probes: u64,
 }
 

@@ -1,4 +1,5 @@
-//! Drives one shard. A *turn* is one iteration of its event loop.
+//! Drives one shard. A *turn* is one iteration of its event loop. A boot's *start record* is its first record
+//! in the hub's log: `Booted` for a single gateway, `NodeStarted` in a shared log.
 //!
 //! ```text
 //! turn: handle (log records, then other inputs) --> run_due_work
@@ -42,7 +43,9 @@ pub struct ShardDriver {
 struct MergedAppend {
     ids: Vec<AppendId>,
     records: Vec<Arc<Record>>,
+    /// True if further records may be added. See `ShardDriver::merge_append`.
     is_mergeable: bool,
+    /// True if all records are *essential*: of a kind that a full log may still accept.
     is_essential: bool,
 }
 
@@ -50,7 +53,9 @@ struct MergedAppend {
 /// start record.
 #[derive(Debug)]
 struct Startup {
+    /// The offset of the first record to replay.
     replay_start: Offset,
+    /// The offset after the last record to replay.
     replay_end: Offset,
     is_replayed: bool,
     is_live: bool,
@@ -165,10 +170,10 @@ impl ShardDriver {
         self.shard.handle(now, input);
     }
 
-    /// Completes when the shard needs an [`Input::Acknowledged`]: clients have sent sequence acks that it
-    /// must process, or an eviction round has work for it.
-    pub fn poll_acknowledged(&self, context: &mut Context<'_>) -> Poll<()> {
-        self.shard.poll_acknowledged(context)
+    /// Completes when the shard needs an [`Input::Wakeup`]: clients have sent sequence acks that it
+    /// must process, or it must measure or evict its sessions to free memory.
+    pub fn poll_wakeup(&self, context: &mut Context<'_>) -> Poll<()> {
+        self.shard.poll_wakeup(context)
     }
 
     /// Reports the result of an append. Success needs no action, because the records are read back from the
@@ -205,8 +210,8 @@ impl ShardDriver {
         }
     }
 
-    /// Returns the next output. A turn's appends come after its other outputs. If an append completes
-    /// immediately, handling its result may produce further outputs.
+    /// Returns the next output. A turn's appends come after its other outputs, except `Replayed` and `Live`.
+    /// If an append completes immediately, handling its result may produce further outputs.
     pub fn poll_output(&mut self) -> Option<ShardOutput> {
         while let Some(output) = self.shard.poll_output() {
             return Some(match output {
@@ -234,10 +239,10 @@ impl ShardDriver {
     /// Adds records to the turn's last append if they may share its outcome, and otherwise starts a new
     /// append.
     ///
-    /// A single gateway batches a turn's records into one append, but keeps essential records apart, because
-    /// a full disk accepts only those. A shared log refuses some records and accepts others: when it is full
-    /// it still accepts releases, and a handler's reply may be too large for it. In a shared log, therefore,
-    /// only client requests are batched.
+    /// A single gateway merges a turn's records into one append, but keeps essential records apart, because a
+    /// full disk accepts only those. A shared log refuses some records and accepts others: when it is full it
+    /// still accepts `Released` records, and a handler's reply may be too large for it. In a shared log,
+    /// therefore, only clients' publishes, joins and leaves are merged.
     fn merge_append(&mut self, append: AppendId, records: Vec<Arc<Record>>) {
         let is_request = |record: &Arc<Record>| {
             matches!(record.body, Body::Published(_) | Body::Joined { .. } | Body::Left { .. })

@@ -110,6 +110,7 @@ impl Compiler {
         self.text(TextNode::Literal(text.into()))
     }
 
+    /// Interns a string node and records its cost.
     fn text(&mut self, text: TextNode) -> Value {
         let cost = self.program.compute_text_cost(&text);
         let id = intern(&mut self.texts, &mut self.program.texts, text);
@@ -123,6 +124,7 @@ impl Compiler {
         Value::Number(intern(&mut self.numbers, &mut self.program.numbers, number))
     }
 
+    /// Returns the value of a string node if it is a literal.
     fn text_literal(&self, id: TextId) -> Option<&str> {
         match &self.program.texts[id] {
             TextNode::Literal(text) => Some(text),
@@ -130,6 +132,7 @@ impl Compiler {
         }
     }
 
+    /// Returns the value of an integer node if it is a literal.
     fn number_literal(&self, id: NumberId) -> Option<i64> {
         match self.program.numbers[id] {
             NumberNode::Literal(number) => Some(number),
@@ -139,6 +142,7 @@ impl Compiler {
 
     // Boolean nodes.
 
+    /// Interns a boolean node and records its cost.
     fn add(&mut self, node: BoolNode) -> BoolId {
         let own_cost = self.program.bool_cost(&node);
         let operand_cost = match &node {
@@ -183,7 +187,8 @@ impl Compiler {
         self.chain(operands, false)
     }
 
-    /// Builds a flattened `and` (`neutral` is true) or `or` (`neutral` is false), cheapest operand first.
+    /// Builds a flattened `and` or `or`, cheapest operand first. `neutral` selects the operator by the
+    /// operand value that leaves its result unchanged: true for `and`, false for `or`.
     fn chain(&mut self, operands: Vec<BoolId>, neutral: bool) -> BoolId {
         let mut flat = BTreeSet::new();
         for operand in operands {
@@ -361,6 +366,7 @@ impl Compiler {
         }
     }
 
+    /// Returns the constant `result` if it is known at compile time, and otherwise adds `node`.
     fn constant_or(&mut self, result: Option<bool>, node: BoolNode) -> BoolId {
         match result {
             Some(result) => self.constant(result),
@@ -373,6 +379,8 @@ impl Compiler {
         Some(evaluate(self.text_literal(a)?, self.text_literal(b)?))
     }
 
+    /// Applies `transform` at compile time if `text` is a literal, and otherwise adds the node from
+    /// `build_node`.
     fn map_text(
         &mut self,
         text: TextId,

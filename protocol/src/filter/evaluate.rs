@@ -17,7 +17,7 @@ const BYTES_PER_STEP: usize = 16;
 pub struct Evaluator<'p, S> {
     program: &'p Program,
     subjects: &'p [S],
-    /// For each of the program's groups, its members.
+    /// For each of the program's groups, the connections that are members.
     members: &'p [u64],
     /// For each boolean node, the connections for which it has been evaluated.
     evaluated_masks: Vec<u64>,
@@ -111,6 +111,8 @@ impl<'p, S: Subject> Evaluator<'p, S> {
         }
     }
 
+    /// Returns the connections in `mask` whose string equals a literal. Each connection's string is searched
+    /// once per set, which decides all of the set's literals.
     fn equals_literal(&mut self, literal_set: usize, literal: usize, mask: u64) -> u64 {
         let set = &self.program.literal_sets[literal_set];
         for index in set_bit_indexes(mask & !self.searched_masks[literal_set]) {
@@ -154,6 +156,7 @@ impl<'p, S: Subject> Evaluator<'p, S> {
         }
     }
 
+    /// Applies `predicate` to two strings of the connection at `index`. Returns false if either is null.
     fn test_strings(
         &mut self,
         a: TextId,
@@ -166,6 +169,7 @@ impl<'p, S: Subject> Evaluator<'p, S> {
         predicate(&a, &b)
     }
 
+    /// Evaluates a string node for the connection at `index`. `None` means null.
     fn text(&mut self, id: TextId, index: usize) -> Option<Cow<'p, str>> {
         let subject = &self.subjects[index];
         let text: Cow<'p, str> = match &self.program.texts[id] {
@@ -198,6 +202,7 @@ impl<'p, S: Subject> Evaluator<'p, S> {
         Some(text)
     }
 
+    /// Evaluates an integer node for the connection at `index`. `None` means null.
     fn number(&mut self, id: NumberId, index: usize) -> Option<i64> {
         match self.program.numbers[id] {
             NumberNode::Literal(number) => Some(number),

@@ -23,9 +23,10 @@
 //! Records store a filter as text, so the language is part of the record format: the meaning of a filter must
 //! not change within a record version.
 //!
-//! A filter is compiled once and evaluated for 64 connections at a time, so a long filter costs little more
-//! than a short one (see `program.rs`). Strings computed per connection remain expensive, so their cost is
-//! limited in new filters. A filter read from a record was accepted earlier and is exempt from that limit.
+//! A filter is compiled once and evaluated for 64 connections at a time, so that logical operators and
+//! comparisons with literals cost little, however many there are. Strings computed per connection remain
+//! expensive, so their cost is limited in new filters. A filter read from a record was accepted earlier and
+//! is exempt from that limit.
 //!
 //! Filters access a connection only through the [`Subject`] trait.
 
@@ -58,7 +59,7 @@ pub const SUBJECTS_MAX: usize = 64;
 /// The maximum nesting depth. Each parenthesis, call, list, `not` and chained comparison adds a level.
 pub const FILTER_DEPTH_MAX: usize = 64;
 
-/// The properties of a connection that a filter can test.
+/// The properties that a filter can test. The filter language, like Azure, calls a session a *connection*.
 pub trait Subject {
     /// Returns the connection id.
     fn connection_id(&self) -> &str;
@@ -231,6 +232,7 @@ impl Filter {
         }
     }
 
+    /// Returns lookups that cover every connection for which `node` is true: one per operand of an `or`.
     fn lookups_for<'f>(&'f self, node: &'f BoolNode) -> Option<Vec<IndexLookup<'f>>> {
         match node {
             BoolNode::Any(operands) => operands
@@ -241,6 +243,7 @@ impl Filter {
         }
     }
 
+    /// Returns the lookup for a test of one literal group, connection id or user id.
     fn single_lookup<'f>(&'f self, node: &'f BoolNode) -> Option<IndexLookup<'f>> {
         match node {
             BoolNode::InGroup(group) => Some(IndexLookup::Group(&self.program.groups[*group])),

@@ -201,6 +201,7 @@ fn word_expression(input: &mut Input<'_>, offset: usize) -> ParseResult<(Express
     })
 }
 
+/// Parses and type-checks the arguments of the call at `offset`, and its closing parenthesis.
 fn arguments(input: &mut Input<'_>, function: Function, offset: usize) -> ParseResult<Vec<Expression>> {
     let (parameters, required_count) = function.parameters();
     let mut arguments = Vec::new();
@@ -233,6 +234,7 @@ impl TypedExpression {
         Self { expression, result_type: Type::Bool, offset }
     }
 
+    /// Fails unless the expression has the `expected` type. `null` is accepted as an integer.
     fn expect_type(self, expected: Type) -> ParseResult<Self> {
         let is_null_number = expected == Type::Int && self.result_type == Type::Null;
         if self.result_type == expected || is_null_number {
@@ -244,6 +246,7 @@ impl TypedExpression {
     }
 }
 
+/// Runs `rule` one nesting level deeper.
 fn nested<'s, T>(
     input: &mut Input<'s>,
     rule: impl FnOnce(&mut Input<'s>) -> ParseResult<T>,
@@ -306,7 +309,7 @@ fn word<'s>(input: &mut Input<'s>) -> ParseResult<&'s str> {
     let word = take_while::<_, _, ParseError>(1.., is_word_char).parse_next(input);
     let word = word.map_err(|_| error_at(offset, FilterErrorKind::Expected("a word")))?;
     match next_char(input) {
-        // Prefixed literals, a word directly followed by a quote, are not supported.
+        // OData's prefixed literals, such as `duration'P1D'`, are not supported.
         Some('\'') => {
             Err(error_at(offset, FilterErrorKind::Unsupported(format!("{}'", truncate_name(word)))))
         }

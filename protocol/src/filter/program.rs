@@ -237,6 +237,7 @@ impl Program {
         self.text_costs[id].total
     }
 
+    /// Returns a string's estimated length, where one connection property counts as 1.
     fn width(&self, id: TextId) -> usize {
         self.text_costs[id].width
     }

@@ -1,9 +1,9 @@
 //! Commands from the application. Each is validated, appended, and answered once its record is applied.
 //!
-//! A request with an idempotency key is executed once. Executed requests are in the request window, and those
-//! being appended are in the pending set. A duplicate of a pending request waits for its outcome (R7, R8).
-//! For a repeatable request, a refusal is appended too, so that retries get the same response even if
-//! sessions have changed.
+//! A request with an idempotency key is not executed again while it is remembered: in `PendingRequests`
+//! during its append, and afterwards in the hub's `RequestWindow`. A duplicate of a pending request waits for
+//! its outcome (R7, R8). For a *repeatable* request, one that carries the time at which it was first sent, a
+//! refusal is appended too, so that retries get the same response even if sessions have changed.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +21,8 @@ use crate::session::{
 use crate::wire::GroupName;
 use crate::wire::limits::GROUP_NAMES_BYTES_MAX;
 
-/// Validates a command and proposes its record. A refused or duplicate command is answered without one.
+/// Validates a command and proposes its record. A duplicate or refused command is answered without a record,
+/// except that `validate`'s refusal of a repeatable request is appended.
 pub fn execute(ctx: &mut LiveContext, pending: &mut PendingRequests, command: Command) {
     let Command { id: command, idempotency_key, action } = command;
     if !ctx.role.is_live() {
@@ -97,8 +98,8 @@ fn reserve_memory(ctx: &LiveContext, action: &Action) -> Result<Option<Reservati
     ctx.budget.reserve(account, bytes).map(Some).ok_or(CommandError::Unavailable)
 }
 
-/// Returns the account that pays for a command: the audience's if that is a single principal, or else the
-/// application's.
+/// Returns the account that pays for a command: the principal's if the audience is one session or one user,
+/// or else the application's.
 fn account_for(sessions: &SessionTable, budget: &MemoryBudget, audience: &Audience) -> Account {
     budget.account(match audience {
         Audience::Connection(id) => sessions.find_live(id).map(Session::principal),
@@ -132,8 +133,9 @@ fn validate(ctx: &LiveContext, action: &Action) -> Result<(), Refusal> {
     }
 }
 
-/// Checks that the selected sessions can join `groups`. The application's limit is twice the client's, so a
-/// client cannot make the request fail by joining many groups itself.
+/// Checks that the selected sessions can join `groups`. The application may fill a session to twice the
+/// limits that apply to a client's own joins, so a client cannot make the request fail by joining many groups
+/// itself.
 pub fn check_group_limits(
     sessions: &SessionTable,
     config: &ShardConfig,
@@ -183,7 +185,8 @@ pub fn check_memberships(
         let bytes = bytes_per_session.saturating_mul(count + opening_sessions);
         if budget.can_reserve(account, bytes) { Ok(bytes) } else { Err(CommandError::Unavailable) }
     };
-    // Run the filter only near a limit, where an overestimate could take the last memory from others.
+    // Counting all candidates is cheap but overestimates. Run the filter only near a limit, where the
+    // overestimate would refuse the request or reserve memory that others need.
     match check_count(candidates(sessions, selection).len()) {
         Ok(bytes) if budget.has_capacity_for_state(bytes.saturating_mul(2)) => Ok(bytes),
         _ => check_count(selected_where(sessions, selection, |_| true).len()),

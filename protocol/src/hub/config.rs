@@ -42,7 +42,8 @@ pub struct ShardConfig {
     pub session_retention_seconds: u32,
     /// Limits on the number of sessions.
     pub sessions: SessionLimits,
-    /// The maximum number of groups that a session may be in.
+    /// The number of groups up to which a client may join. The application may add a session to twice as
+    /// many.
     pub groups_per_session_max: usize,
     /// If true, a session ends when one of its user events fails. A raw client's session always does.
     pub closes_on_event_failure: bool,

@@ -2,7 +2,7 @@
 //!
 //! Code that applies a record gets an [`ApplyContext`]. It has no clock, configuration, timers or means to
 //! propose a record, so a replay cannot give a different result (R5). It reports what it did as [`Change`]s.
-//! All other code gets a [`LiveContext`].
+//! All other code, the *live side*, gets a [`LiveContext`].
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -26,9 +26,9 @@ pub struct ApplyContext<'a> {
     pub offset: Offset,
     /// The log's time: the latest timestamp of the records so far.
     pub time: Time,
-    /// The sessions that the record may change.
+    /// The sessions that the record may change: all but those whose restored checkpoint already includes it.
     pub sessions: UncoveredSessions<'a>,
-    /// The record's own session, if it is among `sessions`.
+    /// The session that the record names, if it is among `sessions`.
     pub session: Option<SessionKey>,
     /// The sessions that the record's selection matched.
     pub recipients: &'a [SessionKey],
@@ -52,7 +52,7 @@ impl<'a> ApplyContext<'a> {
         Self { record, offset, time, sessions, session, recipients, gone_boot, state, budget, effects }
     }
 
-    /// Changes the record's own session, if it has one here.
+    /// Changes the session that the record names, if it is among `sessions`.
     pub fn update_session(&mut self, update: impl FnOnce(&mut SessionMut<'_>)) {
         if let Some(mut session) = self.session.and_then(|key| self.sessions.get(key)) {
             update(&mut session);
@@ -118,7 +118,8 @@ pub enum Change {
     Orphaned { key: SessionKey, gone_boot: BootId },
     /// A single gateway's new boot has taken over a session of an earlier boot.
     TakenOver(SessionKey),
-    /// A boot has started, is gone, or both. Follows the changes to the affected sessions.
+    /// A boot has started, a boot is gone, or a new boot has replaced an old one. Reported after the changes
+    /// to the affected sessions.
     BootsChanged { gone_boot: Option<BootId> },
 }
 
@@ -129,7 +130,7 @@ pub struct EndedSession {
     pub key: SessionKey,
     pub session: Session,
     pub cause: EndCause,
-    /// The log's time at the end.
+    /// The log's time when the session ended.
     pub time: Time,
     /// The boot that notifies the application: the session's holder, or the leader if it had none.
     pub notifier: Option<BootId>,
@@ -159,6 +160,7 @@ pub struct Effects {
 }
 
 impl Effects {
+    /// Adds a message to each outbox, and collects the writers to wake and the outboxes that overflow.
     fn deliver<'a>(
         &mut self,
         message: &Arc<SharedMessage>,

@@ -1,4 +1,5 @@
-//! Routes events to the live side: the changes that records cause, the outcomes of appends, and timers.
+//! Routes events to the live side, which makes this gateway's decisions: the changes that records cause, the
+//! outcomes of appends, and timers.
 
 use super::proposals::Proposal;
 use super::sessions::{end, rate_limit, requests, sockets};
@@ -44,7 +45,8 @@ impl Dispatcher<'_> {
         }
     }
 
-    /// Enforces limits after a batch of records. `was_live` is true if the shard was live before the batch.
+    /// Ends overflowed and expired sessions after the fold has applied a run of records. `was_live` is true
+    /// if the shard already accepted sockets before those records.
     pub fn after_batch(&mut self, was_live: bool) {
         let Self { ctx, features, expiry, eviction, .. } = self;
         if ctx.role.is_live() && !was_live {
@@ -112,13 +114,14 @@ impl Dispatcher<'_> {
         }
     }
 
-    /// Fails a proposal if it is definitely not in the log and may be given up. Returns false if the append
-    /// must be retried.
+    /// Fails a *proposal*, a single record outside a session's batch, if it is definitely not in the log and
+    /// may be given up. Returns false if the append must be retried.
     fn on_proposal_failed(&mut self, counter: u64, certainty: FailureCertainty) -> bool {
         let Self { ctx, features, .. } = self;
         let Some(proposal) = ctx.proposals.get_mut(&counter) else { return true };
         proposal.is_in_doubt |= certainty == FailureCertainty::Indefinite;
-        // Retry until stored: background records, and the end or attachment that a session waits for.
+        // Never give up a background record, or an `Ended` or `Attached` record that a session still waits
+        // for.
         let must_retry = match &proposal.purpose {
             Purpose::End(key) => ctx.sessions.get(*key).is_some(),
             Purpose::Attach(connection_id) => ctx.sessions.key_if_held_by(connection_id, ctx.boot).is_some(),

@@ -21,7 +21,7 @@ pub enum Input {
     Open(Box<OpenRequest>),
     /// A socket resumes a session; answered by [`Output::Opened`](super::Output::Opened).
     Resume(ResumeRequest),
-    /// All requests of one read, in order.
+    /// The requests from one read of a socket, in order.
     Requests {
         /// The session and socket that sent the requests.
         session: SessionHandle,
@@ -53,8 +53,9 @@ pub enum Input {
     SetNotifyDisconnected(bool),
     /// Sets the clients' rate limits.
     SetRateLimits(Box<RateLimits>),
-    /// [`Shard::poll_acknowledged`](super::Shard::poll_acknowledged) has completed.
-    Acknowledged,
+    /// Sequence acks or eviction work are waiting:
+    /// [`Shard::poll_wakeup`](super::Shard::poll_wakeup) has completed.
+    Wakeup,
     /// The process is shutting down and the log does not persist, so every session ends.
     EndAllSessions,
     /// The process is shutting down and the log persists, so pending ack floors must be appended.
@@ -72,8 +73,8 @@ pub enum Input {
         /// Says whether the records may have reached the log anyway.
         certainty: FailureCertainty,
     },
-    /// Propose that a boot is gone: a suspected peer, or this boot when it stops. Ignored if the boot is not
-    /// live or the proposal is already in flight.
+    /// Propose that a boot is gone: a suspected peer, or this boot when it stops. Ignored if the boot is
+    /// already gone or the proposal is in flight.
     DeclareGone(BootId),
     /// Sets whether the gateway is isolated from its cluster. No session expires while it is, because clients
     /// may be unable to resume. Afterwards every retention period restarts.
@@ -106,9 +107,9 @@ pub enum AppendId {
         /// The batch's number within the session.
         number: u64,
     },
-    /// A single record that the shard proposed, identified by its counter.
+    /// A single record that the shard proposed, identified by the counter in its key.
     Proposal(u64),
-    /// An ack floor record, identified by its counter.
+    /// An ack floor record, identified by the counter in its key.
     AckFloors(u64),
 }
 
@@ -161,7 +162,7 @@ pub struct ResumeRequest {
 /// The way in which a socket ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SocketEnd {
-    /// The connection dropped or timed out. The client may resume.
+    /// The network connection dropped or timed out. The client may resume.
     Lost,
     /// The client closed with a code other than 1000, or with none. It may resume.
     Closed,
@@ -187,7 +188,7 @@ pub struct Command {
 pub enum Action {
     /// Send a message.
     Send(Sent),
-    /// Add sessions to groups. If the audience is a single connection, it must exist.
+    /// Add sessions to groups. If the audience is a single session, it must exist.
     Add {
         /// The sessions.
         selection: Selection,

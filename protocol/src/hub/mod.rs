@@ -106,7 +106,8 @@ pub struct Shard {
 }
 
 impl Shard {
-    /// Creates an empty shard. It accepts no sockets until this boot's start record has been applied.
+    /// Creates an empty shard. It accepts no sockets until this boot's *start record*, `Booted` or
+    /// `NodeStarted`, has been applied.
     pub fn new(config: ShardConfig, id: ShardId, boot: BootId, process_budget: Arc<MemoryBudget>) -> Self {
         let budget = process_budget.for_shard();
         Self {
@@ -193,7 +194,7 @@ impl Shard {
             Input::Notified(connection_ids) => webhooks::propose_notified(ctx, connection_ids),
             Input::SetNotifyDisconnected(is_enabled) => features.notifications.set_enabled(is_enabled),
             Input::SetRateLimits(rate_limits) => self.rate_limits = *rate_limits,
-            Input::Acknowledged => features.ack_floors.schedule(ctx),
+            Input::Wakeup => features.ack_floors.schedule(ctx),
             Input::EndAllSessions => end::end_all_sessions(ctx),
             Input::FlushAckFloors => features.ack_floors.flush(ctx),
             Input::AppendFailed { append, certainty } => dispatcher.on_append_failed(append, certainty),
@@ -214,9 +215,9 @@ impl Shard {
         self.timers.next_deadline()
     }
 
-    /// Completes when the driver must pass [`Input::Acknowledged`]: clients have acknowledged messages, or
+    /// Completes when the driver must pass [`Input::Wakeup`]: clients have acknowledged messages, or
     /// this shard must measure or evict its sessions to free memory.
-    pub fn poll_acknowledged(&self, context: &mut Context<'_>) -> Poll<()> {
+    pub fn poll_wakeup(&self, context: &mut Context<'_>) -> Poll<()> {
         self.features.ack_floors.queue().poll_notified(context)
     }
 
@@ -242,7 +243,7 @@ impl Shard {
         self.wake_writers();
     }
 
-    /// Applies one batch of the waiting records.
+    /// Applies waiting records until none is left or the work limit of one batch is reached.
     fn fold(&mut self, now: Time) {
         let was_live = self.role.is_live();
         let mut has_applied = false;
@@ -273,7 +274,8 @@ impl Shard {
         }
     }
 
-    /// Validates and applies one record, and lets the live side react. A bulk record is only started.
+    /// Validates and applies one record, and lets the live side react. A bulk record, which changes many
+    /// sessions, is only validated here, and `fold` applies it in batches.
     fn fold_record(&mut self, now: Time, offset: Offset, record: Arc<Record>, recipients: Vec<SessionKey>) {
         let previous_offset = self.state.applied();
         let validated = apply::validate(&mut self.state, &mut self.sessions, offset, record, recipients);

@@ -37,8 +37,8 @@ pub enum Output {
     /// Notify the application that a session has ended, and eventually confirm with
     /// [`Input::Notified`](super::Input::Notified).
     Disconnected(Box<Disconnected>),
-    /// This boot's start record had no effect, because another boot took or gave up the node name in the
-    /// meantime. The driver must append a new one with a later `observed_end`.
+    /// This boot's start record had no effect, because another boot with the same gateway name started or
+    /// ended after the record's `observed_end`. The driver must append a new one with a later `observed_end`.
     StartRecordStale,
     /// The log has declared this boot gone, so its later records are ignored. The process must exit.
     Fenced,
@@ -126,7 +126,7 @@ pub type CommandResult = Result<CommandOutcome, CommandError>;
 pub enum CommandOutcome {
     /// The command was executed.
     Executed,
-    /// The command was a duplicate and changed nothing.
+    /// The command repeated an earlier one and changed nothing.
     Duplicate,
 }
 

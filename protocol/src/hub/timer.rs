@@ -14,7 +14,7 @@ pub enum Timer {
     Retry(AppendId),
     /// A feature's timer has expired.
     Feature(FeatureTimer),
-    /// The data restored by this boot counts against the memory budget again.
+    /// The temporary increase of the memory budget for restored data ends (R14).
     ResetBudget,
     /// The next batch of a scan of memory usage is due.
     UsageScan,
@@ -43,6 +43,7 @@ pub const PAUSE_MS: u64 = 4;
 #[derive(Debug, Default)]
 pub struct Timers {
     entries: BTreeSet<(Time, Timer)>,
+    /// The deadline of the latest `Timer::Pause`.
     last_pause_end: Option<Time>,
 }
 

@@ -2,15 +2,15 @@
 //!
 //! The boot's clock reads the wall clock once, at process start, and is monotonic from there. The hub's time
 //! is the boot's clock plus the amount by which the log was ahead when the hub was opened. It therefore never
-//! jumps, never goes backwards, and is never earlier than the log's timestamps.
+//! jumps, never goes backwards, and is never earlier than the timestamps that the log held at that point.
 //!
-//! Without this offset, one timestamp from a wall clock that was briefly ahead would stall all timeouts until
-//! the clock caught up with the log, even after a restart. The opposite case is not corrected: a clock that
-//! is ahead of the log is indistinguishable from a long downtime.
+//! Without this correction, one timestamp from a wall clock that was briefly ahead would stall all timeouts
+//! until the clock caught up with the log, even after a restart. The opposite case is not corrected: a clock
+//! that is ahead of the log is indistinguishable from a long downtime.
 
 use super::Time;
 
-/// The offset from the boot's clock to a hub's time. It is fixed for the whole boot.
+/// The amount by which a hub's time is ahead of the boot's clock. It is fixed when the hub is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct HubTime {
     ahead_ms: u64,

@@ -59,8 +59,8 @@ impl Time {
     }
 }
 
-/// Identifies one history of a log. It changes when history may have been lost. Reconnection tokens contain
-/// it (R12).
+/// Identifies one history of a log. It changes when history may have been lost. Reconnection tokens are bound
+/// to it (R12).
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct LogEpoch(pub u128);
 

@@ -1,11 +1,11 @@
-//! Session ownership: which gateway has a session's socket, and which may propose its records.
+//! Session ownership: which gateway has a session's socket, and which may append its requests.
 
 use super::{BootId, Offset};
 
 /// The ownership of a session, according to the log.
 ///
 /// The *holder* has the session's socket, or waits for the client to resume, and sends messages. Only the
-/// *owner* may propose records for the session. Both are identified by boot.
+/// *owner* may append the session's requests (R7). Both are identified by boot.
 ///
 /// ```text
 ///                      attach(B)                  release(A), remove_boot(A)
@@ -21,7 +21,8 @@ use super::{BootId, Offset};
 pub struct Ownership {
     /// The holder, or `None` if the holder is gone. Such a session is an *orphan*.
     pub holder: Option<BootId>,
-    /// The offset of the latest attachment.
+    /// The offset of the latest *attachment*: the `Opened`, `Booted` or `Attached` record that last set the
+    /// holder.
     pub attach_offset: Offset,
     /// The owner, or `None` if the owner is gone and the session has no holder.
     pub owner: Option<BootId>,
@@ -35,7 +36,8 @@ impl Ownership {
         Self { holder: Some(boot), attach_offset: offset, owner: Some(boot), owner_since: offset }
     }
 
-    /// Returns true if `boot` is both holder and owner. Only then does it propose records for the session.
+    /// Returns true if `boot` is both holder and owner. Only then does it start a new batch of the session's
+    /// requests.
     pub fn is_held_and_owned_by(&self, boot: BootId) -> bool {
         self.is_held_by(boot) && self.is_owned_by(boot)
     }

@@ -8,7 +8,7 @@ pub struct Proposer {
     boot: BootId,
     shard: u16,
     next_counter: u64,
-    /// The counters of unresolved appends.
+    /// The counters of records that have neither been read back nor definitely failed.
     unresolved: CounterSet,
     last_time: Time,
 }
@@ -50,7 +50,7 @@ impl Proposer {
         self.last_time
     }
 
-    /// Marks the append with this counter as resolved.
+    /// Marks the record with this counter as resolved.
     pub fn resolve(&mut self, counter: u64) {
         self.unresolved.remove(counter);
     }

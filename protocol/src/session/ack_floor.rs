@@ -13,12 +13,13 @@ use parking_lot::Mutex;
 use super::OutboxLimits;
 use crate::log::Offset;
 
-/// An ack floor update becomes urgent once more than an outbox limit divided by this has been freed,
-/// because a restart would restore those messages.
+/// An ack floor update becomes urgent once the freed messages exceed this fraction (a quarter) of either
+/// outbox limit. Until the update is in the log, a restart would restore them.
 const URGENT_LIMIT_DIVISOR: usize = 4;
 
-/// The queue of a shard's sessions that need an ack floor update, by session number. Outboxes add to the
-/// queue and the shard drains it.
+/// The queue of a shard's sessions that need an ack floor update, by session number (the offset of the
+/// `Opened` record). Outboxes add to the queue and the shard drains it. Eviction rounds also use it to wake
+/// the shard.
 #[derive(Debug, Default)]
 pub struct AckFloorQueue(Mutex<QueueState>);
 
@@ -81,6 +82,7 @@ impl AckFloorQueue {
         self.0.lock().is_urgent
     }
 
+    /// Adds `session`, if any, and wakes the shard if the queue was empty or has become urgent.
     fn push(&self, session: Option<Offset>, is_urgent: bool) {
         let mut state = self.0.lock();
         let is_first = session.is_some() && state.sessions.is_empty();
@@ -148,6 +150,7 @@ impl AckFloorTracker {
         self.enqueue(false);
     }
 
+    /// Adds the session to the shard's queue unless it is there already, and passes on `is_urgent`.
     fn enqueue(&mut self, is_urgent: bool) {
         let Some((session, queue)) = &self.queue else { return };
         let becomes_urgent = is_urgent && !self.is_urgent;

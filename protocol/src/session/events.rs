@@ -1,7 +1,8 @@
 //! A session's state for the application's event handlers, and the numbering of its events.
 //!
-//! A handler is called between two batches of requests. Its response becomes one record with the event's ack
-//! id. A handled event is therefore not handled again, while a failed event can be retried.
+//! A handler is called between two batches of requests. A successful response is recorded with the event's
+//! ack id, if it has one. A resent event is then recognised as a duplicate, while a failed event can be
+//! retried.
 
 use std::sync::Arc;
 
@@ -13,9 +14,9 @@ use crate::wire::{EventName, Metadata, Payload, Upstream};
 pub struct SessionEvents {
     /// The connection state set by event handlers.
     pub state: Option<HandlerState>,
-    /// The number of boots that the session has lived through after its first.
+    /// The number of times that the session has passed to another boot, by a restart or a move.
     pub boot_count: u32,
-    /// The number of events without an ack id in this boot.
+    /// The number of event numbers that this boot has allocated. Events with an ack id need none.
     pub event_count: u64,
 }
 

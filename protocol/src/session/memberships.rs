@@ -7,16 +7,16 @@ use crate::wire::limits::GROUP_NAMES_BYTES_MAX;
 use crate::wire::{GroupName, allocation_bytes};
 
 /// The approximate memory of a membership in bytes, excluding the name's text: the name's allocation, the
-/// entry here, and the session's entry in the group. The real cost is half of this in a large group, and 1.5
-/// times this for a group's only member, which also pays for the group.
+/// entry here, and the session's entry in the shard's group index. The real cost is half of this in a large
+/// group, and 1.5 times this for a group's only member, which also pays for the group.
 const MEMBERSHIP_BYTES: usize = allocation_bytes(192);
 
 /// The set of groups that a session is in. The total size of the names is updated on each change, so that the
 /// cost of a join does not grow with the number of groups (R15).
 #[derive(Debug, Clone, Default)]
 pub struct Memberships {
-    /// The first name in sort order. It is stored inline because many sessions are in only one group, and the
-    /// smallest `BTreeSet` allocates 192 bytes.
+    /// The first group in sort order. It is stored inline because many sessions are in only one group, and
+    /// the smallest `BTreeSet` allocates 192 bytes.
     first: Option<GroupName>,
     others: BTreeSet<GroupName>,
     name_bytes: usize,

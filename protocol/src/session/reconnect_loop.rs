@@ -21,7 +21,8 @@ const STABLE_SOCKET_MS: u64 = 1_000;
 #[derive(Debug, Default)]
 pub struct ReconnectLoopDetector {
     resumes_without_progress: u32,
-    /// Boxed, because it is `None` for most sessions.
+    /// The current socket, if it resumed with unacknowledged messages. Boxed, because it is `None` for most
+    /// sessions.
     socket: Option<Box<ResumedSocket>>,
 }
 

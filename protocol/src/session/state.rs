@@ -27,7 +27,8 @@ pub struct Session {
     pub identity: SessionIdentity,
     /// The offset of the session's `Opened` record. Ack floor updates identify the session by this number.
     pub number: Offset,
-    /// The session's ownership: the gateway that has its socket, and the gateway that proposes its records.
+    /// The session's holder (the gateway that has its socket) and owner (the gateway that appends its
+    /// records).
     pub ownership: Ownership,
     /// The checkpoint chunk that stores the session.
     pub chunk: u16,
@@ -45,8 +46,9 @@ pub struct Session {
     pub retention_seconds: u32,
     /// The expiry time. Set while the session is detached.
     pub expires_at: Option<Time>,
-    /// True if a resume has cancelled an end, other than expiry, that this gateway had proposed. This is
-    /// allowed only once, or a client that keeps moving between gateways could hold any amount of memory.
+    /// True if this gateway tried to end the session for a reason other than expiry, and a resume cancelled
+    /// that. Only one such cancellation is allowed. Otherwise a client that keeps moving between gateways
+    /// could escape eviction and hold any amount of memory.
     pub was_end_cancelled: bool,
     /// The session's lifecycle phase.
     pub phase: Phase,
@@ -60,10 +62,12 @@ pub struct Session {
     pub throttle: Option<Box<Throttle>>,
     /// The time at which the session was opened or last had a request executed. Not stored in checkpoints.
     pub last_active_at: Time,
-    /// The attachment whose socket the holder has reported as lost. Not stored in checkpoints.
+    /// The offset of the record that attached a socket which the holder has since reported as lost. If it
+    /// equals `ownership.attach_offset`, the session has no socket on any gateway. Not stored in checkpoints.
     pub lost_attachment: Option<Offset>,
     /// Set while retries of failed publishes are expected.
     retry_order: Option<Box<RetryOrder>>,
+    /// The memory of the session's state, as charged to the budget.
     charge: SessionCharge,
 }
 
@@ -251,7 +255,7 @@ impl Session {
         self.throttle.as_ref().map_or(0, |throttle| throttle.delayed_count())
     }
 
-    /// Returns true if the socket with this epoch is the attached one.
+    /// Returns true if `epoch` identifies the socket that is currently attached.
     pub fn is_attached_to(&self, epoch: AttachEpoch) -> bool {
         self.outbox.lock().is_current(epoch)
     }
@@ -325,9 +329,9 @@ impl Session {
                 return Slot::Response(None);
             }
             if let Upstream::SequenceAck { sequence_id } = message {
-                // A sequence ack gets here only if it failed the resume check. Like any request, it has
-                // waited until this gateway owns the session. The check is repeated, because the gateway may
-                // have lagged behind a move.
+                // A sequence ack is queued as a request only if it seemed to name an id that the log never
+                // assigned (R12). This gateway may just have been behind in reading the log, so check again
+                // now that it owns the session.
                 close =
                     outbox.lock().rejects_sequence_ack(*sequence_id).then_some(Close::UNKNOWN_SEQUENCE_ID);
                 return Slot::Response(None);
@@ -380,7 +384,7 @@ impl Session {
         EventSubject { identity: self.identity.clone(), state: self.events.state.clone() }
     }
 
-    /// Builds the session's `disconnected` event.
+    /// Builds the session's `disconnected` event. `number` determines the event's id.
     pub fn disconnected_event(&self, number: u64, time: Time, reason: String) -> Disconnected {
         Disconnected { subject: self.event_subject(), number, time, reason }
     }

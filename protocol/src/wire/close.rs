@@ -68,7 +68,7 @@ impl Close {
     /// The session can never be resumed (R10).
     pub const RECOVERY_REFUSED: Self =
         Self::new(CloseCode::PolicyViolation, "The connection could not be recovered.");
-    /// A resumed client has seen messages that the log does not have.
+    /// A resumed client acknowledged a sequence id that the log never assigned (R12).
     pub const UNKNOWN_SEQUENCE_ID: Self =
         Self::new(CloseCode::PolicyViolation, "The acknowledged sequence id was never sent.");
     /// The session's unacknowledged messages exceed the outbox limits.
@@ -80,7 +80,7 @@ impl Close {
     /// The session was evicted because the process exceeded its memory budget.
     pub const MEMORY_EXHAUSTED: Self =
         Self::new(CloseCode::PolicyViolation, "The gateway is short of memory.");
-    /// The client is too far ahead of its rate limit.
+    /// The client has exceeded its rate limit by more than delaying its requests can absorb.
     pub const RATE_LIMIT_EXCEEDED: Self =
         Self::new(CloseCode::PolicyViolation, "The client sends faster than it may.");
     /// A raw client has no permission to publish to its group.
@@ -105,6 +105,6 @@ impl Close {
         Self::new(CloseCode::TryAgainLater, "The gateway has no room for the message now. Send it again.");
     /// A raw client's frame could not be appended to the log.
     pub const NOT_STORED: Self = Self::new(CloseCode::InternalError, "The message could not be stored.");
-    /// The application ended the session.
+    /// The application ended the session, or the gateway is responding to the client's close.
     pub const NORMAL: Self = Self::new(CloseCode::Normal, "");
 }

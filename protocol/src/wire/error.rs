@@ -13,11 +13,12 @@ pub enum ErrorName {
     /// A temporary failure. The request may be retried with the same ack id.
     InternalServerError,
     /// The ack id was already used for a different request, so this request was not executed. An Oncewire
-    /// extension that reports what would otherwise be a silent loss.
+    /// extension: `Duplicate` would make the client believe that this request had succeeded.
     PayloadMismatch,
     /// The request is not supported, or exceeds a limit.
     BadRequest,
-    /// The client is too far ahead of its rate limit, and its session ends. An Oncewire extension.
+    /// The client has exceeded its rate limit by more than delaying its requests can absorb, and its session
+    /// ends. An Oncewire extension.
     TooManyRequests,
 }
 

@@ -49,6 +49,8 @@ pub(super) fn write_fragment_header(
     write_length(payload_bytes, out);
 }
 
+/// Appends the payload length in the shortest of its three forms. The values 126 and 127 announce a 16-bit
+/// and a 64-bit length.
 fn write_length(payload_bytes: usize, out: &mut impl BufMut) {
     match payload_bytes {
         0..=125 => out.put_u8(payload_bytes as u8),

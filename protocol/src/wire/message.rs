@@ -37,8 +37,8 @@ pub enum Upstream {
         ack_id: Option<AckId>,
         /// If true, the message is not delivered to the sending session.
         no_echo: bool,
-        /// The time-to-live for receivers that have not acknowledged the message, in seconds, up to 300. With
-        /// the default of 0 the message does not expire.
+        /// The time after which the message is no longer sent or resent to receivers, in seconds, up to 300.
+        /// With the default of 0 the message does not expire.
         ttl_seconds: u16,
     },
     /// A user event for the application's event handler.
@@ -59,7 +59,7 @@ pub enum Upstream {
     },
     /// Requests a pong.
     Ping,
-    /// Calls the event handler and expects its response.
+    /// Calls the event handler and expects its response. The gateway refuses it as unsupported.
     Invoke {
         /// The client's id for the call.
         invocation_id: String,
@@ -70,12 +70,12 @@ pub enum Upstream {
         /// Key-value pairs sent with the payload.
         metadata: Metadata,
     },
-    /// Cancels an invocation.
+    /// Cancels an invocation. The gateway ignores it.
     CancelInvocation {
         /// The client's id for the call.
         invocation_id: String,
     },
-    /// Starts, continues or ends a stream.
+    /// Starts, continues or ends a stream. The gateway refuses it as unsupported.
     Stream {
         /// The client's id for the stream.
         stream_id: String,
@@ -84,7 +84,7 @@ pub enum Upstream {
         /// Set if the message starts the stream and the client wants an ack.
         ack_id: Option<AckId>,
     },
-    /// Sets, subscribes to or unsubscribes from a group's state.
+    /// Sets, subscribes to or unsubscribes from a group's state. The gateway refuses it as unsupported.
     GroupState {
         /// The group.
         group: GroupName,

@@ -70,8 +70,8 @@ shared_name! {
     /// A group name: case-sensitive, not blank, and at most [`GROUP_NAME_UTF16_MAX`] UTF-16 code units long.
     ///
     /// This follows the Azure service's WebSocket protocol. Its REST API's pattern, `^(?!\s+$).+$`, also
-    /// excludes line feeds. Oncewire accepts the same names in both, so that the application can address
-    /// every group that a client can join.
+    /// excludes line feeds. Oncewire accepts line feeds in its REST API too, so that the application can
+    /// address every group that a client can join.
     GroupName
 }
 shared_name! {

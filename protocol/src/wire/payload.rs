@@ -18,7 +18,8 @@ pub enum PayloadKind {
     Json,
     /// Arbitrary bytes.
     Binary,
-    /// A serialised `google.protobuf.Any`. It is not validated if it comes from a JSON client.
+    /// A serialised `google.protobuf.Any`. The bytes may be invalid, because those from a JSON client are not
+    /// checked.
     Any,
 }
 
@@ -62,7 +63,7 @@ const COPY_BYTES_MAX: usize = 4096;
 /// Returns true if a payload should share its frame's buffer instead of being copied. Payloads that are
 /// small, or less than half of the frame, are copied, so that a queued message does not keep a much larger
 /// buffer alive.
-pub(super) fn shares_frame(payload_bytes: usize, frame_bytes: usize) -> bool {
+pub(super) fn should_share_frame(payload_bytes: usize, frame_bytes: usize) -> bool {
     payload_bytes > COPY_BYTES_MAX && payload_bytes >= frame_bytes / 2
 }
 
@@ -161,6 +162,7 @@ impl PackedEntries {
 #[derive(Default)]
 pub struct MetadataBuilder {
     entries: BTreeMap<Box<str>, Box<str>>,
+    /// The total length of the keys and values so far.
     bytes: usize,
 }
 

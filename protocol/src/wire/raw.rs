@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use super::payload::shares_frame;
+use super::payload::should_share_frame;
 use super::{
     DecodeError, EventName, FrameKind, GroupName, Message, Metadata, Opcode, Payload, PayloadKind, Sender,
     ServerMessage, SharedBody, Upstream,
@@ -87,6 +87,6 @@ fn payload(kind: FrameKind, data: &Bytes) -> Result<Payload, DecodeError> {
         FrameKind::Binary => PayloadKind::Binary,
     };
     // Small frames are copied, because a frame may be a slice of a larger buffer.
-    let is_shared = shares_frame(data.len(), data.len());
+    let is_shared = should_share_frame(data.len(), data.len());
     Ok(Payload { kind, bytes: if is_shared { data.clone() } else { Bytes::copy_from_slice(data) } })
 }

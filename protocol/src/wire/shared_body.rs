@@ -18,6 +18,7 @@ pub struct SharedBody {
     bytes: Bytes,
 }
 
+/// The content of a shared body, which determines how a sequence id is added.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum BodyFormat {
     /// A complete, non-empty JSON object. A sequence id is inserted as its first property.
@@ -28,10 +29,11 @@ enum BodyFormat {
     Raw(Opcode),
 }
 
+/// The start of a JSON message that has a sequence id, up to the id's digits.
 const JSON_SEQUENCE_ID: &[u8] = b"{\"sequenceId\":";
-/// The protobuf tag of a downstream message's field 2 (length-delimited).
+/// The protobuf tag of the data message within a downstream message: field 2, length-delimited.
 const PROTOBUF_DATA_MESSAGE: u8 = 0x12;
-/// The protobuf tag of a data message's field 4 (varint).
+/// The protobuf tag of the sequence id within a data message: field 4, varint.
 const PROTOBUF_SEQUENCE_ID: u8 = 0x20;
 
 /// The longest prefix before the shared body, in bytes: a frame header, [`JSON_SEQUENCE_ID`], the longest
@@ -110,6 +112,8 @@ impl SharedBody {
         &self.bytes[self.skipped_bytes(sequence_id)..]
     }
 
+    /// Returns the number of leading body bytes that the prefix replaces: 1 for a JSON object's opening brace
+    /// if there is a sequence id, otherwise 0.
     fn skipped_bytes(&self, sequence_id: Option<SequenceId>) -> usize {
         usize::from(self.format == BodyFormat::Json && sequence_id.is_some())
     }

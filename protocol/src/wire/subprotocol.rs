@@ -61,16 +61,16 @@ impl Subprotocol {
     }
 }
 
-/// Selects the first known subprotocol in a `Sec-WebSocket-Protocol` header. A resume (`is_recovery`) needs a
-/// reliable subprotocol, so it prefers the first reliable one.
+/// Selects the first known subprotocol in a `Sec-WebSocket-Protocol` header. A resume needs a reliable
+/// subprotocol, so it prefers the first reliable one.
 ///
 /// Also returns the client's spelling of the name, which the response must echo because browsers compare it
 /// case-sensitively. Returns `None` if no name is known; the client is then raw.
-pub fn negotiate(offer: &str, is_recovery: bool) -> Option<(Subprotocol, &str)> {
+pub fn negotiate(offer: &str, is_resume: bool) -> Option<(Subprotocol, &str)> {
     let supported_offers =
         || offer.split(',').map(str::trim).filter_map(|name| Some((Subprotocol::from_name(name)?, name)));
     let first_reliable = || supported_offers().find(|(subprotocol, _)| subprotocol.is_reliable());
-    is_recovery.then(first_reliable).flatten().or_else(|| supported_offers().next())
+    is_resume.then(first_reliable).flatten().or_else(|| supported_offers().next())
 }
 
 #[cfg(test)]

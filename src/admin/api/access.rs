@@ -72,7 +72,7 @@ impl Access {
     }
 }
 
-/// Hashes a key. Digests compare in constant time, even for keys of different lengths.
+/// Hashes a key. Comparing digests instead of keys takes constant time, even for keys of different lengths.
 fn digest(key: &str) -> CtOutput<Sha256> {
     CtOutput::new(Sha256::digest(key))
 }

@@ -1,7 +1,7 @@
 //! The admin API's lists of connections, groups and ended sessions.
 //!
-//! Only one scan of the hubs runs at a time, however many requests there are. A scan keeps only the first rows and
-//! has a timeout.
+//! Connections and groups are listed by scanning the hubs. Only one such scan runs at a time, however many
+//! requests there are. A scan keeps only the rows that sort first, and has a timeout.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -28,14 +28,14 @@ pub(super) const ROWS_MAX: usize = 500;
 const ROWS_DEFAULT: usize = 50;
 /// The timeout for one scan. After it, the list is returned as incomplete.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
-/// The end of the error message for an unknown query parameter.
+/// The error message for an unknown query parameter. It follows the parameter's name.
 const UNKNOWN_PARAMETER: &str = "is unknown. All lists accept hub, search and limit; connections also accepts \
                                  group and order; ended-sessions also accepts reason";
 
 /// The state shared by the list handlers.
 pub(super) struct Lists {
     engine: Engine,
-    /// Locked for a whole scan, so that scans run one at a time.
+    /// Paces a scan. Locked for the whole scan, so that scans run one at a time.
     throttle: Mutex<ScanThrottle>,
 }
 

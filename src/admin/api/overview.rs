@@ -65,7 +65,8 @@ impl Sampler {
         }
     }
 
-    /// Returns this gateway's figures plus those reported by the other gateways in the cluster.
+    /// Returns this gateway's sockets and throughput plus those reported by the other gateways in the
+    /// cluster.
     fn cluster_sample(&self, hubs: &[HubCounts], local_throughput: Throughput) -> Sample {
         let mut sum = sample(hubs.iter().map(|hub| hub.sockets as u64).sum(), local_throughput);
         let local_name = self.node_name();
@@ -97,6 +98,7 @@ impl Sampler {
         }
     }
 
+    /// Lists the damaged hubs, and then the healthy ones with the most sessions.
     fn hub_list(&self, mut healthy: Vec<HubCounts>) -> List<Hub> {
         healthy.sort_by_key(|hub| Reverse(hub.sessions));
         let damaged = self.health.engine.damaged_hubs();
@@ -113,7 +115,7 @@ impl Sampler {
     }
 
     fn node_name(&self) -> Option<String> {
-        self.health.engine.node_counts().map(|node| node.name.to_string())
+        self.health.engine.local_status().map(|node| node.name.to_string())
     }
 
     fn nodes(&self) -> impl Iterator<Item = Node> {

@@ -15,13 +15,14 @@ pub struct Overview {
     pub health: String,
     /// The time since the gateway started, in seconds.
     pub uptime_seconds: u64,
-    /// The memory that counts against `message_memory_bytes_max`, in bytes.
+    /// The memory that messages, outboxes and pending requests use on the responding gateway, in bytes.
     pub memory_bytes: u64,
-    /// The value of `message_memory_bytes_max`.
+    /// The limit on that memory: the setting `message_memory_bytes_max`.
     pub memory_bytes_max: u64,
     /// Sessions of all hubs, with or without a socket. In a cluster, those of all gateways.
     pub sessions: u64,
-    /// Current sockets and throughput. In a cluster, the sums over all gateways whose heartbeats arrive.
+    /// Current sockets and throughput. In a cluster, the sums over this gateway and all others that still
+    /// send heartbeats.
     pub current: Sample,
     /// One sample like `current` for each second of the last two minutes, oldest first.
     pub history: Vec<Sample>,
@@ -76,14 +77,14 @@ pub struct Hub {
 pub struct Node {
     /// The gateway's name.
     pub name: String,
-    /// The gateway's health status. Without heartbeats: `stopped` if it last reported `stopping`, else
-    /// `unresponsive`.
+    /// The gateway's health status. If its heartbeats have ceased: `stopped` if it last reported `stopping`,
+    /// else `unresponsive`.
     pub health: String,
     /// The gateway's version.
     pub version: String,
-    /// The number of sessions that the gateway holds. 0 without heartbeats.
+    /// The number of sessions that the gateway holds. 0 if its heartbeats have ceased.
     pub sessions: u64,
-    /// The gateway's sockets and throughput. 0 without heartbeats.
+    /// The gateway's sockets and throughput. 0 if its heartbeats have ceased.
     pub current: Sample,
     /// The number of log records that the gateway has not read yet.
     pub lag_records: u64,
@@ -111,9 +112,10 @@ pub struct Connection {
     pub groups: usize,
     /// The number of messages waiting to be sent or acknowledged.
     pub outbox_messages: usize,
-    /// The payload and metadata of those messages, in bytes.
+    /// The size of those messages' payloads and metadata, in bytes.
     pub outbox_bytes: usize,
-    /// The outbox's fill level, as a percentage of whichever of its two limits is closer.
+    /// The outbox's fill level, as a percentage of its message limit or its byte limit, whichever gives more.
+    /// It can exceed 100 while the limits are doubled after a crash (R14).
     pub outbox_percent: f64,
 }
 
@@ -124,7 +126,7 @@ pub struct ConnectionDetails {
     /// The session.
     #[serde(flatten)]
     pub connection: Connection,
-    /// The names of the session's first groups, in name order.
+    /// The names of the session's groups, sorted. A long list is truncated; `groups` has the full count.
     pub group_names: Vec<String>,
 }
 

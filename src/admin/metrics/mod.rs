@@ -31,7 +31,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use crate::config::Config;
-use crate::engine::{Engine, HubClusterCounts, HubCounts, MembershipState, NodeCounts};
+use crate::engine::{Engine, HubClusterCounts, HubCounts, LocalNodeStatus, MembershipState};
 use crate::store;
 use crate::telemetry;
 use cached::CachedMetric;
@@ -119,7 +119,7 @@ impl Exporter {
             let histogram = store::sync_duration_histogram().clone();
             registry.register("sync_duration_seconds", "Duration of each file sync", histogram);
         }
-        if let Some(node) = engine.node_counts() {
+        if let Some(node) = engine.local_status() {
             register_node(registry, &node);
         }
         root
@@ -183,7 +183,7 @@ fn register_memory(registry: &mut Registry, budget: &MemoryBudget, bytes_max: u6
     registry.register("memory_limit_bytes", "Value of the setting message_memory_bytes_max", limit);
 }
 
-fn register_node(registry: &mut Registry, node: &NodeCounts) {
+fn register_node(registry: &mut Registry, node: &LocalNodeStatus) {
     let name = Info::new([("node", node.name.to_string())]);
     registry.register("node", "Name of this gateway in its cluster", name);
     let is_isolated = ConstGauge::new(i64::from(node.membership == MembershipState::Isolated));

@@ -28,12 +28,13 @@ pub(super) struct SessionCounts {
     sessions: [[i64; SUBPROTOCOLS.len()]; STATES.len()],
     outbox_messages: usize,
     outbox_bytes: usize,
-    /// The fill level of the fullest outbox, in millionths of its limit.
+    /// The fill level of the fullest outbox, in millionths of its configured limit. It can exceed one million
+    /// without the session ending, while the limits are doubled after a crash (R14).
     fullest_outbox_millionths: u64,
 }
 
 impl SessionCounts {
-    /// Scans the sessions of all open hubs.
+    /// Scans the sessions of all open hubs. The outbox totals leave out sessions that another gateway holds.
     pub(super) async fn collect(engine: Engine) -> Self {
         let (mut totals, mut throttle) = (Self::default(), ScanThrottle::default());
         for counts in engine.hub_counts().into_iter().filter(|counts| counts.sessions > 0) {
@@ -71,7 +72,7 @@ impl SessionCounts {
         registry.register("outbox_messages", help, ConstGauge::new(self.outbox_messages));
         let help = "Payload and metadata bytes of the messages in outboxes";
         registry.register("outbox_bytes", help, ConstGauge::new(self.outbox_bytes));
-        let help = "Fill level of the fullest outbox. Above 1, its session is ended";
+        let help = "Fill level of the fullest outbox. Above 1, or 2 just after a restart, its session ends";
         let fill_ratio = ConstGauge::new(self.fullest_outbox_millionths as f64 / 1e6);
         registry.register("outbox_max_fill_ratio", help, fill_ratio);
     }

@@ -39,7 +39,7 @@ pub enum TokenError {
     /// The token is not a JWT, or a claim has the wrong type.
     #[error("the access token is malformed")]
     Malformed,
-    /// The algorithm is not `HS256` (this includes `none`), or the header has a `crit` parameter.
+    /// The algorithm is anything other than `HS256`, such as `none`, or the header has a `crit` parameter.
     #[error("the access token is not signed with HS256")]
     UnsupportedAlgorithm,
     /// The signature matches none of the access keys.
@@ -122,8 +122,7 @@ impl AccessKeys {
     /// Verifies a client token and returns its claims.
     ///
     /// # Errors
-    /// Fails if the token is invalid. The algorithm and signature are checked before the claims, so an
-    /// unverified claim never affects the result.
+    /// Fails if the token is invalid. The algorithm and signature are checked before any claim is used.
     pub fn verify_client_token(
         &self,
         token: &str,
@@ -198,6 +197,8 @@ impl AccessKeys {
         self.verify_claims(token, accepts, || audience.expected(), now_unix_seconds).map(|(_, key)| key)
     }
 
+    /// Checks the signature, the validity period and the audience, in that order. `accepts` tests one `aud`
+    /// value, and `expected` describes the accepted ones for the error.
     fn verify_claims(
         &self,
         token: &str,
@@ -213,6 +214,7 @@ impl AccessKeys {
         Ok((claims, key))
     }
 
+    /// Tries the primary key and then the secondary. Returns the claims and the key that signed them.
     fn verify_signature(&self, token: &str) -> Result<(ReceivedClaims, KeyName), TokenError> {
         let mut token_error = TokenError::BadSignature;
         for (key, name) in self.current().verifying_keys().zip([KeyName::Primary, KeyName::Secondary]) {
@@ -241,7 +243,7 @@ impl ClientGrant<'_> {
     }
 }
 
-/// Checks `exp` and `nbf`.
+/// Checks the expiry (`exp`), which is required, and the start (`nbf`), allowing for clock skew.
 pub(super) fn check_validity_period(
     exp: Option<f64>,
     nbf: Option<f64>,

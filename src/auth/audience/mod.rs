@@ -54,7 +54,7 @@ impl fmt::Display for ExpectedAudience {
     }
 }
 
-/// Returns the gateway's base URLs: its public URLs or, if there are none, an `http` URL for the `Host` header.
+/// Returns the gateway's base URLs: its public URLs, or else an `http` URL for the `Host` header.
 fn base_urls(public_urls: &[Url], host: Option<&str>) -> Vec<Url> {
     match public_urls {
         [] => host.and_then(|host| url_from_authority("http", host)).into_iter().collect(),

@@ -9,7 +9,7 @@ use super::{ExpectedAudience, base_urls};
 #[derive(Debug, Clone, Copy)]
 pub struct RestAudience<'a> {
     /// The gateway's public base URLs, each with an optional path prefix. The scheme is ignored, because a
-    /// proxy may use a different one than applications do.
+    /// proxy may reach the gateway with a different scheme than applications use.
     pub public_urls: &'a [Url],
     /// The request's `Host` header, with an optional port. Used only if `public_urls` is empty.
     pub host: Option<&'a str>,
@@ -27,9 +27,10 @@ impl RestAudience<'_> {
     /// followed by the request path. Without public URLs, the `Host` header is used instead.
     ///
     /// SDKs and proxies differ in percent-encoding, case and default ports. The comparison therefore decodes
-    /// each path segment once, and ignores default ports, a trailing slash, the query and the fragment. Names
-    /// are case-sensitive, because a token for group `A` must not grant access to group `a`; other segments
-    /// are not. The path is not normalised further, because a connection may be named `..`.
+    /// each path segment once, and ignores default ports, a trailing slash, the query and the fragment.
+    /// Group, user and connection names are case-sensitive, because a token for group `A` must not grant
+    /// access to group `a`; other segments are not. The path is not normalised further, because a connection
+    /// may be named `..`.
     pub(in crate::auth) fn accepts(&self, audience: &str) -> bool {
         let Some((scheme, after_scheme)) = audience.split_once("://") else { return false };
         let path_start = after_scheme.find(['/', '?', '#']).unwrap_or(after_scheme.len());

@@ -47,7 +47,7 @@ pub fn require_access_key<'a>(config: &'a Config, advice: &str) -> Result<&'a Se
 
 /// Refuses the publicly known development key unless all client listeners are on loopback. Sets
 /// `is_key_public` if that key is in use.
-pub fn refuse_public_key(config: Config) -> Result<Config, Failure> {
+pub fn check_development_key(config: Config) -> Result<Config, Failure> {
     let is_public = |key: &Option<Secret>| key.as_ref().is_some_and(|key| key.expose() == DEVELOPMENT_KEY);
     if !is_public(&config.access_key) && !is_public(&config.secondary_access_key) {
         return Ok(config);
@@ -59,7 +59,8 @@ pub fn refuse_public_key(config: Config) -> Result<Config, Failure> {
     Ok(Config { is_key_public: true, ..config })
 }
 
-/// Validates the access keys. The error names the variable, flag and setting of the invalid key.
+/// Validates the access keys. The error names the environment variable, flag and setting that supply the
+/// invalid key.
 pub fn parse_access_keys(primary: &Secret, secondary: Option<&Secret>) -> Result<AccessKeys, Failure> {
     AccessKeys::new(primary.expose(), secondary.map(Secret::expose)).map_err(|error| {
         let (AccessKeyError::TooShort(name) | AccessKeyError::BadCharacter(name)) = error;

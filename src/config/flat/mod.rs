@@ -34,6 +34,7 @@ impl FlatConfig {
         flat
     }
 
+    /// Inserts `value` under `key`. A table or an array of tables is split into one entry per nested key.
     fn add(&mut self, key: String, value: Value) {
         let is_section = |value: &Value| value.is_object() && as_masked(value).is_none();
         match (is_section(&value), value) {
@@ -73,7 +74,7 @@ impl FlatConfig {
         self.secrets().flat_map(|(_, secret)| secret.files).collect()
     }
 
-    /// Returns an error for the first needed secret that could not be read.
+    /// Returns an error for the first secret that could not be read, among the keys that `is_needed` accepts.
     pub(super) fn check_secrets(&self, is_needed: impl Fn(&str) -> bool) -> Result<(), ConfigError> {
         let mut needed_secrets = self.secrets().filter(|(key, _)| is_needed(key));
         let Some((key, display_text, problem)) =
@@ -92,7 +93,8 @@ impl FlatConfig {
         })
     }
 
-    /// Returns an error for the first needed value that would reveal credentials if it were logged.
+    /// Returns an error for the first value that would reveal credentials if it were logged, among the keys
+    /// that `is_needed` accepts.
     pub(super) fn check_credentials(&self, is_needed: impl Fn(&str) -> bool) -> Result<(), ConfigError> {
         let shows_credentials = |item: &Value| match as_masked(item) {
             Some(secret) => has_credentials(secret.display_text.trim_end_matches(MASK).trim_end_matches('?')),
@@ -129,10 +131,12 @@ impl FlatConfig {
     }
 }
 
+/// Parses `value` as the serialized form of a secret. Returns `None` for any other value.
 fn as_masked(value: &Value) -> Option<Masked> {
     value.is_object().then(|| Masked::deserialize(value).ok()).flatten()
 }
 
+/// Formats `value` in TOML syntax, with secrets masked.
 fn display_value(value: &Value) -> String {
     match (as_masked(value), value) {
         (Some(secret), _) => Value::String(secret.display_text).to_string(),
@@ -146,7 +150,8 @@ fn display_value(value: &Value) -> String {
 
 /// Masks the user, password and query of a URL. Other text is masked completely if it has credentials.
 fn without_credentials(text: &str) -> String {
-    // A password with `/` or `#` in it ends up in the path or the fragment.
+    // A password with `/` or `#` in it is parsed as part of the path or the fragment, so such a URL cannot be
+    // masked part by part.
     let is_maskable = |url: &Url| url.has_host() && url.fragment().is_none() && !url.path().contains('@');
     let Some(mut url) = Url::parse(text).ok().filter(is_maskable) else { return redacted(text).to_owned() };
     if !has_login(&url) && url.query().is_none() {

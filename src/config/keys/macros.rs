@@ -25,7 +25,8 @@ macro_rules! table {
         #[schemars(transform = record_key_order(&[$(stringify!($key)),*]))]
         pub struct $table {$(
             $(#[$attribute])*
-            // TOML has no null, so `required` removes it from the type. The key can still be omitted.
+            // TOML has no null, so `required` removes null from the key's schema type. The key can still be
+            // omitted.
             #[schemars(required)]
             $(#[schemars(range(min = *($range).start(), max = *($range).end()))])?
             $(#[schemars(extend("examples" = [$example]))])?

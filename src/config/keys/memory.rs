@@ -25,10 +25,12 @@ pub(super) fn default_budget_bytes() -> u64 {
     budget_bytes(machine_memory_bytes())
 }
 
+/// Returns the default budget for a machine with this much memory, in whole MiB from 1 MiB to 1 TiB.
 fn budget_bytes(memory_bytes: Option<u64>) -> u64 {
     memory_bytes.map_or(FALLBACK_BUDGET_BYTES, |bytes| (bytes / BUDGET_DIVISOR / MIB).clamp(1, 1 << 20) * MIB)
 }
 
+/// Computes the result of `machine_memory_bytes`. `read` returns the contents of a file.
 fn memory_bytes(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let physical = read(Path::new("/proc/meminfo")).and_then(|text| {
         let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
@@ -40,8 +42,9 @@ fn memory_bytes(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     limits.chain(physical).min()
 }
 
-/// Returns the files that may hold a limit, for one line of `/proc/self/cgroup`. The limits of all ancestors
-/// apply too. A container may have its own cgroup mounted as the root, which the last ancestor covers.
+/// Returns the files that may hold a limit, for one line of `/proc/self/cgroup`. It includes the files of all
+/// ancestor cgroups, whose limits apply too. That also finds the limit of a container whose own cgroup is
+/// mounted as the root.
 fn limit_files(line: &str) -> Vec<PathBuf> {
     let mut fields = line.splitn(3, ':').skip(1);
     let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else { return Vec::new() };

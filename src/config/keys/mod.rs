@@ -46,7 +46,8 @@ pub use rates::Rates;
 const MIB: u64 = 1024 * 1024;
 const GIB: u64 = 1024 * MIB;
 const WEEK_SECONDS: u64 = 7 * 24 * 3600;
-/// In less time than this, a gateway cannot distinguish isolation from a NATS leader election.
+/// The minimum of `isolation_close_seconds`. In less time, a gateway cannot tell whether it is cut off from
+/// NATS or NATS is only electing a stream leader.
 pub(super) const ISOLATION_CLOSE_SECONDS_MIN: u64 = 12;
 
 config_tables! {

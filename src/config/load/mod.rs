@@ -52,7 +52,7 @@ impl Config {
     pub fn load_for_cluster(file: Option<&Path>, overrides: Overrides) -> Result<Self, ConfigError> {
         let mut config = load_unchecked(file, overrides)?;
         config.reconnection_secret = None;
-        // The sync check is not needed, because tools acknowledge no messages.
+        // Tools acknowledge no messages, so they need not check that the NATS servers sync to disk.
         config.allow_unchecked_sync = true;
         config.flatten()?.check_secrets(|key| key.starts_with("nats_"))?;
         config.check_cluster()?;
@@ -96,7 +96,8 @@ impl Config {
         let flat = config.flatten()?;
         flat.check_secrets(|_| true)?;
         config.check()?;
-        // Other stores ignore the `nats_*` keys, and `config show` masks them.
+        // Credentials in the `nats_*` keys are harmless with another store: those keys are then unused, and
+        // `config show` masks credentials.
         flat.check_credentials(|key| config.store == Store::Nats || !key.starts_with("nats_"))?;
         Ok(config)
     }
@@ -113,6 +114,7 @@ fn load_unchecked(file: Option<&Path>, overrides: Overrides) -> Result<Config, C
     Ok(config)
 }
 
+/// Converts the hub names to lower case. Fails if two of them differ only in case.
 fn lowercase_hub_names(
     hubs: BTreeMap<String, HubOverrides>,
 ) -> Result<BTreeMap<String, HubOverrides>, ConfigError> {

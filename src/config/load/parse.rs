@@ -30,7 +30,7 @@ fn to_config_error(error: &toml::de::Error, key: &str, text: &str) -> ConfigErro
             let mut values = Vec::new();
             collect_strings(rejected_text.and_then(|value| value.parse().ok()), &mut values);
             if values.is_empty() {
-                // The span is not always that of a value.
+                // The error's span held no string value, so mask every string of the file instead.
                 collect_strings(text.parse().ok().map(toml::Value::Table), &mut values);
             }
             // Mask longer values first, because they may contain shorter ones.

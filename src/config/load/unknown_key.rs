@@ -75,14 +75,15 @@ pub(super) fn advice(unknown_name: &str, message: &str) -> Option<String> {
     suggestion.map(|suggestion| format!("did you mean {suggestion}?"))
 }
 
-/// The variable that gives this project's tests the path of nats-server. Gateways that they start inherit it.
-const TESTS_VARIABLE: &str = "ONCEWIRE_NATS_SERVER";
+/// The variable that gives this project's tests the path of nats-server. Gateways started by the tests
+/// inherit it, and must not report it as a misspelling.
+const NATS_SERVER_VARIABLE: &str = "ONCEWIRE_NATS_SERVER";
 
 /// Returns the known variable that `unknown_name` is probably a misspelling of. Only unknown names that start with
 /// `ONCEWIRE_` get a suggestion.
 pub fn variable_advice<'a>(unknown_name: &str, known_names: &[&'a str]) -> Option<&'a str> {
     if known_names.contains(&unknown_name)
-        || unknown_name == TESTS_VARIABLE
+        || unknown_name == NATS_SERVER_VARIABLE
         || !unknown_name.starts_with(VARIABLE_PREFIX)
     {
         return None;
@@ -93,6 +94,7 @@ pub fn variable_advice<'a>(unknown_name: &str, known_names: &[&'a str]) -> Optio
     known_names.iter().find(|name| name.strip_prefix(VARIABLE_PREFIX) == Some(suggestion)).copied()
 }
 
+/// Returns the known name that is most similar to `unknown_name`, if it reaches `SIMILARITY_MIN`.
 fn most_similar<'a>(unknown_name: &str, known_names: &[&'a str]) -> Option<&'a str> {
     let similarity = |key: &str| strsim::normalized_damerau_levenshtein(key, unknown_name);
     let suggestion = known_names.iter().max_by(|a, b| similarity(a).total_cmp(&similarity(b)))?;

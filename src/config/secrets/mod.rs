@@ -57,7 +57,8 @@ impl Secret {
         self.text.as_ref().err()
     }
 
-    /// Returns the secret, or an empty string if it could not be read. The name makes each use easy to find.
+    /// Returns the secret, or an empty string if it could not be read. The method's name makes it easy to
+    /// search for code that handles secrets.
     pub fn expose(&self) -> &str {
         self.text.as_deref().unwrap_or_default()
     }

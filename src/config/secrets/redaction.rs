@@ -13,18 +13,20 @@ use super::MASK;
 
 /// Parts of connection strings, PEM files (also in base64) and JSON Web Tokens, in lower case.
 const SECRET_MARKERS: [&str; 5] = ["accesskey=", "-----begin", "ls0tls1crudj", "eyjhbgci", "eyj0exai"];
-/// The length of a NATS seed.
+/// The length of a NATS seed, which is the private key in a NATS credentials file.
 const NATS_SEED_BYTES: usize = 58;
-/// A longer value is never treated as an address.
+/// The maximum length of a host name with its port and path for `is_address`.
 const ADDRESS_BYTES_MAX: usize = 64;
-/// A shorter value is masked only inside quotes, because it could also be a word of the message.
+/// The minimum length of a value that is masked wherever it occurs in a message. A shorter one could be an
+/// ordinary word, so it is masked only inside quotes or after `://`.
 const UNQUOTED_BYTES_MIN: usize = 12;
 
 /// Returns true if `value` has the user, query or fragment of a URL, or looks like a key. The URL need not be
 /// valid.
 pub fn has_credentials(value: &str) -> bool {
     let text_after = |delimiter: &str| value.split_once(delimiter).map_or("", |(_, tail)| tail);
-    // Not `ann@example.com`, `/run/oncewire@1` or `https://example.com/@app`.
+    // Look for `user:password@`, without matching `ann@example.com`, `/run/oncewire@1` or
+    // `https://example.com/@app`.
     let has_user = text_after(":").replace("/@", "").contains('@');
     let has_query = text_after("://").contains(['?', '#']) || text_after("?").contains('=');
     let is_seed = value.len() == NATS_SEED_BYTES

@@ -14,8 +14,11 @@ const CREDENTIALS_VARIABLE: &str = "CREDENTIALS_DIRECTORY";
 /// The location of a secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SecretReference {
+    /// `{file:PATH}`: the contents of a file.
     File(PathBuf),
+    /// `{env:NAME}`: an environment variable.
     Variable(String),
+    /// `{credential:NAME}`: a file in the service's systemd credentials directory.
     Credential(String),
 }
 
@@ -104,6 +107,7 @@ pub fn read_secret_file(path: &Path) -> Result<String, BadSecret> {
     read().map_err(|error| BadSecret::File { path: path.to_owned(), reason: error.to_string() })
 }
 
+/// Returns the value of an environment variable, or `None` if it is unset, empty or not UTF-8.
 fn read_env_var(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }

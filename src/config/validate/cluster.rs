@@ -8,6 +8,7 @@ use crate::config::values::address::has_login;
 use crate::config::{Config, Secret, Store};
 
 const RECONNECTION_SECRET_BYTES_MIN: usize = 32;
+/// The maximum length of `nats_prefix`.
 const PREFIX_BYTES_MAX: usize = 32;
 
 /// An error in the cluster settings. Messages never quote a URL, because it may contain a password.
@@ -43,7 +44,8 @@ pub enum ClusterConfigError {
          allow_single_replica = true (--allow-single-replica)"
     )]
     SingleReplica,
-    /// A server's `sync_interval` cannot be checked, and the operator has not opted out.
+    /// There are fewer monitoring URLs than servers, so not every server's `sync_interval` can be checked,
+    /// and `allow_unchecked_sync` is off.
     #[error(
         "NATS loses acknowledged messages in a power failure unless it runs with `sync_interval: always`. To \
          have that checked, list the monitoring port of every server in nats_monitor_urls \
@@ -57,7 +59,8 @@ pub enum ClusterConfigError {
     /// `node_name`, or the host name that is its default, is invalid.
     #[error("node_name (--node-name, by default the host name): {0}")]
     BadNodeName(#[from] NodeNameError),
-    /// A durability is set, which the NATS store does not support. Contains the key.
+    /// A durability is set, which the NATS store does not support. Contains the path of the configuration
+    /// key.
     #[error(
         "{0} is not supported by the nats store, where a majority of the servers syncs every record: remove it"
     )]

@@ -17,7 +17,7 @@ pub enum IdentityConfigError {
         /// A description of the problem.
         problem: &'static str,
     },
-    /// `local_auth` is off and there is no `[[oidc]]` section, so no token could be accepted.
+    /// `local_auth` is off and there is no `[[oidc]]` section, so no token would be accepted.
     #[error("local_auth = false needs an [[oidc]] section: without one, no token is accepted")]
     NoIssuer,
     /// Client certificates are enabled without TLS.

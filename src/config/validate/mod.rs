@@ -51,6 +51,7 @@ impl Config {
         self.check_ack_windows()
     }
 
+    /// Checks that no two enabled listeners need the same port.
     fn check_listeners(&self) -> Result<(), ConfigError> {
         let enabled = self.listeners().into_iter().filter_map(|(name, address)| Some((name, address?)));
         let enabled: Vec<_> = enabled.collect();
@@ -62,8 +63,8 @@ impl Config {
         Ok(())
     }
 
-    /// Checks that each ack window can hold the ids of all pending requests. Otherwise a duplicate that is queued
-    /// after its original might not be detected.
+    /// Checks that each ack window (the executed ack ids that a session remembers) can hold the ids of all
+    /// pending requests. Otherwise a duplicate that is queued after its original might not be detected.
     fn check_ack_windows(&self) -> Result<(), ConfigError> {
         const KEY: &str = "ack_window_ids";
         let maximum = Self::schema()["properties"][KEY]["maximum"].as_u64().unwrap_or(u64::MAX);

@@ -22,14 +22,18 @@ use crate::config::secrets::{BadSecret, MASK, Masked, SecretReference};
 #[serde(try_from = "String")]
 #[schemars(with = "String")]
 pub struct UrlTemplate {
+    /// The template split at its placeholders, with the secrets already substituted.
     parts: Vec<Part>,
+    /// The template as written, up to the query. Secret references are not resolved.
     text_without_query: String,
+    /// The files that the secrets were read from.
     secret_files: Vec<PathBuf>,
-    /// The error from reading a secret. Deferred as in `Secret`, because most commands don't need event
-    /// handlers.
+    /// The error from reading a secret. It is stored instead of failing the parse, so that commands that
+    /// don't need event handlers still work.
     problem: Option<BadSecret>,
 }
 
+/// A piece of a template: literal text, `{hub}` or `{event}`.
 #[derive(Clone, PartialEq, Eq)]
 enum Part {
     Text(String),
@@ -96,6 +100,7 @@ impl UrlTemplate {
             })
         })?;
         let template = Self { parts, text_without_query, secret_files, problem };
+        // Validate the template by filling in sample names.
         template.url("hub", "event")?;
         template.for_hub("hub")?;
         Ok(template)
@@ -131,6 +136,7 @@ impl UrlTemplate {
         url.scheme() == "http" && !is_loopback(&url)
     }
 
+    /// Fills in both names, and checks that the result is a valid handler URL.
     fn url(&self, hub: &str, event: &str) -> Result<Url, BadUrlTemplate> {
         let mut text = String::new();
         for part in &self.parts {
@@ -218,6 +224,7 @@ impl Serialize for UrlTemplate {
     }
 }
 
+/// Splits `text` at its placeholders. A secret reference becomes the percent-encoded secret.
 fn parse_parts(
     text: &str,
     mut read_secret: impl FnMut(&SecretReference) -> String,

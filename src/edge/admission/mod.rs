@@ -2,8 +2,9 @@
 //!
 //! [`Admission`] limits the connections of the whole process by file descriptors and by client address. A
 //! connection then counts against its listener's [`Pool`] for as long as it speaks HTTP, and against the
-//! [`SocketRegistry`] once it is a WebSocket. At a limit, both evict from the party that has the most, so
-//! that one client can't lock out the others.
+//! [`SocketRegistry`] once it is a WebSocket. At a limit, the pool evicts from the address with the most
+//! connections, and the registry from the principal with the most sockets, so that one client can't lock out
+//! the others.
 //!
 //! A process without free descriptors can neither open a new log file nor accept a resuming client, so the
 //! last descriptors are reserved:
@@ -11,9 +12,9 @@
 //! ```text
 //! 0 ------------ all clients ------------ 95 % -- resumes only -- 98 % -- nobody -- limit
 //! ```
-//! Sockets and open hubs stop a little below 95 % ([`SocketBudget`]). The rest is for connections that are
-//! not authenticated yet, so that health checks are answered and a new client can be distinguished from a
-//! principal that holds all sockets.
+//! WebSockets and open hubs together stop short of the 95 % mark ([`SocketBudget`]). The gap is for HTTP
+//! requests and handshakes. So even if one principal holds all sockets, health checks are answered, and a new
+//! client can authenticate and then take one of that principal's slots.
 
 mod pool;
 mod ranked_groups;
@@ -39,11 +40,12 @@ use rejections::RejectionReporter;
 
 /// Descriptors of the process itself: standard streams, listeners, the runtime, the store's lock.
 const PROCESS_DESCRIPTORS: u64 = 16;
-/// Sockets leave a sixteenth of the descriptors to HTTP requests and handshakes, within this range.
+/// A sixteenth of the descriptors is kept for HTTP requests and handshakes, but at least this many.
 const HTTP_DESCRIPTORS_MIN: u64 = 16;
+/// The maximum number of descriptors kept for HTTP requests and handshakes.
 const HTTP_DESCRIPTORS_MAX: u64 = 512;
 
-/// The maximum age of the cached descriptor count while fewer than half of the descriptors are in use.
+/// The age at which the cached count of open descriptors is refreshed, at the latest.
 const COUNT_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// The directory that lists the process's descriptors on Linux.
@@ -73,7 +75,8 @@ pub struct Admission {
     address_limiter: Option<AddressLimiter>,
     /// The listeners' pools. When descriptors run short, their evictable connections are closed first.
     pools: Mutex<Vec<Weak<Pool>>>,
-    /// The sockets, which are evicted only if the pools have no evictable connection.
+    /// The WebSockets. When descriptors run short, they are evicted only if no pool has an evictable
+    /// connection.
     sockets: OnceLock<Weak<SocketRegistry>>,
     /// Notified when a connection ends.
     connection_ended: Notify,
@@ -82,6 +85,7 @@ pub struct Admission {
 
 /// The descriptors that sockets and open hubs may use together.
 pub(super) struct SocketBudget {
+    /// The number of descriptors in the budget.
     pub descriptors: usize,
     /// Resumes may exceed `descriptors` by this many, because the sockets that they replace may still be
     /// open.
@@ -112,6 +116,7 @@ struct ConnectionGuard(AddressGuard);
 /// A guard that counts a connection or a forwarded request against its client's address until dropped.
 struct AddressGuard {
     admission: Arc<Admission>,
+    /// The address that is counted, or `None` if no limit per address applies.
     address: Option<IpAddr>,
 }
 
@@ -156,8 +161,8 @@ impl Admission {
         self.sockets.get_or_init(|| sockets);
     }
 
-    /// Returns the descriptors that sockets share with hubs, or `None` if there is no limit. `hub_descriptors`
-    /// returns the number that the hubs currently take.
+    /// Returns the budget that sockets share with hubs, or `None` if descriptors are unlimited.
+    /// `hub_descriptors` returns the number that the hubs currently take.
     pub(super) fn socket_budget(
         &self,
         hub_descriptors: impl Fn() -> usize + Send + Sync + 'static,
@@ -200,25 +205,25 @@ impl Admission {
         let free_descriptors = max.saturating_sub(self.used_descriptors(max));
         if free_descriptors <= exhaustion_threshold(max) {
             Capacity::Exhausted
-        } else if free_descriptors + self.closing_count() <= resume_threshold(max) {
+        } else if free_descriptors + self.evicting_count() <= resume_threshold(max) {
             Capacity::ResumesOnly
         } else {
             Capacity::Available
         }
     }
 
-    /// Evicts connections from the pools until all clients can be admitted. If none is evictable, it
-    /// evicts sockets of a principal that holds more than an eighth of all descriptors. Returns true if
-    /// enough descriptors will be free once these connections have closed.
+    /// Evicts connections from the pools until new clients, not only resumes, can be admitted. If none is
+    /// evictable, evicts sockets of a principal that holds more than an eighth of all descriptors. Returns
+    /// true if enough descriptors will be free once these connections have closed.
     pub(super) fn free_capacity(&self) -> bool {
         let Some(max) = self.descriptors_max else { return true };
-        let free_descriptors = max.saturating_sub(self.used_descriptors(max)) + self.closing_count();
+        let free_descriptors = max.saturating_sub(self.used_descriptors(max)) + self.evicting_count();
         let shortfall = (resume_threshold(max) + 1).saturating_sub(free_descriptors);
         let mut pools = self.pools();
         pools.sort_by_key(|pool| std::cmp::Reverse(pool.evictable_count()));
         let eviction_threshold = usize::try_from(max / 8).unwrap_or(usize::MAX);
-        let evict = || self.sockets().is_some_and(|sockets| sockets.evict_above(eviction_threshold));
-        (0..shortfall).all(|_| pools.iter().any(|pool| pool.evict_oldest()) || evict())
+        let evict_socket = || self.sockets().is_some_and(|sockets| sockets.evict_above(eviction_threshold));
+        (0..shortfall).all(|_| pools.iter().any(|pool| pool.evict_oldest()) || evict_socket())
     }
 
     fn sockets(&self) -> Option<Arc<SocketRegistry>> {
@@ -230,9 +235,9 @@ impl Admission {
     }
 
     /// Returns the number of evicted connections that are about to release their descriptors.
-    fn closing_count(&self) -> u64 {
+    fn evicting_count(&self) -> u64 {
         let evicted = self.sockets().map_or(0, |sockets| sockets.evicting_count());
-        self.pools().iter().map(|pool| pool.closing_count()).sum::<u64>() + evicted as u64
+        self.pools().iter().map(|pool| pool.evicting_count()).sum::<u64>() + evicted as u64
     }
 
     /// Returns the number of descriptors that are in use, or set aside for hubs that are about to open their

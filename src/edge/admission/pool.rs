@@ -19,9 +19,9 @@
 //! share the HTTP connection limit.
 //!
 //! A connection is *evictable* while it waits for its client, but never while it waits for the gateway. At a
-//! limit, the pool evicts (closes) the oldest evictable connection of the address that has the most. If none
-//! is evictable, a new connection waits at the handshake limit, and a request gets 503 at the HTTP connection
-//! limit.
+//! limit, the pool evicts (closes) the oldest evictable connection of the address that has the most evictable
+//! ones. If none is evictable, a new connection waits at the handshake limit, and a request gets 503 at the
+//! HTTP connection limit.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -43,8 +43,8 @@ pub enum Stage {
     AwaitingRequest,
     /// The first request is an upgrade and is being processed.
     Upgrading,
-    /// An upgrade that counts against no limit: it waits for the `connect` handler, for the delay of a
-    /// throttled resume, or for its response.
+    /// An upgrade that counts against no limit: it is waiting for the `connect` event handler, is a throttled
+    /// resume that is being delayed, or is about to get its response.
     Exempt,
     /// A request is being handled.
     Handling,
@@ -108,7 +108,7 @@ pub struct Pool {
 #[derive(Default)]
 struct State {
     /// The number of evicted connections that have not closed yet.
-    closing_count: u64,
+    evicting_count: u64,
     entries: SlotMap<DefaultKey, Entry>,
     handshakes: ClassSlots,
     http_connections: ClassSlots,
@@ -116,7 +116,7 @@ struct State {
     last_sequence: u64,
 }
 
-/// The occupied slots of one class.
+/// The connections that count against the limit of one `LimitClass`. Each occupies a slot.
 #[derive(Default)]
 struct ClassSlots {
     used: usize,
@@ -124,6 +124,7 @@ struct ClassSlots {
     evictable: RankedGroups<IpAddr, DefaultKey>,
 }
 
+/// The pool's record of one connection.
 struct Entry {
     address: IpAddr,
     stage: Stage,
@@ -135,12 +136,13 @@ struct Entry {
 /// The part of an entry that its connection can access without locking the pool.
 #[derive(Default)]
 struct Signals {
-    /// The current `StageVisit`.
+    /// The number inside the connection's current `StageVisit`.
     stage_visit: AtomicU64,
     /// Notified when the pool evicts the connection.
     evicted: Notify,
     /// The reading task, woken when the connection becomes idle so that it starts the idle timeout.
     reader_waker: AtomicWaker,
+    /// The reason for the eviction or timeout, if there was one.
     close_reason: OnceLock<Rejection>,
 }
 
@@ -191,15 +193,15 @@ impl State {
         self.last_sequence
     }
 
-    /// Evicts the oldest evictable connection of the address that has the most in a class. Returns false if
-    /// none is evictable.
+    /// Finds the address with the most evictable connections in `class`, and evicts the oldest of them.
+    /// Returns false if none is evictable.
     fn evict_oldest(&mut self, class: LimitClass, reason: Rejection) -> bool {
         let Some((_, key)) = self.slots(class).evictable.largest() else {
             return false;
         };
         if let Some(entry) = self.entries.remove(key) {
             self.release_slot(entry.address, entry.stage, entry.sequence);
-            self.closing_count += 1;
+            self.evicting_count += 1;
             entry.signals.close_reason.get_or_init(|| reason);
             entry.signals.evicted.notify_one();
         }
@@ -253,8 +255,8 @@ impl Pool {
     }
 
     /// Returns the number of evicted connections that have not closed yet.
-    pub fn closing_count(&self) -> u64 {
-        self.state.lock().closing_count
+    pub fn evicting_count(&self) -> u64 {
+        self.state.lock().evicting_count
     }
 
     /// Returns the number of evictable connections.
@@ -265,8 +267,9 @@ impl Pool {
 
     /// Evicts a connection because descriptors are short. Returns false if none is evictable.
     ///
-    /// Picks the class in which a single address has the most evictable connections. Otherwise a flood of
-    /// keep-alive connections would make new connections displace each other.
+    /// Picks the class in which a single address has the most evictable connections. If handshakes always
+    /// went first, a flood of idle keep-alive connections would survive while new connections evicted each
+    /// other.
     pub fn evict_oldest(&self) -> bool {
         let reason = Rejection::EvictedForDescriptors;
         let mut state = self.state.lock();
@@ -324,8 +327,8 @@ impl PoolHandle {
         self.set_stage(Stage::Handling)
     }
 
-    /// Records an upgrade request. Returns a guard only for the first request: a reused connection still
-    /// counts as an HTTP connection.
+    /// Records an upgrade request. Returns a guard only if this is the connection's first request. A
+    /// connection that has served earlier requests keeps counting against the HTTP connection limit.
     pub fn start_upgrade(self: &Arc<Self>) -> Option<UpgradingGuard> {
         if self.stage() == Stage::AwaitingRequest {
             return self.set_stage(Stage::Upgrading).then(|| UpgradingGuard(Arc::clone(self)));
@@ -374,7 +377,7 @@ impl PoolHandle {
         self.signals.reader_waker.register(reader_waker);
     }
 
-    /// Records that the client timed out. Only the first reason is kept.
+    /// Records the reason for closing the connection, such as a timeout. Only the first reason is kept.
     pub fn set_close_reason(&self, reason: Rejection) {
         self.signals.close_reason.get_or_init(|| reason);
     }
@@ -406,9 +409,11 @@ impl PoolHandle {
         true
     }
 
+    /// Wakes a waiting `Pool::insert` if the change of stage freed a handshake slot or made one evictable.
+    /// `to` is `None` if the connection has left the pool.
     fn notify_if_slot_freed(&self, from: Stage, to: Option<Stage>) {
         let is_handshake = |stage: Stage| stage.class() == Some(LimitClass::Handshake);
-        // An evictable connection is as good as a free slot.
+        // An evictable connection counts as a free slot, because `insert` can evict it.
         if is_handshake(from) && !to.is_some_and(|to| is_handshake(to) && !to.is_evictable()) {
             self.pool.slot_freed.notify_one();
         }
@@ -420,7 +425,7 @@ impl Drop for PoolHandle {
         let mut state = self.pool.state.lock();
         let Some(entry) = state.entries.remove(self.key) else {
             // An evicted connection has already released its slot.
-            state.closing_count -= 1;
+            state.evicting_count -= 1;
             return;
         };
         state.release_slot(entry.address, entry.stage, entry.sequence);
@@ -592,10 +597,10 @@ mod tests {
         assert!(pool.evict_oldest());
         assert!(is_evicted(&idle));
         assert!(!pool.evict_oldest() && !is_evicted(&busy));
-        assert_eq!(pool.closing_count(), 2);
+        assert_eq!(pool.evicting_count(), 2);
         drop((idle, first, busy));
         assert_eq!(
-            (pool.evictable_count(), pool.closing_count(), pool.state.lock().entries.len()),
+            (pool.evictable_count(), pool.evicting_count(), pool.state.lock().entries.len()),
             (0, 0, 0)
         );
     }

@@ -1,4 +1,5 @@
-//! Groups items by key, such as an address or a principal, to find the key that has the most.
+//! Groups items by key, such as an address or a principal, to find the key that has the most items. These
+//! groups are unrelated to a hub's groups.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -6,7 +7,9 @@ use std::collections::BTreeMap;
 /// A set of items, each with a key `K` and a sequence number that is unique in the set. A lower number means
 /// an older item. All operations take logarithmic time.
 pub(super) struct RankedGroups<K, V> {
+    /// The items, by key and sequence number.
     items: BTreeMap<(K, u64), V>,
+    /// The number of items of each key.
     counts: BTreeMap<K, usize>,
     /// The keys, ordered by their number of items. Among equals, the one with the oldest item comes last.
     ranking: BTreeMap<(usize, Reverse<u64>), K>,

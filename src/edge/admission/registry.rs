@@ -1,9 +1,9 @@
-//! The registry of all client sockets of the process. It enforces the socket limit and drains sockets at
-//! shutdown.
+//! The registry of all WebSockets of the process. It enforces the socket limit, and drains the sockets at
+//! shutdown: it closes them gradually.
 //!
-//! A single principal (a user or an address) may use all slots. At the limit, a new socket evicts the oldest
-//! socket of the principal that has the most, provided that this is more than the new socket's principal
-//! would have. So a principal's only socket is never evicted.
+//! Each socket occupies a slot. A single principal (a user or an address) may use all slots. At the limit, a
+//! new socket evicts the oldest socket of the principal that has the most, provided that this principal has
+//! more sockets than the new socket's principal would have. So a principal's only socket is never evicted.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,14 +39,17 @@ pub struct SocketRegistry {
 struct State {
     /// The occupied slots, including those of sockets that are still in the handshake.
     slots: SlotMap<DefaultKey, Entry>,
+    /// The slots that are charged to each principal, oldest first.
     by_principal: RankedGroups<Principal, DefaultKey>,
     /// The number of evicted sockets that have not closed yet.
     evicting_count: usize,
-    next_sequence: u64,
+    /// The sequence number of the latest charge, which orders the slots in `by_principal`.
+    last_sequence: u64,
     /// True once shutdown has started.
     is_closing: bool,
 }
 
+/// The state of one slot.
 #[derive(Default)]
 struct Entry {
     /// The slot's key in [`State::by_principal`].
@@ -54,6 +57,7 @@ struct Entry {
     /// True if the slot was reserved above the limit, so that another socket must be evicted for it.
     is_over_limit: bool,
     is_evicted: bool,
+    /// Set once the upgrade has completed.
     open: Option<OpenSocket>,
     /// The socket's writer task, which an eviction aborts.
     writer: Option<AbortHandle>,
@@ -75,6 +79,7 @@ pub struct SocketSlot {
 }
 
 impl State {
+    /// Returns the number of slots, not counting those of evicted sockets.
     fn used_slots(&self) -> usize {
         self.slots.len() - self.evicting_count
     }
@@ -82,9 +87,9 @@ impl State {
     /// Charges a slot to `principal`, and removes any earlier charge.
     fn charge(&mut self, key: DefaultKey, principal: Option<Principal>) {
         let Some(entry) = self.slots.get_mut(key) else { return };
-        self.next_sequence += 1;
+        self.last_sequence += 1;
         let principal_key =
-            principal.filter(|_| !entry.is_evicted).map(|principal| (principal, self.next_sequence));
+            principal.filter(|_| !entry.is_evicted).map(|principal| (principal, self.last_sequence));
         if let Some((principal, sequence)) = std::mem::replace(&mut entry.principal_key, principal_key) {
             self.by_principal.remove(principal, sequence);
         }
@@ -119,7 +124,7 @@ impl SocketRegistry {
     /// No socket is evicted before [`SocketSlot::confirm`], because the application may still refuse the
     /// client.
     pub fn reserve(self: &Arc<Self>, principal: Principal) -> Option<SocketSlot> {
-        let max = self.sockets_max.min(self.descriptors_max());
+        let max = self.sockets_max.min(self.sockets_max_by_descriptors());
         let mut state = self.state.lock();
         let is_over_limit = state.used_slots() >= max;
         let own_slots = state.by_principal.count(principal) + 1;
@@ -141,7 +146,7 @@ impl SocketRegistry {
     }
 
     /// Returns the number of sockets that the file descriptor limit allows.
-    fn descriptors_max(&self) -> usize {
+    fn sockets_max_by_descriptors(&self) -> usize {
         let Some(budget) = &self.budget else { return usize::MAX };
         budget.descriptors.saturating_sub(self.hub_descriptors())
     }
@@ -172,7 +177,8 @@ impl SocketRegistry {
         }
     }
 
-    /// Closes a socket, unless it has requests in flight and is not overdue. Returns false if it stays open.
+    /// Closes a socket if it has no requests in flight, or if `is_overdue` is true. Returns false if it stays
+    /// open.
     fn try_to_close(&self, key: DefaultKey, is_overdue: bool) -> bool {
         let outbox =
             self.state.lock().slots.get(key).and_then(|entry| Some(Arc::clone(&entry.open.as_ref()?.outbox)));
@@ -205,7 +211,7 @@ impl SocketRegistry {
         outboxes.iter().for_each(close_going_away);
     }
 
-    /// Returns the number of occupied slots.
+    /// Returns the number of occupied slots, including those of evicted sockets that have not closed yet.
     pub fn count(&self) -> usize {
         self.state.lock().slots.len()
     }
@@ -216,7 +222,7 @@ impl SocketRegistry {
     }
 
     /// Evicts the oldest socket of the principal that has the most, if it has more than `count`. Returns true
-    /// if a socket was evicted. Its session treats the socket as lost.
+    /// if a socket was evicted. To its session, this looks like a lost connection.
     pub fn evict_above(&self, count: usize) -> bool {
         let mut state = self.state.lock();
         let largest = state.by_principal.largest().filter(|(sockets, _)| *sockets > count);
@@ -255,7 +261,7 @@ impl SocketSlot {
     pub fn confirm(&mut self, principal: Principal, hub_descriptors: usize) -> bool {
         let Some((own_slots, used_slots, is_over_limit)) = self.charge(principal) else { return false };
         let excess_descriptors =
-            (used_slots + hub_descriptors).saturating_sub(self.sockets.descriptors_max());
+            (used_slots + hub_descriptors).saturating_sub(self.sockets.sockets_max_by_descriptors());
         let excess_sockets = used_slots.saturating_sub(self.sockets.sockets_max);
         // Evict only as many sockets as this session needs, even if others have exceeded the limits.
         let slots_to_free = usize::from(is_over_limit);
@@ -268,12 +274,12 @@ impl SocketSlot {
     pub fn confirm_resume(&mut self, principal: Principal) -> bool {
         let Some((own_slots, used_slots, _)) = self.charge(principal) else { return false };
         let resume_reserve = self.sockets.budget.as_ref().map_or(0, |budget| budget.resume_reserve);
-        used_slots <= self.sockets.descriptors_max().saturating_add(resume_reserve)
+        used_slots <= self.sockets.sockets_max_by_descriptors().saturating_add(resume_reserve)
             || self.sockets.evict_above(own_slots)
     }
 
-    /// Charges this slot to `principal`. Returns the principal's number of slots, the total number, and
-    /// [`Entry::is_over_limit`], or `None` if this slot was evicted.
+    /// Charges this slot to `principal`. Returns the principal's number of slots, the number of slots in use,
+    /// and [`Entry::is_over_limit`], or `None` if this slot was evicted.
     fn charge(&self, principal: Principal) -> Option<(usize, usize, bool)> {
         let mut state = self.sockets.state.lock();
         let is_over_limit = state.slots.get(self.key).filter(|entry| !entry.is_evicted)?.is_over_limit;

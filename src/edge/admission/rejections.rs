@@ -1,4 +1,4 @@
-//! Logs and counts connections and requests that are rejected before authentication.
+//! Logs and counts the connections that a listener closes, and the requests that it rejects before routing.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -6,7 +6,8 @@ use std::time::Instant;
 
 use crate::telemetry::{ConnectionRejection, Counters, LogThrottle};
 
-/// The reason for closing a connection or rejecting a request before the client is authenticated.
+/// The reason a listener closed a connection that is not a WebSocket, or rejected a request before routing
+/// it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
     /// The connection was waiting for its client, and its pool needed the slot for another connection.

@@ -46,7 +46,8 @@ pub(super) struct Connection {
     pub peer: SocketAddr,
     pub permit: Permit,
     pub pool_handle: Arc<PoolHandle>,
-    /// The capacity at the time of admission, which decides whether the connection may only resume.
+    /// The descriptor capacity at the time of admission. Unless it is `Available`, the connection may only
+    /// resume a session.
     pub capacity: Capacity,
 }
 
@@ -60,7 +61,8 @@ impl Connection {
         }
     }
 
-    /// Spawns a task for either plain HTTP or TLS, so that a plain connection does not pay for TLS state.
+    /// Spawns a task for either plain HTTP or TLS, so that the task of a plain connection allocates no space
+    /// for TLS state.
     fn start_serving(self, stream: TcpStream) {
         let tasks = self.listener.tasks.clone();
         match self.listener.tls.clone() {
@@ -221,7 +223,8 @@ impl Connection {
     /// Passes a request to the router.
     async fn route(&self, mut request: Request<Incoming>, client: SocketAddr, permit: Permit) -> Response {
         request.extensions_mut().insert(ConnectInfo(client));
-        // Keep the permit here too, because a handler may drop the request before it responds.
+        // Give the request a clone, and hold `permit` until the response is ready, because a handler may drop
+        // the request earlier.
         request.extensions_mut().insert(permit.clone());
         if request.headers().contains_key(UPGRADE) {
             if let Some(guard) = self.pool_handle.start_upgrade() {
@@ -231,7 +234,8 @@ impl Connection {
             self.report_rejection(Rejection::HttpConnectionLimit);
             return rejection_response(Rejection::HttpConnectionLimit);
         }
-        // Requests open hubs, which take descriptors although no connection is accepted.
+        // A request may open a hub, which takes descriptors. So free some here too, not only in the accept
+        // loop.
         if self.listener.admission.capacity() != Capacity::Available {
             self.listener.admission.free_capacity();
         }
@@ -280,7 +284,7 @@ fn rejection_response(reason: Rejection) -> Response {
     let status = match reason {
         Rejection::BadHost | Rejection::BadTransferEncoding => StatusCode::BAD_REQUEST,
         Rejection::ForeignOrigin => StatusCode::FORBIDDEN,
-        // A proxy would take 503 for a failure of the gateway.
+        // Not 503, which a proxy would treat as a failure of the whole gateway.
         Rejection::AddressLimit => StatusCode::TOO_MANY_REQUESTS,
         _ => StatusCode::SERVICE_UNAVAILABLE,
     };

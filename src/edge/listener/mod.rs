@@ -49,12 +49,13 @@ pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     TcpListener::from_std(socket.into())
 }
 
-/// The audience of a listener.
+/// The kind of traffic that a listener serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ListenerKind {
     /// Clients and applications. Anybody may connect.
     Public,
-    /// Health checks, metrics and the admin API. The limit per address does not apply.
+    /// Health checks, metrics and the admin API. Neither the limit per address nor the restriction to resumes
+    /// applies.
     Admin,
 }
 
@@ -139,8 +140,8 @@ impl Listener {
                 Capacity::Exhausted => {
                     log_failure(&"nearly all descriptors are in use");
                     self.admission.free_capacity();
-                    // Evicted connections close within microseconds. A fixed pause would let a flood fill the
-                    // backlog.
+                    // Retry as soon as a connection ends, which an evicted one does within microseconds.
+                    // During a fixed pause, a flood could fill the kernel's listen backlog.
                     let _ = timeout(ACCEPT_RETRY_DELAY, self.admission.wait_for_connection_end()).await;
                 }
                 Capacity::ResumesOnly if self.admission.free_capacity() => break Capacity::Available,

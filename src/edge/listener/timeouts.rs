@@ -80,12 +80,19 @@ pub struct TimeoutStream<S> {
     /// The deadline of the write that is currently blocked.
     write_timer: Option<Pin<Box<Sleep>>>,
     /// True once the send buffer has been set to `SEND_BUFFER_BYTES`.
-    has_small_buffer: bool,
+    is_send_buffer_limited: bool,
 }
 
 impl<S> TimeoutStream<S> {
     pub(super) fn new(stream: S, pool_handle: Arc<PoolHandle>, timeouts: Timeouts) -> Self {
-        Self { stream, pool_handle, timeouts, read_timer: None, write_timer: None, has_small_buffer: false }
+        Self {
+            stream,
+            pool_handle,
+            timeouts,
+            read_timer: None,
+            write_timer: None,
+            is_send_buffer_limited: false,
+        }
     }
 
     /// Returns the underlying stream and its pool handle.
@@ -95,7 +102,8 @@ impl<S> TimeoutStream<S> {
 
     /// Polls the read timeout after a read has returned `Pending`.
     fn poll_read_timeout(&mut self, context: &mut Context<'_>) -> Poll<io::Error> {
-        // Register even if this stage has no timeout: the connection may become idle without another read.
+        // Register the waker even if this stage has no timeout: the connection may become idle without
+        // another read.
         self.pool_handle.wake_when_idle(context.waker());
         let stage_visit = self.pool_handle.stage_visit();
         let Some((timeout, reason)) = self.timeouts.read_timeout(stage_visit.stage()) else {
@@ -131,8 +139,8 @@ impl<S> TimeoutStream<S> {
 impl<S: AsTcpStream> TimeoutStream<S> {
     /// Shrinks the kernel send buffer before the first HTTP response is written.
     fn before_write(&mut self) {
-        if !self.has_small_buffer && matches!(self.pool_handle.stage(), Stage::Handling | Stage::Idle) {
-            self.has_small_buffer = true;
+        if !self.is_send_buffer_limited && matches!(self.pool_handle.stage(), Stage::Handling | Stage::Idle) {
+            self.is_send_buffer_limited = true;
             if let Err(error) = SockRef::from(self.stream.as_tcp()).set_send_buffer_size(SEND_BUFFER_BYTES) {
                 tracing::debug!(%error, "can't limit the send buffer");
             }

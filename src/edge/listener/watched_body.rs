@@ -1,5 +1,5 @@
-//! Detects when a request is waiting for its body, so that a slow client does not count as work of the
-//! gateway.
+//! Detects when a request is waiting for its body, so that its connection can be treated as waiting for the
+//! client, and evicted at a limit.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};

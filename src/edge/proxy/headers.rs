@@ -14,8 +14,8 @@ const HOPS_MAX: usize = 16;
 
 /// Returns the client address that `peer` forwarded, with port 0 if the header has no port.
 ///
-/// Returns `None` if `peer` is not a trusted proxy or forwarded no address. An entry without an address ends
-/// the search at the proxy that wrote it.
+/// Returns `None` if `peer` is not a trusted proxy or forwarded no address. An entry without a valid address
+/// ends the search, and the proxy that wrote it counts as the client.
 pub fn forwarded_client(config: &Config, peer: SocketAddr, headers: &HeaderMap) -> Option<SocketAddr> {
     let (name, parse_address): (_, fn(&[u8]) -> _) = match config.client_address_from {
         ClientAddressFrom::Forwarded => ("forwarded", parse_for_parameter),
@@ -47,7 +47,7 @@ fn rsplit_unquoted(text: &[u8], separator: u8) -> impl Iterator<Item = &[u8]> {
 
 /// Parses the address from an entry such as `for="[2001:db8::1]:4711";proto=https`.
 fn parse_for_parameter(entry: &[u8]) -> Option<SocketAddr> {
-    // An escaped quote would have misled the split. No address, host or scheme needs one.
+    // `rsplit_unquoted` does not understand escaped quotes, and no address, host or scheme needs an escape.
     if entry.contains(&b'\\') {
         return None;
     }

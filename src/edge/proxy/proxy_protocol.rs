@@ -26,7 +26,7 @@ pub fn is_header_required(config: &Config, peer: SocketAddr) -> bool {
 /// # Errors
 /// [`ErrorKind::InvalidData`] if there is no valid header. Any other kind means that the connection ended.
 pub async fn read_header(stream: &mut TcpStream) -> io::Result<Option<SocketAddr>> {
-    // The shortest text header is longer than this.
+    // This can't read past the header: even the shortest text header is longer than the binary prefix.
     let mut prefix = vec![0; v2::PROTOCOL_PREFIX.len()];
     stream.read_exact(&mut prefix).await?;
     if prefix == v2::PROTOCOL_PREFIX {
@@ -38,6 +38,7 @@ pub async fn read_header(stream: &mut TcpStream) -> io::Result<Option<SocketAddr
     }
 }
 
+/// Reads the rest of a text header that starts with `header`. Peeks first, so as to stop at the newline.
 async fn read_text(stream: &mut TcpStream, mut header: Vec<u8>) -> io::Result<Option<SocketAddr>> {
     while !header.ends_with(b"\n") && header.len() < TEXT_BYTES_MAX {
         let mut peek_buffer = [0; TEXT_BYTES_MAX];
@@ -53,6 +54,7 @@ async fn read_text(stream: &mut TcpStream, mut header: Vec<u8>) -> io::Result<Op
     })
 }
 
+/// Reads the rest of a binary header, whose prefix is in `header`.
 async fn read_binary(stream: &mut TcpStream, mut header: Vec<u8>) -> io::Result<Option<SocketAddr>> {
     let fixed @ [_command, _family, high, low] = stream.read_u32().await?.to_be_bytes();
     header.extend(fixed);
@@ -70,6 +72,7 @@ async fn read_binary(stream: &mut TcpStream, mut header: Vec<u8>) -> io::Result<
     })
 }
 
+/// Appends exactly `bytes` bytes from `stream` to `header`.
 async fn read_more(stream: &mut TcpStream, header: &mut Vec<u8>, bytes: usize) -> io::Result<()> {
     let start = header.len();
     header.resize(start + bytes, 0);

@@ -59,7 +59,8 @@ async fn enforce_limits(
         return Err(limiter.reject_overloaded());
     }
     // The API reads a body only after it has checked the token. While a request waits for its body, it does
-    // not count here: the listener's pool limits it, and can evict it.
+    // not count against `requests_max`. The listener's connection pool limits such requests instead, and can
+    // evict their connections.
     if matches!(limiter.label, RequestAbort::Api) {
         request = request.map(|body| watch_body(body, move || CounterGuard::add(in_flight, -1).0));
     }

@@ -32,8 +32,8 @@ const DEMO_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time for which a browser may cache a CORS preflight response.
 const PREFLIGHT_MAX_AGE: Duration = Duration::from_secs(600);
 
-/// The HTTP routes served next to the client endpoint. The groups are limited separately, so overloading one
-/// does not block the others.
+/// The HTTP routes served next to the client endpoint. The three routers are limited separately, so
+/// overloading one does not block the others.
 #[derive(Default)]
 pub struct HttpRoutes {
     /// Liveness and health checks, which have no concurrency limit.

@@ -27,8 +27,8 @@ pub(super) struct BoundaryTracker {
     is_data: bool,
     /// The bytes received of the current data frame, including its masking key.
     frame_bytes: u32,
-    /// The size in bytes of the largest frame since the frame reader was created. The reader keeps that
-    /// buffer.
+    /// The size in bytes of the largest frame since the frame reader was created. The reader keeps a buffer
+    /// of that size.
     largest_frame_bytes: u32,
     /// The total size in bytes of the complete frames of the unfinished message.
     fragments_bytes: u32,

@@ -1,15 +1,20 @@
 //! Logs and counts the end of each socket, including which side closed it.
 
-use oncewire_protocol::driver::socket::{GatewayEnd, PeerClose, ReadEnd};
+use oncewire_protocol::driver::socket::{GatewayCloseCause, PeerClose, ReadEnd};
 use oncewire_protocol::wire::Close;
 
 use super::SocketInfo;
 use crate::telemetry::{LabelValue as _, SocketEnd};
 
-/// Logs and counts the end of a socket. `end` is the end that the reader saw. `gateway_end` is set if the
-/// gateway had already started to close the socket, and takes precedence.
-pub(super) fn report(info: &SocketInfo, user: Option<&str>, end: ReadEnd, gateway_end: Option<GatewayEnd>) {
-    let EndReport { end, closed_by, code, text } = classify(end, gateway_end.as_ref());
+/// Logs and counts the end of a socket. `end` is the reason why the reader task stopped. `gateway_close_cause` is set
+/// if the gateway had already started to close the socket, and takes precedence.
+pub(super) fn report(
+    info: &SocketInfo,
+    user: Option<&str>,
+    end: ReadEnd,
+    gateway_close_cause: Option<GatewayCloseCause>,
+) {
+    let EndReport { end, closed_by, code, text } = classify(end, gateway_close_cause.as_ref());
     info.counters.sockets_ended.inc(end);
     let SocketInfo { hub, connection_id, peer, .. } = info;
     let (peer, reason) = (peer.map(tracing::field::display), end.as_str());
@@ -28,21 +33,21 @@ struct EndReport<'a> {
     text: Option<&'a str>,
 }
 
-fn classify(end: ReadEnd, gateway_end: Option<&GatewayEnd>) -> EndReport<'_> {
+fn classify(end: ReadEnd, gateway_close_cause: Option<&GatewayCloseCause>) -> EndReport<'_> {
     let without_frame = |end, closed_by| EndReport { end, closed_by, code: None, text: None };
     let with_frame = |end, Close { code, reason }: Close| {
         let (code, text) = (Some(code as u16), Some(reason));
         EndReport { end, closed_by: "gateway", code, text }
     };
-    match (gateway_end, end) {
-        (Some(GatewayEnd::Closed(frame)), _) => {
+    match (gateway_close_cause, end) {
+        (Some(GatewayCloseCause::Closed(frame)), _) => {
             // A close frame has a two-byte header, a two-byte code, and then the reason.
             let code = frame.get(2..4).and_then(|code| code.try_into().ok()).map(u16::from_be_bytes);
             let text = frame.get(4..).and_then(|text| std::str::from_utf8(text).ok());
             EndReport { end: SocketEnd::ClosedByGateway, closed_by: "gateway", code, text }
         }
-        (Some(GatewayEnd::Silent), _) => without_frame(SocketEnd::PingTimeout, "gateway"),
-        (Some(GatewayEnd::Detached), _) => without_frame(SocketEnd::TakenOver, "gateway"),
+        (Some(GatewayCloseCause::Silent), _) => without_frame(SocketEnd::PingTimeout, "gateway"),
+        (Some(GatewayCloseCause::Detached), _) => without_frame(SocketEnd::TakenOver, "gateway"),
         (None, ReadEnd::Violation(close)) => with_frame(SocketEnd::ProtocolViolation, close),
         (None, ReadEnd::Aborted) => {
             with_frame(SocketEnd::PartialMessageEvicted, Close::NO_MEMORY_FOR_MESSAGE)
@@ -62,7 +67,7 @@ mod tests {
 
     #[test]
     fn the_side_that_closed_first_is_reported_with_its_code() {
-        let by_gateway = GatewayEnd::Closed(frames::close(&Close::OUTBOX_FULL));
+        let by_gateway = GatewayCloseCause::Closed(frames::close(&Close::OUTBOX_FULL));
         for end in [ReadEnd::PeerClosed(PeerClose(Some(1008))), ReadEnd::Lost] {
             let actual = classify(end, Some(&by_gateway));
             let (code, text) = (Some(1008), Some(Close::OUTBOX_FULL.reason));
@@ -75,13 +80,13 @@ mod tests {
             (SocketEnd::ClientClosed, "client", Some(4001))
         );
         assert_eq!(classify(ReadEnd::Lost, None).closed_by, "network");
-        assert_eq!(classify(ReadEnd::Lost, Some(&GatewayEnd::Silent)).end, SocketEnd::PingTimeout);
-        assert_eq!(classify(ReadEnd::Lost, Some(&GatewayEnd::Detached)).end, SocketEnd::TakenOver);
+        assert_eq!(classify(ReadEnd::Lost, Some(&GatewayCloseCause::Silent)).end, SocketEnd::PingTimeout);
+        assert_eq!(classify(ReadEnd::Lost, Some(&GatewayCloseCause::Detached)).end, SocketEnd::TakenOver);
         let violation = classify(ReadEnd::Violation(Close::BROKEN_FRAMING), None);
         assert_eq!((violation.end, violation.code), (SocketEnd::ProtocolViolation, Some(1002)));
         let aborted = classify(ReadEnd::Aborted, None);
         assert_eq!((aborted.end, aborted.code), (SocketEnd::PartialMessageEvicted, Some(1013)));
-        let goodbye = GatewayEnd::Closed(frames::close(&Close::NORMAL));
+        let goodbye = GatewayCloseCause::Closed(frames::close(&Close::NORMAL));
         assert_eq!(classify(ReadEnd::Lost, Some(&goodbye)).code, Some(1000));
     }
 }

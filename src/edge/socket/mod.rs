@@ -2,7 +2,7 @@
 //!
 //! The protocol logic is in the protocol crate's [driver](oncewire_protocol::driver::socket). This module
 //! adds the connection, framing, timers and memory accounting. The two tasks share only a small [`Link`],
-//! through which they pass pongs, signs of life and the end of the socket.
+//! through which they pass pongs, signs that the client is alive, and the reason for closing.
 //!
 //! There are two tasks so that waking the writer does not poll the read side, and vice versa. Both are kept
 //! small: an idle session costs a read buffer, two tasks, and its state in the engine.
@@ -89,6 +89,7 @@ pub(super) struct SocketSetup<'a> {
     pub read_ahead: &'a [u8],
     /// The socket's handle to its session in the engine.
     pub socket: engine::AttachedSocket,
+    /// Counts the socket against the limit on sockets.
     pub slot: SocketSlot,
     pub info: Box<SocketInfo>,
     pub settings: Settings,
@@ -148,7 +149,8 @@ impl SocketSetup<'_> {
 }
 
 /// Notifies a client on a new connection that its session can't be resumed. The client is not authenticated,
-/// so the wait for its close ends as soon as the pool needs the capacity.
+/// so the gateway stops waiting for it to disconnect as soon as the listener's connection pool needs the
+/// slot.
 pub(super) async fn refuse_resume(stream: Stream, pool_handle: &PoolHandle) {
     match stream {
         Stream::Plain(stream) => refuse_resume_on(stream, pool_handle).await,

@@ -35,6 +35,7 @@ pub(super) struct Reader<R> {
     /// The state shared with the writer task.
     link: Link,
     info: Box<SocketInfo>,
+    /// Decodes messages into requests.
     driver: SocketReader,
     /// Detects when the frame reader holds no partial message.
     boundary: BoundaryTracker,
@@ -90,9 +91,9 @@ impl<R: AsyncRead + Unpin> Reader<R> {
                 return end;
             }
             if self.partial_charge.is_some() || self.has_more_frames {
-                // An aborted partial message is freed only when its task next runs. Yielding limits every
-                // other socket to one read until then. It also keeps a client that sends many small frames
-                // from starving the others.
+                // When the memory budget aborts another socket's partial message, the memory is freed only
+                // once that socket's task runs. Yielding keeps this socket from buffering more than one read
+                // meanwhile. It also keeps a client that sends many small frames from starving the others.
                 tokio::task::yield_now().await;
             }
             if !self.wait_until_readable().await {
@@ -187,6 +188,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         is_ready
     }
 
+    /// Adds a message's request to `batch`, queues the pong for a ping, or records a close frame in
+    /// `batch.end`.
     fn handle_message(&self, message: Message, batch: &mut ReadBatch) {
         let (kind, data) = match message {
             Message::Text(text) => (FrameKind::Text, Bytes::from(text)),
@@ -209,6 +212,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         }
     }
 
+    /// Converts an error of the frame reader into the reason for ending the socket.
     fn end_from_error(&self, error: &Error) -> ReadEnd {
         match error {
             Error::Capacity(_) => ReadEnd::Violation(Close::MESSAGE_TOO_LARGE),
@@ -221,7 +225,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     /// Reports the socket's end, starts the close handshake and notifies the engine.
     async fn finish(mut self, end: ReadEnd) {
         let user = self.socket.user_id().map(|user| user.as_str());
-        end_report::report(&self.info, user, end, self.link.gateway_end());
+        end_report::report(&self.info, user, end, self.link.gateway_close_cause());
         // Free the read buffers now, because closing can take a while.
         self.partial_charge = None;
         self.websocket = WebSocket::from_raw_socket(InboundBuffer::new(&[]), Role::Server, None);

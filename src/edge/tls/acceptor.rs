@@ -21,8 +21,8 @@ use crate::reload::{Reloadable, Watcher};
 /// The only ALPN protocol offered, because the WebSocket upgrade is an HTTP/1.1 feature.
 const ALPN_HTTP_1_1: &[u8] = b"http/1.1";
 
-/// The limit on unsent bytes that rustls buffers per connection: one TLS record. A stalled socket holds no
-/// more than this.
+/// The limit on unsent bytes that rustls buffers per connection: one TLS record. This bounds the TLS output
+/// that a stalled socket holds.
 const UNSENT_BYTES_MAX: usize = 16 * 1024;
 
 /// Performs TLS handshakes. Clones share the certificate, the ticket keys and the client CAs.
@@ -95,11 +95,11 @@ fn build_server_config(
         .with_cert_resolver(resolver);
     config.alpn_protocols = vec![ALPN_HTTP_1_1.to_vec()];
     if requests_client_cert {
-        // Disable resumption. A resumed session is not verified again and gets a new ticket, so its client
-        // certificate would never expire.
+        // Disable TLS resumption. A resumed TLS session is not verified again and gets a new ticket, so its
+        // client certificate would never expire.
         config.session_storage = Arc::new(NoServerSessionStorage {});
     } else {
-        // Use session tickets, so that resumption needs no state in the gateway.
+        // Use TLS session tickets, so that TLS resumption needs no state in the gateway.
         config.ticketer = ring::Ticketer::new().map_err(TlsError::Setup)?;
     }
     Ok(Arc::new(config))

@@ -17,7 +17,7 @@ use super::certificate::{self, PemFiles};
 
 /// The file with the certificate and its private key. Only its owner can read it.
 const KEY_AND_CERTIFICATE_FILE: &str = "self-signed.pem";
-/// A copy of the certificate in the data directory, for clients to trust.
+/// The file in the data directory that contains only the certificate, for clients to trust.
 pub const CERTIFICATE_FILE: &str = "self-signed-certificate.pem";
 /// The suffix of a file until it is completely written.
 const TEMP_SUFFIX: &str = ".unfinished";

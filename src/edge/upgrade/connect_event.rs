@@ -43,8 +43,8 @@ pub(super) fn build_connect_event(
 /// Resolves the subprotocol `name` that the handler chose. A name that the gateway does not implement selects
 /// raw frames.
 ///
-/// Returns `None` if `name` is not in the client's comma-separated `offer`, because the client would have to
-/// fail the connection (RFC 6455, section 4.1).
+/// Returns `None` if `name` is not in the client's comma-separated `offer`, because a client that gets a
+/// subprotocol it did not offer must fail the connection (RFC 6455, section 4.1).
 pub(super) fn select_subprotocol(name: &str, offer: &str) -> Option<SubprotocolSelection> {
     let exact = offered_names(offer).find(|offered| *offered == name);
     let spelling = exact.or_else(|| offered_names(offer).find(|offered| offered.eq_ignore_ascii_case(name)));

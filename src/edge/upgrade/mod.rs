@@ -103,7 +103,7 @@ struct AttachedClient {
     slot: SocketSlot,
 }
 
-/// The state of one upgrade, from its request until its socket starts.
+/// The state of one WebSocket upgrade (not of the TLS handshake), from its request until its socket starts.
 struct Handshake {
     shared: Arc<Shared>,
     /// The active configuration at the time of the request.
@@ -113,6 +113,7 @@ struct Handshake {
     deadline: Instant,
     /// Counts the connection against the limit on pending handshakes.
     pool_slot: Option<Arc<UpgradingGuard>>,
+    /// Keeps the connection counted by admission control. It is handed on to the socket.
     permit: Option<Permit>,
 }
 
@@ -144,6 +145,7 @@ impl Handshake {
         Ok((switching_protocols(&websocket_key, selection.offered_name.as_deref()), on_upgrade, outcome))
     }
 
+    /// Opens a new session, after asking the hub's `connect` handler if there is one.
     async fn open_session(
         &mut self,
         head: &Parts,
@@ -156,7 +158,9 @@ impl Handshake {
         if session.has_connect_handler() {
             session = self.without_limits(session.call_connect_handler(head)).await?;
         }
-        // A reload may have disabled anonymous access meanwhile, and removed the handler that guarded it.
+        // A configuration reload may have disabled anonymous access meanwhile, and removed the `connect`
+        // handler that vetted anonymous clients. Refuse, so that the client retries under the new
+        // configuration.
         let is_anonymous = |config: &Config| config.hub(hub.as_str()).anonymous;
         if is_anonymous(&self.config) && !is_anonymous(&self.shared.edge.engine.current_config().get()) {
             return Err(Refusal::Unavailable);
@@ -169,8 +173,8 @@ impl Handshake {
         timeout_at(self.deadline, step).await.unwrap_or(Err(Refusal::Unavailable))
     }
 
-    /// Awaits a `step` that may take long. Frees the handshake's slot in the pool before, and restarts the
-    /// handshake timeout afterwards.
+    /// Awaits a `step` that may take long. The connection first stops counting against the limit on pending
+    /// handshakes, and the handshake timeout restarts afterwards.
     async fn without_limits<T>(&mut self, step: impl Future<Output = T>) -> T {
         self.pool_slot = None;
         let output = step.await;

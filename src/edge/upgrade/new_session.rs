@@ -1,7 +1,7 @@
 //! Opens new sessions, after asking the application's `connect` handler if the hub has one.
 //!
 //! ```text
-//! reserve a slot, check the hub --(connect handler)--> initial session state --> open in the hub
+//! reserve a socket slot, check the hub --(connect handler)--> initial session state --> open in the hub
 //! ```
 //! A client that waits for the handler does not block others. The handler has its own concurrency limit and
 //! timeout, so the wait counts against neither the limit on pending handshakes nor the handshake timeout.
@@ -57,7 +57,8 @@ pub(super) struct PendingSession {
 struct Acceptance {
     /// The connection state that the handler set, which later events send back to it.
     state: Option<HandlerState>,
-    /// True if the handler replaced the token's groups.
+    /// True if the handler changed the token's groups. Too many groups are then the handler's failure, not
+    /// the client's.
     has_handler_groups: bool,
     disconnect_guard: DisconnectGuard,
 }
@@ -76,7 +77,8 @@ impl PendingSession {
         shared.edge.engine.check_admission(&params.hub).await?;
         let uuid = Uuid::new_v4();
         let connection_id = match peer.filter(|_| params.user_id.is_none()) {
-            // Without a user, the session's memory is accounted to its address.
+            // Without a user, the session's memory is charged to the client's address, so the connection id
+            // carries a tag derived from that address.
             Some(peer) => {
                 let tag = shared.edge.reconnection_tokens.address_tag(client_network(peer.ip()));
                 tagged_connection_id(uuid.as_u128(), tag)
@@ -100,7 +102,8 @@ impl PendingSession {
         let call = shared.edge.engine.event_handlers().connect(event);
         let offer = offered_subprotocols(&request.headers);
         let shutdown_token = shared.shutdown_token.clone();
-        // This future is dropped when the client disconnects.
+        // When the client disconnects, the server drops this function's future, and the guard cancels the
+        // token.
         let client_disconnected = CancellationToken::new();
         let _cancel_on_drop = client_disconnected.clone().drop_guard();
         // Use a separate task: if the client disconnects and the handler still accepts it, the handler must
@@ -162,7 +165,8 @@ impl PendingSession {
                 return Err(Refusal::SocketLimit);
             }
             if hub_descriptors > 0 {
-                // Idle connections may hold the descriptors that are set aside for hubs.
+                // Opening the hub needs file descriptors that idle connections may be holding, so evict such
+                // connections if necessary.
                 shared.admission.free_capacity();
             }
             Ok(())

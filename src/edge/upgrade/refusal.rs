@@ -147,8 +147,8 @@ impl RequestInfo {
     }
 }
 
-/// Reports refused upgrades. Each gets a debug line and is counted. Refusals caused by a gateway limit also
-/// log a throttled warning.
+/// Reports refused upgrades. Each gets a debug line and is counted. Refusals caused by a limit on sockets,
+/// sessions, memory or hubs also log a throttled warning.
 pub struct RefusalReporter {
     counters: Arc<Counters>,
     tokens: TokenRefusalReporter,

@@ -66,7 +66,8 @@ pub(super) struct NewSessionParams {
     pub roles: Vec<String>,
     pub groups: Vec<GroupName>,
     /// The group that the client's frames are published to. Used only if the client is a raw client (one
-    /// without a Web PubSub subprotocol), which the `connect` handler may still change.
+    /// without a Web PubSub subprotocol), which is not final until the `connect` handler has chosen the
+    /// subprotocol.
     pub raw_target: Option<RawTarget>,
 }
 

@@ -14,7 +14,8 @@ use crate::auth::ReconnectionError;
 use crate::engine::{self, Principal};
 use crate::telemetry::{RecoveryRefusal, RecoveryResult};
 
-/// Resumes a session and counts the result. A client in a reconnect loop has to wait first.
+/// Resumes a session and counts the result. A client in a *reconnect loop*, which keeps resuming without
+/// acknowledging any message, has to wait first.
 pub(super) async fn resume(
     handshake: &mut Handshake,
     params: &ResumeParams,
@@ -66,7 +67,7 @@ async fn try_resume(
         shared.refusals.report_refused_resume(refusal, Some(id.as_str()), request_info);
         Ok(Attempt::Refused)
     };
-    let handle = edge.engine.hub_to_recover(hub).await.map_err(|_| Refusal::Unavailable)?;
+    let handle = edge.engine.hub_for_resume(hub).await.map_err(|_| Refusal::Unavailable)?;
     let Some(handle) = handle else { return refuse(RecoveryRefusal::UnknownSession) };
     let now = engine::wall_clock().unix_seconds();
     match edge.reconnection_tokens.verify(token, hub.as_str(), id.as_str(), handle.epoch().0, now) {

@@ -1,5 +1,5 @@
 //! The cluster task: writes and reads heartbeats, probes other gateways, tracks this gateway's membership
-//! state, discovers new hubs, and restarts hubs whose lost log has been removed.
+//! state, discovers new hubs, and restarts hubs that lost history once an operator has removed their logs.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -110,7 +110,8 @@ impl ClusterTask<'_> {
         if heartbeat.status.hubs > hub_count as u64 {
             node.discovery_needed.notify_one();
         }
-        // Hub logs normally decide name conflicts. Without a hub, the younger of the two gateways exits.
+        // Two gateways with the same name are normally detected when one of them starts a hub. If there is no
+        // hub, detect it here: the gateway that has written fewer heartbeats exits.
         if hub_count == 0
             && heartbeat.node == node.name
             && heartbeat.number > node.liveness.lock().heartbeats()
@@ -120,6 +121,7 @@ impl ClusterTask<'_> {
         Ok(())
     }
 
+    /// Periodically probes other gateways through the store, and records which have no connection to it.
     async fn probe_peers(self) -> Infallible {
         let Node { cluster, liveness, probe_rounds, .. } = self.node;
         loop {
@@ -135,6 +137,8 @@ impl ClusterTask<'_> {
         }
     }
 
+    /// Keeps the membership state up to date, and orders sockets to be closed while the gateway is isolated.
+    /// Fails if the clock skew is too large when the gateway joins.
     async fn monitor_membership(self) -> Result<Infallible, FatalError> {
         let Self { engine, node, .. } = self;
         let (close_seconds, retention_seconds) = engine.0.config.evacuation_seconds();
@@ -165,8 +169,8 @@ impl ClusterTask<'_> {
                     "sessions can't move: gateways have different reconnection secrets. See `oncewire cluster status`"
                 );
             }
-            // No other gateway can take the clients while NATS is out of space, so that time does not count
-            // as isolation.
+            // No other gateway can take the clients while NATS is out of space, so time spent out of space
+            // does not count towards closing their sockets.
             if node.cluster.is_out_of_space() {
                 out_of_space_at = now;
             }
@@ -183,6 +187,7 @@ impl ClusterTask<'_> {
         }
     }
 
+    /// Publishes and logs the membership state if it has changed.
     fn set_membership(self, membership: MembershipState) {
         let (node, config) = (&self.node.name, &self.engine.0.config);
         if *self.node.membership.borrow() == membership {
@@ -207,8 +212,8 @@ impl ClusterTask<'_> {
         }
     }
 
-    /// Starts hubs that other gateways have created. A hub must be folded here before those gateways fail, so
-    /// that its sessions can resume immediately and its orphaned sessions expire.
+    /// Starts hubs that other gateways have created. A hub must already run here when those gateways fail, so
+    /// that its sessions can resume immediately, and those left without a holder expire.
     async fn discover_hubs(self) -> Infallible {
         loop {
             sleep(HUB_DISCOVERY_INTERVAL_MIN).await;
@@ -232,9 +237,11 @@ impl ClusterTask<'_> {
         }
     }
 
+    /// Puts a hub that has lost history back in service. Fails if the log that lost it is still in the store.
     async fn restart_if_removed(self, hub: &HubName) -> Result<(), StoreError> {
         let store = &self.engine.0.store;
-        // Opening a hub that was removed would create it.
+        // Opening fails while the log with the loss remains. Skip it if there is no log, because it would
+        // create one.
         let exists = store.exists(hub).await?;
         if exists {
             store.open(hub).await?;

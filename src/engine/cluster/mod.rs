@@ -29,13 +29,12 @@ pub const CLOCK_SKEW_MS_WARNING: u64 = 2_000;
 /// The clock skew from the store above which a gateway does not start or is not ready, in milliseconds.
 const CLOCK_SKEW_MS_MAX: u64 = 10_000;
 /// The maximum number of resumes waiting to learn whether their hub exists. Further ones get 503. Anybody can
-/// send one without a valid token, and each occupies a pending handshake slot.
+/// request a resume without a valid token, and each occupies a pending handshake slot.
 const UNKNOWN_HUB_LOOKUPS_MAX: usize = 64;
 
 /// After this many of its own heartbeats, a gateway has received one from every other running gateway.
 const DISCOVERY_HEARTBEATS: u64 = 3;
-/// The timeout for the check of the cluster's log that a gateway makes before it exits after being declared
-/// gone.
+/// The timeout for `Node::check_for_rollback`, which delays the exit of a gateway that was declared gone.
 const HISTORY_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A gateway's membership state in its cluster.
@@ -45,15 +44,15 @@ pub enum MembershipState {
     Joining,
     /// The gateway is a healthy member.
     Member,
-    /// The gateway has not read its own heartbeats back for longer than an election takes.
+    /// The gateway has not read its own heartbeats back for longer than a NATS leader election takes.
     Isolated,
     /// The gateway's clock is too far from the store's.
     ClockSkewed,
 }
 
-/// This gateway's own cluster statistics.
+/// This gateway's own status in its cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NodeCounts {
+pub struct LocalNodeStatus {
     /// The gateway's name.
     pub name: NodeName,
     /// The membership state.
@@ -73,9 +72,11 @@ pub(super) struct Node {
     membership: watch::Sender<MembershipState>,
     /// Changes after each round of probes.
     probe_rounds: watch::Sender<()>,
+    /// Changes whenever sockets must be closed because the gateway is isolated.
     evacuation_orders: watch::Sender<EvacuationScope>,
     /// Notified when another gateway serves more hubs than this one.
     discovery_needed: Notify,
+    /// Enforces `UNKNOWN_HUB_LOOKUPS_MAX`.
     pub(super) unknown_hub_lookups: Semaphore,
 }
 
@@ -94,8 +95,8 @@ impl Node {
         }
     }
 
-    /// Fails if the boot that has this gateway's name in a hub still responds to a probe. A boot that does
-    /// not respond is replaced by this one.
+    /// Fails if a live boot among a hub's `nodes` has this gateway's name and still responds to a probe. If
+    /// it does not respond, this boot replaces it on joining the hub.
     pub(super) async fn check_name(&self, nodes: &[NodeCheckpoint]) -> Result<(), FatalError> {
         match nodes.iter().find(|node| node.is_live && node.name == self.name) {
             Some(same_name_node) => self.check_name_conflict(same_name_node.boot).await,
@@ -109,13 +110,17 @@ impl Node {
         !knows_all_peers || self.roster.lock().has_peer_with_more_hubs(now, &self.name)
     }
 
-    /// Reads the cluster's log to its end, so that the store finds and records a rollback. The others may
-    /// have declared this gateway gone in a rolled-back log, and then it has the only evidence.
+    /// Fetches the end of the cluster's log, which makes the store detect and record a rollback (a loss of
+    /// the newest records).
+    ///
+    /// Call it before exiting after being declared gone. This gateway may be the only one that saw the lost
+    /// records, so the rollback would otherwise go unnoticed.
     pub(super) async fn check_for_rollback(&self) {
-        // The store logs a loss itself, and other errors don't matter now.
+        // The store logs a rollback itself, and other errors don't matter because the process is exiting.
         let _ = tokio::time::timeout(HISTORY_CHECK_TIMEOUT, self.cluster.log().fetch_end()).await;
     }
 
+    /// Fails if `boot`, which has the same name as this gateway, responds to a probe.
     async fn check_name_conflict(&self, boot: BootId) -> Result<(), FatalError> {
         match self.cluster.probe(boot).await {
             ProbeResult::Alive => Err(FatalError::NameTaken(self.name.clone())),
@@ -171,10 +176,10 @@ impl Engine {
         self.0.node.as_ref().map(|node| node.roster.lock().reports(self.0.clock.now())).unwrap_or_default()
     }
 
-    /// Returns this gateway's cluster statistics, or `None` on a standalone gateway.
-    pub fn node_counts(&self) -> Option<NodeCounts> {
+    /// Returns this gateway's status in its cluster, or `None` on a standalone gateway.
+    pub fn local_status(&self) -> Option<LocalNodeStatus> {
         let (node, membership) = (self.0.node.as_ref()?, self.membership()?);
         let (heartbeats, clock_skew_ms) = (node.liveness.lock().heartbeats(), node.clock_skew_ms());
-        Some(NodeCounts { name: node.name.clone(), membership, heartbeats, clock_skew_ms })
+        Some(LocalNodeStatus { name: node.name.clone(), membership, heartbeats, clock_skew_ms })
     }
 }

@@ -1,4 +1,6 @@
 //! Per-hub cluster tasks: detecting failed peers, notifying shards of isolation, and leaving the hub.
+//!
+//! A *peer* is another gateway of the hub. It is *absent* if the store has no connection from it.
 
 use std::time::Duration;
 
@@ -25,8 +27,8 @@ const ABSENT_PEERS_PROBE_INTERVAL: Duration = Duration::from_millis(200);
 struct Peers {
     /// The live gateways in start order. The first is the leader.
     live_nodes: Vec<NodeCheckpoint>,
-    /// For each shard, the gateway whose release of a session has been awaited the longest, and the offset at
-    /// which that wait started.
+    /// For each shard that waits for another gateway to release a session (R7): the gateway that it has
+    /// waited for longest, and the offset at which that wait started.
     awaited_releases: Vec<(BootId, Offset)>,
     ownership: HolderCounts,
 }
@@ -68,9 +70,9 @@ impl Engine {
     /// Waits while other gateways hold sessions of a hub, and one of them is absent but not declared gone
     /// yet.
     ///
-    /// The log may have been rolled back since that gateway ran. The first acks of its sessions are checked
-    /// against the sequence ids assigned until it is declared gone, so messages published before then would
-    /// hide the loss.
+    /// The log may have lost its newest records since that gateway ran. Such a loss is detected when a client
+    /// acknowledges a sequence id above those assigned by the time its gateway was declared gone (R12).
+    /// Messages published before that declaration would reuse the lost ids, and so hide the loss.
     pub(in crate::engine) async fn wait_for_absent_peers(&self, hub: &HubHandle) {
         let Some(node) = &self.0.node else { return };
         let wait = async {
@@ -108,8 +110,8 @@ impl Engine {
 }
 
 impl HubHandle {
-    /// Appends this boot's last record and waits for the shards to end, which they do on reading it back. The
-    /// shards must be drained first.
+    /// Appends the record that declares this boot gone, and waits for the shards to end, which they do on
+    /// reading it back. The shards must be drained first.
     pub(in crate::engine) async fn leave(&self, boot: BootId) {
         self.declare_gone(boot).await;
         join_all(self.0.shards.iter().map(|shard| shard.closed())).await;

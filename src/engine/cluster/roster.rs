@@ -9,7 +9,8 @@ use crate::engine::{Throughput, ThroughputMeter};
 
 /// A gateway is reported as silent after this many milliseconds without a heartbeat.
 const SILENT_AFTER_MS: u64 = 4 * HEARTBEAT_INTERVAL_MS;
-/// A gateway's secret fingerprint is compared for this many milliseconds after its last heartbeat.
+/// The fingerprint of a gateway's reconnection secret is compared with the others' for this many milliseconds
+/// after its last heartbeat.
 const FINGERPRINT_TTL_MS: u64 = 15 * HEARTBEAT_INTERVAL_MS;
 /// A gateway is removed from the roster after this many milliseconds without a heartbeat.
 const REMOVE_AFTER_MS: u64 = 5 * 60 * 1000;
@@ -27,12 +28,14 @@ pub struct NodeReport {
     pub is_silent: bool,
 }
 
+/// The gateways that have sent a heartbeat recently, by name.
 #[derive(Debug, Default)]
 pub(super) struct Roster {
     nodes: BTreeMap<NodeName, RosterEntry>,
     /// The arrival time of the latest heartbeat.
     last_heartbeat_at: Time,
-    /// The total time spent receiving heartbeats, in milliseconds. NATS outages do not count.
+    /// The total time spent receiving heartbeats, in milliseconds. A gap counts as at most one heartbeat
+    /// interval, so that entries don't expire during a NATS outage.
     listened_ms: u64,
 }
 
@@ -64,6 +67,7 @@ impl Roster {
         entry.throughput = entry.meter.update(sent_at, entry.status.messages_in, entry.status.messages_out);
     }
 
+    /// Returns true if recent heartbeats show more than one reconnection secret.
     pub(super) fn has_secret_mismatch(&self) -> bool {
         let recent =
             self.nodes.values().filter(|entry| self.listened_ms < entry.listened_ms + FINGERPRINT_TTL_MS);

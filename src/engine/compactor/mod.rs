@@ -1,4 +1,5 @@
-//! Log compaction: writes rounds of checkpoints, and trims a hub's log as far as its sessions allow.
+//! Log compaction: writes checkpoints, and trims a hub's log as far as its sessions allow. In a checkpoint
+//! *round*, every shard saves its changes, and the hub-wide state is saved last.
 //!
 //! An in-memory log needs no checkpoints. Everything that all shards have read can be trimmed, because
 //! sessions hold the messages that they still need.
@@ -111,7 +112,7 @@ impl Compactor {
         self.wakeups.subscribe()
     }
 
-    /// Returns the shard's next compaction step. Call it after each turn of the shard.
+    /// Returns the shard's next compaction step. Call it after each iteration of the shard task's loop.
     pub(super) fn step(self: &Arc<Self>, shard: &Shard) -> CheckpointStep {
         match &self.strategy {
             // The hub's clock has not started yet.
@@ -190,6 +191,7 @@ impl Compactor {
         has_no_trim && has_no_round && self.poll_timeout(shard).is_none()
     }
 
+    /// Requests a trim of the records before `before`. It starts now, or after the trim that is in flight.
     fn request_trim(self: &Arc<Self>, before: Offset) {
         let mut trim_state = self.trim_state.lock();
         if trim_state.highest_requested.is_some_and(|highest_requested| before <= highest_requested) {
@@ -223,8 +225,8 @@ impl Compactor {
                     tokio::spawn(async move {
                         let outcome = trim.await;
                         compactor.on_trim_done(&outcome);
-                        // Retry, because a full log accepts too few records to trigger another round and its
-                        // trim.
+                        // Retry here: a full log accepts too few records to trigger another checkpoint round,
+                        // so no further trim would be requested.
                         if outcome.is_err_and(|error| error.is_transient()) {
                             tokio::time::sleep(TRIM_RETRY_DELAY).await;
                             compactor.trim_state.lock().pending.get_or_insert(before);

@@ -1,6 +1,6 @@
 //! Detects that storage is full, reports it, and makes the hubs trim their logs early.
 //!
-//! There are two sources: writes that were refused for lack of space, and
+//! Full storage is detected from writes that were refused for lack of space, and from
 //! [`Store::check_space`](crate::store::Store::check_space).
 
 use std::ptr;
@@ -50,7 +50,7 @@ impl StorageMonitor {
     /// Passes storage pressure on to a hub for as long as the hub is open.
     pub(super) fn register(&self, compactor: &Arc<Compactor>) {
         let mut state = self.state.lock();
-        if is_pending(state.trim_early_until) {
+        if is_ongoing(state.trim_early_until) {
             compactor.set_pressure(StoragePressure::Full);
         }
         state.hubs.push(RegisteredHub { compactor: Arc::downgrade(compactor), trim_early_until: None });
@@ -69,7 +69,7 @@ impl StorageMonitor {
                 hub.trim_early_until = Some(until);
             }
             compactor.set_pressure(StoragePressure::Full);
-        } else if !is_pending(state.trim_early_until.replace(until)) {
+        } else if !is_ongoing(state.trim_early_until.replace(until)) {
             state.notify_hubs(StoragePressure::Full);
         }
     }
@@ -80,10 +80,10 @@ impl StorageMonitor {
         if measured == StoragePressure::Full {
             state.trim_early_until = Some(Instant::now() + EARLY_TRIM_PERIOD);
             self.report_full(&mut state, &"only reserved space is left");
-        } else if !is_pending(state.report_full_until) && self.is_full.swap(false, Ordering::Relaxed) {
+        } else if !is_ongoing(state.report_full_until) && self.is_full.swap(false, Ordering::Relaxed) {
             tracing::info!("storage is no longer full");
         }
-        let pressure = if is_pending(state.trim_early_until) { StoragePressure::Full } else { measured };
+        let pressure = if is_ongoing(state.trim_early_until) { StoragePressure::Full } else { measured };
         state.notify_hubs(pressure);
         pressure
     }
@@ -105,7 +105,7 @@ impl State {
     fn notify_hubs(&mut self, pressure: StoragePressure) {
         self.hubs.retain(|hub| {
             let Some(compactor) = hub.compactor.upgrade() else { return false };
-            let is_log_full = is_pending(hub.trim_early_until);
+            let is_log_full = is_ongoing(hub.trim_early_until);
             compactor.set_pressure(if is_log_full { StoragePressure::Full } else { pressure });
             true
         });
@@ -113,7 +113,7 @@ impl State {
 }
 
 /// Returns true if the deadline is set and has not passed.
-fn is_pending(deadline: Option<Instant>) -> bool {
+fn is_ongoing(deadline: Option<Instant>) -> bool {
     deadline.is_some_and(|deadline| Instant::now() < deadline)
 }
 

@@ -1,4 +1,5 @@
-//! Commands and queries from the application. Commands go through the hub's log; queries read shard state.
+//! Commands and queries from the application. Commands go through the hub's log; queries read shard state. A
+//! *duplicate* is a retry of a command that was already executed, recognized by its idempotency key.
 //!
 //! Queries have read-your-writes consistency: each shard involved first applies the log up to the last
 //! command that was acknowledged. In a cluster another gateway may have acknowledged it, so queries, and
@@ -60,7 +61,7 @@ fn result_without_sessions(action: &Action) -> Result<CommandOutcome, CommandErr
 }
 
 impl HubHandle {
-    /// Executes an application command. Returns once it has taken effect, which a restart does not undo.
+    /// Executes an application command. Returns once it is in the log and has taken effect.
     ///
     /// # Errors
     /// Fails if the command is refused or can't be stored.
@@ -212,8 +213,8 @@ impl HubHandle {
         Ok(results?.into_iter().flatten().next())
     }
 
-    /// Returns the shard that proposes a command: the target connection's shard if there is one, and
-    /// otherwise a shard that is the same for all duplicates of the request.
+    /// Returns the shard that appends a command's record: the shard of the target session if the command
+    /// names one, and otherwise a shard that is the same for all duplicates of the request.
     fn shard_for(&self, action: &Action, idempotency_key: Option<&IdempotencyKey>) -> &Inbox {
         let connection_id = match action {
             Action::ChangeRule { connection_id, .. } => Some(connection_id),
@@ -227,7 +228,8 @@ impl HubHandle {
             return self.shard_of(connection_id);
         }
         let shard_index = |key: &IdempotencyKey| {
-            // Requests with a strict key go by id, so that one shard sees any conflicting use of that id.
+            // A strict key forbids using its id for a different request. Route by that id, so that one shard
+            // sees both requests and can refuse the second.
             let hash = if key.is_strict { key.digest.id } else { key.digest.fingerprint };
             (hash % self.0.shards.len() as u128) as usize
         };

@@ -26,8 +26,8 @@ use crate::store::Log;
 /// The number of times that a new session tries to evict an older one of its user. Concurrent new sessions
 /// compete for the freed slots.
 const SESSION_EVICTION_ATTEMPTS_MAX: usize = 5;
-/// The pause after an attempt that found no session to evict. A page that reloads may connect before the loss
-/// of its old socket is known here.
+/// The pause after an attempt that found no session to evict. A web page that reloads may connect before the
+/// loss of its old socket is known here.
 const SESSION_EVICTION_PAUSE: Duration = Duration::from_millis(50);
 /// The interval at which an evicted hub is polled until its sessions have ended.
 const EMPTY_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -44,7 +44,7 @@ pub(super) struct HubState {
     /// The hub's log, if other gateways also write to it.
     pub shared_log: Option<Arc<dyn Log>>,
     pub shards: Vec<Inbox>,
-    /// The next id for an open or a command.
+    /// The next `OpenId` or `CommandId`, which matches a shard's reply to its request.
     pub next_id: AtomicU64,
     /// The highest log offset that the application may have seen acknowledged. Queries wait until it is
     /// applied.
@@ -152,8 +152,8 @@ impl HubHandle {
         self.request_all(ShardMessage::IsIdle).await.into_iter().all(|is_idle| is_idle == Ok(true))
     }
 
-    /// Returns true once no shard has a session or a record in flight. Unlike [`HubHandle::is_idle`], it does
-    /// not wait for a checkpoint that is due.
+    /// Waits until no shard has a session or a record in flight. Returns false if a shard ends first. Unlike
+    /// [`HubHandle::is_idle`], it does not wait for a checkpoint that is due.
     pub(super) async fn wait_until_empty(&self) -> bool {
         while let Ok(shards) = self.query_all_shards(Shard::is_idle).await {
             if !shards.contains(&false) {
@@ -164,8 +164,8 @@ impl HubHandle {
         false
     }
 
-    /// Returns the principals of all sessions. Returns `None` if a shard has more than one page of sessions,
-    /// or if one is anonymous, because its address is not stored.
+    /// Returns the principals of all sessions. Returns `None` if a shard has more sessions than one listing
+    /// page holds, or if a session has no user: its principal is the client's address, which is not stored.
     pub(super) async fn principals(&self) -> Option<Vec<Principal>> {
         let shard_principals = |shard: &Shard| -> Option<Vec<_>> {
             let page = shard.list_sessions(None, None);

@@ -1,4 +1,7 @@
 //! Enforces the limits on hubs, and evicts an open hub so that another can open.
+//!
+//! There are two limits: `hubs_max`, on the hubs that exist, and one on the hubs that are open, which is
+//! derived from memory and file descriptors. Eviction helps only with the second.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,11 +25,11 @@ const EVICTION_TIMEOUT: Duration = Duration::from_secs(1);
 const EVICTION_REASON: &str = "The gateway has too many open hubs.";
 
 impl Engine {
-    /// Returns a hub for a request of `principal`. If the hub is not open, waits for the principal's turn,
-    /// frees capacity, and then creates or starts the hub and charges it to the principal.
+    /// Returns a hub for a request of `principal`. If the hub is not open, waits until the principal may
+    /// start another hub, frees capacity, and then creates or starts the hub and charges it to the principal.
     ///
-    /// `reserve_descriptors` is called first with the number of descriptors that opening the hub will take,
-    /// which is 0 if it is open.
+    /// `reserve_descriptors` is called before the hub starts, with the number of file descriptors that
+    /// opening the hub will take, which is 0 if it is open.
     ///
     /// # Errors
     /// Fails if `reserve_descriptors` does, or with [`HubUnavailable`] if the hub can't be opened.
@@ -65,7 +68,7 @@ impl Engine {
         self.0.hubs.lock().charge(name, principal);
     }
 
-    /// Returns the number of descriptors that are set aside for the open hubs.
+    /// Returns the number of file descriptors that are set aside for the open hubs.
     pub fn hub_descriptors(&self) -> usize {
         self.0.hubs.lock().open.descriptors()
     }
@@ -74,8 +77,8 @@ impl Engine {
     /// number of descriptors that opening it will take, which is 0 if it is open.
     ///
     /// # Errors
-    /// [`HubUnavailable::TooMany`] if the remaining capacity is reserved for smaller principals, or no hub
-    /// can be closed.
+    /// [`HubUnavailable::TooMany`] if the remaining capacity is reserved for principals with fewer hubs, or
+    /// no hub can be closed.
     async fn ensure_hub_capacity(
         &self,
         name: &HubName,
@@ -109,7 +112,8 @@ impl Engine {
         let Some(max) = max else { return Ok(()) };
         let free = max.saturating_sub(hubs.entries.len());
         let created_count = || hubs.entries.values().filter(|entry| entry.creator == Some(principal)).count();
-        // At the limit itself the store decides, because a cluster may have this hub already.
+        // With no slot free, fairness is moot. Leave the decision to `check_limit` and the store, because
+        // another gateway of a cluster may have created this hub already.
         let is_allowed = free == 0
             || is_within_fair_share(hubs.entries.len(), free)
             || is_within_fair_share(created_count(), free);

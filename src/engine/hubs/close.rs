@@ -1,4 +1,5 @@
-//! Closes hubs that are idle and empty, and removes hubs that have long been unused.
+//! Closes hubs that are idle and empty, and removes hubs that have long been unused. Closing stops a hub's
+//! shards and keeps its log; removing deletes the log.
 
 use std::time::{Duration, Instant};
 
@@ -56,8 +57,8 @@ impl Engine {
                 }
                 let idle_time = entry.last_used_at.elapsed();
                 match &entry.phase {
-                    // An in-memory log is dropped with its shards, so such a hub can only be removed, not
-                    // closed.
+                    // An in-memory log is dropped with its shards, so its hub stays open until it is due for
+                    // removal.
                     Phase::Live(handle)
                         if !handle.0.is_persistent && idle_time < self.removal_delay(name) => {}
                     Phase::Live(handle) if idle_time >= retention.close_after && handle.is_only_handle() => {
@@ -151,7 +152,7 @@ impl Engine {
             }
             Err(error) => {
                 self.report_store_error(&name, &error, "a hub could not be removed");
-                // The removal is retried after another full retention period.
+                // The removal is retried after another full `removal_delay`.
                 self.set_phase(&name, Phase::Closed);
             }
         }

@@ -14,12 +14,13 @@ impl Engine {
     /// Returns the sorted names of the hubs that are out of service because their stored data is damaged or
     /// unreadable.
     pub fn damaged_hubs(&self) -> Vec<HubName> {
-        // A cluster counts only permanent failures. Otherwise a stream that briefly has no leader would take
-        // all gateways out of the load balancer at once.
+        // A cluster counts only permanent failures. Otherwise a NATS stream that briefly has no leader would
+        // take all gateways out of the load balancer at once.
         self.failed_hubs(|error| (self.0.node.is_none() && !error.is_storage_full()) || error.is_permanent())
     }
 
-    /// Returns true if the gateway has damaged hubs, but no other gateway of its cluster serves any of them.
+    /// Returns true if the gateway is in a cluster and has damaged hubs, and no other gateway serves any of
+    /// them.
     pub fn is_damage_cluster_wide(&self) -> bool {
         let errors: Vec<_> =
             self.0.hubs.lock().entries.values().filter_map(Entry::permanent_failure).collect();
@@ -38,8 +39,8 @@ impl Engine {
         error.is_history_lost() || error.is_permanent() && !error.is_newer_version() && !is_served_elsewhere()
     }
 
-    /// Takes a running hub out of service. Does nothing if the hub has been restarted since `counts`
-    /// was created for it.
+    /// Takes a running hub out of service. `counts` identifies the run of the hub that found the `loss`. Does
+    /// nothing if the hub has been restarted since.
     pub(in crate::engine) async fn mark_hub_lost(
         &self,
         name: &HubName,

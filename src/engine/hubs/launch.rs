@@ -19,8 +19,8 @@ use crate::engine::stats::LiveCounts;
 use crate::engine::{Engine, EngineState, HubClock, HubHandle, HubUnavailable, restore, shard_config};
 use crate::store::{Log, StoreError, StoreErrorCause};
 
-/// The maximum number of attempts to restore and fold a shared log. Its leader may replace the checkpoints
-/// and trim the log during an attempt.
+/// The maximum number of attempts to restore and fold a shared log. The hub's leader may replace the
+/// checkpoints and trim the log during an attempt.
 const RESTORE_ATTEMPTS_MAX: usize = 5;
 
 /// One pending reply from each shard.
@@ -32,8 +32,8 @@ struct StartingHub {
     counts: Arc<LiveCounts>,
     /// Each shard replies with its session count once it is live.
     live_replies: ShardReplies<usize>,
-    /// The offset that the next `NodeStarted` record reports as seen. It advances when such a record is
-    /// ignored as stale.
+    /// The end of the log as this gateway has seen it, for the next `NodeStarted` record. It advances when
+    /// the fold ignores such a record as stale, and another must be appended.
     seen_offset: watch::Receiver<Offset>,
 }
 
@@ -81,7 +81,7 @@ impl Engine {
                 (epoch, self.join_shared_log(&*log, start_record, seen_offset, live_replies).await?)
             }
             None => {
-                boot_standalone(name, &*log, boot, now, notify_disconnected).await?;
+                append_boot_record(name, &*log, boot, now, notify_disconnected).await?;
                 (log.epoch().await?, collect_replies(live_replies).await?)
             }
         };
@@ -147,8 +147,8 @@ impl Engine {
         let budget = &budget.for_hub(HubId::of(name));
         let RestoredHub { shards, checkpointer, applied } =
             restore(&**log, &shard_config(config, name), shard_count, boot, budget, limits).await?;
-        // A log whose checkpoints or oldest records were lost must fail with `Trimmed` instead of being
-        // folded from the middle.
+        // Without a checkpoint, read a persistent log from offset 0. If its checkpoints or oldest records
+        // were lost, the read then fails with `Trimmed` instead of folding from the middle.
         let first = if log.is_persistent() { Offset(0) } else { log.bounds().await?.first };
         let end = log.fetch_end().await?;
         let from = applied.map_or(first, |applied| Offset(applied.0 + 1));
@@ -166,8 +166,10 @@ impl Engine {
         Ok((starting, collect_replies(folded_replies).await?))
     }
 
-    /// Appends `NodeStarted` records until one takes effect. Each names an offset at which this boot was not
-    /// live, so at most one can.
+    /// Appends `NodeStarted` records until one takes effect. Returns each shard's session count.
+    ///
+    /// Each record carries an offset at which this boot was not yet live, so at most one of them can take
+    /// effect.
     async fn join_shared_log(
         &self,
         log: &dyn Log,
@@ -193,7 +195,8 @@ impl Engine {
         if let Err(HubUnavailable::Log(error)) = &result
             && !error.is_history_lost()
         {
-            // Other gateways may already rely on this boot, and it can't start a second time.
+            // The record may be in the log, so other gateways may already count this boot as live. A boot
+            // can't join a hub twice, so the process must restart.
             self.0.fatal_errors.raise(error.clone());
         }
         result
@@ -212,7 +215,7 @@ fn may_be_stale_read(error: &HubUnavailable) -> bool {
 }
 
 /// Appends the record that starts a boot in a log that no other gateway writes.
-async fn boot_standalone(
+async fn append_boot_record(
     name: &HubName,
     log: &dyn Log,
     boot: BootId,

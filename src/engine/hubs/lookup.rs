@@ -21,6 +21,7 @@ enum LookupMode {
 /// The result of a hub lookup.
 enum LookupResult {
     Live(HubHandle),
+    /// The hub is being started, closed or removed. Await this, then look it up again.
     Busy(Transition),
     /// The hub is unknown or closed, so it has no sessions here.
     Empty,
@@ -45,11 +46,13 @@ impl Engine {
         name: &HubName,
         principal: Principal,
     ) -> Result<HubHandle, HubUnavailable> {
-        // Charge the hub before it has started. Otherwise one burst could take all capacity.
+        // Charge the hub before it has started. Otherwise one principal could take all capacity with a burst
+        // of concurrent starts.
         self.lookup(name, LookupMode::CreateOrStart)?;
         self.charge_hub(name, principal);
         let handle = self.get_or_create_hub(name).await?;
-        // Charge it again, in case it was closing above. It can't be evicted while the handle exists.
+        // Charge it again: if the hub was closing during the first charge, the close erased that charge. It
+        // can't be closed again while the handle exists.
         self.charge_hub(name, principal);
         Ok(handle)
     }
@@ -69,13 +72,15 @@ impl Engine {
     ///
     /// # Errors
     /// Fails if the hub is unavailable, or the store can't determine whether it exists.
-    pub async fn hub_to_recover(&self, name: &HubName) -> Result<Option<HubHandle>, HubUnavailable> {
+    pub async fn hub_for_resume(&self, name: &HubName) -> Result<Option<HubHandle>, HubUnavailable> {
         match self.find_for_resume(name).await {
             Err(error) if self.are_sessions_lost(&error) => Ok(None),
             result => result,
         }
     }
 
+    /// Looks up a hub for a resume. A standalone gateway does not wait for a hub that is busy. In a cluster,
+    /// an unknown hub is looked up in the store, and the number of such lookups is limited.
     async fn find_for_resume(&self, name: &HubName) -> Result<Option<HubHandle>, HubUnavailable> {
         let Some(node) = &self.0.node else { return self.try_get_hub(name) };
         let is_unknown = !self.0.hubs.lock().entries.contains_key(name);
@@ -122,7 +127,8 @@ impl Engine {
         if hubs.entries.contains_key(name) { Ok(()) } else { hubs.check_limit() }
     }
 
-    /// Looks up a hub, and waits while it is busy. Returns `None` if it has no sessions on any gateway.
+    /// Looks up a hub, and waits while it is busy. Returns `None` if it is closed or unknown, and `mode` does
+    /// not start or create it.
     async fn find_hub(&self, name: &HubName, mode: LookupMode) -> Result<Option<HubHandle>, HubUnavailable> {
         loop {
             match self.lookup(name, mode)? {

@@ -8,9 +8,9 @@
 //! failed --needed again---------> busy --> live or failed
 //! ```
 //! At most one task starts, closes or removes a hub at a time. Callers wait for that task and then look the
-//! hub up again, so a log never has two writers. A hub is closed only if nobody else has a handle to it and
-//! its shards then report no sessions and nothing in flight. Everything acknowledged is therefore in its log,
-//! and a session that arrives meanwhile starts after the close.
+//! hub up again, so this gateway never runs a hub twice at once. A hub is closed only if nobody else has a
+//! handle to it and its shards then report no sessions and nothing in flight. Everything acknowledged is
+//! therefore in its log, and a session that arrives meanwhile starts after the close.
 //!
 //! A closed hub has no sessions: a resume is definitely refused, and queries treat the hub as nonexistent.
 //!
@@ -118,16 +118,18 @@ impl HubRegistry {
 /// The state of one hub in the registry.
 struct Entry {
     phase: Phase,
-    /// The first principal that is known to have used the hub.
+    /// The first principal that is known to have used the hub. The hub counts towards its share of
+    /// `hubs_max`.
     creator: Option<Principal>,
-    /// The boot id for the hub's next start. It changes between starts, so that record keys are not reused
-    /// (R8).
+    /// The boot id for the hub's next start. It changes whenever the hub is closed, so that record keys are
+    /// not reused (R8).
     boot: BootId,
     /// The last known time that the hub was used or had a session.
     last_used_at: Instant,
     /// The last time that the hub was reopened to trim its log.
     reopened_at: Option<Instant>,
-    /// True until the hub is known to be in the store. A new hub is unregistered if its start fails transiently.
+    /// True until the hub is known to be in the store. Such a hub is unregistered if its start fails
+    /// transiently.
     is_new: bool,
     /// The number of duplicate application requests that were not executed.
     duplicate_requests: Arc<AtomicU64>,

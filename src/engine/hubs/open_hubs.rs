@@ -1,10 +1,11 @@
 //! Limits the number of open hubs, tracks the principals that use each, and selects a hub to close at the
 //! limit.
 //!
-//! A principal may open a hub if the number of free slots is more than an eighth of the hubs that it holds
-//! ([`is_within_fair_share`]). So one principal can use eight ninths of the limit, and others usually find a slot
-//! without waiting. Otherwise a hub has to close first: an empty one, or one whose principals all hold more
-//! hubs than the new one would.
+//! Each open hub takes one *slot*, and is *charged* to the principals that use it, which are said to *hold*
+//! it. A principal may open a hub if the number of free slots is more than an eighth of the hubs that it
+//! holds ([`is_within_fair_share`]). So one principal can use eight ninths of the limit, and others usually
+//! find a slot without waiting. Otherwise a hub has to close first: an empty one, or one whose principals all
+//! hold more hubs than the requesting principal would.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -15,15 +16,15 @@ use oncewire_protocol::wire::HubName;
 use crate::config::{Config, Store};
 use crate::engine::Principal;
 
-/// The descriptors of an open hub on disk: its directory, metadata, high-water mark and active segment, and
-/// two for sealed segments and files that are being created.
+/// The file descriptors of an open hub on disk: its directory, metadata, high-water mark and active segment,
+/// and two for sealed segments and files that are being created.
 const DISK_HUB_DESCRIPTORS: usize = 6;
-/// Descriptors that are never available to hubs, however low the limit is.
+/// The file descriptors that are set aside for other uses before the limit on open hubs is derived.
 const NON_HUB_DESCRIPTORS: u64 = 64;
 /// The memory of an open hub without its sessions, roughly. By default, hubs may use as much memory
 /// as `message_memory_bytes_max` allows for messages.
 const HUB_BYTES: u64 = 256 * 1024;
-/// The lowest limit that is derived from memory.
+/// The limit on open hubs that is derived from memory is never lower than this.
 const OPEN_HUBS_MIN: usize = 256;
 /// A hub with more principals than this is charged to nobody, and is not evicted while it has sessions.
 const PRINCIPALS_PER_HUB_MAX: usize = 4;
@@ -56,8 +57,8 @@ pub(super) struct EvictionCandidate {
 }
 
 impl OpenHubs {
-    /// Derives the limit. Hubs may take two thirds of the available descriptors, so that their sockets fit
-    /// too.
+    /// Derives the limit on open hubs from file descriptors and memory. Hubs may take two thirds of the
+    /// available descriptors, so that their sockets fit too.
     pub(super) fn new(config: &Config, descriptors_max: Option<u64>) -> Self {
         let descriptors_per_hub = if config.store == Store::Disk { DISK_HUB_DESCRIPTORS } else { 0 };
         let saturating_usize = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
@@ -124,21 +125,22 @@ impl OpenHubs {
         }
     }
 
-    /// Returns true if a hub can be opened without closing another. Without a principal, the gateway itself
-    /// opens it.
+    /// Returns true if a hub can be opened without closing another. `principal` is `None` if the hub is not
+    /// opened for a client, such as at startup.
     pub(super) fn has_capacity(&self, principal: Option<Principal>) -> bool {
         is_within_fair_share(self.hub_count_of(principal), self.max.saturating_sub(self.principals.len()))
     }
 
     /// Returns the hub to close so that `principal` can open one, and its state. Without a principal, only an
-    /// empty hub is chosen.
+    /// empty hub is chosen. `candidate` returns the state of a hub, or `None` if it can't be closed now.
     pub(super) fn select_victim(
         &self,
         principal: Option<Principal>,
         candidate: impl Fn(&HubName) -> Option<EvictionCandidate>,
     ) -> Option<(HubName, EvictionCandidate)> {
         let own_hubs = self.hub_count_of(principal);
-        // Skip the search for a principal that holds half of all hubs, to keep a flood cheap.
+        // Skip the search for a principal that holds half of all hubs, so that a flood of its requests is
+        // cheap to refuse.
         if own_hubs >= HUBS_PER_FREE_SLOT && 2 * own_hubs >= self.max {
             return None;
         }

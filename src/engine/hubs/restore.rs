@@ -10,8 +10,8 @@ use oncewire_protocol::session::MemoryBudget;
 use crate::engine::HubUnavailable;
 use crate::store::Log;
 
-/// Restores a hub's shards to the state in its checkpoints. The messages that sessions still hold are read
-/// from the log.
+/// Restores a hub's shards to the state in its checkpoints. Messages in outboxes that the checkpoints only
+/// refer to by offset are read from the log.
 ///
 /// # Errors
 /// Fails if the log can't be read or the checkpoints do not match it.

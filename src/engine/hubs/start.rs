@@ -33,8 +33,8 @@ impl StartingHubs {
 }
 
 impl Engine {
-    /// Starts all stored hubs in the background. Call it before accepting sockets, because these hubs are
-    /// known to exist only once it has returned.
+    /// Starts all stored hubs in the background. Call it before accepting sockets: until it returns, the
+    /// registry lacks these hubs, and would treat them as nonexistent.
     ///
     /// # Errors
     /// Fails if the store can't list its hubs.
@@ -86,7 +86,7 @@ impl Engine {
     }
 
     /// Starts some hubs that are closed or had no space to start, because only an open hub can trim its log.
-    /// A closed hub is reopened once after each use.
+    /// A closed hub is not reopened again unless it has been used since.
     pub(in crate::engine) fn reopen_hubs_to_trim(&self) {
         let mut hubs = self.0.hubs.lock();
         if hubs.is_shutting_down {

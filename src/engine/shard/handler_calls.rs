@@ -86,7 +86,8 @@ impl HandlerCalls {
 
     /// Converts up to `count_max` task results into shard inputs, and starts queued notifications.
     pub(super) fn take_inputs(&mut self, results: &mut Vec<CallResult>, count_max: usize) -> Vec<Input> {
-        // Poll on every turn, or an inbox that is never empty would starve the results.
+        // Check for results here as well as in `wait`. Otherwise a shard whose inbox is never empty would
+        // never see them.
         while results.len() < count_max
             && let Ok(result) = self.results_rx.try_recv()
         {

@@ -1,5 +1,5 @@
-//! Publishes a shard's metrics and traces. Updates happen once per turn, append or batch of records, never
-//! per delivery.
+//! Publishes a shard's metrics and traces. Updates happen once per *turn* (an iteration of the shard task's
+//! loop), per append or per batch of records read, never per delivery.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -65,6 +65,7 @@ impl ShardMetrics {
         self.counters.metrics.append_seconds.observe(append.started_at.elapsed().as_secs_f64());
     }
 
+    /// Records how long ago the first record of a batch read from the log was created.
     pub(super) fn on_records(&self, now: Time, batch: &RecordPage) {
         if let Some((_, first)) = batch.first() {
             let lag_ms = now.0.saturating_sub(first.time.0);

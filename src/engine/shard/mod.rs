@@ -48,14 +48,18 @@ pub(super) type Inbox = mpsc::Sender<ShardMessage>;
 
 /// A message in a shard's inbox.
 pub(super) enum ShardMessage {
+    /// An input that is passed to the shard without a reply.
     Input(Input),
+    /// An input that attaches a socket to a new or resumed session, with the channel for the outcome.
     Open(OpenId, Input, oneshot::Sender<Result<AttachReply, OpenError>>),
-    /// An application command, with the span of its request if that is sampled.
+    /// An application command, with the trace span of its request if that is sampled.
     Command(Box<hub::Command>, Option<SpanIds>, oneshot::Sender<CommandReply>),
     Query(Query),
-    /// Asks if the shard has no sessions and nothing in flight, after all earlier commands are handled.
+    /// Asks if the shard has no sessions and no work in flight. It is answered after all earlier inbox
+    /// messages.
     IsIdle(oneshot::Sender<bool>),
-    /// Stops the shard of an idle hub that has no other handle. The sender is dropped with the shard.
+    /// Stops the shard of an idle hub that nothing else uses. Nothing is sent on the channel: it closes once
+    /// the shard has been dropped.
     Stop(oneshot::Sender<Infallible>),
     /// Drains the shard for shutdown. The reply is sent once all earlier requests are resolved.
     Drain(oneshot::Sender<()>),
@@ -82,7 +86,8 @@ pub(super) type ReplayedShard = (ReplaySummary, Vec<NodeCheckpoint>);
 /// A finished append: the driver's handle for it, its timing and its result.
 type AppendDone = (AppendHandle, TimedAppend, Result<(), StoreError>);
 
-/// A shard whose task has been spawned. An error during the start is sent to the first receiver that still waits.
+/// A shard whose task has been spawned. An error during the start is sent to `folded_rx`, or to `live_rx` if
+/// the log was already folded.
 pub(super) struct StartingShard {
     pub inbox: Inbox,
     /// Completes once the existing log is folded.
@@ -98,8 +103,9 @@ pub(super) struct HubContext {
     clock: HubClock,
     compactor: Arc<Compactor>,
     pub counts: Arc<LiveCounts>,
-    /// The offset that this boot's next `NodeStarted` record must report as seen. It advances whenever such a
-    /// record is ignored as stale, until one takes effect.
+    /// The `observed_end` for this boot's next `NodeStarted` record, with which it joins a shared log. If the
+    /// fold ignores that record as stale, this offset advances, which makes the starting hub append a new
+    /// one.
     pub seen_offset: watch::Sender<Offset>,
     session_ends: SessionEndReporter,
     append_failure_throttle: LogThrottle,
@@ -230,6 +236,7 @@ impl ShardTask {
         None
     }
 
+    /// Runs turns until the shard stops or its log can't be read.
     async fn drive(&mut self) -> Result<(), StoreError> {
         self.apply_handler_config();
         self.execute_outputs()?;
@@ -242,7 +249,7 @@ impl ShardTask {
             let needs_turn = self.driver.needs_turn();
             tokio::select! {
                 biased;
-                Some(batch) = self.tail.next(), if self.driver.accepts_records() => self.apply_batch(batch?),
+                Some(page) = self.tail.next(), if self.driver.accepts_records() => self.apply_page(page?),
                 Some(result) = self.appends.next() => self.on_append_done(result),
                 Some(()) = OptionFuture::from(self.checkpoint_write.as_mut()) => self.on_checkpoint_written(),
                 received = self.inbox.recv_many(&mut messages, TURN_INPUTS_MAX) => {
@@ -251,7 +258,7 @@ impl ShardTask {
                     }
                 }
                 () = self.calls.wait(&mut call_results, TURN_INPUTS_MAX) => {}
-                () = poll_fn(|context| self.driver.poll_acknowledged(context)) => self.handle(Input::Acknowledged),
+                () = poll_fn(|context| self.driver.poll_wakeup(context)) => self.handle(Input::Wakeup),
                 Ok(()) = self.compactor_wakeups.changed() => {}
                 () = tokio::time::sleep(timeout.unwrap_or_default()), if timeout.is_some() && !needs_turn => {}
                 // Last branch, so it runs only when nothing else is ready.
@@ -297,16 +304,17 @@ impl ShardTask {
         self.driver.handle(self.hub.clock.now(), input);
     }
 
-    fn apply_batch(&mut self, batch: RecordPage) {
-        if let Some((last, _)) = batch.last() {
+    /// Passes a page of records from the log to the driver.
+    fn apply_page(&mut self, page: RecordPage) {
+        if let Some((last, _)) = page.last() {
             self.replay.advance_to(*last);
         }
         let now = self.hub.clock.now();
         // Records replayed during a start are old, and must not count as lag.
         if self.driver.shard().is_live() {
-            self.metrics.on_records(now, &batch);
+            self.metrics.on_records(now, &page);
         }
-        self.driver.handle(now, Input::Records(batch));
+        self.driver.handle(now, Input::Records(page));
     }
 
     /// Passes a changed event handler configuration to the shard. The initial one must arrive before any
@@ -326,7 +334,7 @@ impl ShardTask {
         }
     }
 
-    /// Advances the checkpoint round, if one is in progress or due.
+    /// Takes the next step of checkpointing the shard, if a checkpoint is in progress or due.
     fn step_checkpoint(&mut self) {
         // Poll here too, or a log that always has new records would starve the write.
         if self.checkpoint_write.as_mut().is_some_and(|write| write.now_or_never().is_some()) {
@@ -414,9 +422,11 @@ impl ShardTask {
         }
     }
 
+    /// Advances `seen_offset` after this boot's `NodeStarted` record was ignored, so that a new one is
+    /// appended.
     fn on_stale_start(&self) {
         let shard = self.driver.shard();
-        // All shards validate a `NodeStarted` record identically, so only the first one reports.
+        // All shards validate a `NodeStarted` record identically, so only shard 0 reports.
         let should_report = shard.id().index == 0 && self.folded_tx.is_none() && !shard.is_live();
         if let Some(applied) = shard.applied_offset().filter(|_| should_report) {
             self.hub.seen_offset.send_replace(Offset(applied.0 + 1));
@@ -430,6 +440,7 @@ impl ShardTask {
         self.fatal_errors.raise(FatalError::DeclaredGone(self.hub.name.clone()));
     }
 
+    /// Starts an append, then folds any records that the log has ready.
     fn append(&mut self, append_handle: AppendHandle, records: Vec<Arc<Record>>) -> Result<(), StoreError> {
         let timing = self.metrics.on_append_start(&records);
         let mut append = self.hub.log.append(records);
@@ -438,13 +449,14 @@ impl ShardTask {
             None => self.appends.push(append.map(move |outcome| (append_handle, timing, outcome)).boxed()),
         }
         while self.driver.accepts_records()
-            && let Some(Some(batch)) = self.tail.next().now_or_never()
+            && let Some(Some(page)) = self.tail.next().now_or_never()
         {
-            self.apply_batch(batch?);
+            self.apply_page(page?);
         }
         Ok(())
     }
 
+    /// Brings this shard's share of the hub's session count up to date.
     fn update_session_count(&mut self) {
         let sessions = self.driver.shard().session_count();
         if sessions != self.reported_sessions {
@@ -453,6 +465,7 @@ impl ShardTask {
         }
     }
 
+    /// Queues a `disconnected` event for the event handler, and warns if no more can be queued.
     fn on_disconnected(&mut self, disconnected: Disconnected) {
         let shard = self.driver.shard();
         if !shard.has_notification_capacity() && self.notifications_full_throttle.should_log(Instant::now()) {

@@ -28,7 +28,7 @@ pub struct HubCounts {
     pub sessions: usize,
     /// The number of sockets attached to a session.
     pub sockets: usize,
-    /// The number of duplicate application requests that were not executed, since the gateway started.
+    /// The number of duplicate REST requests that were not executed, since the gateway started.
     pub duplicate_requests: u64,
     /// The number of messages published through this gateway since the hub was opened.
     pub messages_in: u64,
@@ -47,11 +47,11 @@ pub struct HubClusterCounts {
     pub silent_nodes: Vec<NodeName>,
     /// True if this gateway is the hub's leader.
     pub is_leader: bool,
-    /// The session counts by holder.
+    /// The session counts, broken down by the gateway that holds the session.
     pub ownership: HolderCounts,
     /// The number of records that this gateway has not read yet.
     pub lag_records: u64,
-    /// True if this gateway is connected to a server from which it can read the log.
+    /// True if this gateway is connected to a NATS server from which it can read the log.
     pub is_connected: bool,
 }
 

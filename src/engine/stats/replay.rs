@@ -15,7 +15,8 @@ pub struct ReplayProgress {
 }
 
 impl ReplayProgress {
-    /// Returns the number of offsets replayed, and the total. A hub counts once its checkpoints are loaded.
+    /// Returns the number of offsets replayed, and the total. A hub is included only after its checkpoints
+    /// are loaded, so the total can grow.
     pub fn progress(&self) -> (u64, u64) {
         (self.replayed.load(Relaxed), self.total.load(Relaxed))
     }

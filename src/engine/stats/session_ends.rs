@@ -76,8 +76,8 @@ impl SessionEndReporter {
         }
     }
 
-    /// Warns that a client acknowledged a sequence id that was never assigned (R12). Any client can do that, so it
-    /// must not affect the hub.
+    /// Warns that a client acknowledged a sequence id that was never assigned (R12). Any client can do that,
+    /// so it ends only that session and is not taken as proof that the log was rolled back.
     pub(crate) fn warn_of_rollback(&self) {
         if self.rollback_throttle.should_log(Instant::now()) {
             tracing::warn!(
@@ -89,6 +89,7 @@ impl SessionEndReporter {
         }
     }
 
+    /// Counts and logs an ended session, and adds it to the recent history.
     pub(crate) fn report(&self, ended: &SessionEnded) {
         let SessionEnded { connection_id, user_id, reason } = ended;
         let (label, closed_by) = classify_end(*reason);

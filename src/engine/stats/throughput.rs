@@ -11,7 +11,8 @@ pub struct Throughput {
     pub messages_out: f64,
 }
 
-/// Computes rates from successive readings of the totals.
+/// Computes rates from successive readings of the totals. Holds the last reading: its time, and the totals of
+/// incoming and outgoing messages.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ThroughputMeter(Option<(Time, u64, u64)>);
 

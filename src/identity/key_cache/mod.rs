@@ -30,8 +30,10 @@ const INITIAL_RETRY_DELAY: Duration = Duration::from_secs(1);
 pub(super) struct KeyCache {
     issuer: String,
     refresh_interval: Duration,
+    /// The minimum time between fetches that requests trigger, and the maximum delay between retries.
     cooldown: Duration,
     state: watch::Sender<State>,
+    /// Limits the number of requests that wait for a fetch.
     waiter_permits: Semaphore,
 }
 
@@ -52,6 +54,7 @@ enum FetchStatus {
 }
 
 impl State {
+    /// Returns the cached keys, unless they are older than `KEYS_AGE_MAX`.
     fn usable_keys(&self) -> Option<&PublicKeys> {
         let (keys, fetched_at) = self.keys.as_ref()?;
         (fetched_at.elapsed() <= KEYS_AGE_MAX).then_some(keys)
@@ -131,7 +134,8 @@ impl KeyCache {
             self.state.borrow().keys.as_ref().is_some_and(|(old_keys, _)| old_keys.ids() == ids);
         self.state.send_modify(|state| {
             state.keys = Some((keys, Instant::now()));
-            // A request that arrived during this fetch may need a newer key, so leave `Pending` set for it.
+            // A request that arrived during this fetch may need a newer key, so keep the `Pending` status
+            // that it set, which causes another fetch.
             if state.fetch_status == previous_status {
                 state.fetch_status = FetchStatus::Done;
             }

@@ -3,9 +3,10 @@
 //! Each hub's backup is crash-consistent: it has the checkpoints from one point in time and the log up to a
 //! later one. Different hubs are captured at different times.
 //!
-//! A backup never continues the original's sessions, because it could reuse sequence ids that the original
-//! has assigned since (R1). Each hub's `meta.redb` therefore gets a backup flag, which makes the first start
-//! begin a new epoch and end the sessions. The reconnection secret is not copied either.
+//! A gateway that starts from a backup must not continue its sessions, because it could reuse sequence ids
+//! that were assigned after the backup was made (R1). Each hub's `meta.redb` therefore gets a backup flag,
+//! which makes the first start begin a new epoch and end the sessions. The reconnection secret is not copied
+//! either.
 //!
 //! Files are written in this order:
 //!
@@ -62,7 +63,7 @@ pub struct Backup<'a> {
     pub target: &'a Path,
     /// Set to cancel the backup.
     pub is_cancelled: &'a AtomicBool,
-    /// The kernel's current boot id.
+    /// The kernel's current boot id. A log with unsynced writes from another kernel boot is not copied.
     pub boot_id: Option<&'a str>,
 }
 
@@ -117,7 +118,8 @@ impl Backup<'_> {
         self.sync_directory(self.target)?;
         self.check_not_cancelled()?;
         finish_backup(self.disk, self.target)?;
-        // Last, make the backup's own directory entry durable. That is not needed until it is complete.
+        // Make the target's entry in its parent directory durable. This comes last, because losing an
+        // incomplete backup does no harm.
         self.target.parent().map_or(Ok(()), |parent| self.sync_directory(parent))
     }
 
@@ -127,7 +129,8 @@ impl Backup<'_> {
         let pin_guard = segments.pin();
         let directory = self.create_hub(hub)?;
         meta.read(|contents| contents.back_up(self.disk, &directory, true))?;
-        // Read the end after copying the checkpoints, so that the copied log includes all that they cover.
+        // Read the log's end offset after copying the checkpoints, so that the copy has every record that
+        // they cover.
         let end = log.end();
         let read_batches = |base, from, until| segments.encoded_batches(base, from, until);
         let result = self.copy_segments(&directory, &segments.bases(), end, read_batches);

@@ -26,8 +26,8 @@ const SECRET_FILE: &str = "reconnection-secret";
 const SECRET_DIGEST_FILE: &str = "reconnection-secret.sha256";
 pub const HUBS_DIRECTORY: &str = "hubs";
 const HIGH_WATER_DIRECTORY: &str = "high-water";
-/// Hub names may end in `.tmp`. This suffix keeps one hub's mark from colliding with another hub's temporary
-/// file.
+/// Hub names may end in `.tmp`. This suffix keeps one hub's high-water mark from colliding with the temporary
+/// file of another hub's mark.
 const HIGH_WATER_SUFFIX: &str = ".mark";
 /// Marker file that exists while a backup is being written to the directory.
 const BACKUP_MARKER_FILE: &str = "copying";
@@ -39,8 +39,8 @@ const REMOVED_FILE: &str = "removed.redb";
 /// backups.
 const CERTIFICATE_FILE_PREFIX: &str = "self-signed";
 
-/// The data directory version that this build reads and writes. It describes the layout of the files.
-/// Records and checkpoints also carry their own format versions, which count within a directory version.
+/// The data directory version that this build reads and writes. It describes the layout of the files. Records
+/// and checkpoints have separate format versions, which are meaningful only within one directory version.
 pub const DIRECTORY_VERSION: u64 = 3;
 
 const SECRET_BYTES: usize = 32;
@@ -432,8 +432,8 @@ fn is_temp_file(name: &str) -> bool {
     name.strip_suffix(TEMP_SUFFIX).is_some_and(is_hub_file)
 }
 
-/// Returns the base offsets of a hub's segments. A file name that resembles a segment's is an error: ignoring
-/// a misnamed segment would leave a gap or cut the log short.
+/// Returns the base offsets of a hub's segments. A malformed segment name is an error: ignoring a misnamed
+/// segment would leave a gap or cut the log short.
 pub fn segment_bases(directory: &Path) -> Result<BTreeSet<Offset>> {
     let mut bases = BTreeSet::new();
     if matches!(directory.try_exists(), Ok(false)) {

@@ -16,7 +16,7 @@ pub fn fatal(detail: impl ToString) -> StoreError {
     in_doubt(definite(StoreErrorCause::Fatal(detail.to_string())))
 }
 
-/// Converts an I/O error on `path` that has changed nothing.
+/// Converts an I/O error on `path`. The result is a definite failure: it reports that nothing was stored.
 pub fn io_error(path: &Path, error: &io::Error) -> StoreError {
     let text = format!("{}: {error}", path.display());
     definite(match error.kind() {

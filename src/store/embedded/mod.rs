@@ -21,8 +21,8 @@
 //!     00000000000000070000.redb   the segment that starts at offset 70,000
 //! ```
 //!
-//! Each file is created with a `.tmp` suffix, synced and then renamed. Leftover temporary files are removed.
-//! Files that are not part of the store are ignored with a warning.
+//! Files that must never be seen half written are created with a `.tmp` suffix, synced and then renamed.
+//! Leftover temporary files are removed. Files that are not part of the store are ignored with a warning.
 //!
 //! The `.redb` files are redb databases in file format 3. Each has a `state` table (`&str` to `&[u8]`) whose
 //! `layout` key holds the version of the schema below, u32 LE, now 1. Offsets are u64.
@@ -111,7 +111,7 @@ pub struct EmbeddedStore {
     backup_lock: Mutex<()>,
 }
 
-/// A hub's log, if it is open.
+/// The store's entry for one hub: its log, if that is open, and the lock for opening and closing it.
 #[derive(Default)]
 struct Slot {
     /// Held while the hub is being opened, closed, removed or backed up.
@@ -129,6 +129,7 @@ enum OpenLog {
 #[derive(Debug, Clone)]
 struct Environment {
     disk: Arc<dyn Disk>,
+    /// The kernel's boot id, which changes when the machine restarts.
     boot_id: Option<String>,
     limits: SegmentLimits,
     thread_idle_timeout: Duration,
@@ -243,6 +244,7 @@ impl EmbeddedStore {
         Arc::clone(self.slots.lock().entry(hub.clone()).or_default())
     }
 
+    /// Returns the open logs that are on disk.
     fn open_logs(&self) -> Vec<Arc<EmbeddedLog>> {
         let slots: Vec<_> = self.slots.lock().values().cloned().collect();
         let logs = slots.into_iter().filter_map(|slot| match &*slot.log.lock() {
@@ -310,7 +312,8 @@ impl EmbeddedStore {
                 }
             };
             *slot.log.lock() = Some(log.clone());
-            // Check again after publishing the log: a concurrent `close` either sees the log or is seen here.
+            // Check again now that the log is in its slot: a concurrent `close` of the store either finds the
+            // log there, or has already set `is_closed`.
             if is_closed.load(Ordering::SeqCst) {
                 slot.close(None)?;
                 return Err(definite(StoreErrorCause::Closed));

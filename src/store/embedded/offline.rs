@@ -122,9 +122,10 @@ pub enum ScanItem<'a> {
     Progress(u64),
 }
 
-/// The requirements that `meta.redb` places on its log.
+/// The conditions that a hub's segments must meet, according to its `meta.redb`.
 #[derive(Default)]
 struct LogRequirements {
+    /// True if at least one segment must exist.
     has_segments: bool,
     /// True if the log must reach its high-water mark. False if the next start begins a new epoch anyway.
     must_reach_high_water: bool,
@@ -220,6 +221,7 @@ impl OfflineStore {
         Ok(())
     }
 
+    /// Fails if the scanned log does not match its high-water mark, which means that history was lost.
     fn check_high_water_mark(&self, hub: &HubName, report: &HubReport) -> Result<()> {
         let (Some(mark), Some(epoch)) = (HighWaterMark::read(&self.directory, hub)?, report.epoch) else {
             return Ok(());
@@ -232,6 +234,7 @@ impl OfflineStore {
         mark.check(&self.directory, hub, LogState { epoch, end, checksum_at })
     }
 
+    /// Verifies `meta.redb`, adds its contents to `report`, and passes its checkpoints to `visit`.
     fn read_meta(
         &self,
         directory: &Path,
@@ -261,6 +264,8 @@ impl OfflineStore {
         })
     }
 
+    /// Verifies the segment at `base` and passes its records to `visit`. Damaged record batches are added to
+    /// `problems`.
     fn read_segment(
         &self,
         directory: &Path,

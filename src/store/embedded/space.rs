@@ -1,8 +1,9 @@
 //! Tracks and rations the free space of the data directory's volume, so that a log which fills it can still
 //! be trimmed.
 //!
-//! Only a checkpoint lets a log be trimmed, and only acks and ends of sessions free messages. So every write
-//! claims its space first, and must leave an amount free that depends on its [`Priority`]:
+//! Only a checkpoint lets a log be trimmed, and only sequence acks and ends of sessions free messages. So
+//! every write claims its space first, and must leave an amount free that depends on its [`Priority`]. The
+//! *reserve* is a quarter of the space that the store can use, between 1 and 256 MiB:
 //!
 //! ```text
 //! free space   3 reserves      1 reserve           1/4 reserve        up to 1 MiB        0
@@ -47,8 +48,8 @@ const UNMEASURED_BYTES_MAX: u64 = 32 * MIB;
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 /// The number of directory levels that a scan of the store's files descends.
 const DEPTH_MAX: usize = 3;
-/// Space counts as low for this long after a write found none, because the free space does not show a
-/// quota.
+/// Space counts as low for this long after a write found none, because a disk quota can be exhausted while
+/// the volume still reports free space.
 const LOW_SPACE_PERIOD: Duration = Duration::from_secs(30);
 
 /// The kinds of writes. Earlier ones are refused first.
@@ -56,11 +57,13 @@ const LOW_SPACE_PERIOD: Duration = Duration::from_secs(30);
 pub enum Priority {
     /// Publishes, new sessions, new hubs, and all other records that are not essential.
     Publish,
-    /// Messages that a checkpoint copies from the log. There may be too many to fit.
+    /// Messages that a checkpoint copies from the log. They can be large, so they are refused before the rest
+    /// of the checkpoint.
     MessageCopy,
     /// The rest of a checkpoint.
     Checkpoint,
-    /// Acks, ends of sessions, gateway starts and deletions. They are never refused here.
+    /// Writes that free space or keep a hub running, such as ack floors, ends of sessions, gateway starts and
+    /// checkpoint deletions. Their claims always succeed.
     Essential,
 }
 
@@ -156,7 +159,7 @@ impl SpaceTracker {
         }
     }
 
-    /// Returns true if files should be shrunk early.
+    /// Returns true if space is low, so that logs should be trimmed and files shrunk early.
     pub fn is_low(&self) -> bool {
         self.is_low.load(Ordering::Relaxed)
     }
@@ -184,7 +187,7 @@ impl SpaceTracker {
     fn measure_capacity(&self) {
         let mut state = self.state.lock();
         self.measure(&mut state);
-        // With more free space the reserve is at its limit anyway.
+        // With more free space than this, the reserve is at its maximum whatever the size of the files.
         if state.volume.available < RESERVE_DIVISOR * RESERVE_BYTES_MAX
             && !is_within(state.scanned_at, SCAN_INTERVAL)
         {
@@ -196,6 +199,7 @@ impl SpaceTracker {
         }
     }
 
+    /// Reads the volume's free space and updates `is_low`.
     fn measure(&self, state: &mut State) {
         state.volume = self.disk.volume(&self.path).unwrap_or(Volume::UNLIMITED);
         state.unmeasured_bytes = state.in_flight_bytes;
@@ -221,6 +225,7 @@ impl SpaceTracker {
         self.measure(state);
     }
 
+    /// Deletes the ballast file, if there is one, to free its space.
     fn release_ballast(&self, state: &mut State) {
         if state.ballast_bytes > 0 {
             // This fails only if the file is already gone or the volume is read-only.

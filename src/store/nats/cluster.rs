@@ -1,5 +1,5 @@
 //! The [`Cluster`] implementation of the NATS store: the heartbeat log, liveness probes and the status
-//! report. Heartbeats are interpreted elsewhere.
+//! report. `oncewire_protocol::cluster` decides from the heartbeats which gateways are alive.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -114,6 +114,7 @@ impl Cluster for NatsCluster {
     }
 }
 
+/// Builds the status report from the server settings, the free space and the state of every stream.
 async fn report(connection: Arc<Connection>) -> Result<ClusterReport> {
     let hubs = Stream::hubs(&connection).await?;
     let server = connection.client.server_info();

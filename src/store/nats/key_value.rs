@@ -1,9 +1,9 @@
-//! A key-value stream for small values: the reconnection secret, each log's high-water mark, and the
-//! entries of `losses.rs`.
+//! A key-value stream for small values: the reconnection secret, each log's high-water mark, and the records
+//! of which hubs have lost history (see `losses.rs`).
 //!
 //! A high-water mark lets a starting gateway detect a stream that was wiped or restored while no gateway ran.
-//! It holds the epoch as u128 and a sequence as u64, both little-endian. It can't detect that all streams
-//! were restored together.
+//! It holds the epoch as u128 and a sequence as u64, both little-endian. A restore of all streams together
+//! goes undetected, because it also restores the marks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,10 +42,11 @@ impl KeyValueStore {
     pub async fn secret(&self) -> Result<[u8; 32]> {
         let subject = self.subject("reconnection");
         let mut message = self.stream.last_message(&subject).await?;
-        let is_missing =
+        let may_be_lost =
             message.is_none() && self.stream.info().await?.is_some_and(|info| info.state.last_seq > 0);
-        if is_missing {
-            // Another gateway may have just created it, or only this leader may lack it.
+        if may_be_lost {
+            // The stream has been written to, so the secret should exist. Another gateway may have just
+            // created it, or only the current leader's replica may lack it.
             for _ in 0..SECRET_LEADERS_MAX {
                 message = self.stream.last_message(&subject).await?;
                 if message.is_some() {
@@ -58,7 +59,7 @@ impl KeyValueStore {
             let secret = message.bytes[..].try_into();
             return secret.map_err(|_| damaged(&self.stream.name, "the secret is not 32 bytes long"));
         }
-        if is_missing {
+        if may_be_lost {
             tracing::warn!(
                 stream = self.stream.name,
                 "the reconnection secret is missing: sessions that used it are lost"
@@ -128,8 +129,8 @@ impl KeyValueStore {
         }
     }
 
-    /// Updates a log's high-water mark. Checks with the leader first, so that a gateway that was paused does
-    /// not recreate the high-water mark of a removed hub.
+    /// Updates a log's high-water mark. Checks with the stream's leader first that the log still exists, so
+    /// that a gateway that was paused does not recreate the high-water mark of a removed hub.
     pub async fn refresh_high_water_mark(&self, kind: &StreamKind, fetcher: &Fetcher) -> Result<()> {
         fetcher.query_leader().await??;
         self.write_high_water_mark(kind, fetcher).await

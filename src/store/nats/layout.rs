@@ -24,9 +24,13 @@ const UNLIMITED: i64 = -1;
 /// The role of a stream.
 #[derive(Clone)]
 pub enum StreamKind {
+    /// A hub's log.
     Hub(HubName),
+    /// The heartbeat log, also called the cluster stream.
     Heartbeats,
+    /// The checkpoint sets of all logs.
     Checkpoints,
+    /// The key-value stream for the secret, high-water marks and recorded losses.
     Keys,
 }
 
@@ -98,8 +102,9 @@ impl StreamKind {
         self.ensure_with_generation(connection, 0).await
     }
 
-    /// Like [`StreamKind::ensure`], but stores `generation` (see `losses.rs`) in the metadata of a new
-    /// stream.
+    /// Like [`StreamKind::ensure`], but stores `generation` in the metadata of a new stream. The cluster's
+    /// generation rises when NATS is rolled back, which marks all older hub streams as lost (see
+    /// `losses.rs`).
     pub async fn ensure_with_generation(
         &self,
         connection: &Arc<Connection>,
@@ -174,7 +179,8 @@ pub fn live_subject(settings: &NatsSettings, LogEpoch(epoch): LogEpoch) -> Strin
     settings.subject(&format!("live.{epoch:032x}"))
 }
 
-/// Returns the generation (see `losses.rs`) in which a stream was created.
+/// Returns the cluster's generation when the stream was created. A lower one than the current generation
+/// means that the stream may have been rolled back.
 pub fn generation_of(info: &StreamInfo) -> u64 {
     info.config.metadata.get("generation").and_then(|text| text.parse().ok()).unwrap_or(0)
 }

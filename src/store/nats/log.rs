@@ -1,4 +1,5 @@
-//! A [`Log`] on a JetStream stream: a batcher, a fetcher, and the task that runs both.
+//! A [`Log`] on a JetStream stream: a batcher that writes it, a fetcher that reads it, and the task that runs
+//! both.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -77,8 +78,8 @@ impl NatsLog {
     }
 }
 
-/// Runs a fetcher. A loss is recorded before the log's users learn of it, so that a reported loss is still
-/// known after a restart.
+/// Runs a fetcher. A loss of history is recorded in NATS before the log's users learn of it, so that a
+/// reported loss is still known after a restart.
 async fn run_fetcher(
     fetcher: Arc<Fetcher>,
     subscription: Subscriber,
@@ -90,7 +91,7 @@ async fn run_fetcher(
     fetcher.fail(error);
 }
 
-/// Asks the leader for the stream's last sequence, retrying during an election.
+/// Asks the stream's leader for the last sequence, retrying during an election.
 async fn last_sequence(fetcher: &Fetcher) -> Result<u64> {
     // Treat a suspected loss as transient here. The fetcher confirms or dismisses it.
     fetcher.connection().with_retries(|| async { fetcher.query_leader().await?.map_err(transient) }).await

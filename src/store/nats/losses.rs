@@ -42,12 +42,12 @@ const CLUSTER_ROLLBACK_EVIDENCE: &str = "the cluster stream went back in time, s
 pub struct LossTracker {
     connection: Arc<Connection>,
     keys: KeyValueStore,
-    /// False for a tool, which records nothing.
+    /// False for a command-line tool, which records nothing.
     is_gateway: bool,
     /// The highest generation seen.
     generation: AtomicU64,
-    /// The generation when the cluster stream was last known to be intact. If the stored one is higher,
-    /// another gateway has already recorded the loss.
+    /// The generation when the cluster stream was last known to be intact. If this gateway finds a rollback
+    /// and the stored generation is higher, another gateway has already recorded that rollback.
     intact_generation: AtomicU64,
     /// The losses that this process has found or read.
     known_losses: Mutex<BTreeMap<HubName, Loss>>,
@@ -167,8 +167,8 @@ impl LossTracker {
         Ok(losses.iter().map(|(hub, loss)| format!("hub {hub}: {loss}")).collect())
     }
 
-    /// Clears the loss of a hub whose stream an operator has deleted. `deleted_epoch` is the epoch that the
-    /// stream had.
+    /// Clears the loss and the high-water mark of a hub whose stream an operator has deleted, and marks its
+    /// epochs as retired. `deleted_epoch` is the epoch that the stream had.
     pub async fn retire(&self, hub: &HubName, deleted_epoch: Option<LogEpoch>) -> Result<()> {
         let kind = StreamKind::Hub(hub.clone());
         let mark_epoch = self.keys.high_water_mark(&kind).await?.map(|(epoch, _)| epoch);
@@ -233,7 +233,7 @@ impl LossTracker {
         // Read the mark first, so that the stream's state is at least as recent.
         let mark = self.keys.high_water_mark(kind).await?;
         let info = kind.stream(&self.connection).info().await?;
-        // A stream of another format is not a loss.
+        // An unknown layout version is an ordinary error, not a loss.
         let stream_epoch = info.as_ref().map(epoch_of).transpose()?;
         let Some((epoch, known_sequence)) = mark.or(stream_epoch.map(|epoch| (epoch, 0))) else {
             return Ok(Ok(None));
@@ -242,7 +242,7 @@ impl LossTracker {
         if source.check(info.as_ref(), known_sequence).is_ok() || self.is_retired(epoch).await? {
             return Ok(Ok(info));
         }
-        match source.confirm_loss(known_sequence).await {
+        match source.recheck_intact(known_sequence).await {
             Err(error) if error.is_history_lost() => Ok(Err((epoch, error))),
             info => Ok(Ok(Some(info?))),
         }
@@ -277,12 +277,13 @@ impl LossTracker {
     /// Raises the generation above `old_generation`, unless another gateway has done so already.
     async fn raise_generation(&self, old_generation: u64) -> Result<()> {
         if self.stored_generation().await? <= old_generation {
-            // The clock keeps it above generations that were lost together with the stream of keys.
+            // Use the Unix time, so that the new generation exceeds earlier ones even if the stored value was
+            // lost in the rollback.
             let new_generation = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().max(old_generation + 1);
             self.keys.put(GENERATION_KEY, new_generation.to_le_bytes().to_vec()).await?;
         }
         self.generation().await?;
-        // Otherwise the next start would find the same loss again.
+        // Delete the outdated mark, or the next start would find the same loss again.
         self.keys.delete_high_water_mark(&StreamKind::Heartbeats).await
     }
 

@@ -1,15 +1,15 @@
 //! Logs on NATS JetStream, shared by several gateways.
 //!
-//! This module maps logs to streams and subjects. Sessions and the choice of a leading gateway are handled
-//! elsewhere. `client` talks to NATS, `records` writes and reads logs, and `checkpoints` stores their
-//! checkpoints.
+//! This module maps logs to streams and subjects. `client` talks to NATS, `records` writes and reads logs,
+//! and `checkpoints` stores their checkpoints. In these modules, *leader* means the NATS server that leads a
+//! stream, not the gateway that leads a hub, and a *sequence* is the number of a message in a stream.
 //!
 //! | stream | subjects | holds |
 //! |---|---|---|
 //! | `OW_H_<hub>` | `ow.log.<hub>.<epoch>` | a hub's log, in record batches (`records/record_batch.rs`) |
 //! | `OW_CLUSTER` | `ow.cluster.<epoch>` | the heartbeat log, kept for an hour |
 //! | `OW_CHECKPOINTS` | `ow.cp.<hub>.<epoch>.<term>` | sets of checkpoints (`checkpoints/format.rs`) |
-//! | `OW_KEYS` | `ow.keys.reconnection`, `ow.keys.hub.<hub>`, ... | see `key_value.rs` and `losses.rs` |
+//! | `OW_KEYS` | `ow.keys.reconnection`, `ow.keys.hub.<hub>`, ... | the secret and high-water marks (`key_value.rs`), and lost hubs (`losses.rs`) |
 //!
 //! NATS republishes each log to `ow.live.<epoch>`. Probes go to `ow.node.<boot>`.
 
@@ -186,6 +186,7 @@ impl NatsStore {
         Ok(log)
     }
 
+    /// Creates a hub's stream, unless the cluster has reached `hubs_max`.
     async fn create(&self, hub: &HubName) -> Result<StreamInfo> {
         let _guard = self.create_lock.lock().await;
         let (hubs, hubs_max) = (Stream::hubs(&self.connection).await?, self.connection.settings.hubs_max);
@@ -205,6 +206,7 @@ impl NatsStore {
         Ok(())
     }
 
+    /// Calls `action` with the open logs. Fails if the store is closed.
     fn with_logs<T>(&self, action: impl FnOnce(&mut HashMap<HubName, Arc<NatsLog>>) -> T) -> Result<T> {
         self.logs.lock().as_mut().map(action).ok_or(definite(StoreErrorCause::Closed))
     }

@@ -25,7 +25,7 @@ pub fn check_replicas(settings: &NatsSettings) -> Result<()> {
     Ok(())
 }
 
-/// Checks the servers at startup. An unreachable server is tolerated if at least one other can be checked.
+/// Checks the servers at startup. An unreachable monitoring port is tolerated if at least one other responds.
 pub async fn check_servers(connection: &Connection) -> Result<()> {
     let monitor_count = connection.settings.monitor_urls.len();
     let problems = find_problems(connection).await;

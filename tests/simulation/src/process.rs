@@ -338,8 +338,8 @@ impl World {
         let mut context = Context::from_waker(Waker::noop());
         for at in HubLocation::all(self.nodes.len()) {
             for shard in 0..self.nodes[at].shards.len() {
-                if self.nodes[at].shards[shard].driver.poll_acknowledged(&mut context).is_ready() {
-                    self.send(at, shard, Input::Acknowledged, None);
+                if self.nodes[at].shards[shard].driver.poll_wakeup(&mut context).is_ready() {
+                    self.send(at, shard, Input::Wakeup, None);
                 }
             }
         }

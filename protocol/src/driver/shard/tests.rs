@@ -228,7 +228,7 @@ fn a_due_timer_fires_in_any_turn() {
     fixture.driver.handle(NOW, lost);
     fixture.turn();
     let deadline = fixture.driver.poll_timeout(None).unwrap();
-    assert!(fixture.driver.poll_acknowledged(&mut Context::from_waker(Waker::noop())).is_pending());
+    assert!(fixture.driver.poll_wakeup(&mut Context::from_waker(Waker::noop())).is_pending());
     fixture.driver.run_due_work(Time(deadline.0 - 1));
     assert!(fixture.turn().is_empty());
     fixture.driver.run_due_work(deadline);

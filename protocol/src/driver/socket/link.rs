@@ -14,14 +14,15 @@ use crate::session::Abort;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerClose(pub Option<u16>);
 
-/// The way in which the gateway ended a socket.
+/// The reason why the gateway closed a socket.
 #[derive(Debug, Clone)]
-pub enum GatewayEnd {
+pub enum GatewayCloseCause {
     /// The gateway closed the socket with this frame.
     Closed(Bytes),
     /// The client was silent for too many ping intervals.
     Silent,
-    /// The session detached the socket.
+    /// The socket is no longer the session's current one, for example because the client has resumed on
+    /// another.
     Detached,
 }
 
@@ -41,7 +42,7 @@ struct State {
     is_reading_paused: AtomicBool,
     /// Set when the writer has finished. The reader then stops, because the client can get no responses.
     is_writer_done: AtomicBool,
-    /// Set when the reader must drop its partial message.
+    /// Set when the reader must drop its partly received message, to free memory.
     is_abort_requested: AtomicBool,
     /// Set while `mailbox` has something for the writer. The writer wakes for every message and the mailbox
     /// is usually empty, so it checks this flag before taking the lock.
@@ -49,13 +50,14 @@ struct State {
     mailbox: Mutex<Mailbox>,
 }
 
+/// The part of the shared state that needs a lock.
 #[derive(Debug, Default)]
 struct Mailbox {
     pongs: PongQueue,
     /// The client's close frame, with its code.
     peer_close: Option<PeerClose>,
-    /// Set if the gateway is ending the socket.
-    gateway_end: Option<GatewayEnd>,
+    /// Set once the gateway has started to close the socket.
+    gateway_close_cause: Option<GatewayCloseCause>,
     is_reader_done: bool,
     writer_waker: Option<Waker>,
     reader_waker: Option<Waker>,
@@ -77,7 +79,7 @@ impl Link {
         WeakLink(Arc::downgrade(&self.0))
     }
 
-    /// Asks the reader to drop its partial message and close the socket.
+    /// Asks the reader to drop its partly received message and close the socket.
     pub fn request_abort(&self) {
         let mut mailbox = self.0.mailbox.lock();
         self.0.is_abort_requested.store(true, Ordering::Release);
@@ -109,9 +111,9 @@ impl Link {
         self.0.mailbox.lock().peer_close = Some(close);
     }
 
-    /// Returns the way in which the gateway is ending the socket, if it has started to.
-    pub fn gateway_end(&self) -> Option<GatewayEnd> {
-        self.0.mailbox.lock().gateway_end.clone()
+    /// Returns the cause for which the gateway is closing the socket, if it has started to.
+    pub fn gateway_close_cause(&self) -> Option<GatewayCloseCause> {
+        self.0.mailbox.lock().gateway_close_cause.clone()
     }
 
     /// Completes when the writer has finished or `request_abort` was called. Either event wakes the task.
@@ -149,9 +151,9 @@ impl Link {
         self.0.is_reading_paused.load(Ordering::Relaxed)
     }
 
-    /// Records how the gateway is ending the socket, for the code that reports the disconnect.
-    pub fn set_gateway_end(&self, end: GatewayEnd) {
-        self.0.mailbox.lock().gateway_end = Some(end);
+    /// Records why the gateway is closing the socket, for the code that reports the disconnect.
+    pub fn set_gateway_close_cause(&self, cause: GatewayCloseCause) {
+        self.0.mailbox.lock().gateway_close_cause = Some(cause);
     }
 
     /// Returns the client's close frame, if one has been received.
@@ -220,6 +222,7 @@ impl Abort for WeakLink {
     }
 }
 
+/// Stores the task's waker in `slot`.
 fn register(slot: &mut Option<Waker>, context: &Context<'_>) {
     match slot {
         Some(waker) => waker.clone_from(context.waker()),

@@ -5,7 +5,7 @@ mod link;
 mod reader;
 mod writer;
 
-pub use link::{GatewayEnd, Link, PeerClose, ReaderGuard, WeakLink, WriterGuard};
+pub use link::{GatewayCloseCause, Link, PeerClose, ReaderGuard, WeakLink, WriterGuard};
 pub use reader::{NotifyOrder, ReadBatch, ReadEnd, SocketReader, submit};
 pub use writer::{
     CLOSE_WAIT_MS, CloseHandshake, CloseMode, Connection, Scratch, SocketWriter, WRITE_BYTES_MAX,

@@ -29,13 +29,13 @@ pub struct ReadBatch {
 /// The reason why reading ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReadEnd {
-    /// The connection broke, or the writer has stopped.
+    /// The network connection broke, or the writer has stopped.
     Lost,
     /// The client sent a close frame.
     PeerClosed(PeerClose),
     /// The client violated the protocol, and is sent this close frame.
     Violation(Close),
-    /// A partial message was dropped because memory was short.
+    /// A partly received message was dropped because memory was short.
     Aborted,
 }
 
@@ -92,13 +92,13 @@ pub fn submit(attachment: &Attachment, requests: Vec<Request>) -> Input {
 }
 
 impl ReadEnd {
-    /// Starts closing the socket after reading has ended. Returns the end to report to the shard, and when to
-    /// report it.
+    /// Starts closing the socket after reading has ended. Returns the `SocketEnd` to report to the shard, and
+    /// when to report it.
     pub fn start_close(self, attachment: &Attachment, link: &Link) -> (SocketEnd, NotifyOrder) {
         match self {
             Self::Lost => (SocketEnd::Lost, NotifyOrder::Immediately),
             Self::PeerClosed(close) => {
-                let is_close_reply = link.gateway_end().is_some();
+                let is_close_reply = link.gateway_close_cause().is_some();
                 link.set_peer_close(close);
                 if is_close_reply {
                     // Some clients reply to every close with 1000. Such a reply must not end the session.

@@ -19,7 +19,7 @@ use std::task::{Context, Poll, Waker, ready};
 use bytes::{Buf, Bytes, BytesMut};
 
 use super::frames::{self, PongQueue};
-use super::link::{GatewayEnd, Link, PeerClose};
+use super::link::{GatewayCloseCause, Link, PeerClose};
 use crate::hub::Attachment;
 use crate::log::Time;
 use crate::session::{AttachEpoch, SentItem, SharedOutbox, TransmitStatus};
@@ -59,11 +59,12 @@ const WRITES_PER_TURN_MAX: usize = 16;
 /// The number of consecutive ping intervals without a sign of life after which a client counts as lost.
 const SILENT_INTERVALS_MAX: u8 = 3;
 
-/// A buffer for assembling frames. It is empty between writes, so sockets that are written one after another
-/// can share it.
+/// A buffer for assembling frames. It is empty between writes, so writers that run on the same thread can
+/// share it.
 #[derive(Debug)]
 pub struct Scratch {
     out: BytesMut,
+    /// The outbox items whose frames are in `out`, in order.
     sent: Vec<SentItem>,
     /// The size limit of one write, in bytes. The last message may exceed it.
     write_bytes_max: usize,
@@ -86,6 +87,7 @@ impl Scratch {
 #[derive(Debug)]
 pub struct SocketWriter {
     outbox: SharedOutbox,
+    /// Identifies this socket among the session's earlier and later ones.
     epoch: AttachEpoch,
     link: Link,
     /// The remainder of a partially written message.
@@ -96,12 +98,14 @@ pub struct SocketWriter {
     is_unflushed: bool,
     pongs: PongQueue,
     is_ping_due: bool,
+    /// The number of consecutive ping intervals without a sign of life from the client.
     silent_intervals: u8,
     /// Set until the task's waker is registered with the link.
     needs_registration: bool,
     /// The waker registered with the link and the ping timer. Normally it never changes.
     registered_waker: Option<Waker>,
-    /// The time until which the outbox withholds messages.
+    /// The time until which the outbox withholds messages, to check a resumed client's first sequence ack
+    /// (R12).
     timeout: Option<Time>,
 }
 
@@ -220,7 +224,7 @@ impl SocketWriter {
 
     /// Returns the close mode after the session has requested an immediate close.
     fn requested_close_mode(&self, now: Time, context: &Context<'_>) -> CloseMode {
-        // After that request, the outbox returns no more frames.
+        // Once a close is requested, `transmit` only reports the close and produces no frames.
         let (mut out, mut sent) = (BytesMut::new(), Vec::new());
         match self.outbox.lock().transmit(self.epoch, now, 0, &mut out, &mut sent, context.waker()) {
             TransmitStatus::Close(close) => CloseMode::Close(frames::close(&close)),
@@ -279,6 +283,8 @@ impl SocketWriter {
         }
     }
 
+    /// Writes any due ping and pongs, followed by frames from the outbox. Messages of which no byte was
+    /// written are returned to the outbox.
     fn poll_new_frames(
         &mut self,
         now: Time,
@@ -355,14 +361,18 @@ impl SocketWriter {
     /// Stops writing, and records in the link why the gateway ended the socket. A broken connection is not
     /// recorded, because the reader detects it too. Returns the closing handshake to run, if any.
     pub fn end(self, close_mode: CloseMode) -> Option<CloseHandshake> {
-        let end = match &close_mode {
-            CloseMode::Close(frame) => Some(GatewayEnd::Closed(frame.clone())),
-            CloseMode::Abort if self.silent_intervals >= SILENT_INTERVALS_MAX => Some(GatewayEnd::Silent),
-            CloseMode::Abort if !self.outbox.lock().is_current(self.epoch) => Some(GatewayEnd::Detached),
+        let cause = match &close_mode {
+            CloseMode::Close(frame) => Some(GatewayCloseCause::Closed(frame.clone())),
+            CloseMode::Abort if self.silent_intervals >= SILENT_INTERVALS_MAX => {
+                Some(GatewayCloseCause::Silent)
+            }
+            CloseMode::Abort if !self.outbox.lock().is_current(self.epoch) => {
+                Some(GatewayCloseCause::Detached)
+            }
             CloseMode::Abort => None,
         };
-        if let Some(end) = end {
-            self.link.set_gateway_end(end);
+        if let Some(cause) = cause {
+            self.link.set_gateway_close_cause(cause);
         }
         match close_mode {
             CloseMode::Close(close) => Some(CloseHandshake { writer: self, close, is_shut_down: false }),

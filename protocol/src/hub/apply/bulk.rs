@@ -1,4 +1,6 @@
-//! Applies bulk records in batches, so that other work is served in between (R15).
+//! Applies bulk records in batches, so that other work is served in between (R15). A *bulk record* (`Added`,
+//! `Removed` or `Closed`) changes every session that it selects. A batch is limited in *steps*, units of work
+//! of about 20 ns.
 //!
 //! Adding many sessions to groups, removing them or closing them in one go would block the shard. No other
 //! record is applied between batches, and the bulk record counts as applied only after its last batch.
@@ -39,10 +41,11 @@ pub struct BulkApply {
 pub struct BulkProgress {
     /// The groups to join or leave.
     groups: BTreeSet<GroupName>,
+    /// True if the sessions join `groups`, false if they leave them.
     is_join: bool,
     /// Set if the sessions end: the message for their clients, and true if the application is notified.
     close: Option<(String, bool)>,
-    /// The index of the next recipient to start on.
+    /// The index in `ApplyContext::recipients` of the next session to change.
     next_recipient: usize,
     /// The current session, and the groups that it has yet to join or leave.
     current: Option<(SessionKey, std::vec::IntoIter<GroupName>)>,

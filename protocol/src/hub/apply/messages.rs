@@ -21,8 +21,8 @@ pub enum MessageSource<'a> {
 }
 
 impl MessageSource<'_> {
-    /// Builds a message of the record with timestamp `time`. Returns `None` if the record has no message with
-    /// the number `message_ref.part`.
+    /// Builds a message of the record with timestamp `time`. `message_ref.part` selects the message: the
+    /// index of the group for a publish, and otherwise 0. Returns `None` if there is no such message.
     pub fn build(
         self,
         message_ref: MessageRef,

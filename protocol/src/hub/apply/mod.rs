@@ -1,8 +1,8 @@
 //! The apply side: validates records and applies them. Live delivery, replay and takeover all use this code
 //! (R11).
 //!
-//! Applying reads no clock, enforces no limit and refuses nothing (R4, R5). Sessions that exceed a limit are
-//! only noted for the live side.
+//! Applying reads no clock, enforces no limit and refuses nothing (R4, R5). A session that exceeds a limit is
+//! only reported to the *live side*, the code that makes this gateway's decisions.
 
 pub mod bulk;
 pub mod messages;
@@ -43,9 +43,10 @@ pub fn validate(
 
 /// Validates a record against its own session. The verdict matters only in the shard that has the session.
 ///
-/// A session whose checkpoint includes the record is absent here. An ack id in its window would come from this
-/// same record, and must not make the record a duplicate for the other sessions. The log never holds two
-/// executions, since the first is resolved or remembered before another is appended (R7).
+/// `session` is `None` if the session's restored checkpoint already includes the record. Its ack window then
+/// contains the record's own ack id, and treating that as a duplicate would keep the record from the other
+/// sessions. Skipping the check is safe: a repeated request is refused before the append while the original
+/// is pending or in the ack window (R7).
 fn validate_for_session(record: &Record, session: Option<&Session>) -> Verdict {
     if session.zip(record.key.ack).is_some_and(|(session, ack)| session.ack_window.contains(ack.ack_id)) {
         return Verdict::Ignored(IgnoreReason::DuplicateAckId);

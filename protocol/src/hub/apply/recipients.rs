@@ -1,8 +1,9 @@
 //! Finds the sessions that a record's selection matches, in batches.
 //!
-//! The search runs once, before the record is applied. Later records wait, so the state that the selection
-//! depends on cannot change. Sockets, timers and queries are served between batches, and see the hub as it
-//! was before the record.
+//! A *selection* is an audience (all sessions, a group, a user or one session), an optional filter, and ids
+//! to exclude. Work is measured in *steps* of about 20 ns. The search runs once, before the record is
+//! applied. Later records wait, so the state that the selection depends on cannot change. Sockets, timers and
+//! queries are served between batches, and see the hub as it was before the record.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasherDefault, DefaultHasher};
@@ -15,8 +16,8 @@ use crate::log::{Audience, Selection};
 use crate::session::Session;
 
 /// The number of sessions whose group memberships are looked up together. A multiple of [`SUBJECTS_MAX`].
-/// Each group is scanned once per window. For a filter that names a thousand groups, a window takes 128 bytes
-/// per session.
+/// Each group is scanned once per window. The limit bounds the membership bitmasks, which take 128 bytes per
+/// session for a filter that names a thousand groups.
 const WINDOW_SESSIONS: usize = 16 * 1024;
 
 /// An incremental search for the sessions that a selection matches.
@@ -33,6 +34,7 @@ pub struct RecipientSearch {
 /// A range of candidates, with their memberships in the groups that the filter names.
 #[derive(Debug, Default)]
 struct Window {
+    /// The index in `RecipientSearch::candidates` after the window's last candidate.
     end: usize,
     /// Each candidate's index within the window.
     indexes: IndexMap<SessionKey, usize, BuildHasherDefault<DefaultHasher>>,
@@ -130,7 +132,8 @@ impl Window {
     }
 }
 
-/// Returns the selected sessions that satisfy `predicate`, in one go. The filter runs only on sessions that do.
+/// Returns the selected sessions that satisfy `predicate`, in one go. `predicate` runs first, so the filter
+/// is evaluated only for the sessions that pass it.
 pub fn selected_where(
     sessions: &SessionTable,
     selection: &Selection,

@@ -1,7 +1,8 @@
 //! Queues the records to apply, and limits the work per batch (R15).
 //!
-//! An expensive record delays the records after it, but sockets, timers and queries are still served between
-//! batches. Work is measured in *steps* of about 20 ns.
+//! A *batch* is the work that the fold does without interruption. An expensive record takes several batches.
+//! It delays the records after it, but sockets, timers and queries are served in between. Work is measured in
+//! *steps* of about 20 ns.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,13 +13,13 @@ use crate::hub::{HubState, SessionKey, SessionTable, classify};
 use crate::log::{Offset, Record};
 
 /// The work limit of one batch, in steps of about 20 ns: about 8 ms. A burst of 64 messages to 1,000 sessions
-/// fits in one batch, so each writer is woken once for the whole burst.
+/// fits in one batch, so each socket's writer is woken once for the whole burst.
 pub const FOLD_STEPS_MAX: usize = 400_000;
 /// The cost of applying a record with no recipients, in steps.
 pub const RECORD_STEPS: usize = 20;
 
-/// Records received but not yet applied. The driver supplies no more until they are, so this holds at most
-/// one batch from the log.
+/// Records received but not yet applied. The driver supplies no more until all are applied, so the queue
+/// holds the result of at most one read from the log.
 #[derive(Debug)]
 pub struct Scheduler {
     pending: VecDeque<(Offset, Arc<Record>)>,

@@ -4,7 +4,7 @@ use super::messages::MessageSource;
 use crate::hub::{ApplyContext, Change, EndCause};
 use crate::log::{Opened, Ownership, Published, Release};
 
-/// Creates a session, which the record's proposer holds and owns.
+/// Creates a session, held and owned by the boot that appended the record.
 pub fn apply_opened(ctx: &mut ApplyContext, opened: &Opened) {
     let Some(mut session) = ctx.sessions.open(opened, ctx.record.key.append.boot) else { return };
     session.last_active_at = ctx.record.time;
@@ -40,7 +40,7 @@ pub fn apply_booted(ctx: &mut ApplyContext, notify: bool, ends_all: bool) {
 }
 
 /// Applies a change in the boots that share a log. If a boot is gone, the reliable sessions that it held
-/// become orphans, and the others end.
+/// become *orphans*, which have no holder, and its unreliable ones end.
 pub fn apply_boots_changed(ctx: &mut ApplyContext, notify: bool) {
     if let Some(gone_boot) = ctx.gone_boot {
         for key in ctx.sessions.keys() {
@@ -59,7 +59,7 @@ pub fn apply_boots_changed(ctx: &mut ApplyContext, notify: bool) {
     ctx.report(Change::BootsChanged { gone_boot: ctx.gone_boot });
 }
 
-/// Makes the record's proposer the holder of the record's session.
+/// Makes the boot that appended the record the holder of the record's session.
 pub fn apply_attached(ctx: &mut ApplyContext) {
     let Some(mut session) = ctx.session.and_then(|key| ctx.sessions.get(key)) else { return };
     let (key, previous_holder) = (session.key(), session.ownership.holder);
@@ -69,7 +69,7 @@ pub fn apply_attached(ctx: &mut ApplyContext) {
     ctx.report(Change::Attached { key, previous_holder });
 }
 
-/// Passes the ownership of sessions from the record's proposer to their holders.
+/// Passes the ownership of sessions from the boot that appended the record to their holders.
 pub fn apply_released(ctx: &mut ApplyContext, releases: &[Release]) {
     let (boot, offset) = (ctx.record.key.append.boot, ctx.offset);
     for Release { connection_id, attach_offset } in releases {

@@ -64,7 +64,8 @@ impl HubState {
         !self.nodes.is_empty()
     }
 
-    /// Returns the live boot that `record` ends if it takes effect.
+    /// Returns the live boot that `record` ends if it takes effect: the one that a `NodeGone` names, or the
+    /// previous boot of the gateway that a `NodeStarted` names.
     pub fn boot_ended_by(&self, record: &Record) -> Option<BootId> {
         if let Body::NodeStarted(started) = &record.body {
             return self.nodes.live_boot_of(&started.node);
@@ -78,7 +79,8 @@ impl HubState {
         self.applied.is_some_and(|applied| offset <= applied)
     }
 
-    /// Validates the next record of the log, and updates the time, membership and deduplication state.
+    /// Validates the next record of the log, and updates the time, the set of live boots and the
+    /// deduplication state.
     pub fn validate(&mut self, offset: Offset, record: &Record) -> Verdict {
         self.applied = Some(offset);
         self.applied_bytes += record.encoded_bytes() as u64;

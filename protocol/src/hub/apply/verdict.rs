@@ -13,7 +13,8 @@ pub struct ValidatedRecord {
     pub offset: Offset,
     pub record: Arc<Record>,
     pub verdict: Verdict,
-    /// The record's own session, if this shard had it before the record and its checkpoint lacks the record.
+    /// The session that the record names, if it was in this shard before the record. `None` also if the
+    /// session was restored from a checkpoint that already includes the record.
     pub session: Option<SessionKey>,
     /// The sessions that the record's selection matched, before the record changed any of them.
     pub recipients: Vec<SessionKey>,
@@ -26,8 +27,8 @@ impl ValidatedRecord {
         self.verdict == Verdict::TakesEffect
     }
 
-    /// Returns true if `proposer` proposed the record and may act on the verdict. A fenced boot must not
-    /// answer its pending requests. The session's next owner does.
+    /// Returns true if `proposer` proposed the record and may act on the verdict. A boot that the log has
+    /// declared gone may not: the session's next owner answers the pending requests instead.
     pub fn resolves_append_of(&self, proposer: &Proposer) -> bool {
         proposer.is_own_key(&self.record.key.append)
             && self.verdict != Verdict::Ignored(IgnoreReason::GoneBoot)
@@ -39,7 +40,7 @@ impl ValidatedRecord {
 pub enum Verdict {
     /// The record takes effect.
     TakesEffect,
-    /// The record is ignored. At most, it advances the hub's time.
+    /// The record is ignored and changes no session. It may still advance the hub's time.
     Ignored(IgnoreReason),
 }
 
@@ -50,7 +51,8 @@ pub enum IgnoreReason {
     DuplicateAppend,
     /// The application request was already executed (`None`) or refused for the given reason.
     DuplicateRequest(Option<Refusal>),
-    /// Another gateway has already executed a different request with the same strict id.
+    /// Another gateway has already executed a different request with the same id, and this request forbids
+    /// that (see `IdempotencyKey::is_strict`).
     IdConflict,
     /// Another gateway may have executed the request, too long ago to be remembered.
     OutcomeUnknown,

@@ -1,7 +1,8 @@
 //! Schedules and writes checkpoints, and decides how far the log may be trimmed.
 //!
-//! A checkpoint is written in a *round*. Each shard saves a few chunks of sessions at a time between its
-//! turns, and is never paused. The parts of one checkpoint are therefore taken at different offsets:
+//! A checkpoint is written in a *round*. Sessions are hashed into a fixed number of *chunks*. Each shard
+//! saves a few chunks at a time between the turns of its event loop, and is never paused. The parts of one
+//! checkpoint are therefore taken at different offsets:
 //!
 //! ```text
 //! log          ... H(k-1) ................ H(k) ........ V(7) .... V(8) ........ end
@@ -47,8 +48,9 @@
 //! Only the leader runs rounds. It writes its own set of checkpoints under its *term*, the offset at which it
 //! became leader. A starting gateway reads the completed set with the highest term. A new leader acts as if a
 //! round had ended at its term with nothing stored, so its set needs no record before its term. A former
-//! leader that does not yet know it was replaced has not applied the log that far. It can neither trim
-//! records that the new set needs nor write into that set, so trimming needs no coordination through the log.
+//! leader that does not yet know it was replaced has not applied the log up to the new term. It can neither
+//! trim records that the new set needs nor write into that set, so trimming needs no coordination through the
+//! log.
 //!
 //! Rounds are [`CheckpointConfig::shared_pause_ms`] apart, so other gateways have at least that long to read
 //! a record before it is trimmed. While storage is full, the pause is a third of that.
@@ -60,8 +62,8 @@
 //!
 //! # Sessions that are ending
 //!
-//! In a single gateway's log, a session whose end is decided but not yet in the log is saved as ending, and
-//! the next boot completes the end.
+//! In a single gateway's log, a session whose `Ended` record is not yet in the log is saved as ending, and
+//! the next boot appends that record.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -142,7 +144,8 @@ struct WriteBuffer {
 }
 
 impl Checkpointer {
-    /// Creates the checkpointer for a store that holds `stored`, whose hub part is at offset `applied`.
+    /// Creates the checkpointer. `stored` lists the parts in the store, and `applied` is the offset of the
+    /// stored hub part.
     pub(crate) fn new(
         shards: u16,
         config: CheckpointConfig,
@@ -185,7 +188,7 @@ impl Checkpointer {
         if rounds.number() != shard_state.progress.round {
             rounds.snapshot_hub_state(&shard.state);
             shard_state.progress = Progress { round: rounds.number(), ..Progress::default() };
-            // A failed round trimmed nothing, so the retry replaces it in `round_start_bytes`.
+            // A failed round trimmed nothing, so its retry overwrites its entry in `round_start_bytes`.
             let is_retry = shard_state.completed_rounds == rounds.completed();
             shard_state.completed_rounds = rounds.completed();
             let [last, previous] = shard_state.round_start_bytes;
@@ -253,7 +256,7 @@ impl Checkpointer {
         rounds.next_due_time(shard.applied_bytes(), shard_state.round_start_bytes)
     }
 
-    /// Encodes the next chunks, and copies the messages that visited chunks need.
+    /// Encodes the next chunks, and copies the messages up to offset `copied_up_to` that visited chunks need.
     fn visit_chunks(
         &self,
         shard: &Shard,

@@ -1,6 +1,7 @@
 //! The settings that determine when checkpoints are written.
 
-/// Thresholds that start a checkpoint round, and limits on the work per step.
+/// Thresholds that start a *round*, the writing of one checkpoint, and limits on the work in each of its
+/// steps.
 #[derive(Debug, Clone, Copy)]
 pub struct CheckpointConfig {
     /// The minimum log growth since the last round started, in bytes, before a new round starts.
@@ -20,7 +21,8 @@ pub struct CheckpointConfig {
     /// The delay before a new round after a failed write, in milliseconds.
     pub retry_ms: u64,
     /// In a shared log, the minimum delay before a round after the previous round or after becoming leader,
-    /// in milliseconds. A gateway that lags further behind may find the log trimmed, and must restart.
+    /// in milliseconds. It shrinks to a third while storage is full. A gateway that lags further behind may
+    /// find the log trimmed, and must restart.
     pub shared_pause_ms: u64,
     /// The size at which buffered chunks and message copies are written, in bytes.
     pub write_bytes: usize,
@@ -53,7 +55,7 @@ pub enum StoragePressure {
     /// There is enough space.
     #[default]
     Normal,
-    /// Space is running out. A log that is larger than its checkpoint is trimmed without the usual delay.
+    /// Space is running out. `idle_delay_ms` and `retry_ms` are shortened to at most a second.
     Low,
     /// Publishes are refused. Every record that can be trimmed is trimmed.
     Full,

@@ -1,4 +1,6 @@
-//! Tracks which parts of a hub's checkpoint are in the store.
+//! Tracks which parts of a hub's checkpoint are in the store: chunks of sessions, copies of unacknowledged
+//! messages, and pages of remembered application requests. The *hub part* holds the state that belongs to no
+//! session, and refers to the pages.
 
 use std::collections::BTreeMap;
 
@@ -9,8 +11,10 @@ use crate::log::{CHUNKS, ChunkCheckpoint, MessageRef, RequestPage};
 /// An inventory of the stored checkpoint parts.
 #[derive(Debug)]
 pub struct Inventory {
+    /// The chunks, in chunk order.
     pub chunks: Vec<StoredChunk>,
-    /// The message copies. The value is true if the copy is known to be stored.
+    /// The message copies. The value is false while the copy is being written, or after a failed write or
+    /// delete.
     pub messages: BTreeMap<MessageRef, bool>,
     /// The number of requests in each stored page, or `None` if unknown.
     pub pages: BTreeMap<RequestPage, Option<usize>>,

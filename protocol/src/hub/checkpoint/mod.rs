@@ -17,8 +17,9 @@ use crate::session::{Session, SharedMessage};
 
 impl Shard {
     /// Returns the state on which all gateways sharing a log must agree at a given offset, limited to the
-    /// sessions of shard `shard_id`. Unacknowledged messages are left out, because the holder drops them
-    /// earlier than other gateways do. Returns `None` while parts of the shard are at different offsets.
+    /// sessions of shard `shard_id`. Unacknowledged messages are left out, because the holder drops them on
+    /// the sequence ack, and other gateways only on the ack floor. Returns `None` while parts of the shard
+    /// are at different offsets.
     pub fn comparable_state(&self, shard_id: ShardId) -> Option<(HubCheckpoint, Vec<ChunkCheckpoint>)> {
         let chunks: BTreeSet<u16> =
             self.sessions.by_chunk().keys().copied().chain(self.features.chunks()).collect();
@@ -35,7 +36,7 @@ impl Shard {
     fn chunk_to_checkpoint(&self, chunk: u16) -> ChunkCheckpoint {
         let mut sessions: Vec<_> = self.sessions_of(chunk).map(Session::to_checkpoint).collect();
         if self.state.is_shared() {
-            // Other gateways restore this checkpoint too, and must not see an end that is not yet in the log.
+            // Other gateways restore this checkpoint too, and must not see an end that the log lacks.
             sessions.iter_mut().for_each(|session| session.end_reason = None);
         }
         sessions.sort_unstable_by(|a, b| a.identity.connection_id.cmp(&b.identity.connection_id));
@@ -72,6 +73,8 @@ impl Shard {
         self.role.leader_since().unwrap_or(Offset(0))
     }
 
+    /// Returns true if all sessions reflect the same offset: the fold has passed the offsets of the restored
+    /// chunks, and no bulk record is partly applied.
     fn is_at_single_offset(&self) -> bool {
         !self.sessions.is_catching_up() && self.scheduler.bulk.is_none()
     }

@@ -91,7 +91,7 @@ impl CheckpointLoader {
     }
 
     /// Moves to the next stage, once all parts are loaded. `log_end` is the end of the log. A checkpoint that
-    /// covers more belongs to a different log.
+    /// includes later records does not belong to this log.
     ///
     /// # Errors
     /// Fails if a part cannot be decoded, if a chunk is missing or stale, or if the checkpoint covers or
@@ -130,8 +130,8 @@ impl CheckpointLoader {
         Ok(MessageResolver { shards, parts: self })
     }
 
-    /// Returns the offset up to which each chunk covers the log. The hub part lists an offset for every chunk.
-    /// A chunk that was stored later carries its own offset.
+    /// Returns the offset of the last record that each chunk includes. The hub part lists an offset for every
+    /// chunk. A chunk that was stored later carries its own offset.
     fn coverage(&self) -> Coverage {
         let visits = (0..).zip(self.hub.iter().flat_map(|(_, hub)| hub.chunk_offsets.iter().copied()));
         Coverage::new(visits.chain(self.chunks.iter().map(|(chunk, (offset, _))| (*chunk, *offset))))
@@ -196,6 +196,7 @@ impl MessageResolver {
     }
 }
 
+/// Adds a chunk's sessions and feature state to its shard.
 fn restore_chunk(shard: &mut Shard, mut checkpoint: ChunkCheckpoint, needed: &NeededMessages) {
     shard.features.restore(&mut checkpoint);
     for mut session in checkpoint.sessions {
@@ -260,6 +261,7 @@ impl NeededMessages {
         self.skip_found();
     }
 
+    /// Advances `first_missing_index` past the messages that have been found.
     fn skip_found(&mut self) {
         while self.messages.get(self.first_missing_index).is_some_and(Option::is_some) {
             self.first_missing_index += 1;
@@ -304,6 +306,7 @@ impl BucketIndex {
         index
     }
 
+    /// Returns the indexes of the references in the same bucket as `message_ref`.
     fn bucket_range(&self, message_ref: MessageRef) -> Option<Range<usize>> {
         let bucket = self.bucket(message_ref.offset)?;
         Some(*self.bucket_starts.get(bucket)?..*self.bucket_starts.get(bucket + 1)?)

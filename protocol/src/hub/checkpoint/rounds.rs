@@ -24,8 +24,8 @@ const DELETE_PAGES_MAX: usize = 4096;
 const REQUEST_BYTES: usize = 36;
 /// The longest delay between rounds under storage pressure, in milliseconds.
 const PRESSURE_DELAY_MS: u64 = 1000;
-/// Divides the pause of a shared log while storage is full. No publishes arrive then, so readers catch up
-/// sooner.
+/// Divides `shared_pause_ms` while storage is full. No publishes are stored then, so the other gateways need
+/// less time to read the log.
 const FULL_PAUSE_DIVISOR: u64 = 3;
 
 /// Schedules a hub's checkpoint rounds and tracks their progress.
@@ -46,7 +46,7 @@ pub(super) struct Rounds {
     shard_count: usize,
     /// The time at which the last round completed, or else the time of the first step.
     idle_since: Option<Time>,
-    /// The start of the current pause of a shared log.
+    /// In a shared log, the start of the pause that precedes the next round (`shared_pause_ms`).
     paused_at: Option<Time>,
     /// The time of the last failure, until a round completes.
     failed_at: Option<Time>,
@@ -137,7 +137,7 @@ impl Rounds {
         std::mem::replace(&mut self.pressure, pressure) != pressure
     }
 
-    /// Starts the idle time at the first step.
+    /// Sets `idle_since` if this is the first step.
     pub fn record_step(&mut self, now: Time) {
         self.idle_since.get_or_insert(now);
     }
@@ -151,6 +151,7 @@ impl Rounds {
         }
     }
 
+    /// Starts the pause before the next round, if the log is shared.
     fn pause(&mut self, now: Time) {
         self.paused_at = self.is_leader.then_some(now);
     }
@@ -182,8 +183,8 @@ impl Rounds {
         }
     }
 
-    /// Records a chunk's visit in round `number`. `visit` is its offset and the chunk's hash. Returns the
-    /// messages in `needed_messages` that the caller must copy.
+    /// Records a chunk's visit in round `number`. `visit` is the shard's applied offset and the chunk's hash.
+    /// Returns the messages in `needed_messages` that the caller must copy.
     pub fn record_visit(
         &mut self,
         number: u64,
@@ -288,6 +289,7 @@ impl Rounds {
         self.stored.messages.extend(messages.into_iter().map(|message_ref| (message_ref, is_stored)));
     }
 
+    /// Records the result of deleting message copies and pages. After a failure, their state is unknown.
     pub fn on_deleted(&mut self, messages: Vec<MessageRef>, pages: Vec<RequestPage>, is_stored: bool) {
         if !is_stored {
             self.on_copies_written(messages, false);
@@ -347,13 +349,15 @@ impl Rounds {
     }
 
     /// Returns the delay between rounds when the log is too large. It is zero if no record has arrived since
-    /// the last round started: another round is then cheap, and allows trimming everything before it.
+    /// the last round started: another round then rewrites few chunks, and allows the whole log to be
+    /// trimmed.
     fn idle_delay_ms(&self, applied_bytes: u64, last_start_bytes: u64) -> u64 {
         let is_idle = last_start_bytes > 0 && applied_bytes == last_start_bytes;
         if is_idle { 0 } else { self.delay_ms(self.config.idle_delay_ms) }
     }
 
-    /// Returns true if the log is larger than an idle hub's log should be.
+    /// Returns true if trimming is worth a round even though the log has grown little: it has records that an
+    /// earlier boot checkpointed, storage is full, or the untrimmed records exceed the idle threshold.
     fn is_log_too_large(&self, applied_bytes: u64, [_, previous_start_bytes]: [u64; 2]) -> bool {
         let retained_bytes = applied_bytes - previous_start_bytes;
         self.has_old_log

@@ -1,12 +1,14 @@
-//! Writes ack floors to the log, so that a restart does not redeliver acknowledged messages (R14).
+//! Writes ack floors to the log, so that a restart redelivers only the most recently acknowledged messages
+//! (R14).
 //!
-//! A session's ack floor is the sequence id up to which its client has acknowledged everything. Once a second,
-//! one record lists the floors that have moved. The record is written immediately if a session has
-//! acknowledged a large part of its outbox limit. No request waits for it. A session that appends a record
+//! A session's ack floor is the sequence id up to which its client has acknowledged everything. Once a
+//! second, one record lists the floors that have moved. The record is written immediately if a session has
+//! acknowledged a quarter of its outbox limit. No request waits for it. A session that appends a record
 //! anyway carries its floor in that record.
 //!
-//! Only one such record is in flight at a time. Many sessions are split over the several records of a *round*,
-//! with other work in between. A failed record is not retried, because the next record supersedes it.
+//! Only one such record is in flight at a time. A *round* writes the floors of all sessions that were queued
+//! at its start, in several records if there are many. A failed record is not retried, because the next
+//! record supersedes it.
 
 use std::sync::Arc;
 
@@ -49,7 +51,7 @@ pub struct AckFloors {
 struct InFlight {
     /// The counter in the record's key.
     counter: u64,
-    /// The numbers of the sessions that it lists.
+    /// The sessions that it lists, each identified by the offset of its `Opened` record.
     sessions: Vec<Offset>,
 }
 

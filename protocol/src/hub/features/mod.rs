@@ -1,13 +1,15 @@
 //! The hub's features, and the dispatch of records and events to them.
 //!
-//! A feature is a struct with private fields. It never sees the shard, only the context of one side:
+//! A feature is a struct with private fields. It never sees the shard, only an `ApplyContext` (the apply
+//! side) or a `LiveContext` (the live side):
 //!
 //! * On the apply side it changes the state that all gateways share. That state is either *per chunk*, stored
 //!   with the chunk's sessions and independent of other chunks, or *hub-wide*. Hub-wide state depends only on
 //!   records, never on sessions, and is a field of `HubState`, as [`dedup::Dedup`] is.
 //! * On the live side it reacts to changes and timers, and proposes records.
 //!
-//! [`classify`] and [`Features::apply`] list every kind of record, so the compiler points here for a new one.
+//! [`classify`] and [`Features::apply`] list every kind of record, so a new kind does not compile until both
+//! handle it.
 
 pub mod ack_floor;
 pub mod dedup;
@@ -30,7 +32,7 @@ use webhooks::Notifications;
 /// The special treatment that the fold gives a kind of record.
 #[derive(Debug, Clone, Copy)]
 pub enum RecordClass<'a> {
-    /// The record needs none.
+    /// The record needs no special treatment.
     Plain,
     /// The record is ignored unless a condition on its session holds.
     Conditional(Condition),
@@ -129,7 +131,7 @@ impl Features {
             Body::Notified { connection_ids } => self.notifications.apply(ctx, connection_ids),
             // Bulk records are applied in batches.
             Body::Added { .. } | Body::Removed { .. } | Body::Closed { .. } => {}
-            // These change only hub-wide state.
+            // These change no session. Validation has already updated the hub-wide state.
             Body::Refused(_) | Body::Heartbeat(_) => {}
         }
     }

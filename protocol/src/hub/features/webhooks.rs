@@ -5,8 +5,8 @@
 //! end   --record------> Output::Disconnected --driver, handler--> Input::Notified --record--> removed
 //! ```
 //! If a crash interrupts a call, the call is repeated with the same event id when the client resends the
-//! event. A `disconnected` notification stays in the fold's state, across restarts, until the handler has
-//! been notified.
+//! event. A `disconnected` notification stays in the fold's state, across restarts, until the driver reports
+//! it as complete.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -51,6 +51,8 @@ pub fn on_call_done(ctx: &mut LiveContext, call: CallId, response: Result<Handle
     }
 }
 
+/// Answers a failed user event. Also ends the session with `close` if the client is raw, or if
+/// `closes_on_event_failure` is set.
 fn on_event_failed(ctx: &mut LiveContext, key: SessionKey, close: Close) {
     if ctx.sessions[key].identity.subprotocol.encoding() == Encoding::Raw {
         end::close_for_refusal(ctx, key, CloseRequest::Now(close));
@@ -67,8 +69,8 @@ fn on_event_failed(ctx: &mut LiveContext, key: SessionKey, close: Close) {
     }
 }
 
-/// Applies a handler's response. The reply is delivered like any other message, so the ack follows it and a
-/// disconnected client receives it after resuming.
+/// Applies a handler's response. The reply is delivered like any other message, so it precedes the event's
+/// ack, and a disconnected client receives it after resuming.
 pub fn apply_handled(ctx: &mut ApplyContext, reply: Option<&HandlerReply>, state: Option<&HandlerState>) {
     if let Some(state) = state {
         ctx.update_session(|session| session.events.state = Some(state.clone()));
@@ -104,8 +106,9 @@ pub struct Notifications {
 #[derive(Debug)]
 struct PendingNotification {
     disconnected: Disconnected,
-    /// The boot that sends the notification. Checkpoints omit it: a boot that restores the entry started
-    /// after the notifier, so it becomes leader only once the notifier is gone.
+    /// The boot that sends the notification. `None` if it was restored from a checkpoint, which does not
+    /// store the notifier. The restoring boot sends such a notification once it leads. By then the original
+    /// notifier, an older boot, is gone.
     notifier: Option<BootId>,
 }
 
@@ -239,7 +242,8 @@ impl EventError {
 
 /// Builds an ended session's `disconnected` event, or returns `None` if the application is not to be notified.
 fn disconnected_event(ended: &EndedSession) -> Option<Disconnected> {
-    // Only the session's holder knows its event counter, so other records use the highest number.
+    // An `Ended` record carries the event's number. Other records don't, and only the holder counts the
+    // session's events, so those use the last number in the boot's range.
     let last_number = EventId::last_number(ended.session.events.boot_count);
     let (number, reason) = match &ended.cause {
         EndCause::Decided { reason, event_number } => ((*event_number)?, reason_text(*reason)),

@@ -55,7 +55,8 @@ pub struct SessionSummary {
     pub outbox_messages: usize,
     /// The payload and metadata in the outbox, in bytes.
     pub outbox_bytes: usize,
-    /// The outbox's fill level in millionths of its message limit or byte limit, whichever is fuller.
+    /// The outbox's fill level in millionths of its message limit or byte limit, whichever is fuller. It is
+    /// relative to the configured limits, so it can exceed a million while they are doubled (R14).
     pub outbox_millionths: u64,
 }
 
@@ -146,6 +147,8 @@ impl Shard {
     }
 }
 
+/// Examines up to `LIST_PAGE_MAX` entries after `after`. `to_row` may skip entries, so a page can be empty
+/// without being the last.
 fn paginate<Name: Ord + Clone, Value, Row>(
     entries: &BTreeMap<Name, Value>,
     after: Option<&Name>,

@@ -77,7 +77,7 @@ impl Shard {
         self.sessions.find_live(id).is_some_and(|session| session.permissions.allows(permission, group))
     }
 
-    /// Returns the opening offset and the id of the user's oldest session in this shard that
+    /// Returns the `Opened` record's offset and the id of the user's oldest session in this shard that
     /// [`Input::Evict`](crate::hub::Input::Evict) would end.
     pub fn oldest_evictable(&self, user_id: &UserId) -> Option<(Offset, ConnectionId)> {
         let sessions = self.sessions.keys_of_user(user_id.as_str()).map(|key| &self.sessions[key]);
@@ -92,8 +92,9 @@ impl Shard {
         matches!(self.state.requests().look_up(key, now), Lookup::Duplicate(_))
     }
 
-    /// Checks that the selected sessions in this shard can join `groups`. The application's limit is twice
-    /// the client's, so a client cannot make the request fail by joining many groups itself.
+    /// Checks that the selected sessions in this shard can join `groups`. The application may fill a session
+    /// to twice the limits that apply to a client's own joins, so a client cannot make the request fail by
+    /// joining many groups itself.
     ///
     /// # Errors
     /// Returns `TooManyGroups` if a session would exceed the limit on its number of groups or on the total
@@ -115,8 +116,8 @@ impl Shard {
         commands::check_memberships(&self.sessions, &self.budget, selection, groups)
     }
 
-    /// Returns the key of the record just proposed for a command, or `None` if the command was refused or is
-    /// a duplicate.
+    /// Returns the key of the record just proposed for a command, or `None` if the command was answered
+    /// without a record or waits for the request that it duplicates.
     pub fn last_proposed_key(&self, id: CommandId) -> Option<AppendKey> {
         let (_, last) = self.proposals.last_key_value()?;
         matches!(last.purpose, Purpose::Command { command, .. } if command == id)
@@ -163,8 +164,8 @@ impl Shard {
         self.sessions.key_if_held_by(connection_id, self.proposer.boot()).is_some()
     }
 
-    /// Returns the owner whose release has been outstanding longest, and the attachment offset at which the
-    /// wait started.
+    /// Returns the longest wait for a previous owner to release a session that has moved here: that owner,
+    /// and the offset of the `Attached` record that started the wait.
     pub fn oldest_awaited_release(&self) -> Option<(BootId, Offset)> {
         self.sessions.ownership().oldest_awaited_release()
     }

@@ -35,13 +35,13 @@ pub struct Stats {
     pub ack_floors: u64,
     /// Requests that were delayed by a rate limit.
     pub throttled: u64,
-    /// Sessions that were ended for exceeding a rate limit by too much.
+    /// Sessions that were ended, rather than delayed, for exceeding a rate limit.
     pub ended_for_rate: u64,
     /// Sessions that were ended because their client acknowledged a sequence id that the log never assigned.
     pub ended_for_rollback: u64,
     /// Requests that were acknowledged with success.
     pub acks_succeeded: u64,
-    /// The number of failed acks for each error that occurred.
+    /// The number of requests that were acknowledged with an error, by error name.
     pub acks_failed: Vec<(ErrorName, u64)>,
 }
 

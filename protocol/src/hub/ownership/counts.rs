@@ -24,7 +24,8 @@ pub struct HolderCounts {
 pub struct OwnershipTracker {
     own_boot: BootId,
     counts: HolderCounts,
-    /// For each session awaiting a release, the attachment offset at which the wait started, and the owner.
+    /// For each session that is held here but still owned by another boot: the offset of the `Attached`
+    /// record that started the wait, and that owner.
     awaited_releases: BTreeMap<SessionKey, (Offset, BootId)>,
 }
 

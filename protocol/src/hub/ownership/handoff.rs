@@ -9,7 +9,7 @@ use crate::wire::Downstream;
 /// The maximum number of sessions in one `Released` record.
 pub const RELEASES_PER_RECORD_MAX: usize = 1_000;
 
-/// Proposes a `NodeGone` record, which fences `boot`: its later records are ignored even if it still runs.
+/// Proposes a `NodeGone` record, after which the records of `boot` are ignored even if it still runs.
 pub fn declare_gone(ctx: &mut LiveContext, boot: BootId) {
     let mut proposed_bodies = ctx.proposals.values().map(|proposal| &proposal.record.body);
     let is_proposed = proposed_bodies.any(|body| matches!(body, Body::NodeGone(gone) if gone.boot == boot));
@@ -24,7 +24,7 @@ pub fn declare_gone(ctx: &mut LiveContext, boot: BootId) {
 /// dropped.
 pub fn on_attached(ctx: &mut LiveContext, key: SessionKey, previous_holder: Option<BootId>) {
     let session = &mut ctx.sessions[key];
-    // The resume may have won a race with an eviction, which has already uncounted the session.
+    // An eviction that lost the race with this resume has already removed the session from its user's count.
     session.acquire_user_permit(&ctx.config.sessions);
     let is_held_here = session.ownership.is_held_by(ctx.boot);
     let mut outbox = session.outbox.lock();
@@ -38,7 +38,8 @@ pub fn on_attached(ctx: &mut LiveContext, key: SessionKey, previous_holder: Opti
     }
     // The client may have acknowledged more than the ack floor in the log.
     outbox.on_restored();
-    // An unconfirmed socket stays, because its own `Attached` record comes later in the log.
+    // Keep a socket whose own `Attached` record is still in flight. That record comes later in the log, and
+    // moves the session back here.
     let was_unconfirmed =
         ctx.handoffs.is_attaching(session) && (previous_holder == Some(ctx.boot) || outbox.is_attached());
     if !is_held_here && !was_unconfirmed {
@@ -72,7 +73,8 @@ fn detach_from_gone_boot(ctx: &mut LiveContext, key: SessionKey, may_be_rolled_b
     outbox.start_resume_check(may_be_rolled_back);
 }
 
-/// Follows up on the releases in a record, and on a request that a session's previous owner has appended.
+/// Tracks the releases that a record contains. If the record is a request that another boot appended for a
+/// session now held here, sends its ack.
 pub fn after_apply(ctx: &mut LiveContext, validated: &ValidatedRecord) {
     let record = &validated.record;
     let author = record.key.append.boot;
@@ -100,8 +102,8 @@ pub fn after_apply(ctx: &mut LiveContext, validated: &ValidatedRecord) {
     }
 }
 
-/// Acts on all pending ownership changes: stops serving the sessions that have left, and starts deciding for
-/// those that have arrived.
+/// Acts on all pending ownership changes: stops serving the sessions that have moved away, and starts
+/// enforcing limits and retention for those that this boot is now responsible for (R5).
 pub fn process_ownership_changes(ctx: &mut LiveContext) {
     for key in ctx.handoffs.take_changed() {
         let is_unconfirmed = ctx.is_unconfirmed(key);

@@ -1,4 +1,4 @@
-//! Tracks the gateways that share a hub's log: which boots are live, and which boot is the leader.
+//! Tracks the gateways (nodes) that share a hub's log: which boots are live, and which boot is the leader.
 //!
 //! This state is hub-wide and identical in all shards. It is empty for a log that is not shared.
 
@@ -52,7 +52,8 @@ impl Nodes {
     }
 
     /// Adds `boot` at `offset`, replacing any earlier boot of the same gateway. Returns false, and changes
-    /// nothing, if the record is stale or a duplicate.
+    /// nothing, if `boot` has joined before, or if the gateway's entry has changed since the record was
+    /// proposed.
     pub fn start(&mut self, offset: Offset, boot: BootId, started: &NodeStarted) -> bool {
         let NodeStarted { node: ref name, observed_end, record_version, .. } = *started;
         if let Some(node) = self.by_name.get(name) {
@@ -86,6 +87,7 @@ impl Nodes {
         true
     }
 
+    /// Forgets the gateway that has been gone longest, if there are more than `NODES_MAX` names.
     fn prune_gone_nodes(&mut self) {
         if self.by_name.len() <= NODES_MAX {
             return;

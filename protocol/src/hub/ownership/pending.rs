@@ -1,4 +1,5 @@
-//! The steps of session handoffs that this boot has started and not yet completed.
+//! The unfinished steps of this boot's handoffs. A *handoff* moves a session between gateways: the new
+//! gateway appends an `Attached` record, and the previous owner responds with a `Released` record.
 
 use std::collections::BTreeMap;
 
@@ -16,14 +17,14 @@ pub struct PendingHandoffs {
     changed_sessions: Vec<SessionKey>,
     /// Sessions to release, each with the offset of the attachment that the release responds to.
     queued_releases: Vec<(SessionKey, Offset)>,
-    /// Releases that are queued or in flight.
+    /// Releases that are queued or in flight, each with the offset of its attachment.
     unresolved_releases: BTreeMap<SessionKey, Offset>,
 }
 
 /// The state of an `Attached` record in flight. A session has at most one.
 #[derive(Debug)]
 pub struct PendingAttachment {
-    /// The newest socket, unless it is already being served.
+    /// The resume that waits for the record. `None` if the newest socket is attached already.
     pub waiting_resume: Option<ResumeRequest>,
     /// True if another socket has arrived since the record was proposed.
     pub has_newer_socket: bool,
@@ -58,8 +59,8 @@ impl PendingHandoffs {
         std::mem::take(&mut self.changed_sessions)
     }
 
-    /// Queues the release of an attachment, unless it is already pending. For a session that has moved to
-    /// another boot, call this only once none of its records is in flight here.
+    /// Queues the release of an attachment, unless that release is already queued or in flight. For a session
+    /// that has moved to another boot, call this only once none of its records is in flight here.
     pub fn queue_release(&mut self, key: SessionKey, attach_offset: Offset) {
         if self.unresolved_releases.insert(key, attach_offset) != Some(attach_offset) {
             self.queued_releases.push((key, attach_offset));

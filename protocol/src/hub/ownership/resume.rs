@@ -10,9 +10,9 @@
 //! after requests from the new one. Requests and acks therefore wait for an `Attached` record that was
 //! proposed after their socket arrived.
 //!
-//! If another gateway's `Attached` is applied during that wait, the socket stays: its own record comes later
-//! in the log and will close the other socket. This socket is closed only if that record fails, or if a
-//! request of the other socket is executed first.
+//! Until then the socket is *unconfirmed*. If another gateway's `Attached` is applied during that wait, the
+//! unconfirmed socket stays open: its own record comes later in the log and will close the other socket. It
+//! is closed only if its own record fails, or if a request of the other socket is executed first.
 
 use super::pending::PendingAttachment;
 use crate::hub::apply::verdict::Condition;
@@ -92,7 +92,8 @@ fn confirm_attachment(ctx: &mut LiveContext, key: SessionKey) {
     propose_attached(ctx, connection_id, subprotocol, None);
 }
 
-/// Proposes an `Attached` record, unless one is in flight. In that case, an older waiting socket is refused.
+/// Proposes an `Attached` record, unless one is in flight. In that case, the new socket replaces any socket
+/// that waits for the record, which is refused.
 fn propose_attached(
     ctx: &mut LiveContext,
     connection_id: ConnectionId,
@@ -130,7 +131,7 @@ pub fn on_attachment_resolved(ctx: &mut LiveContext, id: &ConnectionId, outcome:
 }
 
 /// Closes an unconfirmed socket when the session's new holder executes a request, because the requests that
-/// wait here may be older.
+/// wait here may be older and must not execute after it.
 pub fn detach_if_superseded(ctx: &mut LiveContext, validated: &ValidatedRecord) {
     let author = validated.record.key.append.boot;
     if let Some(key) = validated.session.filter(|_| author != ctx.boot && validated.takes_effect())
@@ -142,6 +143,7 @@ pub fn detach_if_superseded(ctx: &mut LiveContext, validated: &ValidatedRecord) 
     }
 }
 
+/// Disconnects the session's socket and drops its queued requests. The session itself continues.
 fn drop_socket(ctx: &mut LiveContext, key: SessionKey) {
     ctx.sessions[key].outbox.lock().release_socket();
     end::drop_queued_requests(&mut ctx.sessions[key]);

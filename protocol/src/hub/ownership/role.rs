@@ -14,6 +14,7 @@ pub struct Role {
     /// True once this boot has joined a shared log. It stays true when the boot is gone.
     has_joined: bool,
     leader_since: Option<Offset>,
+    /// The boots that have appended to a shared log while this boot was live.
     concurrent_boots: BTreeSet<BootId>,
 }
 
@@ -50,7 +51,8 @@ impl Role {
     }
 
     /// Returns true if this boot makes the decisions for a session: it is both holder and owner, or the
-    /// session has no holder and this boot is the leader.
+    /// session has no holder and this boot is the leader. The decisions are those of R5: overflow, expiry and
+    /// eviction.
     pub fn is_responsible_for(&self, session: &Session) -> bool {
         match session.ownership.holder {
             Some(_) => self.is_live && session.ownership.is_held_and_owned_by(self.boot),
@@ -58,8 +60,9 @@ impl Role {
         }
     }
 
-    /// Returns true if `boot` has appended since this boot started. The log can't have been rolled back
-    /// between its records and ours.
+    /// Returns true if `boot` has appended since this boot started. The two boots then ran at the same time,
+    /// so a session that moves from `boot` to this one can't have been affected by a rollback of the log
+    /// (R12).
     pub fn is_concurrent_with(&self, boot: BootId) -> bool {
         self.concurrent_boots.contains(&boot)
     }

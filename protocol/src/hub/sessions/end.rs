@@ -17,7 +17,8 @@ pub fn end_session(ctx: &mut LiveContext, key: SessionKey, reason: EndReason, cl
     let is_shared = ctx.state.is_shared();
     let mut outbox = session.outbox.lock();
     ctx.wakers.extend(match close {
-        // In a shared log, a resume on another gateway may overtake the end, so keep the outbox.
+        // In a shared log, a resume on another gateway may reach the log before the `Ended` record, so keep
+        // the outbox.
         _ if is_shared => outbox.close(close.map_or(CloseRequest::Abort, CloseRequest::Now)),
         None => outbox.end(),
         Some(close) => {
@@ -26,8 +27,9 @@ pub fn end_session(ctx: &mut LiveContext, key: SessionKey, reason: EndReason, cl
         }
     });
     drop(outbox);
-    // This gateway may lag, and the client may have resumed on another. But a resume can cancel an end for
-    // memory only once: otherwise a client that keeps moving could hold unlimited memory.
+    // This gateway may lag behind a resume on another gateway, so such a resume cancels the end, unless the
+    // client caused it. An end other than expiry can be cancelled only once: otherwise a client that keeps
+    // moving between gateways could hold unlimited memory.
     let yields_to_resume =
         reason == EndReason::Expired || !(is_caused_by_client(reason) || session.was_end_cancelled);
     let attach_offset = (is_shared && yields_to_resume).then_some(session.ownership.attach_offset);
@@ -108,8 +110,8 @@ pub fn on_session_ended(ctx: &mut LiveContext, ended: EndedSession) {
     session.requests.unresolved_records().for_each(|record| ctx.proposer.resolve(record.key.append.counter));
 }
 
-/// Closes the socket to report that a request was not executed, and drops the requests queued after it. Raw
-/// clients have no acks, so this is the only way to notify them.
+/// Closes the socket to report that a request was not executed, and drops the requests queued after it. The
+/// session then ends. Used where an error ack is not enough, or not possible, as for raw clients.
 pub fn close_for_refusal(ctx: &mut LiveContext, key: SessionKey, close: CloseRequest) {
     let Some(session) = ctx.sessions.get_mut(key) else { return };
     drop_queued_requests(session);

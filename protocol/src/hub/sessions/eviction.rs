@@ -19,12 +19,13 @@ use crate::session::{
 };
 use crate::wire::{Close, ConnectionId};
 
-/// The work limit for one batch of a usage scan, about 4 ms (R15). An outbox entry costs one step.
+/// The work limit for one batch of a usage scan, about 4 ms (R15). It is counted in steps: an outbox entry
+/// costs one.
 pub const USAGE_SCAN_STEPS_MAX: usize = 200_000;
 /// The steps that a session costs in a usage scan, apart from its outbox entries.
 const SESSION_STEPS: usize = 20;
-/// The pause after a round without victims, in milliseconds. The pressure may last until another gateway
-/// acts.
+/// The pause after a round without victims, in milliseconds. Only another gateway may be able to end the
+/// sessions that hold the memory, so an immediate new round would find no victims either.
 const EVICTION_PAUSE_MS: u64 = 200;
 
 /// A shard's state in the eviction rounds.
@@ -53,7 +54,7 @@ impl Eviction {
 
     /// Lowers the memory budget to its normal size after `start` has raised it.
     pub fn reset_budget(&self, ctx: &mut LiveContext) {
-        ctx.budget.restore_limit();
+        ctx.budget.reset_limit();
         self.end_overflowed(ctx);
     }
 
@@ -116,7 +117,7 @@ impl Eviction {
         let EvictionWork { victims, report } = self.participant.as_ref()?.take_work()?;
         for victim in victims {
             let key = SessionKey::from(KeyData::from_ffi(victim));
-            // It may have moved to another gateway since the scan.
+            // The session may have moved to another gateway since the scan.
             if ctx.is_responsible_for(key) {
                 end::end_session(ctx, key, EndReason::Evicted, Some(Close::MEMORY_EXHAUSTED));
             }
@@ -125,7 +126,8 @@ impl Eviction {
     }
 }
 
-/// Adds sessions to a usage report. Returns the first one that did not fit into this batch.
+/// Adds sessions to a usage report, in connection id order from `from`. Returns the first id that did not fit
+/// into this batch.
 fn scan_batch(
     ctx: &LiveContext,
     report: &mut UsageReport,

@@ -22,7 +22,8 @@ pub struct Expiry {
     ending: BTreeMap<SessionKey, usize>,
     /// The sum of the counts in `ending`.
     ending_memberships: usize,
-    /// Set while the gateway is isolated. No session expires during that time.
+    /// Set while the gateway is isolated from its cluster. No session expires then, because clients may be
+    /// unable to resume.
     is_paused: bool,
 }
 
@@ -124,8 +125,9 @@ pub fn is_evictable(session: &Session, own_boot: BootId, handoffs: &PendingHando
         && !handoffs.is_attaching(session)
 }
 
-/// Notifies the other gateways that a session held here has no socket, so that they can evict it. The holder
-/// does this by releasing its own attachment, which does not change the session's ownership.
+/// Notifies the other gateways that a session held here has no socket, so that they can end it with
+/// `expire_early`. The notification is a `Released` record for the holder's own attachment, which does not
+/// change the session's ownership.
 pub fn report_lost_socket(ctx: &mut LiveContext, key: SessionKey) {
     let Some(session) = ctx.sessions.get(key).filter(|_| ctx.state.is_shared()) else { return };
     if session.ownership.is_held_by(ctx.boot)

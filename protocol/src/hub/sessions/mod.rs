@@ -1,4 +1,5 @@
-//! A shard's sessions: the table that holds them, and the live side's decisions about them.
+//! A shard's sessions: the table that holds them, and the decisions that this gateway makes about them, such
+//! as admitting a request or ending a session.
 
 pub mod end;
 pub mod eviction;

@@ -34,7 +34,8 @@ pub fn release_throttled(ctx: &mut LiveContext, key: SessionKey) -> Backlog {
     backlog
 }
 
-/// Continues a session that has only delayed requests. Returns false if they must all keep waiting.
+/// Continues a session that has only delayed requests: queues those that are due, or refuses all of them and
+/// closes the socket if the backlog is too long. Returns false if they must all keep waiting.
 ///
 /// A session is ended for its rate only here, when all earlier requests have their acks and the ack window
 /// contains every executed ack id.
@@ -59,9 +60,9 @@ pub fn serve_throttled(ctx: &mut LiveContext, key: SessionKey) -> bool {
 
 /// Drops delayed requests after the socket is lost, from the first one with an ack id onwards.
 ///
-/// Official clients resend requests that have an ack id, some with a new id, so keeping them would
-/// execute them twice. Requests without an ack id are never resent, so they are kept as long as that
-/// leaves no gap.
+/// Official clients resend requests that have an ack id, some with a new id, so keeping them would execute
+/// them twice. Requests without an ack id are never resent, so they are kept, unless they follow a dropped
+/// request and would overtake its retry.
 pub fn drop_resendable(ctx: &mut LiveContext, key: SessionKey) {
     let Session { throttle: Some(throttle), outbox, .. } = &mut ctx.sessions[key] else { return };
     for request in throttle.take_from_first_ack_id() {

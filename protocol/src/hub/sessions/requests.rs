@@ -23,7 +23,8 @@ pub fn receive(ctx: &mut LiveContext, eviction: &Eviction, handle: SessionHandle
     append_next_batch(ctx, handle.key);
     let has_backlog = |session: &Session| session.requests.has_queued() || session.throttled_count() > 0;
     if ctx.sessions.get(handle.key).is_some_and(has_backlog) {
-        // While the log is stalled, no applied record triggers this check.
+        // Queued requests use memory. The budget is otherwise checked when records are applied, which does
+        // not happen while the log is stalled.
         eviction.check_pressure(ctx.budget);
     }
 }
@@ -86,8 +87,8 @@ pub fn end_pause(ctx: &mut LiveContext, key: SessionKey) {
     append_next_batch(ctx, key);
 }
 
-/// Resolves the request whose record has been read back. A request whose ack id was already executed gets the
-/// same ack, so the verdict does not matter.
+/// Resolves the request whose record has been read back. The request succeeds even if the fold ignored the
+/// record as a duplicate, because its ack id was then executed earlier.
 pub fn on_record_resolved(ctx: &mut LiveContext, validated: &ValidatedRecord) {
     if let Some(key) = validated.session
         && let Some(session) = ctx.sessions.get_mut(key)
@@ -132,8 +133,8 @@ pub fn on_batch_failed(
 pub fn respond_to_resolved(ctx: &mut LiveContext, key: SessionKey) {
     let is_unconfirmed = ctx.is_unconfirmed(key);
     let Some(session) = ctx.sessions.get_mut(key) else { return };
-    // An unconfirmed socket gets no acks. While the session is held here, they wait for the confirmation.
-    // Otherwise they are discarded, because the holder sends them.
+    // A socket gets no acks until its `Attached` record has confirmed it. While the session is held here, the
+    // acks wait. Otherwise they are discarded, because another gateway now answers the client.
     if is_unconfirmed && session.ownership.is_held_by(ctx.boot) {
         return;
     }

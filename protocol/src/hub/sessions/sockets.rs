@@ -99,6 +99,8 @@ pub fn attach_resumed(ctx: &mut LiveContext, key: SessionKey, open_id: OpenId) {
     session.on_resume(ctx.now, ctx.rate_limits);
 }
 
+/// Attaches the socket `open_id` to the session's outbox, cancels the retention timer, and accepts the
+/// socket.
 fn attach(ctx: &mut LiveContext, key: SessionKey, open_id: OpenId) {
     expiry::set_deadline(ctx, key, None);
     let shared_outbox = &ctx.sessions[key].outbox;
@@ -109,7 +111,8 @@ fn attach(ctx: &mut LiveContext, key: SessionKey, open_id: OpenId) {
     ctx.outputs.push_back(Output::Opened { open_id, outcome: Ok(attachment) });
 }
 
-/// Handles the end of a socket. The session either waits for its client to resume, or starts to finish.
+/// Handles a closed or lost socket. The session either waits for its client to resume, or ends once its
+/// pending requests are resolved.
 pub fn on_closed(ctx: &mut LiveContext, handle: SessionHandle, end: SocketEnd) {
     let SessionHandle { key, epoch } = handle;
     let Some(session) = ctx.sessions.get_mut(key) else { return };
@@ -143,6 +146,7 @@ pub fn on_closed(ctx: &mut LiveContext, handle: SessionHandle, end: SocketEnd) {
     requests::append_next_batch(ctx, key);
 }
 
+/// Updates a session that has lost its socket and may be resumed.
 fn on_detached(ctx: &mut LiveContext, key: SessionKey, is_closed_by_client: bool) {
     rate_limit::drop_resendable(ctx, key);
     let session = &mut ctx.sessions[key];

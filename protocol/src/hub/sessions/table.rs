@@ -1,8 +1,8 @@
 //! The table that owns a shard's sessions and their indexes.
 //!
-//! The chunks of a checkpoint are saved at different offsets. During the replay after a restore, some sessions
-//! therefore already include the record that is being applied: their checkpoint *covers* it. The apply side
-//! sees the table only through [`UncoveredSessions`], which hides those sessions.
+//! The chunks of a checkpoint are saved at different offsets. During the replay after a restore, some
+//! sessions therefore already include the record that is being applied: their checkpoint *covers* it. The
+//! fold sees the table only through [`UncoveredSessions`], which hides those sessions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasherDefault, DefaultHasher};
@@ -20,7 +20,8 @@ use crate::session::{
 };
 use crate::wire::{ConnectionId, GroupName, SequenceId, UserId};
 
-/// The cost of adding or removing a group membership, in the scheduler's steps. About a microsecond.
+/// The cost of adding or removing a group membership, in steps. About a microsecond. A step is the unit of
+/// work by which the shard's scheduler limits how long it applies records without a break.
 pub const INDEXING_STEPS: usize = 50;
 /// The cost of delivering a message to one session, in the scheduler's steps.
 const DELIVERY_STEPS: usize = 5;
@@ -241,7 +242,7 @@ fn remove_from_set<Name: Ord>(sets: &mut BTreeMap<Name, BTreeSet<SessionKey>>, n
     }
 }
 
-/// The sessions whose checkpoint lacks the record that is being applied. To this view, others do not exist.
+/// The sessions whose checkpoint lacks the record that is being applied. All other sessions are hidden.
 pub struct UncoveredSessions<'a> {
     table: &'a mut SessionTable,
     offset: Offset,
@@ -259,7 +260,7 @@ impl UncoveredSessions<'_> {
         !self.table.is_catching_up() || self.contains_chunk(self.table[key].chunk)
     }
 
-    /// Returns the keys of all sessions, in a deterministic order.
+    /// Returns the keys of all uncovered sessions, in a deterministic order.
     pub fn keys(&self) -> Vec<SessionKey> {
         self.table.keys_where(|session| self.contains_chunk(session.chunk))
     }
@@ -292,7 +293,8 @@ impl UncoveredSessions<'_> {
         Some(SessionMut { key: self.table.insert(session), table: self.table })
     }
 
-    /// Returns the outboxes of these sessions, and counts the steps of one delivery to each.
+    /// Returns the outboxes of the uncovered sessions among `keys`, and counts the steps of one delivery per
+    /// key.
     pub fn outboxes(&mut self, keys: &[SessionKey]) -> impl Iterator<Item = (SessionKey, &SharedOutbox)> {
         self.table.steps_used += DELIVERY_STEPS * keys.len();
         let view = &*self;

@@ -15,8 +15,8 @@ fn with_messages_max(messages_max: usize) -> World {
 /// Passes pending sequence acks to the shard, as the driver would.
 fn process_acks(world: &mut World) {
     let mut context = std::task::Context::from_waker(std::task::Waker::noop());
-    while world.shard.poll_acknowledged(&mut context).is_ready() {
-        world.handle(Input::Acknowledged);
+    while world.shard.poll_wakeup(&mut context).is_ready() {
+        world.handle(Input::Wakeup);
     }
 }
 

@@ -28,10 +28,9 @@ fn hubs<const N: usize>() -> (Arc<MemoryBudget>, [World; N]) {
 
 /// Runs the hubs that have been woken until all are idle.
 fn run_until_idle(hubs: &mut [&mut World]) {
-    let is_woken =
-        |hub: &World| hub.shard.poll_acknowledged(&mut Context::from_waker(Waker::noop())).is_ready();
+    let is_woken = |hub: &World| hub.shard.poll_wakeup(&mut Context::from_waker(Waker::noop())).is_ready();
     while let Some(hub) = hubs.iter_mut().find(|hub| is_woken(hub)) {
-        hub.handle(Input::Acknowledged);
+        hub.handle(Input::Wakeup);
         hub.commit_all();
     }
 }
@@ -120,7 +119,7 @@ fn an_address_is_still_one_principal_after_a_restart() {
     let session_from = |address, n: u128| new_session(tagged_connection_id(n << 32, address).as_str());
     (0..80).for_each(|n| open_detached_with_backlog(&mut world, session_from(1, n), 10_000));
     world.restart();
-    world.shard.budget.restore_limit();
+    world.shard.budget.reset_limit();
     open_detached_with_backlog(&mut world, session_from(2, 0), 300_000);
     assert!(!world.ended.is_empty() && budget.used_bytes() <= BUDGET_BYTES);
     assert!(world.ended.iter().all(|ended| ended.connection_id.as_str().ends_with('1')));

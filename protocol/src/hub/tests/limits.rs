@@ -450,7 +450,7 @@ fn nothing_grows_over_ten_thousand_sessions() {
         world.commit_all();
         world.read_frames(&watcher);
         world.send(&watcher, [acknowledge(u64::MAX)]);
-        world.handle(Input::Acknowledged);
+        world.handle(Input::Wakeup);
         state_sizes.push(format!("{:?}", world.shard.state).len());
     }
     world.wait_ms(ACK_FLOOR_DELAY_MS);

@@ -28,7 +28,7 @@ fn an_ack_floor_is_not_flushed_until_its_record_is_applied() {
     let alice = world.open_in("alice", &["g"]);
     world.round_trip(&alice, publish(1, "g", "hello"));
     world.send(&alice, [Upstream::SequenceAck { sequence_id: 1 }]);
-    world.handle(Input::Acknowledged);
+    world.handle(Input::Wakeup);
     assert!(!world.shard.are_ack_floors_flushed());
     world.wait_ms(ACK_FLOOR_DELAY_MS);
     assert!(!world.shard.are_ack_floors_flushed());

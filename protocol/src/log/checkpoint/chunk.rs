@@ -45,9 +45,9 @@ pub struct SessionCheckpoint {
     pub unacknowledged: Vec<(SequenceId, MessageRef)>,
     /// Set if the session's end was decided but is not in the log yet.
     pub end_reason: Option<EndReason>,
-    /// The connection state set by event handlers.
+    /// The opaque state that event handlers have set (`ce-connectionState`).
     pub state: Option<HandlerState>,
-    /// The number of boots that the session has lived through after its first.
+    /// The number of times that the session has passed to another boot, by a restart or a move.
     pub boot_count: u32,
     /// The session's number: the offset of its `Opened` record. Ack floors refer to the session by it.
     pub number: Offset,
@@ -178,6 +178,7 @@ impl stored::Session {
         })
     }
 
+    /// Decodes the remembered ack ids, oldest first.
     fn executed_acks(&self) -> Result<Vec<AckKey>, CheckpointError> {
         let ids: Vec<u64> = self.executed_ack_ids.iter().map(|delta| *delta as u64).collect();
         if ids.len() != self.executed_fingerprints.len() || ids.len() > self.ack_window_size as usize {
@@ -189,6 +190,7 @@ impl stored::Session {
         Ok(keys.collect())
     }
 
+    /// Decodes the sequence ids and locations of the unacknowledged messages, oldest first.
     fn unacknowledged(&self) -> Result<Vec<(u64, MessageRef)>, CheckpointError> {
         let count = self.unacknowledged_ids.len();
         let parts = self.unacknowledged_parts.len();
@@ -208,6 +210,7 @@ impl stored::Session {
 }
 
 impl stored::PermissionRules {
+    /// Returns the stored form of the rules, or `None` if there are none.
     fn from_non_empty(rules: &PermissionRulesCheckpoint) -> Option<Self> {
         (*rules != PermissionRulesCheckpoint::default()).then(|| Self {
             allows_all: rules.allows_all,

@@ -12,12 +12,12 @@ use crate::log::{BootId, NodeName, Offset, Time, generated as stored};
 pub struct HubCheckpoint {
     /// The latest record timestamp.
     pub time: Time,
-    /// The applied appends of each boot and shard, for deduplication (R8).
+    /// The applied record keys of each boot and shard, for deduplication (R8).
     pub proposers: Vec<AppliedAppends>,
     /// The remembered application requests.
     pub requests: RequestsCheckpoint,
-    /// The offset that each chunk covers, in chunk order. A chunk stored with a later offset covers that
-    /// offset instead.
+    /// The offset that each chunk covers, in chunk order. This is a lower bound: a chunk may have been saved
+    /// again, at a later offset, since the hub part was written.
     pub chunk_offsets: Vec<Offset>,
     /// The low 64 bits of the XXH3-128 of each chunk's bytes, in chunk order. Empty unless the log is shared.
     pub chunk_hashes: Vec<u64>,
@@ -78,7 +78,7 @@ pub struct AppliedAppends {
     pub boot: BootId,
     /// The shard's index.
     pub shard: u16,
-    /// All appends with a lower counter are resolved.
+    /// All records with a lower counter are resolved.
     pub resolved_below: u64,
     /// The applied counters from `resolved_below` upwards, in ascending order.
     pub counters: Vec<u64>,

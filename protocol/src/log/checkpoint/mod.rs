@@ -10,12 +10,13 @@
 //! ```
 //!
 //! A part *covers* an offset if it reflects all records up to that offset. A session never changes its chunk,
-//! whatever the number of shards. A chunk contains only references to unacknowledged messages. The messages
-//! themselves are in the log, or under their own key once the log may be trimmed.
+//! whatever the number of shards. A chunk refers to its sessions' unacknowledged messages by position. The
+//! messages themselves are in the log, or under their own key once the log may be trimmed.
 //!
-//! Each part is one byte with the format version, followed by a message of `protocol/proto/log.proto`.
-//! Decoding fails on an unknown version, an unknown enum value or inconsistent data, because a partly
-//! restored session would assign its sequence ids to different messages than before (R1).
+//! Each part is one byte with the format version, followed by a protobuf message of
+//! `protocol/proto/log.proto`. Decoding fails on an unknown version, an unknown enum value or inconsistent
+//! data, because a partly restored session would assign its sequence ids to different messages than before
+//! (R1).
 
 mod chunk;
 mod hub;
@@ -39,7 +40,7 @@ use super::{Offset, RecordError};
 use crate::wire::ConnectionId;
 
 /// The highest checkpoint version that this build can read. Each part is written with the lowest version that
-/// can represent it. Version 2 adds nodes.
+/// can represent it. Version 2 adds the gateways of a shared log.
 pub const CHECKPOINT_VERSION: u8 = 2;
 
 /// The number of chunks that sessions are hashed into. Part of the checkpoint format.
@@ -55,7 +56,8 @@ pub fn chunk_of(connection_id: &ConnectionId) -> u16 {
 pub struct MessageRef {
     /// The record's offset.
     pub offset: Offset,
-    /// The index, starting at 0. A publish to several groups has one message per group.
+    /// The index within the record, starting at 0; unrelated to checkpoint parts. A publish to several groups
+    /// has one message per group.
     pub part: u32,
 }
 

@@ -65,7 +65,7 @@ pub struct RequestsCheckpoint {
     /// The range of repeatable requests.
     pub repeatable: RequestRange,
     /// The latest [`first_sent_at`](crate::log::IdempotencyKey::first_sent_at) of any forgotten repeatable
-    /// request.
+    /// request. An unknown request that was first sent no later than this may have been executed already.
     pub evicted_first_sent_at: Option<u64>,
 }
 
@@ -98,10 +98,10 @@ pub fn encode_requests(requests: &[RememberedRequest]) -> Bytes {
 /// Fails if the bytes are not a valid page of this `kind`.
 pub fn decode_requests(kind: RequestKind, bytes: Bytes) -> Result<Vec<RememberedRequest>, CheckpointError> {
     let stored::RequestsPart { mut digests, times, first_sent_at, refusals } = decode_part(bytes)?;
-    let expected_len = if kind == RequestKind::Repeatable { times.len() } else { 0 };
+    let first_sent_len = if kind == RequestKind::Repeatable { times.len() } else { 0 };
     if digests.len() != times.len() * REQUEST_DIGEST_BYTES
         || times.len() as u64 > REQUESTS_PER_PAGE
-        || first_sent_at.len() != expected_len
+        || first_sent_at.len() != first_sent_len
         || (!refusals.is_empty() && refusals.len() != times.len())
     {
         return Err(CheckpointError::Invalid("list of requests"));

@@ -16,7 +16,7 @@ pub struct AckFloor {
     pub sequence_id: SequenceId,
 }
 
-pub(super) fn acked_size(ack_floors: &[AckFloor]) -> Size {
+pub(super) fn ack_floors_size(ack_floors: &[AckFloor]) -> Size {
     let memory = allocation_bytes(size_of_val(ack_floors));
     Size { encoded: ack_floors.len() * ENCODED_NUMBERS_BYTES, memory }
 }

@@ -56,8 +56,8 @@ impl fmt::Debug for NodeName {
 pub struct NodeStarted {
     /// The gateway's name. Any earlier boot with this name is gone from this record on.
     pub node: NodeName,
-    /// The end of the log when the record was proposed. The record is ignored if this name's entry has
-    /// changed since. Otherwise a late duplicate could revive a boot that is gone.
+    /// The end of the log when the record was proposed. The record is ignored if a boot with this name has
+    /// joined or gone since. Otherwise a late duplicate could revive a boot that is gone.
     pub observed_end: Offset,
     /// The highest record version that the gateway can read.
     pub record_version: u8,
@@ -178,7 +178,7 @@ impl stored::Attached {
     }
 }
 
-pub(super) fn released_size(releases: &[Release]) -> Size {
+pub(super) fn releases_size(releases: &[Release]) -> Size {
     let list = Size::default().add_memory(allocation_bytes(size_of_val(releases)));
     let id_lengths = releases.iter().map(|release| release.connection_id.as_str().len());
     id_lengths.fold(list, |size, bytes| size.add_field(bytes + ENCODED_NUMBERS_BYTES))

@@ -62,8 +62,8 @@ impl Fingerprint {
     }
 }
 
-/// The hash input apart from the payload. Fields are length-prefixed, so different requests never produce the
-/// same bytes.
+/// The hash input apart from the payload. Fields are length-prefixed, so that bytes can't shift from one
+/// field to the next without changing the input.
 struct Head(Vec<u8>);
 
 impl Head {
@@ -91,6 +91,7 @@ impl Head {
         self
     }
 
+    /// Adds the payload's kind to the head, and returns the fingerprint of head and payload.
     fn payload(&mut self, payload: &Payload) -> Fingerprint {
         let kind = match payload.kind {
             PayloadKind::Text => 1,

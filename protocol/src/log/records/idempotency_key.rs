@@ -20,18 +20,19 @@ use crate::log::generated as stored;
 /// refusal.
 ///
 /// The key is part of the record format, so its hashes never change within a record version. It includes the
-/// window limits that the fold uses, so a configuration change never changes the meaning of an old log.
+/// limits on how long and how many requests are remembered, so that a configuration change never changes the
+/// meaning of an old log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IdempotencyKey {
     /// The hashes that identify the request.
     pub digest: RequestDigest,
-    /// The time for which requests of this kind are remembered, in seconds.
+    /// The time for which requests of this kind (plain or repeatable) are remembered, in seconds.
     pub window_seconds: u32,
     /// The maximum number of remembered requests of this kind, including this one.
     pub window_size: u32,
     /// For a repeatable request, the time at which the application first sent it, in Unix seconds by the
-    /// application's clock. Every retry carries the same value, which shows whether an unknown request may
-    /// have been executed and then forgotten.
+    /// application's clock. Every retry carries the same value, so the hub can tell whether a request that it
+    /// does not remember is old enough to have been executed and then forgotten.
     pub first_sent_at: Option<u64>,
     /// If true, the request is refused when a different request has the same id. A repeatable request is
     /// always treated as strict.

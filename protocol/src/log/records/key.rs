@@ -8,7 +8,7 @@ use crate::wire::AckId;
 /// Identifies a record, so that the fold can ignore duplicates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Key {
-    /// Identifies the append. A retried append has the same value.
+    /// Identifies the record among those of its proposer. It stays the same when the append is retried.
     pub append: AppendKey,
     /// Identifies the client's request, if it had an ack id. A resent request has the same value.
     pub ack: Option<AckKey>,
@@ -37,7 +37,7 @@ impl From<stored::AckKey> for AckKey {
     }
 }
 
-/// Identifies an append by boot, shard and counter.
+/// Identifies a proposed record by boot, shard and counter. Each record of an append has its own key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AppendKey {
     /// The proposing boot.

@@ -129,12 +129,13 @@ impl Record {
 /// The change that a record describes.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Body {
-    /// The gateway started. Ends the sessions of earlier boots that are not reliable and detaches the others.
+    /// A gateway started on a log that is not shared. Reliable sessions pass to the new boot without a
+    /// socket, and all other sessions end.
     Booted {
         /// If true, the application is notified of each session that ends.
         notify_disconnected: bool,
-        /// If true, all sessions end: the log was restored from a backup, and they may have continued
-        /// elsewhere (R12).
+        /// If true, all sessions end: the log was restored from a backup, so their clients may have received
+        /// messages that it lacks (R12).
         ends_all_sessions: bool,
     },
     /// A session starts.
@@ -243,7 +244,8 @@ pub enum Body {
         /// The new socket's subprotocol, which must match the session's.
         subprotocol: Subprotocol,
     },
-    /// The proposer gives up ownership of sessions. It has nothing in flight for them.
+    /// The proposer gives up ownership of sessions that have moved, and for which it has nothing in flight. A
+    /// holder that releases its own attachment keeps the session, and only reports that the socket is lost.
     Released {
         /// The released sessions, at least one.
         releases: Vec<Release>,
@@ -268,16 +270,16 @@ pub struct BodyInfo {
 pub enum ReserveClass {
     /// Refused when the log is full.
     Ordinary,
-    /// Accepted within a reserve. Such a record starts a gateway, ends or moves sessions, revokes a
-    /// permission or frees messages.
+    /// Accepted until the log exceeds its size limit by a fixed reserve. Such a record starts a gateway, ends
+    /// or moves sessions, revokes a permission or frees messages.
     Essential,
-    /// Always accepted. Such a record changes which gateways share the log. Without it, the hub might never
-    /// again get a leader to trim the log.
+    /// Exempt from the log's size limit. Such a record changes which gateways share the log. Without it, the
+    /// hub might never again get a leader to trim the log.
     Unconditional,
 }
 
 impl Body {
-    /// Returns the record's name, format version and class.
+    /// Returns the record's name, format version and reserve class.
     #[inline]
     pub fn info(&self) -> BodyInfo {
         use ReserveClass::{Essential, Ordinary, Unconditional};
@@ -395,11 +397,11 @@ impl Body {
             Self::Handled { connection_id, reply, state } => {
                 webhook::handled_size(connection_id, reply.as_ref(), state.as_ref())
             }
-            Self::Acked { ack_floors } => ack_floor::acked_size(ack_floors),
+            Self::Acked { ack_floors } => ack_floor::ack_floors_size(ack_floors),
             Self::Notified { connection_ids } => Size::default().add_connection_ids(connection_ids),
             Self::NodeStarted(started) => Size::of(started.node.as_str()),
             Self::Heartbeat(heartbeat) => heartbeat.size(),
-            Self::Released { releases } => cluster::released_size(releases),
+            Self::Released { releases } => cluster::releases_size(releases),
         }
     }
 

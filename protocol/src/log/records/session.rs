@@ -44,7 +44,8 @@ pub enum EndReason {
     ProtocolViolation,
     /// The outbox exceeded its limits.
     OutboxFull,
-    /// The client did not resume within the retention period.
+    /// The client did not resume within the retention period, or before its user needed the space for a new
+    /// session.
     Expired,
     /// The session was evicted because the process was over its memory budget (R9).
     Evicted,

@@ -36,25 +36,26 @@ pub enum EventId {
 impl EventId {
     /// The id of the `connect` event, which precedes the session's first record.
     pub const CONNECT: Self = Self::FromCounter(0);
-    /// The id of the event with ack id 0.
+    /// The number that is added to an ack id to form its event's id.
     ///
-    /// It is far below 2^53, so handlers can parse the ids of most ack ids exactly as floating-point numbers.
+    /// It is far below 2^53, so the event id is exact as a floating-point number unless the ack id is very
+    /// large.
     pub const ACK_ID_BASE: u64 = 1_000_000_000_000_000;
     /// The maximum boot count of a session. Later boots share the last range of ids.
     pub const BOOTS_MAX: u32 = 999_999;
     /// The number of ids that each boot has for one session.
     const IDS_PER_BOOT: u64 = 1_000_000_000;
 
-    /// Returns the number of a session's event from its count within the current boot and the session's
-    /// number of earlier boots. Each boot has its own range, because the counts of earlier boots are not in
-    /// the log.
+    /// Returns the number of a session's event. `boot_count` is the number of times that the session has
+    /// passed to another boot, and `event_count` counts its events in this boot. Each boot has its own range,
+    /// because the counts of earlier boots are not in the log.
     pub fn number(boot_count: u32, event_count: u64) -> u64 {
         u64::from(boot_count.min(Self::BOOTS_MAX)) * Self::IDS_PER_BOOT
             + event_count.min(Self::IDS_PER_BOOT - 2)
     }
 
-    /// Returns the last number in a boot's range. It is used for the `disconnected` event when the record
-    /// that ends the session carries no event number.
+    /// Returns the last number in a boot's range. It is used for the `disconnected` event when the session's
+    /// event count is not known, as on a gateway other than the holder.
     pub fn last_number(boot_count: u32) -> u64 {
         u64::from(boot_count.min(Self::BOOTS_MAX)) * Self::IDS_PER_BOOT + Self::IDS_PER_BOOT - 1
     }

@@ -68,6 +68,7 @@ pub fn tagged_connection_id(random: u128, address_tag: u32) -> ConnectionId {
     ConnectionId::new(&format!("{id:0CONNECTION_ID_DIGITS$x}"))
 }
 
+/// Returns the address tag of a connection id, or `None` if the id is not of the generated form.
 fn address_tag(connection_id: &ConnectionId) -> Option<u32> {
     let id = Some(connection_id.as_str()).filter(|id| id.len() == CONNECTION_ID_DIGITS)?;
     u32::from_str_radix(id.get(CONNECTION_ID_DIGITS - ADDRESS_TAG_DIGITS..)?, 16).ok()

@@ -1,7 +1,8 @@
 //! Selects the sessions to end when the process is over its memory budget, across all hubs and shards.
 //!
-//! To keep deliveries cheap, they are not accounted by principal. Instead, a shard that finds the budget
-//! exceeded starts a round, in which every shard counts the memory of its sessions in a [`UsageReport`]:
+//! To keep deliveries cheap, message memory is not tracked per principal as it changes. Instead, a shard that
+//! finds the budget exceeded starts a round, in which every shard counts the memory of its sessions in a
+//! [`UsageReport`]:
 //!
 //! ```text
 //! request --> every shard submits a report --> the last one selects victims --> their shards end them
@@ -34,14 +35,14 @@ const LISTED_PRINCIPALS_MIN: usize = 16;
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Thresholds {
     pub budget_bytes: usize,
-    /// Partial messages that count against the budget, in bytes.
+    /// The bytes of partially received messages that count against the budget.
     pub partial_bytes: usize,
 }
 
 impl Thresholds {
-    /// Returns the *pressure*: the bytes to compare with the budget. Session state up to a quarter of the
-    /// budget is exempt, so a principal that fills the budget with state is refused before it is evicted, and
-    /// messages still flow.
+    /// Returns the *pressure*: the bytes to compare with the budget. `bytes` includes `state_bytes`. Session
+    /// state up to a quarter of the budget is not counted. If state alone fills the budget, joins and new
+    /// sessions are therefore refused before anything is evicted, and there is still space for messages.
     pub fn pressure(self, bytes: usize, state_bytes: usize) -> usize {
         (bytes + self.partial_bytes).saturating_sub(state_bytes.min(self.budget_bytes / 4))
     }
@@ -58,7 +59,7 @@ impl Thresholds {
         self.budget_bytes - self.budget_bytes / 16
     }
 
-    /// Returns the growth in bytes that ends the pause after a round without victims.
+    /// Returns the growth of the pressure, in bytes, that ends the pause after a round without victims.
     fn pause_growth_bytes(self) -> usize {
         self.budget_bytes / 64
     }
@@ -80,20 +81,22 @@ pub struct EvictionCandidate {
 /// The memory of one shard's sessions, by principal.
 #[derive(Debug)]
 pub struct UsageReport {
+    /// The id that the coordinator has given the shard, unique in the process.
     shard: u64,
     hub: HubId,
     sessions: usize,
     bytes: usize,
     state_bytes: usize,
     principals: BTreeMap<Principal, PrincipalUsage>,
-    /// The most victims to take from this shard. After that, an unlisted principal might be the largest.
+    /// The most victims to take from this shard. Beyond that, a principal that `truncate` has dropped might
+    /// be the largest.
     victims_max: usize,
 }
 
 #[derive(Debug, Default)]
 struct PrincipalUsage {
     usage: Usage,
-    /// The principal's sessions, each with its shard.
+    /// The principal's sessions, each with its shard's id.
     candidates: BinaryHeap<(EvictionCandidate, u64)>,
 }
 
@@ -135,9 +138,12 @@ pub(super) struct Coordinator {
     start_threshold: AtomicUsize,
 }
 
+/// The participating shards, and the progress of the current round.
 #[derive(Debug, Default)]
 struct State {
+    /// The participating shards, by id.
     members: BTreeMap<u64, Member>,
+    /// The last shard id that was assigned.
     last_shard: u64,
     /// The number of shards that have not submitted their report. Zero between rounds.
     pending_reports: usize,
@@ -145,17 +151,21 @@ struct State {
     pressure_at_start: usize,
 }
 
+/// The coordinator's entry for one participating shard.
 #[derive(Debug)]
 struct Member {
     signal: Arc<Signal>,
     is_report_pending: bool,
+    /// Keys of the sessions that the shard has yet to end.
     victims: Vec<u64>,
 }
 
+/// Tells a shard that a round has work for it.
 #[derive(Debug)]
 struct Signal {
     is_raised: AtomicBool,
-    /// Wakes the shard. Its driver polls this anyway, so eviction adds nothing to the cost of a turn.
+    /// Wakes the shard. The shard's driver polls this queue anyway, so eviction needs no wakeup source of its
+    /// own.
     wakeup: Arc<AckFloorQueue>,
 }
 
@@ -300,8 +310,9 @@ fn select_victims(reports: Vec<UsageReport>, thresholds: Thresholds) -> Vec<(u64
     }
     let mut candidates = CandidateQueue::new(reports);
     let mut excess = pressure - thresholds.target();
-    // Other gateways hold the same messages and select the same victims, so their share counts as freed, up
-    // to the hard limit.
+    // A session that only another gateway may end is counted as freed: that gateway holds the same messages
+    // and is expected to select it too. This credit is capped, so that above the hard limit this gateway ends
+    // its own sessions instead.
     let mut remote_credit = thresholds.hard_limit() - thresholds.target();
     let (mut victims, mut state_bytes) = (Vec::new(), 0);
     for _ in 0..VICTIMS_MAX {
@@ -311,7 +322,8 @@ fn select_victims(reports: Vec<UsageReport>, thresholds: Thresholds) -> Vec<(u64
             freed = freed.min(remote_credit);
             remote_credit -= freed;
         } else if remote_credit == 0 && freed.saturating_mul(2 * sessions) <= bytes {
-            // Sessions of other gateways hold the memory. Ending a small one here would not help.
+            // Sessions of other gateways hold the memory. Ending a local session of at most half the average
+            // size would not help.
             continue;
         } else {
             victims.push((shard, candidate.session.0));
@@ -325,11 +337,13 @@ fn select_victims(reports: Vec<UsageReport>, thresholds: Thresholds) -> Vec<(u64
     victims
 }
 
-/// The listed sessions of all shards, in the order of eviction.
+/// The sessions in the reports of all shards, in the order of eviction.
 #[derive(Default)]
 struct CandidateQueue {
     ledger: Ledger,
     by_account: BTreeMap<Account, BinaryHeap<(EvictionCandidate, u64)>>,
+    /// The number of candidates that may still be taken from each shard. The queue ends when one reaches
+    /// zero.
     victims_left: BTreeMap<u64, usize>,
 }
 

@@ -11,9 +11,10 @@ const DOMINANCE_FACTOR: usize = 2;
 /// An amount of memory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Usage {
-    /// The same as `bytes`, but with a discount on shared messages, which a single eviction does not free.
+    /// The size by which sessions, and the principals of a hub, are ranked: `bytes` with a discount on shared
+    /// messages, which a single eviction does not free.
     pub weight: usize,
-    /// Bytes, with each shared message divided evenly among its holders.
+    /// Bytes, with each shared message divided evenly among the outboxes that contain it.
     pub bytes: usize,
 }
 
@@ -34,14 +35,18 @@ impl AddAssign for Usage {
 /// Ranks accounts. Each operation takes logarithmic time.
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
+    /// Bytes per hub.
     hubs: Ranking<()>,
+    /// Bytes per principal, over all hubs.
     principals: Ranking<()>,
+    /// For each hub, the weight of each of its principals.
     principals_in_hub: Ranking<HubId>,
+    /// For each principal, its bytes in each hub.
     hubs_of_principal: Ranking<Principal>,
 }
 
 impl Ledger {
-    /// Replaces one part of an account's usage with another.
+    /// Subtracts `from` from an account's usage, and adds `to`.
     pub fn update(&mut self, account: Account, from: Usage, to: Usage) {
         let Account { hub, principal } = account;
         self.hubs.update((), hub.0, from.bytes, to.bytes);
@@ -50,7 +55,8 @@ impl Ledger {
         self.hubs_of_principal.update(principal, hub.0, from.bytes, to.bytes);
     }
 
-    /// Adds bytes that count towards a hub, but belong to principals too small to be listed.
+    /// Adds bytes that count towards a hub, but belong to principals too small to be listed in a usage
+    /// report.
     pub fn add_unlisted(&mut self, hub: HubId, bytes: usize) {
         self.hubs.update((), hub.0, 0, bytes);
     }
@@ -72,7 +78,8 @@ impl Ledger {
     }
 }
 
-/// Sums by group and key, ordered by size within each group. Sums of zero are not stored.
+/// Independent rankings, one for each value of `G`. Each holds a sum per key, ordered by size. Sums of zero
+/// are not stored.
 #[derive(Debug)]
 struct Ranking<G> {
     sums: BTreeMap<(G, u64), usize>,
@@ -86,19 +93,19 @@ impl<G> Default for Ranking<G> {
 }
 
 impl<G: Copy + Ord> Ranking<G> {
-    fn update(&mut self, group: G, key: u64, from: usize, to: usize) {
-        let before = self.sums.remove(&(group, key)).unwrap_or_default();
-        self.order.remove(&(group, before, key));
+    fn update(&mut self, scope: G, key: u64, from: usize, to: usize) {
+        let before = self.sums.remove(&(scope, key)).unwrap_or_default();
+        self.order.remove(&(scope, before, key));
         let after = (before + to).saturating_sub(from);
         if after > 0 {
-            self.sums.insert((group, key), after);
-            self.order.insert((group, after, key));
+            self.sums.insert((scope, key), after);
+            self.order.insert((scope, after, key));
         }
     }
 
-    /// Returns the largest sum of a group, and its key.
-    fn largest(&self, group: G) -> Option<(usize, u64)> {
-        let (_, sum, key) = self.order.range((group, 0, 0)..=(group, usize::MAX, u64::MAX)).next_back()?;
+    /// Returns the largest sum within `scope`, and its key.
+    fn largest(&self, scope: G) -> Option<(usize, u64)> {
+        let (_, sum, key) = self.order.range((scope, 0, 0)..=(scope, usize::MAX, u64::MAX)).next_back()?;
         Some((*sum, *key))
     }
 }

@@ -1,9 +1,9 @@
 //! The process-wide limit on memory used on behalf of clients.
 //!
 //! Three kinds are counted: messages (each body once, plus outbox entries, replies and pending requests),
-//! session state (groups, permissions, executed ack ids) and partial messages. One account may use the whole
-//! budget. Above it, the largest account is limited first: its joins and new sessions are refused, its
-//! partial messages are aborted, and its sessions are evicted.
+//! session state (groups, permissions, executed ack ids) and partial messages (those still being received).
+//! One account may use the whole budget. Above it, the largest account is limited first: its joins and new
+//! sessions are refused, its partial messages are aborted, and its sessions are evicted.
 //!
 //! A record in the log always takes effect (R4), so a [`Reservation`] is taken before proposing a record that
 //! adds session state. Otherwise, while the log is slow, many requests would count on the same free memory.
@@ -29,18 +29,19 @@ use super::AckFloorQueue;
 use eviction::{Coordinator, Thresholds};
 use partial_messages::{PartialKey, PartialMessages};
 
-/// The part of the budget that partial messages may always use, as a divisor. Above that share they are
-/// aborted instead of causing evictions, because an abort loses nothing.
+/// The share of the budget that partial messages may always use, as a divisor. Beyond it they may use only
+/// memory that is free, and are aborted instead of causing evictions: the sender can repeat an aborted
+/// message.
 const PARTIAL_MESSAGES_DIVISOR: usize = 4;
 
-/// The part of the budget for ended sessions whose notification to the application is pending, as a divisor.
+/// The share of the budget for ended sessions whose notification to the application is pending, as a divisor.
 /// Above that share, further notifications are dropped.
 const NOTIFICATIONS_DIVISOR: usize = 4;
 /// The minimum size of that share, in bytes.
 const NOTIFICATION_BYTES_MIN: usize = 4 * 1024 * 1024;
 
-/// The minimum reservation of a new session, in bytes, unless the budget is tiny. It exceeds the largest
-/// membership.
+/// The minimum reservation of a new session, in bytes, unless the budget is tiny. It exceeds the memory of
+/// any one group membership, so that an account that is refused a join can't open a session instead.
 const SESSION_RESERVATION_BYTES_MIN: usize = 4096;
 
 /// The memory budget that all hubs of a process share, or one shard's part of it. Each shard charges its own
@@ -73,11 +74,13 @@ struct ProcessState {
     state_accounts: Mutex<StateAccounts>,
     partial_bytes: AtomicUsize,
     partial_messages: Mutex<PartialMessages>,
+    /// Numbers partial messages in order of creation.
     last_partial_number: AtomicU64,
     coordinator: Arc<Coordinator>,
 }
 
-/// Bytes of session state, reservations included. The application's account holds the sum of its hub.
+/// Bytes of session state, reservations included. The account of a hub's application holds the total of all
+/// accounts in that hub.
 #[derive(Debug, Default)]
 struct StateAccounts(BTreeMap<Account, usize>);
 
@@ -175,8 +178,8 @@ impl MemoryBudget {
         self.can_reserve_locked(&self.process.state_accounts.lock(), account, bytes)
     }
 
-    /// Reserves bytes of session state for an account. Returns `None` above the hard limit, or if the budget
-    /// is full and the account is large.
+    /// Reserves bytes of session state for an account. Returns `None` above the hard limit (1.5 times the
+    /// budget), or if session state fills the budget and the account is too large for the space that remains.
     pub fn reserve(&self, account: Account, bytes: usize) -> Option<Reservation> {
         let mut accounts = self.process.state_accounts.lock();
         if !self.can_reserve_locked(&accounts, account, bytes) {
@@ -195,9 +198,9 @@ impl MemoryBudget {
 
     /// Implements `can_reserve`, with the accounts already locked.
     ///
-    /// Between the budget and the hard limit, an account must leave free twice its own state plus an eighth
-    /// of its hub's. So the largest accounts are refused first and cannot take the space that smaller ones
-    /// need. Evictions restore that space.
+    /// Once session state fills the budget, a reservation must leave space below the hard limit for twice the
+    /// account's state plus an eighth of its hub's. So the largest accounts are refused first and cannot take
+    /// the space that smaller ones need. Evictions restore that space.
     fn can_reserve_locked(&self, accounts: &StateAccounts, account: Account, bytes: usize) -> bool {
         let (root, thresholds) = (self.root(), self.thresholds());
         let reserved = self.process.reserved_bytes.load(Ordering::Relaxed);
@@ -239,7 +242,7 @@ impl MemoryBudget {
         participant.submit(report, self.pressure(thresholds), thresholds)
     }
 
-    /// Raises the budget until `restore_limit` is called. This covers the data that a shard has restored from
+    /// Raises the budget until `reset_limit` is called. This covers the data that a shard has restored from
     /// its log, which was within the budget before the restart (R14).
     pub fn raise_limit(&self, bytes: usize) {
         self.extra_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -247,7 +250,7 @@ impl MemoryBudget {
     }
 
     /// Ends the temporary increase that `raise_limit` gave this part.
-    pub fn restore_limit(&self) {
+    pub fn reset_limit(&self) {
         let extra = self.extra_bytes.swap(0, Ordering::Relaxed);
         if let Some(root) = &self.root {
             root.extra_bytes.fetch_sub(extra, Ordering::Relaxed);
@@ -282,6 +285,7 @@ impl MemoryBudget {
         self.partial_message_bytes().saturating_sub(unused.max(self.partial_messages_share()))
     }
 
+    /// Returns the bytes that partial messages may always use.
     fn partial_messages_share(&self) -> usize {
         self.bytes_max / PARTIAL_MESSAGES_DIVISOR
     }
@@ -323,7 +327,7 @@ impl MemoryBudget {
 
 impl Drop for MemoryBudget {
     fn drop(&mut self) {
-        self.restore_limit();
+        self.reset_limit();
     }
 }
 
@@ -485,8 +489,8 @@ impl PartialCharge {
             && let Some(largest) = messages.largest()
         {
             let Some(freed) = messages.abort_largest(largest) else {
-                // The largest account has nothing to abort, so it is refused when it next grows. Until then
-                // the others may use a second share.
+                // The largest account has nothing to abort, so it is refused when it next grows. Until then,
+                // other accounts may exceed the limit by one more `partial_messages_share`.
                 return largest != key.account && budget.partial_excess() <= budget.partial_messages_share();
             };
             partial_bytes.fetch_sub(freed, Ordering::Relaxed);
@@ -556,7 +560,7 @@ mod tests {
         shard_budget.raise_limit(shard_budget.used_bytes());
         let second_message = message(9_000, &shard_budget);
         assert!(!is_exceeded(&shard_budget));
-        shard_budget.restore_limit();
+        shard_budget.reset_limit();
         assert!(is_exceeded(&shard_budget));
         drop((held, second_message));
         assert_eq!([root.used_bytes(), shard_budget.used_bytes()], [0; 2]);

@@ -19,9 +19,11 @@ pub trait Abort: fmt::Debug + Send + Sync {
 pub(super) struct PartialKey {
     pub account: Account,
     pub bytes: usize,
+    /// The message's number in order of creation.
     pub number: Reverse<u64>,
 }
 
+/// The sizes of all partial messages by account, and the handles of those that can be aborted.
 #[derive(Debug, Default)]
 pub(super) struct PartialMessages {
     ledger: Ledger,

@@ -39,7 +39,7 @@ pub use transmit::{SentItem, TransmitStatus};
 pub type SharedOutbox = Arc<Mutex<Outbox>>;
 
 /// Identifies one of a session's sockets. Each attach gets a higher epoch, and calls with an older one are
-/// ignored (R6).
+/// ignored (R6). It is unrelated to the epoch of a log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AttachEpoch(u64);
 
@@ -58,8 +58,8 @@ pub enum CloseRequest {
 /// The approximate memory of a pending request in bytes, excluding its frame.
 const REQUEST_BYTES: usize = 256;
 
-/// The largest divisor for the weight of a shared message. Without a limit, sessions could hide memory by
-/// sharing it.
+/// The largest factor by which sharing a message reduces its `Usage::weight`. Without a limit, sessions could
+/// avoid eviction by sharing their messages widely.
 const SHARED_DISCOUNT_MAX: usize = 16;
 
 /// An unacknowledged message. An entry takes 16 bytes.
@@ -107,9 +107,11 @@ pub struct Outbox {
     content_bytes: usize,
     writer_waker: Option<Waker>,
     limits: OutboxLimits,
-    /// The last id restored by a restart. The limits are doubled until the client has acknowledged it (R14).
+    /// The last id that was assigned before a restart or a move to another gateway. The limits are doubled
+    /// until the client has acknowledged it (R14).
     restored_up_to: Option<SequenceId>,
-    /// True once the session has ended or is ending. Ids are still assigned, but messages are not stored.
+    /// True once nothing more will be sent from here, usually because the session is ending. Ids are still
+    /// assigned, but messages are not stored.
     is_freed: bool,
     is_attached: bool,
     subprotocol: Subprotocol,
@@ -117,6 +119,7 @@ pub struct Outbox {
     ack_floor_tracker: AckFloorTracker,
     /// Index of the next entry to transmit.
     cursor: usize,
+    /// Control messages, in the order in which they are sent.
     replies: VecDeque<Reply>,
     /// The number of replies at the front that have been handed to the writer.
     replies_sent: usize,
@@ -131,6 +134,7 @@ pub struct Outbox {
     blocked_writer_waker: Option<Waker>,
     charge: MemoryCharge,
     observers: Option<Box<observer::Observers>>,
+    /// Set while the first sequence ack after a restart or a move is awaited.
     resume_check: Option<Box<ResumeCheck>>,
 }
 
@@ -196,6 +200,7 @@ impl Outbox {
         self.charge.set(self.overhead_bytes() + self.reply_bytes + self.request_bytes);
     }
 
+    /// Returns the memory of the entry buffer and the fixed cost of pending requests, in bytes.
     fn overhead_bytes(&self) -> usize {
         self.entries.capacity() * size_of::<Entry>() + self.requests * REQUEST_BYTES
     }
@@ -225,8 +230,9 @@ impl Outbox {
         self.ack_floor_tracker.on_update_lost();
     }
 
-    /// Records that a boot has restored the session. The client may have acknowledged more than the log
-    /// shows, so the limits are doubled until it has acknowledged all restored messages (R14).
+    /// Records that the session has passed to another boot, by a restart or a move. The client may have
+    /// acknowledged more than the log shows, so the limits are doubled until it has acknowledged all restored
+    /// messages (R14).
     pub fn on_restored(&mut self) {
         self.restored_up_to = Some(self.ids.last());
     }
@@ -284,7 +290,8 @@ impl Outbox {
         self.insert_reply(self.replies.len(), self.delivery_count, message)
     }
 
-    /// Returns true if the queued messages exceed the limits, which are doubled for a while after a restart.
+    /// Returns true if the queued messages exceed the limits, which are doubled for a while after a restart
+    /// or a move (R14).
     pub fn is_over_limits(&self) -> bool {
         let is_over = |factor| {
             self.entries.len() > self.limits.messages_max.saturating_mul(factor)
@@ -299,8 +306,8 @@ impl Outbox {
         self.content_bytes
     }
 
-    /// Returns this outbox's share of the memory in use. It visits every message, so call it only under
-    /// pressure.
+    /// Returns this outbox's share of the memory in use. It visits every message, so call it only when the
+    /// memory budget is exceeded.
     pub fn usage(&self) -> Usage {
         let mut usage = Usage::exclusive(self.charge.bytes());
         for (_, message) in self.unacknowledged() {
@@ -360,8 +367,8 @@ impl Outbox {
         self.is_attached && self.epoch == epoch
     }
 
-    /// Requests that the attached socket be closed. An earlier request takes precedence. Returns the writer
-    /// to wake, if any.
+    /// Requests that the attached socket be closed. An earlier close request takes precedence. Returns the
+    /// writer to wake, if any.
     pub fn close(&mut self, closing: CloseRequest) -> Option<Waker> {
         if !self.is_attached {
             return None;
@@ -426,7 +433,7 @@ impl Outbox {
     // Methods called by the socket.
 
     /// Checks a sequence ack from this socket before it is handled. Returns false if it is the first after a
-    /// restart or a move, and has an id that the client can't have received from this log.
+    /// restart or a move, and has an id that the client can't have received from this log (R12).
     pub fn check_sequence_ack(&mut self, epoch: AttachEpoch, id: SequenceId) -> bool {
         let is_current = self.is_current(epoch);
         let Some(check) = self.resume_check.as_mut().filter(|_| is_current) else { return true };

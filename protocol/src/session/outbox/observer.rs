@@ -31,6 +31,8 @@ impl super::Outbox {
         self.observers.get_or_insert_default().0.push((self.delivery_count, observer));
     }
 
+    /// Notifies the observers of the positions for which `is_sent` is true. An unreliable session sends no
+    /// acks, so its observers are then dropped.
     #[cold]
     pub(super) fn notify_transmitted(&mut self, is_sent: impl Fn(u64) -> bool) {
         let is_reliable = self.subprotocol.is_reliable();
@@ -43,6 +45,7 @@ impl super::Outbox {
         });
     }
 
+    /// Notifies and drops the observers of deliveries that have left the outbox.
     #[cold]
     pub(super) fn notify_acknowledged(&mut self) {
         let base = self.base_position();

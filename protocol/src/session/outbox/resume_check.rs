@@ -1,12 +1,14 @@
 //! Checks the first sequence ack of a session that has outlived its gateway or moved to another one.
 //!
-//! If all storage was rolled back together, the log assigns sequence ids a second time, and the client drops
-//! the new messages as duplicates. The only evidence is the client's ack: it has an id that the log had not
+//! If the log was rolled back together with its epoch, as by restoring a disk snapshot, old reconnection
+//! tokens stay valid (R12). The log then assigns sequence ids a second time, and the client drops the new
+//! messages as duplicates. The only sign of this is the client's ack: it has an id that the log had not
 //! assigned before the resume, and that this gateway has not sent since.
 //!
-//! The official clients acknowledge their highest id once a second, and only after a message has arrived. A
-//! burst of new messages would pass that id first and destroy the evidence. So where a rollback is possible,
-//! new messages are withheld from the moment the socket has something to acknowledge until its ack arrives.
+//! The official clients acknowledge their highest id once a second, and only after a message has arrived. If
+//! a burst of new messages reached that id before the ack arrived, the ack would look valid. So where a
+//! rollback is possible, new messages are withheld from the moment the socket has something to acknowledge
+//! until its ack arrives.
 
 use crate::log::Time;
 use crate::wire::SequenceId;
@@ -31,13 +33,13 @@ pub(super) struct ResumeCheck {
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
-    /// The socket has nothing to acknowledge yet.
+    /// No message has been sent on this socket, so the client has nothing to acknowledge yet.
     Unsent,
     /// New messages are withheld until this time.
     Waiting(Time),
     /// Nothing is withheld, but the first ack is still checked.
     Passive,
-    /// The session is about to end.
+    /// The client has acknowledged an id above `valid_id_max`. The session is about to end.
     Failed,
 }
 

@@ -42,7 +42,8 @@ pub(super) enum Item {
 
 impl Outbox {
     /// Appends due replies and unsent messages to `out` as frames, until it holds about `budget_bytes`.
-    /// Reliable sessions skip expired messages. Each item is pushed to `sent` with its end offset.
+    /// Reliable sessions skip expired messages. Each item is pushed to `sent` with the byte position at which
+    /// it ends in `out`.
     pub fn transmit(
         &mut self,
         epoch: AttachEpoch,
@@ -115,8 +116,8 @@ impl Outbox {
         self.resume_check.as_ref()?.deadline().filter(|_| self.cursor < self.entries.len())
     }
 
-    /// Returns true if the next message has to wait for the client's first ack. The wait must not overflow
-    /// the outbox, or drop messages that must be flushed before a close.
+    /// Returns true if the next message has to wait for the client's first ack. The wait ends early if the
+    /// outbox is half full, or must be flushed before a close.
     fn should_withhold_next(&mut self, now: Time) -> bool {
         let (Some(check), Some(entry)) = (&mut self.resume_check, self.entries.get(self.cursor)) else {
             return false;
@@ -173,10 +174,12 @@ impl Outbox {
         self.replies.is_empty() && self.subprotocol.is_reliable() && self.closing.is_none()
     }
 
+    /// Returns the position of the first entry among all deliveries of the session.
     pub(super) fn base_position(&self) -> u64 {
         self.delivery_count - self.entries.len() as u64
     }
 
+    /// Returns the position of the next entry to transmit among all deliveries of the session.
     fn cursor_position(&self) -> u64 {
         self.base_position() + self.cursor as u64
     }
@@ -201,6 +204,7 @@ impl Outbox {
         self.wake_reader();
     }
 
+    /// Removes the leading entries whose messages have expired, which advances the ack floor.
     fn drop_expired_front(&mut self) {
         let messages = self.entries.len();
         while self.entries.front().is_some_and(|entry| entry.message.is_none()) {

@@ -29,10 +29,11 @@ pub struct Permissions {
     send: Rules,
 }
 
+/// The rules for one permission.
 #[derive(Debug, Default)]
 struct Rules {
     allows_all: bool,
-    /// Boxed, because most sessions have no such rules.
+    /// Boxed, because most sessions have no patterns or literal rules.
     group_rules: Option<Box<GroupRules>>,
 }
 
@@ -137,12 +138,14 @@ impl Permissions {
         Ok(())
     }
 
-    /// Allows a group: removes any denial, and adds a literal rule unless a role already allows the group.
+    /// Allows a group: removes any denial, and adds a literal rule unless a role for all groups or a pattern
+    /// already allows the group.
     pub fn grant(&mut self, permission: Permission, group: &GroupName) {
         self.rules_mut(permission).set(group, true);
     }
 
-    /// Forbids a group: removes any literal rule, and adds a denial if a role still allows the group.
+    /// Forbids a group: removes any literal rule, and adds a denial if a role for all groups or a pattern
+    /// still allows the group.
     pub fn revoke(&mut self, permission: Permission, group: &GroupName) {
         self.rules_mut(permission).set(group, false);
     }
@@ -231,10 +234,12 @@ impl Rules {
         self.literal(group).unwrap_or_else(|| self.roles_allow(group))
     }
 
+    /// Returns true if a role for all groups or a pattern allows the group. Ignores literal rules.
     fn roles_allow(&self, group: &GroupName) -> bool {
         self.allows_all || any_matches(self.patterns(), group.as_str())
     }
 
+    /// Allows or denies a group. A literal rule is kept only if `roles_allow` gives the other answer.
     fn set(&mut self, group: &GroupName, allow: bool) {
         if let Some(rules) = &mut self.group_rules
             && rules.literals.remove(group).is_some()

@@ -1,6 +1,6 @@
 //! Matches group names against the wildcard patterns in roles.
 //!
-//! Clients choose the names, and matching blocks their hub. So a name is indexed once for all patterns, and
+//! Clients choose the names, and matching blocks their shard. So a name is indexed once for all patterns, and
 //! [`Pattern::cost_steps`] estimates the cost of a match in advance.
 
 use std::collections::BTreeMap;
@@ -119,7 +119,9 @@ fn extend_over_run(alternatives: &mut [u64], masks: impl Iterator<Item = u64>) {
 struct NameIndex {
     char_count: usize,
     words_per_row: usize,
+    /// The rows, one after another.
     words: Vec<u64>,
+    /// The row of each ASCII character.
     ascii_rows: [u16; 128],
     other_rows: BTreeMap<char, u16>,
 }

@@ -21,8 +21,8 @@ use token_bucket::{Buckets, SessionRates};
 /// after which the official Python client resends the request under a new ack id.
 pub const RATE_WAIT_MS_MAX: u64 = 10_000;
 
-/// The period after a resume in which requests may spend saved allowance, in milliseconds. The official
-/// clients resend after a pause of up to 6.4 s.
+/// The period after a resume in which requests may spend the allowance that the session left unused while it
+/// was offline, in milliseconds. The official clients resend after a pause of up to 6.4 s.
 const CATCH_UP_MS: u64 = 10_000;
 
 /// A session's token buckets and delayed requests. They outlive the socket, so a resume does not refill the
@@ -37,16 +37,17 @@ pub struct Throttle {
     /// The time at which the first request may proceed. Set once that request has been charged to the
     /// buckets.
     ready_at: Option<Time>,
-    /// True if the backlog was too large at the last check. No more requests are then released, so that the
-    /// session becomes idle and can be ended.
+    /// True if `is_overfull` held at the last check. No more requests are then released, so that the session
+    /// becomes idle and can be ended.
     was_overfull: bool,
-    /// The number of duplicates released without charge. Each charged request reduces it by one.
+    /// The number of duplicates released without charge. Each charged request reduces it by one. It is
+    /// capped, so that a client can't bypass the limits by sending only duplicates.
     free_duplicates: usize,
     outage: Option<Outage>,
 }
 
-/// The gap before the last resume. It starts at the last request, since a dead socket is often noticed late
-/// or never.
+/// The time for which the client was offline before its last resume. It is counted from the last request,
+/// since a dead socket is often noticed late or never.
 #[derive(Debug, Clone, Copy)]
 struct Outage {
     since: Time,

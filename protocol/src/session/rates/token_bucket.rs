@@ -68,6 +68,7 @@ struct Bucket {
 #[derive(Debug, Clone, Copy, Default)]
 struct BurstPolicy {
     burst_seconds: u64,
+    /// The most allowance that a bucket may save, in milliseconds of its rate.
     saved_ms_max: u64,
     /// Set for a request after a resume: how long its session has been silent.
     outage_ms: Option<u64>,
@@ -83,8 +84,8 @@ impl Bucket {
             let full_since = now.0.saturating_sub(outage_ms.unwrap_or(0));
             *self = Self { full_at_ns: ns(full_since), per_second, saved_ns: 0 };
         }
-        // Only the outage counts, because before it the client may have used the allowance of another
-        // gateway.
+        // After a resume, only the outage adds to the savings. Before the outage, the client may have been
+        // sending through another gateway, which this bucket has not seen.
         let unused_ns = ns(now.0).saturating_sub(self.full_at_ns).min(outage_ms.map_or(u64::MAX, ns));
         self.saved_ns = self.saved_ns.saturating_add(unused_ns).min(ns(saved_ms_max));
         self.full_at_ns = self.full_at_ns.max(ns(now.0));
@@ -112,6 +113,7 @@ pub(super) struct Buckets {
 }
 
 impl Buckets {
+    /// Charges a request to the buckets, and returns the time at which it may proceed.
     fn take(&mut self, now: Time, request: &Request, rates: RatesPerSecond, policy: BurstPolicy) -> Time {
         let is_join = matches!(request.message, Upstream::JoinGroup { .. } | Upstream::LeaveGroup { .. });
         let messages = self.messages.take(now, u64::from(!is_join), rates.messages, policy);
@@ -125,6 +127,7 @@ impl Buckets {
         }
     }
 
+    /// Returns the time at which all three buckets are full.
     fn full_at(&self) -> Time {
         let full_at_ns = self.messages.full_at_ns.max(self.bytes.full_at_ns).max(self.joins.full_at_ns);
         Time(full_at_ns.div_ceil(NS_PER_MS))
@@ -144,9 +147,10 @@ struct UserBuckets {
 }
 
 impl UserBuckets {
-    /// Stores a user's buckets, and removes some that were full by `full_by`.
+    /// Stores a user's buckets, and removes a few users whose buckets were full by `full_by`, or more if the
+    /// memory limit is exceeded.
     fn store(&mut self, full_by: Time, user: &UserId, buckets: Buckets) {
-        // Both maps must hold the same copy of the name.
+        // Replace the key too, so that both collections share one allocation of the user id.
         match self.buckets.remove_entry(user) {
             Some((user, before)) => {
                 self.by_full_at.remove(&(before.full_at(), user));
@@ -205,7 +209,8 @@ impl SessionRates<'_> {
             let mut users = self.users.0.lock();
             let mut user_buckets = users.buckets.get(user).copied().unwrap_or_default();
             ready_at = ready_at.max(within_deadline(user_buckets.take(now, request, user_limits, policy))?);
-            // If full buckets were removed earlier, each session of the user could claim the same savings.
+            // Keep full buckets for one retention period. A recreated bucket is credited with the whole
+            // outage, so otherwise each resuming session of the user could claim the same savings.
             users.store(Time(now.0.saturating_sub(self.retention_ms)), user, user_buckets);
         }
         *session_buckets = updated;

@@ -40,11 +40,11 @@ const STEPS_BEFORE_PAUSE: u32 = 200_000;
 /// Joins and leaves count as costly while more requests than this are queued. Otherwise many sessions that
 /// pipeline them would put seconds of work ahead of every other request in the shard.
 const BULK_QUEUE_LEN: usize = 16;
-/// The steps that such a join or leave costs, including its record and its ack. A session pauses after 250 of
-/// them.
+/// The steps that a join or leave costs while the queue is longer than `BULK_QUEUE_LEN`, including its record
+/// and its ack. A session pauses after 250 of them.
 const MEMBERSHIP_STEPS: u32 = 800;
-/// The steps that such a join or leave costs before the session's first pause, which comes after 32 of them.
-/// Only the work after a pause is spread over time, so many new sessions can all do this much at once.
+/// Replaces `MEMBERSHIP_STEPS` until the session's first pause, so that this pause comes after only 32 joins
+/// or leaves. Work before the first pause is not spread over time, and many new sessions may do it at once.
 const FIRST_MEMBERSHIP_STEPS: u32 = STEPS_BEFORE_PAUSE / 32;
 
 /// One request and its size on the wire.
@@ -79,7 +79,7 @@ pub enum Slot {
 pub enum AppendOutcome {
     /// The outcome is not known yet.
     Pending,
-    /// The record was read back from the log and has taken effect.
+    /// The record was read back from the log.
     Applied,
     /// The record is certainly not in the log.
     Failed,
@@ -117,6 +117,7 @@ pub struct RequestQueue {
     is_in_doubt: bool,
     /// The steps spent on costly requests since the last pause.
     steps: u32,
+    /// True once the session has completed its first pause.
     has_paused: bool,
 }
 

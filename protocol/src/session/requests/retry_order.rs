@@ -1,9 +1,10 @@
 //! Keeps a session's publishes in order after one of them has failed.
 //!
-//! The client has usually sent more before it reads the error. Those publishes are refused too, and all of
-//! them are then admitted only in their original order. A retry is recognised by its ack id, or by its
-//! content, since the official clients retry under new ids. If the first one is not retried in time, the
-//! client is assumed not to retry, and the order is forgotten.
+//! The client has usually sent more publishes before it reads the error. Those are refused too, and the
+//! retries of the failed and the refused publishes are admitted only in the original order. A retry is
+//! recognised by its ack id, or by its content, since the official clients retry under new ids. If the
+//! publish that is next in order is not retried in time, the client is assumed not to retry, and the order is
+//! forgotten.
 //!
 //! This state is kept in memory only, because it arises when the log can't be written.
 
@@ -17,33 +18,37 @@ use crate::wire::AckId;
 /// The time for which later publishes are refused while no retry makes progress, in milliseconds. The Python
 /// client pauses up to 3.2 s between retries.
 pub const RETRY_WAIT_MS: u64 = 4_000;
-/// The most refused publishes whose order is remembered. Further ones are refused as well, and follow in the
-/// order of their retries.
+/// The maximum number of publishes whose order is remembered. Further publishes are refused too, but their
+/// original order is not enforced.
 pub const RETRIES_MAX: usize = 4_096;
 /// The allowed number of out-of-order retries under new ack ids, per expected publish. The official clients
-/// make no more. A client that exceeds this is just sending equal messages, and would stay blocked if each
-/// match counted as progress.
+/// stay within it. A client that exceeds it is assumed to be sending new messages with equal content. Its
+/// matches by content then stop extending the deadline, because its other publishes would otherwise be
+/// refused indefinitely.
 const EARLY_RETRIES_MAX: i64 = 3;
 
 /// The publishes that a session is expected to retry, in their original order.
 #[derive(Debug)]
 pub struct RetryOrder {
     expected_retries: VecDeque<Attempt>,
+    /// The time at which the order is forgotten, unless a retry makes progress first.
     deadline: Time,
     /// Set while the session has no socket. The client can't retry then, so the timeout is paused.
     paused_at: Option<Time>,
-    /// The remaining allowance of [`EARLY_RETRIES_MAX`], summed over all publishes since the last failure.
+    /// The number of out-of-order retries still allowed: [`EARLY_RETRIES_MAX`] per expected publish, minus
+    /// those seen since the last failed append. Negative once the allowance is exceeded.
     early_retries_left: i64,
-    /// Set while a retry is being stored. That time does not count against the client.
-    is_storing: bool,
+    /// Set while a retry that counts as progress is being appended. The timeout restarts when its batch is
+    /// resolved.
+    is_retry_in_flight: bool,
 }
 
 /// A publish that has an ack id.
 #[derive(Debug, Clone, Copy)]
 pub struct Attempt {
     ack_id: AckId,
-    /// A hash of group and payload. The fingerprint can't be used, because the Python client drops `noEcho`
-    /// from a retry.
+    /// A hash of group and payload. The request's `Fingerprint` can't be used, because it covers `noEcho`,
+    /// which the Python client drops from a retry.
     content_hash: u64,
     /// The number of the batch that contained the publish.
     batch_number: u64,
@@ -71,7 +76,7 @@ impl RetryOrder {
             deadline: now,
             paused_at,
             early_retries_left: 0,
-            is_storing: false,
+            is_retry_in_flight: false,
         }
     }
 
@@ -89,7 +94,7 @@ impl RetryOrder {
     pub fn admit(&mut self, attempt: Attempt) -> bool {
         let Some(first) = self.expected_retries.front() else { return true };
         if attempt.is_retry_of(first) {
-            self.is_storing |= attempt.ack_id == first.ack_id || self.early_retries_left >= 0;
+            self.is_retry_in_flight |= attempt.ack_id == first.ack_id || self.early_retries_left >= 0;
             self.expected_retries.pop_front();
             return true;
         }
@@ -105,9 +110,9 @@ impl RetryOrder {
     }
 
     /// Records that the session's batch has been answered. Restarts the timeout if the batch contained a
-    /// retry.
+    /// retry that counts as progress.
     pub fn on_batch_resolved(&mut self, now: Time) {
-        if std::mem::take(&mut self.is_storing) {
+        if std::mem::take(&mut self.is_retry_in_flight) {
             self.extend_deadline(now);
         }
     }
@@ -117,10 +122,12 @@ impl RetryOrder {
         self.expected_retries.is_empty() || self.paused_at.unwrap_or(now) >= self.deadline
     }
 
+    /// Pauses the timeout, because the session has lost its socket.
     pub fn on_detach(&mut self, now: Time) {
         self.paused_at.get_or_insert(now);
     }
 
+    /// Continues a paused timeout with the time that was left.
     pub fn on_attach(&mut self, now: Time) {
         if let Some(paused_at) = self.paused_at.take() {
             self.deadline = self.deadline.plus_ms(now.0.saturating_sub(paused_at.0));

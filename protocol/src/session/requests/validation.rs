@@ -22,9 +22,11 @@ pub struct JoinLimits<'a> {
 
 /// The groups that a session will be in once the batch so far is applied.
 pub struct PendingGroups<'a> {
+    /// The session's groups before the batch.
     applied: &'a Memberships,
     /// The groups that the batch joins (`true`) or leaves (`false`).
     changes: BTreeMap<GroupName, bool>,
+    /// The number of groups, with the changes.
     len: usize,
     /// The total length of the group names, in bytes.
     name_bytes: usize,
@@ -82,7 +84,8 @@ pub struct RequestValidator<'a> {
 }
 
 impl RequestValidator<'_> {
-    /// Returns the slot for a request whose ack id was already executed or is in this batch, else `None`.
+    /// Checks for an ack id that was already executed or occurs earlier in this batch. Returns the batch slot
+    /// that answers such a request without executing it, or `None` if the ack id is new.
     pub fn check_reused_ack_id(&self, ack: AckKey, ack_ids_in_batch: &BTreeSet<AckId>) -> Option<Slot> {
         let AckKey { ack_id, fingerprint } = ack;
         match self.ack_window.lookup(ack_id, fingerprint) {
@@ -138,6 +141,8 @@ impl RequestValidator<'_> {
         }
     }
 
+    /// Fails with a `Forbidden` refusal unless the session has `permission` for `group`. `verb` names the
+    /// action in the error message.
     fn require_permission(
         &self,
         message: &Upstream,

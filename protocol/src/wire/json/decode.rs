@@ -9,7 +9,7 @@ use bytes::Bytes;
 use super::data_type;
 use super::object::{Object, Property, unescape, unescape_lossy};
 use crate::wire::limits::{CLIENT_OPERATION_ID_BYTES_MAX, TTL_SECONDS_MAX};
-use crate::wire::payload::shares_frame;
+use crate::wire::payload::should_share_frame;
 use crate::wire::{
     AckError, ConnectionId, DecodeError, Downstream, ErrorName, EventName, GroupName, Message, Metadata,
     Payload, PayloadKind, ReconnectionToken, Sender, ServerMessage, Upstream, UserId,
@@ -151,6 +151,7 @@ fn invoke(frame: &Bytes, object: &Object<'_>) -> Result<Upstream, DecodeError> {
     })
 }
 
+/// Decodes a published message, as a client receives it.
 fn message(frame: &Bytes, object: &Object<'_>) -> Result<ServerMessage, DecodeError> {
     let user_id = user_id(object, Property::FromUserId)?;
     let sender = match &*object.required_string(Property::From)? {
@@ -166,6 +167,7 @@ fn message(frame: &Bytes, object: &Object<'_>) -> Result<ServerMessage, DecodeEr
     Ok(ServerMessage::Message { message, sequence_id: object.integer(Property::SequenceId)? })
 }
 
+/// Decodes a `connected` or `disconnected` system message.
 fn system(object: &Object<'_>) -> Result<ServerMessage, DecodeError> {
     let message = match &*object.required_string(Property::Event)? {
         "connected" => Downstream::Connected {
@@ -201,6 +203,7 @@ fn ack_id(object: &Object<'_>) -> Result<Option<u64>, DecodeError> {
     object.integer(Property::AckId)
 }
 
+/// Reads an invocation id or a stream id, which must not be empty or too long.
 fn operation_id(object: &Object<'_>, property: Property) -> Result<String, DecodeError> {
     let id = object.required_string(property)?;
     if id.is_empty() || id.len() > CLIENT_OPERATION_ID_BYTES_MAX {
@@ -262,9 +265,9 @@ fn kind_from_name(name: &str) -> Option<PayloadKind> {
         .find(|kind| data_type(*kind).eq_ignore_ascii_case(name))
 }
 
-/// Returns `part` as `Bytes`, either sharing the frame's buffer or copied (see `shares_frame`).
+/// Returns `part` as `Bytes`, either sharing the frame's buffer or copied (see `should_share_frame`).
 fn share_or_copy(frame: &Bytes, part: &str) -> Bytes {
-    if shares_frame(part.len(), frame.len()) {
+    if should_share_frame(part.len(), frame.len()) {
         frame.slice_ref(part.as_bytes())
     } else {
         Bytes::copy_from_slice(part.as_bytes())

@@ -130,6 +130,7 @@ impl ObjectWriter {
     /// The initial capacity for everything but the content, in bytes. It is enough for most messages.
     const ENVELOPE_BYTES: usize = 128;
 
+    /// Starts an object whose `type` is `kind`. `content_bytes` is the expected size of payload and metadata.
     fn new(kind: &str, content_bytes: usize) -> Self {
         let mut object = Self { out: Vec::with_capacity(Self::ENVELOPE_BYTES + content_bytes) };
         object.out.push(b'{');
@@ -145,6 +146,7 @@ impl ObjectWriter {
         out.into()
     }
 
+    /// Writes a property's name and colon, after a comma if needed.
     fn name(&mut self, name: &str) {
         if self.out.last() != Some(&b'{') {
             self.out.push(b',');
@@ -154,6 +156,7 @@ impl ObjectWriter {
         self.out.extend_from_slice(b"\":");
     }
 
+    /// Writes a property whose value is already JSON text.
     fn json(&mut self, name: &str, text: &[u8]) -> &mut Self {
         self.name(name);
         self.out.extend_from_slice(text);
@@ -187,6 +190,7 @@ impl ObjectWriter {
         }
     }
 
+    /// Writes `success`, and `error` if there is one.
     fn outcome(&mut self, error: Option<&AckError>) -> &mut Self {
         match error {
             Some(error) => self.boolean("success", false).error(error),

@@ -68,6 +68,7 @@ properties! {
 }
 
 impl Property {
+    /// Returns the error that reports this property as missing or invalid.
     pub(super) fn invalid(self) -> DecodeError {
         DecodeError::Property(self.name())
     }

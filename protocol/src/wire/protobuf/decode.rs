@@ -8,7 +8,7 @@ use prost::Message as _;
 use super::generated::{self as schema, downstream_message, message_data, system_message, upstream_message};
 use super::is_any;
 use crate::wire::limits::{CLIENT_OPERATION_ID_BYTES_MAX, TTL_SECONDS_MAX};
-use crate::wire::payload::shares_frame;
+use crate::wire::payload::should_share_frame;
 use crate::wire::{
     AckError, AckId, ConnectionId, DecodeError, Downstream, ErrorName, EventName, GroupName, Message,
     Metadata, Payload, PayloadKind, ReconnectionToken, Sender, ServerMessage, Upstream, UserId, json,
@@ -131,6 +131,7 @@ fn stream_start(
     Ok(Upstream::Stream { stream_id: operation_id(stream.stream_id, "stream_id")?, group, ack_id })
 }
 
+/// Decodes a published message, as a client receives it.
 fn message(frame: &Bytes, data: schema::DataMessage) -> Result<ServerMessage, DecodeError> {
     let sender = match data.from.as_str() {
         "group" => {
@@ -147,6 +148,7 @@ fn message(frame: &Bytes, data: schema::DataMessage) -> Result<ServerMessage, De
     Ok(ServerMessage::Message { message, sequence_id: data.sequence_id })
 }
 
+/// Checks that an invocation id or a stream id is not empty or too long. `property` names it in the error.
 fn operation_id(id: String, property: &'static str) -> Result<String, DecodeError> {
     if id.is_empty() || id.len() > CLIENT_OPERATION_ID_BYTES_MAX {
         return Err(DecodeError::Property(property));
@@ -184,7 +186,8 @@ fn payload(frame: &Bytes, data: Option<schema::MessageData>) -> Result<Option<Pa
         _ => return Err(DecodeError::Property("data")),
     };
     // The decoded bytes are a slice of the frame, and would keep all of it alive.
-    let bytes = if shares_frame(bytes.len(), frame.len()) { bytes } else { Bytes::copy_from_slice(&bytes) };
+    let bytes =
+        if should_share_frame(bytes.len(), frame.len()) { bytes } else { Bytes::copy_from_slice(&bytes) };
     Ok(Some(Payload { kind, bytes }))
 }
 

@@ -18,7 +18,7 @@ use crate::args::ClusterArgs;
 use crate::failure::{Failure, print, usage_failure};
 use crate::process::block_on;
 
-/// Time spent collecting heartbeats. Each gateway sends at least two in this time.
+/// Time spent collecting heartbeats. A healthy gateway sends at least two in this time.
 const COLLECT_DURATION: Duration = Duration::from_millis(HEARTBEAT_INTERVAL_MS * 5 / 2);
 /// A gateway with more unread records than this is reported as a problem.
 const LAG_RECORDS_MAX: u64 = 100_000;
@@ -64,7 +64,7 @@ async fn collect_heartbeats(log: &dyn Log) -> Result<GatewayStatuses, StoreError
     Ok(gateways)
 }
 
-/// Returns the problems evident from the heartbeats. `exceeded_limit` names the NATS limit that
+/// Returns the problems evident from the heartbeats. `exceeded_limit` describes the NATS storage limit that
 /// was reached, if any.
 fn find_problems(gateways: &GatewayStatuses, exceeded_limit: Option<&str>) -> Vec<String> {
     let mut problems = Vec::new();

@@ -113,7 +113,8 @@ fn show(args: &ConfigArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Maps each overridden key to the flag or variable that sets it. Argument ids equal the key names.
+/// Maps each overridden key to the flag or environment variable that sets it. This relies on each clap
+/// argument having the name of its configuration key as its id.
 fn override_sources() -> BTreeMap<String, String> {
     let mut root = Cli::definition();
     let root_matches = root.get_matches_mut();

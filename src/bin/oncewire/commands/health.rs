@@ -11,7 +11,8 @@ use oncewire::http::{HttpClient, Limits};
 use crate::failure::{Failure, print};
 use crate::process::block_on;
 
-/// The timeout is below Docker's 30 s for a health check. The body limit fits a list of 100 damaged hubs.
+/// Limits for the health request. The timeout is below the 30 s that Docker allows a health check by default.
+/// The body limit fits a response that names 100 damaged hubs.
 const LIMITS: Limits = Limits { timeout: Duration::from_secs(20), body_bytes_max: 64 * 1024 };
 
 /// Arguments of `health`.

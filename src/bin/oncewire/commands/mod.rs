@@ -1,4 +1,5 @@
-//! The command line. Each subcommand has a module with its arguments and a `run` function.
+//! The command line. Each subcommand, except `completions` and `man`, has a module with its arguments and a
+//! `run` function.
 //!
 //! To add a subcommand, add its module, a variant of [`Command`], and an arm in [`run`]. The doc comments of
 //! the argument types are the `--help` texts.
@@ -122,7 +123,8 @@ impl Cli {
     }
 }
 
-/// Like [`clap::Error::exit`], but masks the rejected text, which may be a secret.
+/// Like [`clap::Error::exit`], but masks the rejected text, which may be a secret. Text that looks like a
+/// misspelt flag or subcommand is shown.
 fn exit_without_secrets(error: &clap::Error) -> ! {
     let context = match error.kind() {
         ErrorKind::UnknownArgument => ContextKind::InvalidArg,

@@ -14,7 +14,9 @@ use oncewire::telemetry;
 use url::Url;
 
 use super::Cli;
-use crate::access::{connection_string, endpoint, parse_access_keys, refuse_public_key, require_access_key};
+use crate::access::{
+    check_development_key, connection_string, endpoint, parse_access_keys, require_access_key,
+};
 use crate::args::{LoggingArgs, NatsArgs, StorageArgs, parse_secret};
 use crate::failure::{Failure, print, usage_failure};
 use crate::process::lifecycle;
@@ -207,7 +209,7 @@ pub fn load_config(file: Option<&Path>, args: &ServeArgs) -> Result<(Config, Sec
     let config = Config::load(file, args.overrides()).map_err(usage_failure)?;
     let access_key = require_access_key(&config, "to try things out without one, use oncewire dev")?.clone();
     parse_access_keys(&access_key, config.secondary_access_key.as_ref())?;
-    Ok((refuse_public_key(config)?, access_key))
+    Ok((check_development_key(config)?, access_key))
 }
 
 /// Returns the configuration's warnings, plus one for each environment variable that looks misspelt.

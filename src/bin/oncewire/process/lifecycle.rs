@@ -19,15 +19,16 @@ use super::signals::{ReloadSignal, StopSignals};
 use crate::failure::{Failure, usage_failure};
 use crate::progress::PolledBar;
 
-/// Time allowed after the drain for the last clients to leave and the logs to close.
+/// Extra time requested from systemd at shutdown, beyond the drain (the period over which sockets are
+/// closed). It lets the last clients leave and the hubs' logs close.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(40);
 
 /// Binds the listeners and serves until SIGTERM or SIGINT. A second signal exits without waiting for
 /// clients to leave. SIGHUP reloads the configuration, secrets and certificates.
 ///
 /// `reload_source` is the configuration file and its overrides, or `None` to disable reloading them.
-/// `is_supervised` is true if this process is restarted when killed. `on_ready` is called with the bound
-/// addresses once the gateway is ready.
+/// `is_supervised` is true if this process is restarted when killed, which allows the demo page to kill it.
+/// `on_ready` is called with the bound addresses once the gateway is ready.
 pub fn run(
     config: Config,
     reload_source: Option<(Option<&Path>, Overrides)>,
@@ -82,6 +83,7 @@ pub fn run(
                 Err(failure) => failure,
             }
         };
+        // Starts the shutdown at the first stop signal, and completes at the second.
         let second_signal = async {
             signals.next().await;
             stop.notify_one();

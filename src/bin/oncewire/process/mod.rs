@@ -1,4 +1,4 @@
-//! Support for the operating system process: allocator, resolver, async runtime, signals and lifecycle.
+//! Support for the operating system process: allocator, DNS resolver, async runtime, signals and lifecycle.
 
 pub mod lifecycle;
 pub mod signals;
@@ -11,7 +11,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 const PURGE_DELAY_OPTION: libmimalloc_sys::mi_option_t = 15;
 
 /// Delay before freed memory is returned to the system, in milliseconds. With the default of one second, a
-/// flood of large, discarded messages exceeds the memory limits by a few hundred MiB.
+/// flood of large, discarded messages makes the process exceed its memory budget by a few hundred MiB.
 const PURGE_DELAY_MS: std::ffi::c_long = 100;
 
 /// Makes the allocator return memory to the system sooner, unless `MIMALLOC_PURGE_DELAY` is set.

@@ -10,14 +10,15 @@ use tokio::signal::unix::{self, SignalKind, signal};
 /// the process by default. With a handler installed, the write fails as on a full disk instead.
 const FILE_SIZE_SIGNAL: i32 = 25;
 
-/// A listener for the signals that stop the gateway: SIGTERM and SIGINT.
+/// A listener for the signals that stop a command: SIGTERM and SIGINT.
 pub struct StopSignals {
     terminate: unix::Signal,
     interrupt: unix::Signal,
 }
 
 impl StopSignals {
-    /// Installs the handlers, after which these signals no longer kill the process.
+    /// Installs the handlers, after which these signals no longer kill the process. Also disarms SIGXFSZ (see
+    /// `FILE_SIZE_SIGNAL`).
     ///
     /// # Errors
     /// Fails if a handler cannot be installed.

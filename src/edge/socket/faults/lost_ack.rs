@@ -30,6 +30,7 @@ pub(super) struct UnackedPublishes {
 }
 
 impl UnackedPublishes {
+    /// Removes `ack_id` from the list. Returns true if it was there.
     fn remove(&mut self, ack_id: AckId) -> bool {
         let position = self.ack_ids.iter().position(|pending| *pending == ack_id);
         position.map(|position| self.ack_ids.swap_remove(position)).is_some()
@@ -55,7 +56,8 @@ impl PublishScanner {
         Self { boundary, reader: None, has_ended: false, encoding, message_bytes_max }
     }
 
-    /// Advances over the next bytes. If `unacked` is given, adds the publishes that end in them.
+    /// Advances over the next bytes from the client. If `unacked` is given, adds to it the ack id of each
+    /// publish that these bytes complete.
     pub(super) fn advance(&mut self, mut bytes: &[u8], unacked: Option<&mut UnackedPublishes>) {
         if self.has_ended {
             return;
@@ -137,7 +139,8 @@ impl AckScanner {
         Ok(bytes.len())
     }
 
-    /// Records that `bytes` were written. Error acks that were not written become pending again.
+    /// Records that `bytes` were written. The ids of error acks that were not written return to
+    /// `unacked.ack_ids`, because those frames will be scanned again.
     pub(super) fn advance(&mut self, bytes: &[u8], unacked: Option<&mut UnackedPublishes>) {
         self.boundary.advance(bytes);
         if let Some(UnackedPublishes { ack_ids, error_acks }) = unacked {

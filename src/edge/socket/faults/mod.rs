@@ -63,7 +63,8 @@ impl FaultInjector {
         self.hub == hub.as_str()
     }
 
-    /// Registers a socket until the returned guard is dropped, or a socket with a higher epoch replaces it.
+    /// Registers a socket until the returned guard is dropped, or a newer socket of the session (one with a
+    /// higher attach epoch) replaces it.
     fn register(
         self: &Arc<Self>,
         connection_id: &ConnectionId,

@@ -162,6 +162,7 @@ impl FaultTarget {
         tracing::info!(fault, %connection_id, effect, unacknowledged, "fault injected");
     }
 
+    /// Ends and logs the current stall, if any.
     fn finish_stall(&self, state: &mut State, effect: &str, unacknowledged: Option<usize>) {
         if let Some(Stall { duration, .. }) = state.stall.take() {
             let connection_id = &self.socket.connection_id;
@@ -176,6 +177,7 @@ impl FaultTarget {
         tracing::info!(fault = "lose-next-ack", %connection_id, effect, ack_id, "fault injected");
     }
 
+    /// Marks the socket as ended, and logs the faults that are still pending.
     fn on_socket_end(&self) {
         let mut state = self.state.lock();
         state.has_ended = true;

@@ -16,7 +16,7 @@ use crate::store::embedded::errors::is_full;
 pub enum Failure {
     /// The disk is full.
     Full(String),
-    /// A sync failed. The state on disk is unknown, and a second sync would not resolve that.
+    /// A sync failed. The state on disk is unknown, and a retry can report success even though data was lost.
     Sync(String),
     /// Any other I/O error.
     Other(String),
@@ -120,6 +120,7 @@ struct Overlay {
     len: u64,
     /// The length of the file's visible prefix. Truncating the overlay hides the rest of the file.
     file_len: u64,
+    /// The pages that redb has written, by page number.
     pages: HashMap<u64, Box<[u8; OVERLAY_PAGE_BYTES]>>,
 }
 
@@ -133,6 +134,7 @@ impl OverlayBackend {
         Ok(Self { file, state: Mutex::new(Overlay { len, file_len: len, pages: HashMap::new() }) })
     }
 
+    /// Reads from the first `file_len` bytes of the file. Anything beyond them reads as zeros.
     fn read_file(&self, file_len: u64, offset: u64, out: &mut [u8]) -> io::Result<()> {
         let available_len =
             usize::try_from(file_len.saturating_sub(offset)).unwrap_or(usize::MAX).min(out.len());

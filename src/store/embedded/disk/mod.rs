@@ -23,7 +23,7 @@ use crate::telemetry;
 
 /// The suffix of temporary files.
 pub const TEMP_SUFFIX: &str = ".tmp";
-/// A growing file preallocates at most the free space divided by this.
+/// A file's growth is preallocated only if it is at most the free space divided by this.
 const PREALLOCATION_DIVISOR: u64 = 16;
 
 /// Returns the process-wide histogram of file sync durations, in seconds.
@@ -203,8 +203,8 @@ impl DiskFile for SystemFile {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         let old_len = self.len()?;
-        // redb doubles its files. On a small volume that would take the space that is reserved for other
-        // writes.
+        // redb doubles its files. On a small volume, preallocating that much would take the space that is
+        // reserved for other writes, so leave the file sparse.
         let free_bytes = || rustix::fs::fstatvfs(&self.0).map_or(Volume::UNLIMITED, Volume::from).available;
         if len <= old_len || len - old_len > free_bytes() / PREALLOCATION_DIVISOR {
             return self.0.set_len(len);

@@ -173,7 +173,8 @@ pub fn write_error(path: &Path, failure: &FailureCell, error: impl Into<redb::Er
 pub fn redb_error(path: &Path, error: impl Into<redb::Error>) -> StoreError {
     match error.into() {
         redb::Error::Corrupted(detail) => damaged(path, detail),
-        // No data directory of this version was ever written with an older redb format.
+        // No data directory of this version was ever written with an older redb format, so the file must be
+        // damaged.
         error @ redb::Error::UpgradeRequired(_) => damaged(path, error),
         redb::Error::Io(error) => match error.kind() {
             std::io::ErrorKind::InvalidData | std::io::ErrorKind::UnexpectedEof => damaged(path, error),

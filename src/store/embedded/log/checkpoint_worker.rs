@@ -114,7 +114,8 @@ impl Worker for CheckpointWorker {
         }
     }
 
-    /// Shrinks the checkpoint file. Returns false if a reader prevented that and it must be retried.
+    /// Shrinks the checkpoint file. Returns false if a reader of the file prevented the shrinking, which must
+    /// then be retried.
     fn on_idle(&mut self) -> bool {
         if self.queue.check_not_failed().is_err() {
             return true;
@@ -139,6 +140,7 @@ impl CheckpointWorker {
         Self { queue, files, space, command: None }
     }
 
+    /// Claims disk space for the changes, at the lowest priority of any of them, and applies them.
     fn apply_changes(&self, changes: &[CheckpointChange]) -> Result<()> {
         self.queue.check_not_failed()?;
         let (mut priority, mut total_bytes) = (Priority::Essential, 0);

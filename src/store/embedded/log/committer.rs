@@ -5,6 +5,8 @@
 //! ```
 //!
 //! A commit includes all appends that are queued when it starts, up to a size limit, so they share one sync.
+//! Commits go to the newest segment file, the *active* one. To *roll* is to seal that segment, so that it is
+//! no longer written, and start a new one. A *tail* is a reader that follows the log.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -58,7 +60,9 @@ pub struct QueueState {
     limits: SegmentLimits,
     space: Arc<SpaceTracker>,
     appends: VecDeque<Append>,
+    /// The total size of `appends`, in bytes.
     bytes: usize,
+    /// The number of records in `appends`.
     records: usize,
     tail_buffer: TailBuffer,
     /// Records before this offset are no longer needed.
@@ -66,6 +70,7 @@ pub struct QueueState {
     active: ActiveSize,
     is_roll_requested: bool,
     is_closing: bool,
+    /// The first fatal error. Once it is set, all appends fail.
     failure: Option<StoreErrorCause>,
 }
 
@@ -212,7 +217,8 @@ impl QueueState {
 }
 
 impl Append {
-    /// Fails the append. The error becomes indefinite if some of its records are already committed.
+    /// Fails the append. If some of its records are already committed, the error is marked as indefinite, so
+    /// that the caller does not assume that nothing was stored.
     fn refuse(self, mut error: StoreError) {
         if self.committed_records > 0 {
             error.certainty = FailureCertainty::Indefinite;
@@ -230,6 +236,7 @@ pub struct Committer {
     on_roll: Box<dyn Fn() + Send>,
     /// The offset at which to start a new segment, if one is due.
     roll_offset: Option<Offset>,
+    /// The appends that were taken from the queue and are not yet completely committed.
     appends: VecDeque<Append>,
     /// The encoding of the next record, kept if it did not fit into the previous commit.
     next_encoded: Option<Bytes>,
@@ -255,7 +262,8 @@ impl Committer {
         }
     }
 
-    /// Claims space for the queued appends, and refuses those that do not fit.
+    /// Claims space for the queued appends, and refuses those that do not fit. If space is short, appends
+    /// with only essential records, such as ends of sessions, are still admitted.
     fn admit<'a>(&mut self, space: &'a SpaceTracker) -> Vec<Claim<'a>> {
         let bytes = self.appends.iter().map(|append| append.bytes).sum();
         if let Ok(claim) = space.claim(Priority::Publish, bytes) {

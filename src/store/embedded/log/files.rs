@@ -13,8 +13,8 @@ use crate::store::embedded::meta::{META_FILE, Meta};
 use crate::store::embedded::segments::{SegmentList, segment};
 use crate::store::error::Result;
 
-/// A fake boot id, stored while a log is being discarded. It matches no real boot, so the next start discards
-/// the log if this attempt is interrupted.
+/// A fake kernel boot id, stored while a log is being discarded. It makes the log appear to have unsynced
+/// writes from before a reboot, so the next start discards the log if this attempt is interrupted.
 const DISCARDED_BOOT_ID: &str = "abandoned";
 
 /// The open files of a hub's log. Clones refer to the same files.

@@ -1,4 +1,5 @@
-//! The high-water mark of a hub's log, which detects a log that has gone back in time.
+//! The high-water mark of a hub's log, which detects that the log has lost its newest records or was
+//! replaced.
 //!
 //! redb treats a damaged last commit as unfinished and rolls it back, and a deleted or replaced segment
 //! leaves no trace in the others. So the end of the log is also kept in a file outside the hub's directory.
@@ -162,8 +163,8 @@ impl HighWaterWriter {
         self.update(|mark| (mark.end, mark.last_batch_checksum) = (end, last_batch_checksum));
     }
 
-    /// Runs `change`, which stores and returns a new epoch. A crash at any point leaves a mark that matches
-    /// the log.
+    /// Runs `change`, which stores and returns a new epoch. The mark's epoch is cleared first, so that a
+    /// crash at any point leaves a mark that matches the log.
     pub fn change_epoch(&self, change: impl FnOnce() -> Result<LogEpoch>) -> Result<()> {
         let mut state = self.state.lock();
         state.mark.epoch = None;
@@ -180,8 +181,8 @@ impl HighWaterWriter {
         self.state.lock().file = None;
     }
 
-    /// Changes the mark and writes it. A failure is only logged: it leaves the mark behind its log, and the
-    /// commit is already durable.
+    /// Changes the mark and writes it. A failure is only logged: the commit has already succeeded, and a mark
+    /// may lag behind its log.
     fn update(&self, change: impl FnOnce(&mut HighWaterMark)) {
         let mut state = self.state.lock();
         change(&mut state.mark);

@@ -1,4 +1,5 @@
-//! One hub's log on disk, made up of its files, the committer, the checkpoint worker and the tails.
+//! One hub's log on disk, made up of its files, the committer, the checkpoint worker and the tails (the
+//! readers that follow the log).
 
 pub mod checkpoint_worker;
 pub mod committer;
@@ -61,7 +62,9 @@ pub struct EmbeddedLog {
     pub files: LogFiles,
     commands: Arc<CommandQueue>,
     sync_enabled: bool,
+    /// True if the log is flagged as a backup and has not started a new epoch yet.
     is_backup: Arc<AtomicBool>,
+    /// The time since which the hub had been empty and unused, as stored when the log was last closed.
     empty_since: Option<Time>,
     /// Locked for the whole duration of a close.
     is_closed: Mutex<bool>,
@@ -131,8 +134,8 @@ impl EmbeddedLog {
         self.commands.retry_trim();
     }
 
-    /// Frees the space of trimmed records in the active segment. While space is low, even a few justify a new
-    /// segment.
+    /// Checks again whether to seal the active segment, so that its trimmed records can be deleted. Trims
+    /// nothing new. While space is low, a segment is sealed even if few of its records are trimmed.
     pub fn release_trimmed(&self) {
         self.queue.mark_trimmed(Offset(0));
     }

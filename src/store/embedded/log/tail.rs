@@ -1,4 +1,5 @@
-//! Tails a log: reads from disk until it has caught up, then takes new records from the committer.
+//! Tails a log: reads from disk until it has caught up, then takes new records from the in-memory buffer that
+//! each commit fills.
 
 use std::pin::Pin;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! An in-memory buffer between the committer and a log's tails. It keeps new records, within limits, until
-//! every tail has read them.
+//! An in-memory buffer between a log's committer (its writer) and its tails (its readers). It keeps new
+//! records, within limits, until every tail has read them.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -120,6 +120,7 @@ impl TailBuffer {
         TailPoll::Records(page)
     }
 
+    /// Returns the offset of the oldest buffered record, or `end` if the buffer is empty.
     fn first_buffered(&self) -> Offset {
         Offset(self.end.0 - self.records.len() as u64)
     }

@@ -33,8 +33,8 @@ pub trait Worker: Send + Sized + 'static {
     /// Runs the job that `take_job` selected. Called with the queue unlocked.
     fn run_job(&mut self, queue: &WorkQueue<Self>);
 
-    /// Called after an idle period, before the thread exits. Returns false to be called again after another
-    /// one.
+    /// Called after an idle period, before the thread exits. Returns false to keep the thread for another
+    /// idle period, after which this is called again.
     fn on_idle(&mut self) -> bool {
         true
     }
@@ -123,6 +123,7 @@ impl<W: Worker> WorkQueue<W> {
         thread.is_none_or(|thread| thread.join().is_ok())
     }
 
+    /// Runs jobs until the worker stops, or until it has been idle and is stored back in `idle_worker`.
     fn run(&self, mut worker: W) {
         let _guard = PanicGuard(self);
         let mut is_ready_to_exit = false;

@@ -21,6 +21,7 @@ pub const CHECKPOINTS: TableDefinition<&str, &[u8]> = TableDefinition::new("chec
 /// The version that this build writes.
 pub const CHECKPOINT_VERSION: u8 = 1;
 
+/// The position of the first byte after the checksum.
 const CHECKSUM_END: usize = 9;
 const HEADER_BYTES: usize = 17;
 

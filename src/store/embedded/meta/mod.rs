@@ -41,8 +41,8 @@ struct RewriteThreshold {
 }
 
 /// The threshold while checkpoints are being written. It is high because a redb page can be twice the size of
-/// its content, a file twice the size of its pages, and each checkpoint round reuses the space that the last
-/// one freed.
+/// its content, a file twice the size of its pages, and the space of replaced checkpoints is not wasted: the
+/// next ones reuse it.
 const ACTIVE_REWRITE_THRESHOLD: RewriteThreshold =
     RewriteThreshold { file_bytes_min: 16 * 1024 * 1024, content_percent: 600 };
 /// The threshold while idle. A file freshly rewritten in key order stays below it, provided that on average
@@ -72,7 +72,8 @@ pub struct Meta {
     disk: Arc<dyn Disk>,
     path: PathBuf,
     epoch: Mutex<LogEpoch>,
-    /// `None` after closing, and after a failure until the file is reopened.
+    /// `None` while the file is not open for writing: after `close`, after a failure, or if the disk was full
+    /// when it was opened. The next commit reopens it.
     file: RwLock<Option<RedbFile>>,
     stats: Mutex<Stats>,
 }
@@ -270,6 +271,7 @@ impl Meta {
         if stored_count >= commit_count { Ok(()) } else { Err(error) }
     }
 
+    /// Opens the file for writing, unless it is open already.
     fn reopen_after_failure(&self) -> Result<()> {
         if self.file.read().is_some() {
             return Ok(());
@@ -361,8 +363,8 @@ impl<'a> MetaContents<'a> {
         Ok(self.state_value(HAS_SEGMENTS_KEY)?.is_some())
     }
 
-    /// Returns the time since which the hub has been empty and unused, if the log ended at `end` at that
-    /// time.
+    /// Returns the stored time since which the hub has been empty and unused. Returns `None` if the log has
+    /// grown since, that is, if `end` differs from the end offset stored with the time.
     pub fn empty_since(&self, end: Offset) -> Result<Option<Time>> {
         let Some(encoded) = self.state_value(EMPTY_SINCE_KEY)? else { return Ok(None) };
         let Some((since, stored_end)) = encoded.split_first_chunk() else { return Ok(None) };

@@ -5,7 +5,7 @@
 //! [0 .. 70,000) [70,000 .. 91,000) [91,000 ..
 //! ```
 //! A segment is sealed when it is full, when most of it has been trimmed, or when a commit to it has failed.
-//! Its file never changes after that.
+//! Its file never changes after that, except that an empty segment is reused after a failed commit.
 
 pub mod record_batch;
 pub mod segment;
@@ -39,8 +39,9 @@ pub struct SegmentList {
     sync_enabled: bool,
     /// The base offset of each segment. Never empty.
     bases: Mutex<BTreeSet<Offset>>,
-    /// `None` after a failure, until the next commit.
+    /// `None` after a failure, until the next commit, and after `close`.
     active: RwLock<Option<ActiveSegment>>,
+    /// The most recently opened sealed segments with their base offsets, oldest first.
     open_sealed: Mutex<Vec<(Offset, Arc<SealedSegment>)>>,
     /// Segments from an earlier run that have not been checked for damage. Each is checked on its first read.
     unchecked_bases: Mutex<BTreeSet<Offset>>,
@@ -152,6 +153,7 @@ impl SegmentList {
         self.create(end)
     }
 
+    /// Creates a segment at `base` and makes it the active one.
     fn create(&self, base: Offset) -> Result<()> {
         let segment = ActiveSegment::create(&*self.disk, &self.directory, base, self.sync_enabled)?;
         // Close the old segment before a reader can open it as sealed.
@@ -177,8 +179,8 @@ impl SegmentList {
     }
 
     /// Seals the active segment after a failed commit. Returns two flags: the commit was stored despite the
-    /// error, and the segment was empty before the commit. The file is synced first, so both survive a power
-    /// loss.
+    /// error, and the segment was empty before the commit. The file is synced first, so that a power loss
+    /// cannot change either answer.
     fn seal_after_failure(&self, first: Offset, error: &StoreError) -> Result<(bool, bool)> {
         if error.is_fatal() {
             return Err(in_doubt(error.clone()));

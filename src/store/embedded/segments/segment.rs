@@ -195,8 +195,8 @@ impl SegmentContents<'_> {
         self.with_table(|table| Ok(table.get(first.0)?.is_some()))
     }
 
-    /// Returns the checksum of the record batch that contains `offset`, or `None` if the offset is before
-    /// this segment.
+    /// Returns the checksum of the record batch that contains `offset`, or of the last batch if `offset` is
+    /// past the end. Returns `None` if no batch starts at or before `offset`.
     pub fn checksum_at(&self, offset: Offset) -> Result<Option<u64>> {
         self.with_table(|table| {
             let entry = table.range(..=offset.0)?.next_back().transpose()?;

@@ -23,7 +23,7 @@ use crate::store::{Checkpoint, CheckpointChange};
 /// The maximum number of a write's bytes in one piece.
 pub const PIECE_BYTES: usize = 512 << 10;
 pub const PIECE_HEADER_BYTES: usize = 24;
-/// The encoded size of a saved part without its key and content, in bytes.
+/// The encoded size of a saved checkpoint (a *part* of the set) without its key and content, in bytes.
 pub const PART_HEADER_BYTES: usize = 17;
 
 /// Encodes a write and splits it into pieces, one per message.
@@ -60,6 +60,7 @@ pub struct CheckpointSet {
     pub write_number: u64,
     /// The bytes of all messages read.
     pub stored_bytes: usize,
+    /// The highest write number in any piece read.
     highest_write_number: u64,
     /// The pieces of incomplete writes, keyed by the write's number and hash, then by index.
     incomplete_writes: BTreeMap<(u64, u64), BTreeMap<u32, Bytes>>,
@@ -71,7 +72,8 @@ impl CheckpointSet {
         self.highest_write_number <= self.write_number + 1
     }
 
-    /// Adds the next message, and applies its write if that is now complete. Returns `None` if it is damaged.
+    /// Adds the next message, and applies its write if that is now complete. Returns `None` if the message or
+    /// the write is damaged.
     pub fn add_piece(&mut self, mut piece: Bytes) -> Option<()> {
         self.stored_bytes += piece.len();
         let (write_number, hash) = (piece.try_get_u64_le().ok()?, piece.try_get_u64_le().ok()?);
@@ -98,6 +100,7 @@ impl CheckpointSet {
         self.apply(changes)
     }
 
+    /// Applies a write's encoded changes. Returns `None` if they are malformed.
     fn apply(&mut self, mut changes: &[u8]) -> Option<()> {
         while !changes.is_empty() {
             let key = str::from_utf8(get_length_prefixed(&mut changes)?).ok()?;

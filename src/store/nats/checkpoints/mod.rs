@@ -27,10 +27,11 @@ pub const COMPACTION_SLACK_BYTES: usize = 4 << 20;
 /// In a small store the slack is its capacity divided by this instead, so that the sets of many hubs can't
 /// fill it.
 const COMPACTION_SLACK_DIVISOR: u64 = 1024;
-/// A write with at most this many bytes of unacknowledged messages has the priority of a checkpoint, so that
-/// one idle session can't block the trim of a full store.
+/// A write that copies at most this many bytes of unacknowledged messages gets `Priority::Checkpoint` instead
+/// of `Priority::MessageCopy`, so that one idle session can't block the trim of a full store.
 const SMALL_COPY_BYTES_MAX: usize = 64 << 10;
-/// The maximum number of pieces in flight. It is small because the batchers share the connection.
+/// The maximum number of pieces in flight. It is small so that pieces do not delay appends, which use the
+/// same connection.
 const PIECES_IN_FLIGHT: usize = 4;
 /// The number of attempts to read the sets before a missing write counts as damage. A concurrent purge can
 /// make a write seem missing.
@@ -49,8 +50,11 @@ pub struct CheckpointSets {
 struct SetWriter {
     term: Offset,
     write_number: u64,
+    /// The encoded size of each part, by key.
     part_bytes: HashMap<String, usize>,
+    /// The sum of `part_bytes`.
     live_bytes: usize,
+    /// The size of the set's messages in NATS, including replaced and deleted parts.
     stored_bytes: usize,
     /// The minimum number of messages that NATS must hold for this set.
     messages: u64,
@@ -115,8 +119,8 @@ impl CheckpointSets {
         self.finish_write(writer).await.map_err(in_doubt)?;
         space.record_stored(priority, bytes);
         drop(claim);
-        // The caller trims the log after a complete checkpoint, so check that its earlier writes are still
-        // stored.
+        // The caller trims the log after a complete checkpoint, so check that NATS still has the set's
+        // earlier writes.
         if completes_set && self.terms().await.map_err(in_doubt)?.get(&term) < Some(&writer.messages) {
             return Err(in_doubt(self.damaged_error()));
         }
@@ -131,6 +135,7 @@ impl CheckpointSets {
         Ok(())
     }
 
+    /// Creates the writer for `term`, continuing its set if one is stored.
     async fn load_writer(&self, term: Offset) -> Result<SetWriter> {
         let mut writer = SetWriter { term, ..SetWriter::default() };
         if self.terms().await?.contains_key(&term) {
@@ -198,7 +203,8 @@ impl CheckpointSets {
         }
     }
 
-    /// Reads a set up to its last message on the leader. Returns `None` if the set or any write is missing.
+    /// Reads a set up to the last message that the stream's leader has. Returns `None` if the set or any
+    /// write is missing.
     async fn read(&self, term: Offset) -> Result<Option<CheckpointSet>> {
         let (connection, subject) = (&self.stream.connection, &self.subject_of(term));
         let Some(last_message) = connection.with_retries(|| self.stream.last_message(subject)).await? else {

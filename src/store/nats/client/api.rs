@@ -88,7 +88,8 @@ impl From<RawMessageError> for ApiError {
 }
 
 impl From<ApiError> for StoreError {
-    /// An error is definite only if the leader returns it before proposing the message to its replicas.
+    /// An error is definite only if NATS returns it before it starts to replicate the message. Unknown codes
+    /// are indefinite.
     fn from(ApiError { code, text }: ApiError) -> Self {
         let needs_change = |advice| misconfigured(format!("{text}: {advice}"));
         match code.unwrap_or_default() {

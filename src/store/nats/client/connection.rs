@@ -27,8 +27,8 @@ use crate::store::error::{Result, definite, in_doubt};
 use crate::store::nats::errors::{misconfigured, transient};
 use crate::store::nats::settings::{NatsSettings, Timeouts};
 
-/// The capacity of a subscription, in messages. The client drops any more, and the fetcher then reads them
-/// from the stream.
+/// The capacity of a subscription, in messages. The NATS client drops further messages, so they must be read
+/// from the stream instead.
 pub const SUBSCRIPTION_MESSAGES_MAX: usize = 256;
 /// The timeout of a request or a connection attempt.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -41,7 +41,8 @@ const STANDBY_RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The part of `max_payload` that is left for headers, in bytes.
 const HEADERS_BYTES: usize = 1024;
 
-/// An idle connection to one URL (see `failover.rs`).
+/// An idle connection to one configured URL. It shows whether that server reaches a stream's leader when the
+/// main connection does not.
 #[derive(Clone)]
 pub struct Standby {
     pub address: ServerAddr,
@@ -84,7 +85,8 @@ pub struct Connection {
     pub standbys: Vec<Standby>,
     pub space: Arc<SpaceTracker>,
     pub next_server: NextServer,
-    /// Changes when a leader was not reached. The value is that leader's stream, if the request had one.
+    /// Notifies the failover task of each transient request failure. The value is the name of the stream that
+    /// the request concerned, if any.
     pub leader_failures: watch::Sender<Option<String>>,
 }
 
@@ -117,7 +119,8 @@ impl Connection {
         self.client.connection_state() == State::Connected
     }
 
-    /// Returns the number of connections made so far. It changes before anything is received over a new one.
+    /// Returns how many times the main client has connected. The count changes before anything is received
+    /// after a reconnect.
     pub fn connect_count(&self) -> u64 {
         self.client.statistics().connects.load(std::sync::atomic::Ordering::Relaxed)
     }
@@ -183,8 +186,8 @@ impl Connection {
         attempt.await.inspect_err(|error| self.report_failure(stream, error))
     }
 
-    /// Returns a request for [`Connection::call`] that the library has no suitable method for. `subject` is
-    /// relative to `$JS.API`.
+    /// Sends a JetStream API request that the library has no suitable method for. Pass the future to
+    /// [`Connection::call`]. `subject` is relative to `$JS.API`.
     pub async fn api_request<T: DeserializeOwned>(
         &self,
         subject: String,
@@ -200,8 +203,9 @@ impl Connection {
     /// Makes one attempt to store a message, and returns its sequence. A definite failure has stored nothing.
     ///
     /// This is a plain request, because each attempt has a time limit of its own. `Context::publish` has one
-    /// limit for all, and keeps a permit for each abandoned attempt, although the batcher abandons most
-    /// attempts as soon as the fetcher sees their message.
+    /// limit for all attempts. It also keeps one of its limited in-flight permits for each abandoned attempt,
+    /// and most attempts are abandoned: an append stops waiting for the response once its message is read
+    /// back.
     pub async fn publish(
         &self,
         subject: &str,

@@ -1,9 +1,9 @@
-//! Moves the connection away from a NATS server that accepts clients but has lost its routes.
+//! Moves the connection away from a NATS server that accepts clients but is cut off from the other servers.
 //!
 //! From a single connection, that is indistinguishable from an election. So a process keeps an idle *standby*
-//! connection to each URL. When a stream's leader can't be reached, it asks through all of them, and moves
-//! only to a server that does reach the leader. Gateways also answer probes on their standbys, so that other
-//! gateways do not declare them gone in the meantime.
+//! connection to each URL. When a stream's leader can't be reached, the process queries the stream through
+//! every standby, and moves only to a server that does reach the leader. Gateways also answer probes on their
+//! standbys, so that other gateways do not declare them gone in the meantime.
 
 use std::time::{Duration, Instant};
 
@@ -24,7 +24,7 @@ const COMPARE_PAUSE: Duration = Duration::from_millis(250);
 /// The maximum number of comparisons per failure. Together they outlast an election.
 const COMPARISONS_MAX: usize = 40;
 
-/// Starts the failover of a connection in the background. It ends with the connection.
+/// Starts the failover of a connection in the background. The task ends when the connection is dropped.
 pub fn spawn(connection: &Connection, heartbeat_stream: String) {
     if !connection.standbys.is_empty() {
         let failover = Failover {
@@ -37,6 +37,7 @@ pub fn spawn(connection: &Connection, heartbeat_stream: String) {
     }
 }
 
+/// The task that compares the servers after each failure, and moves the main connection.
 struct Failover {
     main_client: Client,
     next_server: NextServer,
@@ -71,8 +72,8 @@ impl Failover {
             return true;
         }
         let current_server = self.main_client.server_info();
-        // A leader that is cut off keeps responding, so only one that heard from its followers after the
-        // failure is worth a move.
+        // A leader that is cut off keeps responding. So a standby counts only the leaders that have heard
+        // from a majority since the failure.
         let count_via = |client, max_age| count_reachable_leaders(client, streams, max_age);
         let standby_counts =
             join_all(self.standbys.iter().map(|standby| count_via(&standby.client, failing_for)));

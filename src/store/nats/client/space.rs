@@ -31,7 +31,7 @@ use crate::store::{StoreError, StoreErrorCause};
 const RESERVE_BYTES_MAX: u64 = 1 << 30;
 /// NATS stores about this much with each message: its subject, a header and a checksum.
 const MESSAGE_OVERHEAD_BYTES: u64 = 128;
-/// With less than this left, not even heartbeats are stored for long.
+/// A limit with fewer bytes left counts as exhausted: NATS will soon reject even heartbeats.
 const EXHAUSTED_BYTES: u64 = 4 << 10;
 /// A gateway measures again after writing the free space divided by this, because it can't see all other
 /// writers.
@@ -40,12 +40,13 @@ const MEASURE_DIVISOR: u64 = 32;
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Writers wait this long for a measurement, so that a silent server does not stall them.
 const WRITER_TIMEOUT: Duration = Duration::from_millis(500);
-/// A measurement may not include writes up to this age. Servers exchange the usage of an account every 1.5 s.
+/// Writes younger than this may be missing from a measurement. Servers exchange the usage of an account every
+/// 1.5 s.
 const REPORT_LAG: Duration = Duration::from_secs(2);
 /// A limit is forgotten when it could not be measured for this long.
 const LIMIT_EXPIRY: Duration = Duration::from_secs(10);
-/// Large writes that other gateways can't see yet count this many times, since those gateways may be doing
-/// the same.
+/// The assumed number of gateways that write at once. Writes in flight and message copies are multiplied by
+/// it, because a gateway can't see those of the others.
 const CONCURRENT_GATEWAYS: u64 = 4;
 
 /// The kinds of writes, in the order in which they are refused.
@@ -53,7 +54,7 @@ const CONCURRENT_GATEWAYS: u64 = 4;
 pub enum Priority {
     /// Publishes, new sessions and other new work.
     Publish,
-    /// A checkpoint write with many copies of unacknowledged messages.
+    /// A checkpoint write that copies many bytes of unacknowledged messages.
     MessageCopy,
     /// Records that move, acknowledge or end sessions.
     Session,
@@ -208,7 +209,8 @@ impl SpaceTracker {
         self.exhaustion_reason().is_some()
     }
 
-    /// Replaces the reason of a timeout or a missing leader if a lack of space is the likely cause.
+    /// Rewrites a transient error to name the lack of space, if storage is exhausted and so is the likely
+    /// cause.
     pub fn explain_error(&self, error: StoreError) -> StoreError {
         match self.exhaustion_reason().filter(|_| error.is_transient()) {
             Some(detail) => {
@@ -219,6 +221,7 @@ impl SpaceTracker {
         }
     }
 
+    /// Describes the exhausted limit. Returns `None` if there is none, or while disconnected.
     fn exhaustion_reason(&self) -> Option<String> {
         if self.client.connection_state() != ConnectionState::Connected {
             return None;
@@ -231,6 +234,7 @@ impl SpaceTracker {
         }
     }
 
+    /// Stores a measurement. A `usage` of `None` means that `scope` has no limit.
     fn record(&self, scope: Scope, usage: Option<Usage>) {
         let (limits, now) = (&mut self.state.lock().limits, Instant::now());
         match usage {
@@ -282,8 +286,8 @@ impl Limit {
     fn admits(&self, priority: Priority, bytes: u64, in_flight_bytes: u64) -> bool {
         let reserve = self.reserve();
         let required_bytes = match priority {
-            // A publish may extend into the reserve, so that all gateways then find the store full, including
-            // the one that trims.
+            // A publish needs the whole reserve free, but may use up to half of it. If it were refused
+            // earlier, the gateway that trims might never see the store as full.
             Priority::Publish => CONCURRENT_GATEWAYS * in_flight_bytes + reserve.max(bytes + reserve / 2),
             Priority::MessageCopy => CONCURRENT_GATEWAYS * in_flight_bytes + bytes + reserve / 2,
             Priority::Session => in_flight_bytes + bytes + reserve / 4,
@@ -327,18 +331,18 @@ fn account_usage(account: &Account, replicas: u8) -> Option<Usage> {
         None => (account.storage, account.limits, replicas),
     };
     let capacity = limits.max_storage.filter(|bytes| *bytes > 0)?.cast_unsigned() / divisor;
-    Some(Usage { used: clamp_counter(storage) / replicas, capacity })
+    Some(Usage { used: zero_if_negative(storage) / replicas, capacity })
 }
 
 /// Returns a server's usage from its `/jsz` page, or `None` if it has no limit.
 fn server_usage(page: &Value) -> Option<Usage> {
     let capacity = page["config"]["max_storage"].as_u64().filter(|bytes| *bytes > 0)?;
-    Some(Usage { used: clamp_counter(page["storage"].as_u64()?), capacity })
+    Some(Usage { used: zero_if_negative(page["storage"].as_u64()?), capacity })
 }
 
-/// Clamps a usage counter to zero. It can drift below zero for a moment, and NATS then reports it as a huge
-/// unsigned number.
-fn clamp_counter(bytes: u64) -> u64 {
+/// Returns a usage counter, or zero if it is negative. It can drift below zero for a moment, and NATS then
+/// reports it as a huge unsigned number.
+fn zero_if_negative(bytes: u64) -> u64 {
     bytes.cast_signed().max(0).cast_unsigned()
 }
 
@@ -359,7 +363,7 @@ mod tests {
         let tiered = Account { tiers, ..account(35, Some(0)) };
         assert_eq!(account_usage(&tiered, 3), Some(Usage { used: 10, capacity: 96 }));
         assert_eq!(account_usage(&tiered, 5), None);
-        assert_eq!(clamp_counter(u64::MAX), 0);
+        assert_eq!(zero_if_negative(u64::MAX), 0);
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Operations on one JetStream stream, through the JetStream API. Message contents are opaque here.
 //!
-//! Any replica may answer a direct read, even one that lags. Other requests go to the leader, unless noted.
+//! Any replica may answer a *direct read* (JetStream's direct get), even one that lags. Other requests go to
+//! the stream's leader, unless noted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,8 +33,8 @@ pub const READ_BYTES: usize = 2 << 20;
 /// random, possibly a frozen one. Resends are few, because each may transfer the same bytes again.
 const READ_ATTEMPT_DELAYS: [Duration; 3] =
     [Duration::ZERO, Duration::from_millis(200), Duration::from_millis(600)];
-/// A leader is trusted only if it has heard from a majority within this time. An election starts after 4 s at
-/// the earliest.
+/// A leader is trusted only if it has heard from a majority within this time. No other leader can exist yet,
+/// because an election starts only after 4 s of silence.
 const LEADER_LEASE: Duration = Duration::from_secs(3);
 /// The time to wait for a new leader after a step-down.
 const STEP_DOWN_WAIT: Duration = Duration::from_millis(600);
@@ -171,6 +172,7 @@ impl Stream {
             .collect())
     }
 
+    /// Requests the stream's state, and fails unless the response is from a leader with a valid lease.
     async fn query_leader(&self, query: &Value) -> Result<Option<StreamInfo>> {
         let requested_at = OffsetDateTime::from(SystemTime::now());
         let Some(info) = self.request_info(query).await? else { return Ok(None) };
@@ -204,8 +206,9 @@ impl Stream {
         self.connection.with_retries(|| self.call(ErrorCode::STREAM_NOT_FOUND, request())).await.map(drop)
     }
 
-    /// Asks the leader to hand over to another replica, if there is one. NATS does not repair a replica whose
-    /// files were damaged while it was stopped, and lets it lead.
+    /// Asks the leader to hand over to another replica, if there is one. Use it when the leader's data may be
+    /// damaged: NATS neither repairs a replica whose files were damaged while it was stopped, nor keeps it
+    /// from leading.
     pub async fn step_down(&self) {
         if self.connection.settings.replicas == 1 {
             return;

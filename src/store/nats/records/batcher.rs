@@ -31,7 +31,8 @@ use crate::store::{StoreError, StoreErrorCause};
 pub const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// The size limit of a record batch, in bytes. A larger record is sent alone.
 const BATCH_BYTES_MAX: usize = 256 << 10;
-/// The number of bytes by which records that move or end sessions may exceed the limit of a log or queue.
+/// The number of bytes by which essential records, such as those that move or end sessions, may exceed the
+/// limit of a log or queue.
 pub const RESERVE_BYTES: u64 = 64 << 20;
 
 /// Returns true if a log or queue that is `excess` bytes over its limit still accepts this record.
@@ -64,9 +65,9 @@ struct Queue {
 struct Append {
     records: Vec<Arc<Record>>,
     encoded: EncodedRecords,
-    /// The end of the stored part of this append.
+    /// The position up to which this append is stored. An append can span several record batches.
     stored_end: Position,
-    /// The end of the part that is stored or in flight.
+    /// The position up to which this append is stored or in flight.
     sent_end: Position,
     /// The memory that this append uses, in bytes.
     bytes: usize,
@@ -90,6 +91,8 @@ impl Append {
         self.records.iter().all(|record| fits_reserve(&record.body, excess))
     }
 
+    /// Fails if NATS has too little space for this append. An append that is partly sent, or whose records
+    /// must always be accepted, passes.
     fn check_space(&self, space: &SpaceTracker) -> Result<()> {
         if !self.is_unsent() || self.fits_reserve(u64::MAX) {
             return Ok(());
@@ -122,8 +125,8 @@ impl Queue {
         (!records.is_empty()).then(|| (records, header.encode(&slices)))
     }
 
-    /// Returns the bytes that can't be refused any more: the unstored rest of all appends that were partly
-    /// sent.
+    /// Returns the bytes that can't be refused any more: the unstored rest of all appends that were sent in
+    /// whole or in part.
     fn irrevocable_bytes(&self) -> usize {
         let sent_appends =
             self.appends.iter().take_while(|append| !append.is_unsent() || append.records.is_empty());
@@ -141,7 +144,8 @@ impl Queue {
         }
     }
 
-    /// Fails the appends that `should_fail` selects. The error is indefinite for those that were partly sent.
+    /// Fails the appends that `should_fail` selects. The error is indefinite for those that were sent in
+    /// whole or in part.
     fn fail(&mut self, error: &StoreError, should_fail: impl Fn(&Append) -> bool) {
         for append in std::mem::take(&mut self.appends) {
             if should_fail(&append) {
@@ -207,6 +211,7 @@ impl Batcher {
         queue.refusal = Some(error);
     }
 
+    /// Sends one record batch after another. Returns only with the error that stops the batcher.
     async fn send_all(&self) -> Result<Infallible> {
         let mut header = BatchHeader { batcher_id: rand::random(), number: 1, previous_sequence: 0 };
         let mut claim = self.connection().space.claim(0);
@@ -229,6 +234,8 @@ impl Batcher {
         }
     }
 
+    /// Waits for queued records and builds the next record batch. Fails if the fetcher has stopped, or if the
+    /// batcher is closed and its queue is empty.
     async fn next_batch(&self, header: BatchHeader) -> Result<(Vec<Arc<Record>>, Bytes)> {
         loop {
             if self.bytes_max.is_some() {

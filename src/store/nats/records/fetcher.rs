@@ -6,7 +6,7 @@
 //!
 //! A stream that was rolled back may have grown again, so its length proves nothing. After each reconnect,
 //! and after any other sign of a different history, the fetcher accepts no messages until it has verified its
-//! last message against the leader.
+//! last message against the stream's leader.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -65,9 +65,11 @@ pub struct State {
     pub stream_bytes: u64,
     /// The last sequence included in the leader's last report of the size.
     counted_sequence: u64,
+    /// The amount by which the local clock was ahead of the leader's in its last report, in milliseconds.
     pub clock_skew_ms: Option<i64>,
     /// The sequence at which the batcher's in-flight record batch was first seen.
     pub in_flight_sequence: Option<u64>,
+    /// The memory used by `buffer`, in bytes.
     pub buffer_bytes: usize,
     /// The error that stopped the fetcher, if it has stopped.
     pub failure: Option<StoreError>,
@@ -75,7 +77,7 @@ pub struct State {
     reported_loss: Option<StoreError>,
     /// The `Connection::connect_count` at which the stream was last verified to continue the accepted
     /// history.
-    verified_connection: Option<u64>,
+    verified_connect_count: Option<u64>,
     /// The batcher's in-flight record batch, kept so that it need not be decoded.
     in_flight_batch: Option<(BatchHeader, Arc<[Arc<Record>]>)>,
     /// The header and size of the last accepted message.
@@ -123,7 +125,7 @@ impl Fetcher {
     /// Creates a fetcher positioned at the end of the stream.
     pub async fn at_end(source: LogSource, info: &StreamInfo) -> Result<Self> {
         let mut state = State { last_sequence: info.state.last_seq, ..State::default() };
-        state.verified_connection = Some(source.stream.connection.connect_count());
+        state.verified_connect_count = Some(source.stream.connection.connect_count());
         state.update_from_info(info);
         if let Some(message) = source.stream.last_message(&source.subject).await? {
             let batch = RecordBatch::decode(&source.stream.name, &message)?;
@@ -161,7 +163,7 @@ impl Fetcher {
 
     /// Returns true if the stream is known to continue the history that the fetcher has accepted.
     pub fn is_verified(&self) -> bool {
-        self.state.lock().verified_connection == Some(self.connection().connect_count())
+        self.state.lock().verified_connect_count == Some(self.connection().connect_count())
     }
 
     /// Returns the fetcher's failure if it is a loss of history.
@@ -247,7 +249,7 @@ impl Fetcher {
                 stuck_for += LEADER_CHECK_INTERVAL;
             }
             match response {
-                Ok(Err(_)) => self.confirm_loss().await?,
+                Ok(Err(_)) => self.recheck_intact().await?,
                 _ if stuck_for > 2 * stream.connection.timeouts.operation => {
                     return Err(transient(format!(
                         "stream {} has a leader, but its next message can't be read: check the link and the permissions",
@@ -260,14 +262,14 @@ impl Fetcher {
         }
     }
 
-    /// Fails if a suspected loss is confirmed.
-    async fn confirm_loss(&self) -> Result<()> {
+    /// Rechecks the stream after a suspected loss. Fails only if the loss is confirmed.
+    async fn recheck_intact(&self) -> Result<()> {
         let known_sequence = {
             let mut state = self.state.lock();
-            state.verified_connection = None;
+            state.verified_connect_count = None;
             state.known_sequence
         };
-        match self.source.confirm_loss(known_sequence).await {
+        match self.source.recheck_intact(known_sequence).await {
             Err(error) if error.is_history_lost() => Err(error),
             _ => Ok(()),
         }
@@ -323,29 +325,31 @@ impl Fetcher {
         Ok(())
     }
 
-    /// Checks that the leader has the fetcher's last message, unless that was verified on this connection.
+    /// Checks that the leader has the fetcher's last message, unless that was verified since the last
+    /// reconnect.
     async fn verify(&self, subscription: &mut Subscriber) -> Result<()> {
         let LogSource { stream, subject, .. } = &self.source;
         let connect_count = Some(stream.connection.connect_count());
         let (last_sequence, last_message) = match &*self.state.lock() {
-            state if state.verified_connection == connect_count => return Ok(()),
+            state if state.verified_connect_count == connect_count => return Ok(()),
             state => (state.last_sequence, state.last_message),
         };
-        // Discard the buffered messages, which may predate a rollback. `unconstrained` keeps Tokio's
-        // cooperative budget from cutting this short.
+        // Discard the messages queued in the subscription, which may predate a rollback. `unconstrained`
+        // keeps Tokio's cooperative budget from cutting this short.
         for _ in 0..SUBSCRIPTION_MESSAGES_MAX {
             tokio::task::unconstrained(subscription.next()).now_or_never();
         }
         if let Some((header, _)) = last_message {
             let too_short_error =
                 || transient(format!("stream {} does not reach message {last_sequence}", stream.name));
-            // A later message means that this one was trimmed.
+            // If the leader returns a later message, the one at `last_sequence` was trimmed, which is no
+            // loss.
             let message = stream.next_message(subject, last_sequence).await?.ok_or_else(too_short_error)?;
             if message.sequence == last_sequence && BatchHeader::decode(&message.bytes) != Some(header) {
                 return Err(history_lost(&stream.name, &format!("message {last_sequence} has changed")));
             }
         }
-        self.state.lock().verified_connection = connect_count;
+        self.state.lock().verified_connect_count = connect_count;
         Ok(())
     }
 
@@ -356,7 +360,7 @@ impl Fetcher {
     }
 
     /// Accepts a message if it is the next in sequence, and ignores an older one. Returns false if there is a
-    /// gap before it or the history must be verified first.
+    /// gap before the message or the history must be verified first.
     fn accept(&self, message: &StoredMessage) -> Result<bool> {
         let (name, sequence, header) =
             (&self.source.stream.name, message.sequence, BatchHeader::decode(&message.bytes));
@@ -365,10 +369,11 @@ impl Fetcher {
         if sequence == state.last_sequence
             && state.last_message.is_some_and(|(last_header, _)| Some(last_header) != header)
         {
-            // Any replica may have sent it, so the leader decides.
-            state.verified_connection = None;
+            // This differs from the message accepted at the same sequence. It may come from a stale replica,
+            // so verify with the leader before reporting a loss.
+            state.verified_connect_count = None;
         }
-        if state.verified_connection != Some(self.connection().connect_count()) {
+        if state.verified_connect_count != Some(self.connection().connect_count()) {
             return Ok(false);
         }
         if sequence != state.last_sequence + 1 {

@@ -14,11 +14,12 @@ use crate::store::nats::client::stream::{READ_BYTES, StoredMessage, Stream, Stre
 use crate::store::nats::errors::{history_lost, transient};
 use crate::store::nats::layout::{StreamKind, epoch_of};
 
-/// The number of consecutive responses that must show a loss. A single one may come from a deposed leader.
+/// The number of consecutive responses from the stream's leader that must show a loss. A single one may come
+/// from a deposed leader.
 const LOSS_RESPONSES_MIN: usize = 3;
 /// After this many responses, a loss is accepted even if no other server has become the leader.
 const LOSS_RESPONSES_MAX: usize = 10;
-/// The pause between two of these responses.
+/// The pause between two checks of a suspected loss.
 const LOSS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The stream and subject that hold one epoch of a log.
@@ -53,11 +54,12 @@ impl LogSource {
         }
     }
 
-    /// Repeats a failed [`LogSource::check`] until it passes or the loss is certain.
+    /// Repeats a failed [`LogSource::check`] until it passes or the loss is certain. Returns the stream's
+    /// state if the log is intact, and `HistoryLost` if it is not.
     ///
     /// One server with a damaged disk must not end a hub. So a leader that shows a loss is asked to step
     /// down, and a stream is not gone while any replica serves it.
-    pub async fn confirm_loss(&self, known_sequence: u64) -> Result<StreamInfo> {
+    pub async fn recheck_intact(&self, known_sequence: u64) -> Result<StreamInfo> {
         let (mut leaders, mut response_count) = (BTreeSet::<String>::new(), 0);
         loop {
             let info = self.stream.connection.with_retries(|| self.stream.info()).await?;
@@ -103,7 +105,8 @@ impl LogSource {
             Some(StreamInfo { state, .. }) if state.last_seq < known_sequence => {
                 format!("the stream ends at message {}, but it had message {known_sequence}", state.last_seq)
             }
-            // Only the heartbeat stream expires messages. Old ones are never read, so gaps are harmless.
+            // This is the heartbeat stream, the only one that expires messages. Old heartbeats are never
+            // read, so gaps are harmless.
             Some(info) if !info.config.max_age.is_zero() => return Ok(info),
             Some(StreamInfo { state, .. }) if state.num_deleted > 0 => {
                 format!("{} messages are missing inside the stream", state.num_deleted)

@@ -19,7 +19,7 @@ use crate::store::nats::client::connection::RETRY_PAUSE;
 use crate::store::nats::client::stream::StoredMessage;
 use crate::store::{RecordPage, StoreErrorCause, Tail};
 
-/// The number of records at which a tail stops adding record batches to the item that it yields.
+/// The number of records at which a tail stops adding record batches to a page.
 const PAGE_RECORDS: usize = 1024;
 
 /// Streams the records from `from` on, until the log is closed.
@@ -43,6 +43,7 @@ pub fn tail(fetcher: Arc<Fetcher>, from: Offset) -> Tail {
     .boxed()
 }
 
+/// The state of one tail.
 struct Reader {
     fetcher: Arc<Fetcher>,
     from: Offset,

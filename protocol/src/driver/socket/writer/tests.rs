@@ -469,7 +469,7 @@ fn a_blocked_close_handshake_resumes_and_waits_for_the_client_to_close() {
     let close_mode = fixture.run().unwrap();
     let Fixture { writer, mut pipe, link, .. } = fixture;
     let mut handshake = writer.end(close_mode).unwrap();
-    assert!(matches!(link.gateway_end(), Some(GatewayEnd::Closed(_))));
+    assert!(matches!(link.gateway_close_cause(), Some(GatewayCloseCause::Closed(_))));
     let mut context = Context::from_waker(Waker::noop());
     for capacity in [3, 1] {
         assert!(!pipe.is_shut_down);

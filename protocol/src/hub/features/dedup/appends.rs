@@ -15,7 +15,9 @@ pub struct AppendDedup {
 
 #[derive(Debug, Default)]
 struct AppliedCounters {
+    /// All appends with a lower counter are resolved, so a record with one is a duplicate.
     resolved_below: u64,
+    /// The applied counters from `resolved_below` upwards.
     counters: CounterSet,
 }
 

@@ -49,7 +49,7 @@ impl Dedup {
         let Some(request) = &record.key.request else { return Ok(()) };
         match self.requests.look_up(request, time) {
             Lookup::Duplicate(refusal) => return Err(IgnoreReason::DuplicateRequest(refusal)),
-            // In an unshared log, the gateway has refused the remaining cases before the append.
+            // A single gateway refuses id conflicts and too-old requests before the append (R4).
             _ if !is_shared_log => {}
             Lookup::IdConflict if request.is_strict || request.is_repeatable() => {
                 return Err(IgnoreReason::IdConflict);
@@ -66,7 +66,8 @@ impl Dedup {
         self.appends.retain_boots(|boot| boot != gone_boot);
     }
 
-    /// Forgets the appends of earlier boots after `new_boot` has taken over the log. None can still arrive.
+    /// Forgets the appends of earlier boots after `new_boot` has taken over the log. No record of those boots
+    /// can still arrive.
     pub fn retain_boot(&mut self, new_boot: BootId) {
         self.appends.retain_boots(|boot| boot == new_boot);
     }

@@ -1,7 +1,8 @@
 //! Paged storage for the remembered application requests of one kind, in insertion order.
 //!
-//! A request's number never changes, so a full page is immutable. A checkpoint round can therefore share the
-//! pages without copying, and store only the new ones. The last page still grows, and is copied on write.
+//! Requests are numbered consecutively, and the number determines the page. A full page never changes. A
+//! checkpoint round can therefore share the pages without copying, and store only the new ones. The last page
+//! still grows, and is copied on write.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

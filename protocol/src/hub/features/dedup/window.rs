@@ -1,9 +1,9 @@
 //! Remembers recent application requests, so that a duplicate is not executed again (R8).
 //!
-//! Repeatable requests are kept separately from plain ones, so that neither kind evicts the other. A
-//! repeatable request carries the time at which it was first sent, and the window keeps the latest such time
-//! of all that it has evicted. That value alone shows whether an unknown request may already have been
-//! executed, regardless of clock changes.
+//! A *repeatable* request carries the time at which it was first sent, and a *plain* one does not. The kinds
+//! are kept separately, so that neither evicts the other. The window remembers the latest first-sent time of
+//! the requests that it has evicted. An unknown request that was first sent later can't have been evicted, so
+//! it is new. This test uses only the application's timestamps, not the gateway's clock.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,8 +16,8 @@ use crate::log::{
 
 /// The deduplication window for application requests, identical in all shards of a hub.
 ///
-/// Its age and size limits come from the latest record with a request of that kind, so a configuration change
-/// never changes the meaning of a log.
+/// Each record with a request carries the age and size limits for its kind, so a configuration change never
+/// changes the meaning of a log.
 #[derive(Debug, Default)]
 pub struct RequestWindow {
     plain: RequestSet,
@@ -29,7 +29,7 @@ pub struct RequestWindow {
 /// Requests of one kind.
 #[derive(Debug, Default)]
 struct RequestSet {
-    /// The number of each request. A request that is inserted again gets a new number.
+    /// Each request's number in `pages`. A request that is inserted again gets a new number.
     by_digest: BTreeMap<RequestDigest, u64>,
     pages: RequestPages,
 }
@@ -137,7 +137,8 @@ impl RequestSet {
     }
 }
 
-/// Iterates over the entries with this request id, whatever their fingerprint.
+/// Iterates over the entries with this request id, whatever their fingerprint (the hash of the request's
+/// content).
 pub fn entries_with_id<V>(
     by_digest: &BTreeMap<RequestDigest, V>,
     id: u128,

@@ -29,7 +29,8 @@ pub fn start_editor(is_last_line: fn(&str) -> bool) -> Option<(Lines, Box<dyn Ex
     let printer = editor.create_external_printer().ok()?;
     let mut is_finished = false;
     let entries = std::iter::from_fn(move || {
-        // Another prompt would leave the terminal in raw mode when the process exits.
+        // Showing another prompt after the last line would leave the terminal in raw mode when the process
+        // exits.
         if is_finished {
             return None;
         }

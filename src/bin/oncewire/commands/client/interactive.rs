@@ -57,6 +57,7 @@ pub fn run(args: &ClientArgs) -> Result<(), Failure> {
 struct Repl<'a> {
     session: &'a mut Session,
     is_json: bool,
+    /// True if standard input is a terminal.
     is_interactive: bool,
     has_quit: bool,
     /// Prints above the prompt. `None` if there is no prompt.
@@ -92,6 +93,8 @@ impl Repl<'_> {
         Ok(())
     }
 
+    /// Starts the line editor on a terminal that supports it. Otherwise reads plain lines from standard
+    /// input.
     fn open_input(&mut self) -> Lines {
         if self.is_interactive {
             self.print_notice("Try \"join lobby\", then \"send lobby hello\". \"help\" lists all commands.");
@@ -169,7 +172,8 @@ impl Repl<'_> {
         }
     }
 
-    /// Prints the failure at a prompt, so that the user can continue. In a script, returns it instead.
+    /// Prints the failure at a prompt, so that the user can continue. In a script, or if standard output is
+    /// closed, returns it instead.
     fn report_or_fail(&mut self, failure: Failure) -> Result<(), Failure> {
         if !self.is_interactive || matches!(failure, Failure::BrokenPipe) {
             return Err(failure);

@@ -92,7 +92,7 @@ async fn listen(
 /// Completes when the pipe on standard output is closed, so that `listen | head -1` does not wait for a
 /// second message. Returns `None` if the output cannot be watched, as with a file.
 async fn stdout_closed() -> Option<()> {
-    // The checked constructor would make the pipe non-blocking, which would affect `print` too.
+    // `Sender::from_owned_fd` would make the pipe non-blocking, which would affect `print` too.
     let descriptor = std::io::stdout().as_fd().try_clone_to_owned().ok()?;
     let output = pipe::Sender::from_owned_fd_unchecked(descriptor).ok()?;
     output.ready(Interest::ERROR).await.ok().map(drop)

@@ -32,7 +32,8 @@ pub fn payload_text(message: &Message) -> Cow<'_, str> {
 
 /// Puts a JSON value on one line. The value is not parsed, so large numbers keep their digits.
 pub fn json_line(json: &str) -> String {
-    // In valid JSON these three appear only between tokens, and other control characters only in strings.
+    // In valid JSON, line breaks and tabs appear only between tokens, where a space is equivalent. Other
+    // control characters appear only in strings, where an escape is equivalent.
     escape_controls(&json.replace(['\n', '\r', '\t'], " "))
 }
 

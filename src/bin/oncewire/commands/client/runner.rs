@@ -1,4 +1,4 @@
-//! Runs a command with a session, and closes the session however the command ends.
+//! Runs a command with a session, and closes the session when the command succeeds, fails or is interrupted.
 
 use tokio::sync::oneshot;
 
@@ -13,7 +13,8 @@ use crate::process::signals::StopSignals;
 pub enum OnSignal {
     /// Close the session, and exit with 128 plus the signal's number.
     CloseSession,
-    /// Let the signal kill the process. The shell then restores a terminal that was left in raw mode.
+    /// Let the signal kill the process, without closing the session. The shell then restores a terminal that
+    /// was left in raw mode.
     Terminate,
 }
 
@@ -46,7 +47,8 @@ pub fn run(
     outcome
 }
 
-/// Sends the exit code for the first signal. Exits the process if the command has not finished soon after.
+/// Waits for a signal, and sends its exit code to `run`, which interrupts the command. Exits the process if
+/// the command has not finished soon after.
 async fn exit_on_signal(mut signals: StopSignals, interrupt_tx: oneshot::Sender<u8>) {
     let code = 128 + signals.next().await.as_raw() as u8;
     if interrupt_tx.send(code).is_ok() {

@@ -67,7 +67,7 @@ pub struct Session {
     retry_window: Duration,
     /// The deadline for opening a new session.
     connect_deadline: Instant,
-    /// True while retrying to connect, so that the user is notified only once.
+    /// True while retrying to connect or resume, so that the user is notified only once.
     is_retrying: bool,
     /// The gateway's close reason, or the error from the last connection attempt.
     disconnect_reason: Option<String>,
@@ -213,7 +213,8 @@ impl Session {
                         Some(format!("the gateway closed with code {}. {}", frame.code, frame.reason));
                 }
                 match frame.map(|frame| u16::from(frame.code)) {
-                    // These codes end the session. Trying to resume would only replace the reason with a refusal.
+                    // These codes end the session. A resume would be refused, and the user would see that
+                    // refusal instead of the real reason.
                     Some(1000 | 1003 | 1007 | 1009) => self.fail_session_lost(),
                     code => self.handle(Input::Closed { socket, code }),
                 }
@@ -259,7 +260,8 @@ impl Session {
                     let display_url = self.display_url.clone();
                     self.push_event(Event::Connected { display_url, connection_id, user_id });
                 }
-                // A refused resume also opens a socket. Only a reply proves that the session is alive.
+                // The gateway completes the handshake even for a resume that it refuses (R10). Send a ping,
+                // because only a reply proves that the session is alive.
                 Output::Recovered => self.send(r#"{"type":"ping"}"#),
                 Output::SessionLost { .. } => self.fail_session_lost(),
                 Output::Deliver { message, .. } => {
@@ -275,6 +277,7 @@ impl Session {
         }
     }
 
+    /// Opens a socket, to resume the session if `recovery` is set, and otherwise to start a new one.
     fn dial(&mut self, socket: SocketId, recovery: Option<Recovery>) {
         let Ok(mut url) = self.target.url() else { return self.fail_connect("") };
         if let Some(recovery) = recovery {
@@ -340,7 +343,8 @@ impl Session {
         self.stop(SessionError::Lost(self.disconnect_reason()));
     }
 
-    /// Reports the outcomes of all pending requests, and then the error.
+    /// Stops the protocol client and drops the socket. Reports the outcomes of all pending requests, and then
+    /// the error.
     fn stop(&mut self, error: SessionError) {
         self.client.handle(self.now(), Input::Stop);
         while let Some(output) = self.client.poll_output() {
@@ -356,6 +360,7 @@ impl Session {
         self.disconnect_reason.as_deref().unwrap_or("the gateway did not respond").trim_end().to_owned()
     }
 
+    /// Reports `notice`, unless the user has already been told about the current series of retries.
     fn notify_retry_once(&mut self, notice: &str) {
         if !std::mem::replace(&mut self.is_retrying, true) {
             self.push_notice(notice.to_owned());

@@ -56,7 +56,7 @@ impl From<tungstenite::Error> for DialError {
 pub enum SocketEvent {
     /// The handshake succeeded.
     Opened,
-    /// The handshake failed.
+    /// Connecting failed, at the TCP, TLS or WebSocket level.
     Failed(DialError),
     /// A text message.
     Text(Utf8Bytes),
@@ -68,7 +68,7 @@ pub enum SocketEvent {
 pub enum Socket {
     /// The handshake is in progress.
     Connecting(BoxFuture<'static, Result<Stream, DialError>>),
-    /// The socket is open. The client's pending request limit and silence timeout keep `send_queue` bounded.
+    /// The socket is open. The client's pending request limit and idle timeout keep `send_queue` bounded.
     Open { stream: Box<Stream>, send_queue: VecDeque<Message> },
 }
 

@@ -7,8 +7,8 @@
 //! The lifeline is a Unix socket passed as the child's standard input. The child sends its listen addresses
 //! over it, and the supervisor passes them unchanged to the next child.
 //!
-//! Only a child killed by SIGKILL is restarted. If the child exits, the supervisor exits with the same code.
-//! A child never outlives its supervisor, however the supervisor ends.
+//! A child is restarted only if SIGKILL ended it and no stop was requested. If the child exits, the
+//! supervisor exits with the same code. A child never outlives its supervisor, however the supervisor ends.
 
 use std::io::{self, Read as _, Write as _};
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::process::block_on;
 use crate::process::signals::StopSignals;
 
-/// Minimum interval between two starts.
+/// Minimum interval between the starts of two child processes.
 const START_INTERVAL_MIN: Duration = Duration::from_millis(300);
 /// The supervisor gives up after this many children in a row are killed before they are ready.
 const FAILED_STARTS_MAX: u32 = 5;
@@ -86,7 +86,7 @@ pub fn child_command_builder() -> Result<impl Fn(&[String]) -> Command> {
 /// The outcome of a child process.
 struct ChildExit {
     status: ExitStatus,
-    /// True if a signal was forwarded to the child.
+    /// True if a stop signal (SIGTERM or SIGINT) was forwarded to the child.
     is_signal_forwarded: bool,
 }
 
@@ -95,6 +95,8 @@ impl ChildExit {
         self.status.signal() == Some(Signal::KILL.as_raw())
     }
 
+    /// Returns the exit code for the supervisor. Fails if the child died of a signal, other than a forwarded
+    /// stop signal.
     fn exit_code(&self) -> Result<u8> {
         let stop_signals = [Signal::TERM, Signal::INT].map(|signal| Some(signal.as_raw()));
         match self.status.code() {
@@ -157,7 +159,7 @@ impl ChildProcess {
 
     fn print_restart_notice(&self) {
         let pid = self.process.id().unwrap_or_default();
-        // Standard output may be closed.
+        // Ignore errors, because standard output may be closed.
         let _ = writeln!(io::stdout(), "gateway restarted: process {pid}");
     }
 

@@ -37,7 +37,8 @@ pub(super) fn run(
     }
 }
 
-/// Folds a hub's log. Returns a summary line, and an error message if the fold failed.
+/// Folds a hub's log. Returns a summary line, and an error message if the fold failed. Skips the fold if
+/// `report` already lists damage.
 fn verify(
     store: &OfflineStore,
     hub: &HubName,
@@ -58,6 +59,8 @@ fn verify(
     }
 }
 
+/// Starts a new epoch for the selected hubs and deletes their data. With `keep_data`, the data stays and the
+/// epoch changes when a gateway next starts.
 fn start_new_epoch(directory: &Path, hub_filter: Option<&HubName>, keep_data: bool) -> Result<(), Failure> {
     let hubs = new_epoch(directory, hub_filter, keep_data)?;
     let deferred_message = "the next start begins a new epoch; earlier sessions can't resume";
@@ -70,7 +73,7 @@ fn start_new_epoch(directory: &Path, hub_filter: Option<&HubName>, keep_data: bo
 
 /// Backs up the data directory. If a running gateway has locked it, asks that gateway to write the backup.
 pub fn back_up(directory: &Path, destination: &Path) -> Result<(), Failure> {
-    // The gateway may have a different working directory.
+    // Make the path absolute, because the gateway may have a different working directory.
     let destination = std::path::absolute(destination)?;
     let progress = PolledBar::for_backup(directory, &destination);
     let mut skipped_hubs = 0;

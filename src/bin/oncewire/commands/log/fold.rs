@@ -51,7 +51,8 @@ pub fn fold_record(shards: &mut [Shard], offset: Offset, record: &Arc<Record>) {
     }
 }
 
-/// Loads a hub's checkpoints, and reads the messages that they refer to from the log, which ends at `end`.
+/// Loads a hub's checkpoints, and reads the messages that they refer to from the log. `end` is the offset
+/// after the log's last record.
 fn restore(
     store: &OfflineStore,
     hub: &HubName,

@@ -130,9 +130,9 @@ enum Operation {
     Inspect,
     /// Folds each hub's log as at gateway startup.
     Verify,
-    /// Ends each hub's sessions, and deletes its data unless `keep_data` is set.
+    /// Gives each hub a new epoch, which ends its sessions. Deletes its data unless `keep_data` is set.
     NewEpoch { keep_data: bool },
-    /// Deletes the hub.
+    /// Deletes one hub.
     Remove,
 }
 

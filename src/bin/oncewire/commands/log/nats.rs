@@ -1,5 +1,5 @@
-//! `oncewire log` for a cluster. While gateways are running, logs can be read, but a hub's log can be changed
-//! only if it has lost history.
+//! `oncewire log` for a cluster. While gateways are running, logs can be read, but `new-epoch` and `remove`
+//! work only on hubs that have lost history (R12), which no gateway can serve.
 
 use std::sync::Arc;
 
@@ -99,7 +99,8 @@ async fn verify(store: &NatsStore, config: &Config, hub: &HubName) -> anyhow::Re
     let RestoredHub { mut shards, applied, .. } =
         restore(&*log, &shard_config(config, hub), 1, BootId(0), &budget, CheckpointConfig::default())
             .await?;
-    // Read all retained records. If the fold needs earlier ones, the tail fails.
+    // Read all retained records, even those that the checkpoints cover. If the fold needs records that were
+    // trimmed, `from` is before the start of the log and the read fails.
     let first_needed = applied.map_or(Offset(0), |applied| Offset(applied.0 + 1));
     let from = first_needed.min(log.bounds().await?.first);
     let (record_count, _) = read_to_end(&*log, from, |offset, record| {

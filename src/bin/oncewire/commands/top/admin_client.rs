@@ -18,6 +18,7 @@ use super::TopArgs;
 use crate::commands::client::escape_controls;
 use crate::failure::{Failure, usage_failure};
 
+/// The timeout and the maximum response size of each admin request.
 const LIMITS: Limits = Limits { timeout: Duration::from_secs(15), body_bytes_max: 4 << 20 };
 
 /// The data for one screen.
@@ -66,8 +67,9 @@ impl AdminClient {
         })
     }
 
+    /// Requests `/admin/api/{operation}` and parses the JSON response.
     async fn get<T: DeserializeOwned>(&self, operation: &str, query: &[(&str, &str)]) -> Result<T, Failure> {
-        // Also accept the URL of the admin page.
+        // The user may have given the URL of the admin page, so strip a trailing `/admin`.
         let prefix = self.url.path().trim_end_matches('/');
         let prefix = prefix.strip_suffix("/admin").unwrap_or(prefix);
         let origin = self.url.origin().ascii_serialization();

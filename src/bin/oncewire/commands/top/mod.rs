@@ -65,7 +65,7 @@ pub struct TopArgs {
     once: bool,
 }
 
-/// Shows the live view until the user quits. Without a terminal, prints the overview once.
+/// Shows the live view until the user quits. With `--once` or without a terminal, prints the overview once.
 pub fn run(args: &TopArgs) -> Result<(), Failure> {
     block_on(async {
         let client = AdminClient::new(args)?;
@@ -103,7 +103,7 @@ async fn run_interactive(client: &AdminClient, mut snapshot: Snapshot) -> std::i
                     KeyCode::Char('p' | ' ') => is_paused = !is_paused,
                     code => view = code.as_char().and_then(View::from_key).unwrap_or(view),
                 },
-                // A resize needs only the redraw.
+                // After a resize, the next iteration redraws the screen.
                 Some(_) => {}
             },
             Some(result) = snapshots.next() => match result {

@@ -97,7 +97,7 @@ fn sparkline(values: &[f64]) -> String {
     values.iter().map(|value| BARS[(value / peak * 6.0).ceil() as usize]).collect()
 }
 
-/// Builds all tables, each with the view that shows it. The overview shows them all.
+/// Builds all tables, each with the view that shows it. `View::Overview` shows them all.
 fn build_tables(Snapshot { overview, connections, groups, ended_sessions }: &Snapshot) -> Vec<(View, Table)> {
     let traffic_cells = |sample: &Sample| {
         [sample.sockets, sample.in_per_second as u64, sample.out_per_second as u64].map(count_cell)
@@ -120,6 +120,7 @@ fn build_tables(Snapshot { overview, connections, groups, ended_sessions }: &Sna
             ]
         },
     );
+    // In a cluster, a hub's socket count and rates cover only the gateway that responded.
     let header = match overview.node {
         Some(_) => ["HUBS", "SESSIONS", "SOCKETS HERE", "IN/S HERE", "OUT/S HERE"],
         None => ["HUBS", "SESSIONS", "SOCKETS", "IN/S", "OUT/S"],
@@ -155,6 +156,7 @@ fn build_tables(Snapshot { overview, connections, groups, ended_sessions }: &Sna
         (View::Groups, groups),
         (View::EndedSessions, ended_sessions),
     ];
+    // The table of gateways is shown only in a cluster.
     overview.node.is_some().then_some((View::Hubs, nodes)).into_iter().chain(lists).collect()
 }
 

@@ -5,7 +5,7 @@ use indicatif::HumanCount;
 
 use crate::commands::client::escape_controls;
 
-/// Maximum cell width, in columns. It just fits a connection id; wider cells are truncated.
+/// Maximum cell width, in character positions. It just fits a connection id; wider cells are truncated.
 const CELL_WIDTH_MAX: usize = 32;
 const COLUMN_GAP: &str = "  ";
 
@@ -57,7 +57,7 @@ impl Table {
         let total_width =
             widths.iter().map(|width| width + COLUMN_GAP.len()).sum::<usize>() - COLUMN_GAP.len();
         for _ in width..total_width {
-            // Shrink the column that is widest relative to its title, but never below the title.
+            // Shrink the column that exceeds the width of its title by the most, but never below that width.
             let columns = widths.iter_mut().zip(&self.header);
             let spare_widths = columns.map(|(width, title)| (*width - title.len(), width));
             if let Some((1.., width)) = spare_widths.max_by_key(|(spare_width, _)| *spare_width) {
