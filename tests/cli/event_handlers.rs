@@ -72,7 +72,7 @@ fn handlers_change_with_the_file_while_the_gateway_runs_and_a_wrong_file_changes
     until("configuration reloaded");
     assert!(handshake(gateway).starts_with("HTTP/1.1 403 "));
     handler("http://{hub}.example/?code=s3cret");
-    let refusal = until("can't be used");
+    let refusal = until("can't reload");
     assert!(
         refusal.contains("WARN") && refusal.contains("line 4") && refusal.contains("not in the host"),
         "{refusal}"

@@ -28,8 +28,24 @@ async fn fill(socket: &mut Socket, first_ack_id: u64) -> u64 {
     panic!("nothing was refused");
 }
 
+/// Resumes a session, and retries after a 503 if `may_overshoot` is true.
+async fn resume(node: &Node, identity: &Identity, may_overshoot: bool) -> Socket {
+    with_timeout(async {
+        loop {
+            match node.recovery_connector(identity).open().await {
+                Err(Refused(503)) if may_overshoot => wait_quiet_period().await,
+                result => return result.unwrap(),
+            }
+        }
+    })
+    .await
+}
+
 /// Fills two hubs through two gateways, and expects the cluster to keep working and to recover.
-async fn fills_and_heals(limits: &str) {
+///
+/// NATS reports an account's usage up to 1.5 s late. Two gateways that fill a small account faster than that may
+/// overshoot into the reserve for resumes, which must then wait for the next trim.
+async fn fills_and_heals(limits: &str, may_overshoot: bool) {
     let cluster = Cluster::on(Nats::start_with(3, limits).unwrap(), "session_retention_seconds = 600");
     let (a, b) = cluster.pair().await;
     let (mut ann, away) = (a.reliable("ann").await, a.reliable("away").await.identity());
@@ -47,13 +63,13 @@ async fn fills_and_heals(limits: &str) {
     a.wait_for_line("/api/health", FULL).await;
     b.wait_for_line("/metrics", "oncewire_storage_full 1").await;
     expect_output(&mut cluster.command(&["cluster", "status"]), 1, &["storage is full"]).await;
-    let mut moved = b.recover(&away).await;
+    let mut moved = resume(&b, &away, may_overshoot).await;
     moved.expect(message(1, "room", "ann", "before")).await;
 
     let log = a.log();
     a.kill().await;
     let a = cluster.node("a").await;
-    let mut ann = a.recover(&ann.identity()).await;
+    let mut ann = resume(&a, &ann.identity(), may_overshoot).await;
     wait_until(async || ann.request_ack(publish_no_echo(refused[0], "after")).await == success(refused[0]))
         .await;
     moved.expect(message(2, "room", "ann", "after")).await;
@@ -67,13 +83,13 @@ async fn fills_and_heals(limits: &str) {
 #[tokio::test]
 #[ignore = "needs nats-server"]
 async fn servers_at_max_file_store_refuse_publishes_and_heal() {
-    fills_and_heals("jetstream { sync_interval: always, max_file_store: 12MB }").await;
+    fills_and_heals("jetstream { sync_interval: always, max_file_store: 12MB }", false).await;
 }
 
 #[tokio::test]
 #[ignore = "needs nats-server"]
 async fn an_account_at_max_file_refuses_publishes_and_heals() {
-    fills_and_heals(&account("36MB")).await;
+    fills_and_heals(&account("36MB"), true).await;
 }
 
 #[tokio::test]

@@ -147,7 +147,7 @@ pub fn outcome(hub: &mut Shard, names: &[(String, Subprotocol)]) -> Outcome {
         let mut read = Vec::new();
         loop {
             let mut out = BytesMut::new();
-            let epoch = attachment.session.epoch;
+            let epoch = attachment.session.attach_id;
             let mut outbox = attachment.outbox.lock();
             let progress = outbox.transmit(epoch, Time(0), 4096, &mut out, &mut Vec::new(), Waker::noop());
             drop(outbox);

@@ -26,13 +26,13 @@ pub struct Socket {
 impl Socket {
     /// Returns true if this is the session's newest socket.
     pub fn is_current(&self) -> bool {
-        self.attachment.outbox.lock().is_current(self.attachment.session.epoch)
+        self.attachment.outbox.lock().is_current(self.attachment.session.attach_id)
     }
 
     /// Checks that reading is not paused. Call it once all frames are read and all requests are resolved.
     pub fn check_reading(&self) {
-        let epoch = self.attachment.session.epoch;
-        let may_read = self.attachment.outbox.lock().may_read(epoch, Waker::noop());
+        let attach_id = self.attachment.session.attach_id;
+        let may_read = self.attachment.outbox.lock().may_read(attach_id, Waker::noop());
         assert!(may_read || self.is_closed, "resolved requests still count as pending");
     }
 

@@ -460,7 +460,7 @@ impl World {
         }
         let session = attachment.session;
         let mut outbox = attachment.outbox.lock();
-        let _ = outbox.may_read(session.epoch, Waker::noop());
+        let _ = outbox.may_read(session.attach_id, Waker::noop());
         outbox.add_requests(requests.len(), 10 * requests.len());
         drop(outbox);
         self.handle(Input::Requests { session, requests });
@@ -542,7 +542,7 @@ impl World {
         let session = socket.attachment.session;
         let (mut out, mut sent) = (BytesMut::new(), Vec::new());
         let mut outbox = socket.attachment.outbox.lock();
-        let progress = outbox.transmit(session.epoch, *now, budget, &mut out, &mut sent, Waker::noop());
+        let progress = outbox.transmit(session.attach_id, *now, budget, &mut out, &mut sent, Waker::noop());
         // The outbox of an ended session is not checked once its client has disconnected.
         let is_left = socket.is_closed && model.sessions.contains_key(&socket.name);
         if newest != Some(socket_at) || is_left {
@@ -552,7 +552,7 @@ impl World {
         let kept = written.map_or(sent.len(), |written| written.min(sent.len()));
         let end = if kept == 0 { 0 } else { sent[kept - 1].end };
         if kept < sent.len() {
-            outbox.rewind(session.epoch, &sent[kept..]);
+            outbox.rewind(session.attach_id, &sent[kept..]);
         }
         drop(outbox);
         if matches!(progress, TransmitStatus::Abort | TransmitStatus::Close(_)) {

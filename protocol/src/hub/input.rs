@@ -7,7 +7,7 @@ use crate::log::{
     BootId, FailureCertainty, HandlerReply, HandlerState, IdempotencyKey, Offset, Permission, Record,
     Refusal, Selection, Sent, SessionIdentity,
 };
-use crate::session::{AttachEpoch, RateLimits, Request};
+use crate::session::{AttachId, RateLimits, Request};
 use crate::wire::{Close, ConnectionId, GroupName, ReconnectionToken, Subprotocol};
 
 /// The maximum number of memberships (sessions times groups) that one request may add. Applying this many
@@ -118,8 +118,8 @@ pub enum AppendId {
 pub struct SessionHandle {
     /// The session.
     pub key: SessionKey,
-    /// The attachment's epoch, which distinguishes this socket from the session's earlier and later ones.
-    pub epoch: AttachEpoch,
+    /// Distinguishes this socket from the session's earlier and later ones.
+    pub attach_id: AttachId,
 }
 
 /// A request to open a session for a new socket.

@@ -69,7 +69,7 @@ impl Attachment {
     pub fn receive(&self, message: Upstream) -> Option<Upstream> {
         match message {
             Upstream::Ping => {
-                let writer = self.outbox.lock().pong(self.session.epoch);
+                let writer = self.outbox.lock().pong(self.session.attach_id);
                 if let Some(writer) = writer {
                     writer.wake();
                 }
@@ -77,10 +77,10 @@ impl Attachment {
             }
             Upstream::SequenceAck { sequence_id } => {
                 let mut outbox = self.outbox.lock();
-                if !outbox.check_sequence_ack(self.session.epoch, sequence_id) {
+                if !outbox.check_sequence_ack(self.session.attach_id, sequence_id) {
                     return Some(message);
                 }
-                outbox.sequence_ack(self.session.epoch, sequence_id);
+                outbox.sequence_ack(self.session.attach_id, sequence_id);
                 None
             }
             request => Some(request),

@@ -33,8 +33,8 @@ pub use memory::{
     PartialCharge, Principal, Reservation, SessionCharge, Usage, UsageReport, tagged_connection_id,
 };
 pub use outbox::{
-    AttachEpoch, CloseRequest, DeliveryObserver, FIRST_ACK_WAIT_MS, OBSERVED_DELIVERIES_MAX, Outbox,
-    SentItem, SequenceIdGenerator, SharedMessage, SharedOutbox, TransmitStatus,
+    AttachId, CloseRequest, DeliveryObserver, FIRST_ACK_WAIT_MS, OBSERVED_DELIVERIES_MAX, Outbox, SentItem,
+    SequenceIdGenerator, SharedMessage, SharedOutbox, TransmitStatus,
 };
 pub use permissions::{PermissionError, Permissions, rule_bytes};
 pub use rates::{Backlog, RATE_WAIT_MS_MAX, RateLimits, RatesPerSecond, Throttle, UserRates};

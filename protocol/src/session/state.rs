@@ -9,7 +9,7 @@ use super::requests::validation::{
     PendingGroups, RequestValidator, out_of_order_error, raw_refusal_close, refusal,
 };
 use super::{
-    AckWindow, AppendOutcome, AttachEpoch, BatchWork, CallOutcome, EventCall, JoinLimits, Memberships,
+    AckWindow, AppendOutcome, AttachId, BatchWork, CallOutcome, EventCall, JoinLimits, Memberships,
     MemoryBudget, Outbox, OutboxLimits, Permissions, Principal, RateLimits, ReconnectLoopDetector,
     RequestLimits, RequestQueue, SessionCharge, SessionEvents, SessionLimits, SharedMessage, SharedOutbox,
     Slot, Throttle, UserPermit, membership_bytes,
@@ -255,9 +255,9 @@ impl Session {
         self.throttle.as_ref().map_or(0, |throttle| throttle.delayed_count())
     }
 
-    /// Returns true if `epoch` identifies the socket that is currently attached.
-    pub fn is_attached_to(&self, epoch: AttachEpoch) -> bool {
-        self.outbox.lock().is_current(epoch)
+    /// Returns true if `attach_id` identifies the socket that is currently attached.
+    pub fn is_attached_to(&self, attach_id: AttachId) -> bool {
+        self.outbox.lock().is_current(attach_id)
     }
 
     /// Refuses later publishes until those of the current batch are retried. Call it when the batch's append

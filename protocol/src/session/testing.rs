@@ -5,7 +5,7 @@ use std::task::{Wake, Waker};
 
 use bytes::{Bytes, BytesMut};
 
-use super::{AttachEpoch, MemoryBudget, Outbox, SharedMessage, TransmitStatus};
+use super::{AttachId, MemoryBudget, Outbox, SharedMessage, TransmitStatus};
 use crate::log::{MessageRef, Time};
 use crate::wire::limits::FRAME_PAYLOAD_BYTES_MAX;
 use crate::wire::{
@@ -43,11 +43,11 @@ pub(crate) fn expiring_message(payload: &str, expires_at: Time) -> Arc<SharedMes
 }
 
 /// Transmits until nothing is left. Returns the summaries of the messages, and the last status.
-pub(crate) fn drain(outbox: &mut Outbox, epoch: AttachEpoch, now: Time) -> (Vec<String>, TransmitStatus) {
+pub(crate) fn drain(outbox: &mut Outbox, attach_id: AttachId, now: Time) -> (Vec<String>, TransmitStatus) {
     let mut received = Vec::new();
     loop {
         let mut out = BytesMut::new();
-        let progress = outbox.transmit(epoch, now, 1 << 16, &mut out, &mut Vec::new(), Waker::noop());
+        let progress = outbox.transmit(attach_id, now, 1 << 16, &mut out, &mut Vec::new(), Waker::noop());
         received.extend(read_frames(&out));
         if !matches!(progress, TransmitStatus::Frames | TransmitStatus::LastFrames) {
             return (received, progress);
@@ -56,8 +56,8 @@ pub(crate) fn drain(outbox: &mut Outbox, epoch: AttachEpoch, now: Time) -> (Vec<
 }
 
 /// Like [`drain`], and asserts that the outbox is idle afterwards.
-pub(crate) fn read_until_idle(outbox: &mut Outbox, epoch: AttachEpoch, now: Time) -> Vec<String> {
-    let (received, progress) = drain(outbox, epoch, now);
+pub(crate) fn read_until_idle(outbox: &mut Outbox, attach_id: AttachId, now: Time) -> Vec<String> {
+    let (received, progress) = drain(outbox, attach_id, now);
     assert_eq!(progress, TransmitStatus::Idle);
     received
 }

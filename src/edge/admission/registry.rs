@@ -341,12 +341,12 @@ mod tests {
     use bytes::BytesMut;
     use futures_util::FutureExt;
     use oncewire_protocol::log::Time;
-    use oncewire_protocol::session::{AttachEpoch, Outbox, OutboxLimits, RequestLimits, TransmitStatus};
+    use oncewire_protocol::session::{AttachId, Outbox, OutboxLimits, RequestLimits, TransmitStatus};
     use oncewire_protocol::wire::{Subprotocol, UserId};
 
     use super::*;
 
-    fn outbox() -> (SharedOutbox, AttachEpoch) {
+    fn outbox() -> (SharedOutbox, AttachId) {
         let limits = OutboxLimits { messages_max: 1, bytes_max: 1 };
         let request_limits = RequestLimits { requests_max: 1, request_bytes_max: 1, reply_bytes_max: 1 };
         let mut outbox = Outbox::new(Subprotocol::JsonReliable, limits, request_limits);
@@ -402,7 +402,7 @@ mod tests {
         assert_eq!(sockets.evicting_count(), 7);
     }
 
-    fn progress(outbox: &SharedOutbox, epoch: AttachEpoch) -> TransmitStatus {
+    fn progress(outbox: &SharedOutbox, epoch: AttachId) -> TransmitStatus {
         let (mut out, mut sent) = (BytesMut::new(), Vec::new());
         outbox.lock().transmit(epoch, Time(0), 1, &mut out, &mut sent, Waker::noop())
     }

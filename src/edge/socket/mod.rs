@@ -128,9 +128,14 @@ impl SocketSetup<'_> {
             encoding: self.settings.encoding,
             message_bytes_max: self.settings.message_bytes_max,
         };
-        let epoch = attachment.session.epoch;
-        let (read_half, write_half) =
-            socket.wrap_halves(Box::new(read_half), Box::new(write_half), self.read_ahead, &faults, epoch);
+        let attach_id = attachment.session.attach_id;
+        let (read_half, write_half) = socket.wrap_halves(
+            Box::new(read_half),
+            Box::new(write_half),
+            self.read_ahead,
+            &faults,
+            attach_id,
+        );
         self.spawn_tasks(read_half, write_half, link);
     }
 

@@ -132,9 +132,9 @@ mod tests {
         let request_limits =
             RequestLimits { requests_max: 10, request_bytes_max: 1000, reply_bytes_max: 1000 };
         let mut outbox = Outbox::new(Subprotocol::JsonReliable, limits, request_limits);
-        let epoch = outbox.attach();
+        let attach_id = outbox.attach();
         let outbox = Arc::new(Mutex::new(outbox));
-        let session = SessionHandle { key: SessionKey::default(), epoch };
+        let session = SessionHandle { key: SessionKey::default(), attach_id };
         let attachment = Attachment { session, outbox: Arc::clone(&outbox) };
         let link = Link::new();
         let driver = SocketWriter::new(attachment, link.clone());

@@ -65,7 +65,7 @@ impl AttachedSocket {
     /// continue.
     pub async fn ready_to_read(&self) {
         poll_fn(|context| {
-            if self.attachment.outbox.lock().may_read(self.attachment.session.epoch, context.waker()) {
+            if self.attachment.outbox.lock().may_read(self.attachment.session.attach_id, context.waker()) {
                 Poll::Ready(())
             } else {
                 Poll::Pending

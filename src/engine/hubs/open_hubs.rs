@@ -99,7 +99,7 @@ impl OpenHubs {
     }
 
     pub(super) fn remove(&mut self, hub: &HubName) {
-        self.clear_charges(hub);
+        self.mark_uncharged(hub);
         self.principals.remove(hub);
     }
 
@@ -111,12 +111,12 @@ impl OpenHubs {
                 principals.push(principal);
                 *self.hubs_per_principal.entry(principal).or_default() += 1;
             }
-            _ => self.clear_charges(hub),
+            _ => self.mark_uncharged(hub),
         }
     }
 
     /// Charges an open hub to nobody, because it has many principals or unknown ones.
-    pub(super) fn clear_charges(&mut self, hub: &HubName) {
+    pub(super) fn mark_uncharged(&mut self, hub: &HubName) {
         for principal in self.principals.get_mut(hub).and_then(Option::take).unwrap_or_default() {
             match self.hubs_per_principal.get_mut(&principal) {
                 Some(count @ 2..) => *count -= 1,
@@ -147,11 +147,11 @@ impl OpenHubs {
         let victims = self.principals.iter().filter_map(|(hub, principals)| {
             let shares = principals.iter().flatten().map(|principal| self.hub_count_of(Some(*principal)));
             let smallest_share = shares.min().unwrap_or(0);
-            let is_larger = principal.is_some() && smallest_share > own_hubs + 1;
+            let holders_have_more_hubs = principal.is_some() && smallest_share > own_hubs + 1;
             // A principal with many hubs must not get new hubs by closing its own, or it could fill the disk with
             // them.
-            let candidate =
-                candidate(hub).filter(|hub| is_larger || hub.is_empty && own_hubs < HUBS_PER_FREE_SLOT)?;
+            let candidate = candidate(hub)
+                .filter(|hub| holders_have_more_hubs || hub.is_empty && own_hubs < HUBS_PER_FREE_SLOT)?;
             Some(((candidate.is_empty, smallest_share, Reverse(candidate.last_used_at)), hub, candidate))
         });
         victims.max_by_key(|(rank, ..)| *rank).map(|(_, hub, candidate)| (hub.clone(), candidate))

@@ -131,7 +131,7 @@ impl Engine {
         let mut hubs = self.0.hubs.lock();
         match principals {
             Some(principals) => principals.into_iter().for_each(|principal| hubs.charge(&name, principal)),
-            None if result.is_ok() => hubs.open.clear_charges(&name),
+            None if result.is_ok() => hubs.open.mark_uncharged(&name),
             None => hubs.open.remove(&name),
         }
         let Some(entry) = hubs.entries.get_mut(&name) else { return Err(HubUnavailable::Starting) };

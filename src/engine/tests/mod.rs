@@ -188,7 +188,7 @@ async fn transmit(socket: &AttachedSocket) -> Vec<ServerMessage> {
     let (mut out, mut sent) = (BytesMut::new(), Vec::new());
     poll_fn(|context| {
         let mut outbox = attachment.outbox.lock();
-        let epoch = attachment.session.epoch;
+        let epoch = attachment.session.attach_id;
         match outbox.transmit(epoch, socket.clock().now(), 1 << 20, &mut out, &mut sent, context.waker()) {
             TransmitStatus::Idle => Poll::Pending,
             TransmitStatus::Frames | TransmitStatus::LastFrames => Poll::Ready(()),
@@ -522,7 +522,7 @@ async fn writers_are_woken_after_a_limited_number_of_inputs() {
         let recorder = Arc::new(WakeRecorder(Arc::clone(outbox), Mutex::default()));
         let waker = std::task::Waker::from(Arc::clone(&recorder));
         let idle = outbox.lock().transmit(
-            session.epoch,
+            session.attach_id,
             subscriber.clock().now(),
             1,
             &mut BytesMut::new(),

@@ -149,8 +149,8 @@ impl Backup<'_> {
         }
         let database = open_overlay(self.disk, &meta_path, CHECK_CACHE_BYTES, true)?;
         let meta = MetaContents::new(&meta_path, &database);
-        let unsynced_boot = meta.unsynced_boot()?;
-        if unsynced_boot.is_some() && unsynced_boot.as_deref() != self.boot_id {
+        let unsynced_kernel_boot = meta.unsynced_kernel_boot()?;
+        if unsynced_kernel_boot.is_some() && unsynced_kernel_boot.as_deref() != self.boot_id {
             return Ok(None);
         }
         let bases = segment_bases(&path)?;

@@ -245,8 +245,8 @@ impl OfflineStore {
         let database = open_overlay(&SystemDisk, &path, CHECK_CACHE_BYTES, true)?;
         let contents = MetaContents::new(&path, &database);
         report.epoch = Some(contents.epoch()?);
-        let unsynced_boot = contents.unsynced_boot()?;
-        report.is_unsynced = unsynced_boot.is_some();
+        let unsynced_kernel_boot = contents.unsynced_kernel_boot()?;
+        report.is_unsynced = unsynced_kernel_boot.is_some();
         report.is_backup = contents.is_backup()?;
         contents.scan_checkpoints("", |key, encoded| {
             report.checkpoints += 1;
@@ -257,7 +257,7 @@ impl OfflineStore {
             }
             Ok(true)
         })?;
-        let starts_empty = unsynced_boot.is_some() && unsynced_boot != kernel_boot_id();
+        let starts_empty = unsynced_kernel_boot.is_some() && unsynced_kernel_boot != kernel_boot_id();
         Ok(LogRequirements {
             has_segments: contents.has_segments()?,
             must_reach_high_water: !report.is_backup && !starts_empty,

@@ -169,7 +169,8 @@ impl World {
         self.conns.values().filter(|state| state.at == at).find_map(|state| {
             let GatewayEnd::Serving(serving) = &state.gateway else { return None };
             let Attachment { session, outbox } = &serving.attachment;
-            let is_it = serving.connection_id == *connection_id && outbox.lock().is_current(session.epoch);
+            let is_it =
+                serving.connection_id == *connection_id && outbox.lock().is_current(session.attach_id);
             is_it.then_some(session.key)
         })
     }

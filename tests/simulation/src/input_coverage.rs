@@ -30,7 +30,7 @@ impl World {
         let is_stale = |epoch| outbox.is_some_and(|outbox| !outbox.lock().is_current(epoch));
         match input {
             Input::Requests { session, requests } => {
-                if is_stale(session.epoch) {
+                if is_stale(session.attach_id) {
                     self.cover(Path::StaleRequests);
                 }
                 let mut ids: Vec<_> =
@@ -40,7 +40,9 @@ impl World {
                     self.cover(Path::DuplicateInRead);
                 }
             }
-            Input::SocketClosed { session, .. } if is_stale(session.epoch) => self.cover(Path::StaleClose),
+            Input::SocketClosed { session, .. } if is_stale(session.attach_id) => {
+                self.cover(Path::StaleClose)
+            }
             Input::Resume(resuming) => {
                 let Some(key) = self.attached_session(at, &resuming.connection_id) else { return };
                 self.cover(Path::Takeover);

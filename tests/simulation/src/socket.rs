@@ -292,7 +292,7 @@ impl World {
             ReaderState::Done => return,
         }
         let Attachment { session, outbox } = &serving.attachment;
-        if !outbox.lock().may_read(session.epoch, &serving.reader_waker) {
+        if !outbox.lock().may_read(session.attach_id, &serving.reader_waker) {
             self.cover(Path::ReadingStopped);
             return;
         }

@@ -113,7 +113,7 @@ impl ReadEnd {
             Self::Aborted => {
                 // The session is unaffected, and may already have another socket.
                 let mut outbox = attachment.outbox.lock();
-                let is_current = outbox.is_current(attachment.session.epoch);
+                let is_current = outbox.is_current(attachment.session.attach_id);
                 let closing = CloseRequest::Now(Close::NO_MEMORY_FOR_MESSAGE);
                 let writer = is_current.then(|| outbox.close(closing)).flatten();
                 drop(outbox);

@@ -22,7 +22,7 @@ use super::frames::{self, PongQueue};
 use super::link::{GatewayCloseCause, Link, PeerClose};
 use crate::hub::Attachment;
 use crate::log::Time;
-use crate::session::{AttachEpoch, SentItem, SharedOutbox, TransmitStatus};
+use crate::session::{AttachId, SentItem, SharedOutbox, TransmitStatus};
 use crate::wire::MessageRemainder;
 
 /// A non-blocking byte sink. A method that cannot make progress returns `Pending` and wakes the task later.
@@ -88,7 +88,7 @@ impl Scratch {
 pub struct SocketWriter {
     outbox: SharedOutbox,
     /// Identifies this socket among the session's earlier and later ones.
-    epoch: AttachEpoch,
+    attach_id: AttachId,
     link: Link,
     /// The remainder of a partially written message.
     partial: MessageRemainder,
@@ -132,7 +132,7 @@ impl SocketWriter {
     pub fn new(attachment: Attachment, link: Link) -> Self {
         Self {
             outbox: attachment.outbox,
-            epoch: attachment.session.epoch,
+            attach_id: attachment.session.attach_id,
             link,
             partial: MessageRemainder::default(),
             is_blocked: false,
@@ -202,7 +202,7 @@ impl SocketWriter {
                 WriteStep::Idle => return Poll::Pending,
                 WriteStep::Ended(close_mode) => return Poll::Ready(close_mode),
                 WriteStep::Blocked => {
-                    if !self.outbox.lock().should_abort_write(self.epoch, context.waker()) {
+                    if !self.outbox.lock().should_abort_write(self.attach_id, context.waker()) {
                         return Poll::Pending;
                     }
                     return Poll::Ready(self.requested_close_mode(now, context));
@@ -226,7 +226,7 @@ impl SocketWriter {
     fn requested_close_mode(&self, now: Time, context: &Context<'_>) -> CloseMode {
         // Once a close is requested, `transmit` only reports the close and produces no frames.
         let (mut out, mut sent) = (BytesMut::new(), Vec::new());
-        match self.outbox.lock().transmit(self.epoch, now, 0, &mut out, &mut sent, context.waker()) {
+        match self.outbox.lock().transmit(self.attach_id, now, 0, &mut out, &mut sent, context.waker()) {
             TransmitStatus::Close(close) => CloseMode::Close(frames::close(&close)),
             TransmitStatus::Abort
             | TransmitStatus::Idle
@@ -299,7 +299,7 @@ impl SocketWriter {
         self.pongs.write(out);
         let control_bytes = out.len();
         let mut outbox = self.outbox.lock();
-        let status = outbox.transmit(self.epoch, now, *write_bytes_max, out, sent, context.waker());
+        let status = outbox.transmit(self.attach_id, now, *write_bytes_max, out, sent, context.waker());
         self.timeout = outbox.withheld_until();
         drop(outbox);
         match status {
@@ -322,7 +322,7 @@ impl SocketWriter {
             self.save_partial(&out[partial], index.and_then(|index| sent.get(index)));
         }
         if !unwritten.is_empty() {
-            self.outbox.lock().rewind(self.epoch, unwritten);
+            self.outbox.lock().rewind(self.attach_id, unwritten);
         }
         step
     }
@@ -366,7 +366,7 @@ impl SocketWriter {
             CloseMode::Abort if self.silent_intervals >= SILENT_INTERVALS_MAX => {
                 Some(GatewayCloseCause::Silent)
             }
-            CloseMode::Abort if !self.outbox.lock().is_current(self.epoch) => {
+            CloseMode::Abort if !self.outbox.lock().is_current(self.attach_id) => {
                 Some(GatewayCloseCause::Detached)
             }
             CloseMode::Abort => None,

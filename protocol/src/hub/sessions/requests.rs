@@ -14,7 +14,7 @@ use crate::wire::{Close, Encoding};
 /// session is ending.
 pub fn receive(ctx: &mut LiveContext, eviction: &Eviction, handle: SessionHandle, requests: Vec<Request>) {
     let Some(session) = ctx.sessions.get(handle.key) else { return };
-    if session.phase != Phase::Live || !session.is_attached_to(handle.epoch) {
+    if session.phase != Phase::Live || !session.is_attached_to(handle.attach_id) {
         // Remove the dropped requests from the pending count, which the next socket inherits.
         let bytes = requests.iter().map(|request| request.bytes).sum();
         return session.outbox.lock().resolve_requests(requests.len(), bytes);

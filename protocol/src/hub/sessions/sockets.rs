@@ -105,7 +105,7 @@ fn attach(ctx: &mut LiveContext, key: SessionKey, open_id: OpenId) {
     expiry::set_deadline(ctx, key, None);
     let shared_outbox = &ctx.sessions[key].outbox;
     let mut outbox = shared_outbox.lock();
-    let session = SessionHandle { key, epoch: outbox.attach() };
+    let session = SessionHandle { key, attach_id: outbox.attach() };
     ctx.stats.record_redelivery(outbox.message_count(), outbox.content_bytes());
     let attachment = Attachment { session, outbox: Arc::clone(shared_outbox) };
     ctx.outputs.push_back(Output::Opened { open_id, outcome: Ok(attachment) });
@@ -114,16 +114,16 @@ fn attach(ctx: &mut LiveContext, key: SessionKey, open_id: OpenId) {
 /// Handles a closed or lost socket. The session either waits for its client to resume, or ends once its
 /// pending requests are resolved.
 pub fn on_closed(ctx: &mut LiveContext, handle: SessionHandle, end: SocketEnd) {
-    let SessionHandle { key, epoch } = handle;
+    let SessionHandle { key, attach_id } = handle;
     let Some(session) = ctx.sessions.get_mut(key) else { return };
     let mut outbox = session.outbox.lock();
-    if !outbox.is_current(epoch) {
+    if !outbox.is_current(attach_id) {
         return;
     }
     if let SocketEnd::Violation(close) = end {
         ctx.wakers.extend(outbox.close(CloseRequest::Now(close)));
     } else {
-        outbox.detach(epoch);
+        outbox.detach(attach_id);
     }
     if matches!(session.phase, Phase::Ending(_)) && !ctx.state.is_shared() {
         outbox.free();

@@ -69,8 +69,8 @@ fn outcome(shards: &[Shard]) -> Outcome {
     for session in shards.iter().flat_map(|hub| hub.sessions.values()) {
         let mut outbox = session.outbox.lock();
         outbox.cancel_resume_check();
-        let epoch = outbox.attach();
-        let deliveries = read_until_idle(&mut outbox, epoch, Time(0));
+        let attach_id = outbox.attach();
+        let deliveries = read_until_idle(&mut outbox, attach_id, Time(0));
         let may_publish = session.permissions.allows(Permission::SendToGroup, &group(GROUPS[0]));
         let handler_state = session.events.state.as_ref().map(text_of).unwrap_or_default();
         let state =

@@ -349,7 +349,7 @@ impl World {
     /// or `cut` if it was aborted.
     pub fn read_frames(&self, client: &Client) -> Vec<String> {
         let Attachment { session, outbox } = &client.attachment;
-        let (mut read, progress) = drain(&mut outbox.lock(), session.epoch, self.now);
+        let (mut read, progress) = drain(&mut outbox.lock(), session.attach_id, self.now);
         match progress {
             TransmitStatus::Close(close) => read.push(format!("close {}", close.code as u16)),
             TransmitStatus::Abort => read.push("cut".to_owned()),

@@ -26,7 +26,7 @@ fn strict_world() -> World {
 
 fn has_nothing_pending(client: &Client) -> bool {
     let Attachment { session, outbox } = &client.attachment;
-    outbox.lock().may_read(session.epoch, Waker::noop())
+    outbox.lock().may_read(session.attach_id, Waker::noop())
 }
 
 fn raw_publish(text: &str) -> Upstream {

@@ -77,7 +77,7 @@ fn a_raw_client_gets_the_event_error_in_its_close_frame() {
         world.handle(Input::CallDone { call, response: Err(error) });
         let (_, progress) = crate::session::testing::drain(
             &mut raw.attachment.outbox.lock(),
-            raw.attachment.session.epoch,
+            raw.attachment.session.attach_id,
             world.now,
         );
         assert_eq!(progress, TransmitStatus::Close(expected));

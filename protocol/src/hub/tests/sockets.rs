@@ -113,7 +113,7 @@ fn r6_stale_requests_do_not_count_against_the_new_sockets_limit() {
         world.send(&old, [join(1, "g")]);
     }
     let outbox = &new.attachment.outbox;
-    assert!(outbox.lock().may_read(new.attachment.session.epoch, std::task::Waker::noop()));
+    assert!(outbox.lock().may_read(new.attachment.session.attach_id, std::task::Waker::noop()));
 }
 
 #[test]
@@ -121,8 +121,9 @@ fn resolved_requests_free_capacity_for_new_ones() {
     let mut world = World::new();
     let limits = settings().requests;
     let alice = world.open("alice");
-    let may_read =
-        || alice.attachment.outbox.lock().may_read(alice.attachment.session.epoch, std::task::Waker::noop());
+    let may_read = || {
+        alice.attachment.outbox.lock().may_read(alice.attachment.session.attach_id, std::task::Waker::noop())
+    };
     world.send(&alice, (0..limits.requests_max as u64 - 1).map(|n| join(n, "g")));
     assert!(may_read());
     world.send(&alice, [join(None, "g")]);

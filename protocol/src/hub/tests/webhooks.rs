@@ -134,7 +134,7 @@ fn events_waiting_for_a_handler_count_as_pending_requests() {
     let alice = world.open("alice");
     let may_read = |world: &World| {
         let Attachment { session, outbox } = &alice.attachment;
-        let may_read = outbox.lock().may_read(session.epoch, std::task::Waker::noop());
+        let may_read = outbox.lock().may_read(session.attach_id, std::task::Waker::noop());
         (may_read, world.calls.len())
     };
     world.send(&alice, [event(1, "x"), event(2, "x")]);

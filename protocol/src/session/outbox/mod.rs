@@ -38,10 +38,10 @@ pub use transmit::{SentItem, TransmitStatus};
 /// An outbox shared by a shard and a socket's writer. The lock is held briefly, and never across I/O.
 pub type SharedOutbox = Arc<Mutex<Outbox>>;
 
-/// Identifies one of a session's sockets. Each attach gets a higher epoch, and calls with an older one are
-/// ignored (R6). It is unrelated to the epoch of a log.
+/// Identifies one of a session's sockets. Each attach gets a higher id, and calls with an older one are
+/// ignored (R6).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct AttachEpoch(u64);
+pub struct AttachId(u64);
 
 /// The way in which a socket is to be closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -127,7 +127,7 @@ pub struct Outbox {
     /// The number of requests that have been read but not resolved.
     requests: usize,
     request_bytes: usize,
-    epoch: AttachEpoch,
+    attach_id: AttachId,
     closing: Option<CloseRequest>,
     reader_waker: Option<Waker>,
     /// The waker of a writer that is blocked in the middle of a write.
@@ -157,7 +157,7 @@ impl Outbox {
             reply_bytes: 0,
             requests: 0,
             request_bytes: 0,
-            epoch: AttachEpoch(0),
+            attach_id: AttachId(0),
             is_attached: false,
             is_freed: false,
             closing: None,
@@ -325,19 +325,19 @@ impl Outbox {
 
     /// Attaches a new socket and disconnects the previous one, if any. Transmission restarts at the first
     /// unacknowledged message, and unwritten replies are dropped.
-    pub fn attach(&mut self) -> AttachEpoch {
+    pub fn attach(&mut self) -> AttachId {
         if let Some(check) = &mut self.resume_check {
             check.on_attach();
         }
         self.release_socket();
-        self.epoch.0 += 1;
+        self.attach_id.0 += 1;
         self.is_attached = true;
-        self.epoch
+        self.attach_id
     }
 
     /// Detaches the socket if it is the attached one, and returns true in that case.
-    pub fn detach(&mut self, epoch: AttachEpoch) -> bool {
-        let is_current = self.is_current(epoch);
+    pub fn detach(&mut self, attach_id: AttachId) -> bool {
+        let is_current = self.is_current(attach_id);
         if is_current {
             self.release_socket();
         }
@@ -362,9 +362,9 @@ impl Outbox {
         self.is_attached
     }
 
-    /// Returns true if the socket with this epoch is the attached one.
-    pub fn is_current(&self, epoch: AttachEpoch) -> bool {
-        self.is_attached && self.epoch == epoch
+    /// Returns true if the socket with this id is the attached one.
+    pub fn is_current(&self, attach_id: AttachId) -> bool {
+        self.is_attached && self.attach_id == attach_id
     }
 
     /// Requests that the attached socket be closed. An earlier close request takes precedence. Returns the
@@ -434,8 +434,8 @@ impl Outbox {
 
     /// Checks a sequence ack from this socket before it is handled. Returns false if it is the first after a
     /// restart or a move, and has an id that the client can't have received from this log (R12).
-    pub fn check_sequence_ack(&mut self, epoch: AttachEpoch, id: SequenceId) -> bool {
-        let is_current = self.is_current(epoch);
+    pub fn check_sequence_ack(&mut self, attach_id: AttachId, id: SequenceId) -> bool {
+        let is_current = self.is_current(attach_id);
         let Some(check) = self.resume_check.as_mut().filter(|_| is_current) else { return true };
         if !check.accepts(id) {
             return false;
@@ -453,8 +453,8 @@ impl Outbox {
     }
 
     /// Handles a sequence ack from this socket.
-    pub fn sequence_ack(&mut self, epoch: AttachEpoch, id: SequenceId) {
-        if !self.is_current(epoch) {
+    pub fn sequence_ack(&mut self, attach_id: AttachId, id: SequenceId) {
+        if !self.is_current(attach_id) {
             return;
         }
         let (messages, bytes) = (self.entries.len(), self.content_bytes);
@@ -466,8 +466,8 @@ impl Outbox {
 
     /// Queues a pong for this socket, ahead of queued messages but after the session's `Connected` message.
     /// Returns the writer to wake, if any.
-    pub fn pong(&mut self, epoch: AttachEpoch) -> Option<Waker> {
-        if !self.is_current(epoch) {
+    pub fn pong(&mut self, attach_id: AttachId) -> Option<Waker> {
+        if !self.is_current(attach_id) {
             return None;
         }
         let waiting = self.replies.range(self.replies_sent..);
@@ -489,8 +489,8 @@ impl Outbox {
 
     /// Returns true if this socket may continue reading. At a limit, returns false and wakes `waker` when
     /// reading may resume. For a socket that is no longer attached, returns false and never wakes `waker`.
-    pub fn may_read(&mut self, epoch: AttachEpoch, waker: &Waker) -> bool {
-        let is_current = self.is_current(epoch);
+    pub fn may_read(&mut self, attach_id: AttachId, waker: &Waker) -> bool {
+        let is_current = self.is_current(attach_id);
         if is_current && !self.is_within_request_limits() {
             self.reader_waker = Some(waker.clone());
             return false;

@@ -5,7 +5,7 @@ use std::task::Waker;
 
 use bytes::BytesMut;
 
-use super::{AttachEpoch, CloseRequest, Outbox};
+use super::{AttachId, CloseRequest, Outbox};
 use crate::log::Time;
 use crate::wire::{Close, MessageRemainder, encode_downstream};
 
@@ -46,14 +46,14 @@ impl Outbox {
     /// it ends in `out`.
     pub fn transmit(
         &mut self,
-        epoch: AttachEpoch,
+        attach_id: AttachId,
         now: Time,
         budget_bytes: usize,
         out: &mut BytesMut,
         sent: &mut Vec<SentItem>,
         waker: &Waker,
     ) -> TransmitStatus {
-        if !self.is_current(epoch) {
+        if !self.is_current(attach_id) {
             return TransmitStatus::Abort;
         }
         match self.closing {
@@ -131,8 +131,8 @@ impl Outbox {
 
     /// Returns true if the write in progress should be abandoned, because the socket must close now or is no
     /// longer attached. Otherwise `waker` is woken when that may have changed.
-    pub fn should_abort_write(&mut self, epoch: AttachEpoch, waker: &Waker) -> bool {
-        let should_abort = !self.is_current(epoch)
+    pub fn should_abort_write(&mut self, attach_id: AttachId, waker: &Waker) -> bool {
+        let should_abort = !self.is_current(attach_id)
             || matches!(self.closing, Some(CloseRequest::Now(_) | CloseRequest::Abort));
         if !should_abort {
             self.blocked_writer_waker = Some(waker.clone());
@@ -151,8 +151,8 @@ impl Outbox {
 
     /// Requeues the items of the last transmission of which no byte was written. The writer must finish a
     /// partly written item itself.
-    pub fn rewind(&mut self, epoch: AttachEpoch, unwritten: &[SentItem]) {
-        if !self.is_current(epoch) {
+    pub fn rewind(&mut self, attach_id: AttachId, unwritten: &[SentItem]) {
+        if !self.is_current(attach_id) {
             return;
         }
         let replies = unwritten.iter().filter(|sent| sent.item == Item::Reply).count();

@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use oncewire_protocol::session::AttachEpoch;
+use oncewire_protocol::session::AttachId;
 use oncewire_protocol::wire::{ConnectionId, HubName};
 use parking_lot::Mutex;
 
@@ -37,7 +37,7 @@ pub struct FaultInjector {
 
 struct RegisteredSocket {
     /// Increases each time that a socket is attached to the session.
-    epoch: AttachEpoch,
+    epoch: AttachId,
     target: Arc<FaultTarget>,
 }
 
@@ -68,7 +68,7 @@ impl FaultInjector {
     fn register(
         self: &Arc<Self>,
         connection_id: &ConnectionId,
-        epoch: AttachEpoch,
+        epoch: AttachId,
         target: Arc<FaultTarget>,
     ) -> Registration {
         let mut sockets = self.sockets.lock();
@@ -85,7 +85,7 @@ impl FaultInjector {
 struct Registration {
     injector: Arc<FaultInjector>,
     connection_id: ConnectionId,
-    epoch: AttachEpoch,
+    epoch: AttachId,
 }
 
 impl Drop for Registration {

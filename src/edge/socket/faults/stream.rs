@@ -18,7 +18,7 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use oncewire_protocol::driver::socket::Link;
-use oncewire_protocol::session::{AttachEpoch, SharedOutbox};
+use oncewire_protocol::session::{AttachId, SharedOutbox};
 use oncewire_protocol::wire::{AckId, ConnectionId, Encoding};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -53,7 +53,7 @@ impl FaultSocket {
         write_half: WriteHalf,
         read_ahead: &[u8],
         faults: &Arc<FaultInjector>,
-        epoch: AttachEpoch,
+        epoch: AttachId,
     ) -> (FaultReadHalf, FaultWriteHalf) {
         let publish_scanner = PublishScanner::new(read_ahead, self.encoding, self.message_bytes_max);
         let ack_scanner = AckScanner::new(self.encoding);

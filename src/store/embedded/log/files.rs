@@ -15,7 +15,7 @@ use crate::store::error::Result;
 
 /// A fake kernel boot id, stored while a log is being discarded. It makes the log appear to have unsynced
 /// writes from before a reboot, so the next start discards the log if this attempt is interrupted.
-const DISCARDED_BOOT_ID: &str = "abandoned";
+const DISCARDED_KERNEL_BOOT_ID: &str = "abandoned";
 
 /// The open files of a hub's log. Clones refer to the same files.
 #[derive(Clone)]
@@ -27,7 +27,7 @@ pub struct LogFiles {
 
 impl LogFiles {
     /// Opens or creates a hub's files. Also returns the log's end offset. A log with unsynced writes from a
-    /// kernel boot other than `boot_id` is discarded.
+    /// kernel boot other than `kernel_boot_id` is discarded.
     ///
     /// # Errors
     /// Fails on an I/O error, or if the files are damaged, missing or behind the high-water mark.
@@ -35,7 +35,7 @@ impl LogFiles {
         directory: &DataDirectory,
         hub: &HubName,
         sync_enabled: bool,
-        boot_id: Option<String>,
+        kernel_boot_id: Option<String>,
     ) -> Result<(Self, Offset)> {
         let path = &directory.create_hub(hub)?;
         directory.remove_temp_files(path)?;
@@ -49,8 +49,8 @@ impl LogFiles {
             return Err(history_lost(directory, hub, "all files of the hub are missing"));
         }
         let mut meta = Meta::open(Arc::clone(&disk), path)?;
-        let unsynced_boot = meta.read(|contents| contents.unsynced_boot())?;
-        let is_lost = unsynced_boot.is_some() && unsynced_boot != boot_id;
+        let unsynced_kernel_boot = meta.read(|contents| contents.unsynced_kernel_boot())?;
+        let is_lost = unsynced_kernel_boot.is_some() && unsynced_kernel_boot != kernel_boot_id;
         if is_lost {
             tracing::warn!(hub = %path.display(), "the log has unsynced writes from before a reboot: the hub starts empty");
             meta = reset_hub(directory, Arc::clone(&disk), hub)?;
@@ -60,9 +60,9 @@ impl LogFiles {
         if bases.is_empty() && has_segments {
             return Err(damaged(path, "all segments of the log are missing"));
         }
-        if !sync_enabled && unsynced_boot != boot_id {
+        if !sync_enabled && unsynced_kernel_boot != kernel_boot_id {
             // Store the boot id before opening the segments, because opening may already write to them.
-            meta.set_unsynced_boot(boot_id.as_deref())?;
+            meta.set_unsynced_kernel_boot(kernel_boot_id.as_deref())?;
         }
         let (segments, end) = SegmentList::open(disk, path.to_owned(), bases, sync_enabled)?;
         let mut mark = HighWaterMark::read(directory, hub)?;
@@ -80,9 +80,9 @@ impl LogFiles {
         if !has_segments {
             meta.set_has_segments()?;
         }
-        if sync_enabled && unsynced_boot.is_some() && !is_lost {
+        if sync_enabled && unsynced_kernel_boot.is_some() && !is_lost {
             segments.sync_all()?;
-            meta.set_unsynced_boot(None)?;
+            meta.set_unsynced_kernel_boot(None)?;
         }
         Ok((Self { segments: Arc::new(segments), meta: Arc::new(meta), high_water }, end))
     }
@@ -102,7 +102,7 @@ pub fn discard_hub(directory: &DataDirectory, hub: &HubName) -> Result<()> {
     let (disk, path) = (Arc::clone(directory.disk()), &directory.create_hub(hub)?);
     // If `meta.redb` cannot be opened, the hub cannot be served, so it needs no marker.
     if let Ok(meta) = Meta::open(Arc::clone(&disk), path) {
-        meta.set_unsynced_boot(Some(DISCARDED_BOOT_ID))?;
+        meta.set_unsynced_kernel_boot(Some(DISCARDED_KERNEL_BOOT_ID))?;
         meta.close();
     }
     reset_hub(directory, disk, hub).map(drop)

@@ -112,7 +112,7 @@ impl EmbeddedLog {
         }
         if !self.sync_enabled {
             self.files.segments.sync_all()?;
-            self.files.meta.set_unsynced_boot(None)?;
+            self.files.meta.set_unsynced_kernel_boot(None)?;
         }
         if let Some(since) = empty_since
             && let Err(error) = self.files.meta.set_empty_since(since, self.end())

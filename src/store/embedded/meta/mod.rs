@@ -171,7 +171,7 @@ impl Meta {
 
     /// Stores the kernel boot id under which the log may have unsynced writes. `None` means that all are
     /// synced.
-    pub fn set_unsynced_boot(&self, boot_id: Option<&str>) -> Result<()> {
+    pub fn set_unsynced_kernel_boot(&self, boot_id: Option<&str>) -> Result<()> {
         self.set_state(UNSYNCED_BOOT_KEY, boot_id.map(str::as_bytes))
     }
 
@@ -348,7 +348,7 @@ impl<'a> MetaContents<'a> {
     }
 
     /// Returns the kernel boot id under which the log may have unsynced writes, if any.
-    pub fn unsynced_boot(&self) -> Result<Option<String>> {
+    pub fn unsynced_kernel_boot(&self) -> Result<Option<String>> {
         let encoded = self.state_value(UNSYNCED_BOOT_KEY)?;
         Ok(encoded.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
     }

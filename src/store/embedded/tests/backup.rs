@@ -383,7 +383,7 @@ async fn a_backup_omits_a_hub_with_unsynced_data_from_an_earlier_boot() {
     let mut harness = populated_harness().await;
     let mark = |harness: &Harness, boot: &str| {
         let meta = super::super::meta::Meta::open(Arc::new(SystemDisk), &harness.hub_path()).unwrap();
-        meta.set_unsynced_boot(Some(boot)).unwrap();
+        meta.set_unsynced_kernel_boot(Some(boot)).unwrap();
         meta.close();
     };
     for (boot, expected) in

@@ -93,9 +93,9 @@ impl Fixture {
         let request_limits =
             RequestLimits { requests_max: 10, request_bytes_max: 1000, reply_bytes_max: 1000 };
         let mut outbox = Outbox::new(Subprotocol::JsonReliable, limits, request_limits);
-        let epoch = outbox.attach();
+        let attach_id = outbox.attach();
         let outbox = Arc::new(Mutex::new(outbox));
-        let session = SessionHandle { key: SessionKey::default(), epoch };
+        let session = SessionHandle { key: SessionKey::default(), attach_id };
         let attachment = Attachment { session, outbox: Arc::clone(&outbox) };
         let link = Link::new();
         Self {
@@ -172,9 +172,9 @@ impl Fixture {
     fn is_drained(&self) -> bool {
         let (mut out, mut sent) = (BytesMut::new(), Vec::new());
         let mut outbox = self.outbox.lock();
-        let epoch = self.writer.epoch;
-        outbox.transmit(epoch, Time(0), 1, &mut out, &mut sent, Waker::noop());
-        outbox.rewind(epoch, &sent);
+        let attach_id = self.writer.attach_id;
+        outbox.transmit(attach_id, Time(0), 1, &mut out, &mut sent, Waker::noop());
+        outbox.rewind(attach_id, &sent);
         sent.is_empty()
     }
 
@@ -393,8 +393,8 @@ fn the_clients_close_is_answered_even_if_the_session_detaches_first() {
     let mut fixture = Fixture::new(usize::MAX);
     let _guard = fixture.link.reader_guard();
     fixture.link.set_peer_close(PeerClose(Some(1000)));
-    let epoch = fixture.writer.epoch;
-    assert!(fixture.outbox.lock().detach(epoch));
+    let attach_id = fixture.writer.attach_id;
+    assert!(fixture.outbox.lock().detach(attach_id));
     assert_eq!(fixture.run(), Some(CloseMode::Close(frames::close_echo(Some(1000)))));
 }
 

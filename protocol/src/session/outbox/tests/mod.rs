@@ -24,14 +24,14 @@ fn an_entry_takes_at_most_16_bytes() {
 #[test]
 fn redelivery_repeats_ids_and_bytes_in_order() {
     let mut outbox = reliable_outbox();
-    let epoch = outbox.attach();
+    let attach_id = outbox.attach();
     deliver(&mut outbox, ["a", "b", "c"]);
-    let first = transmit_bytes(&mut outbox, epoch, NOW);
+    let first = transmit_bytes(&mut outbox, attach_id, NOW);
     assert_eq!(read_frames(&first), ["1 a", "2 b", "3 c"]);
-    outbox.detach(epoch);
+    outbox.detach(attach_id);
     deliver(&mut outbox, ["d"]);
-    let epoch = outbox.attach();
-    let replay = transmit_bytes(&mut outbox, epoch, NOW);
+    let attach_id = outbox.attach();
+    let replay = transmit_bytes(&mut outbox, attach_id, NOW);
     assert_eq!(replay[..first.len()], first[..]);
     assert_eq!(read_frames(&replay), ["1 a", "2 b", "3 c", "4 d"]);
 }
@@ -39,45 +39,45 @@ fn redelivery_repeats_ids_and_bytes_in_order() {
 #[test]
 fn a_resume_replays_unacknowledged_messages_before_new_ones() {
     let mut outbox = reliable_outbox();
-    let epoch = outbox.attach();
+    let attach_id = outbox.attach();
     deliver(&mut outbox, ["m"; 10]);
-    assert_eq!(read_until_idle(&mut outbox, epoch, NOW).len(), 10);
-    outbox.sequence_ack(epoch, 4);
-    outbox.detach(epoch);
+    assert_eq!(read_until_idle(&mut outbox, attach_id, NOW).len(), 10);
+    outbox.sequence_ack(attach_id, 4);
+    outbox.detach(attach_id);
     deliver(&mut outbox, ["n"; 3]);
-    let epoch = outbox.attach();
+    let attach_id = outbox.attach();
     let replayed = ["5 m", "6 m", "7 m", "8 m", "9 m", "10 m", "11 n", "12 n", "13 n"];
-    assert_eq!(read_until_idle(&mut outbox, epoch, NOW), replayed);
+    assert_eq!(read_until_idle(&mut outbox, attach_id, NOW), replayed);
     deliver(&mut outbox, ["live"]);
-    assert_eq!(read_until_idle(&mut outbox, epoch, NOW), ["14 live"]);
+    assert_eq!(read_until_idle(&mut outbox, attach_id, NOW), ["14 live"]);
 }
 
 #[test]
 fn a_zero_or_old_ack_frees_nothing_and_a_future_ack_frees_everything() {
     let mut outbox = reliable_outbox();
-    let epoch = outbox.attach();
+    let attach_id = outbox.attach();
     deliver(&mut outbox, ["a", "b", "c"]);
-    outbox.sequence_ack(epoch, 0);
+    outbox.sequence_ack(attach_id, 0);
     assert_eq!(outbox.message_count(), 3);
-    outbox.sequence_ack(epoch, 2);
-    outbox.sequence_ack(epoch, 1);
-    outbox.sequence_ack(epoch, 2);
+    outbox.sequence_ack(attach_id, 2);
+    outbox.sequence_ack(attach_id, 1);
+    outbox.sequence_ack(attach_id, 2);
     assert_eq!(outbox.message_count(), 1);
-    outbox.sequence_ack(epoch, u64::MAX);
+    outbox.sequence_ack(attach_id, u64::MAX);
     assert_eq!((outbox.message_count(), outbox.content_bytes()), (0, 0));
     deliver(&mut outbox, ["d"]);
     assert_eq!(outbox.message_count(), 1);
-    assert_eq!(read_until_idle(&mut outbox, epoch, NOW), ["4 d"]);
+    assert_eq!(read_until_idle(&mut outbox, attach_id, NOW), ["4 d"]);
 }
 
 #[test]
 fn an_ack_during_a_replay_skips_the_acknowledged_messages() {
     let mut outbox = reliable_outbox();
-    let epoch = outbox.attach();
+    let attach_id = outbox.attach();
     deliver(&mut outbox, ["a", "b", "c", "d"]);
-    assert_eq!(transmit_once(&mut outbox, epoch, 1), ["1 a"]);
-    outbox.sequence_ack(epoch, 3);
-    assert_eq!(read_until_idle(&mut outbox, epoch, NOW), ["4 d"]);
+    assert_eq!(transmit_once(&mut outbox, attach_id, 1), ["1 a"]);
+    outbox.sequence_ack(attach_id, 3);
+    assert_eq!(read_until_idle(&mut outbox, attach_id, NOW), ["4 d"]);
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn metadata_counts_as_content() {
 #[test]
 fn an_ack_follows_the_messages_delivered_before_it() {
     let mut outbox = reliable_outbox();
-    let epoch = outbox.attach();
+    let attach_id = outbox.attach();
     let _ = outbox.reply(ack(1));
     deliver(&mut outbox, ["a", "b"]);
     let _ = outbox.reply(ack(2));
@@ -119,7 +119,7 @@ fn an_ack_follows_the_messages_delivered_before_it() {
     let _ = outbox.reply(ack(3));
     let mut received = Vec::new();
     for _ in 0..6 {
-        received.extend(transmit_once(&mut outbox, epoch, 1));
+        received.extend(transmit_once(&mut outbox, attach_id, 1));
     }
     assert_eq!(received, ["ack 1", "1 a", "2 b", "ack 2", "3 c", "ack 3"]);
 }
@@ -127,38 +127,42 @@ fn an_ack_follows_the_messages_delivered_before_it() {
 #[test]
 fn an_ack_waits_for_the_whole_replay_before_it() {
     let mut outbox = reliable_outbox();
-    let epoch = outbox.attach();
+    let attach_id = outbox.attach();
     deliver(&mut outbox, ["a", "b"]);
-    assert_eq!(read_until_idle(&mut outbox, epoch, NOW), ["1 a", "2 b"]);
-    let epoch = outbox.attach();
+    assert_eq!(read_until_idle(&mut outbox, attach_id, NOW), ["1 a", "2 b"]);
+    let attach_id = outbox.attach();
     let _ = outbox.reply(ack(1));
-    assert_eq!(read_until_idle(&mut outbox, epoch, NOW), ["1 a", "2 b", "ack 1"]);
+    assert_eq!(read_until_idle(&mut outbox, attach_id, NOW), ["1 a", "2 b", "ack 1"]);
 }
 
 #[test]
 fn an_ack_does_not_wait_for_messages_that_the_client_has_acknowledged() {
     let mut outbox = reliable_outbox();
-    let epoch = outbox.attach();
+    let attach_id = outbox.attach();
     deliver(&mut outbox, ["a", "b"]);
     let _ = outbox.reply(ack(1));
-    outbox.sequence_ack(epoch, 2);
-    assert_eq!(read_until_idle(&mut outbox, epoch, NOW), ["ack 1"]);
+    outbox.sequence_ack(attach_id, 2);
+    assert_eq!(read_until_idle(&mut outbox, attach_id, NOW), ["ack 1"]);
 }
 
 #[test]
 fn a_pong_overtakes_queued_messages_but_not_the_connected_message() {
     let mut outbox = reliable_outbox();
-    let epoch = outbox.attach();
-    let _ = outbox.pong(epoch);
-    assert_eq!(read_until_idle(&mut outbox, epoch, NOW), ["pong"], "nothing takes priority after a resume");
-    let epoch = outbox.attach();
+    let attach_id = outbox.attach();
+    let _ = outbox.pong(attach_id);
+    assert_eq!(
+        read_until_idle(&mut outbox, attach_id, NOW),
+        ["pong"],
+        "nothing takes priority after a resume"
+    );
+    let attach_id = outbox.attach();
     let _ = outbox.reply(connected());
     deliver(&mut outbox, ["a", "b"]);
     let _ = outbox.reply(ack(1));
-    let _ = outbox.pong(epoch);
-    let _ = outbox.pong(epoch);
+    let _ = outbox.pong(attach_id);
+    let _ = outbox.pong(attach_id);
     assert_eq!(
-        read_until_idle(&mut outbox, epoch, NOW),
+        read_until_idle(&mut outbox, attach_id, NOW),
         ["connected", "pong", "pong", "1 a", "2 b", "ack 1"]
     );
 }
@@ -166,14 +170,14 @@ fn a_pong_overtakes_queued_messages_but_not_the_connected_message() {
 #[test]
 fn a_pong_between_two_writes_keeps_the_other_items_in_order() {
     let mut outbox = reliable_outbox();
-    let epoch = outbox.attach();
+    let attach_id = outbox.attach();
     let _ = outbox.reply(connected());
     deliver(&mut outbox, ["a", "b"]);
     let (mut out, mut sent) = (BytesMut::new(), Vec::new());
-    outbox.transmit(epoch, NOW, usize::MAX, &mut out, &mut sent, Waker::noop());
-    let _ = outbox.pong(epoch);
-    outbox.rewind(epoch, &sent);
-    assert_eq!(read_until_idle(&mut outbox, epoch, NOW), ["connected", "pong", "1 a", "2 b"]);
+    outbox.transmit(attach_id, NOW, usize::MAX, &mut out, &mut sent, Waker::noop());
+    let _ = outbox.pong(attach_id);
+    outbox.rewind(attach_id, &sent);
+    assert_eq!(read_until_idle(&mut outbox, attach_id, NOW), ["connected", "pong", "1 a", "2 b"]);
 }
 
 #[test]
@@ -218,11 +222,11 @@ fn an_older_socket_does_not_replace_the_new_readers_waker() {
 fn replies_without_a_socket_are_lost_and_so_are_unwritten_ones() {
     let mut outbox = reliable_outbox();
     assert!(outbox.reply(ack(1)).is_none());
-    let epoch = outbox.attach();
+    let attach_id = outbox.attach();
     let _ = outbox.reply(ack(2));
-    let _ = outbox.pong(epoch);
-    let epoch = outbox.attach();
-    assert_eq!(read_until_idle(&mut outbox, epoch, NOW), Vec::<String>::new());
+    let _ = outbox.pong(attach_id);
+    let attach_id = outbox.attach();
+    assert_eq!(read_until_idle(&mut outbox, attach_id, NOW), Vec::<String>::new());
     assert_eq!(outbox.reply_bytes, 0);
 }
 
@@ -230,161 +234,161 @@ fn replies_without_a_socket_are_lost_and_so_are_unwritten_ones() {
 fn a_reader_stops_at_each_limit_and_is_woken_below_it() {
     for (requests, bytes) in [(3, 0), (0, 100)] {
         let mut outbox = Outbox::new(Subprotocol::JsonReliable, LIMITS, REQUEST_LIMITS);
-        let epoch = outbox.attach();
+        let attach_id = outbox.attach();
         let (wakes, waker) = WakeCounter::new();
         outbox.add_requests(requests - requests.min(1), bytes - bytes.min(1));
-        assert!(outbox.may_read(epoch, &waker));
+        assert!(outbox.may_read(attach_id, &waker));
         outbox.add_requests(requests.min(1), bytes.min(1));
-        assert!(!outbox.may_read(epoch, &waker));
+        assert!(!outbox.may_read(attach_id, &waker));
         assert_eq!(wakes.count(), 0);
         outbox.resolve_requests(requests.min(1), bytes.min(1));
         assert_eq!(wakes.count(), 1);
-        assert!(outbox.may_read(epoch, &waker));
+        assert!(outbox.may_read(attach_id, &waker));
     }
 }
 
 #[test]
 fn a_reader_stops_at_the_reply_limit_until_the_replies_are_written() {
     let mut outbox = Outbox::new(Subprotocol::JsonReliable, LIMITS, REQUEST_LIMITS);
-    let epoch = outbox.attach();
+    let attach_id = outbox.attach();
     let (wakes, waker) = WakeCounter::new();
-    let _ = outbox.pong(epoch);
+    let _ = outbox.pong(attach_id);
     let _ = outbox.reply(ack(1));
-    assert!(outbox.may_read(epoch, &waker));
-    let _ = outbox.pong(epoch);
-    assert!(!outbox.may_read(epoch, &waker));
-    assert_eq!(transmit_once(&mut outbox, epoch, usize::MAX), ["pong", "ack 1", "pong"]);
+    assert!(outbox.may_read(attach_id, &waker));
+    let _ = outbox.pong(attach_id);
+    assert!(!outbox.may_read(attach_id, &waker));
+    assert_eq!(transmit_once(&mut outbox, attach_id, usize::MAX), ["pong", "ack 1", "pong"]);
     assert_eq!(wakes.count(), 0, "not until the next pull confirms the write");
-    assert_eq!(read_until_idle(&mut outbox, epoch, NOW), Vec::<String>::new());
+    assert_eq!(read_until_idle(&mut outbox, attach_id, NOW), Vec::<String>::new());
     assert_eq!(wakes.count(), 1);
-    assert!(outbox.may_read(epoch, &waker));
+    assert!(outbox.may_read(attach_id, &waker));
 }
 
 #[test]
 fn the_text_of_a_reply_counts_towards_the_reply_limit() {
     let mut outbox = Outbox::new(Subprotocol::JsonReliable, LIMITS, REQUEST_LIMITS);
-    let epoch = outbox.attach();
+    let attach_id = outbox.attach();
     let message = "x".repeat(REQUEST_LIMITS.reply_bytes_max);
     let error = AckError { name: ErrorName::Forbidden, message };
     let _ = outbox.reply(Downstream::Ack { ack_id: 1, error: Some(error) });
-    assert!(!outbox.may_read(epoch, Waker::noop()));
+    assert!(!outbox.may_read(attach_id, Waker::noop()));
 }
 
 #[test]
 fn unreliable_messages_have_no_ids_and_are_freed_once_written() {
     let mut outbox = outbox(Subprotocol::Json);
-    let epoch = outbox.attach();
+    let attach_id = outbox.attach();
     let (a, b) = (shared_message("a"), shared_message("b"));
     let _ = outbox.deliver(&a);
     let _ = outbox.deliver(&b);
-    assert_eq!(transmit_once(&mut outbox, epoch, 1), ["a"]);
+    assert_eq!(transmit_once(&mut outbox, attach_id, 1), ["a"]);
     assert_eq!(outbox.message_count(), 2, "not until the next pull confirms the write");
-    outbox.sequence_ack(epoch, 2);
+    outbox.sequence_ack(attach_id, 2);
     assert_eq!(outbox.message_count(), 2, "this client's acks are ignored");
-    assert_eq!(transmit_once(&mut outbox, epoch, 1), ["b"]);
+    assert_eq!(transmit_once(&mut outbox, attach_id, 1), ["b"]);
     assert_eq!((outbox.message_count(), outbox.content_bytes(), Arc::strong_count(&a)), (1, 1, 1));
-    assert_eq!(read_until_idle(&mut outbox, epoch, NOW), Vec::<String>::new());
+    assert_eq!(read_until_idle(&mut outbox, attach_id, NOW), Vec::<String>::new());
     assert_eq!((outbox.message_count(), outbox.content_bytes(), Arc::strong_count(&b)), (0, 0, 1));
 }
 
 #[test]
 fn unwritten_messages_are_retained_for_an_unreliable_client() {
     let mut outbox = outbox(Subprotocol::Json);
-    let epoch = outbox.attach();
+    let attach_id = outbox.attach();
     deliver(&mut outbox, ["a", "b", "c"]);
     let (mut out, mut sent) = (BytesMut::new(), Vec::new());
-    outbox.transmit(epoch, NOW, usize::MAX, &mut out, &mut sent, Waker::noop());
-    outbox.rewind(epoch, &sent[1..]);
-    assert_eq!(read_until_idle(&mut outbox, epoch, NOW), ["b", "c"]);
+    outbox.transmit(attach_id, NOW, usize::MAX, &mut out, &mut sent, Waker::noop());
+    outbox.rewind(attach_id, &sent[1..]);
+    assert_eq!(read_until_idle(&mut outbox, attach_id, NOW), ["b", "c"]);
 }
 
 #[test]
 fn raw_clients_get_bare_messages_and_no_replies() {
     let mut outbox = outbox(Subprotocol::Raw);
-    let epoch = outbox.attach();
+    let attach_id = outbox.attach();
     let _ = outbox.reply(connected());
-    let _ = outbox.pong(epoch);
+    let _ = outbox.pong(attach_id);
     deliver(&mut outbox, ["a", ""]);
     let _ = outbox.reply(ack(1));
-    assert_eq!(read_until_idle(&mut outbox, epoch, NOW), ["a", ""]);
+    assert_eq!(read_until_idle(&mut outbox, attach_id, NOW), ["a", ""]);
 }
 
 #[test]
 fn an_expired_message_is_skipped_and_freed_and_its_id_is_not_reused() {
     let mut outbox = reliable_outbox();
-    let epoch = outbox.attach();
+    let attach_id = outbox.attach();
     let expired = expiring_message("late", NOW);
     let _ = outbox.deliver(&expired);
     let _ = outbox.deliver(&expiring_message("in time", NOW.plus_ms(1)));
     deliver(&mut outbox, ["c"]);
-    assert_eq!(read_until_idle(&mut outbox, epoch, NOW), ["2 in time", "3 c"]);
+    assert_eq!(read_until_idle(&mut outbox, attach_id, NOW), ["2 in time", "3 c"]);
     assert_eq!((Arc::strong_count(&expired), outbox.content_bytes()), (1, 8));
 
-    let epoch = outbox.attach();
+    let attach_id = outbox.attach();
     assert_eq!(
-        read_until_idle(&mut outbox, epoch, NOW.plus_ms(1)),
+        read_until_idle(&mut outbox, attach_id, NOW.plus_ms(1)),
         ["3 c"],
         "checked again at each transmission"
     );
     assert_eq!((outbox.message_count(), outbox.content_bytes()), (1, 1), "skipped messages are released");
     deliver(&mut outbox, ["d"]);
-    assert_eq!(read_until_idle(&mut outbox, epoch, NOW), ["4 d"]);
+    assert_eq!(read_until_idle(&mut outbox, attach_id, NOW), ["4 d"]);
 }
 
 #[test]
 fn expired_messages_after_an_unacknowledged_one_are_freed_with_it() {
     let mut outbox = reliable_outbox();
-    let epoch = outbox.attach();
+    let attach_id = outbox.attach();
     deliver(&mut outbox, ["a"]);
     for _ in 0..3 {
         let _ = outbox.deliver(&expiring_message("late", NOW));
     }
-    assert_eq!(read_until_idle(&mut outbox, epoch, NOW), ["1 a"]);
-    outbox.sequence_ack(epoch, 1);
+    assert_eq!(read_until_idle(&mut outbox, attach_id, NOW), ["1 a"]);
+    outbox.sequence_ack(attach_id, 1);
     assert_eq!(outbox.message_count(), 0);
 }
 
 #[test]
 fn an_ack_does_not_wait_for_an_expired_message() {
     let mut outbox = reliable_outbox();
-    let epoch = outbox.attach();
+    let attach_id = outbox.attach();
     let _ = outbox.deliver(&expiring_message("late", NOW));
     let _ = outbox.reply(ack(1));
-    assert_eq!(read_until_idle(&mut outbox, epoch, NOW), ["ack 1"]);
+    assert_eq!(read_until_idle(&mut outbox, attach_id, NOW), ["ack 1"]);
     assert_eq!((outbox.message_count(), outbox.content_bytes()), (0, 0));
 }
 
 #[test]
 fn time_to_live_applies_only_to_reliable_clients() {
     let mut outbox = outbox(Subprotocol::Json);
-    let epoch = outbox.attach();
+    let attach_id = outbox.attach();
     let _ = outbox.deliver(&expiring_message("late", NOW));
-    assert_eq!(read_until_idle(&mut outbox, epoch, NOW), ["late"]);
+    assert_eq!(read_until_idle(&mut outbox, attach_id, NOW), ["late"]);
 }
 
 #[test]
 fn a_message_larger_than_the_budget_goes_out_alone() {
     let mut outbox = reliable_outbox();
-    let epoch = outbox.attach();
+    let attach_id = outbox.attach();
     let large = "x".repeat(70_000);
     deliver(&mut outbox, ["a", &large, "b"]);
-    assert_eq!(transmit_once(&mut outbox, epoch, 10), ["1 a"]);
-    assert_eq!(transmit_once(&mut outbox, epoch, 10), [format!("2 {large}")]);
-    assert_eq!(transmit_once(&mut outbox, epoch, 10), ["3 b"]);
+    assert_eq!(transmit_once(&mut outbox, attach_id, 10), ["1 a"]);
+    assert_eq!(transmit_once(&mut outbox, attach_id, 10), [format!("2 {large}")]);
+    assert_eq!(transmit_once(&mut outbox, attach_id, 10), ["3 b"]);
 }
 
 #[test]
 fn closing_after_flush_writes_all_queued_items_and_accepts_no_new_reply() {
     let mut outbox = reliable_outbox();
-    let epoch = outbox.attach();
+    let attach_id = outbox.attach();
     deliver(&mut outbox, ["a"]);
     let _ = outbox.reply(ack(1));
     let _ = outbox.close(CloseRequest::AfterFlush(Close::GOING_AWAY));
     let _ = outbox.reply(ack(2));
-    let _ = outbox.pong(epoch);
-    assert!(!outbox.should_abort_write(epoch, Waker::noop()));
+    let _ = outbox.pong(attach_id);
+    assert!(!outbox.should_abort_write(attach_id, Waker::noop()));
     let expected = (vec!["1 a".to_owned(), "ack 1".to_owned()], TransmitStatus::Close(Close::GOING_AWAY));
-    assert_eq!(drain(&mut outbox, epoch, NOW), expected);
+    assert_eq!(drain(&mut outbox, attach_id, NOW), expected);
     assert_eq!(outbox.message_count(), 1, "the session continues");
 }
 
@@ -395,13 +399,13 @@ fn nothing_more_is_written_after_an_immediate_close_or_abort() {
         (CloseRequest::Abort, TransmitStatus::Abort),
     ] {
         let mut outbox = reliable_outbox();
-        let epoch = outbox.attach();
+        let attach_id = outbox.attach();
         deliver(&mut outbox, ["a"]);
         let _ = outbox.close(closing);
-        assert_eq!(drain(&mut outbox, epoch, NOW), (vec![], progress));
-        assert!(outbox.should_abort_write(epoch, Waker::noop()));
+        assert_eq!(drain(&mut outbox, attach_id, NOW), (vec![], progress));
+        assert!(outbox.should_abort_write(attach_id, Waker::noop()));
         let _ = outbox.close(CloseRequest::AfterFlush(Close::NORMAL));
-        assert_eq!(drain(&mut outbox, epoch, NOW), (vec![], progress), "the first close request wins");
+        assert_eq!(drain(&mut outbox, attach_id, NOW), (vec![], progress), "the first close request wins");
     }
 }
 
@@ -409,53 +413,53 @@ fn nothing_more_is_written_after_an_immediate_close_or_abort() {
 fn closing_affects_only_the_attached_socket() {
     let mut outbox = reliable_outbox();
     assert!(outbox.close(CloseRequest::Abort).is_none());
-    let epoch = outbox.attach();
-    assert_eq!(read_until_idle(&mut outbox, epoch, NOW), Vec::<String>::new());
+    let attach_id = outbox.attach();
+    assert_eq!(read_until_idle(&mut outbox, attach_id, NOW), Vec::<String>::new());
     let _ = outbox.close(CloseRequest::Abort);
-    let epoch = outbox.attach();
+    let attach_id = outbox.attach();
     deliver(&mut outbox, ["a"]);
-    assert_eq!(read_until_idle(&mut outbox, epoch, NOW), ["1 a"]);
+    assert_eq!(read_until_idle(&mut outbox, attach_id, NOW), ["1 a"]);
 }
 
 #[test]
 fn an_idle_writer_is_woken_only_by_the_first_event() {
-    type Event = fn(&mut Outbox, AttachEpoch) -> Option<Waker>;
+    type Event = fn(&mut Outbox, AttachId) -> Option<Waker>;
     let events: [Event; 4] = [
         |outbox, _| outbox.deliver(&shared_message("a")),
         |outbox, _| outbox.reply(ack(1)),
-        |outbox, epoch| outbox.pong(epoch),
+        |outbox, attach_id| outbox.pong(attach_id),
         |outbox, _| outbox.close(CloseRequest::Abort),
     ];
     for event in events {
         let mut outbox = reliable_outbox();
-        let epoch = outbox.attach();
-        assert!(event(&mut outbox, epoch).is_none(), "nobody waits");
-        let epoch = outbox.attach();
-        let _ = drain(&mut outbox, epoch, NOW);
-        assert!(event(&mut outbox, epoch).is_some());
-        assert!(event(&mut outbox, epoch).is_none(), "already woken");
+        let attach_id = outbox.attach();
+        assert!(event(&mut outbox, attach_id).is_none(), "nobody waits");
+        let attach_id = outbox.attach();
+        let _ = drain(&mut outbox, attach_id, NOW);
+        assert!(event(&mut outbox, attach_id).is_some());
+        assert!(event(&mut outbox, attach_id).is_none(), "already woken");
     }
 }
 
 #[test]
 fn releasing_a_socket_wakes_its_reader_and_writer() {
-    let changes: [fn(&mut Outbox, AttachEpoch); 2] = [
-        |outbox, epoch| assert!(outbox.detach(epoch)),
-        |outbox, _| assert!(outbox.attach() > AttachEpoch(1)),
+    let changes: [fn(&mut Outbox, AttachId); 2] = [
+        |outbox, attach_id| assert!(outbox.detach(attach_id)),
+        |outbox, _| assert!(outbox.attach() > AttachId(1)),
     ];
     for change in changes {
         let mut outbox = Outbox::new(Subprotocol::JsonReliable, LIMITS, REQUEST_LIMITS);
-        let epoch = outbox.attach();
+        let attach_id = outbox.attach();
         let (idle, idle_waker) = WakeCounter::new();
         let (blocked, blocked_waker) = WakeCounter::new();
         let (reader, reader_waker) = WakeCounter::new();
-        outbox.transmit(epoch, NOW, 1, &mut BytesMut::new(), &mut Vec::new(), &idle_waker);
-        assert!(!outbox.should_abort_write(epoch, &blocked_waker));
+        outbox.transmit(attach_id, NOW, 1, &mut BytesMut::new(), &mut Vec::new(), &idle_waker);
+        assert!(!outbox.should_abort_write(attach_id, &blocked_waker));
         outbox.add_requests(3, 0);
-        assert!(!outbox.may_read(epoch, &reader_waker));
-        change(&mut outbox, epoch);
+        assert!(!outbox.may_read(attach_id, &reader_waker));
+        change(&mut outbox, attach_id);
         assert_eq!((idle.count(), blocked.count(), reader.count()), (1, 1, 1));
-        assert!(outbox.should_abort_write(epoch, Waker::noop()));
+        assert!(outbox.should_abort_write(attach_id, Waker::noop()));
     }
 }
 
@@ -463,19 +467,19 @@ fn releasing_a_socket_wakes_its_reader_and_writer() {
 fn a_blocked_writer_is_woken_when_it_must_abort() {
     for closing in [CloseRequest::Abort, CloseRequest::Now(Close::OUTBOX_FULL)] {
         let mut outbox = reliable_outbox();
-        let epoch = outbox.attach();
+        let attach_id = outbox.attach();
         let (wakes, waker) = WakeCounter::new();
-        assert!(!outbox.should_abort_write(epoch, &waker));
+        assert!(!outbox.should_abort_write(attach_id, &waker));
         let _ = outbox.close(closing);
         assert_eq!(wakes.count(), 1);
-        assert!(outbox.should_abort_write(epoch, &waker));
+        assert!(outbox.should_abort_write(attach_id, &waker));
     }
 }
 
 #[test]
 fn a_freed_outbox_stores_nothing_but_still_assigns_ids() {
     let mut outbox = reliable_outbox();
-    let epoch = outbox.attach();
+    let attach_id = outbox.attach();
     let (before, after) = (shared_message("before"), shared_message("after"));
     let _ = outbox.deliver(&before);
     let _ = outbox.reply(ack(1));
@@ -487,17 +491,17 @@ fn a_freed_outbox_stores_nothing_but_still_assigns_ids() {
     assert!(!outbox.is_over_limits());
     assert_eq!((Arc::strong_count(&before), Arc::strong_count(&after)), (1, 1));
     assert_eq!(outbox.ids.last(), 201 + 300, "as if all had been kept");
-    assert_eq!(read_until_idle(&mut outbox, epoch, NOW), ["ack 1"]);
+    assert_eq!(read_until_idle(&mut outbox, attach_id, NOW), ["ack 1"]);
 }
 
 #[test]
 fn queue_memory_is_released_after_a_burst() {
     let mut outbox = reliable_outbox();
-    let epoch = outbox.attach();
+    let attach_id = outbox.attach();
     deliver(&mut outbox, ["m"; 1000]);
     (0..1000).for_each(|n| drop(outbox.reply(ack(n))));
-    assert_eq!(read_until_idle(&mut outbox, epoch, NOW).len(), 2000);
-    outbox.sequence_ack(epoch, u64::MAX);
+    assert_eq!(read_until_idle(&mut outbox, attach_id, NOW).len(), 2000);
+    outbox.sequence_ack(attach_id, u64::MAX);
     assert!(outbox.entries.capacity() <= IDLE_CAPACITY_MAX && outbox.replies.capacity() <= IDLE_CAPACITY_MAX);
 }
 
@@ -522,15 +526,15 @@ fn deliver<'a>(outbox: &mut Outbox, payloads: impl IntoIterator<Item = &'a str>)
 }
 
 /// Performs one transmission and returns the summaries of its messages.
-fn transmit_once(outbox: &mut Outbox, epoch: AttachEpoch, budget_bytes: usize) -> Vec<String> {
+fn transmit_once(outbox: &mut Outbox, attach_id: AttachId, budget_bytes: usize) -> Vec<String> {
     let mut out = BytesMut::new();
-    outbox.transmit(epoch, NOW, budget_bytes, &mut out, &mut Vec::new(), Waker::noop());
+    outbox.transmit(attach_id, NOW, budget_bytes, &mut out, &mut Vec::new(), Waker::noop());
     read_frames(&out)
 }
 
-fn transmit_bytes(outbox: &mut Outbox, epoch: AttachEpoch, now: Time) -> BytesMut {
+fn transmit_bytes(outbox: &mut Outbox, attach_id: AttachId, now: Time) -> BytesMut {
     let mut out = BytesMut::new();
-    outbox.transmit(epoch, now, usize::MAX, &mut out, &mut Vec::new(), Waker::noop());
+    outbox.transmit(attach_id, now, usize::MAX, &mut out, &mut Vec::new(), Waker::noop());
     out
 }
 

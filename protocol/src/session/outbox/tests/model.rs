@@ -101,7 +101,7 @@ struct World {
     /// Payload sizes since the last jump of the ids.
     sizes_since_jump: Vec<usize>,
     acks: u64,
-    epochs: Vec<AttachEpoch>,
+    epochs: Vec<AttachId>,
     is_attached: bool,
     /// The items that the socket has yet to send, excluding pongs.
     queue: VecDeque<Item>,
@@ -154,7 +154,7 @@ impl World {
                 self.check_wake(woken);
             }
             Step::Ping => {
-                let woken = self.outbox.pong(self.epoch());
+                let woken = self.outbox.pong(self.attach_id());
                 self.pongs += usize::from(self.is_attached);
                 self.check_wake(woken);
             }
@@ -164,7 +164,7 @@ impl World {
             // Only a reliable session can be resumed on another socket.
             Step::Attach if self.is_reliable => self.attach(),
             Step::Detach if self.is_reliable => {
-                assert_eq!(self.outbox.detach(self.epoch()), self.is_attached);
+                assert_eq!(self.outbox.detach(self.attach_id()), self.is_attached);
                 self.release_socket();
             }
             Step::Attach | Step::Detach => {}
@@ -200,8 +200,8 @@ impl World {
         assert_eq!(self.outbox.message_count(), 0);
     }
 
-    fn epoch(&self) -> AttachEpoch {
-        self.epochs.last().copied().unwrap_or(AttachEpoch(0))
+    fn attach_id(&self) -> AttachId {
+        self.epochs.last().copied().unwrap_or(AttachId(0))
     }
 
     fn deliver(&mut self, bytes: usize, ttl_ms: Option<u64>) {
@@ -236,7 +236,7 @@ impl World {
             AckTarget::Assigned(choice) => choice.get(&self.deliveries).id,
             AckTarget::Future => u64::MAX,
         };
-        self.outbox.sequence_ack(self.epoch(), id);
+        self.outbox.sequence_ack(self.attach_id(), id);
         if self.is_attached && self.is_reliable {
             for delivery in self.deliveries.iter_mut().take_while(|delivery| delivery.id <= id) {
                 delivery.is_retained = false;
@@ -249,9 +249,9 @@ impl World {
             return;
         }
         let (mut out, mut sent) = (BytesMut::new(), Vec::new());
-        let epoch = self.epoch();
+        let attach_id = self.attach_id();
         let progress =
-            self.outbox.transmit(epoch, self.now, budget_bytes, &mut out, &mut sent, Waker::noop());
+            self.outbox.transmit(attach_id, self.now, budget_bytes, &mut out, &mut sent, Waker::noop());
         if !self.is_attached {
             assert_eq!((progress, out.len()), (TransmitStatus::Abort, 0));
             return;
@@ -345,7 +345,7 @@ impl World {
         let starts = std::iter::once(0).chain(sent.iter().map(|item| item.end));
         let started_items = starts.take(sent.len()).take_while(|start| *start < written_bytes).count();
         if is_rewound {
-            self.outbox.rewind(self.epoch(), &sent[started_items..]);
+            self.outbox.rewind(self.attach_id(), &sent[started_items..]);
             for item in items[started_items..].iter().rev() {
                 match item {
                     Item::Pong => self.pongs += 1,
@@ -387,14 +387,14 @@ impl World {
         if stale_count == 0 {
             return;
         }
-        let epoch = self.epochs[choice.index(stale_count)];
-        self.outbox.sequence_ack(epoch, u64::MAX);
-        assert!(self.outbox.pong(epoch).is_none() && !self.outbox.detach(epoch));
-        assert!(self.outbox.should_abort_write(epoch, Waker::noop()));
+        let attach_id = self.epochs[choice.index(stale_count)];
+        self.outbox.sequence_ack(attach_id, u64::MAX);
+        assert!(self.outbox.pong(attach_id).is_none() && !self.outbox.detach(attach_id));
+        assert!(self.outbox.should_abort_write(attach_id, Waker::noop()));
         let (mut out, mut sent) = (BytesMut::new(), Vec::new());
-        let progress = self.outbox.transmit(epoch, self.now, 100, &mut out, &mut sent, Waker::noop());
+        let progress = self.outbox.transmit(attach_id, self.now, 100, &mut out, &mut sent, Waker::noop());
         assert_eq!((progress, out.len()), (TransmitStatus::Abort, 0));
-        self.outbox.rewind(epoch, &[SentItem { end: 9, item: transmit::Item::Delivery(0) }]);
+        self.outbox.rewind(attach_id, &[SentItem { end: 9, item: transmit::Item::Delivery(0) }]);
     }
 
     /// Checks that only the first new item wakes a waiting writer.
