@@ -147,17 +147,20 @@ fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> A
     AbortOnDropHandle::new(tokio::spawn(task))
 }
 
-/// A gateway that is ready to serve.
+/// A gateway whose storage is open, but which does not serve yet.
 pub struct Gateway {
     config: Arc<Config>,
     access_keys: AccessKeys,
+    /// Authenticates clients and REST callers.
     identity: Authenticator,
     tls: Option<Tls>,
     storage: Storage,
     boot: BootId,
+    /// True if a supervisor restarts this process when it is killed.
     is_supervised: bool,
     readiness: Readiness,
     engine: Engine,
+    /// Sends events to the configured event handlers.
     events: Webhooks,
     reloader: Option<ConfigReloader>,
 }
@@ -227,7 +230,8 @@ impl Gateway {
     }
 
     /// Enables reloading when the configuration file or a secret file changes. `file` and `overrides` are the
-    /// sources that the current configuration was built from.
+    /// sources that the current configuration was built from. Does nothing if `file` is not a regular file,
+    /// such as a pipe.
     pub fn with_config_reload(self, file: Option<&Path>, overrides: Overrides) -> Self {
         // A pipe can't be read twice.
         if file.is_some_and(|file| file.exists() && !file.is_file()) {
@@ -249,11 +253,11 @@ impl Gateway {
         self.readiness.clone()
     }
 
-    /// Serves until `shutdown` completes, then waits up to a few seconds for the sockets to close.
+    /// Serves until `shutdown` completes, then drains the sockets and closes the store.
     ///
     /// The gateway becomes ready ([`Gateway::readiness`]) once it has joined its cluster, if it has one, and
-    /// every stored hub is live or known to be damaged. Until then it serves the hubs that are already live,
-    /// and responds with 503 for the other hubs and the health check.
+    /// every stored hub is restored or known to be damaged. Until then it serves the hubs that are already
+    /// restored, and responds with 503 for the other hubs and the health check.
     ///
     /// # Errors
     /// Fails if the store cannot list its hubs or has a fatal error. After a fatal error, the state on disk

@@ -1,7 +1,7 @@
 //! The HTTP client for every request that Oncewire makes: `reqwest`, with fixed timeouts and size limits.
 //!
-//! It does not follow redirects, and retries are left to the caller. Errors never contain a URL, a header or a
-//! body.
+//! It does not follow redirects, and retries are left to the caller. Errors never contain a request's URL, a
+//! header or a body.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -111,8 +111,9 @@ impl fmt::Debug for HttpClient {
 }
 
 impl HttpClient {
-    /// Creates a client that connects directly, and trusts the CAs in the PEM file `tls_ca`, or else the system's.
-    /// If `is_https` is false, no CAs are loaded, so the client also works on a system that has none.
+    /// Creates a client that uses no proxy, and trusts the CAs in the PEM file `tls_ca`, or else the
+    /// system's. If `is_https` is false, no CAs are loaded, so the client also works on a system that has
+    /// none.
     ///
     /// # Errors
     /// Fails if `is_https` is true and no CA certificates can be loaded.

@@ -3,7 +3,8 @@
 //!
 //! Once a message has been acknowledged to its publisher, every subscribed session that uses a reliable
 //! subprotocol receives it exactly once and in order, even if its connection drops and is resumed. The
-//! exceptions are a session that ends first, and a message whose time to live runs out.
+//! exceptions are a session that ends first, a message whose time to live runs out, and the publisher's own
+//! session if it sets `noEcho`.
 //!
 //! # Design
 //!

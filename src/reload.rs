@@ -83,11 +83,12 @@ impl Fingerprint {
 /// The result of one poll.
 #[derive(Debug)]
 pub enum Outcome<E> {
-    /// Nothing changed, or a failure is not yet confirmed or was already reported.
+    /// There is nothing to report: the value in use is the same, or the files are unusable but were found so
+    /// for the first time or have already been reported.
     Unchanged,
-    /// New contents were applied.
+    /// New contents were applied, and changed the value in use.
     Applied,
-    /// The files were unreadable or invalid in two consecutive polls.
+    /// Two consecutive polls found the same read error or the same invalid contents.
     Refused(E),
 }
 
@@ -112,7 +113,8 @@ impl<R: Reloadable> Watcher<R> {
         &self.target
     }
 
-    /// Polls until dropped.
+    /// Polls every `POLL_INTERVAL` and on each `poll_now`, and logs the outcomes. Runs until dropped, or
+    /// until a poll panics.
     pub async fn run(mut self) {
         let mut poll_requests = POLL_REQUESTS.subscribe();
         loop {
@@ -148,8 +150,8 @@ impl<R: Reloadable> Watcher<R> {
         if self.invalid.is_some() { self.poll() } else { outcome }
     }
 
-    /// Polls once. Files are not always written or replaced atomically, so a failure is reported only if the
-    /// next poll finds the same contents.
+    /// Reads the files once, and applies their contents if they have changed. Files are not always written or
+    /// replaced atomically, so a failure is reported only if the next poll finds the same contents.
     pub fn poll(&mut self) -> Outcome<R::Error> {
         let read_result = self.target.read();
         let fingerprint = Fingerprint::from_read::<R>(&read_result);

@@ -150,7 +150,8 @@ impl Drop for ControlSocket {
     }
 }
 
-/// Reads one backup request, runs the backup, and writes the response.
+/// Reads one backup request, runs the backup, records it in the audit log, and writes the response. A client
+/// that sends no request within `REQUEST_TIMEOUT` is disconnected without a response.
 async fn serve_connection(stream: UnixStream, store: Arc<EmbeddedStore>) {
     let caller =
         stream.peer_cred().map_or_else(|_| "uid:unknown".to_owned(), |peer| format!("uid:{}", peer.uid()));

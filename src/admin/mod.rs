@@ -38,7 +38,7 @@ const DAMAGED_NAMED_MAX: usize = 100;
 
 /// The gateway's readiness to accept work. Clones share the state.
 ///
-/// The gateway is ready once every stored hub is live or known to be damaged, and until shutdown starts.
+/// The gateway is ready once every stored hub is serving or known to be damaged, and until shutdown starts.
 #[derive(Debug, Clone)]
 pub struct Readiness(Arc<watch::Sender<Stage>>);
 
@@ -94,7 +94,7 @@ pub struct Health {
 }
 
 impl Health {
-    /// Returns the health status as one word, such as `ready` or `damaged`.
+    /// Returns the name of the health status, such as `ready` or `damaged`.
     pub fn status(&self) -> &'static str {
         self.check().1.map_or("ready", |report| report.status)
     }
@@ -126,7 +126,7 @@ impl Health {
 ///
 /// The health check returns 503 while the gateway is starting, stopping, isolated from its cluster, or has
 /// too much clock skew. A damaged hub also causes 503, unless `start_with_damaged_hubs` is set or the damage
-/// affects all gateways. Otherwise it returns 200.
+/// affects all gateways. Otherwise it returns 200, even if storage is full.
 ///
 /// The body gives the status and names any damaged hubs. It is empty when nothing is wrong.
 pub fn router(health: Health) -> Router {
@@ -162,6 +162,7 @@ fn respond((status, report): (StatusCode, Option<HealthReport>)) -> Response {
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct HealthReport {
+    /// One of `ready`, `starting`, `stopping`, `isolated`, `clock-skew`, `damaged` and `full`.
     status: &'static str,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     damaged_hubs: Vec<String>,

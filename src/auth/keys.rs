@@ -34,9 +34,9 @@ pub(super) struct KeySet {
 /// Identifies the primary or the secondary access key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyName {
-    /// The key that signs and verifies tokens.
+    /// The key that signs and verifies tokens. It also signs events.
     Primary,
-    /// The additional key during rotation. It verifies tokens but does not sign them.
+    /// The additional key during rotation. It verifies tokens and signs events, but signs no tokens.
     Secondary,
 }
 

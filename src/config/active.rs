@@ -23,7 +23,7 @@ impl ActiveConfig {
         Arc::clone(&self.0.borrow())
     }
 
-    /// Returns a receiver that is notified of each reload.
+    /// Returns a receiver that is notified whenever `set` replaces the configuration.
     pub fn subscribe(&self) -> watch::Receiver<Arc<Config>> {
         self.0.subscribe()
     }

@@ -1,4 +1,4 @@
-//! Defaults that depend on whether the gateway is part of a cluster.
+//! Settings whose value or default depends on whether the gateway is part of a cluster.
 
 use std::time::Duration;
 
@@ -9,8 +9,9 @@ use super::{Config, Store};
 
 /// Default for [`Config::drain_seconds`] in a cluster.
 const DEFAULT_DRAIN_SECONDS: u64 = 20;
-/// By default, a gateway that is isolated (cut off from NATS) disconnects its clients this long before their
-/// sessions would expire, so that they can resume on another gateway.
+/// By default, a gateway that is isolated (cut off from NATS) starts to disconnect its clients this long
+/// before the shortest session retention ends, so that they can resume on another gateway. It always waits at
+/// least `ISOLATION_CLOSE_SECONDS_MIN` first.
 const DEFAULT_FAILOVER_SECONDS: u64 = 20;
 /// Default for [`Config::hubs_max`] in a cluster. Each hub is a NATS stream with its own leader elections,
 /// and is never closed.
@@ -32,8 +33,8 @@ impl Config {
     /// Returns the start and end of the period in which an isolated gateway disconnects its clients, in
     /// seconds since it became isolated.
     ///
-    /// The start is [`Config::isolation_close_seconds`] or its default. The end is the longest session
-    /// retention of any hub.
+    /// The start is [`Config::isolation_close_seconds`] or its default. The end is the longest configured
+    /// session retention, general or of a hub.
     pub fn evacuation_seconds(&self) -> (u64, u64) {
         let general_retention = self.session_retention_seconds;
         let hub_retentions = || self.hubs.values().filter_map(|hub| hub.session_retention_seconds);

@@ -1,4 +1,5 @@
-//! Configuration errors. Their messages never contain a secret.
+//! Configuration errors. Their messages leave out the values of secret keys, and mask other text that looks
+//! like a credential.
 
 use std::io;
 use std::net::SocketAddr;

@@ -31,8 +31,8 @@ impl Config {
 fn adapt_for_editors(schema: &mut Schema) {
     // Formats such as `uint64` are not standard.
     schema.remove("format");
-    // Omit three kinds of default: null, which TOML lacks; a table, whose keys have their own defaults; and
-    // that of a key with an example, which is a placeholder or depends on the machine.
+    // Omit a default that is null, which TOML lacks, or a table, whose keys have their own defaults. Also
+    // omit it if the key has an example: such a key's default is a placeholder or depends on the machine.
     let is_null_or_table = schema.get("default").is_some_and(|value| value.is_null() || value.is_object());
     if is_null_or_table || schema.get("examples").is_some() {
         schema.remove("default");

@@ -10,10 +10,10 @@ use super::{
 
 /// The time for which the official clients try to resume a session.
 const CLIENT_RESUME_SECONDS: u64 = 30;
-/// The number of ack ids that Azure Web PubSub remembers.
+/// The number of ack ids per session that Azure Web PubSub remembers.
 const AZURE_ACK_WINDOW_IDS: usize = 1000;
 
-/// A setting that is valid but questionable. Each message names the key.
+/// A setting that is valid but questionable. Each message names the configuration key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigWarning {
     /// `tls_listen` is set, but TLS is off because no certificate is configured.
@@ -42,13 +42,13 @@ pub enum ConfigWarning {
         "{key} is below 30: a client that is still trying to resume may find that its session has expired"
     )]
     ShortRetention {
-        /// The key.
+        /// The path of the configuration key.
         key: String,
     },
     /// The ack window is below the 1,000 ack ids that Web PubSub remembers.
     #[error("{key} is below 1000: a request that a client retries may be executed twice")]
     ShortAckWindow {
-        /// The key.
+        /// The path of the configuration key.
         key: String,
     },
     /// The demo is on, and it needs no authentication.
@@ -59,19 +59,19 @@ pub enum ConfigWarning {
     /// Disk durability is set, which has no effect with the memory store.
     #[error("{key} has no effect with the memory store: all data is lost on restart")]
     DurabilityIgnored {
-        /// The key.
+        /// The path of the configuration key.
         key: String,
     },
-    /// Abuse protection is off, so events are sent without checking that the server wants them.
+    /// Abuse protection is off, so events are sent without checking that the event handler wants them.
     #[error("{key} is off: events are sent without checking that the server accepts them")]
     NoAbuseProtection {
-        /// The key.
+        /// The path of the configuration key.
         key: String,
     },
     /// An event handler's bearer token is sent unencrypted to another machine.
     #[error("{key} is sent over plain http to another machine: anyone who intercepts it can use it")]
     UnencryptedToken {
-        /// The key.
+        /// The path of the configuration key.
         key: String,
     },
     /// An event handler receives no events: it matches none, or earlier handlers take them all.

@@ -33,10 +33,10 @@ pub(super) enum DemoError {
     /// The session has no socket on this gateway, does not exist, or belongs to another hub.
     #[error("the session has no socket on this gateway")]
     NoSocket,
-    /// The stall duration is zero or too long.
+    /// The duration of a *stall*, a simulated pause of a socket, is zero or too long.
     #[error("a stall must last 1 to {STALL_MILLISECONDS_MAX} milliseconds")]
     BadStall,
-    /// No supervisor would restart the process.
+    /// The request would kill the process, and no supervisor would restart it.
     #[error("no supervisor would restart this gateway; use oncewire dev")]
     NoSupervisor,
     /// Signing the access token failed.

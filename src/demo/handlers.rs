@@ -88,7 +88,7 @@ struct StatusResponse {
     version: &'static str,
     /// This gateway's name, in a cluster.
     node: Option<String>,
-    /// The requested connection ids whose sockets are on this gateway.
+    /// The connection ids from the request's query whose sockets are on this gateway.
     sockets: Vec<String>,
 }
 

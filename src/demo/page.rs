@@ -80,8 +80,8 @@ fn cache_control(name: &str) -> &'static str {
     if name.starts_with(HASHED_DIR) { "public, max-age=31536000, immutable" } else { "no-cache" }
 }
 
-/// Returns a policy that allows only the page's own files and WebSockets to this gateway. The WebSocket URL
-/// is listed explicitly because not every browser includes it in `'self'`.
+/// Returns a policy that allows only the page's own files, inline images, and requests and WebSockets to this
+/// gateway. The WebSocket URL is listed explicitly because not every browser includes it in `'self'`.
 fn content_security_policy(base: &Url) -> String {
     let scheme = if base.scheme() == "https" { "wss" } else { "ws" };
     let authority = &base[url::Position::BeforeHost..url::Position::AfterPort];

@@ -27,8 +27,8 @@ pub(super) struct Site {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct BaseUrl(pub Url);
 
-/// Middleware that refuses requests with a foreign `Host` or `Origin`, and adds the `BaseUrl` extension to
-/// all others.
+/// Middleware that refuses a request with a foreign `Host`, or with a foreign or missing `Origin` unless it
+/// is a GET or HEAD. Adds the `BaseUrl` extension to the requests that pass.
 pub(super) async fn check(State(site): State<Arc<Site>>, mut request: Request, next: Next) -> Response {
     // The scheme comes from the listener, never from a header. Tests without a listener get plain HTTP.
     let scheme = request.extensions().get::<Scheme>().copied().unwrap_or(Scheme::Http);

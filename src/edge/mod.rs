@@ -107,8 +107,11 @@ struct Shared {
     /// Limits concurrent `disconnected` events for sessions that a `connect` handler accepted but that never
     /// opened.
     disconnect_event_permits: Arc<Semaphore>,
+    /// The open sockets, so that they can be counted, limited and closed.
     sockets: Arc<SocketRegistry>,
+    /// Accounts for the memory of client messages that have arrived only in part.
     partial_messages: Arc<PartialMessages>,
+    /// Logs and counts refused upgrades.
     refusals: RefusalReporter,
     /// Tracks the tasks that shutdown waits for.
     tasks: TaskTracker,

@@ -5,7 +5,8 @@
 //!
 //! If a hub allows anonymous clients, any page that a user visits could connect from inside the user's
 //! network. So by default, a request without a token must come from the gateway's own origin. To prevent DNS
-//! rebinding, only an IP address, `localhost` or a public URL counts as the gateway's own.
+//! rebinding, only an IP address, `localhost` or an entry of `public_urls` (a *public URL*) counts as the
+//! gateway's own.
 
 use axum::http::HeaderMap;
 use axum::http::header::{HOST, ORIGIN};
@@ -15,7 +16,8 @@ use crate::auth;
 use crate::config::{Config, is_loopback};
 
 /// Returns true if the request's origin is allowed to upgrade. `has_token` is true if the request
-/// authenticates with a token.
+/// authenticates with a token. A request without `Origin` is allowed. If `allowed_origins` is set, it
+/// replaces the default rules.
 pub(super) fn may_upgrade(headers: &HeaderMap, config: &Config, has_token: bool) -> bool {
     let mut origins = headers.get_all(ORIGIN).iter();
     let Some(first) = origins.next() else { return true };

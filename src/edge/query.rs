@@ -21,8 +21,11 @@ pub(super) struct Query<'a> {
     pub connection_id: Option<Cow<'a, str>>,
     /// The token that authorizes the resume.
     pub reconnection_token: Option<Cow<'a, str>>,
+    /// The `webpubsub_mode` of a raw client: `sendEvent` or `sendToGroup`.
     mode: Option<Cow<'a, str>>,
+    /// The group to publish to in `sendToGroup` mode.
     group: Option<Cow<'a, str>>,
+    /// `true` if, in `sendToGroup` mode, the client does not want its own messages.
     no_echo: Option<Cow<'a, str>>,
 }
 

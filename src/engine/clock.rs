@@ -22,10 +22,10 @@ use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// A warning is logged if a log is ahead of the wall clock by more than this many milliseconds.
+/// A warning is logged if a log is ahead of the boot clock by more than this many milliseconds.
 const LOG_AHEAD_WARNING_MS: u64 = 300_000;
-/// The maximum lag of hub time relative to the log, in milliseconds. Without this slack, rounding would make
-/// gateways push each other's clocks forward.
+/// The lag behind a shared log's timestamps that hub time tolerates before it jumps forward, in milliseconds.
+/// Without this slack, rounding would make gateways push each other's clocks forward.
 const FOLLOW_SLACK_MS: u64 = 100;
 
 /// Returns the wall clock time, for tokens, certificates and externally visible dates. It may jump in either
@@ -84,7 +84,8 @@ impl BootClock {
     }
 }
 
-/// A hub's clock. It never goes backwards, and jumps forward only to follow another gateway. Cheap to clone.
+/// A hub's clock. Once started, it never goes backwards, and jumps forward only to follow another gateway.
+/// Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct HubClock(Arc<HubClockState>);
 
@@ -105,7 +106,8 @@ impl HubClock {
         time.at(self.0.boot.now()).plus_ms(self.0.advanced_ms.load(Ordering::Relaxed))
     }
 
-    /// Advances the clock to `log_time`, the latest timestamp in a log that other gateways also write.
+    /// Advances the clock to `log_time`, the latest timestamp in a log that other gateways also write. Does
+    /// nothing before `start`, or if the clock is at most `FOLLOW_SLACK_MS` behind.
     pub(super) fn advance_to(&self, log_time: Time) {
         let Some(time) = self.0.time.get() else { return };
         let ahead_ms = log_time.0.saturating_sub(time.at(self.0.boot.now()).0);
@@ -121,7 +123,8 @@ impl HubClock {
     }
 
     /// Starts the clock after the existing log has been folded, and returns the current hub time.
-    /// `last_log_time` is the latest timestamp in the log.
+    /// `last_log_time` is the latest timestamp in the log. Warns, once per boot, if a log is far ahead of the
+    /// boot clock.
     pub(super) fn start(&self, last_log_time: Time) -> Time {
         self.0.time.get_or_init(|| {
             let HubClockState { hub, boot, .. } = &*self.0;

@@ -35,7 +35,8 @@ pub trait EventHandlers: Send + Sync + 'static {
     fn disconnected(&self, hub: &HubName, disconnected: Disconnected) -> BoxFuture<'static, bool>;
 }
 
-/// A client that is requesting a new session. Its access token, if it has one, has been verified.
+/// The `connect` event of a client that requests a new session. Its access token, if it has one, has been
+/// verified.
 #[derive(Debug, Clone)]
 pub struct ConnectRequest {
     /// The hub.

@@ -7,7 +7,7 @@
 //! shared with them is the outbox, which the socket's writer reads from.
 //!
 //! * `hubs/` keeps the registry of hubs, and starts, closes and removes them.
-//! * `handle/` is the interface to a live hub: sessions, commands and queries.
+//! * `handle/` is the interface to a running hub: sessions, commands and queries.
 //! * `shard/` is the task of one shard.
 //! * `compactor/` writes checkpoints and trims logs.
 //! * `cluster/` coordinates with the other gateways that share the store.
@@ -73,7 +73,7 @@ const SESSION_OVERHEAD_BYTES: usize = 2048;
 
 /// The timeout for finishing pending work when the engine is closed.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// The drain timeout in a cluster, which is longer to allow for a NATS leader election.
+/// Replaces `DRAIN_TIMEOUT` in a cluster. It is longer to allow for a NATS leader election.
 const CLUSTER_DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Owns and runs all hubs of a process. Cheap to clone.
@@ -83,10 +83,11 @@ pub struct Engine(Arc<EngineState>);
 pub(crate) struct EngineState {
     /// The configuration at startup, for the settings that can't be reloaded.
     config: Arc<Config>,
+    /// The configuration as last reloaded.
     current_config: ActiveConfig,
     store: Arc<dyn Store>,
     boot: BootId,
-    /// `None` on a standalone gateway.
+    /// This gateway's membership in its cluster. `None` on a standalone gateway.
     node: Option<Node>,
     clock: BootClock,
     budget: Arc<MemoryBudget>,
@@ -102,6 +103,7 @@ pub(crate) struct EngineState {
     eviction_throttle: LogThrottle,
     /// The log throttle for new hubs that fail to start.
     start_failure_throttle: LogThrottle,
+    /// The sessions that ended most recently, for operators.
     recent_ends: RecentSessionEnds,
 }
 
@@ -219,7 +221,7 @@ impl Engine {
     /// Finishes pending requests, up to a timeout, and closes the logs. Later requests are refused.
     ///
     /// # Errors
-    /// Fails if a log can't be closed cleanly. The next start still finds everything that was acknowledged.
+    /// Fails if a log can't be closed cleanly. The next start then recovers as it does after a crash.
     pub async fn close(&self) -> Result<(), StoreError> {
         let timeout = if self.0.node.is_some() { CLUSTER_DRAIN_TIMEOUT } else { DRAIN_TIMEOUT };
         if tokio::time::timeout(timeout, self.drain_hubs()).await.is_err() {

@@ -4,8 +4,8 @@ use oncewire_protocol::log::CheckpointError;
 
 use crate::store::{StoreError, StoreErrorCause};
 
-/// The reason that a hub can't be used now. The request may be retried, unless the error
-/// [is permanent](Self::is_permanent).
+/// The reason that a hub can't be used now. The request may be retried, if necessary on another gateway or
+/// after a restart, unless the error [is permanent](Self::is_permanent).
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HubUnavailable {
     /// The hub's log can't be used.
@@ -29,7 +29,8 @@ pub enum HubUnavailable {
 }
 
 impl HubUnavailable {
-    /// Returns true if the error is permanent: retries fail until the stored data is repaired.
+    /// Returns true if the error is permanent: retries fail until the stored data is repaired or reset, or a
+    /// newer gateway version reads it.
     pub fn is_permanent(&self) -> bool {
         match self {
             Self::Checkpoint(_) => true,
@@ -67,7 +68,7 @@ impl HubUnavailable {
         }
     }
 
-    /// Returns true if a later start of the hub may succeed.
+    /// Returns true if a later start of the hub in this process may succeed.
     pub(super) fn is_transient(&self) -> bool {
         let is_fatal = matches!(self, Self::Log(error) if error.is_fatal());
         !is_fatal && !self.is_shutdown() && !self.is_permanent()

@@ -14,7 +14,8 @@ use super::memory::{RESPONSE_BYTES_MAX, ResponseReservation};
 const CHUNK_BYTES: u64 = 64 * 1024;
 
 /// Returns the response with its body decompressed. Fails on an unknown encoding, so that encoded bytes are
-/// never delivered as a message.
+/// never delivered as a message. Also fails if the body is corrupt, or expands beyond the size limit or the
+/// memory budget.
 pub(super) async fn decompress(response: HttpResponse) -> Result<HttpResponse, ExchangeError> {
     if response.body.is_empty() || !is_gzipped(&response.headers)? {
         return Ok(response);

@@ -73,8 +73,9 @@ pub(super) fn request_body(request: &ConnectRequest) -> Result<Bytes, serde_json
 /// The maximum size of a user id, in bytes. It matches the most that a token can carry.
 const USER_ID_BYTES_MAX: usize = 64 << 10;
 
-/// Returns the session's initial settings, given the handler's 2xx response.
-/// Values in the response override those in `request`.
+/// Returns the session's initial settings, given the handler's 2xx response. Values in the response override
+/// those in `request`, except that an empty list of groups overrides nothing. An empty user id makes the
+/// session anonymous.
 pub(super) fn parse_response(
     request: ConnectRequest,
     response: &HttpResponse,

@@ -1,7 +1,8 @@
 //! Per-session cookies set by handlers, so that a load balancer can route a session's events to the same
 //! handler instance.
 //!
-//! Cookies are kept only in memory. After a restart of the gateway, the load balancer chooses again.
+//! A *jar* holds the cookies of one session. Jars are kept only in memory. After a restart of the gateway,
+//! the load balancer chooses again.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

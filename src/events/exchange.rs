@@ -46,7 +46,8 @@ pub(super) struct HttpResponse {
     pub reservation: ResponseReservation,
 }
 
-/// Sends a request once and reads the response, charging its body to `reservation`. Redirects are not followed.
+/// Sends a request once and reads the response. The body of a 2xx response is charged to `reservation`, and
+/// any other is discarded. Redirects are not followed.
 pub(super) async fn send(
     client: &HttpClient,
     request: Request<Bytes>,

@@ -1,4 +1,5 @@
-//! Delivers events to one event handler, with concurrency limits, retries and a timeout.
+//! Delivers events to one event handler, with concurrency limits, retries and a timeout. A *notification* is
+//! an event that no client waits for: `connected` or `disconnected`.
 
 use std::fmt;
 use std::sync::Arc;
@@ -56,10 +57,11 @@ pub(super) struct Handler {
     connected_permits: Semaphore,
     /// Limits the `disconnected` notifications in flight.
     disconnected_permits: Semaphore,
+    /// Limits the warnings about failed events.
     failure_throttle: LogThrottle,
 }
 
-/// The reason that an event got no response.
+/// The reason that an event got no usable response.
 #[derive(Debug, thiserror::Error)]
 enum DeliveryError {
     /// The handler has not given permission to send events (abuse protection).
@@ -196,8 +198,8 @@ impl Handler {
         None
     }
 
-    /// Sends an event that a client waits for, with the configured retries. Reports a failure and returns `None` if
-    /// there is no response.
+    /// Sends an event that a client waits for, with the configured retries. Reports a failure and returns
+    /// `None` if there is no usable response. An error status is left to the caller.
     pub(super) async fn send(&self, event: &Event<'_>) -> Option<HttpResponse> {
         let outcome = self.deliver(event, &self.retry_delays).await;
         outcome.inspect_err(|failure| self.report_failure(event.kind.name(), failure.label(), failure)).ok()
@@ -217,7 +219,8 @@ impl Handler {
         self.notify(event, &self.disconnected_permits, &[]).await
     }
 
-    /// Sends a notification and reports a failure. Returns false if it failed and a later attempt may succeed.
+    /// Waits for one of `permits`, sends a notification, and reports it if it fails. Returns false if it
+    /// failed and a later attempt may succeed.
     async fn notify(&self, event: &Event<'_>, permits: &Semaphore, retry_delays: &[Duration]) -> bool {
         // The semaphore is never closed.
         let _permit = permits.acquire().await;
@@ -245,8 +248,9 @@ impl Handler {
         }
     }
 
-    /// Waits for the handler's permission, sends the event, and retries after each of `retry_delays` while the
-    /// failure is retryable. One timeout covers all of this.
+    /// Waits for the handler's permission, sends the event, and retries after each of `retry_delays` while
+    /// the failure is retryable. One timeout covers all of this, and decompressing the response. Also records
+    /// the call's metrics and span, and stores the cookies that a 2xx response sets.
     async fn deliver(
         &self,
         event: &Event<'_>,

@@ -30,6 +30,7 @@ const UNIT_BYTES: usize = 1024;
 /// The memory budgets for events and responses.
 pub(super) struct EventMemory {
     event_budget: Arc<Semaphore>,
+    /// The size of the whole budget for events, in permits of `UNIT_BYTES` each.
     event_budget_units: u32,
     response_budget: Arc<Semaphore>,
 }
@@ -59,7 +60,8 @@ impl EventMemory {
     }
 
     /// Reserves memory for an event of size `bytes`, or returns `None` if too little is free. An event that
-    /// exceeds the whole budget reserves all of it, so it is admitted only when no other is in flight.
+    /// exceeds the whole budget reserves all of it, so it is admitted only when no other event holds a
+    /// reservation.
     pub(super) fn try_reserve_event(&self, bytes: usize) -> Option<EventReservation> {
         let total_bytes = EVENT_OVERHEAD_BYTES.saturating_add(bytes.saturating_mul(COPIES_PER_EVENT));
         let units = units_of(total_bytes).min(self.event_budget_units);
@@ -79,7 +81,8 @@ pub(super) struct ResponseReservation {
 }
 
 impl ResponseReservation {
-    /// Grows the reservation to cover a response of size `bytes`.
+    /// Grows the reservation to twice `bytes`, the size of the response so far. Reserves nothing for a
+    /// response of up to `SMALL_RESPONSE_BYTES`.
     ///
     /// # Errors
     /// Fails if too little of the budget is free.

@@ -87,6 +87,7 @@ pub struct Webhooks(Arc<WebhooksState>);
 
 struct WebhooksState {
     context: Arc<SenderContext>,
+    /// The handlers of each hub. A reload replaces them as a whole.
     routes: RwLock<Arc<Routes>>,
     /// Held while the routes are replaced.
     reload_lock: Mutex<()>,
@@ -134,7 +135,7 @@ impl Webhooks {
     }
 
     /// Like `reload`, but also calls `on_reload` while the handlers are locked, so that its effects become
-    /// visible together with the new handlers.
+    /// visible together with the new handlers. It is called even if the handlers are unchanged.
     ///
     /// # Errors
     /// Fails like `reload`, without calling `on_reload`.
@@ -251,6 +252,8 @@ impl EventHandlers for Webhooks {
     }
 }
 
+/// Sends a `connect` event, and converts the response into the decision to accept or refuse the client.
+/// Reports every failure except a deliberate refusal.
 async fn send_connect(handler: &Handler, request: ConnectRequest) -> Result<ConnectResponse, ConnectError> {
     let report = |cause, failure: &dyn fmt::Display| {
         handler.report_failure(SystemEvent::Connect.name(), cause, failure);
@@ -293,6 +296,7 @@ fn is_deliberate_refusal(status: StatusCode) -> bool {
     status.is_client_error() && !faults.contains(&status)
 }
 
+/// Sends a user event and parses the response. Any status other than 2xx is reported as a failure.
 async fn send_user_event(
     handler: &Handler,
     hub: &HubName,

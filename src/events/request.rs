@@ -55,11 +55,15 @@ pub(super) struct Event<'a> {
     pub hub: &'a HubName,
     pub connection_id: &'a ConnectionId,
     pub user_id: Option<&'a UserId>,
+    /// The name of the session's WebSocket subprotocol, if it has one.
     pub subprotocol: Option<&'a str>,
+    /// The session's connection state, if a handler has set one.
     pub state: Option<&'a HandlerState>,
+    /// The `ce-id`, which is the same for every attempt.
     pub id: EventId,
     pub time: Time,
     pub content_type: &'static str,
+    /// The metadata of a user event. `None` for system events.
     pub metadata: Option<&'a Metadata>,
     pub body: Bytes,
 }
@@ -68,6 +72,7 @@ pub(super) struct Event<'a> {
 pub(super) struct SenderContext {
     /// The gateway's public host.
     pub origin: HeaderValue,
+    /// The keys with which `ce-signature` is computed.
     pub access_keys: AccessKeys,
     /// The metric counters.
     pub counters: Arc<Counters>,
@@ -128,7 +133,8 @@ impl<'a> Event<'a> {
         }
     }
 
-    /// Returns the request headers, which are the same for every attempt.
+    /// Returns the headers that describe the event. The caller adds those for authorization, cookies and
+    /// tracing.
     pub(super) fn headers(&self, context: &SenderContext) -> Result<HeaderMap, BadHeader> {
         let connection_id = self.connection_id.as_str();
         let event_type = match self.kind {

@@ -45,7 +45,8 @@ pub(super) enum InvalidResponse {
     Subprotocol,
 }
 
-/// Parses a 2xx response to a user event.
+/// Parses a 2xx response to a user event into the reply for the client and the new connection state. There is
+/// no reply if the response has neither a body nor metadata.
 pub(super) fn parse_user_event_response(response: HttpResponse) -> Result<HandlerResponse, InvalidResponse> {
     let HttpResponse { headers, body, .. } = response;
     let metadata = parse_metadata(&headers)?;

@@ -54,7 +54,9 @@ enum ValidationError {
 pub(super) struct ValidationRequest {
     pub client: HttpClient,
     pub uri: Uri,
+    /// The delay before each retry of the request.
     pub retry_delays: Vec<Duration>,
+    /// Provides this gateway's origin, and the memory budget for the response.
     pub context: Arc<SenderContext>,
 }
 
@@ -136,7 +138,7 @@ fn is_port(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// Caches a handler's validation result, and admits events only while the handler accepts them.
+/// Caches a handler's validation result, and admits events only if the latest validation succeeded.
 pub(super) struct Validator {
     validate: Box<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>,
     state: Arc<Mutex<State>>,
@@ -147,10 +149,12 @@ struct State {
     last_outcome: Option<Outcome>,
     /// Receives the result of the validation in flight, if any.
     in_flight: Option<watch::Receiver<Option<bool>>>,
-    /// The current backoff, in seconds. Each failure doubles it, and a success resets it.
+    /// The current backoff, in seconds. It is 1 after the first failure, and doubles with each further one up
+    /// to `BACKOFF_SECONDS_MAX`. A success resets it.
     backoff_seconds: u64,
 }
 
+/// The result of the last validation. After a failure, no new validation starts before `until`.
 #[derive(Clone, Copy)]
 enum Outcome {
     Allowed { since: Instant },

@@ -19,8 +19,9 @@ const DEBOUNCE: Duration = Duration::from_millis(200);
 pub struct ConfigReloader {
     path: Option<PathBuf>,
     overrides: Overrides,
+    /// The secret files that the last loaded configuration names. They are watched along with `path`.
     secret_files: BTreeSet<PathBuf>,
-    /// True if the configuration file was empty or absent when it was last applied.
+    /// True if there is no configuration file, or if it was empty when it was last applied.
     was_empty: bool,
     active_config: ActiveConfig,
     access_keys: AccessKeys,
@@ -91,7 +92,8 @@ impl ConfigReloader {
         Config::from_toml(text, self.overrides.clone().with_reloaded_secrets())
     }
 
-    /// Applies `config`. On error, nothing changes.
+    /// Puts `config` into effect, including its event handlers, access keys and log filter. Audits the
+    /// change, and logs new warnings. On error, nothing changes.
     fn activate(&self, config: Config, applied_keys: &[String]) -> Result<(), ReloadError> {
         let primary = config.access_key.as_ref().ok_or(ReloadError::NoAccessKey)?.expose();
         let secondary = config.secondary_access_key.as_ref().map(Secret::expose);

@@ -80,7 +80,13 @@ pub struct Caller(Credential);
 #[derive(Debug)]
 enum Credential {
     AccessKey(KeyName),
-    IssuedToken { user: String, issuer: String, rights: Vec<String>, hubs: AllowedHubs },
+    /// A token from an OpenID Connect identity provider.
+    IssuedToken {
+        user: String,
+        issuer: String,
+        rights: Vec<String>,
+        hubs: AllowedHubs,
+    },
 }
 
 impl Caller {
@@ -105,10 +111,10 @@ impl Caller {
         }
     }
 
-    /// Scopes a request id to this caller, so that it differs from the same id of any other caller. The
-    /// result must survive a token renewal or key rotation, so it depends only on the issuer and user, and
-    /// everyone with an access key counts as one caller. `id` must not contain a line feed, which is the
-    /// separator.
+    /// Scopes the id by which retries of a request are detected to this caller, so that it differs from the
+    /// same id of any other caller. The result must survive a token renewal or key rotation, so it depends
+    /// only on the issuer and user, and everyone with an access key counts as one caller. `id` must not
+    /// contain a line feed, which is the separator.
     pub fn scoped_request_id(&self, id: &str) -> String {
         match &self.0 {
             Credential::AccessKey(_) => id.to_owned(),
@@ -144,7 +150,9 @@ impl fmt::Display for Caller {
 /// configured.
 #[derive(Debug)]
 pub(super) struct AllowedHubs {
+    /// The hubs configured for the issuer. `*` matches every hub.
     configured: Vec<String>,
+    /// The hubs that the token lists, or `None` if no hubs claim is configured.
     claimed: Option<Vec<String>>,
 }
 

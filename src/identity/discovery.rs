@@ -16,7 +16,8 @@ use crate::http::{FetchError, HttpClient, Limits};
 /// Limits for each of the two requests.
 const LIMITS: Limits = Limits { timeout: Duration::from_secs(10), body_bytes_max: 256 * 1024 };
 
-/// An error fetching an issuer's keys.
+/// An error fetching an issuer's keys. In the messages, "its" refers to the issuer. The `&str` of a variant
+/// names the document that was requested.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DiscoveryError {
     #[error("its {0}: {1}")]
@@ -36,10 +37,13 @@ pub(super) enum DiscoveryError {
 /// The discovery endpoint of one issuer.
 pub(super) struct Discovery {
     pub client: HttpClient,
+    /// The URL of the discovery document.
     pub url: Url,
+    /// The configured issuer, which the discovery document must name exactly.
     pub issuer: String,
 }
 
+/// The fields of a discovery document that the gateway uses.
 #[derive(Deserialize)]
 struct Document {
     issuer: String,

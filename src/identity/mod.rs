@@ -1,5 +1,6 @@
-//! Authenticates clients and REST callers. Their tokens are either signed with an access key or issued by a
-//! trusted OpenID Connect provider.
+//! Authenticates clients and REST callers. A token is signed with an access key, or by an *issuer*: a trusted
+//! OpenID Connect provider. If `local_auth` is off, access keys are not accepted, and the gateway signs the
+//! client tokens that it creates with a key of its own.
 //!
 //! This module selects the issuer, fetches and caches its keys, and maps claims to users, roles and rights.
 //! Signatures are verified by `auth`, and `rest` defines the right that each operation requires.
@@ -52,6 +53,7 @@ pub struct Authenticator {
     issuers: Arc<[Issuer]>,
 }
 
+/// A configured OpenID Connect provider, with its cached keys.
 struct Issuer {
     settings: Oidc,
     discovery: Discovery,

@@ -16,7 +16,8 @@ use crate::telemetry::AuditEntry;
 pub(super) struct RequestAudit(Option<AuditEntry>);
 
 impl RequestAudit {
-    /// Starts the entry. Only the parameters listed here are logged, because others may contain secrets.
+    /// Starts the entry, unless the request is a read, or a send while DEBUG-level audit entries are off.
+    /// Only the query parameters listed in this function are logged, because others may contain secrets.
     pub(super) fn start(
         &mut self,
         actor: impl Display,
@@ -47,12 +48,14 @@ impl RequestAudit {
         self.set_details(parameters.iter().flat_map(|name| query.get_all(name).map(|value| (*name, value))));
     }
 
-    /// Adds the filter and the groups of a bulk request.
+    /// Sets the entry's details to the filter and the groups of an `:addToGroups` or `:removeFromGroups`
+    /// request.
     pub(super) fn add_bulk(&mut self, BulkChange { groups, filter }: &BulkChange) {
         let filter = filter.iter().map(|filter| ("filter", filter.as_str()));
         self.set_details(filter.chain(groups.iter().map(|group| ("group", group.as_str()))));
     }
 
+    /// Logs the entry, if there is one, as a success or a failure according to the response `status`.
     pub(super) fn finish(self, status: StatusCode) {
         match self.0 {
             Some(audit) if status.is_success() => audit.succeeded(),

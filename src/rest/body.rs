@@ -108,7 +108,8 @@ fn check_not_encoded(headers: &HeaderMap) -> Result<(), RestError> {
 }
 
 /// Reads a body of at most `bytes_max` bytes, with or without `Content-Length`. It is charged to the memory
-/// budget for partial messages until the result is dropped.
+/// budget for partial messages until the result is dropped. Also fails if the body has a `Content-Encoding`
+/// other than `identity`, or if the budget cannot cover it.
 pub(super) async fn read(
     headers: &HeaderMap,
     body: Body,
@@ -154,12 +155,13 @@ const SMALL_BODY_BYTES: usize = 64 << 10;
 pub(super) struct MemoryCharge(PartialCharge);
 
 impl MemoryCharge {
-    /// Returns an empty charge to the hub's application account, which all REST requests to the hub share.
+    /// Returns a charge of zero bytes. All REST requests to `hub` are charged to one account, that of the
+    /// application.
     pub(super) fn new(budget: &Arc<MemoryBudget>, hub: &HubName) -> Self {
         Self(PartialCharge::new(budget, Account::application(HubId::of(hub)), None))
     }
 
-    /// Sets the charge to `bytes`.
+    /// Sets the charge to `bytes`. To make space, this may abort other partial messages.
     ///
     /// # Errors
     /// Fails if the budget is exhausted and `bytes` exceeds `SMALL_BODY_BYTES`. A failure does not release
@@ -195,10 +197,11 @@ pub(super) struct BulkChange {
 
 /// Maximum number of groups in one request. With default settings, a session cannot be in more.
 const GROUPS_PER_REQUEST_MAX: usize = 20_000;
-/// Estimated ratio of a parsed bulk body's size to its raw size. Even a very short group name takes 32 bytes
-/// once parsed.
+/// Estimated ratio of the size of a `BulkChange` to the size of the body that it is parsed from. Even a very
+/// short group name takes 32 bytes once parsed.
 const BULK_SIZE_FACTOR: usize = 8;
 
+/// The JSON form of a `BulkChange`, before validation.
 #[derive(Deserialize)]
 struct BulkBody {
     groups: GroupNames,

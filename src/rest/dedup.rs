@@ -14,11 +14,11 @@
 //! | it was not executed because of a problem in the hub or the gateway | 5xx | rejected |
 //! | any other first attempt or retry | the operation's | accepted |
 //!
-//! A *repeatable* request is one with those headers. If it changes state, or is refused because of the hub's
-//! state, it is recorded in the log with its outcome. A retry gets the original response, even after a crash.
-//! An invalid request simply fails validation again. `:generateToken` uses the first-sent time as the time of
-//! issue, so a retry gets the same token. Only reads (`HEAD`, `GET`) are evaluated again: they change
-//! nothing, and the first response may be stale.
+//! A *repeatable* request is one with the OASIS headers. If it changes state, or is refused because of the
+//! hub's state, it is recorded in the log with its outcome. A retry gets the original response, even after a
+//! crash if the store is durable. An invalid request simply fails validation again. `:generateToken` uses the
+//! first-sent time as the time of issue, so a retry gets the same token. Only reads (`HEAD`, `GET`) are
+//! evaluated again: they change nothing, and the first response may be stale.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -54,7 +54,8 @@ pub(super) struct RepeatabilityHeaders {
 
 impl RepeatabilityHeaders {
     /// Parses the headers, or returns `None` if they are absent. `window_seconds` is the hub's deduplication
-    /// window, and `now` is the wall-clock time in seconds since the Unix epoch.
+    /// window, and `now` is the wall-clock time in seconds since the Unix epoch. Fails if a header is
+    /// malformed or missing, or the first-sent time is too old or too far ahead.
     pub(super) fn parse(
         headers: &HeaderMap,
         window_seconds: u64,
@@ -82,7 +83,8 @@ impl RepeatabilityHeaders {
     }
 }
 
-/// Returns the value of a header that may appear only once. Blank values are ignored.
+/// Returns the value of a header that may appear only once. Blank values are ignored. Fails if the header is
+/// repeated, is not text, or exceeds `REQUEST_ID_BYTES_MAX`.
 fn single_header<'a>(headers: &'a HeaderMap, name: &'static str) -> Result<Option<&'a str>, RestError> {
     let mut values = headers.get_all(name).iter().filter(|value| !is_blank(value));
     let value = match (values.next(), values.next()) {
@@ -109,8 +111,8 @@ fn parse_http_date(date: &str) -> Option<u64> {
     (httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(seconds)) == date).then_some(seconds)
 }
 
-/// Returns the key that identifies duplicates of a request, or `None` if it is not deduplicated. Each caller
-/// has its own ids.
+/// Returns the key that identifies duplicates of a request, or `None` if it is not deduplicated. Request ids
+/// are scoped to the caller, so callers with different identities do not collide.
 pub(super) fn idempotency_key(
     request: &Request,
     settings: &HubSettings,

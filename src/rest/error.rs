@@ -15,8 +15,8 @@ use crate::auth::TokenError;
 use crate::engine::{CommandError, HubUnavailable, MEMBERSHIPS_PER_REQUEST_MAX, TOO_MANY_HUBS_RETRY_SECONDS};
 use crate::identity::Forbidden;
 
-/// An error response. The body is an `ErrorDetail`, as Azure's API specifies it. The code is repeated in
-/// `x-ms-error-code` for responses without a body.
+/// An error response. The body is an `ErrorDetail`, as Azure's API specifies it. The code is repeated in the
+/// `x-ms-error-code` header, because a response to `HEAD` has no body.
 #[derive(Debug)]
 pub(super) struct RestError {
     pub(super) status: StatusCode,
@@ -110,7 +110,8 @@ impl RestError {
         Self::new(status, "Error.ServiceUnavailable", "Hub", message)
     }
 
-    /// Creates the 503 response for a body that the memory budget has no capacity for.
+    /// Creates the 503 response for a body, filter or page of results that the memory budget has no capacity
+    /// for.
     pub(super) fn out_of_memory() -> Self {
         let message = "The gateway is short of memory.";
         Self::new(StatusCode::SERVICE_UNAVAILABLE, "Error.ServiceUnavailable", "Request", message)

@@ -81,8 +81,8 @@ fn rows_that_fit(members: &[Member]) -> usize {
     members.iter().take_while(fits).count().max(1)
 }
 
-/// Serializes a page. It stays charged to the memory budget until the response body is dropped, because the
-/// caller may read it slowly or not at all.
+/// Serializes a page. The JSON stays charged to the memory budget until the response body is dropped, because
+/// the caller may read it slowly or not at all.
 fn page_response(page: &Page, mut charge: MemoryCharge) -> Result<Response, RestError> {
     struct ChargedJson {
         json: Vec<u8>,

@@ -47,7 +47,8 @@ use metrics::RequestMetrics;
 use query::Query;
 use route::Call;
 
-/// Response header set to `true` if the request was a duplicate and the original outcome is returned.
+/// Response header set to `true` if the request is a duplicate of one that succeeded. A retry of a repeatable
+/// request does not get it.
 const DUPLICATE_HEADER: HeaderName = HeaderName::from_static("x-oncewire-duplicate");
 /// Request header with the application's id for the request.
 const CLIENT_REQUEST_ID_HEADER: &str = "x-ms-client-request-id";
@@ -85,6 +86,7 @@ struct Request {
     query: Query,
     /// The `api-version` parameter, if present.
     version: Option<String>,
+    /// The operation and its path parameters.
     call: Call,
     caller: Caller,
     /// The repeatability headers, if present.

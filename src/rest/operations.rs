@@ -146,8 +146,9 @@ async fn check_permission(api: &RestApi, call: &Call, query: &Query) -> Result<R
     if is_allowed { Ok(call.operation.success_status.into_response()) } else { Err(not_found()) }
 }
 
-/// Executes an action that changes state. `body` is part of the request's identity for deduplication. The
-/// outer error means that the action was not submitted, and the inner result is the hub's response.
+/// Executes an action that changes state. `body` is part of the request's identity for deduplication. Opens
+/// the hub if the request is repeatable and the hub does not exist. The outer error means that the action was
+/// not submitted, and the inner result is the hub's response.
 async fn execute(
     api: &RestApi,
     request: &Request,

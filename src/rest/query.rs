@@ -74,7 +74,7 @@ impl Query {
         self.get_all("excluded").map(ConnectionId::new).collect()
     }
 
-    /// Returns the filter, or `None` if it is missing or empty, which selects all connections.
+    /// Returns the filter, or `None` if it is missing or empty, in which case no connection is filtered out.
     pub(super) fn filter(&self) -> Result<Option<Filter>, RestError> {
         self.get("filter")?.filter(|text| !text.is_empty()).map(parse_filter).transpose()
     }

@@ -10,8 +10,8 @@ use super::{Log, StoreError};
 
 /// Heartbeats, liveness probes and status reports for the gateways that share a store.
 pub trait Cluster: Send + Sync + 'static {
-    /// Returns the heartbeat log. Start reading at the offset that [`Log::fetch_end`] returns, because old
-    /// records expire automatically.
+    /// Returns the log of the gateways' heartbeats, which belongs to no hub. Start reading at the offset that
+    /// [`Log::fetch_end`] returns, because old records expire automatically.
     fn log(&self) -> Arc<dyn Log>;
 
     /// Checks whether the gateway process `boot` is connected to the store. Takes at most one second. A store
@@ -44,7 +44,7 @@ pub enum ProbeResult {
 /// The state of a shared store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterReport {
-    /// The server that this process is connected to.
+    /// The name of the NATS server that this process is connected to.
     pub server: String,
     /// The server's version.
     pub version: String,

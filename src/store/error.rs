@@ -28,7 +28,7 @@ pub(super) fn unknown_version<V: Into<u64>>(location: impl ToString, stored: V, 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{cause}{}", certainty_suffix(.certainty))]
 pub struct StoreError {
-    /// Indicates whether the operation may have taken effect anyway.
+    /// `Indefinite` if the operation may have taken effect anyway.
     pub certainty: FailureCertainty,
     /// The underlying cause.
     pub cause: StoreErrorCause,
@@ -163,7 +163,8 @@ pub enum StoreErrorCause {
         /// The record's encoded size, in bytes.
         bytes: usize,
     },
-    /// NATS did not respond, or a stream has no leader. A retry may succeed.
+    /// NATS did not respond, a stream has no leader, or NATS returned an error that no other cause covers. A
+    /// retry may succeed.
     #[error("NATS is not available: {0}")]
     Unreachable(String),
     /// A setting of NATS or of the gateway must be changed. The text says which.

@@ -17,7 +17,7 @@ use super::{Cluster, Interceptor, Log, Store, StoreErrorCause, intercept};
 /// The appends that should fail, written as `definite:3,indefinite:7`.
 ///
 /// Appends are numbered from 1, and only those that contain a client's publish count. A definite failure
-/// stores nothing. An indefinite failure stores all records but still returns an error.
+/// stores nothing. An indefinite failure performs the append, and returns an error even if it succeeds.
 #[derive(Debug, Clone, Default)]
 pub struct FaultPlan(BTreeMap<u64, FailureCertainty>);
 

@@ -1,8 +1,10 @@
 //! Storage for each hub's log and checkpoints.
 //!
-//! A store orders and keeps records, but does not apply them. It looks at the kind of a record or checkpoint
-//! only to decide which writes to accept when space is short. The doc comments of [`Log`] are the contract,
-//! and one conformance suite (`conformance.rs`) tests all implementations against it.
+//! A store orders and keeps records, but does not apply them. A *checkpoint* here is one keyed entry, such as
+//! a chunk of sessions; the entries together form a *checkpoint set*, the stored state of the hub. A store
+//! looks at the kind of a record or checkpoint only to decide which writes to accept when space is short. The
+//! doc comments of [`Log`] are the contract, and one conformance suite (`conformance.rs`) tests all
+//! implementations against it.
 
 mod cluster;
 #[cfg(test)]
@@ -55,8 +57,8 @@ pub trait Store: Send + Sync + 'static {
 
     /// Removes an unused hub's log and checkpoints. Succeeds if the hub does not exist.
     ///
-    /// After an error or a crash, the hub is either unchanged or gone. After `Ok`, it never reappears by
-    /// itself.
+    /// After an error or a crash, the hub is unchanged or gone, or in NATS it may be left as a lost hub,
+    /// which fails to open until it is removed again. After `Ok`, it never reappears by itself.
     fn remove(&self, hub: &HubName) -> BoxFuture<'_, Result<(), StoreError>>;
 
     /// Returns true if the hub has a log. Never creates one.
@@ -147,7 +149,7 @@ pub trait Log: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<(), StoreError>>;
 
     /// Deletes the checkpoint sets of lower terms. Call it only after the set of `term` is complete, that is,
-    /// has the hub-wide checkpoint (`CheckpointKey::Hub`).
+    /// has its hub part (`CheckpointKey::Hub`).
     fn delete_checkpoints_before(&self, term: Offset) -> BoxFuture<'static, Result<(), StoreError>> {
         let _ = term;
         ready(Ok(())).boxed()
@@ -178,8 +180,8 @@ pub trait Log: Send + Sync + 'static {
         false
     }
 
-    /// Atomically starts a new epoch and clears the backup flag. Call it before the epoch is given to any
-    /// client.
+    /// Atomically starts a new epoch, after which `is_backup` returns false. Call it before any reconnection
+    /// token is issued. Does nothing in stores that have no backups.
     fn start_epoch(&self) -> BoxFuture<'static, Result<(), StoreError>> {
         ready(Ok(())).boxed()
     }
@@ -229,7 +231,7 @@ impl LogHealth {
     }
 }
 
-/// An opaque summary of the log up to an offset.
+/// One entry of a checkpoint set: an opaque part of the hub's state as of an offset.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Checkpoint {
     /// The last offset that the checkpoint covers.

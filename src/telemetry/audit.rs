@@ -1,4 +1,6 @@
-//! The audit log: one line for each requested change, under the log target `oncewire::audit`.
+//! The audit log, under the log target `oncewire::audit`. It has one line for each action of the application
+//! or an operator, such as a REST request that changes state, a backup or a configuration reload. Requests of
+//! WebSocket clients are not audited.
 //!
 //! Callers must pass only names, never a payload, a token or a key.
 
@@ -9,8 +11,8 @@ use tracing::Level;
 
 /// The log target of audit lines.
 const TARGET: &str = "oncewire::audit";
-/// The length in bytes at which a field is truncated. Any URL fits, so an attacker can't use padding to push
-/// part of one out of the line.
+/// The length in bytes at which a field is truncated. Any request URL fits, so an attacker can't pad a URL to
+/// keep part of it out of the log.
 const FIELD_BYTES_MAX: usize = 64 * 1024;
 
 /// The audit entry of a change in progress. The line is logged when this value is dropped.
@@ -25,6 +27,7 @@ pub struct AuditEntry {
     action: &'static str,
     object: String,
     details: Option<String>,
+    /// True if the line is logged at DEBUG instead of INFO.
     is_routine: bool,
     outcome: &'static str,
     error: Option<String>,

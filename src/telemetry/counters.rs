@@ -1,4 +1,4 @@
-//! Event counters since process start, with one label each. A field `name` of [`Counters`] is exported as
+//! Counters since process start, with one label each. A counter family `name` in [`Counters`] is exported as
 //! `oncewire_<name>_total`, so renaming a field or a label value breaks users' dashboards and alerts.
 //!
 //! Counting is one atomic addition in an array, with no label lookup.
@@ -150,7 +150,8 @@ label_values! {
         ClosedByApplication = "closed_by_application",
         /// The gateway stopped, and its log was not persistent.
         Stopped = "stopped",
-        /// The gateway restarted, and the session was not resumable.
+        /// The session's gateway restarted or left the cluster, and the session was not resumable. Also used
+        /// for the sessions that end after a backup is restored.
         Restarted = "restarted",
     }
 
@@ -166,7 +167,7 @@ label_values! {
         ProtocolViolation = "protocol_violation",
         /// The socket was closed to free the memory of a large, partly received message.
         PartialMessageEvicted = "partial_message_evicted",
-        /// The gateway sent a close frame, because the session ended or the gateway is stopping.
+        /// The gateway sent a close frame, for example because the session ended or the gateway is stopping.
         ClosedByGateway = "closed_by_gateway",
         /// Another socket took over the session. No close frame was sent.
         TakenOver = "taken_over",
@@ -277,7 +278,7 @@ label_values! {
         Malformed = "malformed",
         /// The token's signature algorithm is not accepted.
         Algorithm = "algorithm",
-        /// The token is signed with a different access key.
+        /// The token's signature matches none of the accepted keys.
         WrongKey = "wrong_key",
         /// The token has no expiry time.
         NoExpiry = "no_expiry",
@@ -301,7 +302,7 @@ label_values! {
     KeyFetchResult by "result" {
         /// The keys were refreshed.
         Success = "success",
-        /// The fetch failed, and the previous keys stay in use.
+        /// The fetch failed. Any previous keys stay in use until they are a day old.
         Failure = "failure",
     }
 

@@ -23,7 +23,8 @@ const ENDED: &str = "no recurrence for a minute";
 /// The maximum number of keys that `KeyedLogThrottle` throttles separately. Further keys share one throttle.
 const KEYS_MAX: usize = 256;
 
-/// The throttles with an active episode. The list is global, so that the writer thread can find them.
+/// The throttles with an episode whose summary has not been logged yet. The list is global, so that the
+/// thread that writes the log lines can find them.
 static ACTIVE_THROTTLES: Mutex<Vec<Arc<Mutex<State>>>> = Mutex::new(Vec::new());
 
 /// A log throttle for one kind of repeated failure. Clones share their state.
@@ -161,6 +162,7 @@ struct ActiveEpisode {
 /// The result of counting an occurrence.
 #[derive(Debug, PartialEq, Eq)]
 struct Occurrence {
+    /// True if the occurrence starts an episode.
     is_first: bool,
     /// The previous episode, if it has ended but was not logged yet.
     ended: Option<Summary>,

@@ -9,9 +9,10 @@ use parking_lot::{Condvar, Mutex};
 
 use super::log_throttle;
 
-/// The size limit of the log's buffer, in bytes. The writer thread may hold the same amount again.
+/// The size limit of the buffer of log lines, in bytes. The writer thread may hold the same amount again.
 pub const LOG_BYTES_MAX: usize = 1024 * 1024;
-/// The interval at which an idle writer thread checks for log throttle episodes that have ended.
+/// The interval at which an idle writer thread checks whether a throttled warning has stopped recurring, in
+/// order to log its summary.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A bounded buffer of log lines that drops lines instead of blocking. Clones share the buffer.
@@ -71,7 +72,7 @@ impl LossyWriter {
         true
     }
 
-    /// Runs the writer thread. Never returns.
+    /// Runs the writer thread, which also logs the summaries of throttled warnings. Never returns.
     pub(super) fn run(&self, mut out: impl io::Write) {
         let mut lines = Vec::new();
         loop {
@@ -80,7 +81,8 @@ impl LossyWriter {
         }
     }
 
-    /// Writes the buffered lines, waiting up to `POLL_INTERVAL` for some to arrive. `lines` is a reusable
+    /// Writes the buffered lines, waiting up to `POLL_INTERVAL` for some to arrive. Then warns about lines
+    /// dropped since the last write, or counts the lines as lost if the write failed. `lines` is a reusable
     /// buffer that is empty before and after the call.
     fn write_next(&self, lines: &mut Vec<u8>, out: &mut impl io::Write) {
         let mut buffer = self.0.buffer.lock();

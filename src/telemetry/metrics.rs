@@ -1,5 +1,5 @@
 //! Prometheus counters and histograms for traffic and latency. Users' dashboards and alerts depend on the
-//! exported names. All label values are constants, so no client can add a series.
+//! exported names. All label values come from fixed sets, so no client can add a series.
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;

@@ -38,7 +38,7 @@ pub use terminal::progress_bar;
 /// The time that shutdown waits for the last lines to be written to standard error.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The process's log buffer, set by `init`.
+/// The process's buffer of log lines, set by `init`.
 static LOG: OnceLock<LossyWriter> = OnceLock::new();
 
 /// The handle for replacing the log filter at runtime.
@@ -138,8 +138,8 @@ fn check_bare_words(filter: &str) -> Result<(), TelemetryError> {
     }
 }
 
-/// Logs the summaries of active log throttles and waits up to a second for all lines to be written. Call it
-/// before the process exits.
+/// Logs the summaries of warnings that are still being throttled, and waits up to a second for all lines to
+/// be written. Call it before the process exits.
 ///
 /// Returns false if standard error is stalled, in which case a direct write to it could block forever.
 pub fn shutdown() -> bool {
@@ -157,9 +157,10 @@ pub fn dropped_log_lines() -> u64 {
     LOG.get().map_or(0, LossyWriter::dropped_lines)
 }
 
-/// Limits libraries to INFO and above, regardless of the filter. At lower levels, HTTP and WebSocket
-/// libraries log whole frames and headers, including payloads and tokens. The NATS client is limited to WARN,
-/// because it logs every connection attempt at INFO and the store already reports connection changes.
+/// Limits libraries to INFO and more severe levels, regardless of the filter. At DEBUG and TRACE, HTTP and
+/// WebSocket libraries log whole frames and headers, including payloads and tokens. The NATS client is
+/// limited to WARN, because it logs every connection attempt at INFO and the store already reports connection
+/// changes.
 fn library_level_caps() -> Targets {
     Targets::new()
         .with_target("oncewire", Level::TRACE)

@@ -1,4 +1,4 @@
-//! Lets the log and progress bars share standard error without writing over each other.
+//! Lets log lines and progress bars share standard error without writing over each other.
 
 use std::io::{self, IsTerminal as _};
 use std::sync::LazyLock;
@@ -7,10 +7,10 @@ use indicatif::{MultiProgress, ProgressBar};
 
 static PROGRESS_BARS: LazyLock<MultiProgress> = LazyLock::new(MultiProgress::new);
 
-/// Creates a progress bar that stays below the log. It is hidden unless standard error is a terminal.
+/// Creates a progress bar that stays below the log lines. It is hidden unless standard error is a terminal.
 pub fn progress_bar() -> ProgressBar {
-    // Without a terminal, `PROGRESS_BARS` must not be touched: the log's writer thread holds its lock while
-    // blocked on a full pipe.
+    // Without a terminal, `PROGRESS_BARS` must not be touched: the logging thread holds the lock of
+    // `PROGRESS_BARS` while blocked on a full pipe.
     if io::stderr().is_terminal() {
         PROGRESS_BARS.add(ProgressBar::no_length())
     } else {

@@ -1,7 +1,7 @@
 //! Sets up the export of spans to a collector, with OTLP over HTTP in protobuf.
 //!
-//! The standard `OTEL_*` environment variables apply where the configuration has no setting. A failed batch is
-//! not retried, because the spans are only a sample and newer ones are waiting.
+//! The standard `OTEL_*` environment variables apply where the configuration has no setting. A failed export
+//! is not retried, because the spans are only a sample and newer ones are waiting.
 
 use std::num::NonZero;
 use std::time::{Duration, Instant};
@@ -71,7 +71,8 @@ fn endpoint(config: &Config) -> Option<String> {
     }
 }
 
-/// Returns the resource that identifies this gateway. Later attributes override earlier ones.
+/// Returns the OpenTelemetry resource: the attributes that identify this gateway on its spans. Later
+/// attributes override earlier ones.
 fn resource(config: &Config) -> Resource {
     Resource::builder_empty()
         .with_service_name("oncewire")
@@ -119,7 +120,8 @@ impl Transport {
     }
 
     async fn post(&self, mut request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
-        // Set it here and not in the exporter, where `OTEL_EXPORTER_OTLP_HEADERS` would override it.
+        // Set `Authorization` here and not in the exporter, where `OTEL_EXPORTER_OTLP_HEADERS` would override
+        // it.
         if let Some(authorization) = &self.authorization {
             request.headers_mut().insert(AUTHORIZATION, authorization.clone());
         }

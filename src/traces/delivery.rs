@@ -14,7 +14,9 @@ use super::tracer::{Span, Tracer};
 /// The timeout of each step: the write to the socket, and then the sequence ack.
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Starts tracing a delivery. Returns `None` if `DELIVERIES_MAX` deliveries are already being traced.
+/// Starts tracing a delivery under `fold_span`, the span in which the shard applies the message's record.
+/// Only a reliable session gets a span for the sequence ack. Returns `None` if the tracer's limit on
+/// concurrently traced deliveries is reached.
 pub(super) fn trace_delivery(
     tracer: &'static Tracer,
     fold_span: SpanIds,

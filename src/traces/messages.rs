@@ -20,7 +20,7 @@ use super::delivery;
 use super::parent::SpanIds;
 use super::tracer::{Span, Tracer};
 
-/// The maximum number of sampled records tracked per hub. Beyond that the oldest is evicted, and its open
+/// The maximum number of sampled records tracked per hub. Beyond that the oldest is forgotten, and its open
 /// spans end with an error.
 pub(super) const RECORDS_MAX: usize = 1024;
 
@@ -42,9 +42,10 @@ pub struct MessageTracer {
 struct TracedRecord {
     /// The parent of the record's append and fold spans: a client's publish or a REST request.
     parent: SpanIds,
-    /// The root span of a client's publish. Open until the publisher's shard has folded the record.
+    /// The root span of a client's publish. Open until the publisher's shard has folded the record, or the
+    /// append has definitely failed.
     publish: Option<Span>,
-    /// The append span. Open until the first shard folds the record.
+    /// The append span. Open until the first shard folds the record, or the append fails.
     append: Option<Span>,
 }
 

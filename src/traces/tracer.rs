@@ -20,7 +20,8 @@ use crate::telemetry::{Counters, SpanResult};
 
 /// The maximum number of spans waiting for export. Further spans are dropped and counted.
 pub const QUEUED_SPANS_MAX: usize = 4096;
-/// The maximum number of deliveries traced concurrently. Further deliveries get no span.
+/// The maximum number of deliveries, each of one message to one client, that are traced concurrently. Further
+/// deliveries get no span.
 pub(super) const DELIVERIES_MAX: usize = 4096;
 /// The maximum number of spans in one request to the collector.
 const EXPORT_SPANS_MAX: usize = 512;
@@ -37,7 +38,7 @@ pub struct Tracer {
     queue_slots: Arc<Semaphore>,
     /// Limits the deliveries that are traced concurrently.
     pub(super) delivery_slots: Semaphore,
-    /// One trace in this many is sampled. Zero samples none.
+    /// Of the traces that start at this gateway, one in this many is sampled. Zero samples none.
     sample_one_in: u64,
     counters: Arc<Counters>,
 }
@@ -68,8 +69,8 @@ impl Tracer {
         self.sample(rand::random()).map(|ids| self.root_span(ids, kind, name()))
     }
 
-    /// Starts the server span of a request, if it is sampled. A `traceparent` header decides the sampling, so
-    /// use this only for trusted callers.
+    /// Starts the server span of a request, if it is sampled. A valid `traceparent` header overrides the
+    /// sampling rate, so use this only for trusted callers.
     pub fn start_server_span(
         &'static self,
         headers: &HeaderMap,

@@ -11,8 +11,9 @@
 //! ```
 //!
 //! An attempt resumes the current session if there is one, and opens a new session otherwise. A socket counts
-//! as useful if a frame arrived on it, or if it stayed open for at least `connect_retry_ms`. Losing any other
-//! socket is followed by a pause, to avoid a tight reconnect loop.
+//! as useful if a frame arrived on it, or if it stayed open for at least `connect_retry_ms`. After losing a
+//! useful socket, the client resumes at once. After losing any other, it pauses first, to avoid a tight
+//! reconnect loop. If the session can't be resumed, the pause depends on the session's age instead.
 
 use super::sequence::{Arrival, SequenceTracker};
 use super::{Client, ClientTime, Frame, Output, Recovery, SocketId};
@@ -41,6 +42,7 @@ pub(super) struct OpenSocket {
     last_received_at: ClientTime,
     /// True once a frame has arrived on this socket.
     has_received: bool,
+    /// The time of the next ping, or `None` if pings are disabled.
     ping_at: Option<ClientTime>,
     /// The deadline for the `connected` message of a new session. The socket is abandoned if it passes.
     connected_deadline: Option<ClientTime>,
@@ -91,6 +93,7 @@ impl Client {
         }
     }
 
+    /// Closes the socket, abandons the session and reports an outcome for the pending requests.
     pub(super) fn stop(&mut self) {
         if let Some(socket) = self.current_socket() {
             self.outputs.push_back(Output::CloseSocket { socket, code: self.settings.stop_code });
@@ -103,6 +106,7 @@ impl Client {
         }
     }
 
+    /// Handles a successful handshake. Resends the pending requests if the socket resumes a session.
     pub(super) fn on_opened(&mut self, now: ClientTime, socket: SocketId) {
         let State::Connecting { socket: expected_socket, deadline } = self.state else { return };
         if socket != expected_socket {
@@ -232,6 +236,9 @@ impl Client {
         self.outputs.push_back(Output::Connect { socket, recovery });
     }
 
+    /// Handles a `connected` message. For the current session, it only updates the reconnection token.
+    /// Otherwise it starts a new session in place of any current one, rejoins groups and sends the queued
+    /// requests.
     fn on_connected(
         &mut self,
         now: ClientTime,

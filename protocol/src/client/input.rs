@@ -124,7 +124,8 @@ pub enum Output {
     /// A socket for resuming the session has opened, and the pending requests have been resent. If the
     /// gateway refuses the resume, it closes the socket with 1008 and [`Output::SessionLost`] follows.
     Recovered,
-    /// The session cannot be resumed. The client opens a new one unless it was stopped.
+    /// The client has given up the session: it could not be resumed, the gateway replaced it, or the client
+    /// was stopped. A new session follows unless the client was stopped.
     SessionLost {
         /// The id of the lost session.
         connection_id: ConnectionId,
@@ -176,7 +177,8 @@ pub enum Outcome {
         /// not answered every copy.
         may_have_happened: bool,
     },
-    /// The request was sent but never acknowledged. It may or may not have been executed.
+    /// The request was sent, and at least one copy of it was never acknowledged. It may or may not have been
+    /// executed.
     Unknown,
     /// The request was abandoned before it was sent, or while waiting for a retry. It was definitely not
     /// executed.
@@ -192,7 +194,8 @@ pub enum RequestError {
     /// A request with the same ack id is pending.
     #[error("a request with this ack id is pending")]
     AckIdPending,
-    /// There is no session, and only requests with an ack id can be queued.
+    /// The request can't be sent now, for lack of an open socket or a session, and only requests with an ack
+    /// id can be queued.
     #[error("the client is not connected")]
     NotConnected,
     /// The join would exceed `ClientSettings::rejoin_groups_max`.

@@ -157,7 +157,8 @@ impl Client {
         self.requests.len()
     }
 
-    /// Returns true if `group` fits within `rejoin_groups_max`. Pending joins count towards the limit.
+    /// Returns true if the groups to rejoin, with `group` added, fit within `rejoin_groups_max`. Pending
+    /// joins count towards the limit.
     fn has_rejoin_capacity(&self, group: &GroupName) -> bool {
         let groups: BTreeSet<&GroupName> = self.groups.iter().chain(self.requests.joining_groups()).collect();
         groups.contains(group) || groups.len() < self.settings.rejoin_groups_max

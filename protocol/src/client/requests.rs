@@ -39,7 +39,9 @@ pub(super) struct PendingRequest {
     wait_reason: WaitReason,
     /// Unacknowledged copies sent in the current session. While nonzero, the request may have been executed.
     unacked_copies: u32,
+    /// The retries used so far, counted against `request_retries_max`.
     retries: u32,
+    /// The end of the wait that `wait_reason` describes, or `None` if no timer is running.
     deadline: Option<ClientTime>,
 }
 
@@ -223,7 +225,8 @@ impl Client {
         }
     }
 
-    /// Rejoins the client's groups in a new session, ahead of any unsent requests.
+    /// Sends the queued requests in a new session. With `auto_rejoin`, joins for the client's groups go
+    /// first.
     pub(super) fn rejoin(&mut self, now: ClientTime) {
         if self.settings.auto_rejoin && !self.groups.is_empty() {
             let (sent, unsent): (Vec<_>, Vec<_>) =
@@ -244,6 +247,8 @@ impl Client {
         self.send_unsent_requests(now);
     }
 
+    /// Completes the acknowledged request, or schedules a retry if it failed temporarily and has retries
+    /// left.
     pub(super) fn on_ack(&mut self, now: ClientTime, ack_id: AckId, error: Option<AckError>) {
         let Some(position) = self.requests.find_sent(ack_id) else { return };
         let Some(pending) = self.requests.get_mut(position) else { return };
@@ -297,6 +302,8 @@ impl Client {
         self.outputs.push_back(Output::Outcome { ack_id: pending.ack_id, outcome });
     }
 
+    /// Resends the requests whose timer has expired, or completes them as `Unknown` if no retry is left. Also
+    /// sends the requests that waited for the end of the pause after a failure.
     pub(super) fn fire_request_timers(&mut self, now: ClientTime) {
         for position in self.requests.expired(now) {
             let retries_max = self.settings.request_retries_max;
@@ -315,9 +322,10 @@ impl Client {
         }
     }
 
-    /// Handles the loss of the session. The next session can't recognize its ack ids as duplicates. Requests
-    /// that were definitely not executed stay queued. The others become `Unknown`, unless
-    /// `resend_to_new_session` allows a retry.
+    /// Handles the loss of the session. The next session can't recognize the old session's ack ids as
+    /// duplicates. Requests that were definitely not executed stay queued. The others become `Unknown`,
+    /// unless `resend_to_new_session` allows a retry. Pending rejoins are dropped, and a group with a pending
+    /// leave is not rejoined.
     pub(super) fn requeue_after_session_loss(&mut self) {
         for mut pending in self.requests.drain() {
             if let MembershipChange::Leave(group) = &pending.membership {

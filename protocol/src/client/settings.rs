@@ -10,12 +10,12 @@ pub struct ClientSettings {
     pub subprotocol: Subprotocol,
     /// The time allowed for resuming a session after its socket is lost.
     pub recovery_window_ms: u64,
-    /// The pause after a failed attempt to connect or resume. The first attempt after the start, or after
-    /// losing a working socket, is immediate.
+    /// The pause after a failed attempt to connect or resume. The first attempt after the start, or the first
+    /// resume after losing a working socket, is immediate.
     pub connect_retry_ms: u64,
     /// The timeout for one attempt, including the `connected` message of a new session.
     pub connect_timeout_ms: u64,
-    /// The maximum delay before a sequence id is acknowledged.
+    /// The delay before a sequence id is acknowledged. Without an open socket, the ack waits for the resume.
     pub sequence_ack_ms: u64,
     /// If true, a jump in sequence ids is acknowledged immediately. See [`QUICK_ACK_JUMP`].
     pub quick_ack: bool,

@@ -12,7 +12,7 @@ const ROUND_INTERVAL_MS: u64 = 5_000;
 /// The sockets to close in one round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EvacuationScope {
-    /// All sockets.
+    /// All sockets. This is the first round of an isolation.
     All,
     /// Sockets that were already open in the previous round. A client that reconnects to this gateway
     /// therefore keeps its socket for 5 to 10 s.
@@ -28,7 +28,8 @@ pub struct Evacuation {
 }
 
 impl Evacuation {
-    /// Creates a schedule that runs from `close_after_seconds` to `retention_seconds` after isolation starts.
+    /// Creates a schedule whose first round is due `close_after_seconds` after isolation starts. Further
+    /// rounds follow until `retention_seconds` after isolation starts.
     pub fn new(close_after_seconds: u64, retention_seconds: u64) -> Self {
         Self { close_after_seconds, retention_seconds, last_round_at: None }
     }

@@ -1,4 +1,6 @@
-//! Decides which other gateways to declare gone in one hub.
+//! Decides which other gateways to declare gone in one hub: *suspects*, which the heartbeat check in
+//! `Liveness` reports as failed, and owners that take too long to release a session that has moved here. Time
+//! is counted in this gateway's own heartbeats.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,8 +38,9 @@ impl HubFailureDetector {
 
     /// Checks the hub and returns the boots to declare gone, each only once. Call it about once a second.
     ///
-    /// `live_boots` lists the hub's live boots in start order. `pending_releases` lists the owners that have
-    /// yet to release a session, each with the offset of the `Attached` record that moved it.
+    /// `live_boots` lists, in start order, the boots that have joined the hub's log and are not gone.
+    /// `pending_releases` lists the owners that have yet to release a session, each with the offset of the
+    /// `Attached` record that moved it.
     pub fn check(
         &mut self,
         liveness: &mut Liveness,

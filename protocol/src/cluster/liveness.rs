@@ -1,5 +1,6 @@
 //! Failure detection from heartbeats and probes. A *probe* asks the store whether a boot is still connected
-//! to it. A boot that is not is *absent*.
+//! to it. A boot without such a connection is *absent*. A *peer* is another gateway's boot, and a boot is
+//! *live* in a hub until that hub's log declares it gone.
 
 use std::collections::BTreeMap;
 
@@ -14,10 +15,11 @@ const SILENT_HEARTBEATS: u64 = 10;
 /// A peer that probes find absent is suspected sooner, after this many of our heartbeats without one of its
 /// own.
 const MISSED_HEARTBEATS: u64 = 2;
-/// Consecutive probes that must find a peer absent. They span three seconds.
+/// The number of consecutive probes that must find a peer absent before it is suspected. Four probes span at
+/// least three seconds.
 const ABSENT_PROBES: u64 = 4;
-/// Probes are ignored while our own heartbeat has been in flight for longer than this, in milliseconds,
-/// because the fault may be local.
+/// If our own heartbeat has been in flight for longer than this, in milliseconds, the fault may be local. A
+/// probe then resets the peer's count of absent probes, whatever its result.
 const STALLED_MS: u64 = 1_000;
 /// A gateway is isolated once its heartbeat has been in flight this long, in milliseconds. This outlasts the
 /// election of a new stream leader in NATS, which takes up to 9 s.
@@ -46,6 +48,7 @@ pub struct Liveness {
     next_heartbeat_at: Option<Time>,
     /// The time at which the outstanding heartbeat was first sent.
     in_flight_since: Option<Time>,
+    /// The boots that `check_peer` has been asked about, until they expire.
     peers: BTreeMap<BootId, Peer>,
 }
 
@@ -84,7 +87,8 @@ impl Liveness {
         self.next_heartbeat_at.get_or_insert(now);
     }
 
-    /// Applies the next heartbeat from the cluster's log.
+    /// Applies the next heartbeat from the cluster's log. A new one of our own schedules its successor, ends
+    /// any isolation, and forgets expired peers. A peer's heartbeat resets the evidence against that peer.
     pub fn apply_heartbeat(&mut self, now: Time, boot: BootId, number: u64) {
         if boot == self.own_boot && number > self.heartbeats {
             self.heartbeats = number;
@@ -133,7 +137,7 @@ impl Liveness {
     }
 
     /// Returns the reason to suspect a live boot, if any. Starts tracking the boot if it is new, so one that
-    /// never sends a heartbeat is suspected too.
+    /// never sends a heartbeat is suspected too. Each call postpones the peer's expiry.
     pub(super) fn check_peer(&mut self, boot: BootId) -> Option<Suspicion> {
         let heartbeats = self.heartbeats;
         let peer = self.peers.entry(boot).or_insert(Peer {

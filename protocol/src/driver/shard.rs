@@ -23,6 +23,7 @@ use crate::log::{Body, CheckpointChange, Disconnected, FailureCertainty, Offset,
 pub struct ShardDriver {
     shard: Shard,
     startup: Startup,
+    /// True if the log outlives the process, so that a later boot can restore the sessions.
     is_log_persistent: bool,
     /// True if records were waiting to be applied when the turn started.
     had_pending_records: bool,
@@ -186,8 +187,9 @@ impl ShardDriver {
         }
     }
 
-    /// Starts a graceful shutdown, in which outstanding work is completed. Checkpointing stops, because a
-    /// closed store fails immediately and would be retried in a busy loop.
+    /// Starts a graceful shutdown. If the log is persistent, the shard appends its ack floors. Otherwise it
+    /// ends all its sessions. Checkpointing stops, because writes to a closed store fail immediately and
+    /// would be retried in a busy loop.
     pub fn drain(&mut self, now: Time) {
         self.is_draining = true;
         let input = if self.is_log_persistent { Input::FlushAckFloors } else { Input::EndAllSessions };
@@ -239,7 +241,7 @@ impl ShardDriver {
     /// Adds records to the turn's last append if they may share its outcome, and otherwise starts a new
     /// append.
     ///
-    /// A single gateway merges a turn's records into one append, but keeps essential records apart, because a
+    /// A single gateway merges consecutive appends of a turn, but keeps essential records apart, because a
     /// full disk accepts only those. A shared log refuses some records and accepts others: when it is full it
     /// still accepts `Released` records, and a handler's reply may be too large for it. In a shared log,
     /// therefore, only clients' publishes, joins and leaves are merged.
@@ -311,7 +313,7 @@ impl ShardDriver {
     }
 
     /// Returns the time of the next turn if no input arrives. `checkpoint_deadline` is the time of the next
-    /// checkpoint step.
+    /// checkpoint step, and is ignored while draining.
     pub fn poll_timeout(&self, checkpoint_deadline: Option<Time>) -> Option<Time> {
         let checkpoint_deadline = checkpoint_deadline.filter(|_| !self.is_draining);
         [self.shard.poll_timeout(), checkpoint_deadline].into_iter().flatten().min()

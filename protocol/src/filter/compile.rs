@@ -1,5 +1,5 @@
-//! Compiles an expression into a program. Constants are folded, equal subexpressions are merged, and all
-//! comparisons of one string with literals become a single search.
+//! Compiles an expression into a program. Constant expressions are evaluated, equal subexpressions are
+//! merged, and all comparisons of one string with literals become a single search.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,9 +38,12 @@ struct Compiler {
     texts: BTreeMap<TextNode, TextId>,
     numbers: BTreeMap<NumberNode, NumberId>,
     bool_nodes: BTreeMap<BoolNode, BoolId>,
-    /// The cost of each boolean node including its operands, in the unit of `FILTER_COST_MAX`.
+    /// The cost of each boolean node including its operands, in the unit of `FILTER_COST_MAX`. Used to put
+    /// the cheapest operand of an `and` or `or` first.
     costs: Vec<usize>,
+    /// Maps a string node to the index of the set of literals that it is compared with.
     literal_sets: BTreeMap<TextId, usize>,
+    /// Maps the index of a literal set and a value (`None` for null) to the value's index in that set.
     literals: BTreeMap<(usize, Option<Box<str>>), usize>,
     groups: BTreeMap<Box<str>, usize>,
 }
@@ -309,6 +312,7 @@ impl Compiler {
 
     // Functions.
 
+    /// Compiles a function call, and evaluates it now if its arguments are literals.
     fn call(&mut self, function: Function, arguments: &[Expression]) -> Value {
         let operands: Vec<Value> =
             arguments.iter().map(|argument| self.compile_expression(argument)).collect();
@@ -361,7 +365,7 @@ impl Compiler {
             (Function::Contains | Function::StartsWith | Function::EndsWith, _) => {
                 Value::Bool(self.constant(false))
             }
-            // A null argument makes the result null.
+            // In the remaining cases, a null argument makes the result null.
             _ => Value::Null,
         }
     }

@@ -1,8 +1,9 @@
 //! Evaluates a program for up to 64 connections at once.
 //!
 //! A boolean node's results form a `u64` with one bit per connection, so `and`, `or` and `not` cost the same
-//! for 64 connections as for one. A node is evaluated at most once per connection, and only if it can still
-//! affect the result.
+//! for 64 connections as for one. A boolean node is evaluated at most once per connection, and `and` and `or`
+//! skip the connections that an earlier operand has decided. String and integer nodes are computed again for
+//! each use.
 
 use std::borrow::Cow;
 
@@ -17,7 +18,7 @@ const BYTES_PER_STEP: usize = 16;
 pub struct Evaluator<'p, S> {
     program: &'p Program,
     subjects: &'p [S],
-    /// For each of the program's groups, the connections that are members.
+    /// For each name in `Program::groups`, the connections that are members of that group.
     members: &'p [u64],
     /// For each boolean node, the connections for which it has been evaluated.
     evaluated_masks: Vec<u64>,
@@ -127,7 +128,8 @@ impl<'p, S: Subject> Evaluator<'p, S> {
         self.match_masks[literal_set][literal] & mask
     }
 
-    /// Evaluates a leaf node for the connection at `index`.
+    /// Evaluates a node without boolean operands for the connection at `index`. Returns false for the kinds
+    /// of node that `evaluate_uncached` handles for all connections at once.
     fn evaluate_leaf(&mut self, leaf: &BoolNode, index: usize) -> bool {
         self.steps += 1;
         match leaf {

@@ -60,13 +60,13 @@ pub enum Expression {
 /// A connection property that a filter can refer to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Identifier {
-    /// A string.
+    /// `connectionId`: a string.
     ConnectionId,
-    /// A string or null.
+    /// `userId`: a string, or null for an anonymous connection.
     UserId,
-    /// A collection of strings.
+    /// `groups`: the names of the groups that the connection is in.
     Groups,
-    /// A string or null.
+    /// `protocol`: the name of the subprotocol, or null for a raw client.
     Protocol,
 }
 
@@ -159,7 +159,7 @@ pub enum Function {
 pub enum Parameter {
     /// A string.
     String,
-    /// A string or the groups.
+    /// A string, or the identifier `groups`.
     StringOrGroups,
     /// A number.
     Int,

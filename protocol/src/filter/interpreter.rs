@@ -1,6 +1,7 @@
 //! A simple tree-walking interpreter. Tests use it as the reference for compiled filters.
 //!
-//! The parser has already checked types, so a value of an unexpected type can only be null.
+//! The parser has already checked the arguments of functions, so an argument of an unexpected type can only
+//! be null. The operands of `eq`, `ne` and `in` may differ in type, and are then unequal.
 
 use std::borrow::Cow;
 
@@ -14,7 +15,7 @@ enum Value<'a> {
     Int(i64),
     Bool(bool),
     Null,
-    /// Equals nothing, itself included.
+    /// The value of the identifier `groups`. It equals no value, not even itself.
     Groups,
 }
 

@@ -53,10 +53,11 @@ pub const FILTER_BYTES_MAX: usize = 16 * 1024;
 /// A function call, a numeric comparison, or a comparison of two non-literal strings costs one for each
 /// `connectionId`, `userId` and `protocol` that it processes, and at least one. Identical conditions count
 /// once. Comparing a string with any number of literals counts once. Tests for a literal group name are free.
+/// In a string operation, every 256 bytes of a literal count like one of those properties.
 pub const FILTER_COST_MAX: usize = 100;
 /// The maximum number of connections that [`Filter::select`] evaluates at once.
 pub const SUBJECTS_MAX: usize = 64;
-/// The maximum nesting depth. Each parenthesis, call, list, `not` and chained comparison adds a level.
+/// The maximum nesting depth. Each parenthesis, call, list, `not` and comparison adds a level.
 pub const FILTER_DEPTH_MAX: usize = 64;
 
 /// The properties that a filter can test. The filter language, like Azure, calls a session a *connection*.
@@ -195,20 +196,21 @@ impl Filter {
         &self.text
     }
 
-    /// Returns the distinct group names that the filter tests as literals.
+    /// Returns the distinct group names that the filter tests as literals, such as `a` for `'a' in groups`.
     pub fn groups(&self) -> impl ExactSizeIterator<Item = &str> {
         self.program.groups.iter().map(|name| &**name)
     }
 
-    /// Returns the name at `index` in `groups`.
+    /// Returns the group name at position `index` of those that `Filter::groups` yields.
     pub(crate) fn group(&self, index: usize) -> Option<&str> {
         self.program.groups.get(index).map(|name| &**name)
     }
 
     /// Evaluates the filter for up to [`SUBJECTS_MAX`] connections. Any further ones are not selected.
     ///
-    /// `members` has one bitmask per entry of `groups`, with the bits of that group's members set. Returns
-    /// the bitmask of selected subjects and the work done, in steps of a few nanoseconds.
+    /// `members` has one bitmask for each name that `Filter::groups` yields, in the same order. Bit `i` is
+    /// set if `subjects[i]` is in that group. Returns the bitmask of selected subjects and the work done, in
+    /// steps of a few nanoseconds.
     pub fn select(&self, subjects: &[impl Subject], members: &[u64]) -> (u64, usize) {
         let subjects = &subjects[..subjects.len().min(SUBJECTS_MAX)];
         evaluate::Evaluator::new(&self.program, subjects, members).run()
@@ -221,7 +223,8 @@ impl Filter {
     }
 
     /// Returns index lookups that together contain every connection that the filter can select, or `None` if
-    /// all connections must be scanned.
+    /// all connections must be scanned. The indexes are the hub's, by connection id, user and group. The
+    /// connections found must still be tested with the filter.
     pub fn index_lookups(&self) -> Option<Vec<IndexLookup<'_>>> {
         let root = &self.program.bool_nodes[self.program.root];
         match root {
@@ -232,7 +235,8 @@ impl Filter {
         }
     }
 
-    /// Returns lookups that cover every connection for which `node` is true: one per operand of an `or`.
+    /// Returns lookups that cover every connection for which `node` is true: one per operand if it is an
+    /// `or`, and otherwise a single one. Returns `None` if any of these tests has no index.
     fn lookups_for<'f>(&'f self, node: &'f BoolNode) -> Option<Vec<IndexLookup<'f>>> {
         match node {
             BoolNode::Any(operands) => operands

@@ -265,7 +265,7 @@ fn increase_depth(input: &mut Input<'_>) -> ParseResult<()> {
     Ok(())
 }
 
-// Tokens. Leading whitespace is skipped.
+// Tokens. Leading whitespace is skipped, except by `next_char`.
 
 fn string(input: &mut Input<'_>) -> ParseResult<String> {
     let offset = position(input)?;
@@ -304,6 +304,7 @@ fn next_word<'s>(input: &mut Input<'s>) -> &'s str {
     word
 }
 
+/// Consumes a keyword, identifier or function name.
 fn word<'s>(input: &mut Input<'s>) -> ParseResult<&'s str> {
     let offset = position(input)?;
     let word = take_while::<_, _, ParseError>(1.., is_word_char).parse_next(input);
@@ -333,6 +334,7 @@ fn peek(input: &mut Input<'_>) -> Option<char> {
     next_char(input)
 }
 
+/// Returns the next character, even if it is whitespace, without consuming it.
 fn next_char(input: &Input<'_>) -> Option<char> {
     input.peek_token()
 }

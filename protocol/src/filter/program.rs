@@ -14,7 +14,8 @@ pub type NumberId = usize;
 /// An index into [`Program::bool_nodes`].
 pub type BoolId = usize;
 
-/// A compiled filter: a graph of nodes, with one list per type. Within a list, operands precede their users.
+/// A compiled filter: a graph of nodes, with one list per type. Within a list, a node comes after its
+/// operands.
 #[derive(Debug, Default)]
 pub struct Program {
     /// The node for the whole filter.
@@ -29,7 +30,8 @@ pub struct Program {
     pub numbers: Vec<NumberNode>,
     /// The strings that are compared with literals.
     pub literal_sets: Vec<LiteralSet>,
-    /// The distinct group names. Each membership is looked up at most once per connection.
+    /// The distinct group names that the filter tests as literals. `BoolNode::InGroup` refers to them by
+    /// index.
     pub groups: Vec<Box<str>>,
 }
 

@@ -14,7 +14,7 @@ pub fn utf16_len(text: &str) -> i64 {
     saturating_i64(if text.is_ascii() { text.len() } else { text.encode_utf16().count() })
 }
 
-/// Converts to lowercase.
+/// Converts to lowercase, except for characters whose lowercase form has several characters.
 pub fn to_lowercase(text: &str) -> String {
     if text.is_ascii() {
         return text.to_ascii_lowercase();
@@ -22,7 +22,7 @@ pub fn to_lowercase(text: &str) -> String {
     map_chars(text, char::to_lowercase)
 }
 
-/// Converts to uppercase.
+/// Converts to uppercase, except for characters whose uppercase form has several characters, such as `ß`.
 pub fn to_uppercase(text: &str) -> String {
     if text.is_ascii() {
         return text.to_ascii_uppercase();

@@ -1,9 +1,11 @@
-//! Commands from the application. Each is validated, appended, and answered once its record is applied.
+//! Commands from the application. Each is validated and, unless refused or a duplicate, appended and answered
+//! once its record is applied.
 //!
 //! A request with an idempotency key is not executed again while it is remembered: in `PendingRequests`
 //! during its append, and afterwards in the hub's `RequestWindow`. A duplicate of a pending request waits for
 //! its outcome (R7, R8). For a *repeatable* request, one that carries the time at which it was first sent, a
-//! refusal is appended too, so that retries get the same response even if sessions have changed.
+//! refusal that depends on the state of the sessions is appended too, so that retries get the same response
+//! even if sessions have changed.
 
 use std::collections::BTreeSet;
 
@@ -82,8 +84,9 @@ fn respond(ctx: &mut LiveContext, command: CommandId, outcome: CommandResult) {
     ctx.outputs.push_back(Output::CommandDone { command, outcome });
 }
 
-/// Reserves memory for the session state that an action adds. A revocation is never refused for lack of
-/// memory.
+/// Reserves memory for the memberships or the permission that an action adds. Fails if the budget has no
+/// room, or the action would add too many memberships. Other actions, including a revocation, reserve
+/// nothing.
 fn reserve_memory(ctx: &LiveContext, action: &Action) -> Result<Option<Reservation>, CommandError> {
     let (audience, bytes) = match action {
         Action::Add { selection, groups } => {
@@ -98,8 +101,8 @@ fn reserve_memory(ctx: &LiveContext, action: &Action) -> Result<Option<Reservati
     ctx.budget.reserve(account, bytes).map(Some).ok_or(CommandError::Unavailable)
 }
 
-/// Returns the account that pays for a command: the principal's if the audience is one session or one user,
-/// or else the application's.
+/// Returns the memory account that a command is charged to: the principal's if the audience is one user, or
+/// one session that is in this shard and not ending, or else the application's.
 fn account_for(sessions: &SessionTable, budget: &MemoryBudget, audience: &Audience) -> Account {
     budget.account(match audience {
         Audience::Connection(id) => sessions.find_live(id).map(Session::principal),
@@ -163,7 +166,8 @@ pub fn check_group_limits(
 }
 
 /// Checks that adding the selected sessions to `groups` fits this shard's share of the per-request limit and
-/// of the memory budget. Returns the number of bytes to reserve.
+/// of the memory budget. Returns the number of bytes to reserve for all shards, assuming that each selects as
+/// many sessions as this one.
 pub fn check_memberships(
     sessions: &SessionTable,
     budget: &MemoryBudget,

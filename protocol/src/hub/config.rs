@@ -28,8 +28,8 @@ impl ShardId {
     }
 }
 
-/// The configuration of a hub's shards. Applying a record never reads it: the values that the fold depends on
-/// are copied into records, such as a session's `Opened` record (R5).
+/// The configuration of a hub's shards. A record's effect on shared state never depends on it: the values
+/// that the fold needs are copied into records, such as a session's `Opened` record (R5).
 #[derive(Debug, Clone)]
 pub struct ShardConfig {
     /// Limits on each session's outbox.
@@ -42,8 +42,8 @@ pub struct ShardConfig {
     pub session_retention_seconds: u32,
     /// Limits on the number of sessions.
     pub sessions: SessionLimits,
-    /// The number of groups up to which a client may join. The application may add a session to twice as
-    /// many.
+    /// The number of groups per session at which a client's joins are refused. The application may add a
+    /// session to twice as many.
     pub groups_per_session_max: usize,
     /// If true, a session ends when one of its user events fails. A raw client's session always does.
     pub closes_on_event_failure: bool,

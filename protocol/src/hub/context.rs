@@ -21,6 +21,7 @@ use crate::wire::GroupName;
 
 /// The view of a shard for applying one record.
 pub struct ApplyContext<'a> {
+    /// The record that is being applied.
     pub record: &'a Record,
     /// The record's offset.
     pub offset: Offset,
@@ -30,9 +31,9 @@ pub struct ApplyContext<'a> {
     pub sessions: UncoveredSessions<'a>,
     /// The session that the record names, if it is among `sessions`.
     pub session: Option<SessionKey>,
-    /// The sessions that the record's selection matched.
+    /// The sessions that matched the record's `Selection` before the record changed any of them.
     pub recipients: &'a [SessionKey],
-    /// The boot that the record removes from a shared log.
+    /// The boot that the record removes from the hub's live gateways, if any. Only in a shared log.
     pub gone_boot: Option<BootId>,
     state: &'a HubState,
     budget: &'a Arc<MemoryBudget>,
@@ -128,6 +129,7 @@ pub enum Change {
 pub struct EndedSession {
     /// The key that the session had.
     pub key: SessionKey,
+    /// The session's last state.
     pub session: Session,
     pub cause: EndCause,
     /// The log's time when the session ended.
@@ -143,16 +145,18 @@ pub enum EndCause {
     Decided { reason: EndReason, event_number: Option<u64> },
     /// The application closed it. The client receives `message`.
     Closed { message: String, notify: bool },
-    /// It could not outlive the boot that held it.
+    /// The boot that held the session is gone, and the session can't be resumed on another boot.
     BootGone { notify: bool },
 }
 
 /// The buffers in which a shard collects the side effects of an input.
 #[derive(Debug, Default)]
 pub struct Effects {
+    /// The actions for the driver to carry out.
     pub outputs: VecDeque<Output>,
     /// The socket writers that have new data.
     pub wakers: Vec<Waker>,
+    /// The changes that the live side has yet to react to.
     pub changes: Vec<Change>,
     /// Sessions whose outbox may be over its limits. The live side decides whether they end (R5).
     pub overflowed: Vec<SessionKey>,
@@ -183,6 +187,7 @@ impl Effects {
 /// The view of a shard for making this gateway's decisions. State that all gateways share must be changed
 /// only by proposing a record.
 pub struct LiveContext<'a> {
+    /// The current time on this gateway.
     pub now: Time,
     /// This gateway's boot.
     pub boot: BootId,
@@ -191,21 +196,30 @@ pub struct LiveContext<'a> {
     pub config: &'a ShardConfig,
     pub rate_limits: &'a RateLimits,
     pub budget: &'a Arc<MemoryBudget>,
+    /// The hub-wide state that the records so far have produced.
     pub state: &'a HubState,
     pub sessions: &'a mut SessionTable,
+    /// This boot's liveness and leadership.
     pub role: &'a mut Role,
+    /// Generates the keys and timestamps of new records.
     pub proposer: &'a mut Proposer,
+    /// The unresolved records that were appended with `propose` or `propose_request`.
     pub proposals: &'a mut Proposals,
     pub timers: &'a mut Timers,
+    /// The pending attachments, releases and ownership changes.
     pub handoffs: &'a mut PendingHandoffs,
+    /// The actions for the driver to carry out.
     pub outputs: &'a mut VecDeque<Output>,
+    /// The socket writers that have new data.
     pub wakers: &'a mut Vec<Waker>,
+    /// Sessions whose outbox may be over its limits.
     pub overflowed: &'a mut Vec<SessionKey>,
     pub stats: &'a mut Stats,
 }
 
 impl LiveContext<'_> {
-    /// Appends a record, and tracks it until it is resolved.
+    /// Asks the driver to append a record, and tracks the record until it is *resolved*: read back from the
+    /// log, or given up after a failure.
     pub fn propose(&mut self, body: Body, purpose: Purpose) {
         self.propose_request(body, None, purpose);
     }

@@ -13,27 +13,34 @@ use crate::log::FailureCertainty;
 /// A [`LiveContext`], together with the components that it is passed to.
 pub struct Dispatcher<'a> {
     pub ctx: LiveContext<'a>,
+    /// The parts of the core that keep private state, such as ack floors and pending application requests.
     pub features: &'a mut Features,
+    /// The queue of sessions whose retention has expired.
     pub expiry: &'a mut Expiry,
+    /// The shard's state in the process-wide rounds that end sessions to free memory.
     pub eviction: &'a mut Eviction,
+    /// The changes that the apply side has reported, and that have had no reaction yet.
     pub changes: &'a mut Vec<Change>,
 }
 
 impl Dispatcher<'_> {
-    /// Does the work that follows every input.
+    /// Does this shard's work for an eviction round, if any, and proposes the queued releases. Called after
+    /// every input.
     pub fn after_input(&mut self) {
         self.eviction.serve_round(&mut self.ctx);
         handoff::propose_releases(&mut self.ctx);
     }
 
-    /// Runs the reactions to a record that need to see the sessions as they were before it.
+    /// Runs the reactions to a record that need to see the sessions as they were before it: detaches a socket
+    /// that the record supersedes, and updates this boot's liveness and leadership.
     pub fn before_apply(&mut self, validated: &ValidatedRecord) {
         let ctx = &mut self.ctx;
         resume::detach_if_superseded(ctx, validated);
         ctx.role.update(validated, ctx.state, ctx.sessions, ctx.handoffs, ctx.outputs);
     }
 
-    /// Reacts to a record that was applied or ignored, and answers any request waiting for it.
+    /// Reacts to a record that was applied or ignored: handles the changes that it caused, advances handoffs,
+    /// and resolves the append if it is this shard's, which answers any request waiting for it.
     pub fn after_apply(&mut self, validated: &ValidatedRecord) {
         self.react_to_changes();
         handoff::after_apply(&mut self.ctx, validated);
@@ -45,8 +52,12 @@ impl Dispatcher<'_> {
         }
     }
 
-    /// Ends overflowed and expired sessions after the fold has applied a run of records. `was_live` is true
-    /// if the shard already accepted sockets before those records.
+    /// Runs after a run of records has been applied. Ends overflowed and expired sessions, and starts an
+    /// eviction round if the process is over its memory budget.
+    ///
+    /// `was_live` is true if the shard already accepted sockets before those records. If it has only now
+    /// begun to, it first joins the eviction rounds, raises the budget by the restored bytes (R14), and
+    /// proposes the `Ended` records that an earlier boot did not get into the log.
     pub fn after_batch(&mut self, was_live: bool) {
         let Self { ctx, features, expiry, eviction, .. } = self;
         if ctx.role.is_live() && !was_live {
@@ -114,8 +125,8 @@ impl Dispatcher<'_> {
         }
     }
 
-    /// Fails a *proposal*, a single record outside a session's batch, if it is definitely not in the log and
-    /// may be given up. Returns false if the append must be retried.
+    /// Fails a *proposal*, a single record appended with `propose` or `propose_request`, if it is definitely
+    /// not in the log and may be given up. Returns false if the append must be retried.
     fn on_proposal_failed(&mut self, counter: u64, certainty: FailureCertainty) -> bool {
         let Self { ctx, features, .. } = self;
         let Some(proposal) = ctx.proposals.get_mut(&counter) else { return true };
@@ -188,7 +199,7 @@ impl Dispatcher<'_> {
     }
 }
 
-/// Appends the unresolved records again, with the same keys (R8).
+/// Appends the records of `append` that are still unresolved again, with the same keys (R8).
 fn retry(ctx: &mut LiveContext, append: AppendId) {
     let records = match append {
         AppendId::Batch { session, number } => {

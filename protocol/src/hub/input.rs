@@ -73,8 +73,8 @@ pub enum Input {
         /// Says whether the records may have reached the log anyway.
         certainty: FailureCertainty,
     },
-    /// Propose that a boot is gone: a suspected peer, or this boot when it stops. Ignored if the boot is
-    /// already gone or the proposal is in flight.
+    /// Propose that a boot is gone: another gateway's that seems to have failed, or this boot when it stops.
+    /// Ignored if the boot is already gone or the proposal is in flight.
     DeclareGone(BootId),
     /// Sets whether the gateway is isolated from its cluster. No session expires while it is, because clients
     /// may be unable to resume. Afterwards every retention period restarts.
@@ -107,9 +107,9 @@ pub enum AppendId {
         /// The batch's number within the session.
         number: u64,
     },
-    /// A single record that the shard proposed, identified by the counter in its key.
+    /// A single record that the shard proposed, identified by the counter in the record's key.
     Proposal(u64),
-    /// An ack floor record, identified by the counter in its key.
+    /// An `Acked` record, identified by the counter in the record's key.
     AckFloors(u64),
 }
 
@@ -142,7 +142,7 @@ pub struct NewSession {
     pub groups: Vec<GroupName>,
     /// The token for resuming the session. Set on reliable subprotocols only.
     pub reconnection_token: Option<ReconnectionToken>,
-    /// The state returned by the application's `connect` handler.
+    /// The connection state returned by the application's `connect` handler.
     pub state: Option<HandlerState>,
 }
 
@@ -229,7 +229,7 @@ pub enum Action {
 pub struct CallId {
     /// The session that sent the event.
     pub session: SessionKey,
-    /// The number of the event's batch within the session.
+    /// The number of the session's batch of requests that contains the event.
     pub batch: u64,
 }
 
@@ -238,7 +238,7 @@ pub struct CallId {
 pub struct HandlerResponse {
     /// The message to deliver to the session, if any.
     pub reply: Option<HandlerReply>,
-    /// The session's new handler state. `None` leaves it unchanged.
+    /// The session's new connection state. `None` leaves it unchanged.
     pub state: Option<HandlerState>,
 }
 

@@ -14,7 +14,7 @@
 //! The *apply side* computes the state that all gateways share, from records alone (R5). The *live side*
 //! makes this gateway's decisions, and has the clock, the configuration and the timers.
 //!
-//! * `apply`: validates and applies records, in batches.
+//! * `apply`: validates and applies records, a limited amount of work at a time.
 //! * `dispatch`: routes changes, timers and the outcomes of appends to the live side.
 //! * `sessions`: the session table, and the live side of a session: sockets, requests, expiry and eviction.
 //! * `ownership`: moves sessions between gateways that share a log.
@@ -90,17 +90,23 @@ pub struct Shard {
     config: ShardConfig,
     rate_limits: RateLimits,
     budget: Arc<MemoryBudget>,
+    /// The hub-wide state, which is the same in all shards.
     state: HubState,
     sessions: SessionTable,
+    /// The private state of each feature, such as ack floors.
     features: Features,
+    /// The records that have been read but not yet applied.
     scheduler: Scheduler,
+    /// Tracks if this boot has joined the hub and if it leads, which determines the decisions it may make.
     role: Role,
+    /// Assigns keys and timestamps to this shard's new records.
     proposer: Proposer,
     proposals: Proposals,
     timers: Timers,
     handoffs: PendingHandoffs,
     expiry: Expiry,
     eviction: Eviction,
+    /// The side effects of inputs, such as outputs and writers to wake.
     effects: Effects,
     observer: Option<Box<dyn Observer>>,
 }
@@ -160,7 +166,7 @@ impl Shard {
         start_record(boot, now, Body::NodeStarted(started))
     }
 
-    /// Sets the observer that is notified of all later records.
+    /// Sets the observer that selects which of the later records to trace.
     pub fn set_observer(&mut self, observer: Box<dyn Observer>) {
         self.observer = Some(observer);
     }
@@ -232,8 +238,8 @@ impl Shard {
         std::mem::take(&mut self.effects.stats)
     }
 
-    /// Closes all sockets without writing to the log, because the log has lost history. The shard must not be
-    /// used afterwards.
+    /// Closes all sockets and frees their outboxes without writing to the log, because the log has lost
+    /// history. The shard must not be used afterwards.
     pub fn abandon(&mut self) {
         for session in self.sessions.values() {
             let mut outbox = session.outbox.lock();

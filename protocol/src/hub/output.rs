@@ -130,7 +130,7 @@ pub enum CommandOutcome {
     Duplicate,
 }
 
-/// The reason why a command was not executed.
+/// The reason why a command failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CommandError {
     /// No such session.
@@ -177,7 +177,8 @@ pub struct SessionEnded {
     pub connection_id: ConnectionId,
     /// The session's user, or `None` if it was anonymous.
     pub user_id: Option<UserId>,
-    /// The reason for the end. `None` if the session ended because it could not outlive its gateway.
+    /// The reason for the end. `None` if a gateway's stop or restart ended the session: it was unreliable and
+    /// its holder is gone, or the log was restored from a backup.
     pub reason: Option<EndReason>,
 }
 

@@ -1,4 +1,5 @@
-//! The records that a shard has proposed on its own, outside a session's batch, until they are resolved.
+//! The records that a shard has proposed on its own, outside a session's batch of requests (R7). Each is kept
+//! until it is *resolved*: read back from the log, or known not to be stored.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,9 +27,10 @@ pub struct Proposal {
 pub enum Purpose {
     /// Opens a session for the waiting socket `open_id`, which gets `token` in its `connected` message.
     Open { open_id: OpenId, token: Option<ReconnectionToken>, _reservation: SessionReservation },
-    /// Ends a session. Retried until it is applied.
+    /// Ends a session. After a failed append, it is retried as long as the session exists.
     End(SessionKey),
-    /// Makes this gateway the session's holder. A socket waits for the outcome.
+    /// Makes this gateway the session's holder, or confirms the new socket of a session that it already
+    /// holds. The socket, or its requests, wait for the outcome.
     Attach(ConnectionId),
     /// Executes a waiting command. `_memory` is reserved for the data that the command adds to sessions.
     Command { command: CommandId, _memory: Option<Reservation> },
@@ -39,7 +41,10 @@ pub enum Purpose {
 /// Capacity reserved for a session until its `Opened` record is resolved. Released on drop.
 #[derive(Debug)]
 pub struct SessionReservation {
+    /// Counts the session towards the process's total while it is opening.
     pub _charge: SessionCharge,
+    /// The memory for the session's initial state.
     pub _memory: Reservation,
+    /// The session's place within its user's session limit, if that limit applies.
     pub _user_permit: Option<UserPermit>,
 }

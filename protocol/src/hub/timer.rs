@@ -16,9 +16,9 @@ pub enum Timer {
     Feature(FeatureTimer),
     /// The temporary increase of the memory budget for restored data ends (R14).
     ResetBudget,
-    /// The next batch of a scan of memory usage is due.
+    /// The scan that measures the sessions' memory usage, to choose which to evict, is due to continue.
     UsageScan,
-    /// The pause after an eviction round without victims is over.
+    /// The pause that follows an eviction round which found no session to evict is over.
     EvictionPause,
     /// A session that was paused because its requests were expensive to validate may continue.
     Pause(SessionKey),
@@ -48,8 +48,9 @@ pub struct Timers {
 }
 
 impl Timers {
-    /// Schedules the end of a session's pause after all other pauses. Expensive requests thus get a fixed
-    /// share of the shard's time, however many sessions send them.
+    /// Schedules the end of a session's pause, `PAUSE_MS` after the end of all other pauses. Requests that
+    /// are expensive to validate thus get a bounded share of the shard's time, however many sessions send
+    /// them.
     pub fn set_pause(&mut self, now: Time, session: SessionKey) {
         let deadline = self.last_pause_end.map_or(now, |last| last.max(now)).plus_ms(PAUSE_MS);
         self.last_pause_end = Some(deadline);

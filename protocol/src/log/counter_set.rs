@@ -1,4 +1,5 @@
-//! A set of append counters.
+//! A set of append counters: the numbers that a shard gives to the records it proposes, as part of their keys
+//! (R8).
 
 use std::collections::VecDeque;
 

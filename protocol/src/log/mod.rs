@@ -80,7 +80,7 @@ impl fmt::Debug for BootId {
     }
 }
 
-/// The certainty with which an append has failed.
+/// Tells a failed append that stored nothing from one that may have stored records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FailureCertainty {
     /// None of the append's records is in the log, now or later.

@@ -19,7 +19,8 @@ use super::{BootId, Offset};
 /// In a log that is not shared, holder and owner are always the same boot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ownership {
-    /// The holder, or `None` if the holder is gone. Such a session is an *orphan*.
+    /// The holder, or `None` if the holder is *gone*: the log has recorded the end of its boot. Such a
+    /// session is an *orphan*.
     pub holder: Option<BootId>,
     /// The offset of the latest *attachment*: the `Opened`, `Booted` or `Attached` record that last set the
     /// holder.
@@ -67,8 +68,9 @@ impl Ownership {
 
     /// Passes ownership from `owner` to the holder at `offset`. Returns true if the release took effect.
     ///
-    /// An owner releases a session once it has read another boot's attachment, at `attach_offset`, and has
-    /// nothing in flight. The release is ignored if `owner` is not the owner, or has attached again since.
+    /// An owner releases a session once it has read another boot's attachment, at `attach_offset`, and none
+    /// of its appends for the session is in flight. The release is ignored if `owner` is not the owner, or
+    /// has attached again since.
     pub fn release(&mut self, owner: BootId, attach_offset: Offset, offset: Offset) -> bool {
         let is_effective = self.is_owned_by(owner) && attach_offset > self.owner_since;
         if is_effective {
@@ -78,7 +80,8 @@ impl Ownership {
         is_effective
     }
 
-    /// Removes a boot that is gone as holder and as owner. Returns true if it was either.
+    /// Takes the roles of holder and owner from a boot that is gone. If it was the owner, ownership passes to
+    /// the holder, if there is one. Returns true if the boot had either role.
     pub fn remove_boot(&mut self, boot: BootId, offset: Offset) -> bool {
         let (was_holder, was_owner) = (self.is_held_by(boot), self.is_owned_by(boot));
         if was_holder {

@@ -1,4 +1,6 @@
-//! Generates keys and timestamps for the records that one shard proposes in one boot.
+//! Generates keys and timestamps for the records that one shard proposes, that is, submits for appending. A
+//! key consists of the boot, the shard and a counter, and lets the fold ignore a second copy of a record
+//! (R8).
 
 use super::{AckKey, AppendKey, BootId, CounterSet, Key, Time};
 
@@ -30,6 +32,7 @@ impl Proposer {
     }
 
     /// Returns the key and timestamp for a new record. Its counter is unresolved until `resolve` is called.
+    /// `ack` identifies the client request that the record executes, if that request has an ack id.
     pub fn next_key(&mut self, now: Time, ack: Option<AckKey>) -> (Key, Time) {
         let counter = self.next_counter;
         self.next_counter += 1;
@@ -50,7 +53,8 @@ impl Proposer {
         self.last_time
     }
 
-    /// Marks the record with this counter as resolved.
+    /// Marks the record with this counter as resolved: it was read back from the log, or was definitely not
+    /// stored.
     pub fn resolve(&mut self, counter: u64) {
         self.unresolved.remove(counter);
     }

@@ -1,8 +1,9 @@
 //! Tracks the sessions whose ack floor has advanced but is not in the log yet (R14).
 //!
 //! A session's ack floor is the sequence id up to which it needs no redelivery.
-//! Sequence acks and expiry free messages without involving the shard. Each outbox counts the messages freed
-//! since its last ack floor update, and adds its session once to a queue that the shard drains.
+//! Sequence acks and the expiry of a time-to-live free messages without involving the shard. Each outbox
+//! counts the messages freed since its last ack floor update, and adds its session once to a queue that the
+//! shard drains.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,12 +15,12 @@ use super::OutboxLimits;
 use crate::log::Offset;
 
 /// An ack floor update becomes urgent once the freed messages exceed this fraction (a quarter) of either
-/// outbox limit. Until the update is in the log, a restart would restore them.
+/// outbox limit. Until the update is in the log, a restart would restore those messages.
 const URGENT_LIMIT_DIVISOR: usize = 4;
 
 /// The queue of a shard's sessions that need an ack floor update, by session number (the offset of the
-/// `Opened` record). Outboxes add to the queue and the shard drains it. Eviction rounds also use it to wake
-/// the shard.
+/// `Opened` record). Outboxes add to the queue and the shard drains it. The memory budget also uses it to
+/// wake the shard for eviction.
 #[derive(Debug, Default)]
 pub struct AckFloorQueue(Mutex<QueueState>);
 
@@ -101,6 +102,7 @@ impl AckFloorQueue {
 pub struct AckFloorTracker {
     /// The session's number and its shard's queue. `None` if the session's acks need not be in the log.
     queue: Option<(Offset, Arc<AckFloorQueue>)>,
+    /// True while the session is in the shard's queue.
     is_queued: bool,
     is_urgent: bool,
     /// The number of messages freed since the last update.
@@ -132,7 +134,7 @@ impl AckFloorTracker {
         self.enqueue(is_urgent);
     }
 
-    /// Resets the counters. Returns true if any message was freed since the last update.
+    /// Resets the counters and the urgent flag. Returns true if any message was freed since the last update.
     pub fn take_pending(&mut self) -> bool {
         self.is_urgent = false;
         self.bytes = 0;

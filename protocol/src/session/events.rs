@@ -1,8 +1,8 @@
 //! A session's state for the application's event handlers, and the numbering of its events.
 //!
-//! A handler is called between two batches of requests. A successful response is recorded with the event's
-//! ack id, if it has one. A resent event is then recognised as a duplicate, while a failed event can be
-//! retried.
+//! A handler is called while the session has no batch of requests being appended (R7). A successful response
+//! is recorded in the log with the event's ack id, if it has one. A resent event is then recognised as a
+//! duplicate, while a failed event can be retried.
 
 use std::sync::Arc;
 
@@ -14,7 +14,8 @@ use crate::wire::{EventName, Metadata, Payload, Upstream};
 pub struct SessionEvents {
     /// The connection state set by event handlers.
     pub state: Option<HandlerState>,
-    /// The number of times that the session has passed to another boot, by a restart or a move.
+    /// The number of times that the session has passed to another boot, by a restart or a move to another
+    /// gateway.
     pub boot_count: u32,
     /// The number of event numbers that this boot has allocated. Events with an ack id need none.
     pub event_count: u64,
@@ -26,7 +27,8 @@ impl SessionEvents {
         self.boot_count = (self.boot_count + 1).min(EventId::BOOTS_MAX);
     }
 
-    /// Returns the handler call for a request, or `None` if the request is not a user event.
+    /// Returns the handler call for a request, or `None` if the request is not a user event (an event that
+    /// the client sends). Allocates an event number if the request has no ack id.
     pub(super) fn build_call(&mut self, message: Upstream) -> Option<EventCall> {
         let Upstream::Event { event, payload, metadata, ack_id } = message else { return None };
         let id = ack_id.map_or_else(|| EventId::FromCounter(self.next_number()), EventId::FromAckId);

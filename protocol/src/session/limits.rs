@@ -2,7 +2,8 @@
 
 use std::collections::VecDeque;
 
-/// Limits on the messages queued for a client. Exceeding either ends the session (R9).
+/// Limits on the messages queued for a client. Exceeding either ends the session (R9). Both are doubled for a
+/// while after messages are restored (R14).
 #[derive(Debug, Clone, Copy)]
 pub struct OutboxLimits {
     /// The maximum number of unacknowledged messages.

@@ -88,7 +88,7 @@ impl Memberships {
         self.name_bytes
     }
 
-    /// Returns the approximate memory of the memberships in bytes, including the hub's group index entries.
+    /// Returns the approximate memory of the memberships in bytes, including the shard's group index entries.
     pub fn memory_bytes(&self) -> usize {
         self.name_bytes + self.len() * MEMBERSHIP_BYTES
     }
@@ -109,13 +109,14 @@ pub fn membership_bytes(group: &GroupName) -> usize {
     MEMBERSHIP_BYTES + group.as_str().len()
 }
 
-/// Returns the total length of the names in bytes. A session's limit is [`GROUP_NAMES_BYTES_MAX`].
+/// Returns the total length of the names in bytes. A client's own joins are limited to
+/// [`GROUP_NAMES_BYTES_MAX`], and the application's additions to twice that.
 pub fn group_name_bytes<'a>(groups: impl Iterator<Item = &'a GroupName>) -> usize {
     groups.map(|group| group.as_str().len()).sum()
 }
 
-/// Returns true if these groups are within a session's limits on count and name bytes. `groups` must not
-/// contain duplicates.
+/// Returns true if these groups are within the limits on count and name bytes that apply to a client's own
+/// joins. `groups` must not contain duplicates.
 pub fn is_within_group_limits<'a>(
     groups: impl ExactSizeIterator<Item = &'a GroupName>,
     groups_max: usize,

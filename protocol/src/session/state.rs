@@ -27,7 +27,7 @@ pub struct Session {
     pub identity: SessionIdentity,
     /// The offset of the session's `Opened` record. Ack floor updates identify the session by this number.
     pub number: Offset,
-    /// The session's holder (the gateway that has its socket) and owner (the gateway that appends its
+    /// The session's holder (the gateway that it last connected to) and owner (the gateway that appends its
     /// records).
     pub ownership: Ownership,
     /// The checkpoint chunk that stores the session.
@@ -167,7 +167,7 @@ impl Session {
     }
 
     /// Returns the state that results from the session's records, for a checkpoint. An unreliable session's
-    /// messages are omitted, because the next boot ends that session.
+    /// messages are omitted, because that session ends with the boot that holds it.
     pub fn to_checkpoint(&self) -> SessionCheckpoint {
         let is_reliable = self.identity.subprotocol.is_reliable();
         let outbox = self.outbox.lock();
@@ -260,8 +260,8 @@ impl Session {
         self.outbox.lock().is_current(attach_id)
     }
 
-    /// Refuses later publishes until those of the current batch are retried. Call it when the batch's append
-    /// has definitely failed.
+    /// Refuses later publishes until those of the current batch are retried, or the wait times out. Only
+    /// publishes with an ack id are tracked. Call it when the batch's append has definitely failed.
     pub fn expect_retries(&mut self, now: Time) {
         let batch = self.requests.batch_number();
         let attempt = |record: &Arc<Record>| match (&record.body, record.key.ack) {
@@ -278,14 +278,16 @@ impl Session {
         self.charge_state();
     }
 
-    /// Records that all requests of the batch are answered.
+    /// Records that all requests of the batch are answered, which may restart the timeout for expected
+    /// retries.
     pub fn on_batch_resolved(&mut self, now: Time) {
         if let Some(order) = &mut self.retry_order {
             order.on_batch_resolved(now);
         }
     }
 
-    /// Records that a socket has resumed the session.
+    /// Records that a socket has resumed the session: continues the timeout for expected retries, and
+    /// notifies the rate limiter.
     pub fn on_resume(&mut self, now: Time, rates: &RateLimits) {
         if let Some(order) = &mut self.retry_order {
             order.on_attach(now);
@@ -297,15 +299,16 @@ impl Session {
         }
     }
 
-    /// Records that the session has lost its socket.
+    /// Pauses the timeout for expected retries, because the session has lost its socket.
     pub fn on_detach(&mut self, now: Time) {
         if let Some(order) = &mut self.retry_order {
             order.on_detach(now);
         }
     }
 
-    /// Turns the waiting requests into the next batch and returns its records. Every refusal is decided here,
-    /// before the append, against applied state and the batch itself (R4).
+    /// Turns the waiting requests into the next batch and returns the work that it requires. Duplicates,
+    /// permissions, group limits and publish order are checked here, before the append, against applied state
+    /// and the batch itself (R4). Memory is reserved for the batch's joins.
     pub fn next_batch(
         &mut self,
         now: Time,
@@ -389,8 +392,9 @@ impl Session {
         Disconnected { subject: self.event_subject(), number, time, reason }
     }
 
-    /// Processes the response to the handler call in the batch with this number. An error is reported to the
-    /// client, if the event had an ack id.
+    /// Processes the response to the handler call in the batch with this number. A success needs a `Handled`
+    /// record, unless there is no reply, new connection state or ack id. An error is reported to the client,
+    /// if the event had an ack id.
     pub fn complete_call(
         &mut self,
         now: Time,

@@ -2,13 +2,13 @@
 
 use super::limits::CLOSE_REASON_BYTES_MAX;
 
-/// The close codes that the gateway sends. After 1008 the official clients open a new connection instead of
+/// The close codes that the gateway sends. After 1008 the official clients open a new session instead of
 /// resuming. After any other code, a reliable client first tries to resume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum CloseCode {
-    /// The application closed the connection, or the gateway is responding to the client's close.
+    /// The application ended the session, or the gateway is responding to the client's close.
     Normal = 1000,
-    /// The gateway is shutting down. Sessions are kept.
+    /// The gateway is shutting down, or is isolated from its cluster. Reliable sessions are kept.
     GoingAway = 1001,
     /// The client violated the WebSocket framing rules.
     ProtocolError = 1002,
@@ -42,7 +42,8 @@ impl Close {
         Self { code, reason }
     }
 
-    /// The gateway is shutting down. The client may resume later or on another gateway.
+    /// The gateway is shutting down, or is isolated from its cluster. A reliable client may resume later or
+    /// on another gateway.
     pub const GOING_AWAY: Self = Self::new(CloseCode::GoingAway, "The server is shutting down.");
     /// The client's frames violate RFC 6455.
     pub const BROKEN_FRAMING: Self = Self::new(CloseCode::ProtocolError, "The client frame is invalid.");

@@ -54,8 +54,8 @@ pub struct AckError {
     pub message: String,
 }
 
-/// The reason why a frame is not a valid message of its subprotocol. Every such error ends the session with
-/// the frame from [`DecodeError::close`].
+/// The reason why a frame is not a valid message of its subprotocol. If a client sent the frame, the gateway
+/// ends its session with the close frame from [`DecodeError::close`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// A binary frame on a JSON subprotocol.

@@ -29,7 +29,7 @@ pub const WEBSOCKET_MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 pub const JSON_DEPTH_MAX: usize = 128;
 /// The maximum length of a close reason, in bytes (RFC 6455: 125 minus 2 for the code).
 pub const CLOSE_REASON_BYTES_MAX: usize = 123;
-/// The maximum number of literal permission rules, per session and permission.
+/// The maximum number of permission rules that name a group exactly, per session and permission.
 pub const PERMISSION_LITERALS_MAX: usize = 1000;
 /// The maximum number of wildcard patterns, per session and permission.
 pub const PERMISSION_PATTERNS_MAX: usize = 10;

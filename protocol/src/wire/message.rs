@@ -2,7 +2,8 @@
 
 use super::{AckError, ConnectionId, EventName, GroupName, Metadata, Payload, UserId};
 
-/// The id that a client gives a request to get an ack. Any `u64`, including 0; unique within the session.
+/// The id that a client gives a request to get an ack. Any `u64`, including 0. The client should reuse an id
+/// within a session only to retry a request.
 pub type AckId = u64;
 
 /// The id of a message among one session's deliveries: from 1, strictly increasing, below 2^53 (R2).

@@ -1,4 +1,5 @@
-//! Types for names and ids. Names are validated once, on construction.
+//! Types for names and ids. Group, event and hub names are validated once, on construction. Ids are not
+//! validated.
 
 use std::fmt;
 use std::sync::Arc;

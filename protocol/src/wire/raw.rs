@@ -54,7 +54,8 @@ pub fn decode_send_to_group(
     })
 }
 
-/// Decodes a frame that a raw client receives. The group is unknown, and JSON appears as text.
+/// Decodes a frame that a raw client receives. The frame does not name its origin, so the message is reported
+/// as sent by the server. JSON appears as text.
 pub(super) fn decode_downstream(kind: FrameKind, data: &Bytes) -> Result<ServerMessage, DecodeError> {
     let payload = payload(kind, data)?;
     let message = Message { sender: Sender::Server, payload, metadata: Metadata::default() };
@@ -86,7 +87,7 @@ fn payload(kind: FrameKind, data: &Bytes) -> Result<Payload, DecodeError> {
         }
         FrameKind::Binary => PayloadKind::Binary,
     };
-    // Small frames are copied, because a frame may be a slice of a larger buffer.
+    // Copy a small frame, because it may be a slice of a larger buffer, which it would keep allocated.
     let is_shared = should_share_frame(data.len(), data.len());
     Ok(Payload { kind, bytes: if is_shared { data.clone() } else { Bytes::copy_from_slice(data) } })
 }

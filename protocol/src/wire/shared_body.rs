@@ -127,7 +127,8 @@ impl SharedBody {
         }
     }
 
-    /// Appends the receiver's prefix, which precedes the shared body.
+    /// Appends the bytes that precede the shared body: for JSON the sequence id, if any, and for protobuf the
+    /// tag and length of the data message.
     fn write_prefix(&self, sequence_id: Option<SequenceId>, out: &mut impl BufMut) {
         match (self.format, sequence_id) {
             (BodyFormat::Json, Some(id)) => {
@@ -151,7 +152,7 @@ impl SharedBody {
         }
     }
 
-    /// Appends the receiver's suffix, which follows the shared body.
+    /// Appends the bytes that follow the shared body: the sequence id of a protobuf message, if any.
     fn write_suffix(&self, sequence_id: Option<SequenceId>, out: &mut BytesMut) {
         if let (BodyFormat::Protobuf, Some(id)) = (self.format, sequence_id) {
             out.extend_from_slice(&[PROTOBUF_SEQUENCE_ID]);
@@ -164,7 +165,8 @@ impl SharedBody {
         (self.bytes.len() + self.suffix_bytes(sequence_id)) as u64
     }
 
-    /// Returns the whole framed message as a list of buffers, without copying the shared body.
+    /// Returns the whole message, split into frames of at most `FRAME_PAYLOAD_BYTES_MAX`, as a list of
+    /// buffers. The shared body is not copied.
     fn pieces(&self, sequence_id: Option<SequenceId>) -> VecDeque<Bytes> {
         let (mut prefix, mut suffix) = (BytesMut::new(), BytesMut::new());
         self.write_prefix(sequence_id, &mut prefix);

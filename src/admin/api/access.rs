@@ -1,8 +1,8 @@
 //! Authentication and the concurrency limit for the admin API.
 //!
-//! The key is sent in a header that browsers never add automatically. So another site cannot act for an
-//! operator, either by CSRF or by DNS rebinding. Development mode has no secret key, so it requires a
-//! loopback peer and `Host` instead.
+//! The admin key is sent in `Authorization: Bearer`, a header that browsers never add automatically. So
+//! another site cannot act for an operator, either by CSRF or by DNS rebinding. Development mode has no
+//! secret key, so it requires a loopback peer and `Host` instead.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -29,6 +29,7 @@ pub(super) const REQUESTS_MAX: usize = 16;
 /// The state of the [`authorize`] middleware.
 pub(super) struct Access {
     config: ActiveConfig,
+    /// One permit for each request in progress, up to `REQUESTS_MAX`.
     permits: Semaphore,
     wrong_key_throttle: LogThrottle,
 }
@@ -51,6 +52,8 @@ impl Access {
         Self { config, permits: Semaphore::new(REQUESTS_MAX), wrong_key_throttle }
     }
 
+    /// Checks that the admin API is enabled, that the request is not cross-origin, and that it has the admin
+    /// key. With the public development key, the request must be local instead.
     fn check(&self, headers: &HeaderMap, peer: SocketAddr) -> Result<(), AdminError> {
         let config = self.config.get();
         let key = config.admin_key.as_ref().ok_or(AdminError::Disabled)?.expose();

@@ -1,4 +1,5 @@
-//! The admin API handlers that show or close one connection.
+//! The admin API handlers that show or close one connection. The API, like Azure, calls a session a
+//! *connection*.
 
 use std::net::SocketAddr;
 

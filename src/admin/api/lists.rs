@@ -115,7 +115,8 @@ impl Lists {
         Self { engine, throttle: Mutex::default() }
     }
 
-    /// Returns the requested hubs that have sessions. Listing must not start a hub or keep an idle one open.
+    /// Returns the requested hubs that are open, available and have sessions. Other hubs are skipped, because
+    /// listing must not start a hub or keep an idle one open.
     fn hubs(&self, query: &ListQuery) -> Vec<(HubName, HubHandle)> {
         let hubs = self.engine.hub_counts().into_iter();
         hubs.filter(|counts| counts.sessions > 0 && query.matches_hub(&counts.hub))
@@ -128,7 +129,9 @@ impl Lists {
 #[derive(Default)]
 pub(super) struct ListQuery {
     hub: Option<HubName>,
+    /// Lists only the connections in this group.
     group: Option<GroupName>,
+    /// Lists only the sessions that ended for this reason.
     reason: Option<SessionEnd>,
     /// The search text, in lower case.
     search: String,
@@ -193,6 +196,7 @@ impl ListQuery {
 struct TopRows<Key, Item> {
     items: BTreeMap<(Key, HubName), Item>,
     limit: usize,
+    /// The number of rows offered, including those that were not kept.
     total: usize,
 }
 

@@ -25,7 +25,7 @@ pub(super) struct Sampler {
     started_at: Instant,
     /// The recent samples, newest first.
     history: Mutex<VecDeque<Sample>>,
-    /// Each hub's meter and latest throughput on this gateway.
+    /// Each hub's throughput on this gateway: the meter that computes it, and its latest value.
     by_hub: Mutex<BTreeMap<HubName, (ThroughputMeter, Throughput)>>,
 }
 
@@ -50,6 +50,8 @@ impl Sampler {
         }
     }
 
+    /// Adds a sample of the whole cluster to `history`, dropping the oldest if it is full, and updates
+    /// `by_hub`. `meter` measures the total throughput of this gateway.
     fn take_sample(&self, meter: &mut ThroughputMeter) {
         let (engine, now) = (&self.health.engine, Time(self.started_at.elapsed().as_millis() as u64));
         let (hubs, metrics) = (engine.hub_counts(), &engine.counters().metrics);
@@ -98,7 +100,7 @@ impl Sampler {
         }
     }
 
-    /// Lists the damaged hubs, and then the healthy ones with the most sessions.
+    /// Lists up to `ROWS_MAX` hubs: the damaged ones, and then the healthy ones with the most sessions.
     fn hub_list(&self, mut healthy: Vec<HubCounts>) -> List<Hub> {
         healthy.sort_by_key(|hub| Reverse(hub.sessions));
         let damaged = self.health.engine.damaged_hubs();
@@ -123,6 +125,7 @@ impl Sampler {
     }
 }
 
+/// Converts a report to a row of the overview. A gateway whose heartbeats have ceased shows no counts.
 fn node_row(NodeReport { name, status, throughput, is_silent }: NodeReport) -> Node {
     let (name, version) = (name.to_string(), status.version);
     if is_silent {

@@ -24,7 +24,7 @@ pub struct Overview {
     /// Current sockets and throughput. In a cluster, the sums over this gateway and all others that still
     /// send heartbeats.
     pub current: Sample,
-    /// One sample like `current` for each second of the last two minutes, oldest first.
+    /// Up to 120 samples like `current`, oldest first. One is taken each second while an admin key is set.
     pub history: Vec<Sample>,
     /// The hubs: damaged ones first, then those with the most sessions.
     pub hubs: List<Hub>,
@@ -86,9 +86,10 @@ pub struct Node {
     pub sessions: u64,
     /// The gateway's sockets and throughput. 0 if its heartbeats have ceased.
     pub current: Sample,
-    /// The number of log records that the gateway has not read yet.
+    /// The number of log records that the gateway has not read yet. 0 if its heartbeats have ceased.
     pub lag_records: u64,
-    /// The amount by which the gateway's clock is ahead of the NATS clock, in milliseconds.
+    /// The amount by which the gateway's clock is ahead of the NATS clock, in milliseconds. 0 if its
+    /// heartbeats have ceased.
     pub clock_skew_ms: i64,
 }
 

@@ -16,7 +16,8 @@ pub(super) struct CachedMetric<T> {
 
 impl<T> CachedMetric<T> {
     /// Calls `spawn_task` unless a task is already running, waits up to `COLLECT_TIMEOUT`, and returns the
-    /// newest value. Returns `None` if no task has finished yet, or the last one failed.
+    /// newest value. Returns `None` if no task has finished yet, or the last one to finish panicked or was
+    /// cancelled.
     pub(super) async fn get(&mut self, spawn_task: impl FnOnce() -> JoinHandle<T>) -> Option<&T> {
         if let Some(finished_task) = self.task.take_if(|task| task.is_finished()) {
             self.last_value = finished_task.await.ok();

@@ -46,7 +46,8 @@ const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset
 /// Time for which a response is cached.
 const CACHE_TTL: Duration = Duration::from_secs(1);
 
-/// Maximum number of hubs with their own series. The hubs with the most sessions are chosen.
+/// Maximum number of hubs with their own series in a metric. The hubs with the most sessions are chosen,
+/// except in `hub_damaged`, which has the first damaged hubs.
 const LABELLED_HUBS_MAX: usize = 1000;
 
 /// Returns the router for `GET` [`METRICS_PATH`].
@@ -81,6 +82,7 @@ impl Exporter {
         }
     }
 
+    /// Returns the response body, from the cache if it is younger than `CACHE_TTL`.
     async fn render(&mut self) -> Result<Bytes, fmt::Error> {
         if let Some((built_at, text)) = &self.cached_response
             && built_at.elapsed() < CACHE_TTL
@@ -183,6 +185,7 @@ fn register_memory(registry: &mut Registry, budget: &MemoryBudget, bytes_max: u6
     registry.register("memory_limit_bytes", "Value of the setting message_memory_bytes_max", limit);
 }
 
+/// Registers the metrics of this gateway as a member of its cluster.
 fn register_node(registry: &mut Registry, node: &LocalNodeStatus) {
     let name = Info::new([("node", node.name.to_string())]);
     registry.register("node", "Name of this gateway in its cluster", name);
@@ -194,6 +197,7 @@ fn register_node(registry: &mut Registry, node: &LocalNodeStatus) {
     registry.register("clock_skew_seconds", "Local clock minus the clock of NATS", skew);
 }
 
+/// Registers the per-hub metrics that exist only in a cluster.
 fn register_cluster_hubs(registry: &mut Registry, hubs: &[HubCounts]) {
     let mut gauge = |name: &str, help: &str, value: fn(&HubClusterCounts) -> usize| {
         let values = hubs.iter().filter_map(|counts| Some((&counts.hub, value(counts.cluster.as_ref()?))));

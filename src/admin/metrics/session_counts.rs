@@ -28,13 +28,14 @@ pub(super) struct SessionCounts {
     sessions: [[i64; SUBPROTOCOLS.len()]; STATES.len()],
     outbox_messages: usize,
     outbox_bytes: usize,
-    /// The fill level of the fullest outbox, in millionths of its configured limit. It can exceed one million
-    /// without the session ending, while the limits are doubled after a crash (R14).
+    /// The fill level of the fullest outbox, in millionths of its configured limit. After a crash, outbox
+    /// limits are temporarily doubled (R14), so the level can exceed one million without the session ending.
     fullest_outbox_millionths: u64,
 }
 
 impl SessionCounts {
-    /// Scans the sessions of all open hubs. The outbox totals leave out sessions that another gateway holds.
+    /// Scans the sessions of the hubs that are running. The outbox totals leave out sessions that another
+    /// gateway holds.
     pub(super) async fn collect(engine: Engine) -> Self {
         let (mut totals, mut throttle) = (Self::default(), ScanThrottle::default());
         for counts in engine.hub_counts().into_iter().filter(|counts| counts.sessions > 0) {

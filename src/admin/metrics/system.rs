@@ -77,7 +77,7 @@ impl SystemMetrics {
     }
 }
 
-/// Returns the time when the system booted, in seconds since the Unix epoch.
+/// Returns the time when the operating system started, in seconds since the Unix epoch.
 fn boot_time() -> Option<u64> {
     fs::read_to_string("/proc/stat").ok()?.lines().find_map(|line| line.strip_prefix("btime ")?.parse().ok())
 }

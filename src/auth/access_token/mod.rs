@@ -146,7 +146,8 @@ impl AccessKeys {
     /// Creates a client token, signed with the primary key.
     ///
     /// # Errors
-    /// Fails if the endpoint is not an `http` or `https` URL, or the user id contains control characters.
+    /// Fails if the endpoint is not an `http` or `https` URL, the user id contains control characters, or
+    /// signing fails.
     pub fn sign_client_token(
         &self,
         grant: &ClientGrant<'_>,
@@ -181,9 +182,11 @@ impl AccessKeys {
         Ok(url)
     }
 
-    /// Verifies an application's token for one data-plane REST request, and returns the key that signed it.
+    /// Verifies an application's token for one data-plane REST request, and returns the name of the key that
+    /// signed it.
     ///
-    /// Only the audience and the validity period matter, because an access key grants every operation.
+    /// Of the claims, only the audience and the validity period matter, because an access key grants every
+    /// operation.
     ///
     /// # Errors
     /// Fails if the token is malformed, wrongly signed, outside its validity period, or for another URL.
@@ -214,7 +217,8 @@ impl AccessKeys {
         Ok((claims, key))
     }
 
-    /// Tries the primary key and then the secondary. Returns the claims and the key that signed them.
+    /// Tries the primary key and then the secondary. Returns the claims and the name of the key that signed
+    /// them.
     fn verify_signature(&self, token: &str) -> Result<(ReceivedClaims, KeyName), TokenError> {
         let mut token_error = TokenError::BadSignature;
         for (key, name) in self.current().verifying_keys().zip([KeyName::Primary, KeyName::Secondary]) {

@@ -22,7 +22,7 @@ impl ClientAudience<'_> {
     /// The audience must be the client endpoint, `http(s)://host[:port][/prefix]/client/hubs/{hub}`, under
     /// one of the public URLs. `ws` and `wss` count as `http` and `https`. Without public URLs, the `Host`
     /// header is used instead. All four schemes are then accepted, because a proxy that terminates TLS hides
-    /// the client's scheme. The audience's scheme only determines the default port.
+    /// the client's scheme. In that case the audience's scheme only determines the default port.
     ///
     /// The comparison ignores case, the query, the fragment and a trailing slash, and normalises default
     /// ports and percent-encoding. SDKs differ here: one lower-cases the endpoint, one drops the default
@@ -52,7 +52,8 @@ impl ClientAudience<'_> {
         same_origin(audience, &host_url) && self.is_client_path(path, &[])
     }
 
-    /// Returns true if `path` is `prefix` followed by `client/hubs/{hub}`. Both must be in lower case.
+    /// Returns true if `path` is `prefix` followed by `client/hubs/{hub}`. `path` and `prefix` must be in
+    /// lower case.
     fn is_client_path(&self, path: &[String], prefix: &[String]) -> bool {
         let Some(client_path) = path.strip_prefix(prefix) else { return false };
         matches!(client_path, [client, hubs, hub]

@@ -16,8 +16,8 @@ pub use url_parts::url_from_authority;
 /// Length at which the list of URLs is truncated.
 const CHARS_MAX: usize = 512;
 
-/// The URLs accepted as a token's `aud`, joined with "or". The text is printable ASCII and short enough for a
-/// log line.
+/// The values accepted as a token's `aud`, usually URLs, joined with "or". The text is printable ASCII and
+/// short enough for a log line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExpectedAudience(Box<str>);
 

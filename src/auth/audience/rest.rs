@@ -58,7 +58,8 @@ impl RestAudience<'_> {
         matches_host_header && paths_match(&audience_path, &request_path, self.name_indexes)
     }
 
-    /// Returns the accepted URLs for this request, for error messages. Their scheme need not match.
+    /// Returns the accepted URLs for this request, for error messages. A token's audience may use another
+    /// scheme than the one shown.
     pub(in crate::auth) fn expected(&self) -> ExpectedAudience {
         let request_url = |base: &Url| format!("{}{}", base.as_str().trim_end_matches('/'), self.path);
         ExpectedAudience::one_of(base_urls(self.public_urls, self.host).iter().map(request_url))

@@ -13,7 +13,7 @@ pub enum Failure {
     Runtime(anyhow::Error),
     /// The other gateways have declared this one dead, so it must be restarted to rejoin: exit code 3.
     DeclaredGone(String),
-    /// The reader closed standard output: exit code 141, without a message.
+    /// The program that reads standard output has closed the pipe: exit code 141, without a message.
     BrokenPipe,
     /// Exit with this code. The reason has already been printed.
     ExitCode(u8),

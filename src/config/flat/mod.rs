@@ -118,6 +118,7 @@ impl FlatConfig {
         self.0.get(key).filter(|value| !value.is_null())
     }
 
+    /// Iterates over the secrets, each with its key.
     fn secrets(&self) -> impl Iterator<Item = (&str, Masked)> {
         self.items().filter_map(|(key, item)| Some((key, as_masked(item)?)))
     }

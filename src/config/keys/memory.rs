@@ -6,8 +6,8 @@ use std::sync::LazyLock;
 
 use super::MIB;
 
-/// The default budget is the machine's memory divided by this number. The rest is left for event handlers,
-/// sockets, the store and the allocator.
+/// The default budget is the memory that the process may use, divided by this number. The rest is left for
+/// event handlers, sockets, the store and the allocator.
 const BUDGET_DIVISOR: u64 = 4;
 /// The budget on a system whose memory is unknown.
 const FALLBACK_BUDGET_BYTES: u64 = 512 * MIB;

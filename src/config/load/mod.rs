@@ -22,8 +22,9 @@ impl Config {
         Self::from_toml(&read_optional_file(file)?, overrides)
     }
 
-    /// Loads the configuration for creating tokens. Checks only the access key's source and the public URLs,
-    /// because other values, such as passwords, may exist only in the gateway's environment.
+    /// Loads the configuration for creating tokens. Checks only that the access key is readable and the
+    /// public URLs are valid, because other values, such as passwords, may exist only in the gateway's
+    /// environment.
     ///
     /// # Errors
     /// Fails if the file cannot be read or parsed, the access key cannot be read, or a public URL is invalid.
@@ -52,7 +53,7 @@ impl Config {
     pub fn load_for_cluster(file: Option<&Path>, overrides: Overrides) -> Result<Self, ConfigError> {
         let mut config = load_unchecked(file, overrides)?;
         config.reconnection_secret = None;
-        // Tools acknowledge no messages, so they need not check that the NATS servers sync to disk.
+        // Command-line tools accept no publishes, so they need not check that the NATS servers sync to disk.
         config.allow_unchecked_sync = true;
         config.flatten()?.check_secrets(|key| key.starts_with("nats_"))?;
         config.check_cluster()?;
@@ -96,8 +97,8 @@ impl Config {
         let flat = config.flatten()?;
         flat.check_secrets(|_| true)?;
         config.check()?;
-        // Credentials in the `nats_*` keys are harmless with another store: those keys are then unused, and
-        // `config show` masks credentials.
+        // Credentials embedded in the values of `nats_*` keys are harmless with a store other than NATS:
+        // those keys are then unused, and `config show` masks credentials.
         flat.check_credentials(|key| config.store == Store::Nats || !key.starts_with("nats_"))?;
         Ok(config)
     }

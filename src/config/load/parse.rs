@@ -44,7 +44,8 @@ fn to_config_error(error: &toml::de::Error, key: &str, text: &str) -> ConfigErro
     ConfigError::Malformed { line, message }
 }
 
-/// Collects the strings in `value` that an error message might quote.
+/// Collects the strings in `value` that an error message might quote: string values at any depth, and table
+/// keys that contain credentials.
 fn collect_strings(value: Option<toml::Value>, strings: &mut Vec<String>) {
     match value {
         Some(toml::Value::String(text)) => strings.push(text),
@@ -63,7 +64,7 @@ fn collect_strings(value: Option<toml::Value>, strings: &mut Vec<String>) {
 }
 
 /// Rewrites serde's "invalid ..., expected ..." messages in the user's terms. Omits the value, which may be a
-/// secret.
+/// secret. Other messages are returned unchanged.
 fn simplify_message(key: &str, message: &str) -> String {
     let Some((actual, expected)) =
         message.strip_prefix("invalid ").and_then(|details| details.rsplit_once(", expected "))

@@ -19,7 +19,7 @@ pub use reference::{BadSecret, SECRET_BYTES_MAX, read_secret_file};
 /// The placeholder shown instead of a secret.
 pub(super) const MASK: &str = "***";
 
-/// A secret string. It never appears in `Debug` output, serialized output or error messages.
+/// A secret string. `Debug` output and error messages omit it, and serialized output has only its digest.
 #[derive(Clone, PartialEq, Eq, JsonSchema)]
 #[schemars(with = "String", extend("x-secret" = true))]
 pub struct Secret {

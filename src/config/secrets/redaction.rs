@@ -36,7 +36,8 @@ pub fn has_credentials(value: &str) -> bool {
     has_user || has_query || is_seed || SECRET_MARKERS.iter().any(|marker| lower.contains(marker))
 }
 
-/// Masks `value` in an error message. A plain address is not masked, because the error's advice refers to it.
+/// Masks `value` in an error message. A plain address, such as `example.com:80`, is not masked, because the
+/// message may explain how to correct it. A short value is masked only inside quotes or after `://`.
 pub fn mask_value(message: &str, value: &str) -> String {
     if value.is_empty() || is_address(value) {
         return message.to_owned();

@@ -28,7 +28,7 @@ pub enum BadSecret {
     /// The text looks like a reference but is not a valid one.
     #[error("this looks like a misspelt reference: write {{file:PATH}}, {{env:NAME}} or {{credential:NAME}}")]
     Misspelt,
-    /// The environment variable is unset or empty.
+    /// The environment variable with this name is unset, empty or not UTF-8.
     #[error("the environment variable {0} is not set or is empty")]
     NoVariable(String),
     /// A systemd credential is referenced, but `CREDENTIALS_DIRECTORY` is not set.

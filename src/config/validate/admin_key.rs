@@ -19,8 +19,8 @@ pub enum AdminKeyError {
          with openssl rand -base64 48"
     )]
     Malformed,
-    /// The admin key equals an access key. The admin key is sent unencrypted, so it must not be able to sign
-    /// tokens.
+    /// The admin key equals an access key. Admin requests carry the key unencrypted, so anyone who
+    /// intercepted one could sign access tokens.
     #[error("admin_key is the same as an access key: generate a separate one with openssl rand -base64 48")]
     IsAccessKey,
     /// `admin_listen` is not set, so the key would be unused.

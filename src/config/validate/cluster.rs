@@ -53,7 +53,8 @@ pub enum ClusterConfigError {
          (--allow-unchecked-sync)"
     )]
     UncheckedSync,
-    /// `nats_prefix` is not valid in subjects and stream names.
+    /// `nats_prefix`, which starts the names of the cluster's NATS subjects and streams, is empty, too long,
+    /// or has characters other than lowercase letters and digits.
     #[error("nats_prefix must be 1 to {PREFIX_BYTES_MAX} lowercase letters (a to z) or digits")]
     BadPrefix,
     /// `node_name`, or the host name that is its default, is invalid.
@@ -73,6 +74,7 @@ pub enum ClusterConfigError {
 }
 
 impl Config {
+    /// Checks the NATS settings, and the length of `reconnection_secret` with any store.
     pub(in crate::config) fn check_cluster(&self) -> Result<(), ClusterConfigError> {
         use ClusterConfigError as Error;
         let require = |condition: bool, error| if condition { Ok(()) } else { Err(error) };

@@ -74,8 +74,8 @@ impl Config {
     }
 }
 
-/// Checks each number and the length of each list in `value` against the limits in `schema`. `key` is the path of
-/// `value` in the file.
+/// Checks each number and the length of each list in `value` against the limits in `schema`. `key` is the
+/// path of `value` in the file.
 fn check_against_schema(key: &str, value: &Value, schema: &Value) -> Result<(), ConfigError> {
     let limit = |keyword: &str| schema[keyword].as_u64();
     match value {

@@ -114,7 +114,7 @@ pub fn is_base_url(url: &Url) -> bool {
     matches!(url.scheme(), "http" | "https") && !has_extra_parts
 }
 
-/// Deserializes the listen address of an optional key.
+/// Deserializes the listen address of an optional configuration key.
 pub fn deserialize_optional_listen<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<SocketAddr>, D::Error> {

@@ -40,7 +40,8 @@ use rejections::RejectionReporter;
 
 /// Descriptors of the process itself: standard streams, listeners, the runtime, the store's lock.
 const PROCESS_DESCRIPTORS: u64 = 16;
-/// A sixteenth of the descriptors is kept for HTTP requests and handshakes, but at least this many.
+/// The minimum number of descriptors kept for HTTP requests and handshakes. Between this and the maximum, a
+/// sixteenth of the limit is kept.
 const HTTP_DESCRIPTORS_MIN: u64 = 16;
 /// The maximum number of descriptors kept for HTTP requests and handshakes.
 const HTTP_DESCRIPTORS_MAX: u64 = 512;
@@ -50,7 +51,7 @@ const COUNT_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// The directory that lists the process's descriptors on Linux.
 const PROC_FD_DIR: &str = "/proc/self/fd";
-/// The directory that lists them on other systems.
+/// The directory that lists the process's descriptors on other systems.
 const DEV_FD_DIR: &str = "/dev/fd";
 
 /// The connections that the remaining descriptors allow: all, only resumes, or none.
@@ -70,7 +71,7 @@ pub struct Admission {
     connections: AtomicU64,
     /// Open file descriptors other than connections, at the last count.
     other_descriptors: AtomicU64,
-    /// The time of that count.
+    /// The time at which `other_descriptors` was counted.
     counted_at: Mutex<Option<Instant>>,
     address_limiter: Option<AddressLimiter>,
     /// The listeners' pools. When descriptors run short, their evictable connections are closed first.
@@ -249,8 +250,8 @@ impl Admission {
 
     /// Returns the number of open descriptors.
     ///
-    /// Connections are tracked exactly. The others are recounted once per `COUNT_AGE_MAX`, and on every call
-    /// when half of the limit is in use and counting is cheap.
+    /// Connections are tracked exactly. Other descriptors are recounted once per `COUNT_AGE_MAX`, and on
+    /// every call if half of the limit is in use and the system reports the count directly.
     fn open_descriptors(&self, max: u64) -> u64 {
         let connections = self.connections.load(Ordering::Relaxed);
         let estimate = connections + self.other_descriptors.load(Ordering::Relaxed);
@@ -268,12 +269,14 @@ impl Admission {
     }
 }
 
-/// Returns the number of free descriptors at or below which only resumes are admitted: 5 % of the limit.
+/// Returns the number of free descriptors at or below which only resumes are admitted: 5 % of the limit, but
+/// at least 16.
 fn resume_threshold(descriptors_max: u64) -> u64 {
     (descriptors_max * 5 / 100).max(16)
 }
 
-/// Returns the number of free descriptors at or below which nobody is admitted: 2 % of the limit.
+/// Returns the number of free descriptors at or below which nobody is admitted: 2 % of the limit, but at
+/// least 8.
 fn exhaustion_threshold(descriptors_max: u64) -> u64 {
     (descriptors_max * 2 / 100).max(8)
 }

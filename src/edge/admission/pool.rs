@@ -112,7 +112,7 @@ struct State {
     entries: SlotMap<DefaultKey, Entry>,
     handshakes: ClassSlots,
     http_connections: ClassSlots,
-    /// Increases whenever a connection enters a stage.
+    /// The pool's latest sequence number. It increases whenever a connection enters a stage.
     last_sequence: u64,
 }
 
@@ -136,7 +136,7 @@ struct Entry {
 /// The part of an entry that its connection can access without locking the pool.
 #[derive(Default)]
 struct Signals {
-    /// The number inside the connection's current `StageVisit`.
+    /// The connection's current stage and sequence number, encoded as in `StageVisit`.
     stage_visit: AtomicU64,
     /// Notified when the pool evicts the connection.
     evicted: Notify,
@@ -327,8 +327,9 @@ impl PoolHandle {
         self.set_stage(Stage::Handling)
     }
 
-    /// Records an upgrade request. Returns a guard only if this is the connection's first request. A
-    /// connection that has served earlier requests keeps counting against the HTTP connection limit.
+    /// Records an upgrade request. Returns a guard only if this is the connection's first request and it was
+    /// not evicted. A connection that has served earlier requests keeps counting against the HTTP connection
+    /// limit.
     pub fn start_upgrade(self: &Arc<Self>) -> Option<UpgradingGuard> {
         if self.stage() == Stage::AwaitingRequest {
             return self.set_stage(Stage::Upgrading).then(|| UpgradingGuard(Arc::clone(self)));
@@ -367,7 +368,8 @@ impl PoolHandle {
         }
     }
 
-    /// Moves a refused resume to [`Stage::Closing`]. Returns false if the pool is at capacity.
+    /// Moves a refused resume to [`Stage::Closing`]. Returns false if the pool is at capacity or has evicted
+    /// this connection.
     pub fn start_closing(&self) -> bool {
         self.set_stage(Stage::Closing)
     }

@@ -84,7 +84,7 @@ impl State {
         self.slots.len() - self.evicting_count
     }
 
-    /// Charges a slot to `principal`, and removes any earlier charge.
+    /// Charges a slot to `principal`, and removes any earlier charge. An evicted slot is charged to nobody.
     fn charge(&mut self, key: DefaultKey, principal: Option<Principal>) {
         let Some(entry) = self.slots.get_mut(key) else { return };
         self.last_sequence += 1;
@@ -177,8 +177,8 @@ impl SocketRegistry {
         }
     }
 
-    /// Closes a socket if it has no requests in flight, or if `is_overdue` is true. Returns false if it stays
-    /// open.
+    /// Closes a socket if it has no requests in flight, or if `is_overdue` is true. Returns false if the
+    /// socket stays open.
     fn try_to_close(&self, key: DefaultKey, is_overdue: bool) -> bool {
         let outbox =
             self.state.lock().slots.get(key).and_then(|entry| Some(Arc::clone(&entry.open.as_ref()?.outbox)));
@@ -221,8 +221,9 @@ impl SocketRegistry {
         self.budget.as_ref().map_or(0, |budget| (budget.hub_descriptors)())
     }
 
-    /// Evicts the oldest socket of the principal that has the most, if it has more than `count`. Returns true
-    /// if a socket was evicted. To its session, this looks like a lost connection.
+    /// Evicts the oldest socket of the principal that has the most, if that principal has more than `count`
+    /// sockets. Returns true if a socket was evicted. The socket's session sees the eviction as a lost
+    /// connection.
     pub fn evict_above(&self, count: usize) -> bool {
         let mut state = self.state.lock();
         let largest = state.by_principal.largest().filter(|(sockets, _)| *sockets > count);
@@ -255,9 +256,10 @@ impl SocketRegistry {
 }
 
 impl SocketSlot {
-    /// Charges a new session's slot to its principal. If the slot, or the `hub_descriptors` that its hub is
-    /// about to open, would exceed the limits, evicts sockets of principals that have more. Returns false if
-    /// that is not possible.
+    /// Charges a new session's slot to its principal. `hub_descriptors` is the number of descriptors that the
+    /// session's hub is about to open. If the slot or those descriptors would exceed the limits, evicts
+    /// sockets of principals that have more sockets than `principal`. Returns false if too few can be
+    /// evicted, or if this slot was evicted itself.
     pub fn confirm(&mut self, principal: Principal, hub_descriptors: usize) -> bool {
         let Some((own_slots, used_slots, is_over_limit)) = self.charge(principal) else { return false };
         let excess_descriptors =

@@ -10,7 +10,8 @@ use crate::telemetry::{ConnectionRejection, Counters, LogThrottle};
 /// it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
-    /// The connection was waiting for its client, and its pool needed the slot for another connection.
+    /// The connection was waiting for its client, and its listener's pool of HTTP connections needed the slot
+    /// for another connection.
     #[error("the connection was idle and was evicted at the connection limit")]
     EvictedAtPoolLimit,
     /// The connection was waiting for its client, and file descriptors were running out.
@@ -57,8 +58,8 @@ pub enum Rejection {
     NoProxyHeader,
 }
 
-/// Reports rejected connections. Each gets a debug line and is counted. Rejections caused by a gateway limit
-/// or a missing PROXY header also log a throttled warning.
+/// Reports rejected connections. Each gets a debug line and is counted. Rejections caused by a limit on
+/// connections or file descriptors, or by a missing PROXY header, also log a throttled warning.
 pub(super) struct RejectionReporter {
     counters: Arc<Counters>,
     pool_limit_throttle: LogThrottle,

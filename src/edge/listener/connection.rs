@@ -44,10 +44,12 @@ pub(super) struct Connection {
     pub listener: Arc<Listener>,
     /// The remote address. A PROXY header replaces it with the client's address.
     pub peer: SocketAddr,
+    /// Counts the connection in admission control, including the limit per address.
     pub permit: Permit,
+    /// The connection's entry in its listener's pool, which tracks its stage and can evict it.
     pub pool_handle: Arc<PoolHandle>,
-    /// The descriptor capacity at the time of admission. Unless it is `Available`, the connection may only
-    /// resume a session.
+    /// The supply of free file descriptors at the time of admission. Unless it is `Available`, the connection
+    /// may only resume a session.
     pub capacity: Capacity,
 }
 
@@ -181,7 +183,8 @@ impl Connection {
         self.report_rejection(self.pool_handle.close_reason().unwrap_or(Rejection::EvictedAtPoolLimit));
     }
 
-    /// Handles one request and updates the connection's stage in the pool.
+    /// Checks and routes one request, and updates the connection's stage in the pool. Adds `Connection:
+    /// close` if the pool can't keep the connection, and a default `Retry-After` to a 503.
     async fn handle_request(&self, request: Request<Incoming>) -> Result<Response<ResponseBody>, Infallible> {
         let forwarded = proxy::forwarded_client(&self.listener.config, self.peer, request.headers());
         let client = forwarded.unwrap_or(self.peer);
@@ -220,7 +223,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Passes a request to the router.
+    /// Records the request in the pool and passes it to the router, or rejects it at `http_connections_max`.
+    /// Evicts other connections if file descriptors are short.
     async fn route(&self, mut request: Request<Incoming>, client: SocketAddr, permit: Permit) -> Response {
         request.extensions_mut().insert(ConnectInfo(client));
         // Give the request a clone, and hold `permit` until the response is ready, because a handler may drop

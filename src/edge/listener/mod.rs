@@ -54,8 +54,8 @@ pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 pub(super) enum ListenerKind {
     /// Clients and applications. Anybody may connect.
     Public,
-    /// Health checks, metrics and the admin API. Neither the limit per address nor the restriction to resumes
-    /// applies.
+    /// Health checks, metrics and the admin API. It is exempt from the limit per address, and from the rule
+    /// that only resumes are admitted when file descriptors are short.
     Admin,
 }
 
@@ -67,6 +67,8 @@ pub(super) struct Listener {
     pub config: Arc<Config>,
     pub router: Router,
     pub admission: Arc<Admission>,
+    /// The connections that are not WebSockets yet. The pool limits their number, and evicts those that wait
+    /// for their client.
     pub pool: Arc<Pool>,
     /// Tracks the tasks of the connections.
     pub tasks: TaskTracker,
@@ -128,7 +130,8 @@ impl Listener {
         }
     }
 
-    /// Admits an accepted connection, waiting for capacity if necessary.
+    /// Admits an accepted connection, unless its address is at its limit. If file descriptors or pool slots
+    /// are short, evicts other connections or waits.
     async fn admit(
         self: &Arc<Self>,
         peer: SocketAddr,

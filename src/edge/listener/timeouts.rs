@@ -75,7 +75,8 @@ pub struct TimeoutStream<S> {
     stream: S,
     pool_handle: Arc<PoolHandle>,
     timeouts: Timeouts,
-    /// The read deadline, and the visit to a stage (`StageVisit`) that it applies to.
+    /// The read deadline, and the `StageVisit` that it applies to: one stay of the connection in a stage such
+    /// as reading the request head. Entering a stage again restarts the deadline.
     read_timer: Option<(StageVisit, Pin<Box<Sleep>>)>,
     /// The deadline of the write that is currently blocked.
     write_timer: Option<Pin<Box<Sleep>>>,
@@ -119,7 +120,8 @@ impl<S> TimeoutStream<S> {
         sleep.as_mut().poll(context).map(|()| timeout_error(&self.pool_handle, reason))
     }
 
-    /// Updates the stalled state and the write timeout from the result of a write.
+    /// Tells the pool if the write is blocked, and starts or cancels the write timeout accordingly. Returns
+    /// `result`, or an error once the timeout has expired.
     fn after_write<T>(
         &mut self,
         context: &mut Context<'_>,

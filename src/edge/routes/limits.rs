@@ -14,7 +14,8 @@ use crate::edge::listener::watch_body;
 use crate::telemetry::{Counters, LabelValue as _, LogThrottle, RequestAbort};
 
 /// Adds a concurrency limit and a timeout to `router`. A request that exceeds either gets 503. `label`
-/// identifies this limit in metrics and logs.
+/// identifies this limit in metrics and logs. With `RequestAbort::Api`, a request that waits for its body
+/// does not count against `requests_max`.
 ///
 /// Body sizes are limited by the handlers, which can report the error in their API's own format.
 pub fn with_limits(
@@ -44,7 +45,9 @@ struct Limiter {
     /// The number of requests that count against `requests_max`.
     in_flight: Arc<AtomicIsize>,
     counters: Arc<Counters>,
+    /// Limits the warnings about requests above `requests_max`.
     overload_throttle: LogThrottle,
+    /// Limits the warnings about requests that time out.
     timeout_throttle: LogThrottle,
 }
 

@@ -32,7 +32,7 @@ const DEMO_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time for which a browser may cache a CORS preflight response.
 const PREFLIGHT_MAX_AGE: Duration = Duration::from_secs(600);
 
-/// The HTTP routes served next to the client endpoint. The three routers are limited separately, so
+/// The HTTP routes served next to the client endpoint. The three routers share no concurrency limit, so
 /// overloading one does not block the others.
 #[derive(Default)]
 pub struct HttpRoutes {

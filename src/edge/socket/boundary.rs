@@ -27,8 +27,8 @@ pub(super) struct BoundaryTracker {
     is_data: bool,
     /// The bytes received of the current data frame, including its masking key.
     frame_bytes: u32,
-    /// The size in bytes of the largest frame since the frame reader was created. The reader keeps a buffer
-    /// of that size.
+    /// The size in bytes of the largest complete data frame since the frame reader was created. The reader
+    /// keeps a buffer of that size.
     largest_frame_bytes: u32,
     /// The total size in bytes of the complete frames of the unfinished message.
     fragments_bytes: u32,
@@ -121,6 +121,8 @@ impl BoundaryTracker {
         }
     }
 
+    /// Prepares for the next frame. If the completed one was a data frame, updates the sizes from which
+    /// memory is estimated.
     fn end_frame(&mut self) {
         self.part = FramePart::FirstByte;
         if !self.is_data {

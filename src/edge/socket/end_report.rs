@@ -6,7 +6,7 @@ use oncewire_protocol::wire::Close;
 use super::SocketInfo;
 use crate::telemetry::{LabelValue as _, SocketEnd};
 
-/// Logs and counts the end of a socket. `end` is the reason why the reader task stopped. `gateway_close_cause` is set
+/// Logs and counts the end of a socket. `end` is the reason why reading stopped. `gateway_close_cause` is set
 /// if the gateway had already started to close the socket, and takes precedence.
 pub(super) fn report(
     info: &SocketInfo,
@@ -24,6 +24,7 @@ pub(super) fn report(
 /// The fields of the log line for a socket that has ended.
 #[derive(Debug, PartialEq, Eq)]
 struct EndReport<'a> {
+    /// The reason why the socket ended, which is also the metric label.
     end: SocketEnd,
     /// The side that ended the socket: `gateway`, `client` or `network`.
     closed_by: &'static str,

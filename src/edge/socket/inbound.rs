@@ -1,4 +1,5 @@
-//! Buffers bytes between the async connection and the synchronous frame reader.
+//! Buffers bytes between the async connection and the *frame reader*: a synchronous tungstenite `WebSocket`
+//! that is used only to parse frames.
 
 use std::cell::Cell;
 use std::io;
@@ -25,7 +26,9 @@ thread_local! {
 #[derive(Default)]
 pub(super) struct InboundBuffer {
     bytes: Vec<u8>,
+    /// The start of the unconsumed part of `bytes`.
     position: usize,
+    /// The end of the received data in `bytes`.
     end: usize,
 }
 

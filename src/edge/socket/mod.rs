@@ -89,7 +89,7 @@ pub(super) struct SocketSetup<'a> {
     pub read_ahead: &'a [u8],
     /// The socket's handle to its session in the engine.
     pub socket: engine::AttachedSocket,
-    /// Counts the socket against the limit on sockets.
+    /// The socket's place in the limit on open sockets. The writer task holds it.
     pub slot: SocketSlot,
     pub info: Box<SocketInfo>,
     pub settings: Settings,

@@ -1,8 +1,8 @@
 //! Charges *partial messages*, which have only partly arrived from a client, to the memory budget.
 //!
-//! When memory is short, the budget aborts the partial messages of the user or hub that has the most. The
-//! socket is then closed with 1013, and a reliable session stays open. Its client can resume and resend the
-//! message. Reading never waits for memory.
+//! When memory is short, the budget aborts the partial messages of the principal or hub that uses the most
+//! memory for them. The socket of an aborted message is closed with code 1013 (try again later), and a
+//! reliable session stays open. Its client can resume and resend the message. Reading never waits for memory.
 
 use std::sync::Arc;
 use std::time::Instant;

@@ -108,7 +108,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         }
     }
 
-    /// Returns the reason why reading was interrupted.
+    /// Returns `Aborted` if the memory budget interrupted reading, and `Lost` if the writer's end did.
     fn interruption_reason(&self) -> ReadEnd {
         if self.link.take_abort_request() { ReadEnd::Aborted } else { ReadEnd::Lost }
     }
@@ -129,7 +129,9 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         }
     }
 
-    /// Decodes up to `MESSAGES_PER_YIELD_MAX` messages from the bytes of the last read.
+    /// Decodes up to `MESSAGES_PER_YIELD_MAX` messages from the bytes of the last read. Once those bytes are
+    /// used up, updates the charge for a partial message, and replaces a frame reader whose buffer has grown,
+    /// to free that memory.
     fn decode_batch(&mut self) -> ReadBatch {
         let mut batch = ReadBatch::default();
         if !std::mem::take(&mut self.has_more_frames) {
@@ -222,7 +224,9 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         }
     }
 
-    /// Reports the socket's end, starts the close handshake and notifies the engine.
+    /// Logs and counts the socket's end, frees its buffers, starts the close handshake and notifies the
+    /// engine. Depending on `end`, also discards the client's remaining input, before or after that
+    /// notification.
     async fn finish(mut self, end: ReadEnd) {
         let user = self.socket.user_id().map(|user| user.as_str());
         end_report::report(&self.info, user, end, self.link.gateway_close_cause());

@@ -23,14 +23,16 @@ thread_local! {
 /// Writes pending frames and pings to the client.
 pub(super) struct Writer<W> {
     io: Io<W>,
+    /// The protocol crate's state machine, which decides what to write and when to close.
     driver: SocketWriter,
     clock: HubClock,
     ping_interval: Duration,
-    /// Wakes the task at the driver's timeout. Boxed, since few sockets ever have one.
+    /// Wakes the task at the deadline that `driver.poll_timeout` returns. Boxed, since few sockets ever have
+    /// one.
     timer: Option<Pin<Box<Sleep>>>,
 }
 
-/// Adapts a tokio `AsyncWrite` to the driver's `Connection` trait.
+/// Adapts a tokio `AsyncWrite` to the `Connection` trait that `SocketWriter` writes to.
 struct Io<W>(W);
 
 impl<W: AsyncWrite + Unpin> Connection for Io<W> {
@@ -60,7 +62,8 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         Self { io: Io(io), driver, clock, ping_interval, timer: None }
     }
 
-    /// Runs until the socket is closed, and holds `slot` until then.
+    /// Runs until the socket is closed, and holds `slot`, the socket's place under the connection limit,
+    /// until then. Notifies the socket's reader when it finishes or is dropped.
     #[expect(clippy::manual_async_fn, reason = "an async fn would store its arguments twice in each task")]
     pub(super) fn run(mut self, slot: SocketSlot) -> impl Future<Output = ()> {
         async move {

@@ -57,8 +57,8 @@ impl Acceptor {
         self.set_client_verifier(Arc::new(AnyIssuerVerifier(algorithms)))
     }
 
-    /// Makes future handshakes request a client certificate issued by a CA in `file`. Returns the watcher
-    /// that reloads the file.
+    /// Makes future handshakes request a client certificate issued by a CA in `file`. Unless `is_required`, a
+    /// client may also send none. Returns the watcher that reloads the file.
     pub(super) fn request_client_cert(
         &self,
         file: PathBuf,

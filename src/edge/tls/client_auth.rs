@@ -20,7 +20,8 @@ use super::certificate::CertificateError;
 #[derive(Clone)]
 pub struct ClientCertificate(pub Arc<[u8]>);
 
-/// Returns a verifier that accepts certificates issued by the CAs in `pem`. `path` is used only in errors.
+/// Returns a verifier that accepts certificates issued by the CAs in `pem` and, unless `is_required`, clients
+/// without a certificate. `path` is used only in errors.
 pub(super) fn ca_verifier(
     pem: &[u8],
     path: &Path,

@@ -76,7 +76,8 @@ impl Tls {
     }
 
     /// Uses a self-signed certificate for localhost and the hosts of `public_urls`. If `directory` is given,
-    /// the certificate is saved there and reused at the next start.
+    /// the certificate is saved there and reused at later starts, unless the hosts have changed or it is
+    /// about to expire.
     ///
     /// # Errors
     /// Fails if the certificate can't be generated or saved.
@@ -88,8 +89,8 @@ impl Tls {
         Ok(Self { acceptor, client_ca_watcher: None, certificate_watcher: None })
     }
 
-    /// Requests client certificates issued by the CAs in `ca_file`. `Optional` without a file accepts
-    /// any certificate.
+    /// Sets the policy for client certificates. `Off` requests none. The other modes accept those issued by
+    /// the CAs in `ca_file`. Without a file, `Optional` accepts any certificate, and `Required` fails.
     ///
     /// # Errors
     /// Fails if the file is needed and can't be used.

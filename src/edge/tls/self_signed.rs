@@ -36,9 +36,10 @@ const EXPIRY_PREFIX: &str = "good until (Unix seconds): ";
 
 const CERTIFICATE_BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 
-/// Returns the certificate stored in `directory`. Generates a new one if it is missing, has different names
-/// or is about to expire, and on every call if there is no directory. It covers localhost and the hosts of
-/// `public_urls`.
+/// Returns the certificate stored in `directory`. Generates and stores a new one if it is missing or
+/// unusable, covers different hosts or is about to expire. Also keeps `CERTIFICATE_FILE` up to date. Without
+/// a directory, every call generates a certificate, and nothing is stored. The certificate covers localhost
+/// and the hosts of `public_urls`.
 pub(super) fn load_or_generate(
     directory: Option<&Path>,
     public_urls: &[Url],
@@ -113,7 +114,8 @@ fn generate(names: &[String], now: SystemTime) -> Result<String, TlsError> {
     ))
 }
 
-/// Returns true if `pem` is for exactly these names and is valid for more than `VALIDITY_LEFT_MIN`.
+/// Returns true if the metadata lines of `pem` say that it is for exactly these names and is valid for more
+/// than `VALIDITY_LEFT_MIN`.
 fn is_reusable(pem: &str, names: &[String], now: SystemTime) -> bool {
     let mut lines = pem.lines();
     let has_same_names =

@@ -1,5 +1,5 @@
-//! Builds the `connect` event from an upgrade request, and validates the subprotocol that the handler
-//! chooses.
+//! Builds the `connect` event from an upgrade request, and validates the subprotocol that the application's
+//! event handler chooses.
 
 use axum::http::header::AUTHORIZATION;
 use axum::http::request;
@@ -12,8 +12,8 @@ use crate::edge::tls::ClientCertificate;
 use crate::engine::ConnectRequest;
 use crate::query;
 
-/// The prefix of the Azure service's internal headers. They are filtered out so that a client can't forge
-/// them.
+/// The prefix of Azure Web PubSub's internal headers. They are left out of the event, so that a client can't
+/// forge them.
 const INTERNAL_HEADER_PREFIX: &str = "x-asrs-internal-";
 
 /// Builds the `connect` event. It includes all claims of the access token, but the token itself is removed
@@ -43,8 +43,8 @@ pub(super) fn build_connect_event(
 /// Resolves the subprotocol `name` that the handler chose. A name that the gateway does not implement selects
 /// raw frames.
 ///
-/// Returns `None` if `name` is not in the client's comma-separated `offer`, because a client that gets a
-/// subprotocol it did not offer must fail the connection (RFC 6455, section 4.1).
+/// Returns `None` if `name` is not in the client's comma-separated `offer`, ignoring ASCII case, because a
+/// client that gets a subprotocol it did not offer must fail the connection (RFC 6455, section 4.1).
 pub(super) fn select_subprotocol(name: &str, offer: &str) -> Option<SubprotocolSelection> {
     let exact = offered_names(offer).find(|offered| *offered == name);
     let spelling = exact.or_else(|| offered_names(offer).find(|offered| offered.eq_ignore_ascii_case(name)));

@@ -5,8 +5,8 @@
 //! request (validation) ---+                                    +--> 101 --> start the socket's tasks
 //!                         +--> resume -------------------------+
 //! ```
-//! The session is opened or resumed in the engine before the response is sent, so any step can still fail
-//! with an HTTP error status, a [`Refusal`].
+//! The session is opened or resumed in the engine before the response is sent, so any step before the 101
+//! response can still fail with an HTTP error status, a [`Refusal`].
 
 mod connect_event;
 mod new_session;
@@ -100,6 +100,7 @@ struct AttachedClient {
     /// The group that the client's frames are published to, for a raw client in `sendToGroup` mode.
     raw_target: Option<RawTarget>,
     socket: AttachedSocket,
+    /// Counts the socket against the gateway's socket limit.
     slot: SocketSlot,
 }
 
@@ -111,9 +112,10 @@ struct Handshake {
     request_info: RequestInfo,
     /// The time at which the handshake times out.
     deadline: Instant,
-    /// Counts the connection against the limit on pending handshakes.
+    /// Counts the TCP connection against the limit on pending handshakes. `without_limits` clears it.
     pool_slot: Option<Arc<UpgradingGuard>>,
-    /// Keeps the connection counted by admission control. It is handed on to the socket.
+    /// Keeps the TCP connection counted against the limits in `edge::admission`. It is handed on to the
+    /// socket.
     permit: Option<Permit>,
 }
 
@@ -182,8 +184,9 @@ impl Handshake {
         output
     }
 
-    /// Waits for the upgraded connection and starts the socket's tasks on it. On any failure the engine's
-    /// `AttachedSocket` is dropped, which counts as a lost socket.
+    /// Waits for the upgraded connection and starts the socket's tasks on it, or closes it with 1008 if the
+    /// resume was refused. On any failure the engine's `AttachedSocket` is dropped, which counts as a lost
+    /// socket.
     async fn complete(self, on_upgrade: OnUpgrade, outcome: Outcome) {
         let Self { shared, config, request_info: RequestInfo { peer, .. }, deadline, pool_slot, permit } =
             self;
@@ -219,7 +222,8 @@ impl Handshake {
     }
 }
 
-/// Returns the underlying stream, its slot in the connection pool, and the bytes already read from it.
+/// Returns the underlying stream, its handle in the pool of connections that are not yet WebSockets, and the
+/// bytes already read from it.
 fn unwrap_upgraded(upgraded: Upgraded) -> Option<(socket::Stream, Arc<PoolHandle>, Bytes)> {
     let upgraded = match upgraded.downcast::<TokioIo<TimeoutStream<TcpStream>>>() {
         Ok(plain) => {

@@ -41,7 +41,8 @@ const DISCONNECT_EVENT_RETRY_DELAY: Duration = Duration::from_secs(3);
 /// The event number of such a `disconnected` event. It directly follows `connect`, which is number 0.
 const DISCONNECT_EVENT_NUMBER: u64 = 1;
 
-/// A client that has a socket slot and a connection id, but whose session is not open yet.
+/// A client that has a socket slot (a place within the gateway's socket limit) and a connection id, but whose
+/// session is not open yet.
 pub(super) struct PendingSession {
     shared: Arc<Shared>,
     params: NewSessionParams,
@@ -102,8 +103,8 @@ impl PendingSession {
         let call = shared.edge.engine.event_handlers().connect(event);
         let offer = offered_subprotocols(&request.headers);
         let shutdown_token = shared.shutdown_token.clone();
-        // When the client disconnects, the server drops this function's future, and the guard cancels the
-        // token.
+        // When the client disconnects, the server drops this function's future, and `_cancel_on_drop` cancels
+        // `client_disconnected`.
         let client_disconnected = CancellationToken::new();
         let _cancel_on_drop = client_disconnected.clone().drop_guard();
         // Use a separate task: if the client disconnects and the handler still accepts it, the handler must
@@ -122,6 +123,8 @@ impl PendingSession {
         handler_task.await.unwrap_or(Err(Refusal::HandlerFailed))
     }
 
+    /// Applies a `connect` handler's acceptance, and arms the `DisconnectGuard`. Fails if the handler chose a
+    /// subprotocol that is not in `offer`, the client's list.
     fn apply_handler_response(mut self, response: ConnectResponse, offer: &str) -> Result<Self, Refusal> {
         let ConnectResponse { user_id, roles, groups, subprotocol, state } = response;
         if let Some(name) = subprotocol.filter(|name| !name.is_empty()) {
@@ -147,7 +150,9 @@ impl PendingSession {
         }
     }
 
-    /// Opens the session. Returns once it is recorded in the log.
+    /// Opens the session, and its hub if necessary. First checks the group limit and charges the socket slot
+    /// to the final principal. A reliable session gets a reconnection token. Returns once the session is
+    /// recorded in the log.
     pub(super) async fn open(self) -> Result<AttachedClient, Refusal> {
         let identity = self.identity();
         let Self { shared, params, connection_id, selection, peer, mut slot, acceptance } = self;
@@ -201,7 +206,8 @@ impl PendingSession {
     }
 }
 
-/// A guard for a session that a handler has accepted. Dropping it sends the handler a `disconnected` event.
+/// A guard for a session that a handler has accepted. Dropping it without `disarm` sends the handler a
+/// `disconnected` event, unless too many are in flight or the gateway is stopping.
 struct DisconnectGuard(Option<(Arc<Shared>, HubName, EventSubject)>);
 
 impl DisconnectGuard {

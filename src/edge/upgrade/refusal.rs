@@ -130,7 +130,7 @@ impl From<ConnectError> for Refusal {
 pub(super) struct RequestInfo {
     /// The hub name as the client gave it, truncated.
     pub hub: String,
-    /// The client's address, even behind a trusted proxy.
+    /// The client's address. Behind a trusted proxy, it is the address that the proxy reports.
     pub peer: Option<SocketAddr>,
 }
 
@@ -148,7 +148,8 @@ impl RequestInfo {
 }
 
 /// Reports refused upgrades. Each gets a debug line and is counted. Refusals caused by a limit on sockets,
-/// sessions, memory or hubs also log a throttled warning.
+/// sessions, memory or hubs also log a throttled warning, and those caused by a token go to
+/// `TokenRefusalReporter`. Also reports delayed resumes, and two failures around the `connect` handler.
 pub struct RefusalReporter {
     counters: Arc<Counters>,
     tokens: TokenRefusalReporter,
@@ -219,8 +220,9 @@ impl RefusalReporter {
         }
     }
 
-    /// Logs and counts a resume that is delayed by `wait_ms` because earlier resumes made no progress.
-    /// `first_message_bytes` is the size of the first unacknowledged message, including metadata.
+    /// Logs and counts a resume that is delayed by `wait_ms` because the client acknowledged no message after
+    /// its earlier resumes. `first_message_bytes` is the size of the first unacknowledged message, including
+    /// metadata.
     pub(super) fn report_delayed_resume(
         &self,
         hub: &HubName,

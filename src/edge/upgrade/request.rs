@@ -1,5 +1,5 @@
-//! Parses, validates and authenticates a WebSocket upgrade request. The only I/O it may wait for is fetching
-//! a token issuer's keys.
+//! Parses, validates and authenticates a WebSocket upgrade request. The only I/O that this may wait for is
+//! fetching a token issuer's keys.
 //!
 //! The checks run in the same order as in the Web PubSub emulator, because clients distinguish failures by
 //! their status.
@@ -71,7 +71,8 @@ pub(super) struct NewSessionParams {
     pub raw_target: Option<RawTarget>,
 }
 
-/// The parameters of a resume. The token has yet to be verified against the epoch of the hub's log.
+/// The parameters of a resume. The reconnection token has yet to be verified against the epoch of the hub's
+/// log.
 pub(super) struct ResumeParams {
     pub hub: HubName,
     pub connection_id: ConnectionId,
@@ -88,7 +89,8 @@ pub(super) async fn validate(
     now_unix_seconds: u64,
 ) -> Result<UpgradeRequest, Refusal> {
     let websocket_key = websocket_key(request).ok_or(Refusal::NotAnUpgrade)?;
-    // Assume a token for now. The stricter check for anonymous clients follows in `authenticate`.
+    // Check the origin as if the client had an access token. The stricter check for anonymous clients follows
+    // in `authenticate`.
     if !may_upgrade(&request.headers, config, true) {
         return Err(Refusal::ForeignOrigin);
     }
@@ -161,7 +163,9 @@ fn parse_resume(hub: &str, query: &Query<'_>, subprotocol: Subprotocol) -> Upgra
     })
 }
 
-/// Authenticates a client that starts a new session. `hub_as_given` is the hub name in its original case.
+/// Authenticates a client that starts a new session, and validates its hub name, groups and raw mode
+/// parameters. A client without a token needs a hub that allows anonymous access, and an allowed origin.
+/// `hub_as_given` is the hub name in its original case.
 async fn authenticate(
     request: &request::Parts,
     hub_as_given: &str,

@@ -1,4 +1,4 @@
-//! Resumes a session on a new connection. The Web PubSub specification and the metrics call this *recovery*.
+//! Resumes a session on a new socket. The Web PubSub specification and the metrics call this *recovery*.
 //!
 //! A resume that can never succeed is upgraded and then closed with 1008, so that the client gives up. One
 //! that can't be decided now gets 503, so that the client tries again (R10).
@@ -55,7 +55,9 @@ enum Attempt {
     TooEarly(Duration),
 }
 
-/// Makes one attempt to resume a session. Fails if the outcome can't be decided now.
+/// Makes one attempt to resume a session: verifies the reconnection token, reserves a socket slot and
+/// attaches to the session. `has_waited` is true if the client has already waited out a `TooEarly` delay.
+/// Fails if the outcome can't be decided now, or the socket limit is reached.
 async fn try_resume(
     Handshake { shared, request_info, .. }: &Handshake,
     ResumeParams { hub, connection_id: id, reconnection_token: token }: &ResumeParams,

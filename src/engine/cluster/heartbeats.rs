@@ -48,6 +48,8 @@ struct ClusterTask<'a> {
 }
 
 impl ClusterTask<'_> {
+    /// Runs all the loops of the task until one fails. Heartbeats are read from the current end of the
+    /// *cluster log*, the log that holds the heartbeats of all gateways and belongs to no hub.
     async fn run(self, health: impl Fn() -> &'static str) -> Result<Infallible, FatalError> {
         let log = self.node.cluster.log();
         let end = loop {
@@ -103,6 +105,8 @@ impl ClusterTask<'_> {
         Ok(())
     }
 
+    /// Passes a heartbeat of `boot` to `Liveness`, and requests hub discovery if its sender has more hubs.
+    /// Fails if it shows that this gateway must exit because another has its name.
     async fn handle_heartbeat(self, boot: BootId, heartbeat: &Heartbeat) -> Result<(), FatalError> {
         let Self { engine, node, .. } = self;
         node.liveness.lock().apply_heartbeat(engine.0.clock.now(), boot, heartbeat.number);
@@ -121,7 +125,8 @@ impl ClusterTask<'_> {
         Ok(())
     }
 
-    /// Periodically probes other gateways through the store, and records which have no connection to it.
+    /// Periodically probes other gateways through the store, and records which have no connection to the
+    /// store. A *probe* is a request that a running gateway answers.
     async fn probe_peers(self) -> Infallible {
         let Node { cluster, liveness, probe_rounds, .. } = self.node;
         loop {
@@ -138,7 +143,8 @@ impl ClusterTask<'_> {
     }
 
     /// Keeps the membership state up to date, and orders sockets to be closed while the gateway is isolated.
-    /// Fails if the clock skew is too large when the gateway joins.
+    /// Also warns about clock skew and differing reconnection secrets. Fails if the clock skew is too large
+    /// when the gateway joins.
     async fn monitor_membership(self) -> Result<Infallible, FatalError> {
         let Self { engine, node, .. } = self;
         let (close_seconds, retention_seconds) = engine.0.config.evacuation_seconds();
@@ -237,11 +243,12 @@ impl ClusterTask<'_> {
         }
     }
 
-    /// Puts a hub that has lost history back in service. Fails if the log that lost it is still in the store.
+    /// Puts a hub that has lost history back in service. Fails if the log that lost history is still in the
+    /// store, or the store fails.
     async fn restart_if_removed(self, hub: &HubName) -> Result<(), StoreError> {
         let store = &self.engine.0.store;
-        // Opening fails while the log with the loss remains. Skip it if there is no log, because it would
-        // create one.
+        // `open` fails while the log that lost history remains. Skip the call if there is no log, because it
+        // would create one.
         let exists = store.exists(hub).await?;
         if exists {
             store.open(hub).await?;

@@ -1,5 +1,6 @@
 //! Cluster membership. [`oncewire_protocol::cluster`] makes the decisions, and the tasks here provide
-//! heartbeats, probes and timers.
+//! heartbeats, probes and timers. A *probe* is a request, sent through the store, that a running gateway
+//! answers. The *cluster log* holds the heartbeats of all gateways and belongs to no hub.
 //!
 //! ```text
 //! cluster log <--heartbeats--> heartbeats.rs --> Liveness <-- peers.rs (per hub) --DeclareGone--> first shard
@@ -32,7 +33,8 @@ const CLOCK_SKEW_MS_MAX: u64 = 10_000;
 /// request a resume without a valid token, and each occupies a pending handshake slot.
 const UNKNOWN_HUB_LOOKUPS_MAX: usize = 64;
 
-/// After this many of its own heartbeats, a gateway has received one from every other running gateway.
+/// After this many of its own heartbeats, a gateway assumes that it has received one from every other running
+/// gateway.
 const DISCOVERY_HEARTBEATS: u64 = 3;
 /// The timeout for `Node::check_for_rollback`, which delays the exit of a gateway that was declared gone.
 const HISTORY_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -66,8 +68,11 @@ pub struct LocalNodeStatus {
 /// This gateway as a member (a *node*) of its cluster. Shared by the cluster tasks.
 pub(super) struct Node {
     pub(super) name: NodeName,
+    /// The store's cluster operations: the cluster log, probes and the clock skew.
     cluster: Arc<dyn Cluster>,
+    /// Decides from heartbeats and probes which gateways are running, and if this one is isolated.
     liveness: Mutex<Liveness>,
+    /// The status that each gateway reported in its latest heartbeat.
     roster: Mutex<Roster>,
     membership: watch::Sender<MembershipState>,
     /// Changes after each round of probes.
@@ -95,8 +100,8 @@ impl Node {
         }
     }
 
-    /// Fails if a live boot among a hub's `nodes` has this gateway's name and still responds to a probe. If
-    /// it does not respond, this boot replaces it on joining the hub.
+    /// Fails if a boot among a hub's `nodes` is not gone, has this gateway's name and still responds to a
+    /// probe. If it does not respond, the current boot replaces it on joining the hub.
     pub(super) async fn check_name(&self, nodes: &[NodeCheckpoint]) -> Result<(), FatalError> {
         match nodes.iter().find(|node| node.is_live && node.name == self.name) {
             Some(same_name_node) => self.check_name_conflict(same_name_node.boot).await,

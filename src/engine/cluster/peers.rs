@@ -16,8 +16,8 @@ use crate::engine::{Engine, HubClusterCounts, HubHandle};
 use crate::store::{LogHealth, ProbeResult};
 use crate::telemetry::{LabelValue as _, NodeSuspicion};
 
-/// The longest that a hub's start waits for absent gateways to be declared gone. That usually takes four
-/// seconds.
+/// The longest that a hub's start waits for absent gateways to be declared gone. The declaration usually
+/// takes four seconds.
 const ABSENT_PEERS_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause between two probes during that wait.
 const ABSENT_PEERS_PROBE_INTERVAL: Duration = Duration::from_millis(200);
@@ -25,16 +25,19 @@ const ABSENT_PEERS_PROBE_INTERVAL: Duration = Duration::from_millis(200);
 /// A snapshot of a hub's gateways, collected from its shards.
 #[derive(Default)]
 struct Peers {
-    /// The live gateways in start order. The first is the leader.
+    /// The gateways that the hub's log has not declared gone, including this one, in start order. The first
+    /// is the leader.
     live_nodes: Vec<NodeCheckpoint>,
     /// For each shard that waits for another gateway to release a session (R7): the gateway that it has
     /// waited for longest, and the offset at which that wait started.
     awaited_releases: Vec<(BootId, Offset)>,
+    /// The hub's session counts by holder.
     ownership: HolderCounts,
 }
 
 impl Engine {
-    /// Checks a hub's peers after each round of probes and declares failed ones gone, until its shards end.
+    /// After each round of liveness probes, declares a hub's failed peers gone and updates the hub's cluster
+    /// statistics. Runs until the hub's shards end.
     pub(in crate::engine) async fn watch_peers(self, name: HubName, hub: HubHandle) {
         let (Some(node), Some(log)) = (&self.0.node, &hub.0.shared_log) else { return };
         let _guard = self.0.fatal_errors.panic_guard();
@@ -67,10 +70,10 @@ impl Engine {
         }
     }
 
-    /// Waits while other gateways hold sessions of a hub, and one of them is absent but not declared gone
-    /// yet.
+    /// Waits while other gateways hold sessions of a hub, and some peer is absent but not declared gone yet.
+    /// Gives up after `ABSENT_PEERS_TIMEOUT`.
     ///
-    /// The log may have lost its newest records since that gateway ran. Such a loss is detected when a client
+    /// The log may have lost its newest records since that peer ran. Such a loss is detected when a client
     /// acknowledges a sequence id above those assigned by the time its gateway was declared gone (R12).
     /// Messages published before that declaration would reuse the lost ids, and so hide the loss.
     pub(in crate::engine) async fn wait_for_absent_peers(&self, hub: &HubHandle) {
@@ -117,6 +120,7 @@ impl HubHandle {
         join_all(self.0.shards.iter().map(|shard| shard.closed())).await;
     }
 
+    /// Asks the first shard to append the record that declares `boot` gone.
     async fn declare_gone(&self, boot: BootId) {
         // The send fails only if the shard has ended, and then it can't append anything.
         let _ = self.0.shards[0].send(ShardMessage::Input(Input::DeclareGone(boot))).await;

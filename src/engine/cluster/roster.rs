@@ -10,9 +10,10 @@ use crate::engine::{Throughput, ThroughputMeter};
 /// A gateway is reported as silent after this many milliseconds without a heartbeat.
 const SILENT_AFTER_MS: u64 = 4 * HEARTBEAT_INTERVAL_MS;
 /// The fingerprint of a gateway's reconnection secret is compared with the others' for this many milliseconds
-/// after its last heartbeat.
+/// after its last heartbeat, as measured by `Roster::listened_ms`.
 const FINGERPRINT_TTL_MS: u64 = 15 * HEARTBEAT_INTERVAL_MS;
-/// A gateway is removed from the roster after this many milliseconds without a heartbeat.
+/// A gateway is removed from the roster after this many milliseconds without a heartbeat, as measured by
+/// `Roster::listened_ms`.
 const REMOVE_AFTER_MS: u64 = 5 * 60 * 1000;
 
 /// The last known state of a gateway in the cluster.
@@ -56,7 +57,8 @@ impl RosterEntry {
 }
 
 impl Roster {
-    /// Records a heartbeat. `now` is from this gateway's clock, and `sent_at` from the sender's.
+    /// Records a heartbeat, and removes the gateways that have been silent for too long. `now` is from this
+    /// gateway's clock, and `sent_at` from the sender's.
     pub(super) fn record_heartbeat(&mut self, now: Time, sent_at: Time, heartbeat: &Heartbeat) {
         self.listened_ms += now.0.saturating_sub(self.last_heartbeat_at.0).min(HEARTBEAT_INTERVAL_MS);
         self.last_heartbeat_at = now;

@@ -56,8 +56,8 @@ struct TrimState {
     pending: Option<Offset>,
     /// The highest trim offset requested so far.
     highest_requested: Option<Offset>,
-    /// The leadership term in which the last checkpoint was completed. The next trim deletes the checkpoints
-    /// of earlier leaders.
+    /// The term in which the last checkpoint was completed. The next trim deletes the checkpoints of earlier
+    /// terms.
     term: Offset,
 }
 
@@ -112,10 +112,12 @@ impl Compactor {
         self.wakeups.subscribe()
     }
 
-    /// Returns the shard's next compaction step. Call it after each iteration of the shard task's loop.
+    /// Returns the shard's next checkpoint step, and wakes the other shards if a round starts. For an
+    /// in-memory log, trims what all shards have applied instead, and returns `Idle`. Call it after each
+    /// iteration of the shard task's loop.
     pub(super) fn step(self: &Arc<Self>, shard: &Shard) -> CheckpointStep {
         match &self.strategy {
-            // The hub's clock has not started yet.
+            // A shard that is not live writes no checkpoints. The hub's clock may not have started yet.
             Strategy::Checkpointed(_) if !shard.is_live() => CheckpointStep::Idle,
             Strategy::Checkpointed(checkpointer) => {
                 let was_in_round = checkpointer.is_in_round();
@@ -138,7 +140,8 @@ impl Compactor {
         }
     }
 
-    /// Writes the checkpoint changes of a step, and trims the log if that is now possible.
+    /// Writes the checkpoint changes of a step, and trims the log if that is now possible. A failure is
+    /// logged, and reported as full storage or as a fatal error if it is one.
     pub(super) async fn write_checkpoint(
         self: Arc<Self>,
         shard: u16,
@@ -191,7 +194,8 @@ impl Compactor {
         has_no_trim && has_no_round && self.poll_timeout(shard).is_none()
     }
 
-    /// Requests a trim of the records before `before`. It starts now, or after the trim that is in flight.
+    /// Requests a trim of the records before `before`, unless an earlier request covers them. It starts now,
+    /// or after the trim that is in flight.
     fn request_trim(self: &Arc<Self>, before: Offset) {
         let mut trim_state = self.trim_state.lock();
         if trim_state.highest_requested.is_some_and(|highest_requested| before <= highest_requested) {
@@ -205,7 +209,8 @@ impl Compactor {
         }
     }
 
-    /// Runs trims until no further one is requested.
+    /// Runs trims until no further one is requested. Each also deletes the checkpoints of earlier terms. A
+    /// trim that does not complete at once continues in a new task, which retries a transient failure.
     fn run_trims(self: &Arc<Self>) {
         loop {
             let mut trim_state = self.trim_state.lock();

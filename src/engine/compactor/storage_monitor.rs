@@ -56,7 +56,8 @@ impl StorageMonitor {
         state.hubs.push(RegisteredHub { compactor: Arc::downgrade(compactor), trim_early_until: None });
     }
 
-    /// Records a failed write of a hub. Errors other than a lack of space are ignored.
+    /// Handles a hub's write that failed for lack of space: reports storage as full and makes all hubs trim
+    /// early, or only this hub if its log is at its own size limit. Other errors are ignored.
     pub(super) fn on_write_error(&self, compactor: &Compactor, error: &StoreError) {
         if !error.is_full() {
             return;
@@ -74,7 +75,8 @@ impl StorageMonitor {
         }
     }
 
-    /// Records the result of a periodic check. Returns the pressure that now applies to all hubs.
+    /// Records the result of a periodic check, and passes the pressure on to the open hubs. Returns the
+    /// store-wide pressure, which stays `Full` for `EARLY_TRIM_PERIOD` after the store was last full.
     fn update(&self, measured: StoragePressure) -> StoragePressure {
         let mut state = self.state.lock();
         if measured == StoragePressure::Full {
@@ -123,7 +125,8 @@ impl Engine {
         self.0.storage.is_full.load(Ordering::Relaxed)
     }
 
-    /// Checks the store's free space periodically. Never returns.
+    /// Checks the store's free space periodically, and sets the hubs' storage pressure. While the store is
+    /// full, also reopens closed hubs, so that they trim their logs. Never returns.
     pub async fn monitor_storage(self) {
         loop {
             let measured = self.0.store.check_space().await;

@@ -1,4 +1,4 @@
-//! The handle through which the edge connects a socket to its session.
+//! The handle through which the `edge` module connects a socket to its session.
 
 use std::future::poll_fn;
 use std::task::Poll;
@@ -62,7 +62,7 @@ impl AttachedSocket {
     }
 
     /// Waits until the pending requests and replies are below the socket's limits, so that reading can
-    /// continue.
+    /// continue. Never completes once the socket has been detached or replaced.
     pub async fn ready_to_read(&self) {
         poll_fn(|context| {
             if self.attachment.outbox.lock().may_read(self.attachment.session.attach_id, context.waker()) {

@@ -81,8 +81,8 @@ impl HubHandle {
         outcome
     }
 
-    /// Executes a costly command, one at a time per hub. Records are applied in log order, so this makes a
-    /// publish wait for at most one costly command, however many callers there are (R15).
+    /// Executes a costly command, one at a time per hub on this gateway. Records are applied in log order, so
+    /// a publish then waits for at most one costly command per gateway, however many callers there are (R15).
     async fn execute_exclusive(
         &self,
         action: Action,
@@ -98,6 +98,8 @@ impl HubHandle {
         task.await.map_err(|_| CommandError::Unavailable)?
     }
 
+    /// Runs the checks that need all shards, passes the command to the shard that appends its record, and
+    /// waits for the outcome. Later queries then wait until that record is applied.
     async fn execute_on_shard(
         &self,
         action: Action,
@@ -182,7 +184,8 @@ impl HubHandle {
         Ok(members)
     }
 
-    /// Makes later queries wait until everything that any gateway has acknowledged so far is applied.
+    /// Makes later queries wait until the shared log is applied up to its current end, which includes every
+    /// command that any gateway has acknowledged. Does nothing outside a cluster.
     pub(in crate::engine) async fn catch_up(&self) -> Result<(), CommandError> {
         if let Some(log) = &self.0.shared_log {
             let Offset(end) = log.fetch_end().await.map_err(|_| CommandError::Unavailable)?;
@@ -228,8 +231,8 @@ impl HubHandle {
             return self.shard_of(connection_id);
         }
         let shard_index = |key: &IdempotencyKey| {
-            // A strict key forbids using its id for a different request. Route by that id, so that one shard
-            // sees both requests and can refuse the second.
+            // A strict key forbids using its request id for a different request. Route by it, so that one
+            // shard sees both requests and can refuse the second.
             let hash = if key.is_strict { key.digest.id } else { key.digest.fingerprint };
             (hash % self.0.shards.len() as u128) as usize
         };

@@ -9,7 +9,7 @@ use oncewire_protocol::wire::{ConnectionId, GroupName};
 
 use super::HubHandle;
 
-/// The pause after each full page.
+/// The pause after a page that is not a shard's last, or after last pages that add up to a full one.
 const PAGE_PAUSE: Duration = Duration::from_millis(1);
 /// For pacing, each shard query counts as at least this many rows.
 const QUERY_ROWS_MIN: usize = 32;
@@ -91,7 +91,8 @@ impl HubHandle {
         }
     }
 
-    /// Returns a session's summary and the first page of its groups, or `None` if there is no such session.
+    /// Returns a session's summary and up to `LIST_PAGE_MAX` of its groups, or `None` if there is no such
+    /// session.
     ///
     /// # Errors
     /// Fails if the hub is unavailable.

@@ -1,4 +1,4 @@
-//! The handle to a live hub, which sends requests to the hub's shards and waits for their replies.
+//! The handle to a running hub, which sends requests to the hub's shards and waits for their replies.
 
 mod attached_socket;
 pub(super) mod commands;
@@ -32,10 +32,11 @@ const SESSION_EVICTION_PAUSE: Duration = Duration::from_millis(50);
 /// The interval at which an evicted hub is polled until its sessions have ended.
 const EMPTY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// A handle to a live hub. Cheap to clone.
+/// A handle to a running hub. Cheap to clone.
 #[derive(Clone)]
 pub struct HubHandle(pub(super) Arc<HubState>);
 
+/// The state that all handles to a hub share.
 pub(super) struct HubState {
     pub epoch: LogEpoch,
     pub clock: HubClock,
@@ -43,16 +44,19 @@ pub(super) struct HubState {
     pub is_persistent: bool,
     /// The hub's log, if other gateways also write to it.
     pub shared_log: Option<Arc<dyn Log>>,
+    /// The inbox of each shard's task, by shard index.
     pub shards: Vec<Inbox>,
     /// The next `OpenId` or `CommandId`, which matches a shard's reply to its request.
     pub next_id: AtomicU64,
     /// The highest log offset that the application may have seen acknowledged. Queries wait until it is
     /// applied.
     pub acked_offset: AtomicU64,
-    /// Held while a costly application command is in flight.
+    /// Held while a command that is costly to apply, such as one with a large filter, is in flight. Such
+    /// commands therefore run one at a time (R15).
     pub costly_command_lock: Arc<tokio::sync::Mutex<()>>,
     /// The number of duplicate application requests that were not executed.
     pub duplicate_requests: Arc<AtomicU64>,
+    /// The statistics that the hub's shards publish.
     pub counts: Arc<LiveCounts>,
 }
 
@@ -82,7 +86,7 @@ impl HubHandle {
         self.try_open(session).await
     }
 
-    /// Ends the user's oldest session without a socket. Returns false if there is none.
+    /// Asks for the user's oldest session without a socket to be ended. Returns false if there is none.
     async fn evict_oldest(&self, user_id: &UserId) -> Result<bool, OpenError> {
         let user_id = user_id.clone();
         let candidates = self.query_all_shards(move |shard| shard.oldest_evictable(&user_id)).await;
@@ -164,8 +168,9 @@ impl HubHandle {
         false
     }
 
-    /// Returns the principals of all sessions. Returns `None` if a shard has more sessions than one listing
-    /// page holds, or if a session has no user: its principal is the client's address, which is not stored.
+    /// Returns the principals of all sessions. Returns `None` if a shard has ended or has more sessions than
+    /// one listing page holds, or if a session has no user: its principal is the client's address, which is
+    /// not stored.
     pub(super) async fn principals(&self) -> Option<Vec<Principal>> {
         let shard_principals = |shard: &Shard| -> Option<Vec<_>> {
             let page = shard.list_sessions(None, None);

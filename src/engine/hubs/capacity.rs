@@ -1,7 +1,7 @@
 //! Enforces the limits on hubs, and evicts an open hub so that another can open.
 //!
 //! There are two limits: `hubs_max`, on the hubs that exist, and one on the hubs that are open, which is
-//! derived from memory and file descriptors. Eviction helps only with the second.
+//! derived from memory and file descriptors. Hubs are evicted only for the second, and never in a cluster.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -44,8 +44,9 @@ impl Engine {
         Ok(self.get_or_create_hub_for(name, principal).await?)
     }
 
-    /// Waits until `principal` may start another hub. Returns `None` if the hub is open already. Hold the
-    /// permit until [`Engine::get_or_create_hub_for`] has returned.
+    /// Waits until `principal` may start another hub. Returns `None` if the hub needs no opening: it is
+    /// running, in a transition, or has failed permanently. Hold the permit until
+    /// [`Engine::get_or_create_hub_for`] has returned.
     ///
     /// # Errors
     /// [`HubUnavailable::Starting`] if too many clients of the principal are waiting.
@@ -104,8 +105,9 @@ impl Engine {
         }
     }
 
-    /// Refuses a principal that has created many hubs when `hubs_max` is nearly reached. An evicted hub still
-    /// exists, so eviction can't free this capacity.
+    /// Refuses a principal that has created many hubs when `hubs_max` is nearly reached. Also fails if
+    /// `check_limit` does. An evicted hub with a persistent log still exists, so eviction is not tried for
+    /// this limit.
     fn check_fair_share(&self, hubs: &HubRegistry, principal: Principal) -> Result<(), HubUnavailable> {
         let config = &self.0.config;
         let max = if self.0.node.is_some() { Some(config.cluster_hubs_max()) } else { config.hubs_max };
@@ -158,7 +160,8 @@ impl Engine {
         }
     }
 
-    /// Starts to close a hub so that `principal` can open one. Returns `None` if no hub may be closed.
+    /// Starts to close a hub so that `principal` can open one. Returns `None` if no hub may be closed, which
+    /// is always so in a cluster and during shutdown.
     fn start_eviction(&self, hubs: &mut HubRegistry, principal: Option<Principal>) -> Option<Transition> {
         if hubs.is_shutting_down || self.0.node.is_some() {
             return None;
@@ -184,8 +187,8 @@ impl Engine {
         Some(self.spawn_transition(&name, entry, |engine, name| engine.evict_hub(name, handle, !is_empty)))
     }
 
-    /// Closes a hub that has no other handle, without the usual idle period. The hub stays open if it does
-    /// not become empty in time.
+    /// Ends the sessions of a hub that has no other handle, and closes it without the usual idle period. A
+    /// hub with an in-memory log is removed instead. The hub stays open if it does not become empty in time.
     async fn evict_hub(
         self,
         name: HubName,

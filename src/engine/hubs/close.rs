@@ -19,7 +19,8 @@ pub const HUBS_PER_SWEEP_MAX: usize = 256;
 /// The retention periods of unused hubs.
 #[derive(Debug, Clone, Copy)]
 pub struct HubRetention {
-    /// The idle time after which a hub without sessions is closed.
+    /// The idle time after which a hub without sessions is closed. A hub with an in-memory log stays open
+    /// until it is removed.
     pub close_after: Duration,
     /// The idle time after which a hub without sessions is removed. If the hub's idempotency window is
     /// longer, that applies instead.
@@ -42,7 +43,7 @@ impl Engine {
     }
 
     /// Runs one sweep, which closes or removes up to `HUBS_PER_SWEEP_MAX` hubs. It does not block hubs in
-    /// use.
+    /// use, and does nothing in a cluster or during shutdown.
     pub async fn sweep_hubs(&self) {
         let retention = self.0.hub_retention;
         let (mut closes, mut removals) = (Vec::new(), Vec::new());
@@ -86,9 +87,11 @@ impl Engine {
         self.0.hubs.lock().entries.get(name).map_or(Duration::ZERO, |entry| entry.last_used_at.elapsed())
     }
 
-    /// Closes a hub if it is idle, has no other handle, and has not been used since `last_used_at`.
+    /// Closes a hub if it is idle, has no other handle, and has not been used since `last_used_at`. A hub
+    /// that is not idle counts as used now.
     async fn close_if_idle(&self, name: HubName, handle: HubHandle, last_used_at: Instant) {
-        // Check before marking the hub busy: most candidates are not idle, and their callers should not wait.
+        // Check before entering `Phase::Busy`: most candidates are not idle, and their callers should not
+        // wait.
         let is_idle = handle.is_idle().await;
         drop(handle);
         let transition = {
@@ -144,6 +147,8 @@ impl Engine {
         Ok(())
     }
 
+    /// Deletes a hub's log and unregisters the hub. If the deletion fails, the hub stays registered as
+    /// closed.
     async fn remove_hub(self, name: HubName) -> Result<(), HubUnavailable> {
         match self.0.store.remove(&name).await {
             Ok(()) => {
@@ -159,6 +164,7 @@ impl Engine {
         Ok(())
     }
 
+    /// Logs a store error, and reports it as fatal to the process if it is.
     fn report_store_error(&self, name: &HubName, error: &StoreError, message: &str) {
         tracing::warn!(hub = %name, %error, "{message}");
         self.0.fatal_errors.report_if_fatal(error);

@@ -14,8 +14,9 @@ impl Engine {
     /// Returns the sorted names of the hubs that are out of service because their stored data is damaged or
     /// unreadable.
     pub fn damaged_hubs(&self) -> Vec<HubName> {
-        // A cluster counts only permanent failures. Otherwise a NATS stream that briefly has no leader would
-        // take all gateways out of the load balancer at once.
+        // A single gateway counts every failure except a full store, but a cluster counts only permanent
+        // ones. Otherwise a NATS stream that briefly has no leader would take all gateways out of the load
+        // balancer at once.
         self.failed_hubs(|error| (self.0.node.is_none() && !error.is_storage_full()) || error.is_permanent())
     }
 
@@ -32,15 +33,16 @@ impl Engine {
     /// Returns true if no gateway can resume the sessions of a hub that failed with `error`.
     ///
     /// In a cluster, other gateways may still serve a hub that this one can't read. A single gateway has no
-    /// such peers.
+    /// such peers. Data in a newer format does not count as lost, since an upgrade can read it.
     pub(super) fn are_sessions_lost(&self, error: &HubUnavailable) -> bool {
         let is_served_elsewhere =
             || self.0.node.as_ref().is_some_and(|node| node.may_lack_hubs(self.0.clock.now()));
         error.is_history_lost() || error.is_permanent() && !error.is_newer_version() && !is_served_elsewhere()
     }
 
-    /// Takes a running hub out of service. `counts` identifies the run of the hub that found the `loss`. Does
-    /// nothing if the hub has been restarted since.
+    /// Takes a running hub out of service. `loss` is the error that shows that its log has lost history, and
+    /// `counts` identifies the run of the hub that got the error. Does nothing if the hub has been restarted
+    /// since.
     pub(in crate::engine) async fn mark_hub_lost(
         &self,
         name: &HubName,

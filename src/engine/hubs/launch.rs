@@ -26,11 +26,11 @@ const RESTORE_ATTEMPTS_MAX: usize = 5;
 /// One pending reply from each shard.
 type ShardReplies<T> = Vec<oneshot::Receiver<Result<T, StoreError>>>;
 
-/// The shard tasks of a hub that is not live yet. They end when this is dropped.
+/// The shard tasks of a hub that does not accept sockets yet. They end when this is dropped.
 struct StartingHub {
     inboxes: Vec<Inbox>,
     counts: Arc<LiveCounts>,
-    /// Each shard replies with its session count once it is live.
+    /// Each shard replies with its session count once this boot's start record has taken effect.
     live_replies: ShardReplies<usize>,
     /// The end of the log as this gateway has seen it, for the next `NodeStarted` record. It advances when
     /// the fold ignores such a record as stale, and another must be appended.
@@ -39,7 +39,8 @@ struct StartingHub {
 
 impl Engine {
     /// Launches a hub. Also returns the time since which it has been empty, if known. `boot` identifies this
-    /// start in the hub's log.
+    /// start in the hub's log. In a cluster, it also spawns the tasks that watch the hub's other gateways and
+    /// this one's isolation, and waits for absent gateways to be declared gone.
     pub(super) async fn launch_hub(
         &self,
         name: &HubName,
@@ -108,6 +109,7 @@ impl Engine {
         Ok((handle, empty_since))
     }
 
+    /// Runs `restore_and_fold`. With a shared log, retries after an error that may come from a stale read.
     async fn restore_and_fold_with_retries(
         &self,
         name: &HubName,
@@ -166,9 +168,10 @@ impl Engine {
         Ok((starting, collect_replies(folded_replies).await?))
     }
 
-    /// Appends `NodeStarted` records until one takes effect. Returns each shard's session count.
+    /// Appends `NodeStarted` records until one takes effect. Returns each shard's session count. A store
+    /// error other than lost history is fatal to the process.
     ///
-    /// Each record carries an offset at which this boot was not yet live, so at most one of them can take
+    /// Each record carries an offset at which this boot had not joined yet, so at most one of them can take
     /// effect.
     async fn join_shared_log(
         &self,
@@ -195,7 +198,7 @@ impl Engine {
         if let Err(HubUnavailable::Log(error)) = &result
             && !error.is_history_lost()
         {
-            // The record may be in the log, so other gateways may already count this boot as live. A boot
+            // The record may be in the log, so other gateways may already count this boot as joined. A boot
             // can't join a hub twice, so the process must restart.
             self.0.fatal_errors.raise(error.clone());
         }
@@ -214,7 +217,8 @@ fn may_be_stale_read(error: &HubUnavailable) -> bool {
     }
 }
 
-/// Appends the record that starts a boot in a log that no other gateway writes.
+/// Appends the record that starts a boot in a log that no other gateway writes. If the log comes from a
+/// backup, the record ends all sessions, and a new epoch is started.
 async fn append_boot_record(
     name: &HubName,
     log: &dyn Log,

@@ -67,8 +67,8 @@ impl Engine {
 
     /// Returns the hub in which to resume a session, or `None` if the session definitely does not exist.
     ///
-    /// A resume never creates a hub. A hub that has lost history has no sessions, so its clients are closed
-    /// with 1008 (R10).
+    /// A resume never creates a hub. A hub that has lost history has no sessions, so its clients get the
+    /// close code 1008, which tells them not to retry (R10).
     ///
     /// # Errors
     /// Fails if the hub is unavailable, or the store can't determine whether it exists.
@@ -79,8 +79,9 @@ impl Engine {
         }
     }
 
-    /// Looks up a hub for a resume. A standalone gateway does not wait for a hub that is busy. In a cluster,
-    /// an unknown hub is looked up in the store, and the number of such lookups is limited.
+    /// Looks up a hub for a resume. A single gateway does not wait for a hub that is being started, closed or
+    /// removed. In a cluster, an unknown hub is looked up in the store, and the number of such lookups is
+    /// limited.
     async fn find_for_resume(&self, name: &HubName) -> Result<Option<HubHandle>, HubUnavailable> {
         let Some(node) = &self.0.node else { return self.try_get_hub(name) };
         let is_unknown = !self.0.hubs.lock().entries.contains_key(name);
@@ -93,7 +94,8 @@ impl Engine {
     /// unknown.
     ///
     /// # Errors
-    /// Fails if the hub exists but is not live yet. A start that failed is retried in the background.
+    /// Fails if the hub has failed, or is being started, closed or removed. A start that failed is retried in
+    /// the background.
     pub fn try_get_hub(&self, name: &HubName) -> Result<Option<HubHandle>, HubUnavailable> {
         match self.lookup(name, LookupMode::SkipClosed)? {
             LookupResult::Live(handle) => Ok(Some(handle)),
@@ -127,8 +129,8 @@ impl Engine {
         if hubs.entries.contains_key(name) { Ok(()) } else { hubs.check_limit() }
     }
 
-    /// Looks up a hub, and waits while it is busy. Returns `None` if it is closed or unknown, and `mode` does
-    /// not start or create it.
+    /// Looks up a hub, and waits while it is being started, closed or removed. Returns `None` if it is closed
+    /// or unknown, and `mode` does not start or create it.
     async fn find_hub(&self, name: &HubName, mode: LookupMode) -> Result<Option<HubHandle>, HubUnavailable> {
         loop {
             match self.lookup(name, mode)? {
@@ -141,7 +143,7 @@ impl Engine {
     }
 
     /// Returns true if another gateway has created this locally unknown hub. In that case, also registers and
-    /// starts it.
+    /// starts it. Fails if this gateway is isolated or the store can't tell.
     async fn find_in_cluster(&self, hub: &HubName) -> Result<bool, HubUnavailable> {
         if self.is_isolated() {
             return Err(HubUnavailable::Isolated);
@@ -153,7 +155,8 @@ impl Engine {
         Ok(true)
     }
 
-    /// Looks up a hub. Depending on `mode`, creates it or starts it if it is closed. Retries a failed start.
+    /// Looks up a hub. Depending on `mode`, creates it or starts it if it is closed. Retries a failed start,
+    /// unless the error is permanent or the gateway is shutting down.
     fn lookup(&self, name: &HubName, mode: LookupMode) -> Result<LookupResult, HubUnavailable> {
         let hubs = &mut *self.0.hubs.lock();
         if !hubs.entries.contains_key(name) {
@@ -188,7 +191,7 @@ impl Engine {
         }
     }
 
-    /// Waits for any start or close in progress, and returns the hub if it is then live.
+    /// Waits for any start or close in progress, and returns the hub if it is then running.
     pub(super) async fn live_hub_after_transition(&self, name: &HubName) -> Option<HubHandle> {
         if let Ok(LookupResult::Busy(transition)) = self.lookup(name, LookupMode::SkipClosed) {
             // The transition logs its own errors.

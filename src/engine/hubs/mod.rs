@@ -1,4 +1,5 @@
-//! The hub registry and lifecycle: hubs start on first use, close when idle, and are eventually removed.
+//! The hub registry and lifecycle: hubs start on first use, close when idle, and are eventually removed. Here
+//! a hub is *live* while it is in service, and *busy* while it is being started, closed or removed.
 //!
 //! ```text
 //! (none) --a session joins------> busy --> live, or failed (a new hub is usually unregistered instead)
@@ -17,8 +18,8 @@
 //! The number of open hubs is limited (`open_hubs.rs`). At the limit, a hub is evicted so that another can
 //! open (`capacity.rs`).
 //!
-//! In a cluster no hub is closed or removed, because another gateway may be about to write to it. A hub that
-//! is unknown here may still exist, so the store is checked.
+//! In a cluster no hub is evicted, or closed or removed for being idle, because another gateway may be about
+//! to write to it. A hub that is unknown here may still exist, so the store is checked.
 
 mod capacity;
 mod close;
@@ -55,12 +56,15 @@ use start_permits::StartPermits;
 /// The registry of all known hubs.
 pub(super) struct HubRegistry {
     entries: HashMap<HubName, Entry>,
+    /// The hubs that count towards the limit on open hubs.
     open: OpenHubs,
     /// The limit on `entries`.
     hubs_max: usize,
     /// Queues the hubs that wait for capacity and that no client is opening.
     start_queue: Arc<tokio::sync::Mutex<()>>,
+    /// Limits the number of hubs that one principal starts at a time.
     start_permits: StartPermits,
+    /// Limits the rate of warnings about evicted hubs.
     eviction_throttle: LogThrottle,
     /// Set at shutdown. No hub is started after that.
     is_shutting_down: bool,
@@ -121,8 +125,8 @@ struct Entry {
     /// The first principal that is known to have used the hub. The hub counts towards its share of
     /// `hubs_max`.
     creator: Option<Principal>,
-    /// The boot id for the hub's next start. It changes whenever the hub is closed, so that record keys are
-    /// not reused (R8).
+    /// The boot id for the hub's next start. It is the process's at first. After a close it is random, so
+    /// that the log treats the reopening like a restart of the gateway and record keys are not reused (R8).
     boot: BootId,
     /// The last known time that the hub was used or had a session.
     last_used_at: Instant,
@@ -140,6 +144,7 @@ struct Entry {
 enum Phase {
     /// A task is starting, closing or removing the hub.
     Busy(Transition),
+    /// The hub is in service.
     Live(HubHandle),
     /// The hub's log is closed, and it has no sessions.
     Closed,
@@ -172,7 +177,8 @@ impl Engine {
         transition
     }
 
-    /// Sets the phase of a hub that was busy. Unless the hub stays live, its next start gets a new boot id.
+    /// Sets the phase of a hub that was busy. Unless the hub stays live, it stops counting as open, and its
+    /// next start gets a new boot id. If it is closed although due for removal, its idle time restarts.
     fn set_phase(&self, name: &HubName, phase: Phase) {
         let hubs = &mut *self.0.hubs.lock();
         if let Some(entry) = hubs.entries.get_mut(name) {

@@ -52,6 +52,7 @@ pub(super) struct OpenHubs {
 
 /// The state of an open hub that could be closed now.
 pub(super) struct EvictionCandidate {
+    /// True if the hub has no sessions.
     pub is_empty: bool,
     pub last_used_at: Instant,
 }
@@ -103,7 +104,9 @@ impl OpenHubs {
         self.principals.remove(hub);
     }
 
-    /// Records that a principal uses an open hub. The charge stays until the hub is closed.
+    /// Records that a principal uses an open hub. The charge stays until the hub is closed or marked as
+    /// uncharged. A principal beyond `PRINCIPALS_PER_HUB_MAX` marks it so, which removes the charges of all
+    /// its principals.
     pub(super) fn charge(&mut self, hub: &HubName, principal: Principal) {
         match self.principals.get_mut(hub) {
             Some(Some(principals)) if principals.contains(&principal) => {}
@@ -115,7 +118,8 @@ impl OpenHubs {
         }
     }
 
-    /// Charges an open hub to nobody, because it has many principals or unknown ones.
+    /// Removes all charges of an open hub, because it has many principals or unknown ones. It is charged to
+    /// nobody from then on, until it is closed.
     pub(super) fn mark_uncharged(&mut self, hub: &HubName) {
         for principal in self.principals.get_mut(hub).and_then(Option::take).unwrap_or_default() {
             match self.hubs_per_principal.get_mut(&principal) {
@@ -131,8 +135,10 @@ impl OpenHubs {
         is_within_fair_share(self.hub_count_of(principal), self.max.saturating_sub(self.principals.len()))
     }
 
-    /// Returns the hub to close so that `principal` can open one, and its state. Without a principal, only an
-    /// empty hub is chosen. `candidate` returns the state of a hub, or `None` if it can't be closed now.
+    /// Returns the hub to close so that `principal` can open one, and that hub's state. A principal that
+    /// holds `HUBS_PER_FREE_SLOT` hubs or more can only displace principals with more hubs, even from an
+    /// empty hub. Without a principal, only an empty hub is chosen. `candidate` returns the state of a hub,
+    /// or `None` if it can't be closed now.
     pub(super) fn select_victim(
         &self,
         principal: Option<Principal>,

@@ -1,5 +1,5 @@
-//! Starts hubs in the background, and records the outcome in the registry. Each hub that is already in the store
-//! is live or reported as damaged before the gateway is ready.
+//! Starts hubs in the background, and records the outcome in the registry. Each hub that is already in the
+//! store has had one attempt to start before the gateway is ready.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,7 +25,7 @@ const START_RETRY_DELAY: Duration = Duration::from_secs(10);
 pub struct StartingHubs(Vec<oneshot::Receiver<()>>);
 
 impl StartingHubs {
-    /// Waits until each hub is live or has failed to start.
+    /// Waits until each hub is running or its first attempt to start has failed.
     pub async fn wait(self) {
         // Each task signals by dropping its sender, so the results don't matter.
         join_all(self.0).await;
@@ -63,8 +63,8 @@ impl Engine {
         Some(started_rx)
     }
 
-    /// Registers a hub that is already in the store, and starts it in the background. Returns false if the
-    /// hub was already known.
+    /// Registers a hub that is already in the store, and starts it in the background. During shutdown it is
+    /// marked as failed instead. Returns false if the hub was already known.
     fn register_stored_hub(&self, name: &HubName) -> bool {
         let mut hubs = self.0.hubs.lock();
         if hubs.entries.contains_key(name) {
@@ -114,7 +114,9 @@ impl Engine {
         self.start_hub(name, true).await
     }
 
-    /// Starts a hub and records the outcome in its entry.
+    /// Waits for capacity, starts a hub, charges it to its sessions' principals and records the outcome in
+    /// its entry. A new hub that fails with a temporary error is removed from the registry. A failure that
+    /// affects more than this hub is also raised as fatal.
     async fn start_hub(self, name: HubName, is_used: bool) -> Result<(), HubUnavailable> {
         self.wait_for_capacity(&name, true).await?;
         let launch_args = |entry: &Entry| (entry.boot, Arc::clone(&entry.duplicate_requests));

@@ -1,7 +1,8 @@
 //! A shard's calls to the application's event handlers, and its queue of `disconnected` notifications.
 //!
-//! Each call runs in its own task, so that no handler blocks the shard. A failed notification moves to the
-//! back of the queue, so that it does not block others, and the whole queue backs off.
+//! Each call whose result is awaited runs in its own task, so that no handler blocks the shard. A failed
+//! notification moves to the back of the queue, so that it does not block others, and the whole queue backs
+//! off.
 
 use std::collections::VecDeque;
 use std::panic::AssertUnwindSafe;
@@ -28,6 +29,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(60);
 pub(super) struct HandlerCalls {
     hub: HubName,
     handlers: Arc<dyn EventHandlers>,
+    /// Signals that the handler configuration was replaced.
     config_changes: watch::Receiver<u64>,
     queued_notifications: VecDeque<Disconnected>,
     notifications_in_flight: usize,
@@ -74,7 +76,8 @@ impl HandlerCalls {
         }
     }
 
-    /// Returns the input that updates the shard, if the handler configuration has changed.
+    /// Returns the input that updates the shard, if the handler configuration has changed. A change also ends
+    /// the backoff.
     pub(super) fn poll_config_change(&mut self) -> Option<Input> {
         if !self.config_changes.has_changed().unwrap_or(false) {
             return None;
@@ -84,7 +87,8 @@ impl HandlerCalls {
         Some(Input::SetNotifyDisconnected(self.handlers.has_disconnected_handler(&self.hub)))
     }
 
-    /// Converts up to `count_max` task results into shard inputs, and starts queued notifications.
+    /// Converts up to `count_max` task results into shard inputs, and starts queued notifications. A failed
+    /// notification is queued again and increases the backoff. A successful one ends the backoff.
     pub(super) fn take_inputs(&mut self, results: &mut Vec<CallResult>, count_max: usize) -> Vec<Input> {
         // Check for results here as well as in `wait`. Otherwise a shard whose inbox is never empty would
         // never see them.
@@ -148,6 +152,7 @@ impl HandlerCalls {
         self.start_notifications();
     }
 
+    /// Starts queued notifications up to the limit in flight, unless a backoff is running.
     fn start_notifications(&mut self) {
         if self.backoff.is_some_and(|(_, until)| Instant::now() < until) {
             return;

@@ -1,5 +1,5 @@
 //! Publishes a shard's metrics and traces. Updates happen once per *turn* (an iteration of the shard task's
-//! loop), per append or per batch of records read, never per delivery.
+//! loop), per command, per append or per batch of records read, never per delivery.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -73,6 +73,7 @@ impl ShardMetrics {
         }
     }
 
+    /// Adds the statistics that the shard collected during a turn to the metrics.
     pub(super) fn on_turn_end(&self, stats: Stats) {
         if stats == Stats::default() {
             return;

@@ -40,7 +40,7 @@ use metrics::{ShardMetrics, TimedAppend};
 
 /// The capacity of a shard's inbox. Senders wait while it is full.
 pub(super) const INBOX_INPUTS_MAX: usize = 1024;
-/// The maximum number of inputs taken from the inbox in one turn, before writers are woken.
+/// The maximum number of inputs taken from the inbox in one turn, before the sockets' writer tasks are woken.
 pub(super) const TURN_INPUTS_MAX: usize = 256;
 
 /// The sending side of a shard's inbox. The shard ends when all senders are dropped.
@@ -61,7 +61,8 @@ pub(super) enum ShardMessage {
     /// Stops the shard of an idle hub that nothing else uses. Nothing is sent on the channel: it closes once
     /// the shard has been dropped.
     Stop(oneshot::Sender<Infallible>),
-    /// Drains the shard for shutdown. The reply is sent once all earlier requests are resolved.
+    /// Lets the shard finish its work in flight, for shutdown. The reply is sent once all earlier requests
+    /// are resolved.
     Drain(oneshot::Sender<()>),
 }
 
@@ -101,11 +102,13 @@ pub(super) struct HubContext {
     name: HubName,
     log: Arc<dyn Log>,
     clock: HubClock,
+    /// Schedules and writes the hub's checkpoints, and trims its log.
     compactor: Arc<Compactor>,
+    /// The hub's statistics.
     pub counts: Arc<LiveCounts>,
-    /// The `observed_end` for this boot's next `NodeStarted` record, with which it joins a shared log. If the
-    /// fold ignores that record as stale, this offset advances, which makes the starting hub append a new
-    /// one.
+    /// The end of the log as this boot has seen it. It becomes the `observed_end` of the next `NodeStarted`
+    /// record, with which this boot joins a shared log. If the fold ignores that record as stale, this offset
+    /// advances, which makes the starting hub append a new one.
     pub seen_offset: watch::Sender<Offset>,
     session_ends: SessionEndReporter,
     append_failure_throttle: LogThrottle,
@@ -136,13 +139,16 @@ pub(super) struct ShardTask {
     /// The senders for [`StartingShard`]. Each is taken when it is used.
     folded_tx: Option<oneshot::Sender<Result<ReplayedShard, StoreError>>>,
     live_tx: Option<oneshot::Sender<Result<usize, StoreError>>>,
+    /// Reports the progress of folding the existing log at the start.
     replay: ShardReplay,
+    /// The shard's calls to the application's event handlers.
     calls: HandlerCalls,
     config: watch::Receiver<Arc<Config>>,
     tail: Tail,
     inbox: mpsc::Receiver<ShardMessage>,
     /// The checkpoint write in flight, if any.
     checkpoint_write: Option<BoxFuture<'static, ()>>,
+    /// Wakes the task so that it asks the compactor for checkpoint work again.
     compactor_wakeups: watch::Receiver<()>,
     fatal_errors: FatalErrors,
     metrics: ShardMetrics,
@@ -155,11 +161,12 @@ pub(super) struct ShardTask {
     pending_commands: HashMap<CommandId, oneshot::Sender<CommandReply>>,
     /// Queries that wait for more of the log to be applied.
     queries: Vec<Query>,
+    /// The reply channels of `ShardMessage::Drain`.
     drain_waiters: Vec<oneshot::Sender<()>>,
     /// True once the log has declared this boot gone.
     is_gone: bool,
-    /// Set when the hub is closing. It must be the last field, so that it is dropped after the log is
-    /// released.
+    /// Set when the hub is closing. It must be the last field, so that it is dropped after this task's
+    /// references to the log.
     stopped_tx: Option<oneshot::Sender<Infallible>>,
 }
 
@@ -212,10 +219,11 @@ impl ShardTask {
         StartingShard { inbox, folded_rx, live_rx }
     }
 
-    /// Runs until the hub is closed, all inbox senders are dropped, or the log fails permanently. An error
-    /// during the start is sent to the task that waits for it, which reports it.
+    /// Runs until the hub is closed, all inbox senders are dropped, this boot is declared gone, or the log
+    /// fails permanently. An error during the start is sent to the task that waits for it, which reports it.
     ///
-    /// Returns the error if the log of a running hub has lost history. That ends this hub only.
+    /// Returns the error if the log of a running hub has lost history. That ends this hub only. Any other
+    /// failure to read the log of a running hub is fatal to the process.
     async fn run(mut self) -> Option<StoreError> {
         let _guard = self.fatal_errors.panic_guard();
         let error = self.drive().await.err()?;
@@ -465,7 +473,8 @@ impl ShardTask {
         }
     }
 
-    /// Queues a `disconnected` event for the event handler, and warns if no more can be queued.
+    /// Queues a `disconnected` event for the event handler, and warns if the hub's limit on pending events is
+    /// reached.
     fn on_disconnected(&mut self, disconnected: Disconnected) {
         let shard = self.driver.shard();
         if !shard.has_notification_capacity() && self.notifications_full_throttle.should_log(Instant::now()) {
@@ -477,6 +486,7 @@ impl ShardTask {
         self.calls.queue_disconnected(disconnected);
     }
 
+    /// Replies to a `ShardMessage::Open`. If the caller is gone, treats the new socket as lost.
     fn on_opened(&mut self, open_id: OpenId, outcome: Result<Attachment, OpenError>) {
         let Some(reply) = self.pending_opens.remove(&open_id) else { return };
         let outcome = outcome.map(|attachment| {
@@ -498,6 +508,7 @@ impl ShardTask {
         self.driver.append_done(self.hub.clock.now(), append_handle, outcome);
     }
 
+    /// Logs a failed append, informs the compactor, and stops the process if the error is fatal.
     fn report_append_failure(&self, error: &StoreError) {
         self.fatal_errors.report_if_fatal(error);
         self.hub.compactor.on_write_error(error);

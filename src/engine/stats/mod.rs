@@ -41,9 +41,9 @@ pub struct HubCounts {
 /// This gateway's view of a clustered hub, updated about once a second.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HubClusterCounts {
-    /// The number of the hub's live gateways, including this one.
+    /// The number of gateways that have joined the hub's log and are not declared gone, including this one.
     pub nodes: usize,
-    /// The live gateways whose heartbeats have stopped.
+    /// The gateways among `nodes` whose heartbeats have stopped.
     pub silent_nodes: Vec<NodeName>,
     /// True if this gateway is the hub's leader.
     pub is_leader: bool,
@@ -55,7 +55,7 @@ pub struct HubClusterCounts {
     pub is_connected: bool,
 }
 
-/// The counters that the shards and sockets of a live hub share.
+/// The counters that the shards and sockets of an open hub share.
 #[derive(Debug, Default)]
 pub(super) struct LiveCounts {
     sessions: AtomicUsize,

@@ -77,7 +77,7 @@ impl SessionEndReporter {
     }
 
     /// Warns that a client acknowledged a sequence id that was never assigned (R12). Any client can do that,
-    /// so it ends only that session and is not taken as proof that the log was rolled back.
+    /// so the ack ends only that session and is not taken as proof that the log was rolled back.
     pub(crate) fn warn_of_rollback(&self) {
         if self.rollback_throttle.should_log(Instant::now()) {
             tracing::warn!(
@@ -115,7 +115,8 @@ impl SessionEndReporter {
     }
 }
 
-/// Returns the metric label for an end reason, and the party that ended the session.
+/// Returns the metric label for an end reason, and the party that ended the session. `None` means that the
+/// session ended with its gateway's boot.
 fn classify_end(reason: Option<EndReason>) -> (SessionEnd, &'static str) {
     match reason {
         Some(EndReason::ClientClosed) => (SessionEnd::ClientClosed, "client"),

@@ -1,4 +1,4 @@
-//! Caches and refreshes the public keys of one issuer.
+//! Caches and refreshes the public keys of one issuer, an OpenID Connect provider.
 //!
 //! A single background loop does all fetching, so dropping a request never cancels a fetch. Requests are
 //! handled as follows:
@@ -9,6 +9,9 @@
 //! | unknown | failed | fails at once as "unavailable"; the loop keeps retrying |
 //! | unknown | succeeded | triggers a fetch, or joins the pending one, and waits for it |
 //! | unknown | succeeded, and a request triggered a fetch within the cooldown | is refused at once |
+//!
+//! The *cooldown* is the setting `keys_cooldown_seconds`. A key counts as unknown once it is older than
+//! `KEYS_AGE_MAX`. A request for an unknown key also fails as "unavailable" if too many are already waiting.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -49,7 +52,9 @@ struct State {
 enum FetchStatus {
     /// A fetch is needed or in flight, and requests for unknown keys wait for it.
     Pending,
+    /// The last fetch succeeded.
     Done,
+    /// The last fetch failed. The status stays the same during the retries, so no request waits for them.
     Failed,
 }
 
@@ -127,6 +132,8 @@ impl KeyCache {
     }
 
     /// Replaces the cached keys, even with an empty set: a key that is no longer listed has been revoked.
+    /// Also updates the fetch status, which wakes the waiting requests. `previous_status` is the status from
+    /// before the fetch.
     fn store_keys(&self, keys: PublicKeys, previous_status: FetchStatus) {
         let (issuer, ids) = (&self.issuer, keys.ids());
         let count = ids.len();
@@ -150,6 +157,8 @@ impl KeyCache {
         }
     }
 
+    /// Sets the status to `Failed`, which fails the waiting requests, and logs the error. Only the first of
+    /// consecutive failures is a warning.
     fn record_failure(&self, error: &dyn Display, previous_status: FetchStatus) {
         self.state.send_modify(|state| state.fetch_status = FetchStatus::Failed);
         let issuer = &self.issuer;

@@ -10,10 +10,10 @@
 //!
 //! Files are written in this order:
 //!
-//! 1. `copying` and `lock`.
-//! 2. For each hub, `meta.redb` with the flag, and then the segments.
+//! 1. The marker file `copying`, and the lock file `lock`.
+//! 2. For each hub, `meta.redb` (its checkpoints and epoch) with the flag, and then the segments.
 //! 3. The self-signed certificate.
-//! 4. `format`, after which `copying` is removed.
+//! 4. `format`, which holds the directory's version, after which `copying` is removed.
 //!
 //! A directory that has `copying` but no `format` is an unfinished backup and cannot be opened.
 
@@ -52,18 +52,20 @@ const READ_BYTES_MAX: usize = 1024 * 1024;
 pub enum HubBackupOutcome {
     /// The hub was backed up, with this number of log records.
     Complete(u64),
-    /// The hub is damaged and was omitted.
+    /// The hub was omitted, because it is damaged, has lost history or has an unknown format version.
     Skipped(StoreErrorCause),
 }
 
 /// A backup in progress.
 pub struct Backup<'a> {
     pub disk: &'a dyn Disk,
+    /// The data directory to back up.
     pub source: &'a DataDirectory,
+    /// The directory that receives the backup. It must be missing or empty.
     pub target: &'a Path,
     /// Set to cancel the backup.
     pub is_cancelled: &'a AtomicBool,
-    /// The kernel's current boot id. A log with unsynced writes from another kernel boot is not copied.
+    /// The current kernel boot id. A closed log with unsynced writes from another kernel boot is not copied.
     pub boot_id: Option<&'a str>,
 }
 
@@ -181,7 +183,9 @@ impl Backup<'_> {
         self.copy_segments(&directory, &bases, end, read_batches).map(Some)
     }
 
-    /// Copies the log up to `end`, keeping each segment's base offset. Returns the number of records.
+    /// Copies the log up to `end`, keeping each segment's *base*, the offset of its first record. Then syncs
+    /// the copy and its `meta.redb`. Returns the number of records.
+    ///
     /// `read_batches(base, from, until)` returns the next record batches of the source segment at `base`.
     fn copy_segments(
         &self,

@@ -24,6 +24,7 @@ const FORMAT_FILE: &str = "format";
 const SECRET_FILE: &str = "reconnection-secret";
 /// Holds a digest of the secret, so that a lost or changed secret is noticed.
 const SECRET_DIGEST_FILE: &str = "reconnection-secret.sha256";
+/// The subdirectory that has one directory for each hub.
 pub const HUBS_DIRECTORY: &str = "hubs";
 const HIGH_WATER_DIRECTORY: &str = "high-water";
 /// Hub names may end in `.tmp`. This suffix keeps one hub's high-water mark from colliding with the temporary
@@ -33,7 +34,8 @@ const HIGH_WATER_SUFFIX: &str = ".mark";
 const BACKUP_MARKER_FILE: &str = "copying";
 /// The name of the Unix socket in the data directory on which a running gateway accepts backup requests.
 pub const CONTROL_SOCKET: &str = "control";
-/// The name of `meta.redb` while its hub is being removed.
+/// The name that `meta.redb`, a hub's checkpoint file, gets while the hub is being removed. A hub that has
+/// this file counts as removed.
 const REMOVED_FILE: &str = "removed.redb";
 /// The file name prefix of the gateway's self-signed certificate. The store only copies these files to
 /// backups.
@@ -55,7 +57,8 @@ pub struct DataDirectory {
 }
 
 impl DataDirectory {
-    /// Opens and locks a directory for writing, creating it if necessary.
+    /// Opens and locks a directory for writing, creating it if necessary. Checks its version, deletes
+    /// leftover temporary files, and completes interrupted hub removals.
     pub fn open(path: &Path, disk: Arc<dyn Disk>) -> Result<Self> {
         create_directory(path).map_err(|error| {
             definite(match io_error(path, &error).cause {
@@ -135,8 +138,9 @@ impl DataDirectory {
         Ok(())
     }
 
-    /// Returns the reconnection secret, generating a random one if there is none. Only the file's owner can
-    /// read it.
+    /// Returns the reconnection secret, generating a random one if there is none. A new secret's file is
+    /// readable only by its owner. If the secret does not match its stored digest, logs a warning and
+    /// replaces the digest.
     pub fn secret(&self) -> Result<[u8; SECRET_BYTES]> {
         let secret = self.read_or_create_secret()?;
         let (path, digest) = (self.path.join(SECRET_DIGEST_FILE), Sha256::digest(secret));
@@ -169,7 +173,7 @@ impl DataDirectory {
         }
     }
 
-    /// Returns the names of the stored hubs, sorted.
+    /// Returns the names of the stored hubs, sorted. Includes hubs of which only a high-water mark is left.
     pub fn hubs(&self) -> Result<Vec<HubName>> {
         let mut hubs = Vec::new();
         for (name, path) in self.hub_entries()? {
@@ -266,10 +270,10 @@ impl DataDirectory {
         if path.exists() { list_entries(&path) } else { Ok(Vec::new()) }
     }
 
-    /// Removes a hub's log and checkpoints, even if they are damaged. Needs no free space.
+    /// Removes a hub's log, checkpoints and high-water mark, even if they are damaged. Needs no free space.
     ///
-    /// If interrupted, the hub is either intact or counts as removed. The next start, or the next use of the
-    /// hub, deletes the remaining files.
+    /// If interrupted, the hub is either intact or counts as removed. In the latter case the next start, or
+    /// the next use of the hub, deletes the remaining files.
     pub fn remove_hub(&self, hub: &HubName) -> Result<()> {
         let path = self.hub_path(hub);
         if !(path.is_dir() && is_hub_directory(&path)?) {
@@ -308,8 +312,8 @@ impl DataDirectory {
         Ok(self.has_high_water_mark(hub) || path.is_dir() && is_hub_directory(&path)?)
     }
 
-    /// Returns true if a hub has a high-water mark. Such a hub exists even if its files are gone, so that the
-    /// loss is reported.
+    /// Returns true if a hub has a high-water mark and is not being removed. Such a hub exists even if its
+    /// files are gone, so that their loss is reported.
     fn has_high_water_mark(&self, hub: &HubName) -> bool {
         self.high_water_path(hub).exists() && !self.hub_path(hub).join(REMOVED_FILE).exists()
     }
@@ -360,7 +364,8 @@ impl DataDirectory {
         self.path.join(HUBS_DIRECTORY).join(hub.as_str())
     }
 
-    /// Returns a hub's directory, creating it if necessary.
+    /// Returns a hub's directory, creating it if necessary. First completes an interrupted removal of the
+    /// hub.
     pub fn create_hub(&self, hub: &HubName) -> Result<PathBuf> {
         let path = self.hub_path(hub);
         if path.join(REMOVED_FILE).exists() {
@@ -432,8 +437,8 @@ fn is_temp_file(name: &str) -> bool {
     name.strip_suffix(TEMP_SUFFIX).is_some_and(is_hub_file)
 }
 
-/// Returns the base offsets of a hub's segments. A malformed segment name is an error: ignoring a misnamed
-/// segment would leave a gap or cut the log short.
+/// Returns the offsets at which a hub's segments start. A malformed segment name is an error: ignoring a
+/// misnamed segment would leave a gap or cut the log short.
 pub fn segment_bases(directory: &Path) -> Result<BTreeSet<Offset>> {
     let mut bases = BTreeSet::new();
     if matches!(directory.try_exists(), Ok(false)) {

@@ -1,4 +1,5 @@
-//! The embedded store, which keeps each hub's log on local disk.
+//! The embedded store, which keeps each hub's log on local disk, or in memory if the hub's durability is
+//! `memory`.
 //!
 //! It manages files, commits and durability. The meaning of records is left to `oncewire_protocol`.
 //!
@@ -280,6 +281,8 @@ impl EmbeddedStore {
         result
     }
 
+    /// Returns the hub's log, opening or creating it if necessary. Opening a hub whose durability is `memory`
+    /// discards any log that it has on disk.
     async fn open_log(&self, hub: &HubName, slot: Arc<Slot>) -> Result<OpenLog> {
         let guard = Arc::clone(&slot.lifecycle_lock).lock_owned().await;
         if let Some(log) = slot.log.lock().clone() {

@@ -84,9 +84,9 @@ pub struct HubReport {
     pub is_backup: bool,
     /// The readable segments, in offset order.
     pub segments: Vec<SegmentReport>,
-    /// The number of checkpoints.
+    /// The number of checkpoint entries.
     pub checkpoints: u64,
-    /// The total size of the checkpoints and their keys, in bytes.
+    /// The total size of the checkpoint entries and their keys, in bytes.
     pub checkpoint_bytes: u64,
     /// The size of `meta.redb`, in bytes.
     pub meta_file_bytes: u64,
@@ -111,10 +111,10 @@ pub struct SegmentReport {
     pub file_bytes: u64,
 }
 
-/// An item passed to the visitor of `OfflineStore::scan`. Checkpoints come before records.
+/// An item passed to the visitor of `OfflineStore::scan`. Checkpoint entries come before records.
 #[derive(Debug)]
 pub enum ScanItem<'a> {
-    /// A checkpoint and its key, in key order.
+    /// A checkpoint entry and its key, in key order.
     Checkpoint(&'a str, Checkpoint),
     /// A record and its offset, in offset order.
     Record(Offset, Box<Record>),
@@ -171,8 +171,8 @@ impl OfflineStore {
         Ok(file_bytes(&path.join(META_FILE)) + segments.sum::<u64>())
     }
 
-    /// Reads a whole hub and verifies every page, checkpoint, record batch and record. Damage is added to the
-    /// report, and reading continues after it.
+    /// Reads a whole hub and verifies every page, checkpoint entry, record batch and record. Damage is added
+    /// to the report, and reading continues where possible.
     pub fn scan(&self, hub: &HubName, mut visit: impl FnMut(ScanItem<'_>)) -> HubReport {
         let mut report = HubReport::default();
         if let Err(error) = self.scan_into(hub, &mut report, &mut visit) {
@@ -234,7 +234,7 @@ impl OfflineStore {
         mark.check(&self.directory, hub, LogState { epoch, end, checksum_at })
     }
 
-    /// Verifies `meta.redb`, adds its contents to `report`, and passes its checkpoints to `visit`.
+    /// Verifies `meta.redb`, adds its contents to `report`, and passes its checkpoint entries to `visit`.
     fn read_meta(
         &self,
         directory: &Path,

@@ -2,8 +2,9 @@
 //! be trimmed.
 //!
 //! Only a checkpoint lets a log be trimmed, and only sequence acks and ends of sessions free messages. So
-//! every write claims its space first, and must leave an amount free that depends on its [`Priority`]. The
-//! *reserve* is a quarter of the space that the store can use, between 1 and 256 MiB:
+//! every write claims its space first, and must leave an amount free that depends on its [`Priority`].
+//! Essential writes may use all of it. The *reserve* is a quarter of the space that the store can use,
+//! between 1 and 256 MiB:
 //!
 //! ```text
 //! free space   3 reserves      1 reserve           1/4 reserve        up to 1 MiB        0
@@ -128,7 +129,8 @@ impl SpaceTracker {
     }
 
     /// Claims the space for a write of `data_bytes`. Fails with [`StoreErrorCause::Full`] if too little would
-    /// be left.
+    /// be left, unless the write is essential. Deletes the ballast if a checkpoint or an essential write
+    /// needs its space.
     pub fn claim(&self, priority: Priority, data_bytes: u64) -> Result<Claim<'_>> {
         // redb rounds a value up to a power of two.
         let bytes = 2 * data_bytes + COMMIT_OVERHEAD_BYTES;
@@ -149,7 +151,8 @@ impl SpaceTracker {
         Ok(Claim { space: self, bytes })
     }
 
-    /// Records a write that failed although it had a claim. Errors other than a lack of space are ignored.
+    /// Records a write that failed although it had a claim. A lack of space deletes the ballast and makes
+    /// space count as low for `LOW_SPACE_PERIOD`. Other errors are ignored.
     pub fn record_write_failure(&self, error: &StoreError) {
         if error.is_full() {
             let mut state = self.state.lock();
@@ -164,8 +167,8 @@ impl SpaceTracker {
         self.is_low.load(Ordering::Relaxed)
     }
 
-    /// Measures the volume, creates the ballast if it is missing and there is space, and returns the
-    /// pressure. This call blocks.
+    /// Measures the volume, creates the ballast if it is missing and there is space, and returns how scarce
+    /// space is. This call blocks.
     pub fn check(&self) -> StoragePressure {
         self.measure_capacity();
         let mut state = self.state.lock();

@@ -1,5 +1,6 @@
 //! The [`Cluster`] implementation of the NATS store: the heartbeat log, liveness probes and the status
-//! report. `oncewire_protocol::cluster` decides from the heartbeats which gateways are alive.
+//! report. `oncewire_protocol::cluster` decides from the heartbeats which gateways are alive. A *probe* is a
+//! request that a gateway answers to show that it is still connected to NATS.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +33,9 @@ const REPORT_CONCURRENCY: usize = 32;
 /// The heartbeat log, probes and status report of a NATS store.
 pub struct NatsCluster {
     pub connection: Arc<Connection>,
+    /// The log to which all gateways append their heartbeats.
     pub heartbeats: Arc<NatsLog>,
+    /// Tracks the hubs whose logs have lost history, for the status report.
     pub losses: Arc<LossTracker>,
 }
 
@@ -114,7 +117,8 @@ impl Cluster for NatsCluster {
     }
 }
 
-/// Builds the status report from the server settings, the free space and the state of every stream.
+/// Builds the status report from the server settings, the free space and the state of every stream of this
+/// store. The caller adds the lost hubs.
 async fn report(connection: Arc<Connection>) -> Result<ClusterReport> {
     let hubs = Stream::hubs(&connection).await?;
     let server = connection.client.server_info();

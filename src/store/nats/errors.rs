@@ -7,7 +7,8 @@ use crate::store::{StoreError, StoreErrorCause};
 const LOSS_ADVICE: &str = ". Run `oncewire log new-epoch --hub NAME --config FILE` for each lost hub. It \
                            discards the hub's sessions and messages. The gateways may keep running";
 
-/// Returns a transient error, for which a retry may succeed.
+/// Returns a transient error, for which a retry may succeed. Like all errors here it is *definite*: the
+/// operation has stored nothing. Wrap it with `in_doubt` if that is not known.
 pub fn transient(detail: impl ToString) -> StoreError {
     definite(StoreErrorCause::Unreachable(detail.to_string()))
 }
@@ -25,13 +26,14 @@ pub fn damaged(stream: &str, detail: impl ToString) -> StoreError {
     })
 }
 
-/// Returns the error for a stream that has lost acknowledged messages (R12).
+/// Returns the error for a stream that has lost messages which NATS had confirmed as stored (R12). `evidence`
+/// describes how the loss was detected.
 pub fn history_lost(stream: &str, evidence: &str) -> StoreError {
     let (location, detail) = (format!("NATS stream {stream}"), format!("{evidence}{LOSS_ADVICE}"));
     definite(StoreErrorCause::HistoryLost { location, detail })
 }
 
-/// Returns the description of a loss without the advice.
+/// Removes `LOSS_ADVICE` from the detail of a `history_lost` error, which leaves the evidence.
 pub fn strip_loss_advice(detail: &str) -> &str {
     detail.trim_end_matches(LOSS_ADVICE)
 }

@@ -1,9 +1,9 @@
-//! A key-value stream for small values: the reconnection secret, each log's high-water mark, and the records
-//! of which hubs have lost history (see `losses.rs`).
+//! A key-value stream for small values: the reconnection secret, each log's high-water mark, and the entries
+//! that mark hubs as lost (see `losses.rs`).
 //!
 //! A high-water mark lets a starting gateway detect a stream that was wiped or restored while no gateway ran.
-//! It holds the epoch as u128 and a sequence as u64, both little-endian. A restore of all streams together
-//! goes undetected, because it also restores the marks.
+//! It holds the log's epoch as u128 and the number (*sequence*) of a message in its stream as u64, both
+//! little-endian. A restore of all streams together goes undetected, because it also restores the marks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,8 @@ use crate::store::error::Result;
 
 /// The interval at which a log's high-water mark is updated while the log grows.
 const HIGH_WATER_INTERVAL: Duration = Duration::from_secs(10);
-/// The number of successive leaders to ask before the secret is considered lost.
+/// The number of times that the stream's leader is asked for a missing secret, and then made to step down,
+/// before the secret is considered lost.
 const SECRET_LEADERS_MAX: usize = 3;
 
 /// A handle to the key-value stream.
@@ -37,8 +38,9 @@ impl KeyValueStore {
         Self { stream: StreamKind::Keys.stream(connection) }
     }
 
-    /// Reads the reconnection secret, or creates it if there is none. Does not retry, and fails if another
-    /// gateway creates the secret first.
+    /// Reads the reconnection secret, or creates it if there is none. If the secret is missing from a stream
+    /// that has been written to, first forces leader elections to look for it on other replicas. Does not
+    /// retry after an error, and fails if another gateway creates the secret first.
     pub async fn secret(&self) -> Result<[u8; 32]> {
         let subject = self.subject("reconnection");
         let mut message = self.stream.last_message(&subject).await?;
@@ -83,7 +85,7 @@ impl KeyValueStore {
         Ok(tokens.iter().filter_map(|(token, _)| hub_of_token(token)).collect())
     }
 
-    /// Reads a value from the leader, without retrying.
+    /// Reads a value from the stream's leader, without retrying.
     pub async fn get(&self, key: &str) -> Result<Option<Bytes>> {
         Ok(self.stream.last_message(&self.subject(key)).await?.map(|message| message.bytes))
     }
@@ -110,7 +112,8 @@ impl KeyValueStore {
             .ok_or_else(|| damaged(&self.stream.name, format!("the high-water mark {key} is too short")))
     }
 
-    /// Stores the fetcher's position as the log's high-water mark, without retrying.
+    /// Stores the last sequence that the log's reader, `fetcher`, has accepted as the log's high-water mark,
+    /// without retrying.
     pub async fn write_high_water_mark(&self, kind: &StreamKind, fetcher: &Fetcher) -> Result<()> {
         let last_sequence = fetcher.state.lock().last_sequence;
         let mark = [&fetcher.source.epoch.0.to_le_bytes()[..], &last_sequence.to_le_bytes()].concat();

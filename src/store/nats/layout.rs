@@ -28,9 +28,10 @@ pub enum StreamKind {
     Hub(HubName),
     /// The heartbeat log, also called the cluster stream.
     Heartbeats,
-    /// The checkpoint sets of all logs.
+    /// The checkpoints of all logs.
     Checkpoints,
-    /// The key-value stream for the secret, high-water marks and recorded losses.
+    /// The key-value stream for the reconnection secret, high-water marks and the entries that mark hubs as
+    /// lost.
     Keys,
 }
 
@@ -85,14 +86,15 @@ impl StreamKind {
         }
     }
 
-    /// Returns the subject prefix of a log's checkpoints. `cp._` can't collide with a hub, because no hub
-    /// name starts with `_`.
+    /// Returns the subject prefix of a log's checkpoints. The heartbeat log uses `_` in place of a hub name,
+    /// which can't collide, because no hub name starts with `_`.
     pub fn checkpoint_subject(&self, settings: &NatsSettings) -> String {
         let token = if let Self::Hub(hub) = self { hub_token(hub) } else { "_".to_owned() };
         settings.subject(&format!("cp.{token}"))
     }
 
-    /// Returns the size in bytes at which batchers treat the stream as full. Only hub streams have a limit.
+    /// Returns the size in bytes at which the stream counts as full, and ordinary appends are refused. Only
+    /// hub streams have a limit.
     pub fn bytes_max(&self, settings: &NatsSettings) -> Option<u64> {
         matches!(self, Self::Hub(_)).then_some(settings.hub_log_bytes_max)
     }
@@ -102,9 +104,9 @@ impl StreamKind {
         self.ensure_with_generation(connection, 0).await
     }
 
-    /// Like [`StreamKind::ensure`], but stores `generation` in the metadata of a new stream. The cluster's
-    /// generation rises when NATS is rolled back, which marks all older hub streams as lost (see
-    /// `losses.rs`).
+    /// Like [`StreamKind::ensure`], but stores `generation` in the metadata of a new stream. The *generation*
+    /// is a cluster-wide number that is raised when the heartbeat log is found to be rolled back. Hub streams
+    /// from a lower generation count as lost (see `losses.rs`).
     pub async fn ensure_with_generation(
         &self,
         connection: &Arc<Connection>,
@@ -124,7 +126,7 @@ impl StreamKind {
         self.check(&connection.settings, &info).map(|()| info)
     }
 
-    /// Checks a stream before a gateway uses it. It may have more replicas than the settings ask for.
+    /// Checks that a stream has the fixed settings, and at least the configured number of replicas.
     pub fn check(&self, settings: &NatsSettings, info: &StreamInfo) -> Result<()> {
         self.check_settings(settings, info)?;
         let (name, actual, expected) = (self.name(settings), info.config.num_replicas, settings.replicas);

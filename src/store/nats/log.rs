@@ -33,12 +33,14 @@ pub struct NatsLog {
     pub fetcher: Arc<Fetcher>,
     batcher: Arc<Batcher>,
     checkpoint_sets: Arc<CheckpointSets>,
-    /// The time of the last request for the stream's end, and the sequence returned. Locked while a request
-    /// is in flight.
+    /// The time at which the stream's leader was last asked for its last sequence by `fetch_end`, and its
+    /// answer. Locked while a request is in flight.
     last_end_query: Arc<Mutex<Option<(Instant, u64)>>>,
 }
 
 impl NatsLog {
+    /// Opens the log at the end of the stream that `info` describes, and spawns its task. Registers a hub's
+    /// log with `losses`, which stops it if the hub is found to have lost history.
     pub async fn open(
         connection: &Arc<Connection>,
         kind: &StreamKind,
@@ -78,8 +80,8 @@ impl NatsLog {
     }
 }
 
-/// Runs a fetcher. A loss of history is recorded in NATS before the log's users learn of it, so that a
-/// reported loss is still known after a restart.
+/// Runs a fetcher, then fails the log with its error. A gateway first tries to record a loss of history in
+/// NATS, so that a loss that the log's users have seen is still known after a restart.
 async fn run_fetcher(
     fetcher: Arc<Fetcher>,
     subscription: Subscriber,
@@ -93,7 +95,8 @@ async fn run_fetcher(
 
 /// Asks the stream's leader for the last sequence, retrying during an election.
 async fn last_sequence(fetcher: &Fetcher) -> Result<u64> {
-    // Treat a suspected loss as transient here. The fetcher confirms or dismisses it.
+    // Treat a response that suggests lost history as a transient error here. The fetcher confirms or
+    // dismisses it.
     fetcher.connection().with_retries(|| async { fetcher.query_leader().await?.map_err(transient) }).await
 }
 
@@ -168,7 +171,8 @@ impl Log for NatsLog {
         if let Some(failure) = self.fetcher.state.lock().failure.clone() {
             return ready(Err(failure)).boxed();
         }
-        // Spawn a task, so that a busy shard does not hold the writer's lock and block other shards.
+        // Spawn a task, so that a busy shard does not hold the lock on checkpoint writes and block other
+        // shards.
         let checkpoint_sets = Arc::clone(&self.checkpoint_sets);
         let task = tokio::spawn(async move { checkpoint_sets.write(term, changes).await });
         async move { task.await.map_err(|error| in_doubt(transient(error)))? }.boxed()

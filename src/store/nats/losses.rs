@@ -1,5 +1,5 @@
 //! Records lost history in NATS, so that a hub stays out of service on all gateways until an operator removes
-//! it.
+//! it. A *loss* is the disappearance or change of records that a log had stored.
 //!
 //! | subject below `ow.keys` | content, little-endian | meaning |
 //! |---|---|---|
@@ -7,8 +7,8 @@
 //! | `generation` | u64 | Raised when the cluster stream (the heartbeat log) is rolled back. Hubs created in a lower generation are lost. |
 //! | `retired.<epoch>` | nothing | An operator removed the log of this epoch, so its absence is not a loss. |
 //!
-//! A rollback may delete these entries too. Each gateway therefore remembers them and writes them again if
-//! they vanish.
+//! A rollback may delete these entries too. Each gateway therefore remembers the lost hubs and the
+//! generation, and writes them again if they vanish.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -111,7 +111,7 @@ impl LossTracker {
         open_fetchers.insert(hub.clone(), (Arc::downgrade(fetcher), generation_of(info)));
     }
 
-    /// Records the loss that stopped a fetcher. Other errors are ignored.
+    /// Records the loss that stopped a fetcher. Does nothing for other errors, or in a command-line tool.
     pub async fn record(&self, kind: &StreamKind, fetcher: &Fetcher, error: &StoreError) {
         match kind {
             _ if !error.is_history_lost() || !self.is_gateway => {}
@@ -120,7 +120,8 @@ impl LossTracker {
         }
     }
 
-    /// Synchronizes losses with NATS until the fetcher of the cluster stream stops.
+    /// Synchronizes losses with NATS until the fetcher of the cluster stream stops. Also advances
+    /// `intact_generation` while that stream is verified.
     pub async fn keep_in_sync(self: Arc<Self>, heartbeats: Arc<Fetcher>) {
         while timeout(SYNC_INTERVAL, heartbeats.stopped()).await.is_err() {
             if let Err(error) = self.sync().await {
@@ -132,8 +133,8 @@ impl LossTracker {
         }
     }
 
-    /// Returns the current generation, which new hubs are created in. Restores it in NATS if it was rolled
-    /// back.
+    /// Returns the current generation, which new hubs are created in. A gateway also restores it in NATS if
+    /// it was rolled back.
     pub async fn generation(&self) -> Result<u64> {
         let stored_generation = self.stored_generation().await?;
         let known_generation = self.generation.fetch_max(stored_generation, Ordering::Relaxed);
@@ -184,7 +185,8 @@ impl LossTracker {
         Ok(())
     }
 
-    /// Returns the hub's recorded loss, and stores it if only this gateway knows it.
+    /// Returns the hub's loss, if NATS or this process knows of one, and copies it to the other. A
+    /// command-line tool writes nothing to NATS. A loss in a retired epoch is forgotten instead.
     pub async fn sync_hub(&self, hub: &HubName) -> Result<Option<StoreError>> {
         let known_loss = self.known_losses.lock().get(hub).cloned();
         let stored_loss = self.read_loss(hub).await?;
@@ -206,6 +208,7 @@ impl LossTracker {
     }
 
     /// Stops the fetchers that a recorded loss affects, and stores the losses that only this gateway knows.
+    /// Recreates the key-value stream if it is gone.
     async fn sync(&self) -> Result<()> {
         StreamKind::Keys.ensure(&self.connection).await?;
         let generation = self.generation().await?;
@@ -258,8 +261,9 @@ impl LossTracker {
         }
     }
 
-    /// Records a loss in the cluster stream. Returns only when it is stored, because the gateway exits
-    /// afterwards.
+    /// Handles a rollback of the cluster stream: stops the fetchers of all open hubs, and raises the
+    /// generation. Returns only when the generation is stored and those fetchers have stopped, because the
+    /// gateway exits afterwards.
     async fn record_cluster(&self, error: &StoreError) {
         tracing::error!(%error, "every hub may have lost history");
         let (generation, fetchers) = (self.intact_generation.load(Ordering::Relaxed), self.live_fetchers());
@@ -274,7 +278,8 @@ impl LossTracker {
         join_all(fetchers.iter().map(|(_, fetcher, _)| fetcher.stopped())).await;
     }
 
-    /// Raises the generation above `old_generation`, unless another gateway has done so already.
+    /// Raises the generation above `old_generation`, unless another gateway has done so already, and deletes
+    /// the cluster stream's high-water mark.
     async fn raise_generation(&self, old_generation: u64) -> Result<()> {
         if self.stored_generation().await? <= old_generation {
             // Use the Unix time, so that the new generation exceeds earlier ones even if the stored value was
@@ -303,7 +308,8 @@ impl LossTracker {
         Ok(self.keys.get(&retired_key(epoch)).await?.is_some())
     }
 
-    /// Returns each open hub with its fetcher and the generation of its stream.
+    /// Returns each hub whose fetcher has not been dropped, with that fetcher and the generation of its
+    /// stream.
     fn live_fetchers(&self) -> Vec<(HubName, Arc<Fetcher>, u64)> {
         let open_fetchers = self.open_fetchers.lock();
         open_fetchers

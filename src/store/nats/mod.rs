@@ -11,7 +11,9 @@
 //! | `OW_CHECKPOINTS` | `ow.cp.<hub>.<epoch>.<term>` | sets of checkpoints (`checkpoints/format.rs`) |
 //! | `OW_KEYS` | `ow.keys.reconnection`, `ow.keys.hub.<hub>`, ... | the secret and high-water marks (`key_value.rs`), and lost hubs (`losses.rs`) |
 //!
-//! NATS republishes each log to `ow.live.<epoch>`. Probes go to `ow.node.<boot>`.
+//! `OW` and `ow` stand for the configured `nats_prefix`. NATS republishes each new message of a log to
+//! `ow.live.<epoch>`. A *probe*, a request that asks a gateway if it is still running, goes to
+//! `ow.node.<boot>`.
 
 mod checkpoints;
 mod client;
@@ -59,7 +61,9 @@ const LOOKUPS_MAX: usize = 4;
 pub struct NatsStore {
     connection: Arc<Connection>,
     cluster: Arc<NatsCluster>,
+    /// Holds the reconnection secret and the high-water marks.
     keys: KeyValueStore,
+    /// Detects and records which hubs have lost history.
     losses: Arc<LossTracker>,
     /// False for a command-line tool, which creates nothing.
     is_gateway: bool,
@@ -67,12 +71,14 @@ pub struct NatsStore {
     logs: Mutex<Option<HashMap<HubName, Arc<NatsLog>>>>,
     /// Held while hubs are counted and one is created.
     create_lock: tokio::sync::Mutex<()>,
+    /// Limits concurrent calls of `exists` to `LOOKUPS_MAX`.
     lookup_permits: tokio::sync::Semaphore,
 }
 
 impl NatsStore {
-    /// Connects to NATS as the gateway with boot id `boot`, checks the servers, and creates the common
-    /// streams.
+    /// Connects to NATS as the gateway with boot id `boot`, checks the servers, and creates the streams that
+    /// belong to no hub. Then checks the heartbeat log for a rollback, and starts the tasks that answer
+    /// probes, track lost hubs and update that log's high-water mark.
     ///
     /// # Errors
     /// `Unreachable` if NATS does not respond within 15 s.
@@ -85,7 +91,7 @@ impl NatsStore {
     ///
     /// # Errors
     /// `Unreachable` if NATS does not respond within 15 s.
-    /// `Misconfigured` if the login fails or no gateway has used the prefix.
+    /// `Misconfigured` if the login fails or NATS has no heartbeat log under the configured `nats_prefix`.
     pub async fn connect_as_tool(settings: NatsSettings) -> Result<Self, StoreError> {
         let connection = Arc::new(Connection::open(settings, Timeouts::default()).await?);
         failover::spawn(&connection, StreamKind::Heartbeats.name(&connection.settings));
@@ -156,7 +162,7 @@ impl NatsStore {
 
     async fn open_log(&self, hub: HubName) -> Result<Arc<NatsLog>> {
         let cached_log = self.with_logs(|logs| {
-            // Evict a log that has lost history, because the hub may have a new one by now.
+            // Forget a log that has lost history, because the hub may have a new log by now.
             logs.retain(|other_hub, log| *other_hub != hub || log.fetcher.loss().is_none());
             logs.get(&hub).cloned()
         })?;
@@ -167,6 +173,8 @@ impl NatsStore {
         self.with_logs(|logs| Arc::clone(logs.entry(hub).or_insert(log)))
     }
 
+    /// Makes one attempt to open a hub's log. Fails if the hub is lost. A gateway creates a missing stream,
+    /// checks its settings, and starts to maintain its high-water mark.
     async fn try_open(&self, hub: &HubName) -> Result<Arc<NatsLog>> {
         let kind = StreamKind::Hub(hub.clone());
         let info = match self.losses.check_hub(hub).await? {
@@ -186,7 +194,9 @@ impl NatsStore {
         Ok(log)
     }
 
-    /// Creates a hub's stream, unless the cluster has reached `hubs_max`.
+    /// Creates a hub's stream, unless the cluster has reached `hubs_max`. The stream is stamped with the
+    /// number of the current *generation*, which a rollback of the heartbeat log raises to mark all existing
+    /// hubs as lost.
     async fn create(&self, hub: &HubName) -> Result<StreamInfo> {
         let _guard = self.create_lock.lock().await;
         let (hubs, hubs_max) = (Stream::hubs(&self.connection).await?, self.connection.settings.hubs_max);
@@ -237,8 +247,8 @@ impl Store for NatsStore {
             stream.delete().await?;
             let checkpoint_subjects = format!("{}.>", kind.checkpoint_subject(&connection.settings));
             StreamKind::Checkpoints.stream(connection).purge(Some(&checkpoint_subjects), None).await?;
-            // Clear the loss last, so that no gateway recreates the hub too early. An interrupted removal
-            // leaves the hub lost.
+            // Delete the hub's high-water mark and any record of lost history last. Until then gateways treat
+            // the hub as lost and do not recreate it, even if this removal is interrupted.
             connection.with_retries(|| self.losses.retire(&hub, epoch)).await
         }
         .boxed()

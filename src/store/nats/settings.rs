@@ -28,7 +28,8 @@ pub struct NatsSettings {
     pub prefix: String,
     /// The URLs of the servers' monitoring ports, used to check `sync_interval` and the free storage.
     pub monitor_urls: Vec<String>,
-    /// The size in bytes at which a hub's log refuses new work until it is trimmed.
+    /// The size in bytes at which a hub's log refuses ordinary records, such as publishes, until it is
+    /// trimmed.
     pub hub_log_bytes_max: u64,
     /// The largest message that a client or the application may send, in bytes.
     pub message_bytes_max: usize,
@@ -38,10 +39,12 @@ pub struct NatsSettings {
 }
 
 impl NatsSettings {
+    /// Returns the subject `<prefix>.<suffix>`.
     pub(super) fn subject(&self, suffix: &str) -> String {
         format!("{}.{suffix}", self.prefix)
     }
 
+    /// Returns the stream name `<PREFIX>_<suffix>`.
     pub(super) fn stream(&self, suffix: &str) -> String {
         format!("{}_{suffix}", self.prefix.to_ascii_uppercase())
     }
@@ -73,7 +76,8 @@ pub fn hub_token(hub: &HubName) -> String {
 pub struct Timeouts {
     /// The time to wait for a record batch's acknowledgement before resending it.
     pub resend: Duration,
-    /// The total time for an operation and its retries. It exceeds a NATS election, which takes 4 to 9 s.
+    /// The total time for an operation and its retries. The default exceeds a NATS leader election, which
+    /// takes 4 to 9 s.
     pub operation: Duration,
 }
 

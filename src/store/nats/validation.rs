@@ -25,7 +25,8 @@ pub fn check_replicas(settings: &NatsSettings) -> Result<()> {
     Ok(())
 }
 
-/// Checks the servers at startup. An unreachable monitoring port is tolerated if at least one other responds.
+/// Checks the servers at startup. Fails if one is misconfigured, or if monitoring URLs are configured and
+/// none responds. Logs a warning for each other port that does not respond, or if there are no such URLs.
 pub async fn check_servers(connection: &Connection) -> Result<()> {
     let monitor_count = connection.settings.monitor_urls.len();
     let problems = find_problems(connection).await;
@@ -46,7 +47,8 @@ pub async fn check_servers(connection: &Connection) -> Result<()> {
     Ok(())
 }
 
-/// Returns the problems of the connected server and of all servers with a configured monitoring URL.
+/// Returns the problems of the connected server and of all servers with a configured monitoring URL. A
+/// monitoring port that does not respond is a transient problem, and a wrong setting a permanent one.
 pub async fn find_problems(connection: &Connection) -> Vec<StoreError> {
     let (settings, server) = (&connection.settings, connection.client.server_info());
     let connected_result = check_server(settings, &server.server_name, &server.version, server.max_payload);

@@ -44,8 +44,8 @@ struct State {
     is_writer_done: AtomicBool,
     /// Set when the reader must drop its partly received message, to free memory.
     is_abort_requested: AtomicBool,
-    /// Set while `mailbox` has something for the writer. The writer wakes for every message and the mailbox
-    /// is usually empty, so it checks this flag before taking the lock.
+    /// Set while `mailbox` has pongs for the writer, and once the reader has finished. The writer wakes for
+    /// every message and the mailbox is usually empty, so it checks this flag before taking the lock.
     has_mail: AtomicBool,
     mailbox: Mutex<Mailbox>,
 }

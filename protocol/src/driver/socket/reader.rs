@@ -8,7 +8,7 @@ use crate::session::{CloseRequest, Request};
 use crate::wire::raw::{self, RawTarget};
 use crate::wire::{Close, CloseCode, DecodeError, Encoding, FrameKind, decode_upstream};
 
-/// The decoder for one client's frames.
+/// The decoder for one client's messages.
 #[derive(Debug)]
 pub struct SocketReader {
     /// The encoding of the client's messages.
@@ -54,8 +54,9 @@ pub enum NotifyOrder {
 }
 
 impl SocketReader {
-    /// Decodes one complete client message and adds it to `batch`. Pings and sequence acks are normally
-    /// handled immediately, without involving the shard.
+    /// Decodes one complete client message and adds it to `batch`. Pings and sequence acks are instead
+    /// handled immediately, without the shard, except for a sequence ack of an id that the log never assigned
+    /// (R12).
     ///
     /// # Errors
     /// Fails if the message cannot be decoded. `batch.end` is then set to a protocol violation.

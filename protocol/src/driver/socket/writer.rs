@@ -10,7 +10,8 @@
 //!   Abort   --> end
 //! ```
 //!
-//! Every wait also ends when the reader has something for the writer, and when a ping is due.
+//! The writer shares a `Link` with the socket's reader. A wait also ends when the reader queues a pong or
+//! ends, and when a ping is due.
 
 use std::io::{self, IoSlice};
 use std::ops::Range;
@@ -92,7 +93,7 @@ pub struct SocketWriter {
     link: Link,
     /// The remainder of a partially written message.
     partial: MessageRemainder,
-    /// Set while the last write or flush is pending.
+    /// Set when a write or flush is blocked, and cleared when the writer makes progress again.
     is_blocked: bool,
     /// Set if there is nothing more to write but the connection still buffers bytes, as TLS may.
     is_unflushed: bool,
@@ -100,7 +101,7 @@ pub struct SocketWriter {
     is_ping_due: bool,
     /// The number of consecutive ping intervals without a sign of life from the client.
     silent_intervals: u8,
-    /// Set until the task's waker is registered with the link.
+    /// Set while a new waker has yet to be registered with the link.
     needs_registration: bool,
     /// The waker registered with the link and the ping timer. Normally it never changes.
     registered_waker: Option<Waker>,
@@ -151,7 +152,7 @@ impl SocketWriter {
         &self.link
     }
 
-    /// Returns true if the connection did not accept the last write or flush.
+    /// Returns true if a write or flush was blocked, and the writer has not made progress since.
     pub fn is_blocked(&self) -> bool {
         self.is_blocked
     }
@@ -213,8 +214,8 @@ impl SocketWriter {
         Poll::Pending
     }
 
-    /// Returns the close mode for a socket that is no longer attached. A client's close frame is still
-    /// echoed.
+    /// Returns the close mode for a socket that is no longer attached, or whose reader has ended: echo the
+    /// client's close frame if it sent one, and otherwise abort.
     fn detached_close_mode(&self) -> CloseMode {
         match self.link.peer_close() {
             Some(PeerClose(code)) => CloseMode::Close(frames::close_echo(code)),
@@ -235,8 +236,8 @@ impl SocketWriter {
         }
     }
 
-    /// Performs one write: the remainder of a partially written message if there is one, otherwise new
-    /// frames.
+    /// Takes one step: finishes a pending flush, or else writes the remainder of a partially written message,
+    /// or else writes new frames.
     fn poll_write(
         &mut self,
         now: Time,
@@ -283,8 +284,9 @@ impl SocketWriter {
         }
     }
 
-    /// Writes any due ping and pongs, followed by frames from the outbox. Messages of which no byte was
-    /// written are returned to the outbox.
+    /// Writes any due ping and pongs, followed by frames from the outbox. The rest of a partially written
+    /// message is saved in `partial`, and messages of which no byte was written are returned to the outbox.
+    /// Flushes once the outbox has nothing more to send.
     fn poll_new_frames(
         &mut self,
         now: Time,
@@ -386,12 +388,14 @@ impl SocketWriter {
 #[derive(Debug)]
 pub struct CloseHandshake {
     writer: SocketWriter,
+    /// The part of the close frame that has not been written yet.
     close: Bytes,
     is_shut_down: bool,
 }
 
 impl CloseHandshake {
-    /// Completes when the client has closed its side or the connection is lost.
+    /// Completes when the reader has ended, normally because the client closed its side, or when a write
+    /// fails. The caller enforces the time limit.
     pub fn poll(&mut self, io: &mut impl Connection, context: &mut Context<'_>) -> Poll<()> {
         let Self { writer, close, is_shut_down } = self;
         if !*is_shut_down {
@@ -423,8 +427,8 @@ impl CloseHandshake {
 }
 
 /// Splits the output left over after `written` bytes into the byte range that completes a partially written
-/// item, and the items not yet started. Unwritten control frames are always part of the range, because the
-/// outbox cannot produce them again.
+/// item, and the items not yet started. The first `control_bytes` of the output are pings and pongs. If some
+/// of them are unwritten, they form the range, because the outbox cannot produce them again.
 fn split_unwritten(written: usize, control_bytes: usize, sent: &[SentItem]) -> (Range<usize>, &[SentItem]) {
     if written < control_bytes {
         return (written..control_bytes, sent);

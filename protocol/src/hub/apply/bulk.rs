@@ -30,8 +30,9 @@ pub enum BulkChange<'a> {
 /// A partially applied bulk record.
 #[derive(Debug)]
 pub struct BulkApply {
+    /// The record, with the sessions that it selects.
     pub validated: ValidatedRecord,
-    /// The last offset applied before this record.
+    /// The offset of the last record applied before this one.
     pub previous_offset: Option<Offset>,
     pub progress: BulkProgress,
 }

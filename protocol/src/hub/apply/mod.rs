@@ -21,7 +21,8 @@ use state::HubState;
 use verdict::{IgnoreReason, ValidatedRecord, Verdict};
 
 /// Decides whether the next record of the log takes effect, and applies it to the hub-wide state.
-/// `recipients` holds the sessions that its selection matches.
+/// `recipients` holds the sessions that its selection matches. The result leaves out those whose restored
+/// checkpoint already includes the record.
 pub fn validate(
     state: &mut HubState,
     table: &mut SessionTable,
@@ -43,10 +44,11 @@ pub fn validate(
 
 /// Validates a record against its own session. The verdict matters only in the shard that has the session.
 ///
-/// `session` is `None` if the session's restored checkpoint already includes the record. Its ack window then
-/// contains the record's own ack id, and treating that as a duplicate would keep the record from the other
-/// sessions. Skipping the check is safe: a repeated request is refused before the append while the original
-/// is pending or in the ack window (R7).
+/// `session` is `None` if the record has no session in this shard, or if the session's restored checkpoint
+/// already includes the record. In the second case, the session's ack window (its executed ack ids) contains
+/// the record's own ack id, and treating that as a duplicate would withhold the record from the other
+/// sessions. Skipping the duplicate check is safe: a repeated request is refused before the append while the
+/// original is pending or in the ack window (R7).
 fn validate_for_session(record: &Record, session: Option<&Session>) -> Verdict {
     if session.zip(record.key.ack).is_some_and(|(session, ack)| session.ack_window.contains(ack.ack_id)) {
         return Verdict::Ignored(IgnoreReason::DuplicateAckId);
@@ -59,7 +61,9 @@ fn validate_for_session(record: &Record, session: Option<&Session>) -> Verdict {
     Verdict::TakesEffect
 }
 
-/// Applies a record that takes effect: its body, and then the ack id and sequence ack that it carries.
+/// Applies a record that takes effect: its body, and then the ack id and sequence ack that it carries. Also
+/// updates the memory charge of the record's session and, if there is an ack id, the time of its last
+/// activity.
 pub fn apply_record(ctx: &mut ApplyContext, features: &mut Features) {
     features.apply(ctx);
     features.apply_session_ends(ctx);

@@ -24,10 +24,13 @@ const WINDOW_SESSIONS: usize = 16 * 1024;
 #[derive(Debug)]
 pub struct RecipientSearch {
     filter: Option<Filter>,
+    /// The sessions that may match: those of the audience that are not excluded.
     candidates: Vec<SessionKey>,
     /// The number of candidates evaluated so far.
     evaluated: usize,
+    /// The range of candidates that is being evaluated.
     window: Window,
+    /// The evaluated candidates that the filter matches.
     recipients: Vec<SessionKey>,
 }
 
@@ -36,7 +39,7 @@ pub struct RecipientSearch {
 struct Window {
     /// The index in `RecipientSearch::candidates` after the window's last candidate.
     end: usize,
-    /// Each candidate's index within the window.
+    /// Each candidate's index within the window. Empty if the filter names no group.
     indexes: IndexMap<SessionKey, usize, BuildHasherDefault<DefaultHasher>>,
     /// The number of the filter's groups looked up so far.
     groups_done: usize,
@@ -165,8 +168,8 @@ pub fn candidates(sessions: &SessionTable, selection: &Selection) -> Vec<Session
     }
 }
 
-/// Returns the union of the index lookups, or `None` if they overlap so much that scanning all sessions is no
-/// more expensive.
+/// Returns the union of the index lookups, or `None` if together they yield more keys than the shard has
+/// sessions. Scanning all sessions is then cheaper.
 fn candidates_from_indexes(sessions: &SessionTable, lookups: &[IndexLookup<'_>]) -> Option<Vec<SessionKey>> {
     let mut keys: Vec<SessionKey> = Vec::new();
     for lookup in lookups {

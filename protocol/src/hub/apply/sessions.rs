@@ -12,7 +12,8 @@ pub fn apply_opened(ctx: &mut ApplyContext, opened: &Opened) {
     ctx.report(Change::Added(key));
 }
 
-/// Delivers a publish to the members of each of its groups.
+/// Delivers a publish to the members of each of its groups, except to the publisher if `no_echo` is set. Also
+/// updates the time of the publisher's last activity.
 pub fn apply_published(ctx: &mut ApplyContext, published: &Published) {
     let excluded = ctx.session.filter(|_| published.no_echo);
     for (group, part) in published.groups.iter().zip(0..) {
@@ -22,8 +23,9 @@ pub fn apply_published(ctx: &mut ApplyContext, published: &Published) {
     ctx.update_session(|publisher| publisher.last_active_at = time);
 }
 
-/// Applies the start of a single gateway. It takes over the reliable sessions of earlier boots and ends the
-/// others. With `ends_all`, set after restoring a backup, it ends them all.
+/// Applies the start of a gateway on a log that is not shared. The new boot takes over the reliable sessions
+/// of earlier boots and ends the others. With `ends_all`, set after restoring a backup, it ends them all.
+/// With `notify`, the application is notified of the sessions that end.
 pub fn apply_booted(ctx: &mut ApplyContext, notify: bool, ends_all: bool) {
     let new_ownership = Ownership::new(ctx.record.key.append.boot, ctx.offset);
     for key in ctx.sessions.keys() {
@@ -40,7 +42,9 @@ pub fn apply_booted(ctx: &mut ApplyContext, notify: bool, ends_all: bool) {
 }
 
 /// Applies a change in the boots that share a log. If a boot is gone, the reliable sessions that it held
-/// become *orphans*, which have no holder, and its unreliable ones end.
+/// become *orphans*, which have no holder, and its unreliable ones end. Sessions that it owned but no longer
+/// held pass to their holder, if they have one. With `notify`, the application is notified of the sessions
+/// that end.
 pub fn apply_boots_changed(ctx: &mut ApplyContext, notify: bool) {
     if let Some(gone_boot) = ctx.gone_boot {
         for key in ctx.sessions.keys() {
@@ -69,7 +73,8 @@ pub fn apply_attached(ctx: &mut ApplyContext) {
     ctx.report(Change::Attached { key, previous_holder });
 }
 
-/// Passes the ownership of sessions from the boot that appended the record to their holders.
+/// Applies a `Released` record, with which the boot that appended it passes the ownership of sessions to
+/// their holders. `Ownership::release` decides the effect of each release, which may be none.
 pub fn apply_released(ctx: &mut ApplyContext, releases: &[Release]) {
     let (boot, offset) = (ctx.record.key.append.boot, ctx.offset);
     for Release { connection_id, attach_offset } in releases {

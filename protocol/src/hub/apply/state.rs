@@ -15,18 +15,23 @@ pub struct HubState {
     applied: Option<Offset>,
     applied_bytes: u64,
     time: Time,
+    /// The record keys and application requests seen so far, for detecting duplicates (R8).
     dedup: Dedup,
+    /// The boots that share the log. Empty if the log is not shared.
     nodes: Nodes,
 }
 
 impl HubState {
-    /// Restores the state from a checkpoint. Returns `None` if a page of requests is missing or too short.
+    /// Restores the state from the hub part of a checkpoint taken at `applied`. `pages` holds the remembered
+    /// application requests, which a checkpoint stores separately. Returns `None` if a page is missing or too
+    /// short.
     pub fn restore(applied: Offset, stored: &HubCheckpoint, pages: &StoredPages) -> Option<Self> {
         let (dedup, nodes) = (Dedup::restore(stored, pages)?, Nodes::restore(&stored.nodes));
         Some(Self { applied: Some(applied), applied_bytes: 0, time: stored.time, dedup, nodes })
     }
 
-    /// Returns the state in checkpoint form, without the chunk offsets, chunk hashes and request pages.
+    /// Returns the state as the hub part of a checkpoint. The chunk offsets and chunk hashes are left empty,
+    /// and the pages of remembered requests are not included.
     pub fn to_checkpoint(&self) -> HubCheckpoint {
         let (proposers, requests) = self.dedup.to_checkpoint();
         let (time, nodes) = (self.time, self.nodes.to_checkpoint());
@@ -44,7 +49,8 @@ impl HubState {
         self.applied_bytes
     }
 
-    /// Returns the hub's time: the latest record timestamp so far. It never decreases, even with clock skew.
+    /// Returns the hub's time: the latest record timestamp so far, not counting records of gone boots or an
+    /// ignored `NodeStarted`. It never decreases, even with clock skew.
     pub fn time(&self) -> Time {
         self.time
     }
@@ -64,8 +70,9 @@ impl HubState {
         !self.nodes.is_empty()
     }
 
-    /// Returns the live boot that `record` ends if it takes effect: the one that a `NodeGone` names, or the
-    /// previous boot of the gateway that a `NodeStarted` names.
+    /// Returns the boot that is gone if `record` takes effect: the one that a `NodeGone` names, or the
+    /// previous boot of the gateway that a `NodeStarted` names. Returns `None` for other records, or if that
+    /// boot is not a current member of the shared log.
     pub fn boot_ended_by(&self, record: &Record) -> Option<BootId> {
         if let Body::NodeStarted(started) = &record.body {
             return self.nodes.live_boot_of(&started.node);
@@ -79,8 +86,8 @@ impl HubState {
         self.applied.is_some_and(|applied| offset <= applied)
     }
 
-    /// Validates the next record of the log, and updates the time, the set of live boots and the
-    /// deduplication state.
+    /// Validates the next record of the log, and updates the hub's time, the boots that share the log and the
+    /// deduplication state. `applied` and `applied_bytes` advance even if the record is ignored.
     pub fn validate(&mut self, offset: Offset, record: &Record) -> Verdict {
         self.applied = Some(offset);
         self.applied_bytes += record.encoded_bytes() as u64;

@@ -18,7 +18,7 @@ pub struct ValidatedRecord {
     pub session: Option<SessionKey>,
     /// The sessions that the record's selection matched, before the record changed any of them.
     pub recipients: Vec<SessionKey>,
-    /// The live boot that the record removes from a shared log, if it takes effect.
+    /// The boot that becomes gone if the record takes effect. Set only in a shared log.
     pub gone_boot: Option<BootId>,
 }
 
@@ -51,10 +51,10 @@ pub enum IgnoreReason {
     DuplicateAppend,
     /// The application request was already executed (`None`) or refused for the given reason.
     DuplicateRequest(Option<Refusal>),
-    /// Another gateway has already executed a different request with the same id, and this request forbids
-    /// that (see `IdempotencyKey::is_strict`).
+    /// A different request with the same id has already been executed, and this request forbids reusing an id
+    /// (see `IdempotencyKey::is_strict`).
     IdConflict,
-    /// Another gateway may have executed the request, too long ago to be remembered.
+    /// The request may have been executed, but the hub no longer remembers requests that old.
     OutcomeUnknown,
     /// The session has already executed a request with this ack id.
     DuplicateAckId,
@@ -64,7 +64,7 @@ pub enum IgnoreReason {
     ConditionFailed,
 }
 
-/// A condition on a record's own session, without which the record is ignored.
+/// A condition on the session that a record names. The record is ignored unless it holds.
 #[derive(Debug, Clone, Copy)]
 pub enum Condition {
     /// The session can be resumed by a socket with this subprotocol.

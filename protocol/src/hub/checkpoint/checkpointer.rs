@@ -41,7 +41,8 @@
 //! * *The log.* The trim point is a whole round before H.
 //!
 //! A write that fails, or whose result is unknown, aborts the round safely, because the above holds after any
-//! part of the write. The affected parts count as unknown and are written again in the next round.
+//! part of the write. The stored content of the affected parts counts as unknown, and the next round writes
+//! or deletes them again.
 //!
 //! # Several gateways
 //!
@@ -53,12 +54,13 @@
 //! log.
 //!
 //! Rounds are [`CheckpointConfig::shared_pause_ms`] apart, so other gateways have at least that long to read
-//! a record before it is trimmed. While storage is full, the pause is a third of that.
+//! a record before it is trimmed. While storage is full, the pause is a third of that. A failed round is
+//! retried without a new pause.
 //!
 //! # Locking
 //!
-//! Each shard encodes its own chunks without holding a shared lock. [`Rounds`] is locked only to record
-//! progress.
+//! Each shard encodes its own chunks without holding a shared lock. [`Rounds`] is locked to schedule rounds,
+//! record progress, snapshot the hub part and choose the final steps.
 //!
 //! # Sessions that are ending
 //!
@@ -124,12 +126,21 @@ struct Progress {
     is_done: bool,
 }
 
-/// A write in flight.
+/// The contents of a write in flight, kept to update the inventory when its result arrives.
 #[derive(Debug)]
 enum PendingWrite {
-    Chunks { chunks: Vec<(usize, StoredChunk)>, messages: Vec<MessageRef> },
-    Deletes { messages: Vec<MessageRef>, pages: Vec<RequestPage> },
+    /// Chunks, each with its index in `ShardState::chunks`, and message copies.
+    Chunks {
+        chunks: Vec<(usize, StoredChunk)>,
+        messages: Vec<MessageRef>,
+    },
+    Deletes {
+        messages: Vec<MessageRef>,
+        pages: Vec<RequestPage>,
+    },
+    /// Request pages, each with its number of requests.
     Pages(Vec<(RequestPage, usize)>),
+    /// The hub part, as of this offset.
     Hub(Offset),
 }
 
@@ -137,9 +148,11 @@ enum PendingWrite {
 #[derive(Debug, Default)]
 struct WriteBuffer {
     changes: Vec<CheckpointChange>,
+    /// The total encoded size of `changes`.
     bytes: usize,
     /// The buffered chunks, each with its index in `ShardState::chunks`.
     chunks: Vec<(usize, StoredChunk)>,
+    /// The messages whose copies are buffered.
     messages: Vec<MessageRef>,
 }
 
@@ -207,8 +220,8 @@ impl Checkpointer {
         step
     }
 
-    /// Reports the result of a shard's write. Returns the new trim offset if it has advanced. Records before
-    /// that offset are no longer needed.
+    /// Reports the result of a shard's write. A failed write aborts the round. If the write completes a round
+    /// that allows trimming, returns the offset before which records are no longer needed.
     pub fn on_write_done(&self, now: Time, shard: u16, is_stored: bool) -> Option<Offset> {
         let index = usize::from(shard);
         let mut shard_state = self.shard_states.get(index)?.lock();
@@ -257,6 +270,8 @@ impl Checkpointer {
     }
 
     /// Encodes the next chunks, and copies the messages up to offset `copied_up_to` that visited chunks need.
+    /// Changed chunks and the copies are buffered, and returned as a write once the buffer is full or the
+    /// shard has nothing left to visit or copy.
     fn visit_chunks(
         &self,
         shard: &Shard,
@@ -312,8 +327,8 @@ impl WriteBuffer {
     }
 }
 
-/// Runs the round's final steps, after this shard's chunks are stored: deletes, request pages and the hub
-/// part.
+/// Converts one of the round's final steps (deletes, request pages, the hub part) to a checkpoint step. A
+/// write is recorded as in flight.
 fn finish_round(next_step: FinalStep, shard_state: &mut ShardState) -> CheckpointStep {
     let (pending_write, changes) = match next_step {
         FinalStep::Wait => return CheckpointStep::Idle,

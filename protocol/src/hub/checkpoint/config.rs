@@ -4,17 +4,17 @@
 /// steps.
 #[derive(Debug, Clone, Copy)]
 pub struct CheckpointConfig {
-    /// The minimum log growth since the last round started, in bytes, before a new round starts.
+    /// The log growth since the last round started, in bytes, that triggers a new round.
     pub log_bytes_min: u64,
-    /// The log must also have grown by this multiple of a full checkpoint's size, so that checkpoints never
+    /// Raises `log_bytes_min` to this multiple of the size of all stored chunks, so that checkpoints do not
     /// dominate writes.
     pub log_bytes_per_state_byte: u64,
-    /// The log size at which appends are refused, in bytes. Growth by a quarter of this always suffices to
-    /// start a round.
+    /// The log size at which appends are refused, in bytes. Growth by a quarter of this triggers a round even
+    /// if the other thresholds are higher.
     pub log_bytes_max: u64,
     /// The log size, in bytes, above which a quiet hub is checkpointed to reclaim disk space. The log must
-    /// also be larger than a full checkpoint. The round starts `idle_delay_ms` after the previous one, or
-    /// immediately if nothing has been appended since.
+    /// also be larger than all stored chunks together. The round starts `idle_delay_ms` after the previous
+    /// one, or immediately if nothing has been appended since.
     pub idle_log_bytes_min: u64,
     /// The delay before a round triggered by `idle_log_bytes_min`, in milliseconds.
     pub idle_delay_ms: u64,
@@ -24,7 +24,7 @@ pub struct CheckpointConfig {
     /// in milliseconds. It shrinks to a third while storage is full. A gateway that lags further behind may
     /// find the log trimmed, and must restart.
     pub shared_pause_ms: u64,
-    /// The size at which buffered chunks and message copies are written, in bytes.
+    /// The approximate size of one write of chunks, message copies or request pages, in bytes.
     pub write_bytes: usize,
     /// The maximum number of chunks visited in one step.
     pub step_chunks: usize,
@@ -57,6 +57,6 @@ pub enum StoragePressure {
     Normal,
     /// Space is running out. `idle_delay_ms` and `retry_ms` are shortened to at most a second.
     Low,
-    /// Publishes are refused. Every record that can be trimmed is trimmed.
+    /// Publishes are refused. As with `Low`, delays are shortened, and any untrimmed record triggers a round.
     Full,
 }

@@ -13,12 +13,13 @@ use crate::log::{CHUNKS, ChunkCheckpoint, MessageRef, RequestPage};
 pub struct Inventory {
     /// The chunks, in chunk order.
     pub chunks: Vec<StoredChunk>,
-    /// The message copies. The value is false while the copy is being written, or after a failed write or
-    /// delete.
+    /// The message copies. The value is true if the copy is known to be stored. It is false until the copy
+    /// has been written, and after a failed write or delete.
     pub messages: BTreeMap<MessageRef, bool>,
     /// The number of requests in each stored page, or `None` if unknown.
     pub pages: BTreeMap<RequestPage, Option<usize>>,
-    /// For each request kind, the first page that the stored hub part needs.
+    /// For each `RequestKind` (plain, then repeatable), the number of the first page that the stored hub part
+    /// needs.
     pub first_needed_pages: [u64; 2],
 }
 

@@ -36,7 +36,8 @@ impl Shard {
     fn chunk_to_checkpoint(&self, chunk: u16) -> ChunkCheckpoint {
         let mut sessions: Vec<_> = self.sessions_of(chunk).map(Session::to_checkpoint).collect();
         if self.state.is_shared() {
-            // Other gateways restore this checkpoint too, and must not see an end that the log lacks.
+            // Other gateways restore this checkpoint too, and must not see a session as ending before the log
+            // has its `Ended` record.
             sessions.iter_mut().for_each(|session| session.end_reason = None);
         }
         sessions.sort_unstable_by(|a, b| a.identity.connection_id.cmp(&b.identity.connection_id));
@@ -74,7 +75,7 @@ impl Shard {
     }
 
     /// Returns true if all sessions reflect the same offset: the fold has passed the offsets of the restored
-    /// chunks, and no bulk record is partly applied.
+    /// chunks, and no record that affects many sessions is partly applied.
     fn is_at_single_offset(&self) -> bool {
         !self.sessions.is_catching_up() && self.scheduler.bulk.is_none()
     }

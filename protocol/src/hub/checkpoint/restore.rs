@@ -10,7 +10,8 @@
 //! 2. `MessageResolver` reads records until it has every message that a session's outbox refers to.
 //! 3. `RestoredHub` contains the shards, ready to fold the rest of the log.
 //!
-//! The number of shards may differ from when the checkpoint was written.
+//! The number of shards may differ from when the checkpoint was written. In the diagram, `applied` is the
+//! offset of the *hub part*, the state that belongs to no session, and `covers` is the offset of one chunk.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -33,10 +34,15 @@ use crate::session::{MemoryBudget, SharedMessage};
 /// The first stage of a restore: collects the parts of a hub's checkpoint.
 #[derive(Debug, Default)]
 pub struct CheckpointLoader {
+    /// The hub part, with the offset of the last record that it includes.
     hub: Option<(Offset, HubCheckpoint)>,
+    /// The chunks by number, each with the offset of the last record that it includes.
     chunks: BTreeMap<u16, (Offset, ChunkCheckpoint)>,
+    /// The encoded copies of unacknowledged messages.
     messages: BTreeMap<MessageRef, Bytes>,
+    /// The pages of application requests that are remembered for deduplication.
     requests: StoredPages,
+    /// The inventory of the loaded parts, which is passed to the checkpointer.
     stored: Inventory,
 }
 
@@ -90,8 +96,8 @@ impl CheckpointLoader {
         Ok(())
     }
 
-    /// Moves to the next stage, once all parts are loaded. `log_end` is the end of the log. A checkpoint that
-    /// includes later records does not belong to this log.
+    /// Moves to the next stage, once all parts are loaded. `log_end` is the offset after the log's last
+    /// record. A checkpoint that includes later records does not belong to this log.
     ///
     /// # Errors
     /// Fails if a part cannot be decoded, if a chunk is missing or stale, or if the checkpoint covers or
@@ -137,7 +143,8 @@ impl CheckpointLoader {
         Coverage::new(visits.chain(self.chunks.iter().map(|(chunk, (offset, _))| (*chunk, *offset))))
     }
 
-    /// Checks that each chunk is the version that the hub part refers to, or a later one.
+    /// Checks that each chunk is the version that the hub part refers to, or a later one. Only a shared log's
+    /// hub part has the chunk hashes for this; otherwise nothing is checked.
     ///
     /// A shared log's checkpoint is read while the leader keeps writing it, and from replicas that may lag.
     /// Without this check, a missing chunk would look empty.
@@ -204,7 +211,7 @@ fn restore_chunk(shard: &mut Shard, mut checkpoint: ChunkCheckpoint, needed: &Ne
         let messages = message_refs.filter_map(|(id, message_ref)| Some((id, needed.get(message_ref)?)));
         shard.effects.changes.push(Change::Added(shard.sessions.restore(session, messages)));
     }
-    // The time has no effect, because the shard is not live yet.
+    // `Time(0)` is a placeholder: the shard makes no decisions before this boot's start record is applied.
     shard.dispatcher(Time(0)).react_to_changes();
 }
 
@@ -281,6 +288,7 @@ impl NeededMessages {
 /// refer to the same messages, and a full binary search for each would be noticeably slow.
 #[derive(Debug)]
 struct BucketIndex {
+    /// The offset at which the first bucket starts.
     first: Offset,
     /// The base-2 logarithm of the bucket width. Below 64, because a nonzero span needs at least two
     /// references.

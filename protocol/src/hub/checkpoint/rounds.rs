@@ -36,7 +36,7 @@ pub(super) struct Rounds {
     chunk_bytes: u64,
     /// The stored parts. Its chunks are not kept up to date, because each shard tracks its own.
     stored: Inventory,
-    /// The offset of the hub part of the last completed round.
+    /// The offset of the hub part of the last completed round. A new leader starts with its term instead.
     applied: Option<Offset>,
     /// The number of rounds started.
     number: u64,
@@ -68,7 +68,7 @@ struct Round {
     visits: Vec<Option<(Offset, u64)>>,
     /// The messages, up to the previous round's offset, that sessions still need.
     needed_messages: BTreeSet<MessageRef>,
-    /// Shards whose sessions are all stored.
+    /// Shards that have visited all their chunks. Their last write may still be in flight.
     done_shards: BTreeSet<usize>,
     /// Message copies up to this one have been either kept or deleted.
     scanned_up_to: Option<MessageRef>,
@@ -81,6 +81,7 @@ struct Round {
 struct HubSnapshot {
     applied: Offset,
     state: HubCheckpoint,
+    /// The requests remembered for deduplication, in the order of `KINDS`.
     pages: [RequestPages; 2],
 }
 
@@ -113,7 +114,7 @@ impl Rounds {
         }
     }
 
-    /// Returns the offset of the hub part of the last completed round.
+    /// Returns the offset of the hub part of the last completed round, or a new leader's term before that.
     pub fn applied(&self) -> Option<Offset> {
         self.applied
     }
@@ -143,7 +144,8 @@ impl Rounds {
     }
 
     /// Records that this boot leads a shared log from offset `term`. Earlier leaders may still trim
-    /// everything before that offset.
+    /// everything before that offset, so it counts as the offset of the last round. Also starts the pause
+    /// before the first round. Later calls do nothing.
     pub fn become_leader(&mut self, now: Time, term: Offset) {
         if !std::mem::replace(&mut self.is_leader, true) {
             self.applied = Some(term);
@@ -202,8 +204,8 @@ impl Rounds {
         needed_messages
     }
 
-    /// Records a shard's progress. `is_done` means that it has visited all its chunks, and `is_writing` that it
-    /// has started a write.
+    /// Records a shard's progress. `is_done` means that it has visited all its chunks in round `number`, and
+    /// `is_writing` that it has started a write.
     pub fn record_progress(&mut self, number: u64, shard: usize, is_done: bool, is_writing: bool) {
         if is_writing {
             self.writing_shards.insert(shard);
@@ -308,7 +310,7 @@ impl Rounds {
     }
 
     /// Completes the round after the hub part is stored. Returns the offset before which the log may be
-    /// trimmed.
+    /// trimmed, which follows the previous round's hub part, or `None` if there was no previous round.
     pub fn complete(&mut self, now: Time, applied: Offset) -> Option<Offset> {
         if let Some(round) = self.round.take() {
             self.stored.first_needed_pages = round.first_needed_pages;
@@ -321,8 +323,9 @@ impl Rounds {
         self.applied.replace(applied).map(|last| Offset(last.0 + 1))
     }
 
-    /// Returns true if a round should start. `round_start_bytes` is the shard's `applied_bytes` at the start of
-    /// the last round and of the round before it.
+    /// Returns true if a round should start. `applied_bytes` is the size of the records that the shard has
+    /// applied. `round_start_bytes` is the shard's `applied_bytes` at the start of the last round and of the
+    /// round before it.
     pub fn is_due(&self, now: Time, applied_bytes: u64, round_start_bytes: [u64; 2]) -> bool {
         if self.earliest_start().is_some_and(|earliest| now < earliest) {
             return false;

@@ -6,9 +6,9 @@
 //! acknowledged a quarter of its outbox limit. No request waits for it. A session that appends a record
 //! anyway carries its floor in that record.
 //!
-//! Only one such record is in flight at a time. A *round* writes the floors of all sessions that were queued
-//! at its start, in several records if there are many. A failed record is not retried, because the next
-//! record supersedes it.
+//! Only one `Acked` record per shard is in flight. A *round* writes the floors of all sessions that were
+//! queued at its start, in several records if there are many. A failed record is not retried, because the
+//! next record supersedes it.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use crate::session::{AckFloorQueue, AckFloorTracker, Phase, Session};
 
 /// The maximum number of ack floors in one record.
 pub const ACK_FLOORS_PER_RECORD_MAX: usize = 4096;
-/// The delay before a sequence ack is written to the log, in milliseconds.
+/// The delay before a round of ack floors starts, in milliseconds, unless the round is urgent.
 pub const ACK_FLOOR_DELAY_MS: u64 = 1_000;
 
 const TIMER: Timer = Timer::Feature(FeatureTimer::AckFloors);
@@ -80,8 +80,9 @@ impl AckFloors {
         self.schedule(ctx);
     }
 
-    /// Starts a round for the queued sessions, now or after the delay. Does nothing while a record is in
-    /// flight.
+    /// Starts a round for the queued sessions: now if one of them has acknowledged a quarter of its outbox
+    /// limit or the process is stopping, and otherwise after the delay. Does nothing while a record is in
+    /// flight, or if the shard is not live.
     pub fn schedule(&mut self, ctx: &mut LiveContext) {
         if self.in_flight.is_some() || self.queue.is_empty() || !ctx.role.is_live() {
             return;
@@ -95,6 +96,7 @@ impl AckFloors {
         self.start_round(ctx);
     }
 
+    /// Starts the round that is due, unless a record is in flight.
     pub fn on_timer(&mut self, ctx: &mut LiveContext) {
         self.deadline = None;
         if self.in_flight.is_none() {
@@ -102,7 +104,8 @@ impl AckFloors {
         }
     }
 
-    /// Continues the round once its record in flight has been read back.
+    /// Counts the floors of an `Acked` record that has been read back, and continues the round if that was
+    /// the record in flight.
     pub fn on_resolved(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
         let Body::Acked { ack_floors } = &validated.record.body else { return };
         if validated.takes_effect() {
@@ -114,8 +117,8 @@ impl AckFloors {
         }
     }
 
-    /// Queues the floors of a failed append for a later record. If the process is stopping, they are dropped,
-    /// and the next boot redelivers the messages.
+    /// Ends the round, and queues the floors of its failed append for a later one. If the process is
+    /// stopping, they and all queued floors are dropped instead, and the next boot redelivers the messages.
     pub fn on_failed(&mut self, ctx: &mut LiveContext, counter: u64) {
         let Some(failed) = self.in_flight.take_if(|in_flight| in_flight.counter == counter) else { return };
         ctx.proposer.resolve(counter);

@@ -38,7 +38,8 @@ pub enum RecordClass<'a> {
     Conditional(Condition),
     /// The record contains messages, which a restore must be able to rebuild.
     Delivery(MessageSource<'a>),
-    /// The record changes each selected session. It is applied in batches, instead of by [`Features::apply`].
+    /// The record changes each selected session. It is applied to some of them at a time, instead of by
+    /// [`Features::apply`].
     Bulk(&'a Selection, BulkChange<'a>),
 }
 
@@ -79,8 +80,11 @@ pub fn classify(body: &Body) -> RecordClass<'_> {
 /// The state of the features in one shard, except for their hub-wide state.
 #[derive(Debug)]
 pub struct Features {
+    /// Writes the sessions' ack floors to the log (R14).
     pub ack_floors: AckFloors,
+    /// The `disconnected` notifications that are not complete yet.
     pub notifications: Notifications,
+    /// Tracks the application requests in flight, for deduplication.
     pub pending_requests: PendingRequests,
 }
 
@@ -129,7 +133,7 @@ impl Features {
                 webhooks::apply_handled(ctx, reply.as_ref(), state.as_ref())
             }
             Body::Notified { connection_ids } => self.notifications.apply(ctx, connection_ids),
-            // Bulk records are applied in batches.
+            // These are applied elsewhere: see `RecordClass::Bulk`.
             Body::Added { .. } | Body::Removed { .. } | Body::Closed { .. } => {}
             // These change no session. Validation has already updated the hub-wide state.
             Body::Refused(_) | Body::Heartbeat(_) => {}
@@ -158,7 +162,8 @@ impl Features {
         }
     }
 
-    /// Reacts to the first copy of a record that this shard proposed, after it was applied or ignored.
+    /// Reacts to a record that this shard proposed, after it was applied or ignored. If a retried append
+    /// stored the record twice, only the first copy counts.
     pub fn on_resolved(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
         self.ack_floors.on_resolved(ctx, validated);
     }

@@ -26,7 +26,8 @@ use crate::wire::{AckError, Close, ConnectionId, Encoding, ErrorName, allocation
 /// shutdown does, can exceed the limit.
 pub const PENDING_NOTIFICATIONS_MAX: usize = 100_000;
 
-/// Handles the result of a handler call. It is ignored if the session has ended or is ending.
+/// Handles the result of a handler call: appends the response or answers the event, and may end the session
+/// after a failure. The result is ignored if the session has ended or is ending.
 pub fn on_call_done(ctx: &mut LiveContext, call: CallId, response: Result<HandlerResponse, EventError>) {
     let CallId { session: key, batch } = call;
     let Some(session) = ctx.sessions.get_mut(key) else { return };
@@ -69,8 +70,9 @@ fn on_event_failed(ctx: &mut LiveContext, key: SessionKey, close: Close) {
     }
 }
 
-/// Applies a handler's response. The reply is delivered like any other message, so it precedes the event's
-/// ack, and a disconnected client receives it after resuming.
+/// Applies a handler's response: stores the new connection state, if any, and delivers the reply. The reply
+/// is an ordinary message, so it precedes the event's ack, and a disconnected client receives it after
+/// resuming.
 pub fn apply_handled(ctx: &mut ApplyContext, reply: Option<&HandlerReply>, state: Option<&HandlerState>) {
     if let Some(state) = state {
         ctx.update_session(|session| session.events.state = Some(state.clone()));
@@ -80,7 +82,8 @@ pub fn apply_handled(ctx: &mut ApplyContext, reply: Option<&HandlerReply>, state
     }
 }
 
-/// Sends an ended session's `disconnected` notification, if it has one and this boot is the notifier.
+/// Sends an ended session's `disconnected` notification, if it has one and this boot is the *notifier*, the
+/// boot responsible for sending it.
 pub fn notify_disconnected(ctx: &mut LiveContext, ended: &EndedSession) {
     if ctx.role.is_live_as(ended.notifier) {
         ctx.outputs.extend(disconnected_event(ended).map(|event| Output::Disconnected(Box::new(event))));
@@ -96,7 +99,9 @@ pub fn propose_notified(ctx: &mut LiveContext, connection_ids: Vec<ConnectionId>
 #[derive(Debug)]
 pub struct Notifications {
     by_chunk: BTreeMap<u16, BTreeMap<ConnectionId, PendingNotification>>,
+    /// The number of notifications in all chunks.
     len: usize,
+    /// The memory that is charged to `budget` for the notifications.
     bytes: usize,
     budget: Arc<MemoryBudget>,
     /// True if an event handler of the application subscribes to `disconnected` events.
@@ -112,8 +117,8 @@ struct PendingNotification {
     notifier: Option<BootId>,
 }
 
-/// The approximate memory per notification, in bytes, here and in the send queue. Excludes names and handler
-/// state.
+/// The approximate memory per notification, in bytes, here and in the driver's send queue. Excludes names,
+/// the reason and the connection state.
 const NOTIFICATION_BYTES: usize = 3 * allocation_bytes(size_of::<Disconnected>());
 
 fn memory_bytes(notification: &PendingNotification) -> usize {
@@ -243,7 +248,7 @@ impl EventError {
 /// Builds an ended session's `disconnected` event, or returns `None` if the application is not to be notified.
 fn disconnected_event(ended: &EndedSession) -> Option<Disconnected> {
     // An `Ended` record carries the event's number. Other records don't, and only the holder counts the
-    // session's events, so those use the last number in the boot's range.
+    // session's events. Each boot numbers them in a range of its own, so use the last number of that range.
     let last_number = EventId::last_number(ended.session.events.boot_count);
     let (number, reason) = match &ended.cause {
         EndCause::Decided { reason, event_number } => ((*event_number)?, reason_text(*reason)),

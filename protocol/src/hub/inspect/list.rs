@@ -23,7 +23,7 @@ pub struct Page<Row, Name> {
     pub next_cursor: Option<Name>,
 }
 
-/// The connection state of a session's client.
+/// The status of a session's client, as this gateway sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClientState {
     /// The client has a socket on this gateway.
@@ -45,7 +45,7 @@ pub struct SessionSummary {
     pub user_id: Option<UserId>,
     /// The session's subprotocol.
     pub subprotocol: Subprotocol,
-    /// The client's connection state.
+    /// The status of the session's client.
     pub client_state: ClientState,
     /// The gateway that holds the session, in a cluster.
     pub node: Option<NodeName>,
@@ -71,6 +71,7 @@ pub struct Member {
 
 impl Shard {
     /// Returns up to `count_max` members of a group in connection id order, starting after the id `after`.
+    /// Sessions that are ending are left out.
     pub fn list_members(
         &self,
         group: &GroupName,
@@ -112,7 +113,7 @@ impl Shard {
         paginate(self.sessions.groups(), after, |group, members| Some((group.clone(), members.len())))
     }
 
-    /// Returns a session's summary and the first page of its groups.
+    /// Returns a session's summary and up to `LIST_PAGE_MAX` of its groups, or `None` if it does not exist.
     pub fn describe_session(&self, connection_id: &ConnectionId) -> Option<(SessionSummary, Vec<GroupName>)> {
         let session = &self.sessions[self.sessions.key_of(connection_id)?];
         let groups = session.groups.iter().take(LIST_PAGE_MAX).cloned().collect();

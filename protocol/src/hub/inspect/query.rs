@@ -21,8 +21,8 @@ impl Shard {
         self.role.is_live()
     }
 
-    /// Returns true if the shard is live and has no sessions and no pending work. An idle shard may be closed
-    /// and later restored from its log.
+    /// Returns true if the shard accepts sockets, and has no sessions and no pending work. An idle shard may
+    /// be closed and later restored from its log.
     pub fn is_idle(&self) -> bool {
         let has_no_work = self.features.is_idle() && self.proposals.is_empty() && self.scheduler.is_idle();
         self.is_live() && self.session_count() == 0 && has_no_work
@@ -51,7 +51,7 @@ impl Shard {
         self.state.applied_bytes()
     }
 
-    /// Returns the number of sessions, including detached ones.
+    /// Returns the number of sessions, including those without a socket.
     pub fn session_count(&self) -> usize {
         self.sessions.len()
     }
@@ -61,7 +61,7 @@ impl Shard {
         self.sessions.get(session.key)?.identity.user_id.clone()
     }
 
-    /// Returns true if `audience` contains a session that is not ending. Detached sessions count.
+    /// Returns true if `audience` contains a session that is not ending. Sessions without a socket count.
     pub fn has_session_in(&self, audience: &Audience) -> bool {
         let is_live = |key| self.sessions[key].phase == Phase::Live;
         match audience {
@@ -77,8 +77,8 @@ impl Shard {
         self.sessions.find_live(id).is_some_and(|session| session.permissions.allows(permission, group))
     }
 
-    /// Returns the `Opened` record's offset and the id of the user's oldest session in this shard that
-    /// [`Input::Evict`](crate::hub::Input::Evict) would end.
+    /// Finds the user's oldest session in this shard that [`Input::Evict`](crate::hub::Input::Evict) would
+    /// end. Returns the offset of its `Opened` record, and its id.
     pub fn oldest_evictable(&self, user_id: &UserId) -> Option<(Offset, ConnectionId)> {
         let sessions = self.sessions.keys_of_user(user_id.as_str()).map(|key| &self.sessions[key]);
         let own_boot = self.proposer.boot();
@@ -149,7 +149,8 @@ impl Shard {
         self.state.is_shared()
     }
 
-    /// Returns the leader: the live boot that started first. `None` in a single gateway's log.
+    /// Returns the leader: the oldest boot that is not gone. `None` if there is none, as in a single
+    /// gateway's log.
     pub fn leader(&self) -> Option<BootId> {
         self.state.nodes().leader()
     }

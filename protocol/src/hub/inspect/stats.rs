@@ -46,7 +46,7 @@ pub struct Stats {
 }
 
 impl Stats {
-    /// Counts the answer to a request.
+    /// Counts the response to a request if it is an ack.
     pub(in crate::hub) fn record_response(&mut self, response: &Downstream) {
         let Downstream::Ack { error, .. } = response else { return };
         match error {

@@ -17,8 +17,9 @@ const CANDIDATES_MAX: usize = 64;
 
 /// Selects the messages to trace.
 pub trait Observer: Debug + Send + Sync {
-    /// Called before a record takes effect in a live shard. `is_own` is true if that shard proposed the
-    /// record. Returns an observer if the record is to be traced.
+    /// Called before a record takes effect, except during replay and for bulk records, which change many
+    /// sessions. `is_own` is true if that shard proposed the record. Returns an observer if the record is to
+    /// be traced.
     fn on_apply(&self, record: &Record, is_own: bool) -> Option<Box<dyn FoldObserver>>;
 }
 
@@ -29,8 +30,9 @@ pub trait FoldObserver {
     fn on_deliver(&self, receiver: &SessionIdentity) -> Option<Box<dyn DeliveryObserver>>;
 }
 
-/// Notifies the observer of a record that takes effect. Must run before the fan-out, because afterwards a
-/// writer on another thread may already have taken the message.
+/// Notifies the observer of a record that takes effect. If the record is traced, also attaches delivery
+/// observers to some of its receivers' outboxes. Must run before the fan-out, because afterwards a writer on
+/// another thread may already have taken the message.
 pub fn observe(
     observer: &dyn Observer,
     validated: &ValidatedRecord,

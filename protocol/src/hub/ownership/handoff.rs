@@ -9,7 +9,9 @@ use crate::wire::Downstream;
 /// The maximum number of sessions in one `Released` record.
 pub const RELEASES_PER_RECORD_MAX: usize = 1_000;
 
-/// Proposes a `NodeGone` record, after which the records of `boot` are ignored even if it still runs.
+/// Proposes a `NodeGone` record, after which the records of `boot` are ignored even if it still runs. Does
+/// nothing if `boot` is gone already, if such a record is in flight, or if this boot has not joined the log
+/// or is gone itself.
 pub fn declare_gone(ctx: &mut LiveContext, boot: BootId) {
     let mut proposed_bodies = ctx.proposals.values().map(|proposal| &proposal.record.body);
     let is_proposed = proposed_bodies.any(|body| matches!(body, Body::NodeGone(gone) if gone.boot == boot));
@@ -20,8 +22,11 @@ pub fn declare_gone(ctx: &mut LiveContext, boot: BootId) {
     }
 }
 
-/// Reacts to a session's new attachment. If the session has moved to another gateway, its socket here is
-/// dropped.
+/// Reacts to a session's new attachment. Counts the session against its user's limit, and starts or cancels
+/// the check of its client's next sequence ack (R12). If the holder has changed, also doubles the outbox
+/// limits (R14), cancels the expiry and queues the session for `process_ownership_changes`. A socket here is
+/// dropped if another gateway now holds the session, unless that socket's own `Attached` record is still in
+/// flight.
 pub fn on_attached(ctx: &mut LiveContext, key: SessionKey, previous_holder: Option<BootId>) {
     let session = &mut ctx.sessions[key];
     // An eviction that lost the race with this resume has already removed the session from its user's count.
@@ -50,20 +55,22 @@ pub fn on_attached(ctx: &mut LiveContext, key: SessionKey, previous_holder: Opti
     ctx.handoffs.mark_changed(key);
 }
 
-/// Reacts to a reliable session's loss of its holder in a shared log.
+/// Detaches a reliable session that has lost its holder in a shared log, and queues it for
+/// `process_ownership_changes`.
 pub fn on_orphaned(ctx: &mut LiveContext, key: SessionKey, gone_boot: BootId) {
     detach_from_gone_boot(ctx, key, !ctx.role.is_concurrent_with(gone_boot));
     ctx.handoffs.mark_changed(key);
 }
 
-/// Restarts the retention of a session that a single gateway's new boot has taken over.
+/// Detaches a session that a single gateway's new boot has taken over, and restarts its retention.
 pub fn on_taken_over(ctx: &mut LiveContext, key: SessionKey) {
     detach_from_gone_boot(ctx, key, true);
     expiry::start_retention(ctx, key, ctx.state.time());
 }
 
 /// Detaches a session whose holder is gone. The client may have acknowledged more than the ack floor in the
-/// log, and if `may_be_rolled_back` is true, even messages that the log has lost (R12).
+/// log, and if `may_be_rolled_back` is true, even messages that the log has lost. So the outbox limits are
+/// doubled (R14), and the client's next sequence ack is checked (R12).
 fn detach_from_gone_boot(ctx: &mut LiveContext, key: SessionKey, may_be_rolled_back: bool) {
     let mut outbox = ctx.sessions[key].outbox.lock();
     outbox.release_socket();
@@ -103,7 +110,8 @@ pub fn after_apply(ctx: &mut LiveContext, validated: &ValidatedRecord) {
 }
 
 /// Acts on all pending ownership changes: stops serving the sessions that have moved away, and starts
-/// enforcing limits and retention for those that this boot is now responsible for (R5).
+/// enforcing limits and retention for those that this boot is now responsible for (R5). Also answers their
+/// resolved requests, and reports those held here without a socket to the other gateways.
 pub fn process_ownership_changes(ctx: &mut LiveContext) {
     for key in ctx.handoffs.take_changed() {
         let is_unconfirmed = ctx.is_unconfirmed(key);

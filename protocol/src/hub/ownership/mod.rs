@@ -8,7 +8,7 @@
 //! resume at B --Attached{B}--> B sends;  A drops its socket, resolves its appends --Released{A}--> B owns
 //! NodeGone{A} --> A's sessions become orphans, or their new holder owns them;  unreliable ones end
 //! ```
-//! [`Ownership`](crate::log::Ownership) records both as part of the fold.
+//! [`Ownership`](crate::log::Ownership) records the holder and the owner as part of the fold.
 
 pub mod counts;
 pub mod handoff;

@@ -1,4 +1,5 @@
-//! Tracks the gateways (nodes) that share a hub's log: which boots are live, and which boot is the leader.
+//! Tracks the gateways (nodes) that share a hub's log: which boots are *live* (have joined and are not gone),
+//! and which boot is the leader.
 //!
 //! This state is hub-wide and identical in all shards. It is empty for a log that is not shared.
 
@@ -7,7 +8,7 @@ use std::collections::BTreeMap;
 use crate::log::{BootId, NodeCheckpoint, NodeName, NodeStarted, Offset};
 
 /// The maximum number of gateway names to remember. Above it, the name that has been gone longest is dropped.
-/// Live names are never dropped.
+/// The name of a live boot is never dropped.
 const NODES_MAX: usize = 1_000;
 
 /// The membership of a shared log: the latest boot of each gateway.
@@ -52,8 +53,8 @@ impl Nodes {
     }
 
     /// Adds `boot` at `offset`, replacing any earlier boot of the same gateway. Returns false, and changes
-    /// nothing, if `boot` has joined before, or if the gateway's entry has changed since the record was
-    /// proposed.
+    /// nothing, if `boot` is already the gateway's latest boot, or if a boot of that gateway started or ended
+    /// at or after `started.observed_end`.
     pub fn start(&mut self, offset: Offset, boot: BootId, started: &NodeStarted) -> bool {
         let NodeStarted { node: ref name, observed_end, record_version, .. } = *started;
         if let Some(node) = self.by_name.get(name) {

@@ -36,7 +36,8 @@ impl PendingHandoffs {
         self.attachments.contains_key(&session.identity.connection_id)
     }
 
-    /// Records that a session has a new socket. Returns the previous state if a record is already in flight.
+    /// Records that a session has a new socket, which needs an `Attached` record. Returns the previous state
+    /// if a record is already in flight.
     pub fn add_socket(
         &mut self,
         id: ConnectionId,
@@ -78,6 +79,7 @@ impl PendingHandoffs {
         }
     }
 
+    /// Forgets the session's unresolved release, if any.
     pub fn on_session_removed(&mut self, key: SessionKey) {
         self.unresolved_releases.remove(&key);
     }

@@ -6,13 +6,14 @@
 //! held here        resume: the socket is served at once --Attached--> applied: its requests proceed
 //! ```
 //! A gateway may lag behind the log and not know that the client has connected elsewhere in the meantime. The
-//! messages it sends are still correct, but requests from the other gateway's older socket could execute
-//! after requests from the new one. Requests and acks therefore wait for an `Attached` record that was
-//! proposed after their socket arrived.
+//! messages it sends are still correct, but requests from the client's older socket, on the other gateway,
+//! could execute after requests from the new one. Requests and sequence acks therefore wait for an `Attached`
+//! record that was proposed after their socket arrived.
 //!
 //! Until then the socket is *unconfirmed*. If another gateway's `Attached` is applied during that wait, the
-//! unconfirmed socket stays open: its own record comes later in the log and will close the other socket. It
-//! is closed only if its own record fails, or if a request of the other socket is executed first.
+//! unconfirmed socket stays open: its own record comes later in the log and will close the other socket. The
+//! unconfirmed socket loses to the other one only if its own record fails, or if a request of the other
+//! socket is executed first.
 
 use super::pending::PendingAttachment;
 use crate::hub::apply::verdict::Condition;
@@ -23,6 +24,7 @@ use crate::session::Phase;
 use crate::wire::{ConnectionId, Subprotocol};
 
 /// Resumes a session. If this boot already holds it, the socket is attached without waiting for an append.
+/// Otherwise an `Attached` record decides. A resume that is invalid or must back off is refused.
 pub fn resume(ctx: &mut LiveContext, request: ResumeRequest) {
     if let Some(key) = try_resume(ctx, request)
         && ctx.state.is_shared()
@@ -92,8 +94,8 @@ fn confirm_attachment(ctx: &mut LiveContext, key: SessionKey) {
     propose_attached(ctx, connection_id, subprotocol, None);
 }
 
-/// Proposes an `Attached` record, unless one is in flight. In that case, the new socket replaces any socket
-/// that waits for the record, which is refused.
+/// Proposes an `Attached` record, unless one is in flight. In that case, the new socket takes the place of
+/// any older socket that waits for that record, and the older socket is refused.
 fn propose_attached(
     ctx: &mut LiveContext,
     connection_id: ConnectionId,
@@ -110,6 +112,9 @@ fn propose_attached(
 }
 
 /// Continues a resume after its `Attached` record was applied, was ignored, or definitely failed to append.
+/// Drops the session's current socket if this boot is not the holder, then attaches or refuses the socket
+/// that waited for the record. A socket that arrived after the record was proposed may need a record of its
+/// own.
 pub fn on_attachment_resolved(ctx: &mut LiveContext, id: &ConnectionId, outcome: Result<(), OpenError>) {
     let Some(attachment) = ctx.handoffs.take_attachment(id) else { return };
     let PendingAttachment { waiting_resume, has_newer_socket } = attachment;

@@ -14,7 +14,7 @@ pub struct Role {
     /// True once this boot has joined a shared log. It stays true when the boot is gone.
     has_joined: bool,
     leader_since: Option<Offset>,
-    /// The boots that have appended to a shared log while this boot was live.
+    /// The boots that have appended to a shared log while this boot was live, and are not gone.
     concurrent_boots: BTreeSet<BootId>,
 }
 
@@ -60,9 +60,9 @@ impl Role {
         }
     }
 
-    /// Returns true if `boot` has appended since this boot started. The two boots then ran at the same time,
-    /// so a session that moves from `boot` to this one can't have been affected by a rollback of the log
-    /// (R12).
+    /// Returns true if `boot` is not gone and has appended since this boot joined the shared log. The two
+    /// boots then ran at the same time, so a session that moves from `boot` to this one can't have been
+    /// affected by a rollback of the log (R12).
     pub fn is_concurrent_with(&self, boot: BootId) -> bool {
         self.concurrent_boots.contains(&boot)
     }
@@ -71,7 +71,10 @@ impl Role {
         self.concurrent_boots.remove(&gone_boot);
     }
 
-    /// Updates the role for a record that has been validated, but not yet applied to the sessions.
+    /// Updates the role for a record that has been validated, but not yet applied to the sessions. Outputs
+    /// `StartRecordStale` if this boot's start record was ignored, and `Fenced` if the record declares this
+    /// boot gone. When this boot becomes the leader, it marks the orphans as changed, since it now decides
+    /// for them.
     pub fn update(
         &mut self,
         validated: &ValidatedRecord,
@@ -95,7 +98,8 @@ impl Role {
         let orphans = || sessions.keys_where(|session| session.ownership.holder.is_none()).into_iter();
         if is_own_join {
             (self.is_live, self.has_joined) = (true, true);
-            // Orphans that come from a checkpoint have no resume check yet.
+            // Orphans that come from a checkpoint have no resume check yet: the test of the client's next
+            // sequence ack for a rollback (R12).
             orphans().for_each(|key| sessions[key].outbox.lock().start_resume_check(true));
         }
         if validated.gone_boot == Some(self.boot) {

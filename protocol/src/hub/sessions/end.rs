@@ -6,7 +6,9 @@ use crate::session::{CloseRequest, Phase, Session};
 use crate::wire::{Close, Downstream};
 
 /// Proposes a session's end. From now on the session accepts no sockets or requests, and its queued requests
-/// are dropped. Its outbox is freed immediately, unless the socket must flush it first or the log is shared.
+/// are dropped. Its socket is closed, with the frame `close` if one is given. Its outbox is freed
+/// immediately, unless the socket must flush it first or the log is shared. In a shared log, a resume may
+/// still cancel the end. Does nothing if the session is already ending.
 pub fn end_session(ctx: &mut LiveContext, key: SessionKey, reason: EndReason, close: Option<Close>) {
     let Some(session) = ctx.sessions.get_mut(key) else { return };
     if matches!(session.phase, Phase::Ending(_)) {
@@ -36,7 +38,7 @@ pub fn end_session(ctx: &mut LiveContext, key: SessionKey, reason: EndReason, cl
     propose_end(ctx, key, reason, attach_offset, Purpose::End(key));
 }
 
-/// Ends all sessions because the process is stopping.
+/// Ends all sessions because the process is stopping. Does nothing unless this boot is live.
 pub fn end_all_sessions(ctx: &mut LiveContext) {
     if ctx.role.is_live() {
         for key in ctx.sessions.keys_where(|_| true) {
@@ -81,8 +83,8 @@ pub fn on_end_cancelled(ctx: &mut LiveContext, key: SessionKey) {
     ctx.handoffs.mark_changed(key);
 }
 
-/// Closes the socket of a session that a record has ended, reports the end, and drops the session's timer and
-/// pending appends.
+/// Closes the socket of a session that a record has ended, and drops the session's timer and pending appends.
+/// Also reports the end, if this is the one gateway that must do so.
 pub fn on_session_ended(ctx: &mut LiveContext, ended: EndedSession) {
     let EndedSession { key, session, cause, notifier, .. } = ended;
     let mut outbox = session.outbox.lock();
@@ -121,7 +123,8 @@ pub fn close_for_refusal(ctx: &mut LiveContext, key: SessionKey, close: CloseReq
     }
 }
 
-/// Drops the session's requests that are not in a batch yet, including those delayed by a rate limit.
+/// Drops the session's requests that are not in an append batch (R7) yet, including those delayed by a rate
+/// limit.
 pub fn drop_queued_requests(session: &mut Session) {
     let mut outbox = session.outbox.lock();
     let throttled = std::iter::from_fn(|| session.throttle.as_mut()?.pop());

@@ -40,8 +40,9 @@ pub struct Eviction {
 impl Eviction {
     /// Joins the eviction rounds when the shard becomes live. They wake the shard through `wakeup`.
     ///
-    /// Also raises the memory budget by the restored bytes for one retention period (R14). That data was within
-    /// the budget before the restart, and clients need time to resume and acknowledge it.
+    /// Also raises the memory budget by the bytes in use, which hold the data restored from the log, for one
+    /// retention period (R14). That data was within the budget before the restart, and clients need time to
+    /// resume and acknowledge it.
     pub fn start(&mut self, ctx: &mut LiveContext, wakeup: &Arc<AckFloorQueue>) {
         let restored_bytes = ctx.budget.used_bytes();
         if restored_bytes > 0 {
@@ -52,13 +53,14 @@ impl Eviction {
         self.participant.get_or_insert_with(|| ctx.budget.join_eviction_rounds(wakeup.clone()));
     }
 
-    /// Lowers the memory budget to its normal size after `start` has raised it.
+    /// Lowers the memory budget to its normal size after `start` has raised it, and checks the limits again.
     pub fn reset_budget(&self, ctx: &mut LiveContext) {
         ctx.budget.reset_limit();
         self.end_overflowed(ctx);
     }
 
-    /// Ends the sessions whose outbox has overflowed since the last call, if this boot decides for them (R5).
+    /// Ends the sessions whose outbox has overflowed since the last call, if this boot decides for them (R5)
+    /// and they are still over the limits. Then starts an eviction round if one is needed.
     pub fn end_overflowed(&self, ctx: &mut LiveContext) {
         for key in std::mem::take(ctx.overflowed) {
             if ctx.is_responsible_for(key) && ctx.sessions[key].outbox.lock().is_over_limits() {
@@ -88,7 +90,8 @@ impl Eviction {
         }
     }
 
-    /// Scans the next batch of sessions, and submits the report after the last.
+    /// Scans the next batch of sessions, and sets a timer for the one after it. After the last batch, submits
+    /// the report, ends the victims picked so far, and starts a pause or another round if needed.
     pub fn continue_scan(&mut self, ctx: &mut LiveContext) {
         let Some((mut report, from)) = self.scan.take() else { return };
         if let Some(next) = scan_batch(ctx, &mut report, from) {

@@ -10,7 +10,8 @@ use crate::session::{Phase, Session};
 use crate::wire::ConnectionId;
 
 /// The maximum total of group memberships among sessions that are being ended for expiry. Further expired
-/// sessions wait. Removing a membership blocks the shard for about a microsecond.
+/// sessions wait, but one session alone may exceed it. Removing a membership blocks the shard for about a
+/// microsecond.
 const EXPIRING_GROUPS_MAX: usize = 10_000;
 
 /// The queue of sessions whose retention has expired.
@@ -22,13 +23,14 @@ pub struct Expiry {
     ending: BTreeMap<SessionKey, usize>,
     /// The sum of the counts in `ending`.
     ending_memberships: usize,
-    /// Set while the gateway is isolated from its cluster. No session expires then, because clients may be
-    /// unable to resume.
+    /// Set while the gateway is isolated from its cluster. No retention timer ends a session then, because
+    /// clients may be unable to resume.
     is_paused: bool,
 }
 
 impl Expiry {
-    /// Queues a session whose retention timer has expired.
+    /// Queues a session whose retention timer has expired, if this boot decides its end, and ends as many
+    /// queued sessions as the limit allows.
     pub fn on_timer(&mut self, ctx: &mut LiveContext, key: SessionKey) {
         let Some(session) = ctx.sessions.get_mut(key) else { return };
         session.expires_at = None;
@@ -38,7 +40,8 @@ impl Expiry {
         }
     }
 
-    /// Ends expired sessions, up to `EXPIRING_GROUPS_MAX` memberships at a time.
+    /// Ends expired sessions, up to `EXPIRING_GROUPS_MAX` group memberships at a time. A session with more
+    /// than that is ended alone. Does nothing while the gateway is isolated.
     pub fn end_expired(&mut self, ctx: &mut LiveContext) {
         while !self.is_paused
             && let Some(key) = self.waiting.pop_front()
@@ -95,7 +98,7 @@ pub fn set_deadline(ctx: &mut LiveContext, key: SessionKey, deadline: Option<Tim
 }
 
 /// Ends a session's retention early, to make space for a new session of its user. The session stops counting
-/// against the user's limit at once.
+/// against the user's limit at once. Does nothing unless this boot is live and `is_evictable` holds.
 pub fn expire_early(ctx: &mut LiveContext, connection_id: &ConnectionId) {
     let Some(key) = ctx.sessions.key_of(connection_id) else { return };
     let session = &mut ctx.sessions[key];
@@ -112,7 +115,7 @@ pub fn expire_early(ctx: &mut LiveContext, connection_id: &ConnectionId) {
 }
 
 /// Returns true if `expire_early` may end the session: it counts against its user's limit, and as far as
-/// `own_boot` knows, it has no socket and is not being resumed.
+/// `own_boot` knows, it has no socket, is not being resumed, and is not finishing its last requests.
 pub fn is_evictable(session: &Session, own_boot: BootId, handoffs: &PendingHandoffs) -> bool {
     let has_socket = match session.ownership.holder {
         Some(holder) if holder == own_boot => session.outbox.lock().is_attached(),

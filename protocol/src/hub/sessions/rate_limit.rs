@@ -1,5 +1,5 @@
-//! Rate limiting. Requests are delayed before they are validated or appended (R4). A session whose backlog
-//! grows too long is ended.
+//! Rate limiting. Requests are delayed before they are validated or appended (R4). A session whose *backlog*,
+//! its queue of delayed requests, grows too long is ended.
 
 use super::end;
 use crate::hub::{LiveContext, SessionKey, Timer};
@@ -19,7 +19,8 @@ pub fn queue_requests(ctx: &mut LiveContext, key: SessionKey, requests: Vec<Requ
     ctx.stats.throttled += ctx.sessions[key].throttled_count().min(count) as u64;
 }
 
-/// Moves the delayed requests that the limits now allow to the session's queue, and sets a timer for the rest.
+/// Moves the delayed requests that the limits now allow to the session's queue, and returns the state of the
+/// backlog. Sets a timer for the remaining requests, unless the backlog is too long.
 pub fn release_throttled(ctx: &mut LiveContext, key: SessionKey) -> Backlog {
     let Some(Session { throttle: Some(throttle), ack_window, requests, .. }) = ctx.sessions.get_mut(key)
     else {
@@ -37,8 +38,9 @@ pub fn release_throttled(ctx: &mut LiveContext, key: SessionKey) -> Backlog {
 /// Continues a session that has only delayed requests: queues those that are due, or refuses all of them and
 /// closes the socket if the backlog is too long. Returns false if they must all keep waiting.
 ///
-/// A session is ended for its rate only here, when all earlier requests have their acks and the ack window
-/// contains every executed ack id.
+/// A session is ended for its rate only here, when all earlier requests have their acks and their ids are in
+/// the ack window, the session's memory of executed ack ids. A resent request that was already executed can
+/// then be recognized as a duplicate.
 pub fn serve_throttled(ctx: &mut LiveContext, key: SessionKey) -> bool {
     let backlog = release_throttled(ctx, key);
     let Session { throttle, ack_window, requests, outbox, .. } = &mut ctx.sessions[key];

@@ -1,4 +1,6 @@
-//! Turns a session's requests into batches of records, and answers them once they are resolved (R7).
+//! Turns a session's requests into batches of records, and answers them once they are resolved (R7). A
+//! *finishing* session accepts no new requests, and ends once its pending ones are resolved. An *ending*
+//! session waits for its `Ended` record.
 
 use super::{end, rate_limit};
 use crate::hub::{
@@ -10,8 +12,9 @@ use crate::session::{
 };
 use crate::wire::{Close, Encoding};
 
-/// Queues the requests from one read of a socket. They are dropped if the socket has been replaced or the
-/// session is ending.
+/// Queues the requests from one read of a socket, and starts the next batch if possible. If requests remain
+/// queued, checks the memory budget. The requests are dropped if the socket is no longer attached, or the
+/// session is finishing or ending.
 pub fn receive(ctx: &mut LiveContext, eviction: &Eviction, handle: SessionHandle, requests: Vec<Request>) {
     let Some(session) = ctx.sessions.get(handle.key) else { return };
     if session.phase != Phase::Live || !session.is_attached_to(handle.attach_id) {
@@ -29,8 +32,13 @@ pub fn receive(ctx: &mut LiveContext, eviction: &Eviction, handle: SessionHandle
     }
 }
 
-/// Appends the session's waiting requests, unless its previous batch is unresolved (R7). Without a batch in
-/// flight, this also releases a session that has moved, and ends one that is finishing.
+/// Validates the session's waiting requests and appends them as its next batch (R7). Answers the leading
+/// requests that need no record. The batch may also call an event handler, pause the session if validation
+/// was expensive, or close the socket to refuse a request.
+///
+/// Does nothing while a batch is in flight, the socket is unconfirmed or the session is ending. Appends no
+/// requests while the session is paused or moves between gateways. Instead, a session that has moved away is
+/// released, and a finishing session without requests is ended.
 pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
     if ctx.is_unconfirmed(key) {
         return;
@@ -98,7 +106,12 @@ pub fn on_record_resolved(ctx: &mut LiveContext, validated: &ValidatedRecord) {
     }
 }
 
-/// Fails a batch if it is definitely not in the log. Returns false if the append must be retried.
+/// Handles a failed append of batch number `batch`. Returns false if the batch may be in the log, so that the
+/// append must be retried.
+///
+/// Otherwise fails the batch's unresolved requests, and refuses later publishes until the client retries the
+/// failed ones (R7). A raw client can't receive an error ack, so its socket is closed. Ignores a batch that
+/// is no longer current.
 pub fn on_batch_failed(
     ctx: &mut LiveContext,
     key: SessionKey,
@@ -129,7 +142,8 @@ pub fn on_batch_failed(
     true
 }
 
-/// Answers the resolved requests at the front of the batch. Starts the next batch once all are answered.
+/// Answers the resolved requests at the front of the batch. Starts the next batch once all are answered,
+/// unless the socket is unconfirmed.
 pub fn respond_to_resolved(ctx: &mut LiveContext, key: SessionKey) {
     let is_unconfirmed = ctx.is_unconfirmed(key);
     let Some(session) = ctx.sessions.get_mut(key) else { return };

@@ -13,7 +13,8 @@ use crate::log::{Body, EndReason, EventId, Opened, SessionIdentity};
 use crate::session::{CloseRequest, Phase, Session, SessionCharge, is_within_group_limits};
 use crate::wire::{ConnectionId, Downstream, GroupName, ReconnectionToken};
 
-/// Proposes a new session for a socket, or refuses the socket.
+/// Reserves capacity for a new session and proposes its `Opened` record. Refuses the socket if the shard does
+/// not accept sockets now, or a limit on groups, sessions or memory is reached.
 pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
     let OpenRequest { open_id, session } = request;
     let NewSession { identity, roles, groups, reconnection_token: token, state } = session;
@@ -54,7 +55,8 @@ fn reserve(ctx: &LiveContext, opened: &Opened) -> Option<SessionReservation> {
     Some(SessionReservation { _charge: SessionCharge::new(ctx.budget, principal), _memory, _user_permit })
 }
 
-/// Counts a new or restored session against its user's limit, and starts its retention: it has no socket yet.
+/// Counts a new or restored session against its user's limit, and starts its retention, because it has no
+/// socket yet. Frees the outbox of an unreliable session that this boot does not serve.
 pub fn on_session_added(ctx: &mut LiveContext, key: SessionKey) {
     let session = &mut ctx.sessions[key];
     session.acquire_user_permit(&ctx.config.sessions);
@@ -111,8 +113,9 @@ fn attach(ctx: &mut LiveContext, key: SessionKey, open_id: OpenId) {
     ctx.outputs.push_back(Output::Opened { open_id, outcome: Ok(attachment) });
 }
 
-/// Handles a closed or lost socket. The session either waits for its client to resume, or ends once its
-/// pending requests are resolved.
+/// Handles a closed or lost socket, unless it has been replaced. A reliable session waits for its client to
+/// resume, unless the client closed with 1000 or violated the protocol. In all other cases the session ends
+/// once its pending requests are resolved.
 pub fn on_closed(ctx: &mut LiveContext, handle: SessionHandle, end: SocketEnd) {
     let SessionHandle { key, attach_id } = handle;
     let Some(session) = ctx.sessions.get_mut(key) else { return };
@@ -146,7 +149,9 @@ pub fn on_closed(ctx: &mut LiveContext, handle: SessionHandle, end: SocketEnd) {
     requests::append_next_batch(ctx, key);
 }
 
-/// Updates a session that has lost its socket and may be resumed.
+/// Updates a session that has lost its socket and may be resumed. Drops the rate-limited requests that the
+/// client will resend, records the disconnect to detect reconnect loops, and pauses the timeout for retries
+/// of failed publishes (R7).
 fn on_detached(ctx: &mut LiveContext, key: SessionKey, is_closed_by_client: bool) {
     rate_limit::drop_resendable(ctx, key);
     let session = &mut ctx.sessions[key];

@@ -37,10 +37,11 @@ pub struct SessionTable {
     shard_id: ShardId,
     sessions: SlotMap<SessionKey, Session>,
     indexes: Indexes,
+    /// Counts the sessions by holder, and tracks those that wait for their previous owner's release.
     ownership: OwnershipTracker,
     /// The offsets that the restored chunks cover. Set until the fold has passed them.
     coverage: Option<Coverage>,
-    /// The work done since the last `take_steps`.
+    /// The steps used since the last `take_steps`. See `INDEXING_STEPS` for the unit.
     steps_used: usize,
     /// The limits and the budget that each new session's outbox is created with.
     limits: (OutboxLimits, RequestLimits),
@@ -100,6 +101,7 @@ impl SessionTable {
         self.indexes.by_connection_id.get(connection_id).copied()
     }
 
+    /// Returns the key of the session with this id, if `boot` is its holder.
     pub fn key_if_held_by(&self, connection_id: &ConnectionId, boot: BootId) -> Option<SessionKey> {
         self.key_of(connection_id).filter(|key| self[*key].ownership.is_held_by(boot))
     }
@@ -169,7 +171,8 @@ impl SessionTable {
         self.insert(Session::restore(stored, unacknowledged, outbox_limits, request_limits, &self.budget))
     }
 
-    /// Returns the view for applying the record at `offset`.
+    /// Returns the view for applying the record at `offset`. Once `offset` is past everything that the
+    /// restored chunks cover, this ends the catching up.
     pub fn uncovered_at(&mut self, offset: Offset) -> UncoveredSessions<'_> {
         self.coverage.take_if(|coverage| coverage.max_offset < Some(offset));
         UncoveredSessions { table: self, offset }
@@ -329,7 +332,8 @@ fn prefetch<'a>(outboxes: impl Iterator<Item = &'a SharedOutbox>) {
     std::hint::black_box(outboxes.take(PREFETCH_OUTBOXES).filter(|outbox| outbox.is_locked()).count());
 }
 
-/// A session that a record may change. Its methods keep the table's indexes and counts up to date.
+/// A session that a record may change. Change its groups and ownership through these methods, which keep the
+/// table's indexes and ownership counts up to date.
 pub struct SessionMut<'a> {
     table: &'a mut SessionTable,
     key: SessionKey,

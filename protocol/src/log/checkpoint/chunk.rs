@@ -1,7 +1,7 @@
-//! The checkpoint parts that hold sessions.
+//! The checkpoint parts that hold sessions. A checkpoint is stored in *parts*, and each chunk is one of them.
 //!
-//! Lists of numbers are delta-encoded. Sequence ids, offsets and ack ids mostly grow in small steps, so an
-//! unacknowledged message takes two to five bytes.
+//! Lists of numbers are delta-encoded. Sequence ids, offsets and ack ids mostly grow in small steps, so the
+//! reference to an unacknowledged message typically takes two to five bytes.
 
 use bytes::Bytes;
 
@@ -41,7 +41,7 @@ pub struct SessionCheckpoint {
     pub retention_seconds: u32,
     /// The state that determines the next sequence id.
     pub sequence_ids: SequenceIdsCheckpoint,
-    /// The unacknowledged messages, oldest first.
+    /// The sequence id and the position in the log of each unacknowledged message, oldest first.
     pub unacknowledged: Vec<(SequenceId, MessageRef)>,
     /// Set if the session's end was decided but is not in the log yet.
     pub end_reason: Option<EndReason>,
@@ -73,7 +73,7 @@ pub struct PermissionRulesCheckpoint {
 pub struct SequenceIdsCheckpoint {
     /// The last sequence id assigned, or 0 if there is none.
     pub last: SequenceId,
-    /// Deliveries since the last jump in sequence ids.
+    /// The deliveries since the last jump: the gap in sequence ids that prompts a client to acknowledge.
     pub deliveries: u32,
     /// Payload since the last jump, in bytes.
     pub payload_bytes: u64,

@@ -12,21 +12,21 @@ use crate::log::{BootId, NodeName, Offset, Time, generated as stored};
 pub struct HubCheckpoint {
     /// The latest record timestamp.
     pub time: Time,
-    /// The applied record keys of each boot and shard, for deduplication (R8).
+    /// The applied appends of each *proposer*, which is one shard in one boot, for deduplication (R8).
     pub proposers: Vec<AppliedAppends>,
-    /// The remembered application requests.
+    /// The ranges of application requests that the hub remembers, so that it can recognise their retries.
     pub requests: RequestsCheckpoint,
-    /// The offset that each chunk covers, in chunk order. This is a lower bound: a chunk may have been saved
-    /// again, at a later offset, since the hub part was written.
+    /// For each chunk, in chunk order, the offset up to which its stored state includes the log. This is a
+    /// lower bound: a chunk may have been saved again, at a later offset, since the hub part was written.
     pub chunk_offsets: Vec<Offset>,
     /// The low 64 bits of the XXH3-128 of each chunk's bytes, in chunk order. Empty unless the log is shared.
     pub chunk_hashes: Vec<u64>,
-    /// The gateways that share the log, sorted by name. Empty unless the log is shared.
+    /// The gateways that share the log or once did, sorted by name. Empty unless the log is shared.
     pub nodes: Vec<NodeCheckpoint>,
 }
 
 impl HubCheckpoint {
-    /// Encodes the hub part. `applied` is the offset that it covers.
+    /// Encodes the hub part. `applied` is the offset of the last record that it includes.
     pub fn encode(&self, applied: Offset) -> Bytes {
         let RequestsCheckpoint { plain, repeatable, evicted_first_sent_at } = self.requests;
         let hub = stored::HubPart {
@@ -71,7 +71,8 @@ impl HubCheckpoint {
     }
 }
 
-/// The applied appends of one shard in one boot, as far as needed to detect late duplicates.
+/// The applied appends of one shard in one boot, as far as needed to detect late duplicates. The shard
+/// numbers its records with a *counter*, which is part of their keys (R8).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AppliedAppends {
     /// The boot.

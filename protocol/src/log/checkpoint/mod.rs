@@ -10,8 +10,8 @@
 //! ```
 //!
 //! A part *covers* an offset if it reflects all records up to that offset. A session never changes its chunk,
-//! whatever the number of shards. A chunk refers to its sessions' unacknowledged messages by position. The
-//! messages themselves are in the log, or under their own key once the log may be trimmed.
+//! whatever the number of shards. A chunk refers to its sessions' unacknowledged messages by their position
+//! in the log. The messages themselves are in the log, or under their own key once the log may be trimmed.
 //!
 //! Each part is one byte with the format version, followed by a protobuf message of
 //! `protocol/proto/log.proto`. Decoding fails on an unknown version, an unknown enum value or inconsistent
@@ -51,7 +51,8 @@ pub fn chunk_of(connection_id: &ConnectionId) -> u16 {
     (xxh3_64(connection_id.as_str().as_bytes()) % u64::from(CHUNKS)) as u16
 }
 
-/// Identifies a message by its record and its index within that record.
+/// Identifies a message by its record and its index within that record, the `<offset>` and `<part>` of a
+/// `message/` key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct MessageRef {
     /// The record's offset.
@@ -102,7 +103,7 @@ pub enum CheckpointKey {
     Hub,
     /// A chunk of sessions.
     Chunk(u16),
-    /// A page of requests.
+    /// A page of the application requests that the hub remembers in order to detect retries.
     Requests(RequestPage),
     /// A copy of a message.
     Message(MessageRef),
@@ -168,13 +169,13 @@ pub enum CheckpointError {
     #[error("the checkpoint has no valid {0}")]
     Invalid(&'static str),
     /// The checkpoint covers records that the log does not have. It belongs to another log, or the log has
-    /// lost its tail.
+    /// lost its newest records.
     #[error("the checkpoint covers records that are not in the log")]
     AheadOfLog,
     /// An unacknowledged message is neither in the log nor copied into the checkpoint.
     #[error("a message that the checkpoint refers to is missing")]
     MissingMessage,
-    /// A chunk is missing, or older than the version that the hub part refers to.
+    /// A chunk is missing, or covers a lower offset than the hub part lists for it.
     #[error("a chunk of the checkpoint is missing or too old")]
     StaleChunk,
 }

@@ -13,7 +13,8 @@ pub struct RememberedRequest {
     pub digest: RequestDigest,
     /// The hub's time when the request's record was applied.
     pub time: Time,
-    /// See [`first_sent_at`](crate::log::IdempotencyKey::first_sent_at).
+    /// The time at which the application first sent a repeatable request, or `None` for a plain one. See
+    /// [`first_sent_at`](crate::log::IdempotencyKey::first_sent_at).
     pub first_sent_at: Option<u64>,
     /// The reason for the refusal, or `None` if the request was executed.
     pub refusal: Option<Refusal>,
@@ -44,7 +45,8 @@ impl RequestRange {
 pub enum RequestKind {
     /// A request that is not repeatable.
     Plain,
-    /// A request for which the application has asked that every retry get the same response.
+    /// A request that carries the time at which it was first sent. The application thereby asks that every
+    /// retry get the same response.
     Repeatable,
 }
 

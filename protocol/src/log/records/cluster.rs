@@ -54,10 +54,11 @@ impl fmt::Debug for NodeName {
 /// The record with which a gateway's boot joins a shared log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeStarted {
-    /// The gateway's name. Any earlier boot with this name is gone from this record on.
+    /// The gateway's name. If the record takes effect, any earlier boot with this name is gone.
     pub node: NodeName,
     /// The end of the log when the record was proposed. The record is ignored if a boot with this name has
-    /// joined or gone since. Otherwise a late duplicate could revive a boot that is gone.
+    /// joined the log or been declared gone since that offset. Otherwise a late duplicate could revive a boot
+    /// that is gone.
     pub observed_end: Offset,
     /// The highest record version that the gateway can read.
     pub record_version: u8,

@@ -7,7 +7,7 @@
 //! event        head: byte 4, name, metadata, byte payload kind
 //! others       head: starts with byte 5, 6 or 7; these requests are never executed, so never stored
 //! number       8 bytes, little-endian
-//! text         number of bytes, bytes
+//! text         the length as a number, then the bytes; used for group, name, key and value
 //! metadata     number of entries, then key and value of each, sorted by key
 //! ```
 
@@ -15,7 +15,8 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::wire::{Metadata, Payload, PayloadKind, Upstream};
 
-/// An XXH3-64 hash of all fields that affect a request's execution.
+/// An XXH3-64 hash of all fields that affect the execution of a join, leave, send or event request. Other
+/// requests are hashed only in part, because their fingerprints are never stored.
 ///
 /// The hash is part of the record format, so it never changes within a record version. The only public
 /// constructor takes a request, so an ack id cannot be remembered without its request's fingerprint.

@@ -16,8 +16,8 @@ use crate::log::generated as stored;
 
 /// The deduplication key of an application request that has an id.
 ///
-/// A request is *repeatable* if the application has asked that every retry get the same response, even a
-/// refusal.
+/// A request is *repeatable* if it carries the time at which it was first sent. The application thereby asks
+/// that every retry get the same response, even a refusal. Other requests are *plain*.
 ///
 /// The key is part of the record format, so its hashes never change within a record version. It includes the
 /// limits on how long and how many requests are remembered, so that a configuration change never changes the
@@ -44,7 +44,7 @@ pub struct IdempotencyKey {
 pub struct RequestDigest {
     /// The hash of the request id, and of the client id if there is one.
     pub id: u128,
-    /// The hash of the whole request.
+    /// The hash of the request's id, method, target, significant headers and body.
     pub fingerprint: u128,
 }
 

@@ -8,7 +8,8 @@ use crate::wire::AckId;
 /// Identifies a record, so that the fold can ignore duplicates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Key {
-    /// Identifies the record among those of its proposer. It stays the same when the append is retried.
+    /// Identifies the record among those of its proposer, the shard that appended it. It stays the same when
+    /// the append is retried.
     pub append: AppendKey,
     /// Identifies the client's request, if it had an ack id. A resent request has the same value.
     pub ack: Option<AckKey>,
@@ -46,8 +47,9 @@ pub struct AppendKey {
     pub shard: u16,
     /// A counter that is unique within that boot and shard.
     pub counter: u64,
-    /// All lower counters were resolved when this record was proposed. A later record with a lower counter is
-    /// therefore a duplicate, which limits what the fold must remember.
+    /// When this record was proposed, the outcome of every record of this boot and shard with a counter below
+    /// this value was known. If such a record appears later in the log, it is therefore a duplicate, which
+    /// limits what the fold must remember.
     pub resolved_below: u64,
 }
 

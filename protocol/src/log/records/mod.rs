@@ -64,7 +64,8 @@ pub const RECORD_VERSION: u8 = 2;
 pub struct Record {
     /// The key that identifies duplicates of this record (R8).
     pub key: Key,
-    /// The proposer's timestamp. It never decreases among the records of one shard and boot.
+    /// The time at which the proposer, the gateway that appends the record, created it. It never decreases
+    /// among the records of one shard and boot.
     pub time: Time,
     /// An ack floor for the record's session: its client needs no message up to this sequence id (R14).
     pub sequence_ack: Option<SequenceId>,
@@ -180,10 +181,11 @@ pub enum Body {
         connection_id: ConnectionId,
         /// The reason for the end.
         reason: EndReason,
-        /// The number of the `disconnected` event, if the application is to be notified.
+        /// The number of the `disconnected` event among the session's events, if the application is to be
+        /// notified.
         disconnected_number: Option<u64>,
         /// If set, the record takes effect only if the session's latest attachment is still at this offset.
-        /// Used in a shared log, where a resume on another gateway may overtake the end.
+        /// Used in a shared log, where a resume on another gateway may reach the log before this record.
         attach_offset: Option<Offset>,
     },
     /// The application sends a message.
@@ -245,7 +247,8 @@ pub enum Body {
         subprotocol: Subprotocol,
     },
     /// The proposer gives up ownership of sessions that have moved, and for which it has nothing in flight. A
-    /// holder that releases its own attachment keeps the session, and only reports that the socket is lost.
+    /// holder may also release its own attachment. It then keeps the session, and the release only records
+    /// that the session has lost its socket.
     Released {
         /// The released sessions, at least one.
         releases: Vec<Release>,

@@ -12,13 +12,13 @@ use crate::wire::{ConnectionId, GroupName, UserId};
 pub struct Opened {
     /// The session's identity.
     pub identity: SessionIdentity,
-    /// The roles, as written in the access token.
+    /// The roles, as written in the access token or returned by the `connect` handler.
     pub roles: Vec<String>,
     /// The session's initial groups.
     pub groups: Vec<GroupName>,
     /// The maximum number of executed ack ids that the session remembers.
     pub ack_window_size: u32,
-    /// The time that the session waits for its client while detached, in seconds.
+    /// The time that the session waits for its client while it has no socket, in seconds.
     pub retention_seconds: u32,
     /// The connection state set by the application's `connect` handler.
     pub state: Option<HandlerState>,
@@ -44,8 +44,8 @@ pub enum EndReason {
     ProtocolViolation,
     /// The outbox exceeded its limits.
     OutboxFull,
-    /// The client did not resume within the retention period, or before its user needed the space for a new
-    /// session.
+    /// The client did not resume within the retention period, or the session had no socket and was ended
+    /// early to make room for a new session of the same user.
     Expired,
     /// The session was evicted because the process was over its memory budget (R9).
     Evicted,

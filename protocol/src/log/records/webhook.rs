@@ -24,7 +24,8 @@ impl fmt::Debug for HandlerState {
 }
 
 /// The id of an event within its session (`ce-id`), the same for every delivery attempt. `Display` gives the
-/// decimal integer that handlers see, which is unique within the session.
+/// decimal integer that handlers see, which is unique within the session unless the limits of `number` are
+/// exceeded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EventId {
     /// An id from the session's counter, below [`EventId::ACK_ID_BASE`]. 0 is the `connect` event.
@@ -41,14 +42,15 @@ impl EventId {
     /// It is far below 2^53, so the event id is exact as a floating-point number unless the ack id is very
     /// large.
     pub const ACK_ID_BASE: u64 = 1_000_000_000_000_000;
-    /// The maximum boot count of a session. Later boots share the last range of ids.
+    /// The cap on a session's `boot_count` (see `number`). Later boots share the last range of ids.
     pub const BOOTS_MAX: u32 = 999_999;
     /// The number of ids that each boot has for one session.
     const IDS_PER_BOOT: u64 = 1_000_000_000;
 
     /// Returns the number of a session's event. `boot_count` is the number of times that the session has
     /// passed to another boot, and `event_count` counts its events in this boot. Each boot has its own range,
-    /// because the counts of earlier boots are not in the log.
+    /// because the event counts of earlier boots are not in the log. Events beyond the range share its
+    /// second-to-last number.
     pub fn number(boot_count: u32, event_count: u64) -> u64 {
         u64::from(boot_count.min(Self::BOOTS_MAX)) * Self::IDS_PER_BOOT
             + event_count.min(Self::IDS_PER_BOOT - 2)
@@ -119,6 +121,7 @@ impl Disconnected {
     }
 }
 
+/// Returns the size of the variable-length fields of a `Handled` record.
 pub(super) fn handled_size(
     id: &ConnectionId,
     reply: Option<&HandlerReply>,

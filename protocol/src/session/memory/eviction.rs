@@ -8,8 +8,8 @@
 //! request --> every shard submits a report --> the last one selects victims --> their shards end them
 //! ```
 //!
-//! The selection uses only memory that a report has attributed to live sessions. Memory that is about to be
-//! freed, or that belongs to a hub which is still starting, therefore never causes an eviction.
+//! The selection uses only memory that a report has attributed to sessions that are not ending. Memory about
+//! to be freed, or that belongs to a hub which is still starting, therefore never causes an eviction.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -47,8 +47,8 @@ impl Thresholds {
         (bytes + self.partial_bytes).saturating_sub(state_bytes.min(self.budget_bytes / 4))
     }
 
-    /// Returns the usage above which all reservations fail and a gateway stops waiting for other gateways to
-    /// evict.
+    /// Returns the usage, 1.5 times the budget, above which all reservations fail. Above it, a gateway also
+    /// evicts its own sessions instead of relying on other gateways to evict theirs.
     pub fn hard_limit(self) -> usize {
         self.budget_bytes.saturating_add(self.budget_bytes / 2)
     }
@@ -88,8 +88,8 @@ pub struct UsageReport {
     bytes: usize,
     state_bytes: usize,
     principals: BTreeMap<Principal, PrincipalUsage>,
-    /// The most victims to take from this shard. Beyond that, a principal that `truncate` has dropped might
-    /// be the largest.
+    /// The most sessions to select from this shard. After that many, a principal that `truncate` has dropped
+    /// might be larger than all that are listed.
     victims_max: usize,
 }
 
@@ -133,8 +133,8 @@ impl UsageReport {
 #[derive(Debug, Default)]
 pub(super) struct Coordinator {
     state: Mutex<State>,
-    /// A round starts only above this pressure, in bytes. It is `usize::MAX` during a round, and raised after
-    /// one without victims.
+    /// A round starts only above this pressure, in bytes. It is `usize::MAX` during a round. After a round
+    /// without victims it is set above that round's pressure, which *pauses* the rounds. Otherwise it is 0.
     start_threshold: AtomicUsize,
 }
 
@@ -186,7 +186,8 @@ pub struct EvictionWork {
     pub report: Option<UsageReport>,
 }
 
-/// A live shard's membership in the rounds. Every round waits for all members.
+/// A live shard's membership in the rounds. A round waits for the shards that were members at its start,
+/// unless they leave.
 #[derive(Debug)]
 pub struct EvictionParticipant {
     coordinator: Arc<Coordinator>,
@@ -299,8 +300,10 @@ impl Drop for EvictionParticipant {
     }
 }
 
-/// Returns the victims as (shard, session) pairs. Repeatedly takes the largest session of the account that
-/// [`Ledger::largest`] selects.
+/// Returns the victims as (shard, session) pairs, or none if the reported pressure is within the budget.
+///
+/// Repeatedly takes the largest session of the account that [`Ledger::largest`] selects, until the target or
+/// a limit of the round is reached. Sessions that only another gateway may end are never returned.
 fn select_victims(reports: Vec<UsageReport>, thresholds: Thresholds) -> Vec<(u64, u64)> {
     let sum = |field: fn(&UsageReport) -> usize| reports.iter().map(field).sum::<usize>();
     let (bytes, sessions) = (sum(|report| report.bytes), sum(|report| report.sessions));

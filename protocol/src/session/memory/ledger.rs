@@ -5,7 +5,7 @@ use std::ops::AddAssign;
 
 use super::account::{Account, HubId, Principal};
 
-/// A principal is dominant if its usage times this factor exceeds that of the largest hub.
+/// A principal is dominant if its bytes in all hubs, times this factor, exceed the bytes of the largest hub.
 const DOMINANCE_FACTOR: usize = 2;
 
 /// An amount of memory.

@@ -5,8 +5,9 @@
 //! One account may use the whole budget. Above it, the largest account is limited first: its joins and new
 //! sessions are refused, its partial messages are aborted, and its sessions are evicted.
 //!
-//! A record in the log always takes effect (R4), so a [`Reservation`] is taken before proposing a record that
-//! adds session state. Otherwise, while the log is slow, many requests would count on the same free memory.
+//! Applying a record can't fail for lack of memory (R4), so a [`Reservation`] precedes proposing a record
+//! that adds session state. Otherwise, while the log is slow, many requests would count on the same free
+//! memory.
 
 mod account;
 mod eviction;
@@ -50,7 +51,7 @@ const SESSION_RESERVATION_BYTES_MIN: usize = 4096;
 pub struct MemoryBudget {
     /// Messages, outbox entries, replies and pending requests.
     used_bytes: AtomicUsize,
-    /// Session state, which is held until the session ends.
+    /// Session state: groups, permissions and executed ack ids.
     state_bytes: AtomicUsize,
     /// Ended sessions whose notification to the application is pending.
     notification_bytes: AtomicUsize,
@@ -137,7 +138,7 @@ impl MemoryBudget {
         self.used_bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns the bytes of session state, which is held until the sessions end.
+    /// Returns the bytes of session state: groups, permissions and executed ack ids.
     pub fn state_bytes(&self) -> usize {
         self.state_bytes.load(Ordering::Relaxed)
     }
@@ -226,7 +227,8 @@ impl MemoryBudget {
         EvictionParticipant::new(&self.process.coordinator, self.hub, wakeup)
     }
 
-    /// Starts an eviction round if the process is over its budget.
+    /// Starts an eviction round if the process is over its budget, unless one is running or rounds are
+    /// paused.
     pub fn check_pressure(&self, participant: &EvictionParticipant) {
         let thresholds = self.thresholds();
         let pressure = self.pressure(thresholds);
@@ -235,15 +237,15 @@ impl MemoryBudget {
         }
     }
 
-    /// Submits a shard's usage report. Returns true if the rounds are now paused; the caller must end the
-    /// pause later.
+    /// Submits a shard's usage report. Returns true if that completed a round without victims. Rounds are
+    /// then paused, and the caller must call `end_pause` on `participant` later.
     pub fn submit_report(&self, participant: &EvictionParticipant, report: UsageReport) -> bool {
         let thresholds = self.thresholds();
         participant.submit(report, self.pressure(thresholds), thresholds)
     }
 
-    /// Raises the budget until `reset_limit` is called. This covers the data that a shard has restored from
-    /// its log, which was within the budget before the restart (R14).
+    /// Raises the budget by `bytes`, to at most twice its size, until `reset_limit` is called. This covers
+    /// the data that a shard has restored from its log, which was within the budget before the restart (R14).
     pub fn raise_limit(&self, bytes: usize) {
         self.extra_bytes.fetch_add(bytes, Ordering::Relaxed);
         self.root.iter().for_each(|root| root.raise_limit(bytes));
@@ -357,8 +359,8 @@ impl Drop for Reservation {
     }
 }
 
-/// Smaller changes are not charged until they add up to this many bytes. Most sessions hold little memory,
-/// and the amount changes with every message.
+/// The smallest change of a charge that is passed on to the budget, in bytes. Smaller ones are deferred until
+/// they add up, because a session's usage changes slightly with every message.
 const CHARGE_STEP_BYTES: usize = 1024;
 
 /// Message memory charged to a budget until this is dropped. The default has no budget and charges nothing.

@@ -38,8 +38,8 @@ pub use transmit::{SentItem, TransmitStatus};
 /// An outbox shared by a shard and a socket's writer. The lock is held briefly, and never across I/O.
 pub type SharedOutbox = Arc<Mutex<Outbox>>;
 
-/// Identifies one of a session's sockets. Each attach gets a higher id, and calls with an older one are
-/// ignored (R6).
+/// Identifies one of a session's sockets. Each attach gets a higher id, so that the outbox can ignore calls
+/// from a socket that has been replaced (R6).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AttachId(u64);
 
@@ -110,7 +110,7 @@ pub struct Outbox {
     /// The last id that was assigned before a restart or a move to another gateway. The limits are doubled
     /// until the client has acknowledged it (R14).
     restored_up_to: Option<SequenceId>,
-    /// True once nothing more will be sent from here, usually because the session is ending. Ids are still
+    /// True once `free` has dropped the messages, usually because the session is ending. Ids are still
     /// assigned, but messages are not stored.
     is_freed: bool,
     is_attached: bool,
@@ -134,7 +134,8 @@ pub struct Outbox {
     blocked_writer_waker: Option<Waker>,
     charge: MemoryCharge,
     observers: Option<Box<observer::Observers>>,
-    /// Set while the first sequence ack after a restart or a move is awaited.
+    /// The *resume check*, which detects a rollback from the client's first sequence ack after a restart or a
+    /// move (R12). Set while that ack is awaited.
     resume_check: Option<Box<ResumeCheck>>,
 }
 
@@ -210,8 +211,9 @@ impl Outbox {
         self.ack_floor_tracker = ack_floor_tracker;
     }
 
-    /// Returns the ack floor (the id before the first unacknowledged message) if it has advanced since the
-    /// last call. The caller must write it to the log.
+    /// Returns the ack floor (the id before the first unacknowledged message) if an update is pending: the
+    /// floor has advanced since the last call, or the last update was lost. The caller must write it to the
+    /// log. Returns `None` for an unreliable session or a freed outbox.
     pub fn take_ack_floor(&mut self) -> Option<SequenceId> {
         let has_advanced =
             self.ack_floor_tracker.take_pending() && self.subprotocol.is_reliable() && !self.is_freed;
@@ -242,11 +244,12 @@ impl Outbox {
         self.ids.to_checkpoint()
     }
 
-    /// Starts checking the client's next sequence ack, unless a check is running already.
+    /// Starts checking the client's next sequence ack for a rollback (R12), unless a check is running
+    /// already.
     ///
-    /// Call this once no other gateway or earlier process can send to the client. The ack then can't exceed
-    /// the ids that are assigned so far or sent from here. If `should_withhold` is true, new messages wait
-    /// for that ack.
+    /// Call this once no other gateway or earlier process can send to the client. A valid ack then can't
+    /// exceed the ids that are assigned so far or sent from this outbox. If `should_withhold` is true, new
+    /// messages wait for that ack.
     pub fn start_resume_check(&mut self, should_withhold: bool) {
         self.resume_check.get_or_insert_with(|| Box::new(ResumeCheck::new(self.ids.last(), should_withhold)));
     }
@@ -267,8 +270,8 @@ impl Outbox {
         self.unacknowledged().next()
     }
 
-    /// Assigns the next sequence id to a message and queues it until the client acknowledges it. Limits are
-    /// not enforced here (R5). Returns the writer to wake, if any.
+    /// Assigns the next sequence id to a message and queues it, unless the outbox is freed. Limits are not
+    /// enforced here (R5). Returns the writer to wake, if any.
     pub fn deliver(&mut self, message: &Arc<SharedMessage>) -> Option<Waker> {
         let id = self.ids.next(message.payload_bytes());
         self.delivery_count += 1;
@@ -389,8 +392,8 @@ impl Outbox {
         self.update_charge();
     }
 
-    /// Handles the end of the session: drops the queued messages and disconnects the socket, unless it is
-    /// already flushing before a close. Returns the writer to wake, if any.
+    /// Handles the end of the session: drops the queued messages and disconnects the socket. Does neither if
+    /// the socket is already flushing before a close. Returns the writer to wake, if any.
     pub fn end(&mut self) -> Option<Waker> {
         if self.is_attached && matches!(self.closing, Some(CloseRequest::AfterFlush(_))) {
             return None;
@@ -412,8 +415,9 @@ impl Outbox {
         self.resolve_requests(self.requests, self.request_bytes);
     }
 
-    /// Frees all messages up to and including `id`, without requesting an ack floor update. An id that is
-    /// already acknowledged has no effect, and one above the last assigned id frees all messages.
+    /// Frees all messages up to and including `id` and notifies their observers, without requesting an ack
+    /// floor update. An `id` above the last assigned one frees all messages. Does nothing for an unreliable
+    /// session.
     pub fn acknowledge(&mut self, id: SequenceId) {
         if !self.subprotocol.is_reliable() {
             return;
@@ -433,7 +437,8 @@ impl Outbox {
     // Methods called by the socket.
 
     /// Checks a sequence ack from this socket before it is handled. Returns false if it is the first after a
-    /// restart or a move, and has an id that the client can't have received from this log (R12).
+    /// restart or a move, and has an id that the client can't have received from this log (R12). An ack that
+    /// passes ends the resume check and wakes the writer.
     pub fn check_sequence_ack(&mut self, attach_id: AttachId, id: SequenceId) -> bool {
         let is_current = self.is_current(attach_id);
         let Some(check) = self.resume_check.as_mut().filter(|_| is_current) else { return true };
@@ -452,7 +457,8 @@ impl Outbox {
         self.resume_check.as_mut().is_some_and(|check| !check.accepts(id))
     }
 
-    /// Handles a sequence ack from this socket.
+    /// Handles a sequence ack, if it is from the attached socket: frees the acknowledged messages, requests
+    /// an ack floor update, and ends the doubling of the limits once all restored messages are acknowledged.
     pub fn sequence_ack(&mut self, attach_id: AttachId, id: SequenceId) {
         if !self.is_current(attach_id) {
             return;

@@ -8,7 +8,8 @@
 //! The official clients acknowledge their highest id once a second, and only after a message has arrived. If
 //! a burst of new messages reached that id before the ack arrived, the ack would look valid. So where a
 //! rollback is possible, new messages are withheld from the moment the socket has something to acknowledge
-//! until its ack arrives.
+//! until its ack arrives. The wait ends early after `FIRST_ACK_WAIT_MS`, or if the outbox is half full or
+//! closing.
 
 use crate::log::Time;
 use crate::wire::SequenceId;
@@ -17,7 +18,8 @@ use crate::wire::SequenceId;
 /// clients need one second.
 pub const FIRST_ACK_WAIT_MS: u64 = 1_500;
 
-/// Validates a session's first sequence ack after a resume, and withholds new messages until it arrives.
+/// Validates a session's first sequence ack after a resume, and may withhold new messages while waiting for
+/// it.
 #[derive(Debug)]
 pub(super) struct ResumeCheck {
     /// The highest id that an honest client can have seen.
@@ -50,6 +52,7 @@ impl ResumeCheck {
         Self { valid_id_max, state: if should_withhold { State::Unsent } else { State::Passive } }
     }
 
+    /// Restarts the check for a new socket, unless it no longer withholds messages.
     pub(super) fn on_attach(&mut self) {
         if self.state != State::Passive {
             self.state = State::Unsent;
@@ -76,7 +79,8 @@ impl ResumeCheck {
         }
     }
 
-    /// Returns false if the client can't have received this id from this log.
+    /// Checks an acknowledged id. Returns false if the client can't have received it from this log, and then
+    /// for every later ack on the same socket.
     pub(super) fn accepts(&mut self, id: SequenceId) -> bool {
         if id > self.valid_id_max {
             self.state = State::Failed;

@@ -1,4 +1,4 @@
-//! A published message in memory, shared by all its receivers.
+//! A message in memory, shared by all its receivers.
 
 use std::sync::{Arc, OnceLock};
 
@@ -14,6 +14,7 @@ pub struct SharedMessage {
     expires_at: Option<Time>,
     /// The message's memory in bytes, excluding its encodings.
     message_bytes: usize,
+    /// The cached body for each encoding: this field, `protobuf` and `raw`.
     json: OnceLock<SharedBody>,
     protobuf: OnceLock<SharedBody>,
     raw: OnceLock<SharedBody>,

@@ -1,4 +1,5 @@
-//! The writer's side of an outbox: encodes queued items into frames, and requeues those left unwritten.
+//! The side of an outbox that the socket's writer uses: encodes queued items into frames, and requeues those
+//! left unwritten. An *item* is a message, or a *reply* such as an ack, which has no sequence id.
 
 use std::collections::VecDeque;
 use std::task::Waker;
@@ -41,9 +42,10 @@ pub(super) enum Item {
 }
 
 impl Outbox {
-    /// Appends due replies and unsent messages to `out` as frames, until it holds about `budget_bytes`.
-    /// Reliable sessions skip expired messages. Each item is pushed to `sent` with the byte position at which
-    /// it ends in `out`.
+    /// Frees the previous call's items that need no ack, then appends queued replies and unsent messages to
+    /// `out` as frames, until it holds about `budget_bytes`. Reliable sessions skip expired messages, and
+    /// after a resume new messages may be withheld until the client's first ack. Each item is pushed to
+    /// `sent` with the byte position at which it ends in `out`.
     pub fn transmit(
         &mut self,
         attach_id: AttachId,
@@ -141,7 +143,7 @@ impl Outbox {
     }
 
     /// Returns the last `remaining_bytes` bytes of a message from the last transmission, without copying its
-    /// shared body. Returns `None` for a reply, or for a message that has since been acknowledged.
+    /// shared body. Returns `None` for a reply, or for a message that the outbox no longer holds.
     pub fn rest_of_message(&self, sent: &SentItem, remaining_bytes: usize) -> Option<MessageRemainder> {
         let Item::Delivery(position) = sent.item else { return None };
         let entry = self.entries.get(position.checked_sub(self.base_position())? as usize)?;
@@ -185,7 +187,7 @@ impl Outbox {
     }
 
     /// Drops the items of the last transmission that need no ack: replies, and an unreliable session's
-    /// messages.
+    /// messages. Then wakes the socket's reader, which may be waiting for the space.
     fn drop_written(&mut self) {
         for reply in self.replies.drain(..self.replies_sent) {
             self.reply_bytes -= reply.memory_bytes();
@@ -204,7 +206,7 @@ impl Outbox {
         self.wake_reader();
     }
 
-    /// Removes the leading entries whose messages have expired, which advances the ack floor.
+    /// Removes the leading entries whose messages were dropped as expired, which advances the ack floor.
     fn drop_expired_front(&mut self) {
         let messages = self.entries.len();
         while self.entries.front().is_some_and(|entry| entry.message.is_none()) {

@@ -32,6 +32,7 @@ pub struct Permissions {
 /// The rules for one permission.
 #[derive(Debug, Default)]
 struct Rules {
+    /// True if a role grants the permission for all groups. A literal rule can still deny a group.
     allows_all: bool,
     /// Boxed, because most sessions have no patterns or literal rules.
     group_rules: Option<Box<GroupRules>>,

@@ -24,6 +24,7 @@ pub(super) struct Pattern {
     fixed_chars: usize,
 }
 
+/// One element of a pattern: a literal character, `?`, `*` or `**`.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Token {
     Literal(char),
@@ -123,6 +124,7 @@ struct NameIndex {
     words: Vec<u64>,
     /// The row of each ASCII character.
     ascii_rows: [u16; 128],
+    /// The row of each non-ASCII character in the name.
     other_rows: BTreeMap<char, u16>,
 }
 

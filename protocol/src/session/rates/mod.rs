@@ -21,8 +21,8 @@ use token_bucket::{Buckets, SessionRates};
 /// after which the official Python client resends the request under a new ack id.
 pub const RATE_WAIT_MS_MAX: u64 = 10_000;
 
-/// The period after a resume in which requests may spend the allowance that the session left unused while it
-/// was offline, in milliseconds. The official clients resend after a pause of up to 6.4 s.
+/// The period after a resume in which requests may spend the rate allowance that the session left unused
+/// while its client was offline, in milliseconds. The official clients resend after a pause of up to 6.4 s.
 const CATCH_UP_MS: u64 = 10_000;
 
 /// A session's token buckets and delayed requests. They outlive the socket, so a resume does not refill the
@@ -37,8 +37,8 @@ pub struct Throttle {
     /// The time at which the first request may proceed. Set once that request has been charged to the
     /// buckets.
     ready_at: Option<Time>,
-    /// True if `is_overfull` held at the last check. No more requests are then released, so that the session
-    /// becomes idle and can be ended.
+    /// True if `is_overfull` held at the last check. No more requests are released as long as it holds,
+    /// except for uncharged duplicates, so that the session becomes idle and can be ended.
     was_overfull: bool,
     /// The number of duplicates released without charge. Each charged request reduces it by one. It is
     /// capped, so that a client can't bypass the limits by sending only duplicates.
@@ -85,7 +85,7 @@ impl Throttle {
         self.outage = Some(Outage { since: last_active_at, resumed_at: now });
     }
 
-    /// Adds a request to the end of the queue.
+    /// Adds a request to the end of the delayed requests.
     pub fn push(&mut self, now: Time, request: Request) {
         self.delayed_bytes += request.bytes;
         self.delayed.push_back((now, request));
@@ -162,8 +162,8 @@ impl Throttle {
         removed
     }
 
-    /// Returns the error ack for an abandoned request, or `None` if it has no ack id. An ack id that was
-    /// already executed is still reported as a duplicate or mismatch.
+    /// Returns the error ack for a delayed request that will not be executed, or `None` if it has no ack id.
+    /// An ack id that was already executed is still reported as a duplicate or mismatch.
     pub fn refusal(request: &Request, window: &AckWindow) -> Option<Downstream> {
         let ack_id = request.message.ack_id()?;
         let error = match ack_id_status(request, window) {
@@ -176,8 +176,9 @@ impl Throttle {
         Some(Downstream::Ack { ack_id, error: Some(error) })
     }
 
-    /// Returns true if several requests are delayed and they exceed half of a socket's limits. At the full
-    /// limits reading would stop, which would delay sequence acks and pings too.
+    /// Returns true if several requests are delayed and they exceed half of a socket's limit on pending
+    /// requests or on their bytes. At the full limits reading would stop, which would delay sequence acks and
+    /// pings too.
     fn is_overfull(&self, request_limits: RequestLimits) -> bool {
         let is_over = self.delayed.len() > request_limits.requests_max / 2
             || self.delayed_bytes > request_limits.request_bytes_max / 2;

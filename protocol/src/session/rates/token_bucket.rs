@@ -4,8 +4,8 @@
 //! Buckets are not stored in the log or in checkpoints, so the fold never depends on them (R5).
 //!
 //! A client that was offline sends its queued requests at once when it resumes. So the allowance that
-//! overflows a full bucket is saved, and only requests after a resume may spend it. The long-term rate is
-//! never exceeded.
+//! overflows a full bucket is saved, and only requests after a resume may spend it. The savings are unused
+//! allowance, so spending them does not raise the long-term rate.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +20,8 @@ use crate::wire::{Upstream, UserId};
 const USERS_BYTES_MAX: usize = 16 << 20;
 /// The approximate memory of one user's buckets in bytes, excluding the user id.
 const USER_BYTES: usize = 216;
-/// The number of users with full buckets that one request may remove. A request adds at most one user (R15).
+/// The most users with full buckets that one request removes, which bounds its work (R15). A request adds at
+/// most one user, so the removal keeps up.
 const SWEPT_PER_REQUEST: usize = 2;
 
 const NS_PER_MS: u64 = 1_000_000;
@@ -59,6 +60,7 @@ impl RateLimits {
 #[derive(Debug, Clone, Copy, Default)]
 struct Bucket {
     full_at_ns: u64,
+    /// The rate at the last use. The bucket is reset when the rate changes.
     per_second: u64,
     /// The saved allowance: the time for which the bucket was full, less what resumed clients have spent.
     saved_ns: u64,
@@ -84,8 +86,8 @@ impl Bucket {
             let full_since = now.0.saturating_sub(outage_ms.unwrap_or(0));
             *self = Self { full_at_ns: ns(full_since), per_second, saved_ns: 0 };
         }
-        // After a resume, only the outage adds to the savings. Before the outage, the client may have been
-        // sending through another gateway, which this bucket has not seen.
+        // After a resume, only the time offline (the outage) adds to the savings. Before the outage, the
+        // client may have been sending through another gateway, which this bucket has not seen.
         let unused_ns = ns(now.0).saturating_sub(self.full_at_ns).min(outage_ms.map_or(u64::MAX, ns));
         self.saved_ns = self.saved_ns.saturating_add(unused_ns).min(ns(saved_ms_max));
         self.full_at_ns = self.full_at_ns.max(ns(now.0));
@@ -121,6 +123,7 @@ impl Buckets {
         self.bytes.take(now, request.bytes as u64, rates.bytes, policy).max(messages).max(joins)
     }
 
+    /// Discards the saved allowance of all three buckets.
     fn forfeit_savings(&mut self) {
         for bucket in [&mut self.messages, &mut self.bytes, &mut self.joins] {
             bucket.saved_ns = 0;
@@ -142,7 +145,9 @@ pub struct UserRates(Mutex<UserBuckets>);
 #[derive(Debug, Default)]
 struct UserBuckets {
     buckets: BTreeMap<UserId, Buckets>,
+    /// The users, ordered by the time at which their buckets are full again.
     by_full_at: BTreeSet<(Time, UserId)>,
+    /// The approximate memory of both collections.
     bytes: usize,
 }
 
@@ -177,7 +182,7 @@ pub(super) struct SessionRates<'a> {
     pub limits: &'a RateLimits,
     pub users: &'a UserRates,
     pub user: Option<&'a UserId>,
-    /// The longest outage that a session survives, in milliseconds.
+    /// The longest *outage*, a period with its client offline, that a session survives, in milliseconds.
     pub retention_ms: u64,
     /// Set for a request after a resume: how long its session has been silent, in milliseconds.
     pub outage_ms: Option<u64>,
@@ -201,8 +206,8 @@ impl SessionRates<'_> {
         let mut updated = *session_buckets;
         let mut ready_at = within_deadline(updated.take(now, request, session, policy))?;
         if self.outage_ms.is_none() {
-            // The client is online, so it has no backlog. The user's savings stay, because another session
-            // may have one.
+            // The client has not just resumed, so it has no offline requests to catch up on. The user's
+            // savings stay, because another of the user's sessions may need them.
             updated.forfeit_savings();
         }
         if let Some(user) = self.user.filter(|_| user_limits != RatesPerSecond::default()) {

@@ -37,7 +37,7 @@ pub struct AckWindow {
     insertion_count: u64,
 }
 
-/// The ids that arrived after a larger id.
+/// The ids that arrived while `in_order` contained a larger id.
 #[derive(Debug, Default)]
 struct OutOfOrder {
     entries: VecDeque<Entry>,

@@ -31,8 +31,8 @@ use super::limits::shrink_if_empty;
 use crate::log::{AckKey, AppendKey, FailureCertainty, Record};
 use crate::wire::{AckError, AckId, Downstream, ErrorName, Upstream};
 
-/// A request that takes at most this many steps to validate does not count towards a pause. A step is about 5
-/// nanoseconds.
+/// Validating a request is free up to this many steps. Above it, the request is *costly*, and its steps count
+/// towards `STEPS_BEFORE_PAUSE`. A step is a unit of work of about 5 nanoseconds.
 const CHEAP_STEPS_MAX: usize = 4_000;
 /// A session pauses after this many steps of costly requests (about a millisecond), so that other sessions
 /// are served (R15).
@@ -293,8 +293,8 @@ impl RequestQueue {
     }
 }
 
-/// Returns the error for a reused ack id. `AckIdStatus::New` means that the original failed and may be
-/// retried.
+/// Returns the error for a reused ack id. `AckIdStatus::New` means that the earlier request with this id
+/// failed, so the client may retry.
 pub(super) fn reused_ack_id_error(ack_id: AckId, status: AckIdStatus) -> AckError {
     match status {
         AckIdStatus::Duplicate => AckError {

@@ -38,8 +38,9 @@ pub struct RetryOrder {
     /// The number of out-of-order retries still allowed: [`EARLY_RETRIES_MAX`] per expected publish, minus
     /// those seen since the last failed append. Negative once the allowance is exceeded.
     early_retries_left: i64,
-    /// Set while a retry that counts as progress is being appended. The timeout restarts when its batch is
-    /// resolved.
+    /// Set while a retry that counts as progress is being appended: one that was next in order, and either
+    /// kept its ack id or arrived while `early_retries_left` was not negative. The timeout restarts when its
+    /// batch is resolved.
     is_retry_in_flight: bool,
 }
 
@@ -60,8 +61,8 @@ impl Attempt {
         Self { ack_id, content_hash: xxh3_64_with_seed(&published.payload.bytes, group), batch_number }
     }
 
-    /// Returns true if this is a retry of `earlier`. Equal messages in one batch are not retries, because
-    /// both were sent before either was answered.
+    /// Returns true if this is a retry of `earlier`. Equal messages with different ack ids in one batch are
+    /// not retries, because both were sent before either was answered.
     fn is_retry_of(&self, earlier: &Self) -> bool {
         self.ack_id == earlier.ack_id
             || (self.content_hash == earlier.content_hash && self.batch_number != earlier.batch_number)
@@ -80,8 +81,8 @@ impl RetryOrder {
         }
     }
 
-    /// Records publishes that were admitted and could not be stored. They precede all publishes that were
-    /// refused after them.
+    /// Records publishes that were admitted and could not be stored. Their retries are expected before those
+    /// of all refused publishes. Also restarts the timeout and resets `early_retries_left`.
     pub fn on_append_failed(&mut self, now: Time, attempts: Vec<Attempt>) {
         attempts.into_iter().rev().for_each(|attempt| self.expected_retries.push_front(attempt));
         self.expected_retries.truncate(RETRIES_MAX);
@@ -90,7 +91,9 @@ impl RetryOrder {
         self.extend_deadline(now);
     }
 
-    /// Returns true if this publish is next in order. Otherwise its retry is expected after the others.
+    /// Returns true if this publish may be appended: no retry is expected, or it is the retry that is next in
+    /// order. A refused publish keeps its place in the order, or is added at the end if it is new and there
+    /// is room.
     pub fn admit(&mut self, attempt: Attempt) -> bool {
         let Some(first) = self.expected_retries.front() else { return true };
         if attempt.is_retry_of(first) {

@@ -235,8 +235,8 @@ fn content(frame: &Bytes, object: &Object<'_>) -> Result<(Payload, Metadata), De
     }
 }
 
-/// Reads `data` according to `dataType`. A JSON payload of `null` is refused, because the official JavaScript
-/// client drops such messages on arrival.
+/// Reads `data` according to `dataType`, which defaults to JSON. Returns `None` if there is no `data`. A JSON
+/// payload of `null` is refused, because the official JavaScript client drops such messages on arrival.
 fn payload(frame: &Bytes, object: &Object<'_>) -> Result<Option<Payload>, DecodeError> {
     let kind = match object.string(Property::DataType)? {
         Some(name) => kind_from_name(&name).ok_or(Property::DataType.invalid())?,

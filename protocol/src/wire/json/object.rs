@@ -1,7 +1,8 @@
 //! Scans a JSON message once, keeping the raw text of each known property for later parsing.
 //!
 //! These rules apply to all messages: properties may come in any order, names are case-sensitive, the last of
-//! two properties with the same name wins, and unknown properties are ignored but must be valid JSON.
+//! two properties with the same name wins (except inside `metadata`, where that is an error), and unknown
+//! properties are ignored but must be valid JSON.
 
 use std::borrow::Cow;
 use std::fmt;

@@ -14,6 +14,7 @@ use crate::wire::{
     Metadata, Payload, PayloadKind, ReconnectionToken, Sender, ServerMessage, Upstream, UserId, json,
 };
 
+/// Decodes a message from a client.
 pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, DecodeError> {
     use upstream_message::Message as Request;
     let decoded = schema::UpstreamMessage::decode(frame.clone()).map_err(|_| DecodeError::Malformed)?;
@@ -67,6 +68,7 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
     }
 }
 
+/// Decodes a message from the gateway, as a client does. Types that are not modelled become `Unknown`.
 pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage, DecodeError> {
     use downstream_message::Message as DownstreamKind;
     use system_message::Message as System;
@@ -103,6 +105,7 @@ pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage,
     Ok(ServerMessage::Control(control))
 }
 
+/// Decodes a publish, or the start of a stream if the request has a `stream` field.
 fn send_to_group(frame: &Bytes, send: schema::SendToGroup) -> Result<Upstream, DecodeError> {
     let group = GroupName::new(&send.group)?;
     if let Some(stream) = send.stream {
@@ -156,6 +159,7 @@ fn operation_id(id: String, property: &'static str) -> Result<String, DecodeErro
     Ok(id)
 }
 
+/// Converts the error of a failed response. Fails if the response has none.
 fn required_error(error: Option<schema::Error>) -> Result<AckError, DecodeError> {
     let error = error.ok_or(DecodeError::Property("error"))?;
     Ok(AckError { name: ErrorName::from_wire(&error.name), message: error.message })
@@ -175,6 +179,7 @@ fn content(
     }
 }
 
+/// Validates and converts a message's data. Returns `None` if the message has no `data` field.
 fn payload(frame: &Bytes, data: Option<schema::MessageData>) -> Result<Option<Payload>, DecodeError> {
     use message_data::Data;
     let Some(data) = data else { return Ok(None) };

@@ -11,6 +11,8 @@ use crate::wire::{
     AckError, Downstream, Message, Metadata, Payload, PayloadKind, Sender, SharedBody, Upstream,
 };
 
+/// Encodes the part of a published message that all receivers share, without a sequence id. The protobuf
+/// schema has no field for the publisher's user.
 pub(in crate::wire) fn encode_message(message: &Message) -> SharedBody {
     let (from, group) = match &message.sender {
         Sender::Group { group, user_id: _ } => ("group", Some(group.to_string())),
@@ -27,6 +29,7 @@ pub(in crate::wire) fn encode_message(message: &Message) -> SharedBody {
     SharedBody::protobuf(data.encode_to_vec().into())
 }
 
+/// Encodes a control message from the gateway.
 pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
     use downstream_message::Message as DownstreamKind;
     use system_message::Message as System;
@@ -68,6 +71,9 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
     schema::DownstreamMessage { message: Some(downstream) }.encode_to_vec().into()
 }
 
+/// Encodes a message as a client sends it. `Stream` and `GroupState` each stand for several requests: a
+/// stream is encoded as its start if it has a group and otherwise as its end, and a group state as a
+/// subscription.
 pub(in crate::wire) fn encode_upstream(message: &Upstream) -> Bytes {
     use upstream_message::Message as Request;
     let request = match message {

@@ -64,8 +64,8 @@ async fn collect_heartbeats(log: &dyn Log) -> Result<GatewayStatuses, StoreError
     Ok(gateways)
 }
 
-/// Returns the problems evident from the heartbeats. `exceeded_limit` describes the NATS storage limit that
-/// was reached, if any.
+/// Returns the problems evident from the heartbeats and from `exceeded_limit`. The latter describes the NATS
+/// storage limit that was reached, if any.
 fn find_problems(gateways: &GatewayStatuses, exceeded_limit: Option<&str>) -> Vec<String> {
     let mut problems = Vec::new();
     let is_full_reported = gateways.values().any(|status| status.health == "full");

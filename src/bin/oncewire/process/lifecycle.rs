@@ -23,12 +23,13 @@ use crate::progress::PolledBar;
 /// closed). It lets the last clients leave and the hubs' logs close.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(40);
 
-/// Binds the listeners and serves until SIGTERM or SIGINT. A second signal exits without waiting for
-/// clients to leave. SIGHUP reloads the configuration, secrets and certificates.
+/// Binds the listeners, opens the gateway, and serves until SIGTERM, SIGINT or a fatal error. Reports
+/// readiness and shutdown to systemd. A second signal exits without waiting for clients to leave. SIGHUP
+/// reloads the configuration, secrets and certificates.
 ///
-/// `reload_source` is the configuration file and its overrides, or `None` to disable reloading them.
-/// `is_supervised` is true if this process is restarted when killed, which allows the demo page to kill it.
-/// `on_ready` is called with the bound addresses once the gateway is ready.
+/// `reload_source` is the configuration file and its overrides, or `None` to disable reloading the
+/// configuration and secrets. `is_supervised` is true if this process is restarted when killed, which allows
+/// the demo page to kill it. `on_ready` is called with the bound addresses once the gateway is ready.
 pub fn run(
     config: Config,
     reload_source: Option<(Option<&Path>, Overrides)>,

@@ -1,8 +1,8 @@
 //! Finds the ack to drop for the `lose-next-ack` fault.
 //!
 //! The inbound stream is scanned for publishes that start after the fault was injected, and the outbound
-//! stream for their acks. Frame boundaries are always tracked, so that scanning can start at any time, but
-//! payloads are decoded only while the fault is pending.
+//! stream for their acks. Frame boundaries are tracked from the start of the socket, so that scanning can
+//! start at any time, but payloads are decoded only while the fault is pending.
 
 use std::io::{Cursor, ErrorKind};
 
@@ -108,7 +108,9 @@ impl AckScanner {
         Self { boundary: BoundaryTracker::default(), encoding }
     }
 
-    /// Returns the number of bytes that may be written before the ack to drop.
+    /// Returns the number of bytes that may be written before the ack to drop, which is the first success ack
+    /// for a publish in `unacked`. Returns the length of `bytes` if they contain no such ack. Publishes with
+    /// an earlier error ack move to `unacked.error_acks`.
     ///
     /// # Errors
     /// Returns the ack's id if `bytes` starts with that ack.
@@ -162,7 +164,7 @@ impl AckScanner {
 struct Frame<'a> {
     /// The length in bytes, including the header.
     bytes: usize,
-    /// The kind and payload, or `None` for a control frame.
+    /// The kind and payload, or `None` for a control or continuation frame.
     message: Option<(FrameKind, &'a [u8])>,
 }
 

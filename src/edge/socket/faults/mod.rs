@@ -36,7 +36,8 @@ pub struct FaultInjector {
 }
 
 struct RegisteredSocket {
-    /// Increases each time that a socket is attached to the session.
+    /// The id of the socket's attachment, which is higher for a session's later sockets. Unrelated to the
+    /// epoch of a log.
     epoch: AttachId,
     target: Arc<FaultTarget>,
 }
@@ -64,7 +65,7 @@ impl FaultInjector {
     }
 
     /// Registers a socket until the returned guard is dropped, or a newer socket of the session (one with a
-    /// higher attach epoch) replaces it.
+    /// higher attachment id, `epoch`) replaces it.
     fn register(
         self: &Arc<Self>,
         connection_id: &ConnectionId,
@@ -85,6 +86,7 @@ impl FaultInjector {
 struct Registration {
     injector: Arc<FaultInjector>,
     connection_id: ConnectionId,
+    /// The id of the socket's attachment.
     epoch: AttachId,
 }
 

@@ -9,7 +9,8 @@
 //! - `lose-next-ack` breaks the connection just before the ack of an executed publish, and is logged then.
 //!
 //! Each fault is logged as one event with the fields `fault`, `connection_id` and `effect`, even if the
-//! socket ends before the fault takes effect.
+//! socket ends before the fault takes effect. A fault that is injected again before it is logged counts as
+//! one.
 
 use std::io;
 use std::pin::Pin;
@@ -46,7 +47,8 @@ pub struct FaultSocket {
 
 impl FaultSocket {
     /// Wraps the halves of a connection and registers them with `faults`. `read_ahead` contains the bytes
-    /// that were already read after the upgrade request.
+    /// that were already read after the upgrade request. `epoch` is the id of the socket's attachment, by
+    /// which the injector recognizes a session's newest socket.
     pub fn wrap_halves(
         self,
         read_half: ReadHalf,
@@ -77,7 +79,7 @@ pub(super) struct FaultTarget {
 struct State {
     cut: CutState,
     stall: Option<Stall>,
-    /// Set while a `lose-next-ack` fault is pending.
+    /// The publishes whose ack may be dropped. `Some` while a `lose-next-ack` fault is pending.
     unacked: Option<UnackedPublishes>,
     reader_waker: Option<Waker>,
     writer_waker: Option<Waker>,
@@ -126,6 +128,7 @@ impl FaultTarget {
     }
 
     /// Returns `Ready(Ok)` if I/O may proceed, an error after a cut, and `Pending` until a stall ends.
+    /// Carries out and logs a requested cut, and logs a stall that has ended.
     fn poll_ready(
         &self,
         state: &mut State,

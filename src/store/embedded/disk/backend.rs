@@ -51,8 +51,8 @@ impl FailureCell {
 /// The size of redb's pages, in bytes.
 const REDB_PAGE_BYTES: u64 = 4096;
 
-/// Returns a file's length without a trailing partial page. redb never writes one, and refuses a file that
-/// has one.
+/// Returns a file's length without a trailing partial page. redb never writes a partial page, and refuses a
+/// file that ends in one.
 pub fn database_len(file: &dyn DiskFile) -> io::Result<u64> {
     Ok(file.len()? / REDB_PAGE_BYTES * REDB_PAGE_BYTES)
 }
@@ -117,6 +117,7 @@ pub struct OverlayBackend {
 
 #[derive(Debug)]
 struct Overlay {
+    /// The length that redb sees, in bytes.
     len: u64,
     /// The length of the file's visible prefix. Truncating the overlay hides the rest of the file.
     file_len: u64,

@@ -252,7 +252,7 @@ pub fn write_atomically(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<()
     persist_temp_file(disk, path)
 }
 
-/// Renames a synced temporary file to `path` and syncs the directory.
+/// Renames the synced file at `temp_path(path)` to `path`, and syncs the directory.
 ///
 /// A failure after the rename is fatal, because the new name may or may not survive a power failure. The
 /// directory is therefore opened first, so that running out of file descriptors changes nothing.

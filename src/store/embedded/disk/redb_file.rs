@@ -11,7 +11,7 @@ use crate::store::embedded::errors::{IoResultExt, damaged, io_error};
 use crate::store::error::{Result, definite, unknown_version};
 use crate::store::{StoreError, StoreErrorCause};
 
-/// The version of the files' layout that this build writes and reads.
+/// The version of the tables and keys in the redb files that this build writes and reads.
 pub const LAYOUT_VERSION: u32 = 1;
 
 /// The table for a file's own metadata, such as its layout version.
@@ -173,7 +173,7 @@ pub fn write_error(path: &Path, failure: &FailureCell, error: impl Into<redb::Er
 pub fn redb_error(path: &Path, error: impl Into<redb::Error>) -> StoreError {
     match error.into() {
         redb::Error::Corrupted(detail) => damaged(path, detail),
-        // No data directory of this version was ever written with an older redb format, so the file must be
+        // No build with the current `DIRECTORY_VERSION` has used an older redb format, so the file must be
         // damaged.
         error @ redb::Error::UpgradeRequired(_) => damaged(path, error),
         redb::Error::Io(error) => match error.kind() {

@@ -1,5 +1,5 @@
-//! The worker that writes checkpoints and removes trimmed segments, so that the committer never
-//! waits for either. When idle, it shrinks the checkpoint file.
+//! The worker that writes checkpoints, starts epochs and removes trimmed segments, so that this work does not
+//! occupy the committer, which writes the records. When idle, it shrinks the checkpoint file.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -80,6 +80,7 @@ impl CommandQueue {
 
 /// The worker that executes the commands.
 pub struct CheckpointWorker {
+    /// The committer's queue, which holds the log's trim offset and its fatal error, if any.
     queue: Arc<AppendQueue>,
     files: LogFiles,
     space: Arc<SpaceTracker>,

@@ -4,9 +4,10 @@
 //! append() -> queue -> encode into record batches -> commit and sync -> high-water mark -> tails, replies
 //! ```
 //!
-//! A commit includes all appends that are queued when it starts, up to a size limit, so they share one sync.
-//! Commits go to the newest segment file, the *active* one. To *roll* is to seal that segment, so that it is
-//! no longer written, and start a new one. A *tail* is a reader that follows the log.
+//! The committer takes all queued appends at once, and writes them in as few commits as a size limit allows.
+//! The appends of a commit share one sync, if syncing is enabled. Commits go to the newest segment file, the
+//! *active* one. To *roll* is to seal that segment, so that it is no longer written, and start a new one. A
+//! *tail* is a reader that follows the log.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -113,7 +114,8 @@ impl QueueState {
 }
 
 impl AppendQueue {
-    /// Queues records and returns the receiver for the result.
+    /// Queues records and returns the receiver for the result. Fails if a record is too large, the queue is
+    /// full, or the log is closing or has failed.
     pub fn append(self: &Arc<Self>, records: Vec<Arc<Record>>) -> Result<oneshot::Receiver<Result<()>>> {
         let mut bytes = 0;
         for record in &records {
@@ -262,8 +264,8 @@ impl Committer {
         }
     }
 
-    /// Claims space for the queued appends, and refuses those that do not fit. If space is short, appends
-    /// with only essential records, such as ends of sessions, are still admitted.
+    /// Claims space for the queued appends, and refuses those that do not fit. Appends with only essential
+    /// records, such as ends of sessions, claim at a higher priority, so they may fit when others don't.
     fn admit<'a>(&mut self, space: &'a SpaceTracker) -> Vec<Claim<'a>> {
         let bytes = self.appends.iter().map(|append| append.bytes).sum();
         if let Ok(claim) = space.claim(Priority::Publish, bytes) {
@@ -284,7 +286,8 @@ impl Committer {
         claims
     }
 
-    /// Commits the next pending records, up to `COMMIT_BYTES_MAX`.
+    /// Commits the next pending records, up to `COMMIT_BYTES_MAX`. Then advances the high-water mark and
+    /// completes the commit, or fails its appends.
     fn commit(&mut self, queue: &AppendQueue) {
         let mut encoded_records = Vec::new();
         let mut bytes = 0;
@@ -316,7 +319,8 @@ impl Committer {
         }
     }
 
-    /// Passes the committed records to the tails, then resolves the appends that are now complete.
+    /// Passes the committed records to the tails, requests a roll if one is due, and then resolves the
+    /// appends that are now complete.
     fn complete_commit(&mut self, queue: &AppendQueue, records_per_append: VecDeque<usize>, bytes: u64) {
         let base = self.files.segments.active_base();
         let records = self.appends.iter().zip(&records_per_append).flat_map(|(append, count)| {

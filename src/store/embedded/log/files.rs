@@ -1,4 +1,5 @@
-//! Opens the files of a hub's log, checks that they fit together, and discards them if they can't be trusted.
+//! Opens the files of a hub's log, checks that they fit together, and discards them on request or if a reboot
+//! may have lost unsynced writes.
 
 use std::sync::Arc;
 
@@ -20,7 +21,9 @@ const DISCARDED_KERNEL_BOOT_ID: &str = "abandoned";
 /// The open files of a hub's log. Clones refer to the same files.
 #[derive(Clone)]
 pub struct LogFiles {
+    /// The segment files, which hold the records.
     pub segments: Arc<SegmentList>,
+    /// The database `meta.redb`, which holds the epoch, the checkpoints and the log's flags.
     pub meta: Arc<Meta>,
     pub high_water: Arc<HighWaterWriter>,
 }
@@ -30,7 +33,8 @@ impl LogFiles {
     /// kernel boot other than `kernel_boot_id` is discarded.
     ///
     /// # Errors
-    /// Fails on an I/O error, or if the files are damaged, missing or behind the high-water mark.
+    /// Fails on an I/O error, or if the files are damaged, missing or behind the high-water mark. A restored
+    /// backup may be behind the mark.
     pub fn open(
         directory: &DataDirectory,
         hub: &HubName,
@@ -61,7 +65,8 @@ impl LogFiles {
             return Err(damaged(path, "all segments of the log are missing"));
         }
         if !sync_enabled && unsynced_kernel_boot != kernel_boot_id {
-            // Store the boot id before opening the segments, because opening may already write to them.
+            // Store the kernel boot id before opening the segments, because opening may already write to
+            // them.
             meta.set_unsynced_kernel_boot(kernel_boot_id.as_deref())?;
         }
         let (segments, end) = SegmentList::open(disk, path.to_owned(), bases, sync_enabled)?;
@@ -100,7 +105,7 @@ pub fn flag_as_backup(directory: &DataDirectory, hub: &HubName) -> Result<()> {
 /// either nothing has changed or the next start finishes the job.
 pub fn discard_hub(directory: &DataDirectory, hub: &HubName) -> Result<()> {
     let (disk, path) = (Arc::clone(directory.disk()), &directory.create_hub(hub)?);
-    // If `meta.redb` cannot be opened, the hub cannot be served, so it needs no marker.
+    // If `meta.redb` cannot be opened, the hub cannot be served, so it need not be marked as being discarded.
     if let Ok(meta) = Meta::open(Arc::clone(&disk), path) {
         meta.set_unsynced_kernel_boot(Some(DISCARDED_KERNEL_BOOT_ID))?;
         meta.close();
@@ -108,8 +113,9 @@ pub fn discard_hub(directory: &DataDirectory, hub: &HubName) -> Result<()> {
     reset_hub(directory, disk, hub).map(drop)
 }
 
-/// Deletes a hub's segments and creates a new `meta.redb`. The old one must already be marked as lost or be
-/// unreadable.
+/// Deletes a hub's segments and creates a new `meta.redb`. The old one must be unreadable, or record unsynced
+/// writes from another kernel boot, so that an interrupted reset is not mistaken for an intact log. Also
+/// removes the high-water mark.
 fn reset_hub(directory: &DataDirectory, disk: Arc<dyn Disk>, hub: &HubName) -> Result<Meta> {
     directory.remove_high_water_mark(hub)?;
     let path = &directory.hub_path(hub);

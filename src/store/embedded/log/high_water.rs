@@ -1,10 +1,11 @@
 //! The high-water mark of a hub's log, which detects that the log has lost its newest records or was
 //! replaced.
 //!
-//! redb treats a damaged last commit as unfinished and rolls it back, and a deleted or replaced segment
-//! leaves no trace in the others. So the end of the log is also kept in a file outside the hub's directory.
-//! It is overwritten after each commit, before any ack or delivery, and is not synced: a mark may be behind
-//! its log, but never ahead of it. A mark that is missing or unreadable proves nothing, and is written again.
+//! redb, the database that stores the log, treats a damaged last commit as unfinished and rolls it back, and
+//! a deleted or replaced segment leaves no trace in the others. So the end of the log is also kept in a file
+//! outside the hub's directory. It is overwritten after each commit, before any ack or delivery, and is not
+//! synced: a mark may be behind its log, but is ahead of it only if the log has lost records. A mark that is
+//! missing or damaged proves nothing, and is written again.
 //!
 //! ```text
 //! byte 0..16    the log's epoch, u128 LE; 0 while it changes
@@ -36,8 +37,10 @@ const MARK_BYTES: usize = 40;
 /// A position that a log is known to have reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HighWaterMark {
+    /// The log's epoch. `None` while it changes.
     epoch: Option<LogEpoch>,
     end: Offset,
+    /// The checksum of the record batch that holds the record before `end`, if known.
     last_batch_checksum: Option<u64>,
 }
 
@@ -69,7 +72,8 @@ impl HighWaterMark {
         Ok(mark)
     }
 
-    /// Fails with [`StoreErrorCause::HistoryLost`] unless the log contains everything up to this mark.
+    /// Fails with [`StoreErrorCause::HistoryLost`] if the log has another epoch, ends before this mark, or
+    /// has a different record batch there.
     pub fn check(
         &self,
         directory: &DataDirectory,

@@ -1,5 +1,5 @@
-//! One hub's log on disk, made up of its files, the committer, the checkpoint worker and the tails (the
-//! readers that follow the log).
+//! One hub's log on disk, made up of its files, the committer (which writes the records), the checkpoint
+//! worker and the tails (the readers that follow the log).
 
 pub mod checkpoint_worker;
 pub mod committer;
@@ -32,10 +32,10 @@ use committer::{AppendQueue, Committer, SegmentLimits};
 use files::LogFiles;
 use tail::EmbeddedTail;
 
-/// Limits for one page of loaded checkpoints: their number, and their approximate size in bytes.
+/// Limits for one page of loaded checkpoint entries: their number, and their approximate size in bytes.
 const PAGE_CHECKPOINTS_MAX: usize = 1024;
 const PAGE_BYTES_MAX: usize = 1024 * 1024;
-/// Number of checkpoint pages that are read ahead.
+/// Number of pages of checkpoint entries that are read ahead.
 const READ_AHEAD_PAGES: usize = 2;
 
 /// The most data that opening or creating a log writes, in bytes.
@@ -58,8 +58,10 @@ pub struct LogOptions {
 
 /// One hub's log on the disk.
 pub struct EmbeddedLog {
+    /// The committer's queue.
     queue: Arc<AppendQueue>,
     pub files: LogFiles,
+    /// The checkpoint worker's queue.
     commands: Arc<CommandQueue>,
     sync_enabled: bool,
     /// True if the log is flagged as a backup and has not started a new epoch yet.
@@ -97,8 +99,8 @@ impl EmbeddedLog {
         Ok(Self { queue, files, commands, sync_enabled, is_backup, empty_since, is_closed, _directory })
     }
 
-    /// Finishes queued work and closes the files. Blocks the calling thread. `empty_since`, if given, is
-    /// stored as the time since which the hub has been empty and unused.
+    /// Finishes queued work, syncs any unsynced writes and closes the files. Blocks the calling thread.
+    /// `empty_since`, if given, is stored as the time since which the hub has been empty and unused.
     pub fn close(&self, empty_since: Option<Time>) -> Result<()> {
         let mut is_closed = self.is_closed.lock();
         if std::mem::replace(&mut *is_closed, true) {
@@ -129,7 +131,7 @@ impl EmbeddedLog {
         self.queue.with_tail_buffer(|tail_buffer| tail_buffer.end())
     }
 
-    /// Removes the trimmed segments that were pinned during a backup.
+    /// Queues the removal of trimmed segments that were kept earlier, for example during a backup.
     pub fn retry_trim(&self) {
         self.commands.retry_trim();
     }

@@ -20,6 +20,7 @@ const PAGE_RECORDS_MAX: usize = 1024;
 /// The newest records of a log and the positions of its tails.
 #[derive(Debug, Default)]
 pub struct TailBuffer {
+    /// The offset after the log's last committed record.
     end: Offset,
     /// The buffered records. The last one directly precedes `end`.
     records: VecDeque<Arc<Record>>,
@@ -59,7 +60,7 @@ impl TailBuffer {
         self.end
     }
 
-    /// Appends records that have become durable. Returns the wakers of the waiting tails.
+    /// Appends records that have been committed. Returns the wakers of the waiting tails.
     pub fn push(&mut self, records: impl Iterator<Item = Arc<Record>>) -> Vec<Waker> {
         for record in records {
             self.buffer_bytes += record.memory_bytes();

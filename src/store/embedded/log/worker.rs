@@ -1,5 +1,5 @@
 //! A worker thread that exists only while there is work. It exits after an idle period, and new work spawns a
-//! new thread, so an idle hub uses no threads.
+//! new thread, so an idle hub needs no worker threads.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -112,7 +112,7 @@ impl<W: Worker> WorkQueue<W> {
     }
 
     /// Calls `request_stop`, which must make `take_job` return `Stop` eventually, and waits for the worker to
-    /// shut down. Returns false if its thread panicked.
+    /// shut down. If the worker has no thread, it runs on the caller's. Returns false if its thread panicked.
     pub fn stop(&self, request_stop: impl FnOnce(&mut W::QueueState)) -> bool {
         let mut state = self.state.lock();
         request_stop(&mut state.queue_state);

@@ -1,4 +1,5 @@
-//! The format of checkpoints in `meta.redb`.
+//! The format of checkpoint entries in `meta.redb`. A hub's checkpoint is stored as several entries, each
+//! under its own key. The `Checkpoint` type is one such entry.
 //!
 //! ```text
 //! byte 0       format version, now 1
@@ -15,7 +16,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use crate::store::Checkpoint;
 use crate::store::error::Result;
 
-/// The table that maps keys to encoded checkpoints.
+/// The table that maps keys to encoded checkpoint entries.
 pub const CHECKPOINTS: TableDefinition<&str, &[u8]> = TableDefinition::new("checkpoints");
 
 /// The version that this build writes.
@@ -25,14 +26,14 @@ pub const CHECKPOINT_VERSION: u8 = 1;
 const CHECKSUM_END: usize = 9;
 const HEADER_BYTES: usize = 17;
 
-/// An error decoding a stored checkpoint.
+/// An error decoding a stored checkpoint entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CheckpointError {
     UnknownVersion(u8),
     Damaged,
 }
 
-/// Encodes a checkpoint for storage.
+/// Encodes a checkpoint entry for storage.
 pub fn encode(key: &str, covered_offset: Offset, bytes: &[u8]) -> Vec<u8> {
     let mut encoded = Vec::with_capacity(HEADER_BYTES + bytes.len());
     encoded.put_u8(CHECKPOINT_VERSION);
@@ -44,7 +45,7 @@ pub fn encode(key: &str, covered_offset: Offset, bytes: &[u8]) -> Vec<u8> {
     encoded
 }
 
-/// Verifies and decodes a stored checkpoint.
+/// Verifies and decodes a stored checkpoint entry.
 pub fn decode(key: &str, encoded: &[u8]) -> Result<Checkpoint, CheckpointError> {
     match encoded.first() {
         Some(&CHECKPOINT_VERSION) => {}

@@ -1,8 +1,8 @@
-//! `meta.redb`, which stores a hub's epoch, its checkpoints, and whether its log may have unsynced data.
+//! `meta.redb`, which stores a hub's epoch, the entries of its checkpoint, and facts about its log, such as
+//! whether it may have unsynced data.
 //!
-//! The file is always synced, whatever the hub's durability. The space of deleted checkpoints is reused. The
-//! file is rewritten when it grows much larger than its content, with a lower threshold while the hub is
-//! idle.
+//! The file is always synced, whatever the hub's durability. The space of deleted entries is reused. The file
+//! is rewritten when it grows much larger than its content, with a lower threshold while the hub is idle.
 
 pub mod checkpoint_format;
 
@@ -41,8 +41,8 @@ struct RewriteThreshold {
 }
 
 /// The threshold while checkpoints are being written. It is high because a redb page can be twice the size of
-/// its content, a file twice the size of its pages, and the space of replaced checkpoints is not wasted: the
-/// next ones reuse it.
+/// its content, a file twice the size of its pages, and the space of replaced entries is not wasted: the next
+/// ones reuse it.
 const ACTIVE_REWRITE_THRESHOLD: RewriteThreshold =
     RewriteThreshold { file_bytes_min: 16 * 1024 * 1024, content_percent: 600 };
 /// The threshold while idle. A file freshly rewritten in key order stays below it, provided that on average
@@ -80,7 +80,7 @@ pub struct Meta {
 
 #[derive(Debug, Clone, Copy, Default)]
 struct Stats {
-    /// The total size of all keys and checkpoints, in bytes.
+    /// The total size of all checkpoint entries and their keys, in bytes.
     content_bytes: u64,
     commit_count: u64,
 }
@@ -187,7 +187,7 @@ impl Meta {
         })
     }
 
-    /// Applies checkpoint changes atomically.
+    /// Saves and deletes checkpoint entries atomically, then rewrites the file if it has grown too large.
     pub fn apply_changes(&self, changes: &[CheckpointChange], space: &SpaceTracker) -> Result<()> {
         if changes.is_empty() {
             return Ok(());
@@ -282,12 +282,13 @@ impl Meta {
         Ok(())
     }
 
-    /// Rewrites the file if it exceeds `threshold`. Returns false if a reader prevented the check.
+    /// Rewrites the file if it exceeds `threshold`, is open for writing, and there is space for a copy.
+    /// Returns false if a reader prevented the check.
     ///
     /// A failed rewrite keeps the old file and is only logged, unless it is unknown which of the two files
-    /// will survive. That is a fatal error.
+    /// will survive, which is a fatal error.
     fn rewrite_if_exceeds(&self, threshold: RewriteThreshold, space: &SpaceTracker) -> Result<bool> {
-        // Do not wait for the lock: a scan of all checkpoints can take a long time.
+        // Do not wait for the lock: a scan of all checkpoint entries can take a long time.
         let Some(mut guard) = self.file.try_write() else { return Ok(false) };
         let Some(file) = &*guard else { return Ok(true) };
         let file_bytes = file.file.len().unwrap_or(0);
@@ -325,7 +326,7 @@ impl Meta {
     }
 }
 
-/// Returns one checkpoint's share of [`Stats::content_bytes`].
+/// Returns one checkpoint entry's share of [`Stats::content_bytes`].
 fn content_bytes(key: &str, stored_len: usize) -> u64 {
     (key.len() + stored_len) as u64
 }
@@ -372,7 +373,8 @@ impl<'a> MetaContents<'a> {
     }
 
     /// Writes a consistent snapshot to `directory`, flagged as a backup. `has_segments` must be true if the
-    /// backup will include a segment. The unsynced boot id does not apply to the backup and is omitted.
+    /// backup will include a segment. The kernel boot id and the time since which the hub has been empty are
+    /// omitted. Fails if a checkpoint entry is damaged.
     pub fn back_up(&self, disk: &dyn Disk, directory: &Path, has_segments: bool) -> Result<()> {
         let read_transaction = self.database.begin_read().map_err(|error| redb_error(self.path, error))?;
         let mut decode_result = Ok(());
@@ -425,7 +427,8 @@ impl<'a> MetaContents<'a> {
         read().map_err(|error| redb_error(self.path, error))
     }
 
-    /// Visits the checkpoints whose keys start with `prefix`, in key order, until `visit` returns false.
+    /// Visits the checkpoint entries whose keys start with `prefix`, in key order, until `visit` returns
+    /// false.
     pub fn scan_checkpoints(
         &self,
         prefix: &str,
@@ -449,7 +452,7 @@ impl<'a> MetaContents<'a> {
         scan().map_err(|error| redb_error(self.path, error))?
     }
 
-    /// Verifies and decodes a stored checkpoint.
+    /// Verifies and decodes a stored checkpoint entry.
     pub fn decode(&self, key: &str, encoded: &[u8]) -> Result<Checkpoint> {
         checkpoint_format::decode(key, encoded).map_err(|error| match error {
             CheckpointError::Damaged => damaged(self.path, format!("checkpoint {key:?} is damaged")),

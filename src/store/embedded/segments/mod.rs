@@ -37,15 +37,16 @@ pub struct SegmentList {
     disk: Arc<dyn Disk>,
     directory: PathBuf,
     sync_enabled: bool,
-    /// The base offset of each segment. Never empty.
+    /// The base (first) offset of each segment. Never empty once `open` has returned.
     bases: Mutex<BTreeSet<Offset>>,
-    /// `None` after a failure, until the next commit, and after `close`.
+    /// The segment that receives appends. `None` after `close`. Also `None` until the next commit after a
+    /// failure, or if the disk was full when the log was opened.
     active: RwLock<Option<ActiveSegment>>,
     /// The most recently opened sealed segments with their base offsets, oldest first.
     open_sealed: Mutex<Vec<(Offset, Arc<SealedSegment>)>>,
     /// Segments from an earlier run that have not been checked for damage. Each is checked on its first read.
     unchecked_bases: Mutex<BTreeSet<Offset>>,
-    /// The number of live [`PinGuard`]s. No segment is removed while it is above zero.
+    /// The number of existing [`PinGuard`]s. No segment is removed while it is above zero.
     pin_count: Mutex<usize>,
     commit_log_throttle: LogThrottle,
 }
@@ -118,13 +119,15 @@ impl SegmentList {
         (base, file.and_then(|file| file.len()).unwrap_or(0))
     }
 
-    /// Returns the checksum of the record batch that contains `offset`, if that is in the last segment.
+    /// Returns the checksum of the last segment's record batch that contains `offset`, or of its last batch
+    /// if `offset` is past the end. Returns `None` if that segment is empty or starts after `offset`.
     pub fn checksum_at(&self, offset: Offset) -> Result<Option<u64>> {
         self.with_segment(self.active_base(), |segment| segment.checksum_at(offset))
     }
 
-    /// Appends record batches in one commit. The first must start at the log's end. An error is either
-    /// definite (nothing was stored) or fatal.
+    /// Appends record batches in one commit. The first must start at the log's end. A failed commit seals the
+    /// segment, and is retried in a new one unless the segment was empty. An error is either definite
+    /// (nothing was stored) or fatal.
     pub fn commit(&self, batches: &[(Offset, Vec<u8>)]) -> Result<()> {
         let Some((first, _)) = batches.first() else { return Ok(()) };
         loop {
@@ -164,7 +167,7 @@ impl SegmentList {
         Ok(())
     }
 
-    /// Restores an active segment that starts at `end`, if a failure has left the log without one.
+    /// Creates or reopens a segment that starts at `end`, if the log has no active segment.
     fn ensure_active(&self, end: Offset) -> Result<()> {
         if self.active.read().is_some() {
             return Ok(());
@@ -250,7 +253,8 @@ impl SegmentList {
         bases.range(..=offset).next_back().copied().ok_or_else(trimmed_error)
     }
 
-    /// Returns the sealed segment at `base`, opening it if necessary.
+    /// Returns the sealed segment at `base`, opening it if necessary. A segment from an earlier run is first
+    /// checked for damage.
     fn sealed_segment(&self, base: Offset) -> Result<Arc<SealedSegment>> {
         let mut open_segments = self.open_sealed.lock();
         if let Some((_, segment)) = open_segments.iter().find(|(open_base, _)| *open_base == base) {

@@ -109,7 +109,7 @@ impl ActiveSegment {
     }
 }
 
-/// A read-only segment. Its file never changes.
+/// A segment that is opened only for reading.
 pub struct SealedSegment {
     path: PathBuf,
     database: Database,
@@ -132,8 +132,8 @@ impl SealedSegment {
 /// Encoded record batches, each with the offset of its first record.
 pub type EncodedBatches = Vec<(Offset, Vec<u8>)>;
 
-/// Creates a complete segment from the record batches that `next_batches` returns, in order. It is called
-/// until it returns an empty list or an error, which is passed on.
+/// Creates a complete segment from the record batches that `next_batches` returns, in order. `next_batches`
+/// is called until it returns an empty list or an error, which is passed on.
 pub fn create_from_batches(
     disk: &dyn Disk,
     directory: &Path,

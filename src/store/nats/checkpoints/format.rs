@@ -1,5 +1,5 @@
-//! The format of a checkpoint set: numbered writes on one subject, each split into *pieces* of one message.
-//! This module does no I/O. All integers are little-endian.
+//! The format of a checkpoint set: numbered writes on one NATS subject, each split into *pieces* of one
+//! message. This module does no I/O. All integers are little-endian.
 //!
 //! ```text
 //! piece, one message                     write, its pieces put together
@@ -23,7 +23,7 @@ use crate::store::{Checkpoint, CheckpointChange};
 /// The maximum number of a write's bytes in one piece.
 pub const PIECE_BYTES: usize = 512 << 10;
 pub const PIECE_HEADER_BYTES: usize = 24;
-/// The encoded size of a saved checkpoint (a *part* of the set) without its key and content, in bytes.
+/// The encoded size of a *part*, one keyed entry of the set, without its key and content, in bytes.
 pub const PART_HEADER_BYTES: usize = 17;
 
 /// Encodes a write and splits it into pieces, one per message.
@@ -54,7 +54,7 @@ pub fn encode_pieces(
 /// A checkpoint set, rebuilt from the messages read so far.
 #[derive(Default)]
 pub struct CheckpointSet {
-    /// The checkpoints, by key.
+    /// The set's entries, by key.
     pub parts: BTreeMap<String, Checkpoint>,
     /// The number of the last applied write.
     pub write_number: u64,
@@ -67,7 +67,8 @@ pub struct CheckpointSet {
 }
 
 impl CheckpointSet {
-    /// Returns true if no write is missing. The last write may be incomplete.
+    /// Returns true if no write is missing. The last write may lack pieces. This does not imply that the set
+    /// has its hub part, which is what *complete* means in `Log`.
     pub fn is_complete(&self) -> bool {
         self.highest_write_number <= self.write_number + 1
     }
@@ -93,7 +94,7 @@ impl CheckpointSet {
         if *is_base == 1 {
             self.parts.clear();
         } else if write_number != self.write_number + 1 {
-            // The earlier writes were purged, so a base must follow.
+            // Earlier writes are missing. If a compaction purged them, a base follows.
             return Some(());
         }
         self.write_number = write_number;

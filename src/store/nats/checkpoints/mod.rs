@@ -1,9 +1,10 @@
 //! Reads and writes the checkpoint sets of one log. Each term's set has its own subject and a single writing
-//! process. Each checkpoint in a set is called a *part*. `format.rs` defines the format.
+//! process. A set holds one hub's state as keyed entries, called *parts*. It is stored as a series of writes,
+//! each split into *pieces* of one NATS message (see `format.rs`).
 //!
-//! When a set's stored size exceeds twice the size of its live parts, the writer compacts it: it writes the
-//! whole set as one *base* and purges the earlier messages. Like loading at startup, this briefly needs twice
-//! the set's size in memory.
+//! When a set's stored size exceeds twice its *live size*, the size of the parts that are not replaced or
+//! deleted, plus some slack, the writer compacts it: it writes the whole set as one *base* and purges the
+//! earlier messages. Like loading at startup, this briefly needs twice the set's size in memory.
 
 pub mod format;
 
@@ -27,8 +28,9 @@ pub const COMPACTION_SLACK_BYTES: usize = 4 << 20;
 /// In a small store the slack is its capacity divided by this instead, so that the sets of many hubs can't
 /// fill it.
 const COMPACTION_SLACK_DIVISOR: u64 = 1024;
-/// A write that copies at most this many bytes of unacknowledged messages gets `Priority::Checkpoint` instead
-/// of `Priority::MessageCopy`, so that one idle session can't block the trim of a full store.
+/// A write that copies at most this many bytes of sessions' unacknowledged messages (R13) gets
+/// `Priority::Checkpoint` instead of `Priority::MessageCopy`, which is refused sooner when space is short, so
+/// that one idle session can't block the trim of a full store.
 const SMALL_COPY_BYTES_MAX: usize = 64 << 10;
 /// The maximum number of pieces in flight. It is small so that pieces do not delay appends, which use the
 /// same connection.
@@ -45,7 +47,7 @@ pub struct CheckpointSets {
     writer: Mutex<Option<SetWriter>>,
 }
 
-/// The state of the set that this process writes. The counts include the unsent write.
+/// The state of the set that this process writes. The counts include the write in `unsent_pieces`.
 #[derive(Default)]
 struct SetWriter {
     term: Offset,
@@ -79,7 +81,8 @@ impl CheckpointSets {
         Self { stream, subject_prefix, writer: Mutex::default() }
     }
 
-    /// Returns the newest complete set of checkpoints. A set is complete once it has the hub-wide entry.
+    /// Returns the parts of the newest complete set, or none if there is no such set. A set is complete once
+    /// it has its hub part (`CheckpointKey::Hub`).
     pub async fn load_newest(&self) -> Result<BTreeMap<String, Checkpoint>> {
         'attempts: for _ in 0..LOAD_ATTEMPTS {
             for term in self.terms().await?.into_keys().rev() {
@@ -93,7 +96,9 @@ impl CheckpointSets {
         Err(self.damaged_error())
     }
 
-    /// Applies changes atomically to the set of `term`.
+    /// Applies changes atomically to the set of `term`. First finishes an earlier failed write, and compacts
+    /// the set if needed. Fails without storing the changes if the store has too little space for their
+    /// priority.
     pub async fn write(&self, term: Offset, changes: Vec<CheckpointChange>) -> Result<()> {
         let mut writer = self.writer.lock().await;
         let writer = match &mut *writer {

@@ -88,8 +88,8 @@ impl From<RawMessageError> for ApiError {
 }
 
 impl From<ApiError> for StoreError {
-    /// An error is definite only if NATS returns it before it starts to replicate the message. Unknown codes
-    /// are indefinite.
+    /// An error is definite (the request had no effect) only if NATS returns its code before it starts to
+    /// replicate the message. Other codes, and failures without a response, are indefinite.
     fn from(ApiError { code, text }: ApiError) -> Self {
         let needs_change = |advice| misconfigured(format!("{text}: {advice}"));
         match code.unwrap_or_default() {
@@ -119,8 +119,9 @@ impl From<ApiError> for StoreError {
 /// Makes one request without a body to the JetStream API. Returns `None` if it fails, is refused or times
 /// out.
 ///
-/// This is for requests that are repeated throughout an outage. It uses an inbox of its own instead of a
-/// [`jetstream::Context`], because the client never frees an unanswered request on the shared inbox.
+/// This is for requests that are repeated throughout an outage. It uses an inbox (reply subject) of its own
+/// instead of a [`jetstream::Context`], because the client never frees an unanswered request on the shared
+/// inbox.
 pub async fn query<T: DeserializeOwned>(client: &Client, subject: String, time_limit: Duration) -> Option<T> {
     if client.connection_state() != State::Connected {
         return None;

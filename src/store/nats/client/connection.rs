@@ -1,5 +1,6 @@
-//! The main connection to NATS. It sends requests and classifies their failures as definite or indefinite. It
-//! is not tied to any stream.
+//! The main connection to NATS. It sends requests and classifies their failures as *definite* (nothing was
+//! stored) or *indefinite* (the request may have taken effect). It is not tied to any stream. In this file, a
+//! *leader* is the NATS server that leads a stream.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -77,21 +78,26 @@ pub struct Connection {
     pub client: Client,
     /// The JetStream API over `client`. Pass its requests to [`Connection::call`].
     pub jetstream: jetstream::Context,
+    /// The client for the servers' HTTP monitoring ports.
     pub monitor: Monitor,
     pub settings: NatsSettings,
     pub timeouts: Timeouts,
-    /// Changes on each connect and disconnect.
+    /// Notified each time that the main connection connects or disconnects.
     pub state_changes: watch::Receiver<()>,
+    /// An idle connection to each configured URL. Empty if there is one URL and one replica.
     pub standbys: Vec<Standby>,
+    /// The estimate of the free storage in NATS.
     pub space: Arc<SpaceTracker>,
+    /// The server that the failover task has chosen for the next reconnect, if any.
     pub next_server: NextServer,
-    /// Notifies the failover task of each transient request failure. The value is the name of the stream that
-    /// the request concerned, if any.
+    /// Notifies the failover task of the transient failures passed to `report_failure`. The value is the name
+    /// of the stream that the latest such request concerned, if any.
     pub leader_failures: watch::Sender<Option<String>>,
 }
 
 impl Connection {
-    /// Connects to NATS. Afterwards the client reconnects automatically, without a limit on attempts.
+    /// Connects to NATS, starts to connect the standbys, and measures the free space. Afterwards the client
+    /// reconnects automatically, without a limit on attempts.
     pub async fn open(settings: NatsSettings, timeouts: Timeouts) -> Result<Self> {
         let (state_sender, state_changes) = watch::channel(());
         let next_server = NextServer::default();
@@ -130,7 +136,8 @@ impl Connection {
         self.client.max_payload().saturating_sub(HEADERS_BYTES)
     }
 
-    /// Retries an operation on transient errors until the `operation` timeout, which outlasts an election.
+    /// Retries an operation on transient errors until the `operation` timeout, which outlasts the election of
+    /// a leader. If storage is exhausted, a final transient error names that as its cause.
     pub async fn with_retries<T, F: Future<Output = Result<T>>>(
         &self,
         attempt: impl FnMut() -> F,
@@ -165,7 +172,8 @@ impl Connection {
     }
 
     /// Runs one JetStream API `request` under the request timeout. `stream` is the stream that it concerns,
-    /// if any. Returns `None` if the response has the error code `tolerated_code`.
+    /// if any. Returns `None` if the response has the error code `tolerated_code`. Transient failures are
+    /// reported to the failover task.
     pub async fn call<T>(
         &self,
         stream: Option<&str>,
@@ -201,6 +209,7 @@ impl Connection {
     }
 
     /// Makes one attempt to store a message, and returns its sequence. A definite failure has stored nothing.
+    /// Tells `space` if NATS accepted the message, or rejected it for lack of space.
     ///
     /// This is a plain request, because each attempt has a time limit of its own. `Context::publish` has one
     /// limit for all attempts. It also keeps one of its limited in-flight permits for each abandoned attempt,
@@ -233,8 +242,8 @@ impl Connection {
         outcome
     }
 
-    /// Reports a failed request to a stream's leader. If another server reaches that leader, the connection
-    /// moves there.
+    /// Reports a failed request to the failover task, if the error is transient. If another server reaches
+    /// the stream's leader, that task moves the main connection there.
     pub fn report_failure(&self, stream: Option<&str>, error: &StoreError) {
         if error.is_transient() {
             self.leader_failures.send_replace(stream.map(str::to_owned));
@@ -286,7 +295,7 @@ async fn common_options(settings: &NatsSettings) -> Result<ConnectOptions> {
     Ok(options)
 }
 
-/// Starts to connect to each URL in the background, unless there is only one server.
+/// Starts to connect to each URL in the background, unless there is one URL and one replica.
 async fn dial_standbys(settings: &NatsSettings) -> Result<Vec<Standby>> {
     let mut standbys = Vec::new();
     if settings.replicas == 1 && settings.urls.len() == 1 {

@@ -1,9 +1,10 @@
 //! Moves the connection away from a NATS server that accepts clients but is cut off from the other servers.
 //!
-//! From a single connection, that is indistinguishable from an election. So a process keeps an idle *standby*
-//! connection to each URL. When a stream's leader can't be reached, the process queries the stream through
-//! every standby, and moves only to a server that does reach the leader. Gateways also answer probes on their
-//! standbys, so that other gateways do not declare them gone in the meantime.
+//! From a single connection, that is indistinguishable from the election of a stream's leader. So a process
+//! keeps an idle *standby* connection to each URL. When a stream's leader can't be reached, the process
+//! queries the stream through every standby, and moves only to a server that does reach the leader. Gateways
+//! also answer liveness probes on their standbys, so that other gateways do not declare them gone in the
+//! meantime.
 
 use std::time::{Duration, Instant};
 
@@ -17,14 +18,15 @@ use super::api::query;
 use super::connection::{Connection, NextServer, RETRY_PAUSE, Standby};
 use super::stream::StreamInfo;
 
-/// The timeout of one comparison of the servers.
+/// The timeout of each query in a *comparison*, which counts the stream leaders that each connection reaches.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause between two comparisons.
 const COMPARE_PAUSE: Duration = Duration::from_millis(250);
-/// The maximum number of comparisons per failure. Together they outlast an election.
+/// The maximum number of comparisons after one reported failure. Together they outlast an election.
 const COMPARISONS_MAX: usize = 40;
 
-/// Starts the failover of a connection in the background. The task ends when the connection is dropped.
+/// Starts the failover of a connection in the background, if it has standbys. The task ends when the
+/// connection is dropped.
 pub fn spawn(connection: &Connection, heartbeat_stream: String) {
     if !connection.standbys.is_empty() {
         let failover = Failover {
@@ -37,7 +39,8 @@ pub fn spawn(connection: &Connection, heartbeat_stream: String) {
     }
 }
 
-/// The task that compares the servers after each failure, and moves the main connection.
+/// The task that compares the servers after a reported failure, and moves the main connection. Failures that
+/// are reported during the comparisons are merged into one.
 struct Failover {
     main_client: Client,
     next_server: NextServer,
@@ -64,8 +67,10 @@ impl Failover {
         }
     }
 
-    /// Moves the main connection if a standby reaches more of the leaders. Returns false if a leader is
-    /// unreachable and no server does better.
+    /// Moves the main connection if a standby reaches more of the leaders of `streams`. `failing_for` is the
+    /// time since the failure was reported. Returns false if a leader is unreachable and no server does
+    /// better. In that case, a sole standby that is on the main connection's server reconnects, to try
+    /// another.
     async fn compare(&self, streams: &[String], failing_for: Duration) -> bool {
         if self.main_client.connection_state() != State::Connected {
             // The client is choosing a server already.

@@ -1,4 +1,4 @@
-//! Access to NATS: connections, stream operations and free space. It does not know what the streams hold.
+//! Access to NATS: connections, stream operations and free space. It does not decode the streams' messages.
 
 pub mod api;
 pub mod connection;

@@ -2,8 +2,8 @@
 //!
 //! NATS does not recover from a full store. A server over its `max_file_store` stops replicating, purges
 //! included. An account at its limit rejects the checkpoint that would allow a trim. So the last part of each
-//! limit is a reserve, and a write's [`Priority`] decides how much of it the write may use. Heartbeats and
-//! records about gateways are never refused here.
+//! limit is a reserve, and a write's [`Priority`] decides how much of it the write may use. Heartbeats, and
+//! the records of a gateway's start or end, are never refused here.
 //!
 //! The limits and their usage come from `$JS.API.INFO` and from each server's `/jsz`. Between two
 //! measurements, this gateway adds the writes that it sees. All sizes are in bytes of one replica.
@@ -45,8 +45,9 @@ const WRITER_TIMEOUT: Duration = Duration::from_millis(500);
 const REPORT_LAG: Duration = Duration::from_secs(2);
 /// A limit is forgotten when it could not be measured for this long.
 const LIMIT_EXPIRY: Duration = Duration::from_secs(10);
-/// The assumed number of gateways that write at once. Writes in flight and message copies are multiplied by
-/// it, because a gateway can't see those of the others.
+/// The assumed number of gateways that write at once. A gateway can't see the others' writes in flight, so it
+/// multiplies its own by this when it admits a `Publish` or `MessageCopy` write. Stored `MessageCopy` writes
+/// are multiplied likewise against the account's limit.
 const CONCURRENT_GATEWAYS: u64 = 4;
 
 /// The kinds of writes, in the order in which they are refused.
@@ -76,6 +77,7 @@ pub struct SpaceTracker {
 #[derive(Default)]
 struct State {
     limits: BTreeMap<Scope, Limit>,
+    /// The total size of the current claims.
     in_flight_bytes: u64,
     /// Bytes claimed since the last measurement began.
     unmeasured_bytes: u64,
@@ -106,6 +108,7 @@ struct Limit {
     /// Bytes stored since `rotated_at`, and in the period before. They bound `unreported_bytes`, so that
     /// space freed by trims becomes visible.
     recent_bytes: [u64; 2],
+    /// The start of the current period of `recent_bytes`.
     rotated_at: Instant,
 }
 
@@ -194,6 +197,8 @@ impl SpaceTracker {
         self.state.lock().limits.values().map(|limit| limit.reported_usage.capacity).min().unwrap_or(u64::MAX)
     }
 
+    /// Returns `Full` if publishes are refused or storage is exhausted, `Low` if some limit has less than
+    /// twice its reserve free, and otherwise `Normal`.
     pub fn pressure(&self) -> StoragePressure {
         if self.is_exhausted() || self.check(Priority::Publish, 0).is_err() {
             StoragePressure::Full
@@ -221,7 +226,8 @@ impl SpaceTracker {
         }
     }
 
-    /// Describes the exhausted limit. Returns `None` if there is none, or while disconnected.
+    /// Describes the exhausted limit, or gives general advice if NATS rejects writes although no known limit
+    /// is exhausted. Returns `None` if neither holds, or while disconnected.
     fn exhaustion_reason(&self) -> Option<String> {
         if self.client.connection_state() != ConnectionState::Connected {
             return None;
@@ -262,6 +268,8 @@ impl Limit {
         self.recent_bytes[0] += bytes;
     }
 
+    /// Stores a measurement. Recently stored bytes that it does not seem to include stay in
+    /// `unreported_bytes`.
     fn update(&mut self, usage: Usage, now: Instant) {
         if now >= self.rotated_at + REPORT_LAG {
             (self.recent_bytes, self.rotated_at) = ([0, self.recent_bytes[0]], now);
@@ -286,8 +294,9 @@ impl Limit {
     fn admits(&self, priority: Priority, bytes: u64, in_flight_bytes: u64) -> bool {
         let reserve = self.reserve();
         let required_bytes = match priority {
-            // A publish needs the whole reserve free, but may use up to half of it. If it were refused
-            // earlier, the gateway that trims might never see the store as full.
+            // A publish needs the whole reserve free, but may use up to half of it. If its size were required
+            // on top of the reserve, large publishes could be refused while `pressure` does not report `Full`
+            // to the gateway that trims.
             Priority::Publish => CONCURRENT_GATEWAYS * in_flight_bytes + reserve.max(bytes + reserve / 2),
             Priority::MessageCopy => CONCURRENT_GATEWAYS * in_flight_bytes + bytes + reserve / 2,
             Priority::Session => in_flight_bytes + bytes + reserve / 4,
@@ -298,6 +307,7 @@ impl Limit {
 }
 
 impl Claim<'_> {
+    /// Sets the claimed size. Growth counts towards the next measurement being due.
     pub fn resize(&mut self, bytes: usize) {
         let (mut state, bytes) = (self.space.state.lock(), bytes as u64);
         state.unmeasured_bytes += bytes.saturating_sub(self.bytes);
@@ -312,6 +322,7 @@ impl Drop for Claim<'_> {
     }
 }
 
+/// Describes a limit's usage for an error message, and names the setting that raises the limit.
 fn describe(scope: &Scope, limit: &Limit) -> String {
     let percent = limit.used().saturating_mul(100) / limit.reported_usage.capacity.max(1);
     let (owner, setting) = match scope {
@@ -323,7 +334,8 @@ fn describe(scope: &Scope, limit: &Limit) -> String {
 }
 
 /// Returns an account's usage per replica, or `None` if it has no limit. NATS reports the usage of all
-/// replicas. A tier's limit is for one replica, and an account-wide limit for all.
+/// replicas. The limit of a *tier* (the account's streams with a given replica count) is for one replica, and
+/// an account-wide limit for all.
 fn account_usage(account: &Account, replicas: u8) -> Option<Usage> {
     let replicas = u64::from(replicas.max(1));
     let (storage, limits, divisor) = match account.tiers.get(&format!("R{replicas}")) {

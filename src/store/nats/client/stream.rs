@@ -33,8 +33,8 @@ pub const READ_BYTES: usize = 2 << 20;
 /// random, possibly a frozen one. Resends are few, because each may transfer the same bytes again.
 const READ_ATTEMPT_DELAYS: [Duration; 3] =
     [Duration::ZERO, Duration::from_millis(200), Duration::from_millis(600)];
-/// A leader is trusted only if it has heard from a majority within this time. No other leader can exist yet,
-/// because an election starts only after 4 s of silence.
+/// The *lease*: a stream's leader is trusted only if it has heard from a majority within this time. No other
+/// leader can exist yet, because an election starts only after 4 s of silence.
 const LEADER_LEASE: Duration = Duration::from_secs(3);
 /// The time to wait for a new leader after a step-down.
 const STEP_DOWN_WAIT: Duration = Duration::from_millis(600);
@@ -120,7 +120,7 @@ impl StreamInfo {
     }
 
     /// Returns true if the response is from a leader that has heard from a majority within `period`, and
-    /// within its lease.
+    /// within its lease. Always true for a stream with one replica.
     pub fn has_majority_within(&self, period: Duration) -> bool {
         let followers = self.cluster.replicas.iter().filter(|replica| is_active_within(replica, period));
         let replicas = self.config.num_replicas;
@@ -161,8 +161,8 @@ impl Stream {
         self.request_info(&json!({})).await
     }
 
-    /// Returns the last token and message count of each subject directly below `parent`. Retries during an
-    /// election.
+    /// Returns the last token (dot-separated component) and message count of each subject directly below
+    /// `parent`. Retries during an election.
     pub async fn tokens_under(&self, parent: &str) -> Result<Vec<(String, u64)>> {
         let query = json!({ "subjects_filter": format!("{parent}.*") });
         let info = self.connection.with_retries(|| self.query_leader(&query)).await?;
@@ -172,7 +172,8 @@ impl Stream {
             .collect())
     }
 
-    /// Requests the stream's state, and fails unless the response is from a leader with a valid lease.
+    /// Requests the stream's state and measures the clock skew. Unless the response is from a leader with a
+    /// valid lease, fails and reports that to the failover task.
     async fn query_leader(&self, query: &Value) -> Result<Option<StreamInfo>> {
         let requested_at = OffsetDateTime::from(SystemTime::now());
         let Some(info) = self.request_info(query).await? else { return Ok(None) };
@@ -206,9 +207,9 @@ impl Stream {
         self.connection.with_retries(|| self.call(ErrorCode::STREAM_NOT_FOUND, request())).await.map(drop)
     }
 
-    /// Asks the leader to hand over to another replica, if there is one. Use it when the leader's data may be
-    /// damaged: NATS neither repairs a replica whose files were damaged while it was stopped, nor keeps it
-    /// from leading.
+    /// Asks the leader to hand over to another replica, if there is one, and waits briefly for that. A
+    /// failure is only logged. Use it when the leader's data may be damaged: NATS neither repairs a replica
+    /// whose files were damaged while it was stopped, nor keeps it from leading.
     pub async fn step_down(&self) {
         if self.connection.settings.replicas == 1 {
             return;
@@ -247,7 +248,7 @@ impl Stream {
     }
 
     /// Reads a batch of messages on `subject` from the sequence `from` on, from any replica. The caller must
-    /// check for gaps.
+    /// check for gaps. A timeout is not an error: it yields the messages received so far, possibly none.
     ///
     /// This is a plain request, because the library's direct get returns only one message at a time.
     pub async fn read_direct(

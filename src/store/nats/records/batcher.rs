@@ -1,5 +1,6 @@
-//! The batcher: a gateway's only writer to a log's stream. It keeps one record batch in flight at a
-//! time, so batches are stored in order.
+//! The batcher: a gateway's only writer to a log's stream. It packs records into *record batches*, one per
+//! NATS message, and keeps one in flight at a time, so batches are stored in order. The *fetcher* is the
+//! stream's reader in the same gateway.
 //!
 //! ```text
 //! form a batch --> publish --> seen by the fetcher: stored
@@ -50,6 +51,7 @@ pub struct Batcher {
     /// The size in bytes at which the stream counts as full.
     bytes_max: Option<u64>,
     queue: Mutex<Queue>,
+    /// Notified when an append is queued or the batcher is closed.
     wakeup: Notify,
 }
 
@@ -126,7 +128,7 @@ impl Queue {
     }
 
     /// Returns the bytes that can't be refused any more: the unstored rest of all appends that were sent in
-    /// whole or in part.
+    /// whole or in part. The batcher claims this much of NATS's free space.
     fn irrevocable_bytes(&self) -> usize {
         let sent_appends =
             self.appends.iter().take_while(|append| !append.is_unsent() || append.records.is_empty());
@@ -202,7 +204,8 @@ impl Batcher {
         self.wakeup.notify_one();
     }
 
-    /// Sends record batches until the log is closed or fails.
+    /// Sends record batches until the log is closed or fails. Then stops the fetcher, fails the queued
+    /// appends and refuses new ones.
     pub async fn run(self: Arc<Self>) {
         let Err(error) = self.send_all().await;
         self.fetcher.fail(error.clone());
@@ -234,8 +237,8 @@ impl Batcher {
         }
     }
 
-    /// Waits for queued records and builds the next record batch. Fails if the fetcher has stopped, or if the
-    /// batcher is closed and its queue is empty.
+    /// Waits for queued records, refuses the appends that there is no space for, and builds the next record
+    /// batch. Fails if the fetcher has stopped, or if the batcher is closed and its queue is empty.
     async fn next_batch(&self, header: BatchHeader) -> Result<(Vec<Arc<Record>>, Bytes)> {
         loop {
             if self.bytes_max.is_some() {
@@ -259,7 +262,8 @@ impl Batcher {
         }
     }
 
-    /// Fails the unsent appends that exceed NATS's free space or the log's size limit.
+    /// Fails the unsent appends that exceed NATS's free space or the log's size limit, except those that may
+    /// use the reserve. Does nothing for a log without a size limit.
     fn refuse_if_full(&self, queue: &mut Queue) {
         let Some(bytes_max) = self.bytes_max else { return };
         let space = &self.connection().space;
@@ -294,7 +298,7 @@ impl Batcher {
         };
         self.fetcher.update_known_sequence(sequence);
         loop {
-            // The fetcher passed `sequence` without seeing this batch, so NATS has reused the sequence.
+            // If the fetcher passes `sequence` without seeing this batch, NATS has reused the sequence.
             let missed_batch = self.fetcher.wait_for(|state| {
                 (state.last_sequence >= sequence && state.in_flight_sequence.is_none()).then_some(())
             });
@@ -308,8 +312,8 @@ impl Batcher {
         }
     }
 
-    /// Waits between two attempts. First fails the appends that have timed out and were definitely not
-    /// stored.
+    /// Waits between two attempts. First reports `error` to the connection, and fails the unsent appends that
+    /// have timed out, or all unsent appends if the store is full.
     async fn back_off(&self, error: &StoreError) {
         let connection = self.connection();
         connection.report_failure(Some(&self.fetcher.source.stream.name), error);

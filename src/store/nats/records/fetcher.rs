@@ -1,4 +1,6 @@
-//! The fetcher: follows the end of a log's stream and decodes each record batch once for all tails.
+//! The fetcher: follows the end of a log's stream and decodes each record batch (the records of one NATS
+//! message) once for all tails. The *batcher* is the stream's writer in the same gateway, and a *loss* is a
+//! rollback of the stream.
 //!
 //! NATS republishes each stored message, but without a delivery guarantee. So the fetcher accepts only the
 //! next sequence number, and reads from the stream after a gap or a silence. It never waits for a tail: a
@@ -41,8 +43,10 @@ const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Follows the end of one log, and buffers its newest record batches.
 pub struct Fetcher {
+    /// The stream, subject and epoch of the log.
     pub source: LogSource,
     pub state: Mutex<State>,
+    /// Publishes the state of the NATS connection, and the lag of the slowest tail.
     pub health: watch::Sender<LogHealth>,
     /// Notified when `state` changes.
     state_changed: Notify,
@@ -73,7 +77,7 @@ pub struct State {
     pub buffer_bytes: usize,
     /// The error that stopped the fetcher, if it has stopped.
     pub failure: Option<StoreError>,
-    /// A loss found outside the fetcher. It becomes `failure` once it is recorded in NATS.
+    /// A loss found outside the fetcher. It becomes `failure` after the attempt to record it in NATS.
     reported_loss: Option<StoreError>,
     /// The `Connection::connect_count` at which the stream was last verified to continue the accepted
     /// history.
@@ -155,7 +159,8 @@ impl Fetcher {
         if error.is_history_lost() { error } else { definite(StoreErrorCause::Fatal(error.to_string())) }
     }
 
-    /// Reports that the log has lost history. The fetcher stops, and fails once the loss is recorded.
+    /// Reports that the log has lost history. The fetcher stops following the stream, and fails after the
+    /// attempt to record the loss in NATS.
     pub fn report_loss(&self, loss: StoreError) {
         self.state.lock().reported_loss.get_or_insert(loss);
         self.state_changed.notify_waiters();
@@ -221,8 +226,9 @@ impl Fetcher {
         }
     }
 
-    /// Asks the leader once for the stream's last sequence. The outer error means that the request failed,
-    /// the inner one that the response indicates a loss.
+    /// Asks the stream's leader once for its last sequence, and updates `state` from the response. The outer
+    /// error means that the request failed or that the fetcher has already failed with a loss. The inner
+    /// error means that the response indicates a loss.
     pub async fn query_leader(&self) -> Result<Result<u64>> {
         self.loss().map_or(Ok(()), Err)?;
         let known_sequence = self.state.lock().known_sequence;
@@ -262,7 +268,8 @@ impl Fetcher {
         }
     }
 
-    /// Rechecks the stream after a suspected loss. Fails only if the loss is confirmed.
+    /// Rechecks the stream after a suspected loss, and marks it as unverified. Fails only if the loss is
+    /// confirmed.
     async fn recheck_intact(&self) -> Result<()> {
         let known_sequence = {
             let mut state = self.state.lock();
@@ -359,8 +366,10 @@ impl Fetcher {
         (state.known_sequence > state.last_sequence).then_some(state.last_sequence + 1)
     }
 
-    /// Accepts a message if it is the next in sequence, and ignores an older one. Returns false if there is a
-    /// gap before the message or the history must be verified first.
+    /// Accepts a message if it is the next in sequence: buffers its records, updates the position and size,
+    /// and wakes the tails and the batcher. Ignores an older message, unless it contradicts the last accepted
+    /// one, which marks the stream as unverified. Returns false if there is a gap before the message or the
+    /// history must be verified first.
     fn accept(&self, message: &StoredMessage) -> Result<bool> {
         let (name, sequence, header) =
             (&self.source.stream.name, message.sequence, BatchHeader::decode(&message.bytes));

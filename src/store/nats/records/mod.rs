@@ -1,4 +1,6 @@
-//! Writes a log's records to its stream, and reads them back in order.
+//! Writes a log's records to its stream, and reads them back in order. The batcher packs records into NATS
+//! messages. The fetcher decodes each message once for all tails, and a tail that lags behind the fetcher's
+//! buffer reads from the stream itself.
 //!
 //! ```text
 //! append --> batcher --> stream --> fetcher --> tail, one for each shard

@@ -1,5 +1,6 @@
-//! The format of a record batch: the records in one message of a log's stream. All integers are
-//! little-endian.
+//! The format of a record batch: the records in one message of a log's stream. A *batcher* is the task that
+//! publishes one gateway's batches to a stream. A *sequence* is the number that NATS gives a message in its
+//! stream. All integers are little-endian.
 //!
 //! ```text
 //! byte 0    format version, 1
@@ -24,6 +25,7 @@ use crate::store::nats::errors::{damaged, history_lost};
 const FORMAT_VERSION: u8 = 1;
 /// The maximum number of records in a batch. Offsets depend on it, so it is part of the format.
 pub const BATCH_RECORDS_MAX: usize = 4096;
+/// The size of an encoded `BatchHeader`, including the format version.
 pub const HEADER_BYTES: usize = 33;
 /// The size of each record's length prefix, in bytes.
 const LENGTH_BYTES: usize = 4;
@@ -43,12 +45,17 @@ pub fn sequence_of(offset: Offset) -> u64 {
 /// The header of a record batch. It identifies the batch and links it to its batcher's previous one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BatchHeader {
+    /// The random id of the batcher that sent the batch.
     pub batcher_id: u128,
+    /// The batch's number among those of its batcher, starting at 1.
     pub number: u64,
+    /// The sequence of the batcher's previous batch, or 0 for its first.
     pub previous_sequence: u64,
 }
 
 impl BatchHeader {
+    /// Decodes the header at the start of a message. Returns `None` if the message is too short or has an
+    /// unknown format version.
     pub fn decode(mut bytes: &[u8]) -> Option<Self> {
         (bytes.len() >= HEADER_BYTES && bytes.get_u8() == FORMAT_VERSION).then(|| Self {
             batcher_id: bytes.get_u128_le(),
@@ -108,9 +115,10 @@ impl EncodedRecords {
 /// A stored record batch, decoded.
 #[derive(Debug, Clone)]
 pub struct RecordBatch {
+    /// The sequence of the message that holds the batch.
     pub sequence: u64,
     pub header: BatchHeader,
-    /// Never empty.
+    /// The records, at least one.
     pub records: Arc<[Arc<Record>]>,
 }
 
@@ -158,6 +166,7 @@ impl RecordBatch {
 pub struct ContinuityChecker {
     /// The sequence from which all record batches have been checked.
     start_sequence: u64,
+    /// The highest batch number seen so far, by batcher id.
     highest_numbers: HashMap<u128, u64>,
 }
 
@@ -166,7 +175,8 @@ impl ContinuityChecker {
         Self { start_sequence: sequence, highest_numbers: HashMap::new() }
     }
 
-    /// Checks the stream's next record batch. Fails if its predecessor from the same batcher is missing.
+    /// Checks the stream's next record batch. Fails if its predecessor from the same batcher is missing. A
+    /// predecessor that was stored before `start_sequence` is not checked.
     pub fn check(&mut self, stream: &str, sequence: u64, header: BatchHeader) -> Result<()> {
         if self.highest_numbers.len() == BATCHERS_MAX
             && !self.highest_numbers.contains_key(&header.batcher_id)

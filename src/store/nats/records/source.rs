@@ -1,4 +1,6 @@
-//! Reads one epoch of a log's stream without gaps, and detects lost history. Nothing is cached.
+//! Reads one epoch of a log's stream without gaps, and detects a *loss*: the stream no longer has messages
+//! that it once stored. Nothing is cached. In this file, a *leader* is the NATS server that leads the stream,
+//! and a *sequence* is the number of a message in the stream.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,7 +19,7 @@ use crate::store::nats::layout::{StreamKind, epoch_of};
 /// The number of consecutive responses from the stream's leader that must show a loss. A single one may come
 /// from a deposed leader.
 const LOSS_RESPONSES_MIN: usize = 3;
-/// After this many responses, a loss is accepted even if no other server has become the leader.
+/// After this many responses, a loss is accepted even if they all came from the same server.
 const LOSS_RESPONSES_MAX: usize = 10;
 /// The pause between two checks of a suspected loss.
 const LOSS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -34,14 +36,16 @@ impl LogSource {
         Self { stream: kind.stream(connection), subject: kind.subject(&connection.settings, epoch), epoch }
     }
 
-    /// Reads one or more consecutive messages starting at `from`, which must be known to have been stored.
+    /// Reads one or more consecutive messages starting at `from`, a sequence that must be known to have been
+    /// stored. Fails with `Trimmed` if that message has been trimmed, and with a transient error if it is
+    /// missing for another reason.
     pub async fn read(&self, from: u64) -> Result<Vec<StoredMessage>> {
         let direct_messages =
             contiguous_prefix(from, self.stream.read_direct(&self.subject, from, READ_BYTES).await?);
         if !direct_messages.is_empty() {
             return Ok(direct_messages);
         }
-        // The replica may be behind.
+        // A direct read is served by any replica, which may be behind. Ask the leader.
         let leader_messages = contiguous_prefix(from, self.stream.next_message(&self.subject, from).await?);
         if !leader_messages.is_empty() {
             return Ok(leader_messages);
@@ -57,8 +61,9 @@ impl LogSource {
     /// Repeats a failed [`LogSource::check`] until it passes or the loss is certain. Returns the stream's
     /// state if the log is intact, and `HistoryLost` if it is not.
     ///
-    /// One server with a damaged disk must not end a hub. So a leader that shows a loss is asked to step
-    /// down, and a stream is not gone while any replica serves it.
+    /// One server with a damaged disk must not make a hub lost. So the first leader of a replicated stream
+    /// that shows a loss is asked to step down. If the stream is reported missing but a replica still serves
+    /// it, the result is a transient error.
     pub async fn recheck_intact(&self, known_sequence: u64) -> Result<StreamInfo> {
         let (mut leaders, mut response_count) = (BTreeSet::<String>::new(), 0);
         loop {

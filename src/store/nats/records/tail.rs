@@ -1,5 +1,5 @@
-//! A reader of a log. It takes record batches from the fetcher's buffer, or from the stream while it lags
-//! beyond that buffer.
+//! A reader of a log. It takes record batches from the buffer of the *fetcher*, the task that follows the end
+//! of the log's NATS stream. While it lags beyond that buffer, it reads from the stream itself.
 //!
 //! Duplicate batches are passed on: every gateway must see the same records, and the fold ignores duplicates
 //! (R8).
@@ -22,10 +22,11 @@ use crate::store::{RecordPage, StoreErrorCause, Tail};
 /// The number of records at which a tail stops adding record batches to a page.
 const PAGE_RECORDS: usize = 1024;
 
-/// Streams the records from `from` on, until the log is closed.
+/// Streams the records from `from` on, until the log is closed or an error ends the tail.
 pub fn tail(fetcher: Arc<Fetcher>, from: Offset) -> Tail {
     let first_sequence = sequence_of(from);
-    // A record batch that begins before `from` is not checked, because an earlier reader has done that.
+    // A record batch that begins before `from` is left out of the continuity check, because the reader that
+    // consumed its first records has checked it.
     let first_checked = first_sequence + u64::from(offset_of(first_sequence) < from);
     let reader = Reader {
         next_sequence: fetcher.register_cursor(first_sequence),
@@ -46,7 +47,9 @@ pub fn tail(fetcher: Arc<Fetcher>, from: Offset) -> Tail {
 /// The state of one tail.
 struct Reader {
     fetcher: Arc<Fetcher>,
+    /// The offset at which the tail starts. Earlier records are skipped.
     from: Offset,
+    /// The stream sequence of the next record batch. The fetcher reads it to decide what to keep buffered.
     next_sequence: Arc<AtomicU64>,
     continuity: ContinuityChecker,
     /// The unprocessed messages of the last read from the stream.
@@ -54,6 +57,8 @@ struct Reader {
 }
 
 impl Reader {
+    /// Waits for at least one record, and returns it with those that follow it in memory. A missing record
+    /// batch is reported to the fetcher as lost history, and fails the tail.
     async fn next_page(&mut self) -> Result<RecordPage> {
         let mut page = Vec::new();
         while page.len() < PAGE_RECORDS {

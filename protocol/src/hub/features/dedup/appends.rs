@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 
 use crate::log::{AppendKey, AppliedAppends, BootId, CounterSet};
 
-/// The applied append counters of each boot and shard.
+/// The applied append counters of each boot and shard. A shard numbers the records that it appends with a
+/// counter, which a retry keeps.
 ///
-/// Memory is bounded by the appends in flight, because each key carries a counter below which all appends are
-/// resolved.
+/// Few counters are stored: each record's key also carries a counter below which all of its shard's appends
+/// are resolved, and the counters below that are forgotten.
 #[derive(Debug, Default)]
 pub struct AppendDedup {
     proposers: BTreeMap<(BootId, u16), AppliedCounters>,

@@ -37,11 +37,13 @@ impl Dedup {
         (self.appends.to_checkpoint(), self.requests.to_checkpoint())
     }
 
+    /// Returns the application requests that are remembered.
     pub fn requests(&self) -> &RequestWindow {
         &self.requests
     }
 
-    /// Remembers a record's keys as of the log's `time`, or returns the reason to ignore the record.
+    /// Remembers a record's append key and idempotency key as of the log's `time`, or returns the reason to
+    /// ignore the record. The append key is remembered even if the record is ignored for its idempotency key.
     pub fn validate(&mut self, record: &Record, time: Time, is_shared_log: bool) -> Result<(), IgnoreReason> {
         if !self.appends.insert(&record.key.append) {
             return Err(IgnoreReason::DuplicateAppend);

@@ -1,4 +1,5 @@
-//! Paged storage for the remembered application requests of one kind, in insertion order.
+//! Paged storage for the remembered application requests, in insertion order. Repeatable requests and others
+//! are stored apart.
 //!
 //! Requests are numbered consecutively, and the number determines the page. A full page never changes. A
 //! checkpoint round can therefore share the pages without copying, and store only the new ones. The last page
@@ -18,7 +19,8 @@ pub struct RequestPages {
 }
 
 impl RequestPages {
-    /// Restores the pages from a checkpoint. Returns `None` if a page is missing or too short.
+    /// Restores the requests in the range `numbers` from a checkpoint. `page` returns the stored page with a
+    /// given index. Returns `None` if the range is invalid, or if a page is missing or too short.
     pub fn restore(
         numbers: RequestRange,
         mut page: impl FnMut(u64) -> Option<Arc<Vec<RememberedRequest>>>,
@@ -29,7 +31,7 @@ impl RequestPages {
             let mut requests = page(number)?;
             let len = usize::try_from(end.min(REQUESTS_PER_PAGE)).ok()?;
             if requests.len() > len {
-                // A later round stored a longer version of this page.
+                // A later checkpoint round stored a longer version of this page.
                 Arc::make_mut(&mut requests).truncate(len);
             }
             (requests.len() == len).then_some(requests)
@@ -46,7 +48,7 @@ impl RequestPages {
         self.numbers
     }
 
-    /// Returns the requests of a page, which may include forgotten ones.
+    /// Returns the requests of the page with index `number`, which may include forgotten ones.
     pub fn page(&self, number: u64) -> Option<&Arc<Vec<RememberedRequest>>> {
         let index = number.checked_sub(self.numbers.first / REQUESTS_PER_PAGE)?;
         self.pages.get(usize::try_from(index).ok()?)

@@ -14,6 +14,7 @@ pub struct PendingRequests {
 }
 
 impl PendingRequests {
+    /// Registers a request whose append has started.
     pub fn insert(&mut self, key: &IdempotencyKey) {
         self.duplicates.insert(key.digest, Vec::new());
     }
@@ -28,8 +29,9 @@ impl PendingRequests {
         self.duplicates.get_mut(&key.digest).map(|duplicates| duplicates.push(command)).is_some()
     }
 
-    /// Returns the outcome of a request that must not be executed, or `None` if it is new. `lookup` is its
-    /// status among the requests that have been applied.
+    /// Returns the outcome of a request that must not be executed, or `None` if it may be. `lookup` is its
+    /// status among the requests that have been applied. A strict or repeatable request is also refused if a
+    /// pending request has its id.
     pub fn known_outcome(&self, key: &IdempotencyKey, lookup: Lookup) -> Option<CommandResult> {
         let is_strict = key.is_strict || key.is_repeatable();
         let is_id_pending = || entries_with_id(&self.duplicates, key.digest.id).next().is_some();

@@ -2,8 +2,8 @@
 //!
 //! A *repeatable* request carries the time at which it was first sent, and a *plain* one does not. The kinds
 //! are kept separately, so that neither evicts the other. The window remembers the latest first-sent time of
-//! the requests that it has evicted. An unknown request that was first sent later can't have been evicted, so
-//! it is new. This test uses only the application's timestamps, not the gateway's clock.
+//! the repeatable requests that it has evicted. An unknown one that was first sent later can't have been
+//! evicted, so it is new. This test uses only the application's timestamps, not the gateway's clock.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,11 +26,13 @@ pub struct RequestWindow {
     evicted_first_sent: Option<u64>,
 }
 
-/// Requests of one kind.
+/// The remembered requests of one kind, plain or repeatable.
 #[derive(Debug, Default)]
 struct RequestSet {
     /// Each request's number in `pages`. A request that is inserted again gets a new number.
     by_digest: BTreeMap<RequestDigest, u64>,
+    /// The requests, numbered in order of insertion. A *page* is a run of them that a checkpoint stores
+    /// together.
     pages: RequestPages,
 }
 
@@ -48,7 +50,7 @@ pub enum Lookup {
 }
 
 impl RequestWindow {
-    /// Returns the state in checkpoint form, without the pages.
+    /// Returns the state in checkpoint form, without the pages of requests, which are stored separately.
     pub fn to_checkpoint(&self) -> RequestsCheckpoint {
         RequestsCheckpoint {
             plain: self.plain.pages.numbers(),
@@ -82,7 +84,8 @@ impl RequestWindow {
         })
     }
 
-    /// Looks up a request that arrives at `time`.
+    /// Looks up a request that arrives at `time`. Expired plain requests are ignored, whereas a repeatable
+    /// one counts until it is evicted.
     pub fn look_up(&self, key: &IdempotencyKey, time: Time) -> Lookup {
         let set = if key.is_repeatable() { &self.repeatable } else { &self.plain };
         let unexpired = |number: &u64| {
@@ -101,7 +104,7 @@ impl RequestWindow {
         Lookup::New
     }
 
-    /// Inserts a new request, and evicts those outside the age and size limits in `key`.
+    /// Inserts a new request, and evicts those of its kind that are outside the age and size limits in `key`.
     pub fn insert(&mut self, key: &IdempotencyKey, time: Time, refusal: Option<Refusal>) {
         let request =
             RememberedRequest { digest: key.digest, time, first_sent_at: key.first_sent_at, refusal };

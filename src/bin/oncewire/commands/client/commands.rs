@@ -21,7 +21,7 @@ drop                   drop the connection, and watch the session resume
 connect                open a new session after one was lost
 quit                   end the session; Ctrl-D does the same"#;
 
-/// A parsed line of input. [`HELP`] describes each command.
+/// A parsed line of input. [`HELP`] describes the commands.
 pub enum Command {
     Request(Upstream),
     ToggleFrames,

@@ -1,7 +1,7 @@
 //! `oncewire client`: runs commands from a prompt or a script, and prints incoming messages.
 //!
-//! At a prompt, errors are printed and the user can continue. In a script, each command waits for the
-//! previous one, and the first error ends the run.
+//! At a prompt, a failed command is reported and the user can continue. In a script, each command waits for
+//! the previous one, and the first error ends the run.
 
 use std::collections::BTreeMap;
 
@@ -40,7 +40,8 @@ pub struct ClientArgs {
     connection: ConnectionArgs,
 }
 
-/// Runs until the input ends and every request has completed.
+/// Runs until the input ends or the user quits, and then waits for pending requests. A script stops at its
+/// first failure.
 pub fn run(args: &ClientArgs) -> Result<(), Failure> {
     let is_interactive = std::io::IsTerminal::is_terminal(&std::io::stdin());
     let on_signal = if is_interactive { OnSignal::Terminate } else { OnSignal::CloseSession };
@@ -56,6 +57,7 @@ pub fn run(args: &ClientArgs) -> Result<(), Failure> {
 /// The read-eval-print loop of `oncewire client`.
 struct Repl<'a> {
     session: &'a mut Session,
+    /// True if the output is one JSON object per line (`--json`).
     is_json: bool,
     /// True if standard input is a terminal.
     is_interactive: bool,
@@ -139,7 +141,8 @@ impl Repl<'_> {
         Ok(())
     }
 
-    /// Waits for the next session event and prints it. Cancel safe.
+    /// Waits for the next session event and prints it. Fails if the session is lost, a request has failed, or
+    /// printing fails. Cancel safe.
     async fn print_next_event(&mut self) -> Result<(), Failure> {
         match self.session.next().await.map_err(escaped_failure)? {
             Event::Connected { connection_id, user_id, .. } if self.is_json => {

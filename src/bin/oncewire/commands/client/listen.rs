@@ -40,7 +40,8 @@ pub struct ListenArgs {
     connection: ConnectionArgs,
 }
 
-/// Listens until `--count` messages have arrived, the session is lost, or standard output is closed.
+/// Listens until `--count` messages have arrived, a join fails, the session is lost, or standard output is
+/// closed.
 pub fn run(args: &ListenArgs) -> Result<(), Failure> {
     runner::run(&args.connection, OnSignal::CloseSession, async |session| {
         tokio::select! {

@@ -48,7 +48,7 @@ pub fn run(
 }
 
 /// Waits for a signal, and sends its exit code to `run`, which interrupts the command. Exits the process if
-/// the command has not finished soon after.
+/// it is still running after twice `CLOSE_TIMEOUT`.
 async fn exit_on_signal(mut signals: StopSignals, interrupt_tx: oneshot::Sender<u8>) {
     let code = 128 + signals.next().await.as_raw() as u8;
     if interrupt_tx.send(code).is_ok() {

@@ -50,12 +50,14 @@ pub enum SessionError {
     Lost(String),
 }
 
-/// A reliable session that resumes on a new socket when its connection drops.
+/// A reliable session that resumes on a new socket when its socket is lost.
 pub struct Session {
     /// If true, each frame is reported as a notice.
     pub shows_frames: bool,
     client: Client,
+    /// The gateway's address and credentials.
     target: Target,
+    /// The client URL without its query, which contains the token.
     display_url: String,
     tls: Option<TlsConnector>,
     socket: Option<(SocketId, Socket)>,
@@ -65,7 +67,7 @@ pub struct Session {
     started_at: Instant,
     /// How long to keep trying to connect or resume.
     retry_window: Duration,
-    /// The deadline for opening a new session.
+    /// The time after which no further attempt to open a new session is started.
     connect_deadline: Instant,
     /// True while retrying to connect or resume, so that the user is notified only once.
     is_retrying: bool,
@@ -183,7 +185,7 @@ impl Session {
         }
     }
 
-    /// Ends the session.
+    /// Ends the session by closing its socket. Without an open socket, the session is left to expire.
     pub async fn close(self) {
         if let Some((_, socket)) = self.socket {
             socket.close().await;

@@ -78,7 +78,8 @@ impl Socket {
         Self::Connecting(handshake(url, tls).boxed())
     }
 
-    /// Queues a text message. [`Socket::poll`] writes it.
+    /// Queues a text message. [`Socket::poll`] writes it. The message is dropped if the socket is still
+    /// connecting.
     pub fn send(&mut self, text: &str) {
         if let Self::Open { send_queue, .. } = self {
             send_queue.push_back(Message::text(text));
@@ -110,7 +111,8 @@ impl Socket {
         }
     }
 
-    /// Closes with code 1000, so that the gateway does not keep the session.
+    /// Closes with code 1000, so that the gateway does not keep the session, and waits up to `CLOSE_TIMEOUT`
+    /// for the reply. A socket that is still connecting is just dropped.
     pub async fn close(mut self) {
         let Self::Open { send_queue, .. } = &mut self else { return };
         send_queue.push_back(Message::Close(Some(CloseFrame { code: CloseCode::Normal, reason: "".into() })));

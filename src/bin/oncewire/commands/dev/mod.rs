@@ -107,7 +107,8 @@ fn build_config(args: &DevArgs) -> Result<Config, Failure> {
     Ok(Config { is_key_public: true, ..Config::from_toml("", overrides).map_err(usage_failure)? })
 }
 
-/// Runs the gateway in the supervised child process. After a restart, it listens on the same ports as before.
+/// Runs the gateway in the supervised child process. After a restart, it listens on the same ports as before,
+/// and does not print the greeting again.
 fn run_gateway(mut config: Config, args: &DevArgs) -> Result<(), Failure> {
     let lifeline = supervisor::Lifeline::from_stdin().context("no supervisor")?;
     for listener in &args.previous_listeners {

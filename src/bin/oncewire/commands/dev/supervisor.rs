@@ -8,7 +8,8 @@
 //! over it, and the supervisor passes them unchanged to the next child.
 //!
 //! A child is restarted only if SIGKILL ended it and no stop was requested. If the child exits, the
-//! supervisor exits with the same code. A child never outlives its supervisor, however the supervisor ends.
+//! supervisor exits with the same code. A child exits as soon as its supervisor is gone, however the
+//! supervisor ends.
 
 use std::io::{self, Read as _, Write as _};
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -32,13 +33,14 @@ const START_INTERVAL_MIN: Duration = Duration::from_millis(300);
 /// The supervisor gives up after this many children in a row are killed before they are ready.
 const FAILED_STARTS_MAX: u32 = 5;
 
-/// Runs child processes until one exits, and returns its exit code.
+/// Runs child processes until one exits, and returns its exit code. Returns 0 if a stop signal arrives
+/// between two children.
 ///
 /// `build_command` builds the command from the listen addresses of the last child that became ready, if any.
 ///
 /// # Errors
-/// Fails if a child cannot be started, dies of a signal other than SIGKILL, or is repeatedly killed before it
-/// is ready.
+/// Fails if a child cannot be started, is repeatedly killed before it is ready, or dies of a signal that
+/// neither leads to a restart nor is a forwarded stop signal.
 pub fn supervise(build_command: impl Fn(&[String]) -> Command) -> Result<u8> {
     block_on(async {
         let mut signals = StopSignals::listen().context("can't listen for signals")?;
@@ -129,7 +131,8 @@ impl ChildProcess {
         Ok(Self { process, lifeline })
     }
 
-    /// Forwards signals until the child ends. Also returns its listen addresses if it became ready.
+    /// Forwards signals until the child ends. Returns its outcome, and its listen addresses if it became
+    /// ready. With `is_restart`, prints a notice once it is ready.
     async fn wait(
         &mut self,
         signals: &mut StopSignals,

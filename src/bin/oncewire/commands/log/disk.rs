@@ -72,6 +72,7 @@ fn start_new_epoch(directory: &Path, hub_filter: Option<&HubName>, keep_data: bo
 }
 
 /// Backs up the data directory. If a running gateway has locked it, asks that gateway to write the backup.
+/// Damaged hubs are left out, which makes the command fail after the others are backed up.
 pub fn back_up(directory: &Path, destination: &Path) -> Result<(), Failure> {
     // Make the path absolute, because the gateway may have a different working directory.
     let destination = std::path::absolute(destination)?;

@@ -113,7 +113,8 @@ async fn verify(store: &NatsStore, config: &Config, hub: &HubName) -> anyhow::Re
     Ok(format!("{} records, {} sessions: ok", HumanCount(record_count), HumanCount(sessions as u64)))
 }
 
-/// Reads from `from` to at least the current end of the log. Returns the record count and the next offset.
+/// Passes the records from `from` to at least the current end of the log to `on_record`. Returns the record
+/// count and the next offset.
 async fn read_to_end(
     log: &dyn Log,
     from: Offset,

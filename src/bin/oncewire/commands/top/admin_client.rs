@@ -24,6 +24,7 @@ const LIMITS: Limits = Limits { timeout: Duration::from_secs(15), body_bytes_max
 /// The data for one screen.
 pub struct Snapshot {
     pub overview: Overview,
+    /// The sessions, ordered by the size of their outboxes.
     pub connections: List<Connection>,
     pub groups: List<Group>,
     pub ended_sessions: List<EndedSession>,

@@ -34,7 +34,8 @@ impl View {
     }
 }
 
-/// Renders the totals and the tables of `view`, dropping rows to fit `height`.
+/// Renders the totals and the tables of `view`, dropping rows to fit `height`. Each table keeps at least one
+/// row, so the result may still be taller.
 pub fn render(snapshot: &Snapshot, view: View, (height, width): (usize, usize)) -> Vec<String> {
     let mut lines = render_totals(&snapshot.overview, width);
     let tables = build_tables(snapshot)
@@ -214,7 +215,7 @@ fn status_style(status: &str) -> Style {
     }
 }
 
-/// Formats a duration in the largest unit of which it has at least two.
+/// Formats a duration in the largest unit of which it has at least two, or else in seconds.
 fn format_duration(seconds: u64) -> String {
     let units = [(86_400, "d"), (3600, "h"), (60, "min")];
     let (unit_seconds, unit) =

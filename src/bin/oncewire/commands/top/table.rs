@@ -46,7 +46,8 @@ pub struct Table {
 }
 
 impl Table {
-    /// Renders the header and up to `rows_max` rows, shrinking the widest columns to fit `width`.
+    /// Renders the header and up to `rows_max` rows, shrinking columns to fit `width`. No column becomes
+    /// narrower than its title, so the lines may still be wider.
     pub fn render(&self, rows_max: usize, width: usize) -> Vec<String> {
         let rows = &self.rows[..rows_max.min(self.rows.len())];
         let column_width = |(column, title): (usize, &String)| {
