@@ -305,16 +305,18 @@ async fn one_client_in_a_thousand_that_never_reads_is_closed_and_the_others_get_
             with_timeout(hears.wait_for(|heard| *heard >= (n as usize - n.min(50) as usize) * OTHERS))
                 .await
                 .unwrap();
+            // Soon after the overflow, because the gateway waits only 5 s for its close frame to be read.
+            if n == 210 {
+                never.read_connected().await;
+                let received = never.drain_until_close(1008).await;
+                assert!(received.len() <= 200, "{}", received.len());
+            }
         }
     };
     let (readers, ()) = tokio::join!(join_all(reading), publishing);
     let held = gateway.resident_mib();
     assert!(held < 50, "{held} MiB for {} sockets, one of which never reads", readers.len());
 
-    never.read_connected().await;
-    let identity = never.identity();
-    let heard = never.drain_until_close(1008).await;
-    assert!(heard.len() <= 200, "{}", heard.len());
-    let recovery = Connector::new(gateway.address).recover(&identity).offer(RELIABLE);
+    let recovery = Connector::new(gateway.address).recover(&never.identity()).offer(RELIABLE);
     recovery.open().await.unwrap().expect_close(1008).await;
 }

@@ -152,7 +152,7 @@ impl Engine {
     async fn remove_hub(self, name: HubName) -> Result<(), HubUnavailable> {
         match self.0.store.remove(&name).await {
             Ok(()) => {
-                tracing::info!(hub = %name, "hub removed: it has long been unused");
+                tracing::info!(hub = %name, "removed an unused hub");
                 self.0.hubs.lock().remove(&name);
             }
             Err(error) => {

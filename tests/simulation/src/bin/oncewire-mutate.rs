@@ -31,6 +31,9 @@ const SAMPLE_SIZE: usize = 3;
 const CAUGHT_BY_CORPORA_MIN: usize = 25;
 /// The packages whose features cargo resolves. With another selection it would build the dependencies again.
 const PACKAGES: [&str; 4] = ["-p", "oncewire-simulation", "-p", "oncewire-fuzz"];
+/// The packages that are built again for each mutation.
+const UNOPTIMISED: [&str; 4] =
+    ["oncewire-checker", "oncewire-fuzz", "oncewire-protocol", "oncewire-simulation"];
 
 /// Checks that every mutation applies, and that the chosen ones are caught
 #[derive(Parser)]
@@ -260,8 +263,10 @@ impl SourceCopy {
         let mut cargo = Command::new(env::var_os("CARGO").unwrap_or(OsString::from("cargo")));
         cargo.args([command, "--locked", "--quiet", "--target-dir"]).arg(&self.target);
         // Building takes nearly all the time, because most bugs are caught within a few worlds.
-        cargo.args(["--config", r#"profile.dev.package."*".opt-level=0"#]);
-        cargo.env("CARGO_PROFILE_DEV_OPT_LEVEL", "0").env("CARGO_PROFILE_DEV_DEBUG", "false");
+        for package in UNOPTIMISED {
+            cargo.args(["--config", &format!("profile.dev.package.{package}.opt-level=0")]);
+        }
+        cargo.env("CARGO_INCREMENTAL", "1");
         cargo.current_dir(&self.tree);
         cargo
     }
