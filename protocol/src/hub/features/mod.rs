@@ -154,7 +154,7 @@ impl Features {
         match change {
             Change::Added(key) => self.ack_floors.on_session_added(&ctx.sessions[*key]),
             Change::Ended(ended) => webhooks::notify_disconnected(ctx, ended),
-            Change::BootsChanged { .. } => self.notifications.adopt_orphans(ctx),
+            Change::BootsChanged { .. } => self.notifications.take_over_from_gone_notifiers(ctx),
             Change::Attached { .. }
             | Change::OwnerChanged(_)
             | Change::Orphaned { .. }

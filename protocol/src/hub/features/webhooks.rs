@@ -1,8 +1,8 @@
 //! The shard's side of event handler (webhook) calls and notifications.
 //!
 //! ```text
-//! event --dequeued----> Output::Call --driver, handler--> Input::CallDone --record--> reply, state, ack
-//! end   --record------> Output::Disconnected --driver, handler--> Input::Notified --record--> removed
+//! user event   -> Output::Call -> handler -> Input::CallDone -> `Handled` record -> reply, new state, ack
+//! session ends -> Output::Disconnected -> handler -> Input::Notified -> `Notified` record -> done
 //! ```
 //! If a crash interrupts a call, the call is repeated with the same event id when the client resends the
 //! event. A `disconnected` notification stays in the fold's state, across restarts, until the driver reports
@@ -164,7 +164,7 @@ impl Notifications {
     }
 
     /// Takes over and sends the notifications whose notifier is gone, if this boot leads.
-    pub fn adopt_orphans(&mut self, ctx: &mut LiveContext) {
+    pub fn take_over_from_gone_notifiers(&mut self, ctx: &mut LiveContext) {
         if !ctx.role.leads(ctx.state) {
             return;
         }
