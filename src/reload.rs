@@ -83,8 +83,8 @@ impl Fingerprint {
 /// The result of one poll.
 #[derive(Debug)]
 pub enum Outcome<E> {
-    /// There is nothing to report: the value in use is the same, or the files are unusable but were found so
-    /// for the first time or have already been reported.
+    /// There is nothing to report: the value in use is the same, or the files are unusable but the failure is
+    /// not confirmed by a second poll yet or has already been reported.
     Unchanged,
     /// New contents were applied, and changed the value in use.
     Applied,

@@ -73,16 +73,16 @@
 //! * In a shared log, the gateway that wrote it is gone.
 //! * In a shared log, the record carries a condition that no longer holds.
 //!
-//! Such a condition may depend only on hub-wide state or on the record's own session, so that all shards and
-//! gateways reach the same result.
+//! A record's condition may depend only on hub-wide state or on the record's own session, so that all shards
+//! and gateways reach the same result.
 //!
 //! ## R5: Applying a record reads no clock and enforces no limit
 //!
 //! The fold's current time is the latest timestamp of the records so far. Exactly one gateway decides that a
-//! session must end because of overflow, expiry or eviction, and that gateway appends an `Ended` record. That
-//! gateway is the session's holder, once the holder is also the owner, or the leader if the session has no
-//! holder. As an exception, any gateway may end a session without a socket to make space for a new session of
-//! the same user. A message's time-to-live is checked when the message is transmitted.
+//! session must end because of overflow, expiry or eviction, and appends the `Ended` record. The session's
+//! holder decides, once it is also the owner. If the session has no holder, the leader decides. As an
+//! exception, any gateway may end a session without a socket to make space for a new session of the same
+//! user. A message's time-to-live is checked when the message is transmitted.
 //!
 //! ## R6: A session has at most one socket
 //!
@@ -145,8 +145,9 @@
 //!
 //! ## R14: Stored positions advance only through records
 //!
-//! A stored position records how far a consumer has got. If the effect of advancing it is inside the hub, the
-//! position advances in the same record as that effect. Otherwise it advances after the effect.
+//! A stored position records how far a consumer, such as a client, has got through its messages. If consuming
+//! a message changes the hub's state, one record both makes that change and advances the position. If the
+//! effect is outside the hub, the position advances only after the effect.
 //!
 //! Sequence acks therefore go into the log, as *ack floors*: the sequence id up to which a client has
 //! acknowledged everything. An ack floor is appended at most one second after the ack, or immediately once
@@ -154,9 +155,9 @@
 //! stops.
 //!
 //! A crash may restore messages that were acknowledged after the last ack floor. Two allowances keep those
-//! messages from making a session too large. The session's outbox limits are doubled until its client has
-//! acknowledged everything that was restored. And for one retention period, the process's memory budget grows
-//! by the restored amount, to at most twice its normal size.
+//! messages from ending a session through overflow or eviction. The session's outbox limits are doubled until
+//! its client has acknowledged everything that was restored. And for one retention period, the process's
+//! memory budget grows by the restored amount, to at most twice its normal size.
 //!
 //! ## R15: A request's cost does not depend on unrelated state
 //!

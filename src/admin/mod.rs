@@ -106,8 +106,8 @@ impl Health {
         let (code, report) = evaluate_health(stage, engine.membership(), &damaged, *start_with_damaged_hubs);
         let is_damaged = report.as_ref().is_some_and(|report| report.status == "damaged");
         if is_damaged && engine.is_damage_cluster_wide() {
-            // All gateways would fail their checks together, and the load balancer would take the healthy
-            // hubs offline too.
+            // Return 200 despite the damage. With 503, all gateways would fail their checks together, and the
+            // load balancer would take the healthy hubs offline too.
             return (StatusCode::OK, report);
         }
         if code == StatusCode::OK && engine.is_storage_full() {

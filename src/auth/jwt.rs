@@ -42,7 +42,7 @@ fn install_ring_provider() {
         verifier_factory: verifier,
         key_utils: KeyUtils::new_unimplemented(),
     };
-    // Fails harmlessly if the provider is already installed.
+    // Fails harmlessly if the crypto provider is already installed.
     let _ = RING.install_default();
 }
 

@@ -79,8 +79,8 @@ impl Jwk {
     }
 }
 
-/// Decodes a base64url integer. Some providers add base64 padding, and those written in Java add leading zero
-/// bytes, which `ring` rejects. Both are stripped.
+/// Decodes a base64url integer. Some providers add base64 padding, and providers written in Java add leading
+/// zero bytes, which `ring` rejects. Both are stripped.
 fn decode_integer(base64: &str) -> Option<Vec<u8>> {
     let bytes = URL_SAFE_NO_PAD.decode(base64.trim_end_matches('=')).ok()?;
     Some(bytes.into_iter().skip_while(|byte| *byte == 0).collect())

@@ -25,9 +25,9 @@ impl TokenRefusalReporter {
         Self { counters, endpoint, wrong_key_throttle, wrong_audience_throttle }
     }
 
-    /// Counts a refusal, and logs a throttled warning if the token has the wrong access key or URL. `error`
-    /// is `None` if the request had no token, and `request` describes the request in warnings. The caller
-    /// logs the request itself.
+    /// Counts a refusal, and logs a throttled warning if the token is signed with the wrong access key or was
+    /// issued for another URL. `error` is `None` if the request had no token, and `request` describes the
+    /// request in warnings. The caller logs the request itself.
     pub fn report(&self, error: Option<&TokenError>, request: &dyn Display) {
         self.counters.tokens_refused.inc(error.map_or(TokenRefusal::Missing, TokenRefusal::from));
         let (endpoint, now) = (self.endpoint, Instant::now());

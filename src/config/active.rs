@@ -63,8 +63,8 @@ impl Config {
             config.hubs.entry(hub.clone()).or_default().copy_reloadable_keys(hub_overrides);
         }
         if self.is_key_public {
-            // With the development key, the listeners check origins against the list that they got at
-            // startup, so a change of `allowed_origins` needs a restart.
+            // With the publicly known development access key, the listeners check origins against the list
+            // that they got at startup, so a change of `allowed_origins` needs a restart.
             config.allowed_origins.clone_from(&self.allowed_origins);
         }
         let merged = config.flatten()?;

@@ -56,7 +56,8 @@ pub enum ConfigError {
         /// The key.
         key: String,
     },
-    /// The reloaded keys conflict with the old values of keys that need a restart.
+    /// A reload is refused, because the new values of the reloadable keys conflict with the old values of
+    /// keys that only a restart can change.
     #[error("restart the gateway to change {keys}; without that change: {error}")]
     NeedsRestart {
         /// The changed keys that need a restart, separated by commas.

@@ -7,7 +7,7 @@
 //! schema.
 //!
 //! No error, warning or `Debug` output contains an access key, the query of an event handler's URL or any
-//! other secret. `secrets::redaction` extends this to secrets that were put in the wrong setting by mistake.
+//! other secret. `secrets::redaction` also hides secrets that were put in the wrong setting by mistake.
 
 mod active;
 mod cluster;

@@ -13,7 +13,7 @@ impl Config {
     /// Returns the JSON Schema (draft 7) of the configuration file. It has no `$ref`, and adds these keywords:
     ///
     /// - `x-reloadable`: a change of this key needs no restart.
-    /// - `x-hub-override`: this general key can also be set in a hub's section.
+    /// - `x-hub-override`: this gateway-wide key can also be set in a hub's section.
     /// - `x-secret`: the value is a secret, or a reference to one.
     /// - `x-order`: the order in which to document a table's keys. Keys that it omits come last.
     pub fn schema() -> &'static Value {
@@ -31,8 +31,9 @@ impl Config {
 fn adapt_for_editors(schema: &mut Schema) {
     // Formats such as `uint64` are not standard.
     schema.remove("format");
-    // Omit a default that is null, which TOML lacks, or a table, whose keys have their own defaults. Also
-    // omit it if the key has an example: such a key's default is a placeholder or depends on the machine.
+    // Omit the default in three cases. It is null, which TOML can't express. It is a table, whose keys have
+    // their own defaults. Or the key has an example, which marks a default that is a placeholder or depends
+    // on the machine.
     let is_null_or_table = schema.get("default").is_some_and(|value| value.is_null() || value.is_object());
     if is_null_or_table || schema.get("examples").is_some() {
         schema.remove("default");

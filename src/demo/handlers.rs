@@ -52,8 +52,8 @@ pub(super) async fn negotiate(
 
 /// Returns a client URL, including an access token, under `base_url`.
 ///
-/// If public URLs are configured, only tokens for those are valid. So if `base_url` is not one of them, as
-/// with loopback, the token is signed for the first public URL.
+/// If public URLs are configured, the gateway accepts only tokens signed for one of those URLs. So if
+/// `base_url` is another URL, such as a loopback address, the token is signed for the first public URL.
 fn client_url(demo: &Demo, base_url: &Url, user: &str) -> Result<Url, SignError> {
     let now_unix_seconds = engine::wall_clock().unix_seconds();
     let grant = ClientGrant {

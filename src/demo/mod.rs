@@ -52,9 +52,9 @@ pub struct Demo {
 /// Returns a router that serves the page at `/` and its endpoints under `/demo/`.
 pub fn router(demo: Demo) -> Router {
     let site = Site::new(&demo.config.public_urls);
-    // In a cluster, only the gateway that has a socket can inject faults into it. The page retries until the
-    // load balancer picks that gateway. Some balancers pick once per HTTP connection, so close the connection
-    // after each response.
+    // In a cluster, a fault can be injected into a socket only by the gateway that the socket is connected
+    // to. The page retries until the load balancer picks that gateway. Some balancers pick once per HTTP
+    // connection, so close the connection after each response.
     let close_header = demo.config.node().map(|_| [(header::CONNECTION, "close")]);
     let api_routes = Router::new()
         .route("/demo/negotiate", post(handlers::negotiate))

@@ -18,7 +18,7 @@ use super::error::DemoError;
 use crate::auth;
 use crate::config::Scheme;
 
-/// The URLs under which the demo is served: the public URLs and loopback.
+/// The URLs under which the demo is served: the configured public URLs and loopback addresses.
 pub(super) struct Site {
     public_urls: Vec<Url>,
 }

@@ -13,13 +13,12 @@
 //!
 //! ```text
 //!            read half ---frames---> reader task ---requests---> engine
-//!   client                               | pongs, close, liveness
+//!   client                               | pongs, the reason for closing, signs that the client is alive
 //!            write half <--frames--- writer task <--pulls-- outbox <--pushes-- engine
 //! ```
 //!
 //! A session's outbox is the only queue of outgoing messages. The writer pulls from it whenever the socket
-//! accepts more data, so a slow socket only makes its own outbox grow, up to the limit. This module knows
-//! nothing about stores, groups or message contents.
+//! accepts more data, so a slow socket only makes its own outbox grow, up to the limit.
 //!
 //! # Terms
 //!

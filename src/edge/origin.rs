@@ -4,9 +4,10 @@
 //! default, a request with a token may come from any origin.
 //!
 //! If a hub allows anonymous clients, any page that a user visits could connect from inside the user's
-//! network. So by default, a request without a token must come from the gateway's own origin. To prevent DNS
-//! rebinding, only an IP address, `localhost` or an entry of `public_urls` (a *public URL*) counts as the
-//! gateway's own.
+//! network. So by default, a request without a token must come from the gateway's own origin. In *DNS
+//! rebinding*, an attacker points their own host name at the gateway, so that their page seems to have the
+//! gateway's origin. To prevent this, only an IP address, `localhost` or an entry of `public_urls` (a *public
+//! URL*) counts as the gateway's own.
 
 use axum::http::HeaderMap;
 use axum::http::header::{HOST, ORIGIN};

@@ -1,10 +1,11 @@
 //! The wall clock, for externally visible times, and each hub's monotonic time, for its deadlines.
 //!
-//! ```text
-//! wall clock --read once--> boot clock --plus the lead of the hub's log, if any--> hub time
-//!                           (monotonic)
-//! tokens, certificates, dates                     retention, time-to-live, idempotency, checkpoints
-//! ```
+//! | Clock | Source | Used for |
+//! |---|---|---|
+//! | wall clock | the operating system; may jump | tokens, certificates, dates |
+//! | boot clock | the wall clock at process start, monotonic from there | the base of hub time |
+//! | hub time | the boot clock plus the log's lead | retention, time-to-live, idempotency, checkpoints |
+//!
 //! A log's *lead* is the amount by which its latest timestamp is ahead of the boot clock. Adding it keeps hub
 //! time from going backwards after a restart; see [`HubTime`]. Hub time does not advance while the machine is
 //! suspended.

@@ -25,7 +25,8 @@ pub enum FatalError {
          one has stopped"
     )]
     NameTaken(NodeName),
-    /// The clock is too far from the store's. The value is its lead in milliseconds, negative if it is slow.
+    /// The local clock differs too much from the store's. The value is how far it is ahead, in milliseconds,
+    /// and negative if it is behind.
     #[error("this machine's clock is {:+.1} s off that of NATS: run NTP on all gateways and NATS servers", *.0 as f64 / 1000.0)]
     ClockSkew(i64),
     /// A hub contains data from a newer version of the gateway. The string describes the data.

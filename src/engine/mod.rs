@@ -13,7 +13,7 @@
 //! * `cluster/` coordinates with the other gateways that share the store.
 //! * `stats/` collects statistics for operators.
 //!
-//! The engine does not depend on WebSocket frames, HTTP types or file formats.
+//! Network I/O is left to `edge`, and the storage of logs to `store`.
 
 mod clock;
 mod cluster;

@@ -26,7 +26,7 @@ struct ConnectRequestBody<'a> {
 
 #[derive(Serialize)]
 struct Certificate {
-    /// SHA-1, because Azure's handlers expect it.
+    /// The certificate's hash. It is SHA-1, because handlers written for Azure expect that.
     thumbprint: String,
     /// The certificate in PEM.
     content: String,

@@ -14,7 +14,8 @@ const EVENT_BUDGET_BYTES_MIN: u64 = 4 * 1024 * 1024;
 const RESPONSE_BUDGET_DIVISOR: u64 = 4;
 /// The minimum budget for responses, in bytes. It fits the largest response, even during decompression.
 const RESPONSE_BUDGET_BYTES_MIN: u64 = 4 * RESPONSE_BYTES_MAX as u64;
-/// Responses of up to this many bytes are not charged. Their number is limited by the events in flight.
+/// Responses of up to this many bytes are not charged to the budget. The limit on events in flight already
+/// bounds their total size.
 const SMALL_RESPONSE_BYTES: usize = 16 * 1024;
 
 /// The approximate overhead of an event in flight, in bytes: its task, request and share of an HTTP

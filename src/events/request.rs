@@ -20,7 +20,8 @@ use crate::auth::AccessKeys;
 use crate::config::SystemEvent;
 use crate::telemetry::Counters;
 
-/// Identifies the gateway, in the validation request and in every event.
+/// Identifies the gateway, in every event and in the validation request that asks a handler for permission to
+/// send events.
 pub(super) const REQUEST_ORIGIN: HeaderName = HeaderName::from_static("webhook-request-origin");
 /// The version of the event format. Azure's middleware for event handlers ignores requests without it.
 pub(super) const AWPS_VERSION: HeaderName = HeaderName::from_static("ce-awpsversion");

@@ -117,7 +117,7 @@ impl ConfigReloader {
 }
 
 impl Reloadable for ConfigReloader {
-    /// The text of the configuration file, and the secrets.
+    /// The text of the configuration file, and the contents of the secret files.
     type Contents = (String, Vec<String>);
     type Error = ReloadError;
 

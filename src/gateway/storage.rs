@@ -31,8 +31,8 @@ impl Storage {
         Self { store, reconnection_secret: rand::random(), directory: None, disk_store: None }
     }
 
-    /// Opens the configured store. The reconnection secret is derived from the configured one, or else comes
-    /// from the store.
+    /// Opens the configured store. The reconnection secret is derived from the secret in the configuration if
+    /// there is one, and otherwise comes from the store.
     pub(super) async fn open(config: &Arc<Config>, boot: BootId) -> Result<Self, GatewayError> {
         let (store, disk_store): (Arc<dyn Store>, _) = match config.store {
             ConfiguredStore::Memory => (Arc::new(MemoryStore::default()), None),
@@ -40,7 +40,8 @@ impl Storage {
                 let hub_config = Arc::clone(config);
                 let durability = move |hub: &HubName| hub_config.hub(hub.as_str()).durability;
                 let store = Arc::new(EmbeddedStore::open(&config.data_dir, durability)?);
-                // No hub can have the empty name, so that name checks the default durability.
+                // No hub can have the empty name, so adding that name also checks the durability of hubs
+                // without their own settings.
                 for hub in config.hubs.keys().map(String::as_str).chain([""]) {
                     store.check_durability(config.hub(hub).durability)?;
                 }

@@ -111,10 +111,10 @@ impl Caller {
         }
     }
 
-    /// Scopes the id by which retries of a request are detected to this caller, so that it differs from the
-    /// same id of any other caller. The result must survive a token renewal or key rotation, so it depends
-    /// only on the issuer and user, and everyone with an access key counts as one caller. `id` must not
-    /// contain a line feed, which is the separator.
+    /// Combines a request's idempotency id with this caller's identity, so that another caller's request with
+    /// the same id is not taken for a retry. The result must survive a token renewal or key rotation, so it
+    /// depends only on the issuer and user, and everyone with an access key counts as one caller. `id` must
+    /// not contain a line feed, which is the separator.
     pub fn scoped_request_id(&self, id: &str) -> String {
         match &self.0 {
             Credential::AccessKey(_) => id.to_owned(),

@@ -70,7 +70,7 @@ impl Discovery {
         let fetch_error = |error| DiscoveryError::Fetch(resource, error);
         let request = Request::get(url.as_str())
             .header(ACCEPT, "application/json, application/jwk-set+json")
-            // Firewalls in front of providers often refuse requests without it.
+            // Firewalls in front of providers often refuse requests without a `User-Agent`.
             .header(USER_AGENT, "oncewire")
             .body(Bytes::new())
             .map_err(|_| fetch_error(FetchError::BadUrl))?;

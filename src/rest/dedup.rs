@@ -1,18 +1,18 @@
 //! Deduplication of retried REST requests.
 //!
 //! A hub remembers requests by their ids for a time, its deduplication *window*. An application can
-//! identify a request in two ways. The SDKs send `x-ms-client-request-id` with every request, and its effect
-//! depends on the hub's `idempotency` setting. The headers of OASIS Repeatable Requests 1.0 behave the same
-//! in every hub:
+//! identify a request in two ways. The SDKs send `x-ms-client-request-id` with every request, and whether
+//! that header deduplicates the request depends on the hub's `idempotency` setting. The headers of OASIS
+//! Repeatable Requests 1.0 behave the same in every hub:
 //!
 //! | Request | Status | `Repeatability-Result` |
 //! |---|---|---|
 //! | a required header is missing, or a header is repeated or invalid | 400 | rejected |
 //! | `Repeatability-First-Sent` is older than the window, or more than [`CLOCK_AHEAD_SECONDS_MAX`] in the future | 412 | rejected |
-//! | it may have been executed, but newer requests have evicted its entry | 412 | rejected |
+//! | the request may have been executed, but newer ones pushed it out of the window | 412 | rejected |
 //! | a different request used the same id | 400 | rejected |
-//! | it was not executed because of a problem in the hub or the gateway | 5xx | rejected |
-//! | any other first attempt or retry | the operation's | accepted |
+//! | the request was not executed because of a problem in the hub or the gateway | 5xx | rejected |
+//! | any other first attempt or retry | the operation's own status | accepted |
 //!
 //! A *repeatable* request is one with the OASIS headers. If it changes state, or is refused because of the
 //! hub's state, it is recorded in the log with its outcome. A retry gets the original response, even after a

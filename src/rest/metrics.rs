@@ -25,7 +25,7 @@ impl RequestMetrics {
         let span = self.span.insert(span);
         span.set_attribute("oncewire.hub", call.hub.to_string());
         span.set_attribute("http.request.method", head.method.to_string());
-        // `finish` replaces this error, so it stays only if the request is dropped.
+        // `finish` replaces this error, so the span reports it only if the request is dropped unfinished.
         span.error = Some("the request was cancelled");
         Some(span.as_parent())
     }

@@ -47,8 +47,8 @@ use metrics::RequestMetrics;
 use query::Query;
 use route::Call;
 
-/// Response header set to `true` if the request is a duplicate of one that succeeded. A retry of a repeatable
-/// request does not get it.
+/// Response header set to `true` if the request is a duplicate of one that succeeded. It is not set for a
+/// retry of a repeatable request, which gets the original response.
 const DUPLICATE_HEADER: HeaderName = HeaderName::from_static("x-oncewire-duplicate");
 /// Request header with the application's id for the request.
 const CLIENT_REQUEST_ID_HEADER: &str = "x-ms-client-request-id";

@@ -23,7 +23,8 @@ pub trait Cluster: Send + Sync + 'static {
     /// it.
     fn clock_skew_ms(&self) -> Option<i64>;
 
-    /// Returns true if the store has no space left even for heartbeats. That affects all gateways alike.
+    /// Returns true if the store has no space left even for heartbeats. All gateways' heartbeats then stop,
+    /// so their absence does not show that a gateway has failed.
     fn is_out_of_space(&self) -> bool;
 
     /// Returns the state of the servers and streams, for display to operators.

@@ -63,7 +63,8 @@ pub trait Store: Send + Sync + 'static {
 
     /// Returns true if the hub has a log. Never creates one.
     ///
-    /// A wrong `false` ends sessions, so a store that is not certain must return an error (R10).
+    /// Returning `false` for an existing hub would make its clients give up their sessions, so a store that
+    /// is not certain must return an error (R10).
     fn exists(&self, hub: &HubName) -> BoxFuture<'_, Result<bool, StoreError>>;
 
     /// Returns the secret for reconnection tokens. It is random, lasts as long as the logs, and is the same
@@ -174,8 +175,8 @@ pub trait Log: Send + Sync + 'static {
     /// Returns the log's epoch, which changes whenever history may have been lost (R12).
     fn epoch(&self) -> BoxFuture<'static, Result<LogEpoch, StoreError>>;
 
-    /// Returns true if the log is a backup, whose original may have advanced since. The caller must end its
-    /// sessions and then call [`Log::start_epoch`] before any other use.
+    /// Returns true if the log was restored from a backup, and so may lack records that clients have seen.
+    /// The caller must end its sessions and then call [`Log::start_epoch`] before any other use.
     fn is_backup(&self) -> bool {
         false
     }

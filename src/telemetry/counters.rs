@@ -221,8 +221,8 @@ label_values! {
 
     /// The reason why an attempt to resume a session was delayed.
     RecoveryDelay {
-        /// The client is in a reconnect loop: it repeatedly closed its socket soon without acknowledging
-        /// anything.
+        /// The client is in a reconnect loop: it repeatedly closed its socket soon after connecting, without
+        /// acknowledging any message.
         ReconnectLoop = "reconnect_loop",
     }
 

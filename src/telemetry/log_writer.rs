@@ -9,7 +9,8 @@ use parking_lot::{Condvar, Mutex};
 
 use super::log_throttle;
 
-/// The size limit of the buffer of log lines, in bytes. The writer thread may hold the same amount again.
+/// The size limit of the buffer of log lines, in bytes. The lines that the writer thread has taken from the
+/// buffer and is writing can use as much memory again.
 pub const LOG_BYTES_MAX: usize = 1024 * 1024;
 /// The interval at which an idle writer thread checks whether a throttled warning has stopped recurring, in
 /// order to log its summary.

@@ -72,7 +72,7 @@ impl DeliveryObserver for DeliveryTimestamps {
 
 fn send_timestamp(sender: &mut Option<oneshot::Sender<SystemTime>>) {
     if let Some(sender) = sender.take() {
-        // The task may have timed out.
+        // Sending fails if the task has already timed out and ended the span.
         let _ = sender.send(SystemTime::now());
     }
 }

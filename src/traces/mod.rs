@@ -4,7 +4,7 @@
 //! token, a key, a payload, or the name of a user, group or event.
 //!
 //! ```text
-//! publish, or rest send
+//! publish, or rest send (the root span: a client's publish, or a send through the REST API)
 //! +- append
 //! +- fold               one for each shard, on each gateway
 //!    +- deliver         for a few receivers

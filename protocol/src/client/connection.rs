@@ -1,19 +1,20 @@
 //! The client's connection state machine: connection attempts, session resume, keepalive and incoming frames.
 //!
 //! ```text
-//!                    +-------------- pause over ---------------+
-//!                    v                                         |
-//! Idle --Start--> Connecting --failed, timeout--> Waiting -----+
-//!                    |  ^                            ^
-//!                    |  +--lost, useful: at once--+  | lost, not useful
-//!                    |                            |  |
-//!                    +--opened--> Open -----------+--+
+//!                    +--------------- pause over ---------------+
+//!                    v                                          |
+//! Idle --Start--> Connecting --attempt failed or timed out--> Waiting
+//!                  |      ^                                     ^
+//!    socket opened |      | useful socket lost                  | other socket lost
+//!                  v      |                                     |
+//!                 Open ---+-------------------------------------+
 //! ```
 //!
 //! An attempt resumes the current session if there is one, and opens a new session otherwise. A socket counts
-//! as useful if a frame arrived on it, or if it stayed open for at least `connect_retry_ms`. After losing a
+//! as *useful* if a frame arrived on it, or if it stayed open for at least `connect_retry_ms`. After losing a
 //! useful socket, the client resumes at once. After losing any other, it pauses first, to avoid a tight
-//! reconnect loop. If the session can't be resumed, the pause depends on the session's age instead.
+//! reconnect loop. If the session can't be resumed, the client opens a new one, and pauses first unless the
+//! old session lasted at least `connect_retry_ms`.
 
 use super::sequence::{Arrival, SequenceTracker};
 use super::{Client, ClientTime, Frame, Output, Recovery, SocketId};

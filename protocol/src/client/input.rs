@@ -59,8 +59,9 @@ pub enum Input {
         /// The attempt that succeeded.
         socket: SocketId,
     },
-    /// The attempt failed before the socket opened. The HTTP status is irrelevant, because a resume that can
-    /// never succeed is refused with close code 1008.
+    /// The attempt failed before the socket opened. The client retries whatever the HTTP status was, because
+    /// the gateway refuses a resume that can never succeed by opening the socket and closing it with code
+    /// 1008.
     ConnectFailed {
         /// The attempt that failed.
         socket: SocketId,

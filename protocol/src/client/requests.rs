@@ -41,7 +41,8 @@ pub(super) struct PendingRequest {
     unacked_copies: u32,
     /// The retries used so far, counted against `request_retries_max`.
     retries: u32,
-    /// The end of the wait that `wait_reason` describes, or `None` if no timer is running.
+    /// The time at which the ack timeout or the retry pause ends (see `wait_reason`), or `None` if no timer
+    /// is running.
     deadline: Option<ClientTime>,
 }
 

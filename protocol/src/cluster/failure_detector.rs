@@ -24,14 +24,14 @@ pub struct HubFailureDetector {
     /// The releases that this gateway waits for, by owner and attachment offset, each with the number of
     /// heartbeats waited so far.
     pending_releases: BTreeMap<(BootId, Offset), u64>,
-    /// The boots that `check` has already returned and that are still listed as live.
+    /// The boots that `check` has already returned and that are still in its `live_boots` argument.
     declared_gone: BTreeSet<BootId>,
 }
 
 impl HubFailureDetector {
     /// Returns true if a session has moved here and its previous owner has yet to release it (R7). The caller
     /// must then read the hub's log to its end before the next `check`, so that the owner is not blamed for a
-    /// stalled log or a lagging fold.
+    /// stalled log or for a release that this gateway has not applied yet.
     pub fn has_pending_release(&self) -> bool {
         !self.pending_releases.is_empty()
     }

@@ -10,10 +10,11 @@ use crate::log::{BootId, Time};
 pub const HEARTBEAT_INTERVAL_MS: u64 = 1_000;
 /// The minimum interval between two probes of one boot, in milliseconds.
 pub const PROBE_INTERVAL_MS: u64 = 1_000;
-/// A peer is suspected when this many of our own heartbeats have been read back since its last one.
+/// A peer is suspected when this many of our own heartbeats have been read back since the peer's last
+/// heartbeat.
 const SILENT_HEARTBEATS: u64 = 10;
-/// A peer that probes find absent is suspected sooner, after this many of our heartbeats without one of its
-/// own.
+/// A peer that probes find absent is suspected sooner, after this many of our heartbeats without a heartbeat
+/// from the peer.
 const MISSED_HEARTBEATS: u64 = 2;
 /// The number of consecutive probes that must find a peer absent before it is suspected. Four probes span at
 /// least three seconds.
@@ -21,8 +22,8 @@ const ABSENT_PROBES: u64 = 4;
 /// If our own heartbeat has been in flight for longer than this, in milliseconds, the fault may be local. A
 /// probe then resets the peer's count of absent probes, whatever its result.
 const STALLED_MS: u64 = 1_000;
-/// A gateway is isolated once its heartbeat has been in flight this long, in milliseconds. This outlasts the
-/// election of a new stream leader in NATS, which takes up to 9 s.
+/// A gateway is isolated once its heartbeat has been in flight this long, in milliseconds. Electing a new
+/// stream leader in NATS takes up to 9 s, so an election alone does not cause isolation.
 const ISOLATED_MS: u64 = 12_000;
 /// A peer is forgotten after no hub has listed it as live for this many of our heartbeats.
 pub(super) const PEER_EXPIRY_HEARTBEATS: u64 = 30;

@@ -3,8 +3,8 @@
 //! Every gateway appends a heartbeat ([`Heartbeat`](crate::log::Heartbeat)) to the cluster's log about once a
 //! second, and reads all heartbeats. It measures a peer's silence by counting its *own heartbeats read back*,
 //! not in seconds. A stall of the store delays all heartbeats equally, so it causes no suspicion. A false
-//! suspicion costs a restart but loses no data, because a hub's fold ignores every record that a boot appends
-//! after its `NodeGone` record.
+//! suspicion forces the suspected gateway to restart but loses no data, because a hub's fold ignores every
+//! record that a boot appends after its `NodeGone` record.
 //!
 //! * [`Liveness`] schedules heartbeats and probes, suspects peers, and detects this gateway's isolation.
 //! * [`HubFailureDetector`] decides when to declare a peer gone in one hub.

@@ -124,7 +124,8 @@ pub enum ShardOutput {
     Disconnected(Box<Disconnected>),
     /// Report the end of a session to logs and metrics.
     Ended(Box<SessionEnded>),
-    /// This boot's start record had no effect. Every shard of the hub reports this. The caller must append a
+    /// This boot's start record had no effect, because a boot with the same node name joined or was declared
+    /// gone after the record's `observed_end`. Every shard of the hub reports this. The caller must append a
     /// new start record with an up-to-date `observed_end`.
     StartRecordStale,
     /// The log has declared this boot gone. The process must exit immediately and send no more responses.
@@ -196,7 +197,8 @@ impl ShardDriver {
         self.shard.handle(now, input);
     }
 
-    /// Closes all sockets with 1008, because the log has lost history (R12).
+    /// Closes all sockets with code 1008, which tells clients not to resume, because the log has lost history
+    /// (R12).
     pub fn abandon(mut self) {
         self.shard.abandon();
     }
@@ -242,9 +244,9 @@ impl ShardDriver {
     /// append.
     ///
     /// A single gateway merges consecutive appends of a turn, but keeps essential records apart, because a
-    /// full disk accepts only those. A shared log refuses some records and accepts others: when it is full it
-    /// still accepts `Released` records, and a handler's reply may be too large for it. In a shared log,
-    /// therefore, only clients' publishes, joins and leaves are merged.
+    /// full disk accepts only essential records. A shared log refuses some records and accepts others: when
+    /// it is full it still accepts `Released` records, and a handler's reply may be too large for it. In a
+    /// shared log, therefore, only clients' publishes, joins and leaves are merged.
     fn merge_append(&mut self, append: AppendId, records: Vec<Arc<Record>>) {
         let is_request = |record: &Arc<Record>| {
             matches!(record.body, Body::Published(_) | Body::Joined { .. } | Body::Left { .. })
@@ -271,8 +273,8 @@ impl ShardDriver {
         applied.is_some() && applied >= min_offset
     }
 
-    /// Ends the turn by waking, once each, the writers that have new data. Call it after the outputs have
-    /// been handled and queries answered.
+    /// Ends the turn by waking, once each, the socket writers that have new data. Call it after the outputs
+    /// have been handled and queries answered.
     pub fn end_turn(&mut self) {
         self.had_pending_records = self.shard.has_pending_records();
         self.shard.wake_writers();

@@ -31,7 +31,8 @@ enum Value {
     Groups,
 }
 
-/// The program under construction. Each map finds the index of an item that the program already contains.
+/// The program under construction. The maps look up the index of an item that the program already contains,
+/// so that equal items are stored once.
 #[derive(Default)]
 struct Compiler {
     program: Program,

@@ -96,13 +96,13 @@ pub enum Comparison {
     Equal,
     /// Not equal.
     NotEqual,
-    /// Greater; false with a null.
+    /// Greater; false if either operand is null.
     Greater,
-    /// Greater or equal; false with a null.
+    /// Greater or equal; false if either operand is null.
     GreaterOrEqual,
-    /// Less; false with a null.
+    /// Less; false if either operand is null.
     Less,
-    /// Less or equal; false with a null.
+    /// Less or equal; false if either operand is null.
     LessOrEqual,
 }
 

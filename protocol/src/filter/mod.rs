@@ -53,7 +53,7 @@ pub const FILTER_BYTES_MAX: usize = 16 * 1024;
 /// A function call, a numeric comparison, or a comparison of two non-literal strings costs one for each
 /// `connectionId`, `userId` and `protocol` that it processes, and at least one. Identical conditions count
 /// once. Comparing a string with any number of literals counts once. Tests for a literal group name are free.
-/// In a string operation, every 256 bytes of a literal count like one of those properties.
+/// In a string operation, every 256 bytes of a literal cost as much as one `userId`.
 pub const FILTER_COST_MAX: usize = 100;
 /// The maximum number of connections that [`Filter::select`] evaluates at once.
 pub const SUBJECTS_MAX: usize = 64;

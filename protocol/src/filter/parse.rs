@@ -98,7 +98,7 @@ fn comparison_expression(input: &mut Input<'_>) -> ParseResult<TypedExpression> 
     let mut left = not_expression(input)?;
     while let Some(comparison) = Comparison::from_name(next_word(input)) {
         word(input)?;
-        // Each chained comparison nests the previous ones.
+        // `a eq b eq c` parses as `(a eq b) eq c`, so each further comparison adds a level.
         increase_depth(input)?;
         let right = not_expression(input)?;
         if comparison.is_ordering() {

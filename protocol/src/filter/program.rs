@@ -28,7 +28,7 @@ pub struct Program {
     pub text_costs: Vec<TextCost>,
     /// The integer nodes.
     pub numbers: Vec<NumberNode>,
-    /// The strings that are compared with literals.
+    /// One set for each string node that is compared with literals.
     pub literal_sets: Vec<LiteralSet>,
     /// The distinct group names that the filter tests as literals. `BoolNode::InGroup` refers to them by
     /// index.
@@ -63,7 +63,7 @@ pub enum TextNode {
 pub struct TextCost {
     /// The cost of computing the string, including its operands.
     total: usize,
-    /// The string's estimated length, where one connection property counts as 1.
+    /// The string's estimated length, where a connection property, such as the user id, counts as 1.
     width: usize,
 }
 
@@ -93,8 +93,8 @@ pub enum BoolNode {
     Any(Vec<BoolId>),
     /// True if both operands have the same value.
     BoolEquals(BoolId, BoolId),
-    /// True if a string equals a literal. Holds an index into [`Program::literal_sets`] and one into its
-    /// `literals`.
+    /// True if a string equals a literal. Holds the index of a set in [`Program::literal_sets`], and the
+    /// index of the literal in that set.
     EqualsLiteral(usize, usize),
     /// True if two strings are equal or both null.
     TextEquals(TextId, TextId),

@@ -176,7 +176,8 @@ pub fn check_memberships(
 ) -> Result<usize, CommandError> {
     let shards = usize::from(sessions.shard_id().count);
     let bytes_per_session = groups.iter().map(membership_bytes).sum::<usize>() * shards;
-    // Sessions that are still opening precede this record in the log, so it may select them too.
+    // The `Opened` records of sessions that are still opening will precede this command's record in the log,
+    // so the command may select those sessions too.
     let opening_sessions = match selection.audience {
         Audience::Connection(_) => 0,
         _ => budget.local_sessions().saturating_sub(sessions.len()),
@@ -189,8 +190,8 @@ pub fn check_memberships(
         let bytes = bytes_per_session.saturating_mul(count + opening_sessions);
         if budget.can_reserve(account, bytes) { Ok(bytes) } else { Err(CommandError::Unavailable) }
     };
-    // Counting all candidates is cheap but overestimates. Run the filter only near a limit, where the
-    // overestimate would refuse the request or reserve memory that others need.
+    // Counting the audience without running the selection's filter is cheap but overestimates. Run the filter
+    // only near a limit, where the overestimate would refuse the request or reserve memory that others need.
     match check_count(candidates(sessions, selection).len()) {
         Ok(bytes) if budget.has_capacity_for_state(bytes.saturating_mul(2)) => Ok(bytes),
         _ => check_count(selected_where(sessions, selection, |_| true).len()),

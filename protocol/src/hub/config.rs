@@ -45,7 +45,8 @@ pub struct ShardConfig {
     /// The number of groups per session at which a client's joins are refused. The application may add a
     /// session to twice as many.
     pub groups_per_session_max: usize,
-    /// If true, a session ends when one of its user events fails. A raw client's session always does.
+    /// If true, a session ends when one of its user events fails. A raw client's session ends then regardless
+    /// of this setting.
     pub closes_on_event_failure: bool,
 }
 

@@ -70,7 +70,7 @@ impl<'a> ApplyContext<'a> {
         }
     }
 
-    /// Delivers the record's message number `part` to all members of a group but `excluded`.
+    /// Delivers the record's message number `part` to all members of a group except `excluded`.
     pub fn fan_out(
         &mut self,
         source: MessageSource<'_>,

@@ -19,13 +19,13 @@ pub struct Dispatcher<'a> {
     pub expiry: &'a mut Expiry,
     /// The shard's state in the process-wide rounds that end sessions to free memory.
     pub eviction: &'a mut Eviction,
-    /// The changes that the apply side has reported, and that have had no reaction yet.
+    /// The changes that the apply side has reported, and that the live side has not handled yet.
     pub changes: &'a mut Vec<Change>,
 }
 
 impl Dispatcher<'_> {
-    /// Does this shard's work for an eviction round, if any, and proposes the queued releases. Called after
-    /// every input.
+    /// Does this shard's work for an eviction round, if any, and proposes the queued `Released` records of
+    /// sessions that have moved to another gateway. Called after every input.
     pub fn after_input(&mut self) {
         self.eviction.serve_round(&mut self.ctx);
         handoff::propose_releases(&mut self.ctx);
@@ -52,12 +52,13 @@ impl Dispatcher<'_> {
         }
     }
 
-    /// Runs after a run of records has been applied. Ends overflowed and expired sessions, and starts an
-    /// eviction round if the process is over its memory budget.
+    /// Called after a batch of records from the log has been applied. Ends overflowed and expired sessions,
+    /// and starts an eviction round if the process is over its memory budget.
     ///
-    /// `was_live` is true if the shard already accepted sockets before those records. If it has only now
-    /// begun to, it first joins the eviction rounds, raises the budget by the restored bytes (R14), and
-    /// proposes the `Ended` records that an earlier boot did not get into the log.
+    /// `was_live` is true if the shard already accepted sockets before those records. A shard that has only
+    /// now begun to accept sockets first joins the eviction rounds, raises the memory budget by the size of
+    /// the restored messages (R14), and proposes the `Ended` records that an earlier boot did not get into
+    /// the log.
     pub fn after_batch(&mut self, was_live: bool) {
         let Self { ctx, features, expiry, eviction, .. } = self;
         if ctx.role.is_live() && !was_live {
@@ -131,8 +132,8 @@ impl Dispatcher<'_> {
         let Self { ctx, features, .. } = self;
         let Some(proposal) = ctx.proposals.get_mut(&counter) else { return true };
         proposal.is_in_doubt |= certainty == FailureCertainty::Indefinite;
-        // Never give up a background record, or an `Ended` or `Attached` record that a session still waits
-        // for.
+        // Never give up a background record (one that no request waits for), or an `Ended` or `Attached`
+        // record that a session still waits for.
         let must_retry = match &proposal.purpose {
             Purpose::End(key) => ctx.sessions.get(*key).is_some(),
             Purpose::Attach(connection_id) => ctx.sessions.key_if_held_by(connection_id, ctx.boot).is_some(),
@@ -165,7 +166,7 @@ impl Dispatcher<'_> {
         let ValidatedRecord { ref record, verdict, .. } = *validated;
         ctx.proposer.resolve(record.key.append.counter);
         if verdict == Verdict::Ignored(IgnoreReason::DuplicateAppend) {
-            // The first copy has already resolved the append.
+            // A retry stored the record twice, and the first copy has already resolved the append.
             return;
         }
         let takes_effect = validated.takes_effect();
@@ -182,7 +183,8 @@ impl Dispatcher<'_> {
                 _ => ctx.refuse_open(open_id, OpenError::Unavailable),
             },
             Purpose::Attach(connection_id) => {
-                // The refusal is certain: no later record can revive the session.
+                // If the record was ignored, refuse the resume for good (R10): no later record can revive the
+                // session.
                 let outcome = if takes_effect { Ok(()) } else { Err(OpenError::Refused) };
                 resume::on_attachment_resolved(ctx, &connection_id, outcome);
             }

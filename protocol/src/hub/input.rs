@@ -73,11 +73,11 @@ pub enum Input {
         /// Says whether the records may have reached the log anyway.
         certainty: FailureCertainty,
     },
-    /// Propose that a boot is gone: another gateway's that seems to have failed, or this boot when it stops.
-    /// Ignored if the boot is already gone or the proposal is in flight.
+    /// Propose that a boot is gone: the boot of another gateway that seems to have failed, or this boot when
+    /// it stops. Ignored if the boot is already gone or the proposal is in flight.
     DeclareGone(BootId),
-    /// Sets whether the gateway is isolated from its cluster. No session expires while it is, because clients
-    /// may be unable to resume. Afterwards every retention period restarts.
+    /// Sets whether the gateway is isolated from its cluster. No session expires during isolation, because
+    /// clients may be unable to resume. Afterwards every retention period restarts.
     SetIsolated(bool),
     /// The deadline from [`Shard::poll_timeout`](super::Shard::poll_timeout) has passed.
     Timeout,
@@ -220,7 +220,8 @@ pub enum Action {
         /// True to grant, false to revoke.
         allow: bool,
     },
-    /// Refuse the request, as already decided by the caller. A duplicate still gets its original outcome.
+    /// Refuse the request for a reason that the caller has already determined. If it duplicates an earlier
+    /// request, it gets that request's outcome instead.
     Refuse(Refusal),
 }
 

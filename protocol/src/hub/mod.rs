@@ -97,7 +97,8 @@ pub struct Shard {
     features: Features,
     /// The records that have been read but not yet applied.
     scheduler: Scheduler,
-    /// Tracks if this boot has joined the hub and if it leads, which determines the decisions it may make.
+    /// This boot's standing in the hub: joined or not, and leader or not. It limits the decisions that the
+    /// shard may make.
     role: Role,
     /// Assigns keys and timestamps to this shard's new records.
     proposer: Proposer,
@@ -152,9 +153,9 @@ impl Shard {
 
     /// Returns the start record with which a boot joins a shared log.
     ///
-    /// The driver appends it as it would [`Shard::booted_record`]. `observed_end` is the end of the log at
-    /// that point. If the record has no effect ([`Output::StartRecordStale`]), the driver appends another
-    /// with a later `observed_end`.
+    /// The driver appends it as it would [`Shard::booted_record`]. `observed_end` is the log's end offset
+    /// just before the append. If the record has no effect ([`Output::StartRecordStale`]), the driver appends
+    /// another with a later `observed_end`.
     pub fn node_started_record(
         boot: BootId,
         node: NodeName,
@@ -166,13 +167,13 @@ impl Shard {
         start_record(boot, now, Body::NodeStarted(started))
     }
 
-    /// Sets the observer that selects which of the later records to trace.
+    /// Sets the observer that selects the records to trace from now on.
     pub fn set_observer(&mut self, observer: Box<dyn Observer>) {
         self.observer = Some(observer);
     }
 
-    /// Sets the work limit per batch, replacing [`FOLD_STEPS_MAX`]. The resulting state is the same. Tests
-    /// use this to interleave other work between any two steps.
+    /// Sets the limit on the work of applying records without interruption, replacing [`FOLD_STEPS_MAX`]. The
+    /// limit does not affect the resulting state. Tests lower it to interleave other inputs with that work.
     pub fn set_fold_steps_max(&mut self, steps_max: usize) {
         self.scheduler.steps_max = steps_max.max(1);
     }
@@ -238,7 +239,7 @@ impl Shard {
         std::mem::take(&mut self.effects.stats)
     }
 
-    /// Closes all sockets and frees their outboxes without writing to the log, because the log has lost
+    /// Closes all sockets and frees their outboxes without writing to the log. Call it when the log has lost
     /// history. The shard must not be used afterwards.
     pub fn abandon(&mut self) {
         for session in self.sessions.values() {

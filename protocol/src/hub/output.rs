@@ -108,9 +108,10 @@ pub enum OpenError {
     TooEarly {
         /// The delay in milliseconds. The session's retention is extended by the same amount.
         delay_ms: u64,
-        /// True for the first delayed resume of this loop.
+        /// True if no earlier resume in this reconnect loop was delayed.
         is_first: bool,
-        /// The payload and metadata size of the first unacknowledged message, in bytes.
+        /// The payload and metadata size of the first unacknowledged message, in bytes. The client may be
+        /// failing on that message.
         first_message_bytes: usize,
     },
     /// The initial groups exceed the limit on their number or on the total length of their names.

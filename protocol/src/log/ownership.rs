@@ -5,7 +5,8 @@ use super::{BootId, Offset};
 /// The ownership of a session, according to the log.
 ///
 /// The *holder* has the session's socket, or waits for the client to resume, and sends messages. Only the
-/// *owner* may append the session's requests (R7). Both are identified by boot.
+/// *owner* may append the session's requests (R7). Both are identified by boot. In the diagram, A and B are
+/// boots, and the arrows are calls of this type's methods.
 ///
 /// ```text
 ///                      attach(B)                  release(A), remove_boot(A)
@@ -37,8 +38,8 @@ impl Ownership {
         Self { holder: Some(boot), attach_offset: offset, owner: Some(boot), owner_since: offset }
     }
 
-    /// Returns true if `boot` is both holder and owner. Only then does it start a new batch of the session's
-    /// requests.
+    /// Returns true if `boot` is both holder and owner. A gateway needs both roles to start appending a new
+    /// batch of the session's requests.
     pub fn is_held_and_owned_by(&self, boot: BootId) -> bool {
         self.is_held_by(boot) && self.is_owned_by(boot)
     }

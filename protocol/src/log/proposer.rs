@@ -10,7 +10,8 @@ pub struct Proposer {
     boot: BootId,
     shard: u16,
     next_counter: u64,
-    /// The counters of records that have neither been read back nor definitely failed.
+    /// The key counters of *unresolved* records: those that have not been read back from the log, and whose
+    /// append has not definitely failed.
     unresolved: CounterSet,
     last_time: Time,
 }

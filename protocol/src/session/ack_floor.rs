@@ -14,8 +14,9 @@ use parking_lot::Mutex;
 use super::OutboxLimits;
 use crate::log::Offset;
 
-/// An ack floor update becomes urgent once the freed messages exceed this fraction (a quarter) of either
-/// outbox limit. Until the update is in the log, a restart would restore those messages.
+/// An ack floor update becomes urgent once the freed messages exceed this fraction (a quarter) of the
+/// outbox's message limit or byte limit. Until the update is in the log, a restart would restore those
+/// messages.
 const URGENT_LIMIT_DIVISOR: usize = 4;
 
 /// The queue of a shard's sessions that need an ack floor update, by session number (the offset of the
@@ -107,7 +108,7 @@ pub struct AckFloorTracker {
     is_urgent: bool,
     /// The number of messages freed since the last update.
     messages: usize,
-    /// Their payload and metadata, in bytes.
+    /// The size of the freed messages' payload and metadata, in bytes.
     bytes: usize,
 }
 
@@ -152,7 +153,8 @@ impl AckFloorTracker {
         self.enqueue(false);
     }
 
-    /// Adds the session to the shard's queue unless it is there already, and passes on `is_urgent`.
+    /// Adds the session to the shard's queue unless it is there already, and marks the queue as urgent if
+    /// `is_urgent` is set.
     fn enqueue(&mut self, is_urgent: bool) {
         let Some((session, queue)) = &self.queue else { return };
         let becomes_urgent = is_urgent && !self.is_urgent;

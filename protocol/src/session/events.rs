@@ -1,8 +1,8 @@
 //! A session's state for the application's event handlers, and the numbering of its events.
 //!
-//! A handler is called while the session has no batch of requests being appended (R7). A successful response
-//! is recorded in the log with the event's ack id, if it has one. A resent event is then recognised as a
-//! duplicate, while a failed event can be retried.
+//! A handler is called only while none of the session's requests is being appended (R7). A successful
+//! response is recorded in the log with the event's ack id, if it has one. A resent event is then recognised
+//! as a duplicate, while a failed event can be retried.
 
 use std::sync::Arc;
 
@@ -17,7 +17,8 @@ pub struct SessionEvents {
     /// The number of times that the session has passed to another boot, by a restart or a move to another
     /// gateway.
     pub boot_count: u32,
-    /// The number of event numbers that this boot has allocated. Events with an ack id need none.
+    /// The number of event numbers that this boot has allocated. An event with an ack id needs no number,
+    /// because its id is derived from the ack id.
     pub event_count: u64,
 }
 

@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 
-/// Limits on the messages queued for a client. Exceeding either ends the session (R9). Both are doubled for a
-/// while after messages are restored (R14).
+/// Limits on the messages queued for a client. Exceeding either ends the session (R9). After messages are
+/// restored, both are doubled until the client has acknowledged those messages (R14).
 #[derive(Debug, Clone, Copy)]
 pub struct OutboxLimits {
     /// The maximum number of unacknowledged messages.

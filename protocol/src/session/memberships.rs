@@ -7,8 +7,9 @@ use crate::wire::limits::GROUP_NAMES_BYTES_MAX;
 use crate::wire::{GroupName, allocation_bytes};
 
 /// The approximate memory of a membership in bytes, excluding the name's text: the name's allocation, the
-/// entry here, and the session's entry in the shard's group index. The real cost is half of this in a large
-/// group, and 1.5 times this for a group's only member, which also pays for the group.
+/// entry in `Memberships`, and the session's entry in the shard's group index. The real cost is half of this
+/// in a large group, and 1.5 times this for a group's only member, because the group's own entry in the index
+/// is then not shared.
 const MEMBERSHIP_BYTES: usize = allocation_bytes(192);
 
 /// The set of groups that a session is in. The total size of the names is updated on each change, so that the

@@ -13,8 +13,8 @@ const RESUMES_WITHOUT_PROGRESS_MAX: u32 = 4;
 const RESUME_DELAY_MS_MIN: u64 = 500;
 /// The maximum delay, in milliseconds.
 const RESUME_DELAY_MS_MAX: u64 = 5_000;
-/// A socket that lasted this many milliseconds is assumed not to have been closed because of its first
-/// message.
+/// A socket that lasted this many milliseconds is assumed not to have been closed because the client could
+/// not handle the first redelivered message.
 const STABLE_SOCKET_MS: u64 = 1_000;
 
 /// Detects a session's reconnect loop by counting consecutive resumes that made no progress.

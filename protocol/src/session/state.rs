@@ -47,8 +47,8 @@ pub struct Session {
     /// The expiry time. Set while the session is detached.
     pub expires_at: Option<Time>,
     /// True if this gateway tried to end the session for a reason other than expiry, and a resume cancelled
-    /// that. Only one such cancellation is allowed. Otherwise a client that keeps moving between gateways
-    /// could escape eviction and hold any amount of memory.
+    /// the attempt. Only one such cancellation is allowed. Otherwise a client that keeps moving between
+    /// gateways could escape eviction and hold any amount of memory.
     pub was_end_cancelled: bool,
     /// The session's lifecycle phase.
     pub phase: Phase,

@@ -2,7 +2,7 @@
 //!
 //! The admin key is sent in `Authorization: Bearer`, a header that browsers never add automatically. So
 //! another site cannot act for an operator, either by CSRF or by DNS rebinding. Development mode has no
-//! secret key, so it requires a loopback peer and `Host` instead.
+//! secret key, so it requires instead that both the peer's address and the `Host` header are loopback.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

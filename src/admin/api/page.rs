@@ -12,7 +12,7 @@ use rust_embed::Embed;
 struct Files;
 
 /// The content security policy. The page displays names chosen by clients, so only its own scripts may run,
-/// and they cannot turn strings into markup.
+/// and those scripts cannot insert strings as HTML.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
     img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
     require-trusted-types-for 'script'";

@@ -66,7 +66,7 @@ pub enum TokenError {
     /// Like [`Self::UnsupportedAlgorithm`], on an endpoint that also trusts identity providers.
     #[error("the access token is not signed with RS256, ES256, EdDSA or HS256")]
     UnsupportedIssuerAlgorithm,
-    /// `iss` is absent, or names no issuer that is trusted for this use.
+    /// `iss` is absent, or names no issuer that is trusted for this kind of token (client or REST).
     #[error("the access token's iss is not an issuer that this gateway trusts for this endpoint")]
     UnknownIssuer,
     /// The issuer does not publish the signing key, or the signature is wrong.

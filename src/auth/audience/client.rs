@@ -25,8 +25,8 @@ impl ClientAudience<'_> {
     /// the client's scheme. In that case the audience's scheme only determines the default port.
     ///
     /// The comparison ignores case, the query, the fragment and a trailing slash, and normalises default
-    /// ports and percent-encoding. SDKs differ here: one lower-cases the endpoint, one drops the default
-    /// port, and all keep the caller's spelling of the hub.
+    /// ports and percent-encoding. SDKs write the audience differently: one lower-cases the endpoint, one
+    /// drops the default port, and all keep the caller's spelling of the hub.
     pub(in crate::auth) fn accepts(&self, audience: &str) -> bool {
         let Some(audience) = parse_as_http(audience) else { return false };
         let Some(path) = lowercase_segments(&audience) else { return false };

@@ -37,14 +37,14 @@ fn memory_bytes(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
         line.split_whitespace().next()?.parse::<u64>().ok()?.checked_mul(1024)
     });
     let cgroups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
-    // No limit is written as "max" in v2, and as a huge number in v1.
+    // An unlimited cgroup reports "max" in v2, which fails to parse and is skipped, and a huge number in v1.
     let limits = cgroups.lines().flat_map(limit_files).filter_map(|file| read(&file)?.trim().parse().ok());
     limits.chain(physical).min()
 }
 
 /// Returns the files that may hold a limit, for one line of `/proc/self/cgroup`. It includes the files of all
-/// ancestor cgroups, whose limits apply too. That also finds the limit of a container whose own cgroup is
-/// mounted as the root.
+/// ancestor cgroups, whose limits apply too. The root's file also holds the limit of a container whose own
+/// cgroup is mounted as the root.
 fn limit_files(line: &str) -> Vec<PathBuf> {
     let mut fields = line.splitn(3, ':').skip(1);
     let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else { return Vec::new() };

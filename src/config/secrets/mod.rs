@@ -26,7 +26,7 @@ pub struct Secret {
     /// The value, or the error from reading it. The error is deferred so that commands that don't need this
     /// secret still work.
     text: Result<String, BadSecret>,
-    /// The reference that the secret was read from, and its original spelling.
+    /// The reference that the secret was read from, and the reference's text as it was configured.
     source: Option<(SecretReference, String)>,
 }
 

@@ -1,6 +1,7 @@
 //! Keeps secrets that were written in the wrong place out of all output.
 //!
-//! Settings that are meant for secrets have types that never show them. For all others there are two rules:
+//! Settings that are meant for secrets have types that never show them. For all other settings there are two
+//! rules:
 //!
 //! - A value that looks like credentials ([`has_credentials`]) is refused when the configuration is loaded.
 //!   So the rest of the gateway may log any plain setting.
@@ -11,7 +12,8 @@ use std::net::SocketAddr;
 
 use super::MASK;
 
-/// Parts of connection strings, PEM files (also in base64) and JSON Web Tokens, in lower case.
+/// Substrings, in lower case, that identify a value as a connection string, a PEM file (also in base64) or a
+/// JSON Web Token.
 const SECRET_MARKERS: [&str; 5] = ["accesskey=", "-----begin", "ls0tls1crudj", "eyjhbgci", "eyj0exai"];
 /// The length of a NATS seed, which is the private key in a NATS credentials file.
 const NATS_SEED_BYTES: usize = 58;
@@ -21,8 +23,8 @@ const ADDRESS_BYTES_MAX: usize = 64;
 /// ordinary word, so it is masked only inside quotes or after `://`.
 const UNQUOTED_BYTES_MIN: usize = 12;
 
-/// Returns true if `value` has the user, query or fragment of a URL, or looks like a key. The URL need not be
-/// valid.
+/// Returns true if `value` looks like a key, or like a URL with a part that can hold a secret:
+/// `user:password@`, a query or a fragment. The URL need not be valid.
 pub fn has_credentials(value: &str) -> bool {
     let text_after = |delimiter: &str| value.split_once(delimiter).map_or("", |(_, tail)| tail);
     // Look for `user:password@`, without matching `ann@example.com`, `/run/oncewire@1` or

@@ -95,7 +95,7 @@ fn check_against_schema(key: &str, value: &Value, schema: &Value) -> Result<(), 
         Value::Object(table) if schema["type"] == "object" => table.iter().try_for_each(|(name, entry)| {
             let (path, entry_schema) = match schema["properties"].get(name) {
                 Some(entry_schema) => (format!("{key}.{name}"), entry_schema),
-                // The user chose this name, as with a hub.
+                // The name is not in the schema but chosen by the user, such as a hub's name, so quote it.
                 None => (format!("{key}.{name:?}"), &schema["additionalProperties"]),
             };
             check_against_schema(path.trim_start_matches('.'), entry, entry_schema)

@@ -100,7 +100,7 @@ fn normalize(text: &str) -> Result<String, BadOrigin> {
         || url.query().is_some()
         || url.fragment().is_some()
         || has_login(&url)
-        // A wildcard in this position would silently match nothing.
+        // Only a leading `*.` is a wildcard. Any other `*` would silently match nothing.
         || host.contains('*');
     if has_extra_parts || NON_PAGE_SCHEMES.contains(&url.scheme()) {
         return Err(BadOrigin);

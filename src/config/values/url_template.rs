@@ -184,7 +184,7 @@ impl fmt::Debug for EventUrl {
 impl fmt::Display for UrlTemplate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (scheme, remaining) = self.text_without_query.split_once("://").unwrap_or_default();
-        // A URL parser skips further slashes here.
+        // Skip extra slashes after `://`, as a URL parser does, so that the host is found.
         let remaining = remaining.trim_start_matches(['/', '\\']);
         let (host, path) = remaining.split_at(remaining.find(['/', '\\']).unwrap_or(remaining.len()));
         write!(f, "{scheme}://{host}")?;

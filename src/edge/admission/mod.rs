@@ -9,12 +9,13 @@
 //! A process without free descriptors can neither open a new log file nor accept a resuming client, so the
 //! last descriptors are reserved:
 //!
-//! ```text
-//! 0 ------------ all clients ------------ 95 % -- resumes only -- 98 % -- nobody -- limit
-//! ```
-//! WebSockets and open hubs together stop short of the 95 % mark ([`SocketBudget`]). The gap is for HTTP
-//! requests and handshakes. So even if one principal holds all sockets, health checks are answered, and a new
-//! client can authenticate and then take one of that principal's slots.
+//! * While less than 95 % of the descriptor limit is in use, all clients are admitted.
+//! * From 95 % to 98 %, only clients that resume a session are admitted.
+//! * From 98 %, nobody is admitted.
+//!
+//! WebSockets and open hubs together stop short of the 95 % mark ([`SocketBudget`]). The descriptors that
+//! they leave free are for HTTP requests and handshakes. So even if one principal holds all sockets, health
+//! checks are answered, and a new client can authenticate and then take one of that principal's slots.
 
 mod pool;
 mod ranked_groups;
@@ -40,8 +41,8 @@ use rejections::RejectionReporter;
 
 /// Descriptors of the process itself: standard streams, listeners, the runtime, the store's lock.
 const PROCESS_DESCRIPTORS: u64 = 16;
-/// The minimum number of descriptors kept for HTTP requests and handshakes. Between this and the maximum, a
-/// sixteenth of the limit is kept.
+/// The minimum number of descriptors kept for HTTP requests and handshakes. A sixteenth of the descriptor
+/// limit is kept, clamped between this and `HTTP_DESCRIPTORS_MAX`.
 const HTTP_DESCRIPTORS_MIN: u64 = 16;
 /// The maximum number of descriptors kept for HTTP requests and handshakes.
 const HTTP_DESCRIPTORS_MAX: u64 = 512;
@@ -281,8 +282,8 @@ fn exhaustion_threshold(descriptors_max: u64) -> u64 {
     (descriptors_max * 2 / 100).max(8)
 }
 
-/// Returns the number of open descriptors if the system reports it directly. Since 6.2, Linux reports it as
-/// the size of `/proc/self/fd`.
+/// Returns the number of open descriptors if the system reports it directly. Since version 6.2, Linux reports
+/// it as the size of `/proc/self/fd`.
 fn reported_descriptor_count() -> Option<u64> {
     std::fs::metadata(PROC_FD_DIR).ok().map(|metadata| metadata.len()).filter(|count| *count > 0)
 }

@@ -1,15 +1,17 @@
 //! Tracks and limits a listener's connections that are not WebSockets, and picks which to close at the limit.
 //!
+//! A connection moves through these stages, which `Stage` describes:
+//!
 //! ```text
-//!                    upgrade request               101
+//!                    upgrade request             HTTP 101
 //! AwaitingRequest ---------------------> Upgrading ---> (a WebSocket, which leaves the pool)
 //!    |                                      |
-//!    | other request                        | has to wait, or is refused
+//!    | other request                        | the upgrade has to wait, or is refused
 //!    v                 error response       v
 //! Handling <----------------------------- Exempt
-//!    | ^                                request head
+//!    | ^                       request head complete
 //!    | +-------------------------------------------------+
-//!    | response sent                first byte           |
+//!    | response sent        next request starts          |
 //!    +----------------> Idle ---------------------> ReadingHead
 //! ```
 //! There are three more stages. A refused resume is `Closing` until its client closes too. `Handling` becomes
@@ -267,9 +269,9 @@ impl Pool {
 
     /// Evicts a connection because descriptors are short. Returns false if none is evictable.
     ///
-    /// Picks the class in which a single address has the most evictable connections. If handshakes always
-    /// went first, a flood of idle keep-alive connections would survive while new connections evicted each
-    /// other.
+    /// Picks the class in which a single address has the most evictable connections. If handshakes were
+    /// always evicted first, a flood of idle keep-alive connections would survive while new connections
+    /// evicted each other.
     pub fn evict_oldest(&self) -> bool {
         let reason = Rejection::EvictedForDescriptors;
         let mut state = self.state.lock();

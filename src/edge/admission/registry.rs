@@ -154,7 +154,8 @@ impl SocketRegistry {
     /// Closes every socket with 1001 after flushing its pending output, and refuses all further reservations.
     ///
     /// The closes are spread evenly over `drain`, so that the other gateways don't get all clients at once.
-    /// The call takes that long even without clients, because a load balancer needs the time to notice.
+    /// The call lasts for `drain` even without clients, because a load balancer needs the time to notice the
+    /// shutdown.
     pub async fn close_all(&self, drain: Duration) {
         let keys: Vec<_> = {
             let mut state = self.state.lock();
@@ -265,7 +266,7 @@ impl SocketSlot {
         let excess_descriptors =
             (used_slots + hub_descriptors).saturating_sub(self.sockets.sockets_max_by_descriptors());
         let excess_sockets = used_slots.saturating_sub(self.sockets.sockets_max);
-        // Evict only as many sockets as this session needs, even if others have exceeded the limits.
+        // Evict only as many sockets as this session needs, even if the process is further over its limits.
         let slots_to_free = usize::from(is_over_limit);
         let evictions_needed =
             excess_descriptors.min(slots_to_free + hub_descriptors).max(excess_sockets.min(slots_to_free));

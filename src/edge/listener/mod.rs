@@ -31,8 +31,8 @@ const LISTEN_BACKLOG: i32 = 4096;
 /// The delay before accepting again when the process or the machine has run out of a resource.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The number of connections to accept before yielding, so that the runtime polls for I/O. A connection is
-/// evictable until its request has been read, so a loop that ran far ahead would evict clients whose
-/// requests have already arrived.
+/// evictable until its request has been read, so accepting many without yielding would evict clients whose
+/// requests have arrived but are still unread.
 const ACCEPT_BATCH: usize = 8;
 
 /// Binds a listener with a backlog large enough for a burst of reconnecting clients.
@@ -93,8 +93,8 @@ impl Listener {
 
     /// Accepts connections on `tcp` until `shutdown_token` is cancelled.
     ///
-    /// At the pool's limit, each new connection evicts one that is waiting for its client. If there is none,
-    /// new connections wait in order and are not refused.
+    /// At the pool's limit, each new connection evicts one that is waiting for its client. If none can be
+    /// evicted, new connections wait in order and are not refused.
     pub async fn run(self, tcp: TcpListener) {
         let listener = Arc::new(self);
         listener.admission.register_pool(&listener.pool);

@@ -1,5 +1,5 @@
 //! Detects when a request is waiting for its body, so that its connection can be treated as waiting for the
-//! client, and evicted at a limit.
+//! client, and evicted when a connection limit is reached.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -8,8 +8,8 @@ use axum::body::Body;
 use bytes::Bytes;
 use hyper::body::{Body as _, Frame, SizeHint};
 
-/// Wraps `body`. `on_wait` is called when its reader first has to wait. The guard that it returns is dropped
-/// when the body has ended or is dropped.
+/// Wraps `body`. `on_wait` is called when its reader first has to wait. The guard that `on_wait` returns is
+/// dropped when the body has ended or is dropped.
 pub fn watch_body<F, G>(body: Body, on_wait: F) -> Body
 where
     F: FnOnce() -> G + Send + Unpin + 'static,

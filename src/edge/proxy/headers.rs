@@ -47,7 +47,8 @@ fn rsplit_unquoted(text: &[u8], separator: u8) -> impl Iterator<Item = &[u8]> {
 
 /// Parses the address from an entry such as `for="[2001:db8::1]:4711";proto=https`.
 fn parse_for_parameter(entry: &[u8]) -> Option<SocketAddr> {
-    // `rsplit_unquoted` does not understand escaped quotes, and no address, host or scheme needs an escape.
+    // Reject backslashes: `rsplit_unquoted` does not understand escaped quotes, and no address, host or
+    // scheme needs an escape.
     if entry.contains(&b'\\') {
         return None;
     }

@@ -1,7 +1,8 @@
 //! Finds the real address of a client behind a trusted proxy, from the PROXY protocol, `Forwarded` or
 //! `X-Forwarded-For`.
 //!
-//! Only the configured source is read, because a proxy passes the other headers on as the client wrote them.
+//! Only the source that `client_address_from` names is read, because a proxy passes the other headers on as
+//! the client wrote them.
 
 mod headers;
 mod proxy_protocol;

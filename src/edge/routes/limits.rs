@@ -14,8 +14,8 @@ use crate::edge::listener::watch_body;
 use crate::telemetry::{Counters, LabelValue as _, LogThrottle, RequestAbort};
 
 /// Adds a concurrency limit and a timeout to `router`. A request that exceeds either gets 503. `label`
-/// identifies this limit in metrics and logs. With `RequestAbort::Api`, a request that waits for its body
-/// does not count against `requests_max`.
+/// identifies this limit in metrics and logs. If `label` is `RequestAbort::Api`, a request does not count
+/// against `requests_max` while it waits for its body.
 ///
 /// Body sizes are limited by the handlers, which can report the error in their API's own format.
 pub fn with_limits(

@@ -85,8 +85,7 @@ fn with_prefixes(routes: Router, public_urls: &[Url]) -> Router {
     prefixes.into_iter().filter(|prefix| !prefix.is_empty()).fold(routes.clone(), |router, prefix| {
         // Allow segments that start with `:` or `*`, which were special in axum 0.7.
         let router = router.without_v07_checks().nest(prefix, routes.clone());
-        // `nest` serves the nested root only at the prefix without a trailing slash, so add the form with
-        // one.
+        // `nest` serves the root route at `/prefix` but not at `/prefix/`, so add the latter.
         let at_root = ServiceBuilder::new().map_request(|mut request: Request| {
             *request.uri_mut() = Uri::from_static("/");
             request

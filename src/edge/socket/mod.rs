@@ -110,7 +110,8 @@ impl SocketSetup<'_> {
         }
     }
 
-    /// Wraps the halves for fault injection if the hub has an injector, and spawns the tasks.
+    /// Wraps the connection's read and write halves for fault injection if the hub has an injector, and
+    /// spawns the tasks.
     fn start_on_halves<R, W>(mut self, read_half: R, write_half: W)
     where
         R: AsyncRead + Unpin + Send + Sync + 'static,
@@ -154,8 +155,8 @@ impl SocketSetup<'_> {
 }
 
 /// Notifies a client on a new connection that its session can't be resumed. The client is not authenticated,
-/// so the gateway stops waiting for it to disconnect as soon as the listener's connection pool needs the
-/// slot.
+/// so the gateway stops waiting for it to disconnect as soon as the listener's connection pool needs this
+/// connection's slot for another client.
 pub(super) async fn refuse_resume(stream: Stream, pool_handle: &PoolHandle) {
     match stream {
         Stream::Plain(stream) => refuse_resume_on(stream, pool_handle).await,
@@ -183,7 +184,7 @@ async fn refuse_resume_on(mut stream: impl AsyncRead + AsyncWrite + Unpin, pool_
     }
 }
 
-/// Awaits `future`, or returns `None` as soon as the writer ends or the memory budget aborts the socket.
+/// Awaits `future`, or returns `None` as soon as the writer task ends or the memory budget aborts the socket.
 ///
 /// This is not an `async fn`, which would store its arguments twice in every task.
 fn unless_aborted<T>(

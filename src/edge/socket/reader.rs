@@ -108,12 +108,14 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         }
     }
 
-    /// Returns `Aborted` if the memory budget interrupted reading, and `Lost` if the writer's end did.
+    /// Returns the reason why reading was interrupted: `Aborted` if the memory budget aborted the partial
+    /// message, or `Lost` if the writer task ended.
     fn interruption_reason(&self) -> ReadEnd {
         if self.link.take_abort_request() { ReadEnd::Aborted } else { ReadEnd::Lost }
     }
 
-    /// Returns the next batch, from frames left over from the last read or else from one new read.
+    /// Returns the next batch of requests, from frames left over from the last read or else from one new
+    /// read.
     fn poll_batch(&mut self, context: &mut Context<'_>) -> Poll<ReadBatch> {
         if self.has_more_frames {
             return Poll::Ready(self.decode_batch());
@@ -225,8 +227,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     }
 
     /// Logs and counts the socket's end, frees its buffers, starts the close handshake and notifies the
-    /// engine. Depending on `end`, also discards the client's remaining input, before or after that
-    /// notification.
+    /// engine. If the close handshake requires it, also reads and discards the client's remaining input,
+    /// before or after notifying the engine (see `NotifyOrder`).
     async fn finish(mut self, end: ReadEnd) {
         let user = self.socket.user_id().map(|user| user.as_str());
         end_report::report(&self.info, user, end, self.link.gateway_close_cause());

@@ -16,7 +16,7 @@ use tokio_rustls::rustls::{DigitallySignedStruct, DistinguishedName, Error, Root
 use super::certificate::CertificateError;
 
 /// The certificate whose key a client has proved to own, in DER. The rest of its chain is left out, because a
-/// client can append anybody's certificate there.
+/// client can append certificates whose keys it does not own.
 #[derive(Clone)]
 pub struct ClientCertificate(pub Arc<[u8]>);
 

@@ -36,9 +36,10 @@ const ABANDONED_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time for which the `disconnected` event of a session that never opened is retried. The event is not
 /// persisted, because the log has no record of the session.
 const DISCONNECT_EVENT_TIMEOUT: Duration = Duration::from_secs(60);
-/// The delay between attempts to deliver such a `disconnected` event.
+/// The delay between attempts to deliver the `disconnected` event of a session that never opened.
 const DISCONNECT_EVENT_RETRY_DELAY: Duration = Duration::from_secs(3);
-/// The event number of such a `disconnected` event. It directly follows `connect`, which is number 0.
+/// The number of the `disconnected` event of a session that never opened. It directly follows `connect`,
+/// which is number 0.
 const DISCONNECT_EVENT_NUMBER: u64 = 1;
 
 /// A client that has a socket slot (a place within the gateway's socket limit) and a connection id, but whose

@@ -149,7 +149,8 @@ impl RequestInfo {
 
 /// Reports refused upgrades. Each gets a debug line and is counted. Refusals caused by a limit on sockets,
 /// sessions, memory or hubs also log a throttled warning, and those caused by a token go to
-/// `TokenRefusalReporter`. Also reports delayed resumes, and two failures around the `connect` handler.
+/// `TokenRefusalReporter`. Also reports delayed resumes, dropped `disconnected` events, and `connect`
+/// handlers that choose a subprotocol that the client did not offer.
 pub struct RefusalReporter {
     counters: Arc<Counters>,
     tokens: TokenRefusalReporter,

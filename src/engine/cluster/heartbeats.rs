@@ -105,8 +105,9 @@ impl ClusterTask<'_> {
         Ok(())
     }
 
-    /// Passes a heartbeat of `boot` to `Liveness`, and requests hub discovery if its sender has more hubs.
-    /// Fails if it shows that this gateway must exit because another has its name.
+    /// Passes a heartbeat of `boot` to `Liveness`, and requests hub discovery if the sender has more hubs
+    /// than this gateway. Fails if the heartbeat shows that this gateway must exit because another gateway
+    /// has the same name.
     async fn handle_heartbeat(self, boot: BootId, heartbeat: &Heartbeat) -> Result<(), FatalError> {
         let Self { engine, node, .. } = self;
         node.liveness.lock().apply_heartbeat(engine.0.clock.now(), boot, heartbeat.number);
@@ -125,8 +126,8 @@ impl ClusterTask<'_> {
         Ok(())
     }
 
-    /// Periodically probes other gateways through the store, and records which have no connection to the
-    /// store. A *probe* is a request that a running gateway answers.
+    /// Periodically probes other gateways through the store, and records which of them have no connection to
+    /// the store. A *probe* is a request that a running gateway answers.
     async fn probe_peers(self) -> Infallible {
         let Node { cluster, liveness, probe_rounds, .. } = self.node;
         loop {
@@ -219,7 +220,7 @@ impl ClusterTask<'_> {
     }
 
     /// Starts hubs that other gateways have created. A hub must already run here when those gateways fail, so
-    /// that its sessions can resume immediately, and those left without a holder expire.
+    /// that its sessions can resume immediately, and so that sessions left without a holder expire.
     async fn discover_hubs(self) -> Infallible {
         loop {
             sleep(HUB_DISCOVERY_INTERVAL_MIN).await;
@@ -247,8 +248,8 @@ impl ClusterTask<'_> {
     /// store, or the store fails.
     async fn restart_if_removed(self, hub: &HubName) -> Result<(), StoreError> {
         let store = &self.engine.0.store;
-        // `open` fails while the log that lost history remains. Skip the call if there is no log, because it
-        // would create one.
+        // `open` fails while the log that lost history remains. Skip the call if there is no log, because
+        // `open` would create one.
         let exists = store.exists(hub).await?;
         if exists {
             store.open(hub).await?;

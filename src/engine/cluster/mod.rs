@@ -2,10 +2,11 @@
 //! heartbeats, probes and timers. A *probe* is a request, sent through the store, that a running gateway
 //! answers. The *cluster log* holds the heartbeats of all gateways and belongs to no hub.
 //!
-//! ```text
-//! cluster log <--heartbeats--> heartbeats.rs --> Liveness <-- peers.rs (per hub) --DeclareGone--> first shard
-//!                                  '--> MembershipState --> health, upgrades, hub starts
-//! ```
+//! - `heartbeats.rs` writes and reads heartbeats, and passes them to `Liveness`, which decides which
+//!   gateways are running. It also sets this gateway's `MembershipState`, on which the health check,
+//!   WebSocket upgrades and hub starts depend.
+//! - `peers.rs` runs for each hub. When `Liveness` finds that another gateway has failed, it asks the hub's
+//!   first shard to append the record that declares that gateway gone.
 
 mod heartbeats;
 mod peers;
@@ -30,7 +31,8 @@ pub const CLOCK_SKEW_MS_WARNING: u64 = 2_000;
 /// The clock skew from the store above which a gateway does not start or is not ready, in milliseconds.
 const CLOCK_SKEW_MS_MAX: u64 = 10_000;
 /// The maximum number of resumes waiting to learn whether their hub exists. Further ones get 503. Anybody can
-/// request a resume without a valid token, and each occupies a pending handshake slot.
+/// request a resume without a valid token, and each waiting resume occupies one of the slots for pending
+/// handshakes.
 const UNKNOWN_HUB_LOOKUPS_MAX: usize = 64;
 
 /// After this many of its own heartbeats, a gateway assumes that it has received one from every other running
@@ -70,7 +72,7 @@ pub(super) struct Node {
     pub(super) name: NodeName,
     /// The store's cluster operations: the cluster log, probes and the clock skew.
     cluster: Arc<dyn Cluster>,
-    /// Decides from heartbeats and probes which gateways are running, and if this one is isolated.
+    /// Decides from heartbeats and probes which gateways are running, and whether this one is isolated.
     liveness: Mutex<Liveness>,
     /// The status that each gateway reported in its latest heartbeat.
     roster: Mutex<Roster>,
@@ -101,7 +103,8 @@ impl Node {
     }
 
     /// Fails if a boot among a hub's `nodes` is not gone, has this gateway's name and still responds to a
-    /// probe. If it does not respond, the current boot replaces it on joining the hub.
+    /// probe. A boot of that name that does not respond is replaced by the current boot when it joins the
+    /// hub.
     pub(super) async fn check_name(&self, nodes: &[NodeCheckpoint]) -> Result<(), FatalError> {
         match nodes.iter().find(|node| node.is_live && node.name == self.name) {
             Some(same_name_node) => self.check_name_conflict(same_name_node.boot).await,

@@ -19,7 +19,7 @@ use crate::telemetry::{LabelValue as _, NodeSuspicion};
 /// The longest that a hub's start waits for absent gateways to be declared gone. The declaration usually
 /// takes four seconds.
 const ABSENT_PEERS_TIMEOUT: Duration = Duration::from_secs(10);
-/// The pause between two probes during that wait.
+/// The pause between two probes while a hub's start waits for absent gateways.
 const ABSENT_PEERS_PROBE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A snapshot of a hub's gateways, collected from its shards.
@@ -90,11 +90,11 @@ impl Engine {
                 tokio::time::sleep(ABSENT_PEERS_PROBE_INTERVAL).await;
             }
         };
-        // Serving the hub matters more than this check.
+        // Go on after a timeout: serving the hub matters more than detecting lost records.
         let _ = tokio::time::timeout(ABSENT_PEERS_TIMEOUT, wait).await;
     }
 
-    /// Notifies a hub's shards whenever the gateway's isolation may have changed, until they end.
+    /// Notifies a hub's shards whenever the gateway's isolation may have changed, until the shards end.
     pub(in crate::engine) async fn forward_isolation(self, hub: HubHandle) {
         let Some(node) = &self.0.node else { return };
         let mut membership = node.membership.subscribe();

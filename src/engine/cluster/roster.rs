@@ -1,4 +1,5 @@
-//! The status from each gateway's latest heartbeat. Failure detection does not use it.
+//! The roster: the status that each gateway reported in its latest heartbeat. It plays no part in deciding
+//! that a gateway is gone.
 
 use std::collections::BTreeMap;
 

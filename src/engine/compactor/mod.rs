@@ -117,7 +117,8 @@ impl Compactor {
     /// iteration of the shard task's loop.
     pub(super) fn step(self: &Arc<Self>, shard: &Shard) -> CheckpointStep {
         match &self.strategy {
-            // A shard that is not live writes no checkpoints. The hub's clock may not have started yet.
+            // Write no checkpoints before this boot's start record has taken effect, when the hub's clock may
+            // not have started yet, or after the boot is gone.
             Strategy::Checkpointed(_) if !shard.is_live() => CheckpointStep::Idle,
             Strategy::Checkpointed(checkpointer) => {
                 let was_in_round = checkpointer.is_in_round();
@@ -141,7 +142,8 @@ impl Compactor {
     }
 
     /// Writes the checkpoint changes of a step, and trims the log if that is now possible. A failure is
-    /// logged, and reported as full storage or as a fatal error if it is one.
+    /// logged. A lack of space is also reported to the storage monitor, and a fatal store error ends the
+    /// process.
     pub(super) async fn write_checkpoint(
         self: Arc<Self>,
         shard: u16,

@@ -20,8 +20,8 @@ use crate::store::{StoreError, StoreErrorCause};
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Storage is reported as full for this long after it was last found full, so that the state does not flap.
 const FULL_REPORT_PERIOD: Duration = Duration::from_secs(5);
-/// Hubs trim early for this long after storage was last found full. This covers two checkpoint rounds of a
-/// shared log.
+/// Hubs trim early for this long after storage was last found full. It is long enough for a shared log to
+/// complete two checkpoint rounds.
 const EARLY_TRIM_PERIOD: Duration = Duration::from_secs(25);
 
 /// Tracks whether a gateway's storage is full. Shared by all its hubs.

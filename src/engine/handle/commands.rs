@@ -16,7 +16,8 @@ use super::{HubHandle, request};
 use crate::engine::shard::{Inbox, ShardMessage};
 use crate::traces::SpanIds;
 
-/// A command is costly if its filter evaluates more than this many values per session.
+/// A command is costly, and runs one at a time with other costly commands, if its filter evaluates more than
+/// this many values per session.
 pub(crate) const CHEAP_FILTER_COST_MAX: usize = 8;
 /// A command is costly if it names more than this many groups.
 pub(crate) const CHEAP_GROUPS_MAX: usize = 100;
@@ -113,8 +114,8 @@ impl HubHandle {
         let action = match &action {
             Action::Add { selection, groups } => match self.check_add(selection, groups).await {
                 Ok(None) => action,
-                // Let the shard refuse it. Only the shard can detect a duplicate, which gets the original
-                // response.
+                // Pass the refusal to the shard instead of returning it: the command may be a duplicate,
+                // which must get the original response, and only the shard can detect duplicates.
                 Ok(Some(refusal)) => Action::Refuse(refusal),
                 Err(error) => {
                     // Limits must not fail a duplicate: the original request may have used up the capacity.
@@ -231,8 +232,8 @@ impl HubHandle {
             return self.shard_of(connection_id);
         }
         let shard_index = |key: &IdempotencyKey| {
-            // A strict key forbids using its request id for a different request. Route by it, so that one
-            // shard sees both requests and can refuse the second.
+            // A strict key forbids using its request id for a different request. Route by that id, so that
+            // one shard sees both requests and can refuse the second.
             let hash = if key.is_strict { key.digest.id } else { key.digest.fingerprint };
             (hash % self.0.shards.len() as u128) as usize
         };

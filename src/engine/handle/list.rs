@@ -9,7 +9,8 @@ use oncewire_protocol::wire::{ConnectionId, GroupName};
 
 use super::HubHandle;
 
-/// The pause after a page that is not a shard's last, or after last pages that add up to a full one.
+/// The pause in a scan. It follows a page if the shard has more rows, or once the rows read since the
+/// previous pause would fill a page.
 const PAGE_PAUSE: Duration = Duration::from_millis(1);
 /// For pacing, each shard query counts as at least this many rows.
 const QUERY_ROWS_MIN: usize = 32;
@@ -80,8 +81,8 @@ impl HubHandle {
                     *member_counts.entry(group).or_default() += count;
                 }
             }
-            // Sums are complete only up to the name that every shard has reached. Later groups are read
-            // again.
+            // Member counts are complete only up to the group name that every shard's page has reached. Later
+            // groups are read again.
             cursor = next_cursors.into_iter().min();
             member_counts.retain(|group, _| cursor.as_ref().is_none_or(|end| group <= end));
             member_counts.into_iter().for_each(|(group, count)| visit(group, count));

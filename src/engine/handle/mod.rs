@@ -95,7 +95,8 @@ impl HubHandle {
         let shard = self.shard_of(&connection_id);
         let evict = ShardMessage::Input(Input::Evict(connection_id));
         shard.send(evict).await.map_err(|_| OpenError::Unavailable)?;
-        // Wait until the eviction is handled, because the new session may belong to another shard.
+        // Wait until the eviction is handled, because the new session may belong to another shard, which
+        // could otherwise still find the user at the limit.
         self.query_shard(shard, |_| true).await.map_err(|_| OpenError::Unavailable)
     }
 

@@ -45,8 +45,8 @@ impl Engine {
     }
 
     /// Waits until `principal` may start another hub. Returns `None` if the hub needs no opening: it is
-    /// running, in a transition, or has failed permanently. Hold the permit until
-    /// [`Engine::get_or_create_hub_for`] has returned.
+    /// running, is already changing state (such as opening or closing), or has failed permanently. Hold the
+    /// permit until [`Engine::get_or_create_hub_for`] has returned.
     ///
     /// # Errors
     /// [`HubUnavailable::Starting`] if too many clients of the principal are waiting.
@@ -74,8 +74,9 @@ impl Engine {
         self.0.hubs.lock().open.descriptors()
     }
 
-    /// Checks that `principal` may open a hub, and closes another hub if that is needed and fair. Returns the
-    /// number of descriptors that opening it will take, which is 0 if it is open.
+    /// Checks that `principal` may open a hub, and closes another hub if capacity is needed and the principal
+    /// is entitled to it. Returns the number of file descriptors that opening the requested hub will take,
+    /// which is 0 if it is already open.
     ///
     /// # Errors
     /// [`HubUnavailable::TooMany`] if the remaining capacity is reserved for principals with fewer hubs, or
@@ -114,8 +115,8 @@ impl Engine {
         let Some(max) = max else { return Ok(()) };
         let free = max.saturating_sub(hubs.entries.len());
         let created_count = || hubs.entries.values().filter(|entry| entry.creator == Some(principal)).count();
-        // With no slot free, fairness is moot. Leave the decision to `check_limit` and the store, because
-        // another gateway of a cluster may have created this hub already.
+        // At `hubs_max`, there is no capacity left to share fairly. Leave the decision to `check_limit` and
+        // the store, because another gateway of a cluster may have created this hub already.
         let is_allowed = free == 0
             || is_within_fair_share(hubs.entries.len(), free)
             || is_within_fair_share(created_count(), free);

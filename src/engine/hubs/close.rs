@@ -23,7 +23,7 @@ pub struct HubRetention {
     /// until it is removed.
     pub close_after: Duration,
     /// The idle time after which a hub without sessions is removed. If the hub's idempotency window is
-    /// longer, that applies instead.
+    /// longer, the hub is kept for that window, so that duplicate requests are still recognized.
     pub remove_after: Duration,
 }
 
@@ -90,8 +90,8 @@ impl Engine {
     /// Closes a hub if it is idle, has no other handle, and has not been used since `last_used_at`. A hub
     /// that is not idle counts as used now.
     async fn close_if_idle(&self, name: HubName, handle: HubHandle, last_used_at: Instant) {
-        // Check before entering `Phase::Busy`: most candidates are not idle, and their callers should not
-        // wait.
+        // Check before entering `Phase::Busy`: most candidates are not idle, and marking them busy would make
+        // their lookups wait.
         let is_idle = handle.is_idle().await;
         drop(handle);
         let transition = {
@@ -164,7 +164,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Logs a store error, and reports it as fatal to the process if it is.
+    /// Logs a store error. If the error is fatal, also reports it so that the process stops.
     fn report_store_error(&self, name: &HubName, error: &StoreError, message: &str) {
         tracing::warn!(hub = %name, %error, "{message}");
         self.0.fatal_errors.report_if_fatal(error);

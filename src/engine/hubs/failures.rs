@@ -14,9 +14,9 @@ impl Engine {
     /// Returns the sorted names of the hubs that are out of service because their stored data is damaged or
     /// unreadable.
     pub fn damaged_hubs(&self) -> Vec<HubName> {
-        // A single gateway counts every failure except a full store, but a cluster counts only permanent
-        // ones. Otherwise a NATS stream that briefly has no leader would take all gateways out of the load
-        // balancer at once.
+        // A single gateway counts every failure except a full store as damage, but a cluster counts only
+        // permanent failures. Otherwise a NATS stream that briefly has no leader would take all gateways out
+        // of the load balancer at once.
         self.failed_hubs(|error| (self.0.node.is_none() && !error.is_storage_full()) || error.is_permanent())
     }
 

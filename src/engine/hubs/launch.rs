@@ -39,8 +39,9 @@ struct StartingHub {
 
 impl Engine {
     /// Launches a hub. Also returns the time since which it has been empty, if known. `boot` identifies this
-    /// start in the hub's log. In a cluster, it also spawns the tasks that watch the hub's other gateways and
-    /// this one's isolation, and waits for absent gateways to be declared gone.
+    /// start in the hub's log. In a cluster, it also spawns the tasks that detect failures of the hub's other
+    /// gateways and this gateway's isolation, and waits for gateways that are no longer connected to the
+    /// store to be declared gone.
     pub(super) async fn launch_hub(
         &self,
         name: &HubName,
@@ -171,8 +172,8 @@ impl Engine {
     /// Appends `NodeStarted` records until one takes effect. Returns each shard's session count. A store
     /// error other than lost history is fatal to the process.
     ///
-    /// Each record carries an offset at which this boot had not joined yet, so at most one of them can take
-    /// effect.
+    /// At most one of the records can take effect: the `observed_end` of each is from before this boot
+    /// joined, and the fold ignores a record if its node has joined since that offset.
     async fn join_shared_log(
         &self,
         log: &dyn Log,

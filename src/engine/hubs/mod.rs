@@ -2,11 +2,12 @@
 //! a hub is *live* while it is in service, and *busy* while it is being started, closed or removed.
 //!
 //! ```text
-//! (none) --a session joins------> busy --> live, or failed (a new hub is usually unregistered instead)
-//! live   --idle and empty-------> busy --> closed, or live if it turns out to be in use
-//! closed --a session or command-> busy --> live or failed
-//! closed --unused for long------> busy --> (none)
-//! failed --needed again---------> busy --> live or failed
+//! state         event                           state after being busy
+//! unregistered  a session starts                live; if the start fails, usually unregistered, else failed
+//! live          it is idle and has no sessions  closed, or live if it turns out to be in use
+//! closed        a session or command needs it   live, or failed if the start fails
+//! closed        it has long been unused         unregistered, with its log deleted
+//! failed        it is needed again              live, or failed if the start fails
 //! ```
 //! At most one task starts, closes or removes a hub at a time. Callers wait for that task and then look the
 //! hub up again, so this gateway never runs a hub twice at once. A hub is closed only if nobody else has a
@@ -104,7 +105,7 @@ impl HubRegistry {
         }
     }
 
-    /// Returns true if a session in this hub would have to open it first.
+    /// Returns true if the hub must be opened before a session can start in it.
     fn needs_opening(&self, name: &HubName) -> bool {
         self.entries.get(name).is_none_or(|entry| match entry.phase {
             Phase::Closed | Phase::Failed => entry.permanent_failure().is_none(),
@@ -125,8 +126,9 @@ struct Entry {
     /// The first principal that is known to have used the hub. The hub counts towards its share of
     /// `hubs_max`.
     creator: Option<Principal>,
-    /// The boot id for the hub's next start. It is the process's at first. After a close it is random, so
-    /// that the log treats the reopening like a restart of the gateway and record keys are not reused (R8).
+    /// The boot id for the hub's next start. The first start uses the process's boot id. After a close the id
+    /// is random, so that the log treats the reopening like a restart of the gateway and record keys are not
+    /// reused (R8).
     boot: BootId,
     /// The last known time that the hub was used or had a session.
     last_used_at: Instant,

@@ -67,7 +67,8 @@ impl OpenHubs {
             saturating_usize(max.saturating_sub(NON_HUB_DESCRIPTORS) / 3 * 2).checked_div(descriptors_per_hub)
         });
         let by_memory = saturating_usize(config.message_memory_bytes_max / HUB_BYTES).max(OPEN_HUBS_MIN);
-        // A cluster never closes a hub, and an operator who sets `hubs_max` has allowed for the memory.
+        // The limit derived from memory does not apply in a cluster, which never closes a hub, or if the
+        // operator has chosen a limit with `hubs_max`.
         let by_memory = (config.store != Store::Nats && config.hubs_max.is_none()).then_some(by_memory);
         let max = by_descriptors.into_iter().chain(by_memory).min().unwrap_or(usize::MAX).max(1);
         Self { max, descriptors_per_hub, principals: HashMap::new(), hubs_per_principal: HashMap::new() }
@@ -105,8 +106,8 @@ impl OpenHubs {
     }
 
     /// Records that a principal uses an open hub. The charge stays until the hub is closed or marked as
-    /// uncharged. A principal beyond `PRINCIPALS_PER_HUB_MAX` marks it so, which removes the charges of all
-    /// its principals.
+    /// uncharged. If the hub would have more than `PRINCIPALS_PER_HUB_MAX` principals, it is marked as
+    /// uncharged instead, which removes the charges of all of them.
     pub(super) fn charge(&mut self, hub: &HubName, principal: Principal) {
         match self.principals.get_mut(hub) {
             Some(Some(principals)) if principals.contains(&principal) => {}
@@ -136,9 +137,9 @@ impl OpenHubs {
     }
 
     /// Returns the hub to close so that `principal` can open one, and that hub's state. A principal that
-    /// holds `HUBS_PER_FREE_SLOT` hubs or more can only displace principals with more hubs, even from an
-    /// empty hub. Without a principal, only an empty hub is chosen. `candidate` returns the state of a hub,
-    /// or `None` if it can't be closed now.
+    /// holds `HUBS_PER_FREE_SLOT` hubs or more can only close a hub whose principals hold more hubs than it
+    /// does, even if that hub is empty. Without a principal, only an empty hub is chosen. `candidate` returns
+    /// the state of a hub, or `None` if it can't be closed now.
     pub(super) fn select_victim(
         &self,
         principal: Option<Principal>,

@@ -41,7 +41,8 @@ pub async fn restore(
             batch.iter().for_each(|(offset, record)| resolver.read(*offset, record));
             let is_past_missing = batch.last().is_some_and(|(last, _)| *last >= missing_offset);
             if is_past_missing && resolver.first_missing_offset() == Some(missing_offset) {
-                // The read has passed the missing record, so reading further can't find it.
+                // The read is already past the offset of a record that a checkpoint needs, so reading further
+                // can't find that record.
                 break;
             }
         }

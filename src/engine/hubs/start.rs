@@ -194,7 +194,8 @@ impl Entry {
     }
 }
 
-/// Converts the hub time `since` to an `Instant`, given the current hub time `now`. `None` means now.
+/// Converts `since`, a time on the engine's clock, to an `Instant`. `now` is that clock's current time, and
+/// is used if `since` is `None`.
 fn to_instant(now: Time, since: Option<Time>) -> Instant {
     let elapsed = Duration::from_millis(since.map_or(0, |since| now.0.saturating_sub(since.0)));
     let instant_now = Instant::now();

@@ -1,6 +1,7 @@
 //! Limits the hubs that one principal starts at the same time.
 //!
-//! A start takes milliseconds of CPU and several syncs. A hundred at once would stall every other client.
+//! A start takes milliseconds of CPU and several disk syncs. A hundred starts at once would stall every other
+//! client.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};

@@ -35,7 +35,8 @@ pub(super) struct HandlerCalls {
     notifications_in_flight: usize,
     /// The current backoff's length and end. Set after a failed notification.
     backoff: Option<(Duration, Instant)>,
-    /// Results of finished tasks. Each task sends one, which limits the channel's length.
+    /// Results of finished tasks. Each task sends only one, so the number of tasks limits the length of this
+    /// unbounded channel.
     results_rx: mpsc::UnboundedReceiver<CallResult>,
     results_tx: mpsc::UnboundedSender<CallResult>,
 }

@@ -4,8 +4,11 @@
 //! inbox --inputs--> Shard --records--> Log --tail--> Shard --pushes--> outboxes --wakes--> writers
 //!                    ^---- failed appends, timers ----'
 //! ```
-//! A *turn* is one iteration of the task's loop. If an append completes without waiting, its records are folded
-//! in the same turn.
+//! Both `Shard` boxes are the same shard: it proposes records, and applies them once it has read them back
+//! from the log. The *writers* are the tasks that write to the sockets.
+//!
+//! A *turn* is one iteration of the task's loop. If an append completes without waiting, its records are
+//! folded in the same turn.
 
 pub(super) mod handler_calls;
 mod metrics;
@@ -58,8 +61,8 @@ pub(super) enum ShardMessage {
     /// Asks if the shard has no sessions and no work in flight. It is answered after all earlier inbox
     /// messages.
     IsIdle(oneshot::Sender<bool>),
-    /// Stops the shard of an idle hub that nothing else uses. Nothing is sent on the channel: it closes once
-    /// the shard has been dropped.
+    /// Stops the shard when its hub is idle and no longer in use. Nothing is sent on the channel: it closes
+    /// once the shard has been dropped.
     Stop(oneshot::Sender<Infallible>),
     /// Lets the shard finish its work in flight, for shutdown. The reply is sent once all earlier requests
     /// are resolved.
@@ -275,7 +278,7 @@ impl ShardTask {
             if self.hub.log.is_shared() {
                 self.hub.clock.advance_to(self.driver.shard().time());
             }
-            // Poll on every turn, or a log that always has new records would starve the inbox.
+            // Poll the inbox on every turn, or a log that always has new records would starve the inbox.
             while messages.len() < TURN_INPUTS_MAX
                 && let Ok(message) = self.inbox.try_recv()
             {
@@ -344,7 +347,8 @@ impl ShardTask {
 
     /// Takes the next step of checkpointing the shard, if a checkpoint is in progress or due.
     fn step_checkpoint(&mut self) {
-        // Poll here too, or a log that always has new records would starve the write.
+        // Poll the checkpoint write here as well as in `drive`, or a log that always has new records would
+        // starve it.
         if self.checkpoint_write.as_mut().is_some_and(|write| write.now_or_never().is_some()) {
             self.on_checkpoint_written();
         }

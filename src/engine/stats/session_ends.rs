@@ -76,8 +76,8 @@ impl SessionEndReporter {
         }
     }
 
-    /// Warns that a client acknowledged a sequence id that was never assigned (R12). Any client can do that,
-    /// so the ack ends only that session and is not taken as proof that the log was rolled back.
+    /// Warns that a client acknowledged a sequence id that was never assigned (R12). Any client can send such
+    /// an ack, so the ack ends only that session and is not taken as proof that the log was rolled back.
     pub(crate) fn warn_of_rollback(&self) {
         if self.rollback_throttle.should_log(Instant::now()) {
             tracing::warn!(

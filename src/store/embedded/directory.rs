@@ -94,7 +94,7 @@ impl DataDirectory {
     pub fn open_read_only(path: &Path, disk: Arc<dyn Disk>) -> Result<Self> {
         let lock_path = path.join(LOCK_FILE);
         let file = File::open(&lock_path).map_err(|error| match error.kind() {
-            // Every start creates the lock file first, so this is not a data directory.
+            // A gateway creates the lock file first, so a path without one is not a data directory.
             io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => {
                 let location = path.display().to_string();
                 definite(match fs::metadata(path) {

@@ -47,9 +47,9 @@
 //! | Failure | Result |
 //! |---|---|
 //! | the process is killed | redb rolls back an unfinished commit; nothing that was acknowledged is lost |
-//! | the power fails | the same with durability `sync`. With `os`, the changed boot id is detected and the hub starts empty in a new epoch (R12) |
+//! | the power fails | with durability `sync`, nothing that was acknowledged is lost. With `os`, the changed kernel boot id is detected and the hub starts empty in a new epoch (R12) |
 //! | the log ends before its high-water mark | [`StoreErrorCause::HistoryLost`], until the hub is removed or given a new epoch |
-//! | the disk is full | publishes fail definitely; reads, checkpoints, acks and session ends continue |
+//! | the disk is full | publishes fail and are certainly not stored; reads, checkpoints, acks and session ends continue |
 //! | a commit fails for another reason | its segment is read back and sealed, so that the outcome is certain |
 //! | a sync fails | the state on disk is unknown, so the store accepts no more writes ([`StoreError::is_fatal`]) |
 
@@ -126,7 +126,7 @@ enum OpenLog {
     Memory(Arc<dyn Log>),
 }
 
-/// The dependencies and limits that tests replace.
+/// The store's system dependencies and limits, grouped so that tests can replace them.
 #[derive(Debug, Clone)]
 struct Environment {
     disk: Arc<dyn Disk>,

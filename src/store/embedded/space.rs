@@ -3,15 +3,19 @@
 //!
 //! Only a checkpoint lets a log be trimmed, and only sequence acks and ends of sessions free messages. So
 //! every write claims its space first, and must leave an amount free that depends on its [`Priority`].
-//! Essential writes may use all of it. The *reserve* is a quarter of the space that the store can use,
+//! Essential writes may use all free space. The *reserve* is a quarter of the space that the store can use,
 //! between 1 and 256 MiB:
 //!
-//! ```text
-//! free space   3 reserves      1 reserve           1/4 reserve        up to 1 MiB        0
-//!              trim early      no publishes        no message copies  no checkpoints     no acks or ends
-//! ```
-//! Another process may take all free space. For that case a *ballast* file holds some, and is deleted when a
-//! checkpoint or an essential record needs it. Publishes and message copies never get that space.
+//! | Free space below | Effect |
+//! |---|---|
+//! | 3 reserves | Logs are trimmed early. |
+//! | 1 reserve | Publishes and other records that are not essential are refused. |
+//! | 1/4 reserve | Checkpoints can no longer copy messages from the log. |
+//! | a margin of at most 1 MiB | Checkpoints are refused. Only essential writes continue. |
+//!
+//! Another process may take all free space. For that case a *ballast* file occupies some space in advance,
+//! and is deleted when a checkpoint or an essential record needs it. Publishes and message copies never get
+//! that space.
 
 use std::fs::{self, File};
 use std::io;
@@ -53,7 +57,7 @@ const DEPTH_MAX: usize = 3;
 /// the volume still reports free space.
 const LOW_SPACE_PERIOD: Duration = Duration::from_secs(30);
 
-/// The kinds of writes. Earlier ones are refused first.
+/// The kinds of writes, in the order in which they are refused as space runs out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Priority {
     /// Publishes, new sessions, new hubs, and all other records that are not essential.
@@ -132,7 +136,7 @@ impl SpaceTracker {
     /// be left, unless the write is essential. Deletes the ballast if a checkpoint or an essential write
     /// needs its space.
     pub fn claim(&self, priority: Priority, data_bytes: u64) -> Result<Claim<'_>> {
-        // redb rounds a value up to a power of two.
+        // Claim twice the size, because redb rounds the space for a value up to a power of two.
         let bytes = 2 * data_bytes + COMMIT_OVERHEAD_BYTES;
         let mut state = self.state.lock();
         if state.unmeasured_bytes + bytes > UNMEASURED_BYTES_MAX || !state.fits(Priority::Publish, bytes) {

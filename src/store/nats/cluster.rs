@@ -70,7 +70,8 @@ impl NatsCluster {
     pub fn send_probe(&self, boot: Option<BootId>) -> BoxFuture<'static, ProbeResult> {
         let (connection, subject) = (Arc::clone(&self.connection), self.probe_subject(boot));
         async move {
-            // Use a separate inbox, because the client never frees an unanswered request on the shared one.
+            // Use a separate inbox (reply subject), because the NATS client never frees an unanswered request
+            // on its shared inbox.
             let request = Request::new().inbox(connection.client.new_inbox());
             match connection.request(&subject, request, PROBE_TIMEOUT).await {
                 Ok(Some(_)) => ProbeResult::Alive,

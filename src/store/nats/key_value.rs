@@ -48,7 +48,7 @@ impl KeyValueStore {
             message.is_none() && self.stream.info().await?.is_some_and(|info| info.state.last_seq > 0);
         if may_be_lost {
             // The stream has been written to, so the secret should exist. Another gateway may have just
-            // created it, or only the current leader's replica may lack it.
+            // created it, or it may be missing from the current leader's replica but present on others.
             for _ in 0..SECRET_LEADERS_MAX {
                 message = self.stream.last_message(&subject).await?;
                 if message.is_some() {

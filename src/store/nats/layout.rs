@@ -126,7 +126,8 @@ impl StreamKind {
         self.check(&connection.settings, &info).map(|()| info)
     }
 
-    /// Checks that a stream has the fixed settings, and at least the configured number of replicas.
+    /// Checks that a stream has the settings that no operator may change, and at least the configured number
+    /// of replicas.
     pub fn check(&self, settings: &NatsSettings, info: &StreamInfo) -> Result<()> {
         self.check_settings(settings, info)?;
         let (name, actual, expected) = (self.name(settings), info.config.num_replicas, settings.replicas);
@@ -181,8 +182,8 @@ pub fn live_subject(settings: &NatsSettings, LogEpoch(epoch): LogEpoch) -> Strin
     settings.subject(&format!("live.{epoch:032x}"))
 }
 
-/// Returns the cluster's generation when the stream was created. A lower one than the current generation
-/// means that the stream may have been rolled back.
+/// Returns the cluster's generation when the stream was created. A value below the current generation means
+/// that the stream may have been rolled back.
 pub fn generation_of(info: &StreamInfo) -> u64 {
     info.config.metadata.get("generation").and_then(|text| text.parse().ok()).unwrap_or(0)
 }

@@ -33,8 +33,8 @@ pub struct NatsLog {
     pub fetcher: Arc<Fetcher>,
     batcher: Arc<Batcher>,
     checkpoint_sets: Arc<CheckpointSets>,
-    /// The time at which the stream's leader was last asked for its last sequence by `fetch_end`, and its
-    /// answer. Locked while a request is in flight.
+    /// The time at which `fetch_end` last asked the stream's leader for the last sequence, and the sequence
+    /// that the leader reported. Locked while a request is in flight.
     last_end_query: Arc<Mutex<Option<(Instant, u64)>>>,
 }
 
@@ -56,8 +56,8 @@ impl NatsLog {
             losses.register_fetcher(hub, &fetcher, info);
         }
         let fetcher_task = run_fetcher(Arc::clone(&fetcher), subscription, kind.clone(), Arc::clone(losses));
-        // Run both in one task, so that the batcher sends its next batch before the shards fold the previous
-        // one.
+        // Run the fetcher and the batcher in one task. Once the fetcher has seen a batch, the batcher then
+        // sends the next one without waiting for the shards to apply the first.
         tokio::spawn(join(fetcher_task, Arc::clone(&batcher).run()));
         let checkpoint_subject = format!("{}.{:032x}", kind.checkpoint_subject(settings), epoch.0);
         let checkpoint_sets =
@@ -95,8 +95,8 @@ async fn run_fetcher(
 
 /// Asks the stream's leader for the last sequence, retrying during an election.
 async fn last_sequence(fetcher: &Fetcher) -> Result<u64> {
-    // Treat a response that suggests lost history as a transient error here. The fetcher confirms or
-    // dismisses it.
+    // Treat a response that suggests lost history as a transient error here. The fetcher's own check decides
+    // if history was really lost.
     fetcher.connection().with_retries(|| async { fetcher.query_leader().await?.map_err(transient) }).await
 }
 

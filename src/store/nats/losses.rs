@@ -3,7 +3,7 @@
 //!
 //! | subject below `ow.keys` | content, little-endian | meaning |
 //! |---|---|---|
-//! | `lost.<hub>` | epoch u128, text | The hub's log went back in time. The text is the evidence. |
+//! | `lost.<hub>` | epoch u128, text | The hub's log was rolled back. The text describes how that was detected. |
 //! | `generation` | u64 | Raised when the cluster stream (the heartbeat log) is rolled back. Hubs created in a lower generation are lost. |
 //! | `retired.<epoch>` | nothing | An operator removed the log of this epoch, so its absence is not a loss. |
 //!
@@ -93,7 +93,7 @@ impl LossTracker {
         Err(error)
     }
 
-    /// Raises the generation if the cluster stream went back in time while no gateway ran.
+    /// Raises the generation if the cluster stream was rolled back while no gateway ran.
     pub async fn check_cluster(&self) -> Result<()> {
         let generation = self.generation().await?;
         if let Err((_, error)) = self.check_high_water_mark(&StreamKind::Heartbeats).await? {
@@ -121,7 +121,7 @@ impl LossTracker {
     }
 
     /// Synchronizes losses with NATS until the fetcher of the cluster stream stops. Also advances
-    /// `intact_generation` while that stream is verified.
+    /// `intact_generation` whenever that fetcher has verified that the stream was not rolled back.
     pub async fn keep_in_sync(self: Arc<Self>, heartbeats: Arc<Fetcher>) {
         while timeout(SYNC_INTERVAL, heartbeats.stopped()).await.is_err() {
             if let Err(error) = self.sync().await {
@@ -185,8 +185,9 @@ impl LossTracker {
         Ok(())
     }
 
-    /// Returns the hub's loss, if NATS or this process knows of one, and copies it to the other. A
-    /// command-line tool writes nothing to NATS. A loss in a retired epoch is forgotten instead.
+    /// Returns the hub's loss, if it is recorded in NATS or in `known_losses`, and adds it to whichever of
+    /// the two lacks it. A command-line tool writes nothing to NATS. A loss in a retired epoch is forgotten
+    /// instead.
     pub async fn sync_hub(&self, hub: &HubName) -> Result<Option<StoreError>> {
         let known_loss = self.known_losses.lock().get(hub).cloned();
         let stored_loss = self.read_loss(hub).await?;
@@ -218,7 +219,8 @@ impl LossTracker {
             }
         }
         for hub in self.hubs().await? {
-            // Get the fetcher first, because one that is opened later may belong to the hub's next epoch.
+            // Get the fetcher before reading the loss, because a fetcher that is opened later may belong to
+            // the hub's next epoch.
             let fetcher = self.open_fetchers.lock().get(&hub).and_then(|(fetcher, _)| fetcher.upgrade());
             if let Some((loss, fetcher)) = self.sync_hub(&hub).await?.zip(fetcher) {
                 fetcher.report_loss(loss);
@@ -274,7 +276,8 @@ impl LossTracker {
             tracing::warn!(%error, "a loss is not recorded in NATS yet: keep this gateway running");
             sleep(SYNC_INTERVAL).await;
         }
-        // Each hub records its own loss too, since the rollback may have removed its stream.
+        // Wait until each hub has recorded its own loss too. The rollback may have removed the hub's stream,
+        // and with it the generation that would mark the hub as lost.
         join_all(fetchers.iter().map(|(_, fetcher, _)| fetcher.stopped())).await;
     }
 

@@ -247,8 +247,9 @@ impl Store for NatsStore {
             stream.delete().await?;
             let checkpoint_subjects = format!("{}.>", kind.checkpoint_subject(&connection.settings));
             StreamKind::Checkpoints.stream(connection).purge(Some(&checkpoint_subjects), None).await?;
-            // Delete the hub's high-water mark and any record of lost history last. Until then gateways treat
-            // the hub as lost and do not recreate it, even if this removal is interrupted.
+            // As the last step, delete the hub's high-water mark and any record of lost history. While those
+            // exist, gateways treat the hub as lost and do not recreate it, even if this removal is
+            // interrupted.
             connection.with_retries(|| self.losses.retire(&hub, epoch)).await
         }
         .boxed()

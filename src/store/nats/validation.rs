@@ -26,7 +26,8 @@ pub fn check_replicas(settings: &NatsSettings) -> Result<()> {
 }
 
 /// Checks the servers at startup. Fails if one is misconfigured, or if monitoring URLs are configured and
-/// none responds. Logs a warning for each other port that does not respond, or if there are no such URLs.
+/// none responds. Otherwise logs a warning for each monitoring URL that does not respond, or one warning if
+/// none is configured.
 pub async fn check_servers(connection: &Connection) -> Result<()> {
     let monitor_count = connection.settings.monitor_urls.len();
     let problems = find_problems(connection).await;

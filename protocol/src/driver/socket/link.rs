@@ -38,7 +38,7 @@ pub struct WeakLink(Weak<State>);
 struct State {
     /// Set by the reader when bytes arrive. Cleared by the writer at each ping.
     has_activity: AtomicBool,
-    /// Set while reading is paused, so that the silence is not blamed on the client.
+    /// Set while backpressure pauses reading, so that the writer does not mistake the client for silent.
     is_reading_paused: AtomicBool,
     /// Set when the writer has finished. The reader then stops, because the client can get no responses.
     is_writer_done: AtomicBool,
@@ -72,7 +72,7 @@ impl Link {
         Self(Arc::new(state))
     }
 
-    // For the memory budget.
+    // Methods for the memory budget, which aborts partly received messages.
 
     /// Returns a weak reference to this link.
     pub fn downgrade(&self) -> WeakLink {
@@ -86,7 +86,7 @@ impl Link {
         wake(&mut mailbox.reader_waker);
     }
 
-    // For the reader.
+    // Methods for the reader.
 
     /// Records a sign of life from the client.
     pub fn record_activity(&self) {
@@ -139,7 +139,7 @@ impl Link {
         ReaderGuard(self.clone())
     }
 
-    // For the writer.
+    // Methods for the writer.
 
     /// Returns true if the client has shown a sign of life since the last call.
     pub fn take_activity(&self) -> bool {

@@ -55,8 +55,8 @@ pub enum NotifyOrder {
 
 impl SocketReader {
     /// Decodes one complete client message and adds it to `batch`. Pings and sequence acks are instead
-    /// handled immediately, without the shard, except for a sequence ack of an id that the log never assigned
-    /// (R12).
+    /// handled immediately, without the shard, except that a sequence ack of an id that the log never
+    /// assigned goes to the shard as a sign of lost history (R12).
     ///
     /// # Errors
     /// Fails if the message cannot be decoded. `batch.end` is then set to a protocol violation.
@@ -112,7 +112,7 @@ impl ReadEnd {
                 (end, NotifyOrder::Immediately)
             }
             Self::Aborted => {
-                // The session is unaffected, and may already have another socket.
+                // Close only this socket. The session continues, and may already have resumed on another.
                 let mut outbox = attachment.outbox.lock();
                 let is_current = outbox.is_current(attachment.session.attach_id);
                 let closing = CloseRequest::Now(Close::NO_MEMORY_FOR_MESSAGE);

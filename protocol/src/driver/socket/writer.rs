@@ -1,14 +1,14 @@
 //! The write half of a socket: sends the session's outbox and control frames, and closes the connection.
 //!
-//! ```text
-//! Outbox::transmit returns
-//!   Idle    --> flush, then wait for the outbox
-//!   Frames  --> one write --complete--> transmit again (after LastFrames: as for Idle)
-//!                         --partial---> keep the message's remainder, rewind the later ones, write again
-//!                         --blocked---> wait for the connection, or for a request to close
-//!   Close   --> send the close frame, wait for the client to close, end
-//!   Abort   --> end
-//! ```
+//! The writer calls `Outbox::transmit` in a loop, and acts on the status that it returns:
+//!
+//! * `Frames`: writes the frames in one call. If only some bytes are written, the writer keeps the rest of
+//!   the message that was cut off, and returns the later messages to the outbox. If the write blocks, it
+//!   waits until the connection is writable or the session asks to close the socket.
+//! * `LastFrames`: the same, but after a complete write it continues as for `Idle`.
+//! * `Idle`: flushes the connection, and waits until the outbox has more to send.
+//! * `Close`: sends the close frame, and waits for the client to close its side.
+//! * `Abort`: drops the connection, after echoing the client's close frame if it sent one.
 //!
 //! The writer shares a `Link` with the socket's reader. A wait also ends when the reader queues a pong or
 //! ends, and when a ping is due.
@@ -48,8 +48,8 @@ pub trait Connection {
 /// The time a client has to read the remaining data and reply to a close frame, in milliseconds.
 pub const CLOSE_WAIT_MS: u64 = 5_000;
 
-/// The size limit of one write, in bytes. The last message may exceed it. This also limits how much is copied
-/// under the outbox's lock.
+/// The size limit of one write, in bytes. The last message of a write may exceed it. The limit also bounds
+/// how much is copied under the outbox's lock.
 pub const WRITE_BYTES_MAX: usize = 64 * 1024;
 /// The maximum number of slices in one vectored write of a partially written message.
 const PARTIAL_SLICES_MAX: usize = 16;
@@ -101,12 +101,12 @@ pub struct SocketWriter {
     is_ping_due: bool,
     /// The number of consecutive ping intervals without a sign of life from the client.
     silent_intervals: u8,
-    /// Set while a new waker has yet to be registered with the link.
+    /// Set from a change of the task's waker until the new waker is registered with the link.
     needs_registration: bool,
     /// The waker registered with the link and the ping timer. Normally it never changes.
     registered_waker: Option<Waker>,
-    /// The time until which the outbox withholds messages, to check a resumed client's first sequence ack
-    /// (R12).
+    /// The time until which the outbox withholds messages, so that a resumed client's first sequence ack can
+    /// reveal lost history before new messages are sent (R12).
     timeout: Option<Time>,
 }
 

@@ -37,7 +37,7 @@ pub struct BulkApply {
     pub progress: BulkProgress,
 }
 
-/// A bulk record's change, and the position up to which it has been made.
+/// A bulk record's change, and the sessions and groups to which it has yet to be applied.
 #[derive(Debug, Default)]
 pub struct BulkProgress {
     /// The groups to join or leave.
@@ -53,7 +53,7 @@ pub struct BulkProgress {
 }
 
 impl BulkChange<'_> {
-    /// Returns the progress before the first session.
+    /// Returns the initial progress, in which no session has been changed yet.
     pub fn start(self) -> BulkProgress {
         let mut progress = BulkProgress { is_join: matches!(self, Self::Join(_)), ..BulkProgress::default() };
         match self {

@@ -21,8 +21,8 @@ use state::HubState;
 use verdict::{IgnoreReason, ValidatedRecord, Verdict};
 
 /// Decides whether the next record of the log takes effect, and applies it to the hub-wide state.
-/// `recipients` holds the sessions that its selection matches. The result leaves out those whose restored
-/// checkpoint already includes the record.
+/// `recipients` holds the sessions that the record addresses. The result leaves out any session that was
+/// restored from a checkpoint that already includes the record.
 pub fn validate(
     state: &mut HubState,
     table: &mut SessionTable,
@@ -42,13 +42,14 @@ pub fn validate(
     ValidatedRecord { offset, record, verdict, session, recipients, gone_boot }
 }
 
-/// Validates a record against its own session. The verdict matters only in the shard that has the session.
+/// Ignores a record if its session has already executed its ack id, or does not meet the record's condition.
+/// The verdict matters only in the shard that has the session.
 ///
 /// `session` is `None` if the record has no session in this shard, or if the session's restored checkpoint
 /// already includes the record. In the second case, the session's ack window (its executed ack ids) contains
-/// the record's own ack id, and treating that as a duplicate would withhold the record from the other
-/// sessions. Skipping the duplicate check is safe: a repeated request is refused before the append while the
-/// original is pending or in the ack window (R7).
+/// the record's own ack id, so the record would look like a duplicate and be withheld from its other
+/// recipients. Skipping the duplicate check is safe: a repeated request is refused before the append while
+/// the original is pending or in the ack window (R7).
 fn validate_for_session(record: &Record, session: Option<&Session>) -> Verdict {
     if session.zip(record.key.ack).is_some_and(|(session, ack)| session.ack_window.contains(ack.ack_id)) {
         return Verdict::Ignored(IgnoreReason::DuplicateAckId);

@@ -154,7 +154,7 @@ pub fn selected_where(
 }
 
 /// Returns the sessions in the selection's audience, without duplicates and in a deterministic order. For
-/// `Audience::All`, the filter narrows them through the indexes where possible.
+/// `Audience::All`, leaves out sessions that can't match the filter if the session table's indexes can tell.
 pub fn candidates(sessions: &SessionTable, selection: &Selection) -> Vec<SessionKey> {
     match &selection.audience {
         Audience::All => {

@@ -25,7 +25,8 @@ pub struct Scheduler {
     pending: VecDeque<(Offset, Arc<Record>)>,
     /// The unfinished search for the sessions that the first waiting record selects.
     search: Option<RecipientSearch>,
-    /// The partially applied bulk record that precedes the waiting ones.
+    /// The bulk record (one that changes many sessions) that is partly applied. It precedes the waiting
+    /// records.
     pub bulk: Option<Box<BulkApply>>,
     /// The work limit of one batch, in steps.
     pub steps_max: usize,

@@ -1,7 +1,7 @@
 //! The hub-wide state of the fold, and the validation that precedes each record's effect.
 //!
-//! This state is the same function of the log in every shard and on every gateway. It contains no sessions,
-//! so duplicate ack ids are detected by the session's shard instead.
+//! This state depends only on the log, so it is the same in every shard and on every gateway. It contains no
+//! sessions, so duplicate ack ids are detected by the session's shard instead.
 
 use super::verdict::{IgnoreReason, Verdict};
 use crate::hub::features::dedup::window::RequestWindow;

@@ -49,7 +49,8 @@ pub enum Verdict {
 pub enum IgnoreReason {
     /// The record is a second copy of an append.
     DuplicateAppend,
-    /// The application request was already executed (`None`) or refused for the given reason.
+    /// The record repeats an application request. Contains the original's refusal, or `None` if the original
+    /// was executed.
     DuplicateRequest(Option<Refusal>),
     /// A different request with the same id has already been executed, and this request forbids reusing an id
     /// (see `IdempotencyKey::is_strict`).

@@ -5,10 +5,11 @@
 //! checkpoint are therefore taken at different offsets:
 //!
 //! ```text
-//! log          ... H(k-1) ................ H(k) ........ V(7) .... V(8) ........ end
-//!                  hub part of the         hub part of this round
-//!                  previous round          | chunk 7 as it was at V(7), chunk 8 at V(8), ...
-//! trim         ----|  needed messages up to here are copied; after the round, the log is trimmed to here
+//! log offsets  ---- H(k-1) ---------- H(k) ---- V(7) ---- V(8) ---->
+//!
+//! H(k)    the offset at which this round, number k, saves the state that belongs to no session
+//! H(k-1)  the same for the previous round; after round k, the log is trimmed up to here
+//! V(n)    the offset at which this round visits and saves chunk n
 //! ```
 //! 1. Each shard snapshots the *hub part*, the state that belongs to no session. The snapshot with the lowest
 //!    offset, H(k), is used. This state is the same function of the log in every shard. Its request ids, kept
@@ -38,11 +39,11 @@
 //!   message.
 //! * *Requests.* A page only grows. The stored hub part says which of a page's requests existed at H, and
 //!   later ones are ignored. A page is deleted only when no stored part uses it.
-//! * *The log.* The trim point is a whole round before H.
+//! * *The log.* It is trimmed only up to the H of the round before, so replay finds every record after H.
 //!
-//! A write that fails, or whose result is unknown, aborts the round safely, because the above holds after any
-//! part of the write. The stored content of the affected parts counts as unknown, and the next round writes
-//! or deletes them again.
+//! A write that fails, or whose result is unknown, aborts the round safely, because these guarantees hold
+//! however much of the write was stored. The stored content of the affected parts counts as unknown, and the
+//! next round writes or deletes them again.
 //!
 //! # Several gateways
 //!
@@ -54,7 +55,7 @@
 //! log.
 //!
 //! Rounds are [`CheckpointConfig::shared_pause_ms`] apart, so other gateways have at least that long to read
-//! a record before it is trimmed. While storage is full, the pause is a third of that. A failed round is
+//! a record before it is trimmed. While storage is full, the pause is a third as long. A failed round is
 //! retried without a new pause.
 //!
 //! # Locking

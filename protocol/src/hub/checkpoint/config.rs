@@ -14,7 +14,7 @@ pub struct CheckpointConfig {
     pub log_bytes_max: u64,
     /// The log size, in bytes, above which a quiet hub is checkpointed to reclaim disk space. The log must
     /// also be larger than all stored chunks together. The round starts `idle_delay_ms` after the previous
-    /// one, or immediately if nothing has been appended since.
+    /// round, or immediately if nothing has been appended since that round.
     pub idle_log_bytes_min: u64,
     /// The delay before a round triggered by `idle_log_bytes_min`, in milliseconds.
     pub idle_delay_ms: u64,

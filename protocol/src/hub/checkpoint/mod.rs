@@ -17,9 +17,9 @@ use crate::session::{Session, SharedMessage};
 
 impl Shard {
     /// Returns the state on which all gateways sharing a log must agree at a given offset, limited to the
-    /// sessions of shard `shard_id`. Unacknowledged messages are left out, because the holder drops them on
-    /// the sequence ack, and other gateways only on the ack floor. Returns `None` while parts of the shard
-    /// are at different offsets.
+    /// sessions of shard `shard_id`. Unacknowledged messages are left out, because they differ between
+    /// gateways: the holder drops a message when the client acknowledges it, and the others only when the log
+    /// records a higher ack floor. Returns `None` while parts of the shard are at different offsets.
     pub fn comparable_state(&self, shard_id: ShardId) -> Option<(HubCheckpoint, Vec<ChunkCheckpoint>)> {
         let chunks: BTreeSet<u16> =
             self.sessions.by_chunk().keys().copied().chain(self.features.chunks()).collect();

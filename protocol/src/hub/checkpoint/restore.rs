@@ -1,17 +1,13 @@
 //! Restores a hub's shards from a checkpoint and the log.
 //!
-//! ```text
-//! log      first ................ applied | ............. covers .......... end
-//! read     to rebuild referenced messages, in one pass from the first missing message
-//! folded                                  | by the shards; a chunk's sessions only after the offset it covers
-//! ```
-//!
 //! 1. `CheckpointLoader` loads every part of the checkpoint, in any order.
 //! 2. `MessageResolver` reads records until it has every message that a session's outbox refers to.
 //! 3. `RestoredHub` contains the shards, ready to fold the rest of the log.
 //!
-//! The number of shards may differ from when the checkpoint was written. In the diagram, `applied` is the
-//! offset of the *hub part*, the state that belongs to no session, and `covers` is the offset of one chunk.
+//! The number of shards may differ from when the checkpoint was written. Each part of a checkpoint *covers*
+//! an offset: that of the last record that it includes. The shards fold the log after the offset covered by
+//! the *hub part*, the state that belongs to no session. A chunk may cover a later offset, and its sessions
+//! then skip the records that it already includes.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -42,7 +38,7 @@ pub struct CheckpointLoader {
     messages: BTreeMap<MessageRef, Bytes>,
     /// The pages of application requests that are remembered for deduplication.
     requests: StoredPages,
-    /// The inventory of the loaded parts, which is passed to the checkpointer.
+    /// The list of the loaded parts, which tells the checkpointer what is already stored.
     stored: Inventory,
 }
 
@@ -112,7 +108,8 @@ impl CheckpointLoader {
     ) -> Result<MessageResolver, CheckpointError> {
         self.check_chunks()?;
         if self.hub.as_ref().is_some_and(|(_, hub)| !hub.nodes.is_empty()) {
-            // In a shared log, this boot writes its own complete set of parts if it becomes the leader.
+            // In a shared log, each leader writes its own complete set of parts, so none of the loaded ones
+            // counts as already stored.
             self.stored = Inventory::default();
         }
         let copies = std::mem::take(&mut self.messages);
@@ -137,7 +134,7 @@ impl CheckpointLoader {
     }
 
     /// Returns the offset of the last record that each chunk includes. The hub part lists an offset for every
-    /// chunk. A chunk that was stored later carries its own offset.
+    /// chunk. A chunk that was stored after the hub part carries its own offset.
     fn coverage(&self) -> Coverage {
         let visits = (0..).zip(self.hub.iter().flat_map(|(_, hub)| hub.chunk_offsets.iter().copied()));
         Coverage::new(visits.chain(self.chunks.iter().map(|(chunk, (offset, _))| (*chunk, *offset))))
@@ -290,8 +287,8 @@ impl NeededMessages {
 struct BucketIndex {
     /// The offset at which the first bucket starts.
     first: Offset,
-    /// The base-2 logarithm of the bucket width. Below 64, because a nonzero span needs at least two
-    /// references.
+    /// The base-2 logarithm of the bucket width. It is below 64, and so a valid shift, because a range of
+    /// more than one offset has at least two references, and so two buckets.
     bucket_bits: u32,
     /// The start index of each bucket, followed by the end of the last bucket.
     bucket_starts: Vec<usize>,

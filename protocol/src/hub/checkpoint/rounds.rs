@@ -1,8 +1,10 @@
 //! The state of checkpoint rounds that all shards of a hub share.
 //!
-//! See [`checkpointer`](super::checkpointer) for the algorithm. The *hub part* of a checkpoint is the state
-//! that belongs to no session. A *message copy* is a message stored in the checkpoint so that the log can be
-//! trimmed.
+//! A *round* writes one checkpoint: the shards *visit* each of their chunks to store its changes, and the hub
+//! part is written last. See [`checkpointer`](super::checkpointer) for the algorithm. The *hub part* of a
+//! checkpoint is the state that belongs to no session. A *message copy* is a message stored in the checkpoint
+//! so that the log can be trimmed. A *request page* stores application requests that are remembered for
+//! deduplication. A *step* is the checkpoint work that a shard does between two turns.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -34,9 +36,11 @@ pub(super) struct Rounds {
     config: CheckpointConfig,
     /// The total stored size of all chunks, in bytes.
     chunk_bytes: u64,
-    /// The stored parts. Its chunks are not kept up to date, because each shard tracks its own.
+    /// The list of the checkpoint's stored parts. Its entries for chunks are not kept up to date, because
+    /// each shard tracks its own chunks.
     stored: Inventory,
-    /// The offset of the hub part of the last completed round. A new leader starts with its term instead.
+    /// The offset of the hub part of the last completed round. Until a new leader completes a round, this is
+    /// its term: the offset from which it leads.
     applied: Option<Offset>,
     /// The number of rounds started.
     number: u64,
@@ -64,13 +68,14 @@ pub(super) struct Rounds {
 struct Round {
     /// The hub-wide state of the shard with the lowest applied offset at the start of the round.
     hub: Option<HubSnapshot>,
-    /// For each visited chunk, the offset of the visit and the hash of the chunk's bytes.
+    /// For each visited chunk, the shard's applied offset at the visit and the hash of the chunk's bytes.
     visits: Vec<Option<(Offset, u64)>>,
     /// The messages, up to the previous round's offset, that sessions still need.
     needed_messages: BTreeSet<MessageRef>,
     /// Shards that have visited all their chunks. Their last write may still be in flight.
     done_shards: BTreeSet<usize>,
-    /// Message copies up to this one have been either kept or deleted.
+    /// The position of the scan that deletes the message copies that are no longer needed. Copies up to this
+    /// one have been examined.
     scanned_up_to: Option<MessageRef>,
     /// For each request kind, the first page that this round's hub part needs.
     first_needed_pages: [u64; 2],
@@ -114,7 +119,8 @@ impl Rounds {
         }
     }
 
-    /// Returns the offset of the hub part of the last completed round, or a new leader's term before that.
+    /// Returns the offset of the hub part of the last completed round, or this leader's term if it has not
+    /// completed a round yet.
     pub fn applied(&self) -> Option<Offset> {
         self.applied
     }
@@ -133,12 +139,12 @@ impl Rounds {
         self.completed
     }
 
-    /// Returns true if the pressure changed.
+    /// Sets the storage pressure, and returns true if it changed.
     pub fn set_pressure(&mut self, pressure: StoragePressure) -> bool {
         std::mem::replace(&mut self.pressure, pressure) != pressure
     }
 
-    /// Sets `idle_since` if this is the first step.
+    /// On the first step, starts the idle time (`idle_since`) after which a round may become due.
     pub fn record_step(&mut self, now: Time) {
         self.idle_since.get_or_insert(now);
     }
@@ -291,7 +297,8 @@ impl Rounds {
         self.stored.messages.extend(messages.into_iter().map(|message_ref| (message_ref, is_stored)));
     }
 
-    /// Records the result of deleting message copies and pages. After a failure, their state is unknown.
+    /// Records the result of deleting message copies and pages. After a failure, they may or may not still be
+    /// stored.
     pub fn on_deleted(&mut self, messages: Vec<MessageRef>, pages: Vec<RequestPage>, is_stored: bool) {
         if !is_stored {
             self.on_copies_written(messages, false);
@@ -359,8 +366,9 @@ impl Rounds {
         if is_idle { 0 } else { self.delay_ms(self.config.idle_delay_ms) }
     }
 
-    /// Returns true if trimming is worth a round even though the log has grown little: it has records that an
-    /// earlier boot checkpointed, storage is full, or the untrimmed records exceed the idle threshold.
+    /// Returns true if trimming is worth a round even though the log has grown little: the log has records
+    /// that an earlier boot checkpointed, storage is full, or the untrimmed records exceed the idle
+    /// threshold.
     fn is_log_too_large(&self, applied_bytes: u64, [_, previous_start_bytes]: [u64; 2]) -> bool {
         let retained_bytes = applied_bytes - previous_start_bytes;
         self.has_old_log

@@ -19,7 +19,8 @@ use crate::session::{AckFloorQueue, AckFloorTracker, Phase, Session};
 
 /// The maximum number of ack floors in one record.
 pub const ACK_FLOORS_PER_RECORD_MAX: usize = 4096;
-/// The delay before a round of ack floors starts, in milliseconds, unless the round is urgent.
+/// The delay before a round of ack floors starts, in milliseconds, unless a session has acknowledged a
+/// quarter of its outbox limit or the process is stopping.
 pub const ACK_FLOOR_DELAY_MS: u64 = 1_000;
 
 const TIMER: Timer = Timer::Feature(FeatureTimer::AckFloors);
@@ -66,7 +67,7 @@ impl AckFloors {
         self.in_flight.is_none() && self.queue.is_empty()
     }
 
-    /// Connects a reliable session's outbox to the queue.
+    /// Makes a reliable session's outbox add the session to the queue whenever its ack floor moves.
     pub fn on_session_added(&self, session: &Session) {
         if session.identity.subprotocol.is_reliable() {
             let tracker = AckFloorTracker::new(session.number, Arc::clone(&self.queue));
@@ -81,8 +82,8 @@ impl AckFloors {
     }
 
     /// Starts a round for the queued sessions: now if one of them has acknowledged a quarter of its outbox
-    /// limit or the process is stopping, and otherwise after the delay. Does nothing while a record is in
-    /// flight, or if the shard is not live.
+    /// limit or the process is stopping, and otherwise after `ACK_FLOOR_DELAY_MS`. Does nothing while a
+    /// record is in flight, before this boot's start record has taken effect, or once the boot is gone.
     pub fn schedule(&mut self, ctx: &mut LiveContext) {
         if self.in_flight.is_some() || self.queue.is_empty() || !ctx.role.is_live() {
             return;
@@ -104,8 +105,8 @@ impl AckFloors {
         }
     }
 
-    /// Counts the floors of an `Acked` record that has been read back, and continues the round if that was
-    /// the record in flight.
+    /// Adds the floors of an `Acked` record that has been read back to the statistics. Continues the round if
+    /// that record was the one in flight.
     pub fn on_resolved(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
         let Body::Acked { ack_floors } = &validated.record.body else { return };
         if validated.takes_effect() {
@@ -169,7 +170,8 @@ impl AckFloors {
     }
 }
 
-/// Returns the ack floor of a session taken from the queue, unless it has not moved or the session is ending.
+/// Returns the ack floor of a session taken from the queue, unless the floor has not moved or the session is
+/// ending.
 fn take_ack_floor(session: &Session) -> Option<AckFloor> {
     let sequence_id = session.outbox.lock().take_queued_ack_floor()?;
     let is_ending = matches!(session.phase, Phase::Ending(_));

@@ -36,10 +36,10 @@ pub enum RecordClass<'a> {
     Plain,
     /// The record is ignored unless a condition on its session holds.
     Conditional(Condition),
-    /// The record contains messages, which a restore must be able to rebuild.
+    /// The record contains messages, which a restore from a checkpoint must be able to rebuild.
     Delivery(MessageSource<'a>),
-    /// The record changes each selected session. It is applied to some of them at a time, instead of by
-    /// [`Features::apply`].
+    /// The record changes each selected session. It is applied in steps, a limited number of sessions at a
+    /// time, and not by [`Features::apply`].
     Bulk(&'a Selection, BulkChange<'a>),
 }
 
@@ -135,7 +135,8 @@ impl Features {
             Body::Notified { connection_ids } => self.notifications.apply(ctx, connection_ids),
             // These are applied elsewhere: see `RecordClass::Bulk`.
             Body::Added { .. } | Body::Removed { .. } | Body::Closed { .. } => {}
-            // These change no session. Validation has already updated the hub-wide state.
+            // These change no session. Their effect on the hub-wide state was applied when the record was
+            // validated.
             Body::Refused(_) | Body::Heartbeat(_) => {}
         }
     }

@@ -4,6 +4,8 @@
 //! user event   -> Output::Call -> handler -> Input::CallDone -> `Handled` record -> reply, new state, ack
 //! session ends -> Output::Disconnected -> handler -> Input::Notified -> `Notified` record -> done
 //! ```
+//! Applying `Handled` delivers the handler's reply, stores the new connection state and acks the event.
+//!
 //! If a crash interrupts a call, the call is repeated with the same event id when the client resends the
 //! event. A `disconnected` notification stays in the fold's state, across restarts, until the driver reports
 //! it as complete.
@@ -26,8 +28,8 @@ use crate::wire::{AckError, Close, ConnectionId, Encoding, ErrorName, allocation
 /// shutdown does, can exceed the limit.
 pub const PENDING_NOTIFICATIONS_MAX: usize = 100_000;
 
-/// Handles the result of a handler call: appends the response or answers the event, and may end the session
-/// after a failure. The result is ignored if the session has ended or is ending.
+/// Handles the result of a handler call: appends the response to the log or acks the client's event, and may
+/// end the session after a failure. The result is ignored if the session has ended or is ending.
 pub fn on_call_done(ctx: &mut LiveContext, call: CallId, response: Result<HandlerResponse, EventError>) {
     let CallId { session: key, batch } = call;
     let Some(session) = ctx.sessions.get_mut(key) else { return };
@@ -112,8 +114,8 @@ pub struct Notifications {
 struct PendingNotification {
     disconnected: Disconnected,
     /// The boot that sends the notification. `None` if it was restored from a checkpoint, which does not
-    /// store the notifier. The restoring boot sends such a notification once it leads. By then the original
-    /// notifier, an older boot, is gone.
+    /// store the notifier. The restoring boot sends such a notification once it is the hub's leader. By then
+    /// the original notifier, an older boot, is gone.
     notifier: Option<BootId>,
 }
 
@@ -163,7 +165,7 @@ impl Notifications {
         }
     }
 
-    /// Takes over and sends the notifications whose notifier is gone, if this boot leads.
+    /// Takes over and sends the notifications whose notifier is gone, if this boot is the hub's leader.
     pub fn take_over_from_gone_notifiers(&mut self, ctx: &mut LiveContext) {
         if !ctx.role.leads(ctx.state) {
             return;
@@ -247,8 +249,9 @@ impl EventError {
 
 /// Builds an ended session's `disconnected` event, or returns `None` if the application is not to be notified.
 fn disconnected_event(ended: &EndedSession) -> Option<Disconnected> {
-    // An `Ended` record carries the event's number. Other records don't, and only the holder counts the
-    // session's events. Each boot numbers them in a range of its own, so use the last number of that range.
+    // An `Ended` record carries the event's number. For other records it can't be computed, because only the
+    // holder counts the session's events. Each boot numbers those events in a range of its own, so use the
+    // last number of the range of the session's current boot.
     let last_number = EventId::last_number(ended.session.events.boot_count);
     let (number, reason) = match &ended.cause {
         EndCause::Decided { reason, event_number } => ((*event_number)?, reason_text(*reason)),

@@ -32,7 +32,7 @@ pub enum ClientState {
     Detached,
     /// Another gateway holds the session. Only that gateway knows whether the client is connected.
     Remote,
-    /// The session is about to end.
+    /// The session is finishing its last requests, or ending.
     Ending,
 }
 
@@ -56,7 +56,7 @@ pub struct SessionSummary {
     /// The payload and metadata in the outbox, in bytes.
     pub outbox_bytes: usize,
     /// The outbox's fill level in millionths of its message limit or byte limit, whichever is fuller. It is
-    /// relative to the configured limits, so it can exceed a million while they are doubled (R14).
+    /// relative to the configured limits, so it can exceed a million while R14 doubles the limits in effect.
     pub outbox_millionths: u64,
 }
 
@@ -71,7 +71,7 @@ pub struct Member {
 
 impl Shard {
     /// Returns up to `count_max` members of a group in connection id order, starting after the id `after`.
-    /// Sessions that are ending are left out.
+    /// Sessions that are finishing their last requests or ending are left out.
     pub fn list_members(
         &self,
         group: &GroupName,

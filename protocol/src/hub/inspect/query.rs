@@ -15,8 +15,8 @@ impl Shard {
         self.sessions.shard_id()
     }
 
-    /// Returns true if the shard accepts sockets: this boot's start record has taken effect, and the boot is
-    /// not gone.
+    /// Returns true if the shard accepts sockets: this boot's start record has taken effect, and the log has
+    /// not declared the boot gone.
     pub fn is_live(&self) -> bool {
         self.role.is_live()
     }
@@ -61,7 +61,8 @@ impl Shard {
         self.sessions.get(session.key)?.identity.user_id.clone()
     }
 
-    /// Returns true if `audience` contains a session that is not ending. Sessions without a socket count.
+    /// Returns true if `audience` contains a session in `Phase::Live`, that is, one that is neither finishing
+    /// its last requests nor ending. Sessions without a socket count.
     pub fn has_session_in(&self, audience: &Audience) -> bool {
         let is_live = |key| self.sessions[key].phase == Phase::Live;
         match audience {
@@ -72,7 +73,8 @@ impl Shard {
         }
     }
 
-    /// Returns true if the session exists, is not ending, and has `permission` for `group`.
+    /// Returns true if the session exists, is neither finishing its last requests nor ending, and has
+    /// `permission` for `group`.
     pub fn has_permission(&self, id: &ConnectionId, permission: Permission, group: &GroupName) -> bool {
         self.sessions.find_live(id).is_some_and(|session| session.permissions.allows(permission, group))
     }
@@ -92,9 +94,9 @@ impl Shard {
         matches!(self.state.requests().look_up(key, now), Lookup::Duplicate(_))
     }
 
-    /// Checks that the selected sessions in this shard can join `groups`. The application may fill a session
-    /// to twice the limits that apply to a client's own joins, so a client cannot make the request fail by
-    /// joining many groups itself.
+    /// Checks that the selected sessions in this shard can join `groups`. The group limits for the
+    /// application's requests are twice those for a client's own joins, so a client cannot make the
+    /// application's request fail by joining many groups itself.
     ///
     /// # Errors
     /// Returns `TooManyGroups` if a session would exceed the limit on its number of groups or on the total
@@ -117,7 +119,7 @@ impl Shard {
     }
 
     /// Returns the key of the record just proposed for a command, or `None` if the command was answered
-    /// without a record or waits for the request that it duplicates.
+    /// without a record or is a duplicate that waits for the original request's outcome.
     pub fn last_proposed_key(&self, id: CommandId) -> Option<AppendKey> {
         let (_, last) = self.proposals.last_key_value()?;
         matches!(last.purpose, Purpose::Command { command, .. } if command == id)
@@ -165,8 +167,8 @@ impl Shard {
         self.sessions.key_if_held_by(connection_id, self.proposer.boot()).is_some()
     }
 
-    /// Returns the longest wait for a previous owner to release a session that has moved here: that owner,
-    /// and the offset of the `Attached` record that started the wait.
+    /// Among the sessions that have moved here, finds the one that has waited longest for its previous owner
+    /// to release it. Returns that owner, and the offset of the `Attached` record that started the wait.
     pub fn oldest_awaited_release(&self) -> Option<(BootId, Offset)> {
         self.sessions.ownership().oldest_awaited_release()
     }

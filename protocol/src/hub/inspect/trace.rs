@@ -1,6 +1,7 @@
 //! Hooks for tracing individual messages through the fold and to some of their receivers.
 //!
-//! An observer only receives notifications and cannot change state. It reads its own clock.
+//! An observer only receives notifications and cannot change state. The hooks pass no time, so an observer
+//! that measures durations must read a clock itself.
 
 use std::fmt::Debug;
 
@@ -11,15 +12,15 @@ use crate::session::DeliveryObserver;
 
 /// The maximum number of receivers that a shard traces for one message.
 pub const OBSERVED_RECEIVERS_MAX: usize = 4;
-/// The maximum number of receivers examined to find those to trace. In a cluster, other gateways hold most
-/// sessions.
+/// The maximum number of receivers examined to find those to trace. It exceeds the number traced because, in
+/// a cluster, most receivers are held by other gateways and can't be traced here.
 const CANDIDATES_MAX: usize = 64;
 
 /// Selects the messages to trace.
 pub trait Observer: Debug + Send + Sync {
     /// Called before a record takes effect, except during replay and for bulk records, which change many
-    /// sessions. `is_own` is true if that shard proposed the record. Returns an observer if the record is to
-    /// be traced.
+    /// sessions. `is_own` is true if the calling shard proposed the record. Returns an observer if the record
+    /// is to be traced.
     fn on_apply(&self, record: &Record, is_own: bool) -> Option<Box<dyn FoldObserver>>;
 }
 

@@ -41,7 +41,8 @@ pub fn on_attached(ctx: &mut LiveContext, key: SessionKey, previous_holder: Opti
     if session.ownership.holder == previous_holder {
         return;
     }
-    // The client may have acknowledged more than the ack floor in the log.
+    // Double the outbox limits (R14): after the move, the outbox may still hold messages that the client
+    // acknowledged after the log's last ack floor.
     outbox.on_restored();
     // Keep a socket whose own `Attached` record is still in flight. That record comes later in the log, and
     // moves the session back here.
@@ -68,9 +69,10 @@ pub fn on_taken_over(ctx: &mut LiveContext, key: SessionKey) {
     expiry::start_retention(ctx, key, ctx.state.time());
 }
 
-/// Detaches a session whose holder is gone. The client may have acknowledged more than the ack floor in the
-/// log, and if `may_be_rolled_back` is true, even messages that the log has lost. So the outbox limits are
-/// doubled (R14), and the client's next sequence ack is checked (R12).
+/// Detaches a session whose holder is gone. Doubles its outbox limits (R14), because the outbox may still
+/// hold messages that the client acknowledged after the log's last ack floor. Also starts the check of the
+/// client's next sequence ack (R12). `may_be_rolled_back` is true if the log may have lost messages that the
+/// client has received.
 fn detach_from_gone_boot(ctx: &mut LiveContext, key: SessionKey, may_be_rolled_back: bool) {
     let mut outbox = ctx.sessions[key].outbox.lock();
     outbox.release_socket();
@@ -89,7 +91,8 @@ pub fn after_apply(ctx: &mut LiveContext, validated: &ValidatedRecord) {
         for &Release { ref connection_id, attach_offset } in releases {
             let Some(key) = ctx.sessions.key_of(connection_id) else { continue };
             let ownership = ctx.sessions[key].ownership;
-            // A holder that releases its own attachment reports that it has lost the socket.
+            // A release of the holder's own attachment hands nothing over. It tells the other gateways that
+            // the holder has lost the session's socket.
             let is_own_attachment = ownership.is_held_by(author) && ownership.attach_offset == attach_offset;
             if is_own_attachment && validated.takes_effect() {
                 ctx.sessions[key].lost_attachment = Some(attach_offset);
@@ -110,14 +113,16 @@ pub fn after_apply(ctx: &mut LiveContext, validated: &ValidatedRecord) {
 }
 
 /// Acts on all pending ownership changes: stops serving the sessions that have moved away, and starts
-/// enforcing limits and retention for those that this boot is now responsible for (R5). Also answers their
-/// resolved requests, and reports those held here without a socket to the other gateways.
+/// enforcing limits and retention for those that this boot is now responsible for (R5). For each changed
+/// session, also answers the requests whose outcome is known, and tells the other gateways if the session is
+/// held here but has lost its socket.
 pub fn process_ownership_changes(ctx: &mut LiveContext) {
     for key in ctx.handoffs.take_changed() {
         let is_unconfirmed = ctx.is_unconfirmed(key);
         let Some(session) = ctx.sessions.get_mut(key).filter(|_| ctx.role.is_live()) else { continue };
         if !session.ownership.is_held_by(ctx.boot) && !is_unconfirmed {
-            // `Ending` is not undone, because its `Ended` record is in flight and may still take effect.
+            // The session has left this gateway, so cancel an end that was only planned (`Finishing`).
+            // `Ending` stays, because its `Ended` record is in flight and may still take effect.
             if let Phase::Finishing(_) = session.phase {
                 session.phase = Phase::Live;
             }
@@ -132,7 +137,8 @@ pub fn process_ownership_changes(ctx: &mut LiveContext) {
             // The session may have exceeded a limit while another boot was responsible for it.
             ctx.overflowed.push(key);
             if session.expires_at.is_none() && !session.outbox.lock().is_attached() {
-                // Count from now, not from the record's time, because the append may have taken long.
+                // Start the retention now, not at the record's timestamp: a slow append would otherwise
+                // shorten it.
                 expiry::start_retention(ctx, key, ctx.now);
             }
         }

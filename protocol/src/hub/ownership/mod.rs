@@ -4,10 +4,15 @@
 //! is the gateway that may append its requests. The two differ during a *handoff*, the move to another
 //! gateway. An *orphan* is a session whose holder is gone.
 //!
-//! ```text
-//! resume at B --Attached{B}--> B sends;  A drops its socket, resolves its appends --Released{A}--> B owns
-//! NodeGone{A} --> A's sessions become orphans, or their new holder owns them;  unreliable ones end
-//! ```
+//! A handoff from gateway A to gateway B has three steps:
+//!
+//! 1. The client resumes at B. B appends an `Attached` record, which makes B the holder.
+//! 2. A reads that record, drops its socket, and waits for the outcome of its appends for the session.
+//! 3. A appends a `Released` record, which makes B the owner.
+//!
+//! If a `NodeGone` record declares A gone, the reliable sessions that A held become orphans, and the
+//! unreliable ones end. Sessions that A was handing over pass to their new holder without a release.
+//!
 //! [`Ownership`](crate::log::Ownership) records the holder and the owner as part of the fold.
 
 pub mod counts;

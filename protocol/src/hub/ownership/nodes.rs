@@ -54,7 +54,8 @@ impl Nodes {
 
     /// Adds `boot` at `offset`, replacing any earlier boot of the same gateway. Returns false, and changes
     /// nothing, if `boot` is already the gateway's latest boot, or if a boot of that gateway started or ended
-    /// at or after `started.observed_end`.
+    /// at or after `started.observed_end`, the end of the log when the record was proposed. The second check
+    /// keeps a late duplicate from reviving a boot that is gone.
     pub fn start(&mut self, offset: Offset, boot: BootId, started: &NodeStarted) -> bool {
         let NodeStarted { node: ref name, observed_end, record_version, .. } = *started;
         if let Some(node) = self.by_name.get(name) {

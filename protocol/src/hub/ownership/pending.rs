@@ -24,7 +24,8 @@ pub struct PendingHandoffs {
 /// The state of an `Attached` record in flight. A session has at most one.
 #[derive(Debug)]
 pub struct PendingAttachment {
-    /// The resume that waits for the record. `None` if the newest socket is attached already.
+    /// The resume that waits for the record. `None` if the newest socket is attached already, and the record
+    /// only confirms it.
     pub waiting_resume: Option<ResumeRequest>,
     /// True if another socket has arrived since the record was proposed.
     pub has_newer_socket: bool,

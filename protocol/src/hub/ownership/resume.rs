@@ -2,18 +2,19 @@
 //! records determines which socket is the newest (R6):
 //!
 //! ```text
-//! held elsewhere   resume --Attached--> applied: the socket is served
-//! held here        resume: the socket is served at once --Attached--> applied: its requests proceed
+//! the session's holder   the new socket gets messages    its requests are executed
+//! another gateway        once `Attached` is applied      once `Attached` is applied
+//! this gateway           at once                         once `Attached` is applied
 //! ```
 //! A gateway may lag behind the log and not know that the client has connected elsewhere in the meantime. The
 //! messages it sends are still correct, but requests from the client's older socket, on the other gateway,
 //! could execute after requests from the new one. Requests and sequence acks therefore wait for an `Attached`
 //! record that was proposed after their socket arrived.
 //!
-//! Until then the socket is *unconfirmed*. If another gateway's `Attached` is applied during that wait, the
-//! unconfirmed socket stays open: its own record comes later in the log and will close the other socket. The
-//! unconfirmed socket loses to the other one only if its own record fails, or if a request of the other
-//! socket is executed first.
+//! Until that record is applied, the socket is *unconfirmed*. If another gateway's `Attached` is applied
+//! during that wait, the unconfirmed socket stays open: its own record comes later in the log and will close
+//! the other socket. The unconfirmed socket loses to the other one only if its own record fails, or if a
+//! request of the other socket is executed first.
 
 use super::pending::PendingAttachment;
 use crate::hub::apply::verdict::Condition;
@@ -61,7 +62,8 @@ fn validate_resume(ctx: &mut LiveContext, request: &ResumeRequest) -> Result<Opt
         return Err(OpenError::Refused);
     }
     if let Phase::Finishing(reason) | Phase::Ending(reason) = session.phase {
-        // If the client caused the end, the refusal is certain even before the `Ended` record is stored.
+        // If the client itself ended the session, refuse for good, even before the `Ended` record is stored.
+        // Otherwise let the client retry.
         return Err(if end::is_caused_by_client(reason) {
             OpenError::Refused
         } else {
@@ -123,7 +125,7 @@ pub fn on_attachment_resolved(ctx: &mut LiveContext, id: &ConnectionId, outcome:
         drop_socket(ctx, lost_key);
     }
     match (waiting_resume, outcome, held_key) {
-        // The record may name a different subprotocol than the newer socket uses.
+        // The outcome was for an older socket, whose subprotocol may differ, so start the resume again.
         (Some(request), Ok(()) | Err(OpenError::Refused), _) if has_newer_socket => resume(ctx, request),
         (Some(request), Ok(()), _) => drop(try_resume(ctx, request)),
         (Some(request), Err(error), _) => ctx.refuse_open(request.open_id, error),

@@ -73,8 +73,8 @@ impl Role {
 
     /// Updates the role for a record that has been validated, but not yet applied to the sessions. Outputs
     /// `StartRecordStale` if this boot's start record was ignored, and `Fenced` if the record declares this
-    /// boot gone. When this boot becomes the leader, it marks the orphans as changed, since it now decides
-    /// for them.
+    /// boot gone. When this boot becomes the leader, it becomes responsible for the orphans, and queues them
+    /// to have that ownership change processed.
     pub fn update(
         &mut self,
         validated: &ValidatedRecord,
@@ -98,8 +98,8 @@ impl Role {
         let orphans = || sessions.keys_where(|session| session.ownership.holder.is_none()).into_iter();
         if is_own_join {
             (self.is_live, self.has_joined) = (true, true);
-            // Orphans that come from a checkpoint have no resume check yet: the test of the client's next
-            // sequence ack for a rollback (R12).
+            // A resume check tests the client's next sequence ack for signs of a log rollback (R12). Orphans
+            // restored from a checkpoint have none yet, so start it here.
             orphans().for_each(|key| sessions[key].outbox.lock().start_resume_check(true));
         }
         if validated.gone_boot == Some(self.boot) {

@@ -29,9 +29,9 @@ pub fn end_session(ctx: &mut LiveContext, key: SessionKey, reason: EndReason, cl
         }
     });
     drop(outbox);
-    // This gateway may lag behind a resume on another gateway, so such a resume cancels the end, unless the
-    // client caused it. An end other than expiry can be cancelled only once: otherwise a client that keeps
-    // moving between gateways could hold unlimited memory.
+    // The client may have resumed on another gateway without this one knowing yet. Such a resume cancels the
+    // end, unless the client itself caused the end. An end other than expiry can be cancelled only once:
+    // otherwise a client that keeps moving between gateways could hold unlimited memory.
     let yields_to_resume =
         reason == EndReason::Expired || !(is_caused_by_client(reason) || session.was_end_cancelled);
     let attach_offset = (is_shared && yields_to_resume).then_some(session.ownership.attach_offset);
@@ -84,7 +84,8 @@ pub fn on_end_cancelled(ctx: &mut LiveContext, key: SessionKey) {
 }
 
 /// Closes the socket of a session that a record has ended, and drops the session's timer and pending appends.
-/// Also reports the end, if this is the one gateway that must do so.
+/// Also reports the end to logs and metrics if this boot is the session's `notifier`, or, for
+/// `EndCause::BootGone`, the hub's leader.
 pub fn on_session_ended(ctx: &mut LiveContext, ended: EndedSession) {
     let EndedSession { key, session, cause, notifier, .. } = ended;
     let mut outbox = session.outbox.lock();
@@ -98,7 +99,7 @@ pub fn on_session_ended(ctx: &mut LiveContext, ended: EndedSession) {
         }
         EndCause::BootGone { .. } => (None, ctx.role.leads(ctx.state)),
     };
-    // The socket may keep a reference to the outbox for a while.
+    // Clear the pending requests now, because the socket may keep the outbox alive for a while.
     outbox.reset_requests();
     ctx.wakers.extend(outbox.end());
     if should_report {
@@ -123,7 +124,7 @@ pub fn close_for_refusal(ctx: &mut LiveContext, key: SessionKey, close: CloseReq
     }
 }
 
-/// Drops the session's requests that are not in an append batch (R7) yet, including those delayed by a rate
+/// Drops the session's requests that are still waiting to be appended (R7), including those delayed by a rate
 /// limit.
 pub fn drop_queued_requests(session: &mut Session) {
     let mut outbox = session.outbox.lock();

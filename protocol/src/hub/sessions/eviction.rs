@@ -24,8 +24,8 @@ use crate::wire::{Close, ConnectionId};
 pub const USAGE_SCAN_STEPS_MAX: usize = 200_000;
 /// The steps that a session costs in a usage scan, apart from its outbox entries.
 const SESSION_STEPS: usize = 20;
-/// The pause after a round without victims, in milliseconds. Only another gateway may be able to end the
-/// sessions that hold the memory, so an immediate new round would find no victims either.
+/// The pause after a round without victims, in milliseconds. The memory may be held by sessions that only
+/// another gateway can end, and an immediate new round would then find no victims either.
 const EVICTION_PAUSE_MS: u64 = 200;
 
 /// A shard's state in the eviction rounds.
@@ -38,7 +38,7 @@ pub struct Eviction {
 }
 
 impl Eviction {
-    /// Joins the eviction rounds when the shard becomes live. They wake the shard through `wakeup`.
+    /// Joins the eviction rounds when the shard becomes live. A round wakes the shard through `wakeup`.
     ///
     /// Also raises the memory budget by the bytes in use, which hold the data restored from the log, for one
     /// retention period (R14). That data was within the budget before the restart, and clients need time to
@@ -59,8 +59,8 @@ impl Eviction {
         self.end_overflowed(ctx);
     }
 
-    /// Ends the sessions whose outbox has overflowed since the last call, if this boot decides for them (R5)
-    /// and they are still over the limits. Then starts an eviction round if one is needed.
+    /// Ends the sessions whose outbox has overflowed since the last call, if this boot is responsible for
+    /// ending them (R5) and they are still over the limits. Then starts an eviction round if one is needed.
     pub fn end_overflowed(&self, ctx: &mut LiveContext) {
         for key in std::mem::take(ctx.overflowed) {
             if ctx.is_responsible_for(key) && ctx.sessions[key].outbox.lock().is_over_limits() {
@@ -103,7 +103,7 @@ impl Eviction {
             ctx.timers.set(ctx.now.plus_ms(EVICTION_PAUSE_MS), Timer::EvictionPause);
         }
         if let Some(report) = self.end_victims(ctx) {
-            // Another shard has started the next round already.
+            // Another shard has already started the next round, so scan again from the first session.
             self.scan = Some((report, Bound::Unbounded));
             ctx.timers.set(ctx.now.plus_ms(1), Timer::UsageScan);
         }

@@ -10,8 +10,8 @@ use crate::session::{Phase, Session};
 use crate::wire::ConnectionId;
 
 /// The maximum total of group memberships among sessions that are being ended for expiry. Further expired
-/// sessions wait, but one session alone may exceed it. Removing a membership blocks the shard for about a
-/// microsecond.
+/// sessions wait, but one session alone may exceed it. The limit keeps the shard responsive, since removing
+/// each membership blocks it for about a microsecond.
 const EXPIRING_GROUPS_MAX: usize = 10_000;
 
 /// The queue of sessions whose retention has expired.
@@ -68,7 +68,7 @@ impl Expiry {
         self.ending_memberships -= self.ending.remove(&key).unwrap_or_default();
     }
 
-    /// Pauses expiry while the gateway is isolated. Afterwards every retention period restarts.
+    /// Pauses expiry while the gateway is isolated. When the isolation ends, every retention period restarts.
     pub fn set_isolated(&mut self, ctx: &mut LiveContext, is_isolated: bool) {
         let was_isolated = std::mem::replace(&mut self.is_paused, is_isolated);
         if was_isolated && !is_isolated {

@@ -6,7 +6,7 @@ use crate::hub::{LiveContext, SessionKey, Timer};
 use crate::session::{Backlog, CloseRequest, Request, Session, Throttle};
 use crate::wire::Close;
 
-/// Queues requests for the session's next batch, subject to the rate limits and in order.
+/// Queues a session's requests for execution, in order. Those over the rate limits go to the backlog.
 pub fn queue_requests(ctx: &mut LiveContext, key: SessionKey, requests: Vec<Request>) {
     let session = &mut ctx.sessions[key];
     if ctx.rate_limits.is_unlimited() && session.throttled_count() == 0 {
@@ -35,12 +35,12 @@ pub fn release_throttled(ctx: &mut LiveContext, key: SessionKey) -> Backlog {
     backlog
 }
 
-/// Continues a session that has only delayed requests: queues those that are due, or refuses all of them and
-/// closes the socket if the backlog is too long. Returns false if they must all keep waiting.
+/// Serves a session whose only remaining requests are in its backlog: queues those that are due, or refuses
+/// all of them and closes the socket if the backlog is too long. Returns false if they must all keep waiting.
 ///
-/// A session is ended for its rate only here, when all earlier requests have their acks and their ids are in
-/// the ack window, the session's memory of executed ack ids. A resent request that was already executed can
-/// then be recognized as a duplicate.
+/// A session is ended for exceeding its rate limit only here, when all earlier requests have their acks and
+/// their ids are in the ack window, the session's memory of executed ack ids. A resent request that was
+/// already executed can then be recognized as a duplicate.
 pub fn serve_throttled(ctx: &mut LiveContext, key: SessionKey) -> bool {
     let backlog = release_throttled(ctx, key);
     let Session { throttle, ack_window, requests, outbox, .. } = &mut ctx.sessions[key];

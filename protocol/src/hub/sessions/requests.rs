@@ -96,7 +96,7 @@ pub fn end_pause(ctx: &mut LiveContext, key: SessionKey) {
 }
 
 /// Resolves the request whose record has been read back. The request succeeds even if the fold ignored the
-/// record as a duplicate, because its ack id was then executed earlier.
+/// record as a duplicate, because that means that a request with the same ack id has already been executed.
 pub fn on_record_resolved(ctx: &mut LiveContext, validated: &ValidatedRecord) {
     if let Some(key) = validated.session
         && let Some(session) = ctx.sessions.get_mut(key)
@@ -135,7 +135,7 @@ pub fn on_batch_failed(
         ctx.proposer.resolve(record_key.append.counter);
     }
     if session.identity.subprotocol.encoding() == Encoding::Raw {
-        // Later messages must not be delivered without the failed one.
+        // Close the socket, so that the client's later messages are not delivered without the failed one.
         end::close_for_refusal(ctx, key, CloseRequest::Now(Close::NOT_STORED));
     }
     respond_to_resolved(ctx, key);
@@ -147,8 +147,8 @@ pub fn on_batch_failed(
 pub fn respond_to_resolved(ctx: &mut LiveContext, key: SessionKey) {
     let is_unconfirmed = ctx.is_unconfirmed(key);
     let Some(session) = ctx.sessions.get_mut(key) else { return };
-    // A socket gets no acks until its `Attached` record has confirmed it. While the session is held here, the
-    // acks wait. Otherwise they are discarded, because another gateway now answers the client.
+    // A socket gets no acks until its `Attached` record has confirmed it. While this gateway is the session's
+    // holder, the acks wait. Otherwise they are discarded, because another gateway now answers the client.
     if is_unconfirmed && session.ownership.is_held_by(ctx.boot) {
         return;
     }
@@ -168,7 +168,7 @@ pub fn respond_to_resolved(ctx: &mut LiveContext, key: SessionKey) {
 }
 
 /// Ends a finishing session without waiting for its event handler call, which may be slow and whose reply
-/// could not be delivered. The call runs to completion. Requests queued after it are not executed.
+/// could not be delivered. The call runs to completion. Requests queued after the call are not executed.
 pub fn end_if_awaiting_call(ctx: &mut LiveContext, key: SessionKey) {
     if let Some(Session { phase: Phase::Finishing(reason), requests, .. }) = ctx.sessions.get(key)
         && requests.is_awaiting_handler()

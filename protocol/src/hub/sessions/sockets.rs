@@ -61,7 +61,8 @@ pub fn on_session_added(ctx: &mut LiveContext, key: SessionKey) {
     let session = &mut ctx.sessions[key];
     session.acquire_user_permit(&ctx.config.sessions);
     if !session.identity.subprotocol.is_reliable() && !ctx.role.is_responsible_for(session) {
-        // This shard never sends to the session: it is not reliable, so it ends with the boot that holds it.
+        // An unreliable session can't move from the boot that holds it, so this boot will never send its
+        // messages.
         session.outbox.lock().free();
     }
     expiry::start_retention(ctx, key, ctx.state.time());
@@ -113,9 +114,9 @@ fn attach(ctx: &mut LiveContext, key: SessionKey, open_id: OpenId) {
     ctx.outputs.push_back(Output::Opened { open_id, outcome: Ok(attachment) });
 }
 
-/// Handles a closed or lost socket, unless it has been replaced. A reliable session waits for its client to
-/// resume, unless the client closed with 1000 or violated the protocol. In all other cases the session ends
-/// once its pending requests are resolved.
+/// Handles a closed or lost socket, unless a newer socket has replaced it. A reliable session waits for its
+/// client to resume, unless the client closed with 1000 or violated the protocol. In all other cases the
+/// session ends once its pending requests are resolved.
 pub fn on_closed(ctx: &mut LiveContext, handle: SessionHandle, end: SocketEnd) {
     let SessionHandle { key, attach_id } = handle;
     let Some(session) = ctx.sessions.get_mut(key) else { return };

@@ -39,7 +39,7 @@ pub struct SessionTable {
     indexes: Indexes,
     /// Counts the sessions by holder, and tracks those that wait for their previous owner's release.
     ownership: OwnershipTracker,
-    /// The offsets that the restored chunks cover. Set until the fold has passed them.
+    /// The offsets that the restored chunks cover, or `None` once the fold has passed them.
     coverage: Option<Coverage>,
     /// The steps used since the last `take_steps`. See `INDEXING_STEPS` for the unit.
     steps_used: usize,
@@ -172,7 +172,7 @@ impl SessionTable {
     }
 
     /// Returns the view for applying the record at `offset`. Once `offset` is past everything that the
-    /// restored chunks cover, this ends the catching up.
+    /// restored chunks cover, `is_catching_up` becomes false.
     pub fn uncovered_at(&mut self, offset: Offset) -> UncoveredSessions<'_> {
         self.coverage.take_if(|coverage| coverage.max_offset < Some(offset));
         UncoveredSessions { table: self, offset }
@@ -257,7 +257,8 @@ impl UncoveredSessions<'_> {
         self.table.coverage.as_ref().is_none_or(|coverage| coverage.offset_of(chunk) < Some(self.offset))
     }
 
-    /// Returns true if the record applies to the session with this key, which must not be stale.
+    /// Returns true if the record applies to the session with this key. The session must still be in the
+    /// table.
     pub fn contains(&self, key: SessionKey) -> bool {
         // Outside a replay, avoid the cache miss of reading the session.
         !self.table.is_catching_up() || self.contains_chunk(self.table[key].chunk)

@@ -73,9 +73,10 @@ pub struct PermissionRulesCheckpoint {
 pub struct SequenceIdsCheckpoint {
     /// The last sequence id assigned, or 0 if there is none.
     pub last: SequenceId,
-    /// The deliveries since the last jump: the gap in sequence ids that prompts a client to acknowledge.
+    /// The number of deliveries since the last *jump*. A jump is a deliberate gap in the sequence ids that
+    /// prompts the client to acknowledge.
     pub deliveries: u32,
-    /// Payload since the last jump, in bytes.
+    /// The payload delivered since the last jump, in bytes.
     pub payload_bytes: u64,
 }
 

@@ -37,7 +37,8 @@ impl HubCheckpoint {
             repeatable_first: repeatable.first,
             repeatable_next: repeatable.next,
             evicted_first_sent_at,
-            // Chunk offsets are unordered but slightly above `applied`, so store them relative to it.
+            // Chunk offsets are unordered but slightly above `applied`, so storing the differences saves
+            // space.
             chunk_offsets: self.chunk_offsets.iter().map(|offset| offset.0.wrapping_sub(applied.0)).collect(),
             chunk_hashes: self.chunk_hashes.clone(),
             nodes: self.nodes.iter().map(Into::into).collect(),

@@ -57,8 +57,8 @@ pub struct NodeStarted {
     /// The gateway's name. If the record takes effect, any earlier boot with this name is gone.
     pub node: NodeName,
     /// The end of the log when the record was proposed. The record is ignored if a boot with this name has
-    /// joined the log or been declared gone since that offset. Otherwise a late duplicate could revive a boot
-    /// that is gone.
+    /// joined the log or been declared gone since that offset. Without this check, a late duplicate of the
+    /// record could revive a boot that is gone.
     pub observed_end: Offset,
     /// The highest record version that the gateway can read.
     pub record_version: u8,
@@ -95,7 +95,7 @@ pub struct Heartbeat {
 pub struct Release {
     /// The session.
     pub connection_id: ConnectionId,
-    /// The offset of the attachment that this release responds to. See
+    /// The offset of the `Attached` record that this release responds to. See
     /// [`Ownership::release`](crate::log::Ownership::release).
     pub attach_offset: Offset,
 }

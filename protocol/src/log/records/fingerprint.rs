@@ -1,15 +1,19 @@
 //! Distinguishes a resent request from a different request with the same ack id.
 //!
+//! A fingerprint is the XXH3-64 of the payload's bytes, seeded with the XXH3-64 of the request's *head*. The
+//! head is a tag byte for the kind of request, followed by its other fields:
+//!
 //! ```text
-//! fingerprint  XXH3-64 of the payload's bytes, seeded with the XXH3-64 of the head (all other fields)
-//! join, leave  head: byte 1 or 2, group
-//! send         head: byte 3, group, number no echo, number ttl seconds, metadata, byte payload kind
-//! event        head: byte 4, name, metadata, byte payload kind
-//! others       head: starts with byte 5, 6 or 7; these requests are never executed, so never stored
-//! number       8 bytes, little-endian
-//! text         the length as a number, then the bytes; used for group, name, key and value
-//! metadata     number of entries, then key and value of each, sorted by key
+//! request  tag     fields
+//! join     1       group
+//! leave    2       group
+//! send     3       group, no_echo, ttl_seconds, metadata, payload kind (one byte)
+//! event    4       event name, metadata, payload kind (one byte)
+//! others   5 to 7  unspecified: these requests are never executed, so their fingerprints are never stored
 //! ```
+//!
+//! Numbers and flags take 8 bytes, little-endian. A string is its length as a number, then its bytes.
+//! Metadata is the number of entries, then the key and value strings of each, sorted by key.
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 

@@ -1,12 +1,13 @@
 //! Distinguishes a duplicate of an application request from a different request.
 //!
-//! ```text
-//! id           XXH3-128 of the request id, preceded by the client id as text if there is one
-//! fingerprint  XXH3-128 of: id, method and target as text; the number of headers; each header's name and
-//!              value as text; the body
-//! text         the length as a number, then the bytes
-//! number       8 bytes, little-endian
-//! ```
+//! A request has two XXH3-128 hashes:
+//!
+//! * `id` covers the client id, if there is one, and then the request id's bytes.
+//! * `fingerprint` covers the request id, the method, the target, the number of headers, each header's name
+//!   and value, and then the body's bytes.
+//!
+//! Numbers take 8 bytes, little-endian. The client id, and each string of the fingerprint except the body, is
+//! preceded by its length as a number.
 
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 

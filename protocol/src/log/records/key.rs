@@ -48,8 +48,8 @@ pub struct AppendKey {
     /// A counter that is unique within that boot and shard.
     pub counter: u64,
     /// When this record was proposed, the outcome of every record of this boot and shard with a counter below
-    /// this value was known. If such a record appears later in the log, it is therefore a duplicate, which
-    /// limits what the fold must remember.
+    /// this value was known. If such a record appears later in the log, it is therefore a duplicate, and the
+    /// fold need not remember the lower counters one by one.
     pub resolved_below: u64,
 }
 

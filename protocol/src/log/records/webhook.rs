@@ -24,8 +24,8 @@ impl fmt::Debug for HandlerState {
 }
 
 /// The id of an event within its session (`ce-id`), the same for every delivery attempt. `Display` gives the
-/// decimal integer that handlers see, which is unique within the session unless the limits of `number` are
-/// exceeded.
+/// decimal integer that handlers see, which is unique within the session unless it has more boots, or more
+/// events in one boot, than `EventId::number` has ranges and ids for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EventId {
     /// An id from the session's counter, below [`EventId::ACK_ID_BASE`]. 0 is the `connect` event.
@@ -48,9 +48,9 @@ impl EventId {
     const IDS_PER_BOOT: u64 = 1_000_000_000;
 
     /// Returns the number of a session's event. `boot_count` is the number of times that the session has
-    /// passed to another boot, and `event_count` counts its events in this boot. Each boot has its own range,
-    /// because the event counts of earlier boots are not in the log. Events beyond the range share its
-    /// second-to-last number.
+    /// passed to another boot, and `event_count` counts its events in this boot. Each boot has its own range
+    /// of numbers, because the event counts of earlier boots are not in the log. Events beyond the range
+    /// share its second-to-last number.
     pub fn number(boot_count: u32, event_count: u64) -> u64 {
         u64::from(boot_count.min(Self::BOOTS_MAX)) * Self::IDS_PER_BOOT
             + event_count.min(Self::IDS_PER_BOOT - 2)

@@ -6,7 +6,7 @@ use crate::wire::{ConnectionId, HubName, UserId};
 
 /// The length of the connection ids that a gateway generates, in hexadecimal digits.
 const CONNECTION_ID_DIGITS: usize = 32;
-/// The number of digits at the end of such an id that hold the address tag.
+/// The number of digits at the end of a generated connection id that hold the tag of the client's address.
 const ADDRESS_TAG_DIGITS: usize = 8;
 
 /// A principal's account in one hub.

@@ -4,9 +4,9 @@
 //! finds the budget exceeded starts a round, in which every shard counts the memory of its sessions in a
 //! [`UsageReport`]:
 //!
-//! ```text
-//! request --> every shard submits a report --> the last one selects victims --> their shards end them
-//! ```
+//! 1. Every shard submits its report.
+//! 2. The shard that reports last selects the *victims*, the sessions to end, from all reports.
+//! 3. Each shard ends the victims among its own sessions.
 //!
 //! The selection uses only memory that a report has attributed to sessions that are not ending. Memory about
 //! to be freed, or that belongs to a hub which is still starting, therefore never causes an eviction.
@@ -88,8 +88,8 @@ pub struct UsageReport {
     bytes: usize,
     state_bytes: usize,
     principals: BTreeMap<Principal, PrincipalUsage>,
-    /// The most sessions to select from this shard. After that many, a principal that `truncate` has dropped
-    /// might be larger than all that are listed.
+    /// The most sessions to select from this shard. Once that many are evicted, a principal that `truncate`
+    /// has dropped from the report might use more memory than any listed one.
     victims_max: usize,
 }
 
@@ -292,8 +292,8 @@ impl Drop for EvictionParticipant {
         state.pending_reports -= usize::from(was_report_pending);
         state.reports.retain(|report| report.shard != self.shard);
         if state.pending_reports == 0 {
-            // No shard may be left to complete the round or to end the pause, so the next request starts a
-            // new round.
+            // The shard that leaves might have been the one to complete the round or to end the pause. Reset
+            // the state, so that the next `request_round` starts a new round.
             state.reports.clear();
             self.coordinator.start_threshold.store(0, Ordering::Relaxed);
         }
@@ -302,8 +302,9 @@ impl Drop for EvictionParticipant {
 
 /// Returns the victims as (shard, session) pairs, or none if the reported pressure is within the budget.
 ///
-/// Repeatedly takes the largest session of the account that [`Ledger::largest`] selects, until the target or
-/// a limit of the round is reached. Sessions that only another gateway may end are never returned.
+/// Repeatedly takes the largest session of the account that [`Ledger::largest`] selects, until the pressure
+/// falls to `Thresholds::target`, or `VICTIMS_MAX` or `VICTIM_STATE_BYTES_MAX` is reached. Sessions that only
+/// another gateway may end are never returned.
 fn select_victims(reports: Vec<UsageReport>, thresholds: Thresholds) -> Vec<(u64, u64)> {
     let sum = |field: fn(&UsageReport) -> usize| reports.iter().map(field).sum::<usize>();
     let (bytes, sessions) = (sum(|report| report.bytes), sum(|report| report.sessions));
@@ -314,8 +315,8 @@ fn select_victims(reports: Vec<UsageReport>, thresholds: Thresholds) -> Vec<(u64
     let mut candidates = CandidateQueue::new(reports);
     let mut excess = pressure - thresholds.target();
     // A session that only another gateway may end is counted as freed: that gateway holds the same messages
-    // and is expected to select it too. This credit is capped, so that above the hard limit this gateway ends
-    // its own sessions instead.
+    // and is expected to select it too. The amount counted this way is capped, so that above the hard limit
+    // this gateway ends its own sessions instead.
     let mut remote_credit = thresholds.hard_limit() - thresholds.target();
     let (mut victims, mut state_bytes) = (Vec::new(), 0);
     for _ in 0..VICTIMS_MAX {
@@ -326,7 +327,7 @@ fn select_victims(reports: Vec<UsageReport>, thresholds: Thresholds) -> Vec<(u64
             remote_credit -= freed;
         } else if remote_credit == 0 && freed.saturating_mul(2 * sessions) <= bytes {
             // Sessions of other gateways hold the memory. Ending a local session of at most half the average
-            // size would not help.
+            // size would free too little.
             continue;
         } else {
             victims.push((shard, candidate.session.0));
@@ -366,7 +367,8 @@ impl CandidateQueue {
         queue
     }
 
-    /// Returns the next session and its shard, or `None` if the reports do not list enough to determine it.
+    /// Returns the next session and its shard, or `None` if the reports, which may be truncated, do not show
+    /// which session is next.
     fn pop(&mut self) -> Option<(EvictionCandidate, u64)> {
         let account = self.ledger.largest()?;
         let (candidate, shard) = self.by_account.get_mut(&account)?.pop()?;

@@ -64,8 +64,8 @@ impl Ledger {
     /// Returns the account that must give memory back next.
     ///
     /// A dominant principal is selected first, even if it is spread over many hubs. Otherwise it is the
-    /// largest principal of the largest hub, so that many small principals in one hub cannot push the cost
-    /// onto another hub.
+    /// largest principal of the largest hub, so that many small principals in one hub cannot get the sessions
+    /// of another hub evicted.
     pub fn largest(&self) -> Option<Account> {
         let (hub_bytes, hub) = self.hubs.largest(())?;
         let (principal_bytes, principal) = self.principals.largest(())?;

@@ -2,7 +2,8 @@
 //!
 //! Three kinds are counted: messages (each body once, plus outbox entries, replies and pending requests),
 //! session state (groups, permissions, executed ack ids) and partial messages (those still being received).
-//! One account may use the whole budget. Above it, the largest account is limited first: its joins and new
+//! Memory is charged to an *account*: a principal, or the application, in one hub. One account may use the
+//! whole budget. Once the budget is exceeded, the largest account is limited first: its joins and new
 //! sessions are refused, its partial messages are aborted, and its sessions are evicted.
 //!
 //! Applying a record can't fail for lack of memory (R4), so a [`Reservation`] precedes proposing a record
@@ -38,7 +39,7 @@ const PARTIAL_MESSAGES_DIVISOR: usize = 4;
 /// The share of the budget for ended sessions whose notification to the application is pending, as a divisor.
 /// Above that share, further notifications are dropped.
 const NOTIFICATIONS_DIVISOR: usize = 4;
-/// The minimum size of that share, in bytes.
+/// The minimum size of the share for pending notifications, in bytes.
 const NOTIFICATION_BYTES_MIN: usize = 4 * 1024 * 1024;
 
 /// The minimum reservation of a new session, in bytes, unless the budget is tiny. It exceeds the memory of
@@ -180,7 +181,8 @@ impl MemoryBudget {
     }
 
     /// Reserves bytes of session state for an account. Returns `None` above the hard limit (1.5 times the
-    /// budget), or if session state fills the budget and the account is too large for the space that remains.
+    /// budget), or if session state fills the budget and the account already uses too much compared with the
+    /// space left below the hard limit.
     pub fn reserve(&self, account: Account, bytes: usize) -> Option<Reservation> {
         let mut accounts = self.process.state_accounts.lock();
         if !self.can_reserve_locked(&accounts, account, bytes) {
@@ -201,7 +203,7 @@ impl MemoryBudget {
     ///
     /// Once session state fills the budget, a reservation must leave space below the hard limit for twice the
     /// account's state plus an eighth of its hub's. So the largest accounts are refused first and cannot take
-    /// the space that smaller ones need. Evictions restore that space.
+    /// the space that smaller ones need. Evictions free space below the hard limit again.
     fn can_reserve_locked(&self, accounts: &StateAccounts, account: Account, bytes: usize) -> bool {
         let (root, thresholds) = (self.root(), self.thresholds());
         let reserved = self.process.reserved_bytes.load(Ordering::Relaxed);
@@ -222,7 +224,8 @@ impl MemoryBudget {
         self.sessions.load(Ordering::Relaxed)
     }
 
-    /// Makes a live shard take part in eviction rounds. `wakeup` wakes it when it has work.
+    /// Makes a live shard take part in *eviction rounds*, in which the shards report their usage and sessions
+    /// are chosen for eviction. `wakeup` wakes the shard when a round has work for it.
     pub fn join_eviction_rounds(&self, wakeup: Arc<AckFloorQueue>) -> EvictionParticipant {
         EvictionParticipant::new(&self.process.coordinator, self.hub, wakeup)
     }
@@ -237,8 +240,8 @@ impl MemoryBudget {
         }
     }
 
-    /// Submits a shard's usage report. Returns true if that completed a round without victims. Rounds are
-    /// then paused, and the caller must call `end_pause` on `participant` later.
+    /// Submits a shard's usage report. Returns true if the report completed a round that chose nothing to
+    /// evict. Rounds are then paused, and the caller must call `end_pause` on `participant` later.
     pub fn submit_report(&self, participant: &EvictionParticipant, report: UsageReport) -> bool {
         let thresholds = self.thresholds();
         participant.submit(report, self.pressure(thresholds), thresholds)
@@ -463,8 +466,8 @@ pub struct PartialCharge {
 }
 
 impl PartialCharge {
-    /// Creates the charge for an empty message. Without `abort`, the message is never aborted for others, but
-    /// it may be refused when it grows.
+    /// Creates the charge for an empty message. Without `abort`, the message is never aborted to make space
+    /// for other messages, but it may be refused when it grows.
     pub fn new(budget: &Arc<MemoryBudget>, account: Account, abort: Option<Arc<dyn Abort>>) -> Self {
         let number = Reverse(budget.process.last_partial_number.fetch_add(1, Ordering::Relaxed));
         Self { budget: Arc::clone(budget), key: PartialKey { account, bytes: 0, number }, abort }

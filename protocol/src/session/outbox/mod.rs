@@ -107,8 +107,8 @@ pub struct Outbox {
     content_bytes: usize,
     writer_waker: Option<Waker>,
     limits: OutboxLimits,
-    /// The last id that was assigned before a restart or a move to another gateway. The limits are doubled
-    /// until the client has acknowledged it (R14).
+    /// The last id that was assigned before a restart or a move to another gateway. The outbox's limits are
+    /// doubled until the client has acknowledged this id (R14).
     restored_up_to: Option<SequenceId>,
     /// True once `free` has dropped the messages, usually because the session is ending. Ids are still
     /// assigned, but messages are not stored.
@@ -436,9 +436,9 @@ impl Outbox {
 
     // Methods called by the socket.
 
-    /// Checks a sequence ack from this socket before it is handled. Returns false if it is the first after a
-    /// restart or a move, and has an id that the client can't have received from this log (R12). An ack that
-    /// passes ends the resume check and wakes the writer.
+    /// Checks a sequence ack from this socket before it is handled. Returns false if it is the first ack
+    /// after a restart or a move, and has an id that the client can't have received from this log (R12). An
+    /// ack that passes ends the resume check and wakes the writer.
     pub fn check_sequence_ack(&mut self, attach_id: AttachId, id: SequenceId) -> bool {
         let is_current = self.is_current(attach_id);
         let Some(check) = self.resume_check.as_mut().filter(|_| is_current) else { return true };
@@ -452,7 +452,8 @@ impl Outbox {
         true
     }
 
-    /// Returns true if an ack that failed [`Outbox::check_sequence_ack`] still fails it.
+    /// Returns true if an ack that failed [`Outbox::check_sequence_ack`] still fails the resume check, which
+    /// may have been cancelled meanwhile.
     pub fn rejects_sequence_ack(&mut self, id: SequenceId) -> bool {
         self.resume_check.as_mut().is_some_and(|check| !check.accepts(id))
     }
@@ -493,8 +494,9 @@ impl Outbox {
         self.requests
     }
 
-    /// Returns true if this socket may continue reading. At a limit, returns false and wakes `waker` when
-    /// reading may resume. For a socket that is no longer attached, returns false and never wakes `waker`.
+    /// Returns true if this socket may continue reading. At a limit on pending requests or replies, returns
+    /// false and wakes `waker` when reading may resume. For a socket that is no longer attached, returns
+    /// false and never wakes `waker`.
     pub fn may_read(&mut self, attach_id: AttachId, waker: &Waker) -> bool {
         let is_current = self.is_current(attach_id);
         if is_current && !self.is_within_request_limits() {

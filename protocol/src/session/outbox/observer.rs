@@ -62,7 +62,7 @@ impl super::Outbox {
         let is_freed = self.is_freed;
         self.observers.take_if(|observers| {
             let Observers(observers) = &mut **observers;
-            // A freed outbox has dropped its messages, which must not look like an ack.
+            // A freed outbox has discarded its messages, so drop their observers without reporting an ack.
             observers.retain_mut(|(position, observer)| !is_freed && should_keep(*position, &mut **observer));
             observers.is_empty()
         });

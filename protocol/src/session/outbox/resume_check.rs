@@ -1,21 +1,21 @@
 //! Checks the first sequence ack of a session that has outlived its gateway or moved to another one.
 //!
-//! If the log was rolled back together with its epoch, as by restoring a disk snapshot, old reconnection
-//! tokens stay valid (R12). The log then assigns sequence ids a second time, and the client drops the new
-//! messages as duplicates. The only sign of this is the client's ack: it has an id that the log had not
-//! assigned before the resume, and that this gateway has not sent since.
+//! If the log was rolled back but kept its epoch, as after restoring a disk snapshot, old reconnection tokens
+//! stay valid (R12). The log then assigns sequence ids a second time, and the client drops the new messages
+//! as duplicates. The only sign of this is the client's ack: it has an id that the log had not assigned
+//! before the resume, and that this gateway has not sent since.
 //!
 //! The official clients acknowledge their highest id once a second, and only after a message has arrived. If
-//! a burst of new messages reached that id before the ack arrived, the ack would look valid. So where a
-//! rollback is possible, new messages are withheld from the moment the socket has something to acknowledge
-//! until its ack arrives. The wait ends early after `FIRST_ACK_WAIT_MS`, or if the outbox is half full or
+//! this gateway sent new messages up to the acknowledged id before the ack arrived, the ack would look valid.
+//! So where a rollback is possible, new messages are withheld from the first message sent on the socket until
+//! the client's ack arrives. The wait ends early after `FIRST_ACK_WAIT_MS`, or if the outbox is half full or
 //! closing.
 
 use crate::log::Time;
 use crate::wire::SequenceId;
 
 /// The longest time that new messages wait for the first ack, in milliseconds. The JavaScript and Python
-/// clients need one second.
+/// clients acknowledge within one second.
 pub const FIRST_ACK_WAIT_MS: u64 = 1_500;
 
 /// Validates a session's first sequence ack after a resume, and may withhold new messages while waiting for
@@ -30,8 +30,10 @@ pub(super) struct ResumeCheck {
 /// The progress of the check.
 ///
 /// ```text
-/// Unsent --a message is sent--> Waiting --timeout, or the outbox fills up--> Passive
-/// any --an ack above `valid_id_max`--> Failed;   Waiting, Failed --a new socket--> Unsent
+/// Unsent          --> Waiting   a message is sent
+/// Waiting         --> Passive   the wait times out, or the outbox is half full or closing
+/// any state       --> Failed    the client acknowledges an id above `valid_id_max`
+/// Waiting, Failed --> Unsent    the session gets a new socket
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
@@ -52,7 +54,7 @@ impl ResumeCheck {
         Self { valid_id_max, state: if should_withhold { State::Unsent } else { State::Passive } }
     }
 
-    /// Restarts the check for a new socket, unless it no longer withholds messages.
+    /// Restarts the check for a new socket, unless the check is already `Passive`.
     pub(super) fn on_attach(&mut self) {
         if self.state != State::Passive {
             self.state = State::Unsent;
@@ -79,8 +81,8 @@ impl ResumeCheck {
         }
     }
 
-    /// Checks an acknowledged id. Returns false if the client can't have received it from this log, and then
-    /// for every later ack on the same socket.
+    /// Checks an acknowledged id. Returns false if the client can't have received it from this log. After one
+    /// such id, every later ack on the same socket is rejected too.
     pub(super) fn accepts(&mut self, id: SequenceId) -> bool {
         if id > self.valid_id_max {
             self.state = State::Failed;

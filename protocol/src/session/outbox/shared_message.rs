@@ -14,7 +14,7 @@ pub struct SharedMessage {
     expires_at: Option<Time>,
     /// The message's memory in bytes, excluding its encodings.
     message_bytes: usize,
-    /// The cached body for each encoding: this field, `protobuf` and `raw`.
+    /// The cached JSON body. `protobuf` and `raw` cache the other encodings in the same way.
     json: OnceLock<SharedBody>,
     protobuf: OnceLock<SharedBody>,
     raw: OnceLock<SharedBody>,

@@ -164,14 +164,15 @@ impl Outbox {
             Item::Reply => None,
         });
         if let Some(position) = first {
-            // The client may have acknowledged this message since, having received it on an earlier socket.
+            // Saturate, because the message may have left the outbox: a client that received it on an earlier
+            // socket can acknowledge it at any time.
             self.cursor = position.saturating_sub(self.base_position()) as usize;
         }
     }
 
     /// Returns true if the writer need not call `transmit` again after the write: there are no replies to
     /// free, no unreliable messages to drop, and no pending close. This is the usual state between publishes,
-    /// so it saves one call per subscriber.
+    /// so skipping the call saves one call per subscriber and publish.
     fn can_idle_after_write(&self) -> bool {
         self.replies.is_empty() && self.subprotocol.is_reliable() && self.closing.is_none()
     }

@@ -1,8 +1,8 @@
 //! A session's permissions to join, leave and send to groups.
 //!
 //! Roles come from the access token. A *literal* rule names one group, and comes from a role or from a grant
-//! or revocation at run time. Literal rules take precedence. Without one, a role for all groups or a matching
-//! wildcard pattern allows the request.
+//! or revocation at run time. Literal rules take precedence. If a group has no literal rule, a request needs
+//! a role for all groups or a matching wildcard pattern.
 
 mod pattern;
 
@@ -240,7 +240,8 @@ impl Rules {
         self.allows_all || any_matches(self.patterns(), group.as_str())
     }
 
-    /// Allows or denies a group. A literal rule is kept only if `roles_allow` gives the other answer.
+    /// Allows or denies a group. A literal rule is kept only if `allow` differs from what `roles_allow`
+    /// returns for the group.
     fn set(&mut self, group: &GroupName, allow: bool) {
         if let Some(rules) = &mut self.group_rules
             && rules.literals.remove(group).is_some()

@@ -104,8 +104,8 @@ impl Pattern {
     }
 }
 
-/// Extends each alternative over any number of matching characters. One addition does this, because
-/// its carry propagates through a run of one bits.
+/// Applies an asterisk: extends each alternative over any number of the following characters whose bits are
+/// set in `masks`. One addition does this, because its carry propagates through a run of one bits.
 fn extend_over_run(alternatives: &mut [u64], masks: impl Iterator<Item = u64>) {
     let mut carry = 0;
     for (word, mask) in alternatives.iter_mut().zip(masks) {
@@ -131,7 +131,7 @@ struct NameIndex {
 impl NameIndex {
     fn new(name: &str) -> Self {
         let char_count = name.chars().count();
-        // One extra word, because words are read in pairs.
+        // One extra word, because `match_masks` combines each word with the next.
         let words_per_row = char_count / 64 + 2;
         let (mut words, mut ascii_rows, mut other_rows) = (vec![0; words_per_row], [0; 128], BTreeMap::new());
         let mut rows = 0;

@@ -1,8 +1,8 @@
 //! Delays requests that exceed a rate limit, before they enter the session's [`RequestQueue`].
 //!
-//! A request over the limit waits, and so do all later ones. Refusing only that request would break the
-//! order: the official clients resend it a second later or never, and later requests would overtake it. So if
-//! a client gets too far ahead, all its waiting requests are refused and its session ends.
+//! A request over the limit waits, and so do all later ones. Refusing a single request would break the order:
+//! the official clients resend it a second later or never, and later requests would overtake it. For the same
+//! reason, a client whose backlog grows too long has all its waiting requests refused, and its session ends.
 
 mod token_bucket;
 
@@ -37,8 +37,9 @@ pub struct Throttle {
     /// The time at which the first request may proceed. Set once that request has been charged to the
     /// buckets.
     ready_at: Option<Time>,
-    /// True if `is_overfull` held at the last check. No more requests are released as long as it holds,
-    /// except for uncharged duplicates, so that the session becomes idle and can be ended.
+    /// True if `is_overfull` returned true at the last check. While the backlog stays overfull, only
+    /// uncharged duplicates are released, so that the session runs out of requests in flight and can be
+    /// ended.
     was_overfull: bool,
     /// The number of duplicates released without charge. Each charged request reduces it by one. It is
     /// capped, so that a client can't bypass the limits by sending only duplicates.
@@ -106,7 +107,8 @@ impl Throttle {
         window: &AckWindow,
         requests: &mut RequestQueue,
     ) -> Backlog {
-        // A duplicate is not charged, but only if no earlier request could push its id out of the ack window.
+        // A duplicate is not charged, because it won't be executed. That is certain only if no request ahead
+        // of it could push its id out of the ack window.
         let mut is_free = requests.is_empty();
         while let Some((arrived_at, request)) = self.delayed.front() {
             is_free = is_free
@@ -177,8 +179,8 @@ impl Throttle {
     }
 
     /// Returns true if several requests are delayed and they exceed half of a socket's limit on pending
-    /// requests or on their bytes. At the full limits reading would stop, which would delay sequence acks and
-    /// pings too.
+    /// requests or on their bytes. The threshold is half because at the full limit the gateway stops reading
+    /// the socket, which would delay sequence acks and pings too.
     fn is_overfull(&self, request_limits: RequestLimits) -> bool {
         let is_over = self.delayed.len() > request_limits.requests_max / 2
             || self.delayed_bytes > request_limits.request_bytes_max / 2;

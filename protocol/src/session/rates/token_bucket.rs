@@ -20,8 +20,8 @@ use crate::wire::{Upstream, UserId};
 const USERS_BYTES_MAX: usize = 16 << 20;
 /// The approximate memory of one user's buckets in bytes, excluding the user id.
 const USER_BYTES: usize = 216;
-/// The most users with full buckets that one request removes, which bounds its work (R15). A request adds at
-/// most one user, so the removal keeps up.
+/// The maximum number of users with refilled buckets that are removed from `UserRates` per request, which
+/// bounds the work (R15). A request adds at most one user, so the removal keeps up.
 const SWEPT_PER_REQUEST: usize = 2;
 
 const NS_PER_MS: u64 = 1_000_000;
@@ -72,7 +72,8 @@ struct BurstPolicy {
     burst_seconds: u64,
     /// The most allowance that a bucket may save, in milliseconds of its rate.
     saved_ms_max: u64,
-    /// Set for a request after a resume: how long its session has been silent.
+    /// For a request shortly after a resume, the time since the session's last request before that resume, in
+    /// milliseconds. `None` for other requests, which may not spend saved allowance.
     outage_ms: Option<u64>,
 }
 
@@ -184,14 +185,15 @@ pub(super) struct SessionRates<'a> {
     pub user: Option<&'a UserId>,
     /// The longest *outage*, a period with its client offline, that a session survives, in milliseconds.
     pub retention_ms: u64,
-    /// Set for a request after a resume: how long its session has been silent, in milliseconds.
+    /// For a request shortly after a resume, the time since the session's last request before that resume, in
+    /// milliseconds. `None` for other requests, which may not spend saved allowance.
     pub outage_ms: Option<u64>,
 }
 
 impl SessionRates<'_> {
     /// Charges a request to the session's and the user's buckets, and returns the time at which it may
-    /// proceed. Returns `None` and charges nothing if that is after `deadline`. Charging in advance makes the
-    /// sessions of a user take turns.
+    /// proceed. Returns `None` and charges nothing if that time is after `deadline`. A request is charged
+    /// before it waits, which reserves its place, so the sessions of a user take turns.
     pub(super) fn charge(
         &self,
         session_buckets: &mut Buckets,
@@ -214,8 +216,9 @@ impl SessionRates<'_> {
             let mut users = self.users.0.lock();
             let mut user_buckets = users.buckets.get(user).copied().unwrap_or_default();
             ready_at = ready_at.max(within_deadline(user_buckets.take(now, request, user_limits, policy))?);
-            // Keep full buckets for one retention period. A recreated bucket is credited with the whole
-            // outage, so otherwise each resuming session of the user could claim the same savings.
+            // Keep a user's full buckets for one retention period. A new bucket starts with savings for the
+            // whole outage, so if they were dropped sooner, each resuming session of the user could claim
+            // those savings again.
             users.store(Time(now.0.saturating_sub(self.retention_ms)), user, user_buckets);
         }
         *session_buckets = updated;

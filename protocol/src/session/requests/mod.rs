@@ -4,10 +4,11 @@
 //! the front, so that responses follow the order of the requests. The queue and the batch outlive the socket.
 //!
 //! ```text
-//! queue --next_batch--> slots: [Response] [Append] [Duplicate] [Append] ...
-//!                              refused    record   same ack id as an earlier slot
-//!       --next_batch--> slots: [Call]  --complete_call--> [Append] or [Response]
-//!                              waiting for the event handler
+//! request                              its slot
+//! needs a record                       Append
+//! is refused, or needs no record       Response
+//! has the ack id of an earlier slot    Duplicate
+//! is a user event                      Call, then Append or Response once the event handler has responded
 //! ```
 //!
 //! A user event forms a batch of its own: earlier requests are executed before its handler is called, and
@@ -31,8 +32,8 @@ use super::limits::shrink_if_empty;
 use crate::log::{AckKey, AppendKey, FailureCertainty, Record};
 use crate::wire::{AckError, AckId, Downstream, ErrorName, Upstream};
 
-/// Validating a request is free up to this many steps. Above it, the request is *costly*, and its steps count
-/// towards `STEPS_BEFORE_PAUSE`. A step is a unit of work of about 5 nanoseconds.
+/// A request whose validation takes more than this many steps is *costly*, and its steps count towards
+/// `STEPS_BEFORE_PAUSE`. A step is a unit of work of about 5 nanoseconds.
 const CHEAP_STEPS_MAX: usize = 4_000;
 /// A session pauses after this many steps of costly requests (about a millisecond), so that other sessions
 /// are served (R15).
@@ -44,7 +45,8 @@ const BULK_QUEUE_LEN: usize = 16;
 /// and its ack. A session pauses after 250 of them.
 const MEMBERSHIP_STEPS: u32 = 800;
 /// Replaces `MEMBERSHIP_STEPS` until the session's first pause, so that this pause comes after only 32 joins
-/// or leaves. Work before the first pause is not spread over time, and many new sessions may do it at once.
+/// or leaves. Nothing paces a session before its first pause, so many new sessions that join groups at once
+/// could otherwise hold up the shard.
 const FIRST_MEMBERSHIP_STEPS: u32 = STEPS_BEFORE_PAUSE / 32;
 
 /// One request and its size on the wire.

@@ -22,9 +22,9 @@ pub const RETRY_WAIT_MS: u64 = 4_000;
 /// original order is not enforced.
 pub const RETRIES_MAX: usize = 4_096;
 /// The allowed number of out-of-order retries under new ack ids, per expected publish. The official clients
-/// stay within it. A client that exceeds it is assumed to be sending new messages with equal content. Its
-/// matches by content then stop extending the deadline, because its other publishes would otherwise be
-/// refused indefinitely.
+/// stay within it. A client that exceeds it is assumed to be sending new messages with equal content.
+/// Publishes that match an expected retry only by content then no longer restart the `RETRY_WAIT_MS` timeout.
+/// Otherwise the client's other publishes would be refused indefinitely.
 const EARLY_RETRIES_MAX: i64 = 3;
 
 /// The publishes that a session is expected to retry, in their original order.

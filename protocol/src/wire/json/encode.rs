@@ -127,7 +127,8 @@ struct ObjectWriter {
 }
 
 impl ObjectWriter {
-    /// The initial capacity for everything but the content, in bytes. It is enough for most messages.
+    /// The initial capacity for everything but the payload and metadata, in bytes. It is enough for most
+    /// messages.
     const ENVELOPE_BYTES: usize = 128;
 
     /// Starts an object whose `type` is `kind`. `content_bytes` is the expected size of payload and metadata.

@@ -68,7 +68,8 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
     }
 }
 
-/// Decodes a message from the gateway, as a client does. Types that are not modelled become `Unknown`.
+/// Decodes a message from the gateway, as a client does. Message types that `ServerMessage` has no variant
+/// for become `Unknown`.
 pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage, DecodeError> {
     use downstream_message::Message as DownstreamKind;
     use system_message::Message as System;
@@ -159,7 +160,7 @@ fn operation_id(id: String, property: &'static str) -> Result<String, DecodeErro
     Ok(id)
 }
 
-/// Converts the error of a failed response. Fails if the response has none.
+/// Converts the error of a failed response. Fails if the response lacks its error field.
 fn required_error(error: Option<schema::Error>) -> Result<AckError, DecodeError> {
     let error = error.ok_or(DecodeError::Property("error"))?;
     Ok(AckError { name: ErrorName::from_wire(&error.name), message: error.message })

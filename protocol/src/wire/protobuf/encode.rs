@@ -134,8 +134,9 @@ pub(in crate::wire) fn encode_upstream(message: &Upstream) -> Bytes {
     schema::UpstreamMessage { message: Some(request) }.encode_to_vec().into()
 }
 
-/// Converts a payload to protobuf. A JSON client may have published invalid bytes as an `Any`. Those are sent
-/// as binary data, because receivers could otherwise not decode the message at all.
+/// Converts a payload to protobuf. A JSON client may have published a protobuf payload that is not a valid
+/// `google.protobuf.Any`. Such a payload is sent as binary data, because receivers could otherwise not decode
+/// the message at all.
 fn data(payload: &Payload) -> schema::MessageData {
     use message_data::Data;
     let bytes = payload.bytes.clone();

@@ -64,7 +64,7 @@ async fn collect_heartbeats(log: &dyn Log) -> Result<GatewayStatuses, StoreError
     Ok(gateways)
 }
 
-/// Returns the problems evident from the heartbeats and from `exceeded_limit`. The latter describes the NATS
+/// Returns the problems evident from the heartbeats and from `exceeded_limit`, which describes the NATS
 /// storage limit that was reached, if any.
 fn find_problems(gateways: &GatewayStatuses, exceeded_limit: Option<&str>) -> Vec<String> {
     let mut problems = Vec::new();

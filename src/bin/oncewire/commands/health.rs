@@ -30,7 +30,7 @@ pub struct HealthArgs {
 /// Runs the health check. Fails with the gateway's reason unless the response has a success status.
 pub fn run(args: &HealthArgs) -> Result<(), Failure> {
     let (path, state) = if args.live { (LIVE_PATH, "alive") } else { (HEALTH_PATH, "ready") };
-    // A wildcard listen address becomes loopback.
+    // If given a wildcard listen address, such as 0.0.0.0, connect to loopback.
     let address = SocketAddr::new(reachable_ip(args.address.ip()), args.address.port());
     block_on(probe(address, path)).with_context(|| format!("not {state}"))?;
     print(state)

@@ -102,7 +102,7 @@ pub fn run(args: &TokenArgs) -> Result<(), Failure> {
     };
     let url = keys.client_url(&grant, engine::wall_clock().unix_seconds()).map_err(usage_failure)?;
     for role in args.roles.iter().filter(|role| !Permissions::is_role(role)) {
-        // Only warn, because the application may give the role its own meaning.
+        // An unknown role gets only a warning, because the application may give it its own meaning.
         let _ = writeln!(
             std::io::stderr(),
             "oncewire: warning: the role {role:?} allows nothing. Roles are webpubsub.joinLeaveGroup and \

@@ -11,7 +11,7 @@ use redb::StorageBackend;
 use super::DiskFile;
 use crate::store::embedded::errors::is_full;
 
-/// The first I/O failure on a file. redb stops using the file after it.
+/// The first I/O failure on a file. After such a failure, redb stops using the file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Failure {
     /// The disk is full.
@@ -85,7 +85,7 @@ impl StorageBackend for FileBackend {
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         match self.file.read(offset, out) {
-            // A truncated file is damage, not a transient disk failure.
+            // A truncated file is damaged data, so don't record it as a disk failure.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(error),
             outcome => self.failure.record(outcome),
         }

@@ -203,8 +203,8 @@ impl DiskFile for SystemFile {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         let old_len = self.len()?;
-        // redb doubles its files. On a small volume, preallocating that much would take the space that is
-        // reserved for other writes, so leave the file sparse.
+        // redb grows a file by doubling its size. On a small volume, preallocating the added half would take
+        // the space that is reserved for other writes, so leave the file sparse.
         let free_bytes = || rustix::fs::fstatvfs(&self.0).map_or(Volume::UNLIMITED, Volume::from).available;
         if len <= old_len || len - old_len > free_bytes() / PREALLOCATION_DIVISOR {
             return self.0.set_len(len);

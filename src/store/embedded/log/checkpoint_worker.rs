@@ -141,7 +141,8 @@ impl CheckpointWorker {
         Self { queue, files, space, command: None }
     }
 
-    /// Claims disk space for the changes, at the lowest priority of any of them, and applies them.
+    /// Claims disk space for the changes, and applies them. The priority of the claim, which decides if it
+    /// succeeds on a nearly full disk, is the lowest among the changes.
     fn apply_changes(&self, changes: &[CheckpointChange]) -> Result<()> {
         self.queue.check_not_failed()?;
         let (mut priority, mut total_bytes) = (Priority::Essential, 0);

@@ -1,7 +1,8 @@
 //! The single writer of a hub's log.
 //!
 //! ```text
-//! append() -> queue -> encode into record batches -> commit and sync -> high-water mark -> tails, replies
+//! append() -> queue -> encode into record batches -> commit and sync -> advance the high-water mark
+//!          -> pass the records to the tails -> reply to the callers of append()
 //! ```
 //!
 //! The committer takes all queued appends at once, and writes them in as few commits as a size limit allows.
@@ -29,7 +30,7 @@ pub const QUEUE_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Limit on queued records. An empty queue accepts an append with any number of records.
 pub const QUEUE_RECORDS_MAX: usize = 256 * 1024;
 
-/// Maximum size of a record, in bytes. Lengths in a record batch have 32 bits.
+/// Maximum size of a record, in bytes. It keeps the lengths in a record batch within their 32-bit fields.
 const RECORD_BYTES_MAX: usize = 1024 * 1024 * 1024;
 
 /// Maximum size of a commit, in bytes. A larger record is committed alone.

@@ -2,16 +2,16 @@
 //! replaced.
 //!
 //! redb, the database that stores the log, treats a damaged last commit as unfinished and rolls it back, and
-//! a deleted or replaced segment leaves no trace in the others. So the end of the log is also kept in a file
-//! outside the hub's directory. It is overwritten after each commit, before any ack or delivery, and is not
-//! synced: a mark may be behind its log, but is ahead of it only if the log has lost records. A mark that is
-//! missing or damaged proves nothing, and is written again.
+//! a deleted or replaced segment leaves no trace in the other segments. So the end of the log is also kept in
+//! a file outside the hub's directory. That file is overwritten after each commit, before any ack or
+//! delivery, and is not synced: a mark may be behind its log, but is ahead of it only if the log has lost
+//! records. A mark that is missing or damaged proves nothing, and is written again.
 //!
 //! ```text
-//! byte 0..16    the log's epoch, u128 LE; 0 while it changes
+//! byte 0..16    the log's epoch, u128 LE; 0 while a new epoch is being stored
 //! byte 16..24   the offset after the last committed record, u64 LE
 //! byte 24..32   the checksum of the batch with that record, u64 LE; 0 if unknown
-//! byte 32..40   XXH3 of the bytes before, u64 LE
+//! byte 32..40   the XXH3 hash of bytes 0..32, u64 LE
 //! ```
 
 use std::io;
@@ -37,7 +37,7 @@ const MARK_BYTES: usize = 40;
 /// A position that a log is known to have reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HighWaterMark {
-    /// The log's epoch. `None` while it changes.
+    /// The log's epoch. `None` while a new epoch is being stored.
     epoch: Option<LogEpoch>,
     end: Offset,
     /// The checksum of the record batch that holds the record before `end`, if known.
@@ -73,7 +73,7 @@ impl HighWaterMark {
     }
 
     /// Fails with [`StoreErrorCause::HistoryLost`] if the log has another epoch, ends before this mark, or
-    /// has a different record batch there.
+    /// has a different record batch at the mark's position.
     pub fn check(
         &self,
         directory: &DataDirectory,
@@ -118,7 +118,7 @@ impl HighWaterMark {
     }
 }
 
-/// Returns the error for a hub that has lost history. It names the remedy.
+/// Returns the error for a hub that has lost history. Its message tells the operator how to recover.
 pub fn history_lost(directory: &DataDirectory, hub: &HubName, evidence: &str) -> StoreError {
     let detail = format!(
         "{evidence}. To continue with an empty hub, stop the gateway and run \

@@ -50,7 +50,8 @@ pub struct LogOptions {
     pub limits: SegmentLimits,
     /// The idle time after which a worker thread exits.
     pub thread_idle_timeout: Duration,
-    /// The kernel's boot id. It is required unless `sync_enabled` is true.
+    /// The kernel's boot id. It is required unless `sync_enabled` is true, to detect a restart of the machine
+    /// that may have lost unsynced writes.
     pub boot_id: Option<String>,
     /// The tracker of the data directory's free space.
     pub space: Arc<SpaceTracker>,
@@ -91,7 +92,8 @@ impl EmbeddedLog {
         let roll_commands = Arc::clone(&commands);
         let on_roll = Box::new(move || roll_commands.retry_trim());
         if let Err(error) = queue.start(Committer::new(files.clone(), Arc::clone(&space), on_roll)) {
-            // Otherwise the checkpoint worker would keep the files open and block the next attempt.
+            // Stop the checkpoint worker, or it would keep the files open and block the next attempt to open
+            // the log.
             commands.close();
             return Err(error);
         }
@@ -119,7 +121,7 @@ impl EmbeddedLog {
         if let Some(since) = empty_since
             && let Err(error) = self.files.meta.set_empty_since(since, self.end())
         {
-            // The only consequence is that the empty hub is retained for longer.
+            // Only warn: without the stored time, the empty hub is retained for longer.
             tracing::warn!(%error, "the idle time of an empty hub could not be stored");
         }
         self.files.meta.close();

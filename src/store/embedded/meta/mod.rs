@@ -40,17 +40,18 @@ struct RewriteThreshold {
     content_percent: u64,
 }
 
-/// The threshold while checkpoints are being written. It is high because a redb page can be twice the size of
-/// its content, a file twice the size of its pages, and the space of replaced entries is not wasted: the next
-/// ones reuse it.
+/// The rewrite threshold while checkpoints are being written. It is high because a large file is normal then:
+/// a redb page can be twice the size of its content, and a file twice the size of its pages. Also, new
+/// entries reuse the space of replaced ones.
 const ACTIVE_REWRITE_THRESHOLD: RewriteThreshold =
     RewriteThreshold { file_bytes_min: 16 * 1024 * 1024, content_percent: 600 };
-/// The threshold while idle. A file freshly rewritten in key order stays below it, provided that on average
-/// no more than a third of each page, or of each large value's power-of-two run of pages, is unused.
+/// The rewrite threshold while the hub is idle. A freshly rewritten file stays below it, and so is not
+/// rewritten again, provided that on average at most a third of the space that redb allocates is unused.
+/// (redb rounds a large value up to a power-of-two number of pages.)
 const IDLE_REWRITE_THRESHOLD: RewriteThreshold =
     RewriteThreshold { file_bytes_min: 4 * 1024 * 1024, content_percent: 150 };
 
-/// Replaces [`RewriteThreshold::file_bytes_min`] while space is low.
+/// Replaces [`RewriteThreshold::file_bytes_min`] while disk space is low.
 const LOW_SPACE_FILE_BYTES_MIN: u64 = 1024 * 1024;
 
 /// The log's epoch: 16 bytes, u128 LE.

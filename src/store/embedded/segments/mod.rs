@@ -44,7 +44,8 @@ pub struct SegmentList {
     active: RwLock<Option<ActiveSegment>>,
     /// The most recently opened sealed segments with their base offsets, oldest first.
     open_sealed: Mutex<Vec<(Offset, Arc<SealedSegment>)>>,
-    /// Segments from an earlier run that have not been checked for damage. Each is checked on its first read.
+    /// Segments from an earlier boot that have not been checked for damage. Each is checked on its first
+    /// read.
     unchecked_bases: Mutex<BTreeSet<Offset>>,
     /// The number of existing [`PinGuard`]s. No segment is removed while it is above zero.
     pin_count: Mutex<usize>,
@@ -181,9 +182,9 @@ impl SegmentList {
         Ok(())
     }
 
-    /// Seals the active segment after a failed commit. Returns two flags: the commit was stored despite the
-    /// error, and the segment was empty before the commit. The file is synced first, so that a power loss
-    /// cannot change either answer.
+    /// Seals the active segment after a failed commit. Returns two flags. The first is true if the commit was
+    /// stored despite the error, and the second if the segment was empty before the commit. The file is
+    /// synced first, so that a power loss cannot change either answer.
     fn seal_after_failure(&self, first: Offset, error: &StoreError) -> Result<(bool, bool)> {
         if error.is_fatal() {
             return Err(in_doubt(error.clone()));
@@ -210,7 +211,7 @@ impl SegmentList {
         if page.as_ref().is_ok_and(|page| !page.is_empty()) {
             return page;
         }
-        // If the segment was trimmed during the read, report that instead.
+        // If the segment was trimmed during the read, report the trim instead of the read error.
         self.base_for(from)?;
         let detail = format!("no record at offset {} in a log that ends at {}", from.0, end.0);
         page.and(Err(damaged(&segment::path(&self.directory, base), detail)))
@@ -253,7 +254,7 @@ impl SegmentList {
         bases.range(..=offset).next_back().copied().ok_or_else(trimmed_error)
     }
 
-    /// Returns the sealed segment at `base`, opening it if necessary. A segment from an earlier run is first
+    /// Returns the sealed segment at `base`, opening it if necessary. A segment from an earlier boot is first
     /// checked for damage.
     fn sealed_segment(&self, base: Offset) -> Result<Arc<SealedSegment>> {
         let mut open_segments = self.open_sealed.lock();

@@ -72,9 +72,9 @@ pub fn stored_bytes(record: &Bytes) -> usize {
     LENGTH_BYTES + record.len()
 }
 
-/// Returns the size limit for the next batch, in bytes, given the bytes left to pack. Normally that is all of
-/// them. If they would need a page of more than 8 KiB, and would fit in a page of half that size plus one of
-/// at most 3/8 that size, the limit is the capacity of the half-size page.
+/// Returns the size limit for the next batch, in bytes, given the bytes left to pack. Normally one batch
+/// takes all of them. But if they would need a page of size P > 8 KiB, and would also fit in one page of P/2
+/// plus one of at most 3P/8, the limit is the capacity of a P/2 page, which wastes less space.
 fn batch_bytes_max(bytes_left: usize) -> usize {
     let page_bytes = |bytes: usize| (bytes + PAGE_OVERHEAD_BYTES).next_power_of_two().max(PAGE_BYTES);
     let page = page_bytes(bytes_left);

@@ -1,14 +1,24 @@
-//! The format of a checkpoint set: numbered writes on one NATS subject, each split into *pieces* of one
-//! message. This module does no I/O. All integers are little-endian.
+//! The format of a checkpoint set: numbered *writes* on one NATS subject. Each write is a list of changes,
+//! split into *pieces* that fit in one NATS message. This module does no I/O. All integers are little-endian.
+//!
+//! A piece has this layout:
 //!
 //! ```text
-//! piece, one message                     write, its pieces put together
-//! 0..8    number of the write, from 1    byte 0   1 if it is a base, which holds the whole set; else 0
-//! 8..16   XXH3-64 of the write           then, for each change:
-//! 16..20  index of the piece                key: length u32, text
-//! 20..24  how many pieces there are         0 to delete; or 1, covered offset u64, length u32, bytes
-//! then    the piece's bytes
+//! bytes 0..8    the write's number, starting at 1
+//! bytes 8..16   the XXH3-64 of the whole write
+//! bytes 16..20  the piece's index within the write
+//! bytes 20..24  the number of pieces in the write
+//! bytes 24..    the piece's share of the write's bytes
 //! ```
+//!
+//! A write starts with the byte 1 if it is a *base*, which holds the whole set, and with 0 otherwise. Its
+//! changes follow, each in one of these forms:
+//!
+//! ```text
+//! delete  key length (u32), key, the byte 0
+//! save    key length (u32), key, the byte 1, covered offset (u64), content length (u32), content
+//! ```
+//!
 //! A write takes effect once all its pieces are stored, and only then is the next write sent. So writes are
 //! atomic across a crash, and their numbers reveal both late duplicates and missing writes.
 
@@ -94,7 +104,8 @@ impl CheckpointSet {
         if *is_base == 1 {
             self.parts.clear();
         } else if write_number != self.write_number + 1 {
-            // Earlier writes are missing. If a compaction purged them, a base follows.
+            // Skip this write, because earlier ones are missing. If a compaction purged them, a later base
+            // replaces the whole set anyway.
             return Some(());
         }
         self.write_number = write_number;

@@ -25,12 +25,12 @@ use format::{CheckpointSet, PART_HEADER_BYTES, PIECE_BYTES, PIECE_HEADER_BYTES, 
 
 /// A set is compacted only if it exceeds twice its live size by more than this many bytes.
 pub const COMPACTION_SLACK_BYTES: usize = 4 << 20;
-/// In a small store the slack is its capacity divided by this instead, so that the sets of many hubs can't
-/// fill it.
+/// The compaction slack is at most the store's capacity divided by this, so that the sets of many hubs can't
+/// fill a small store.
 const COMPACTION_SLACK_DIVISOR: u64 = 1024;
 /// A write that copies at most this many bytes of sessions' unacknowledged messages (R13) gets
-/// `Priority::Checkpoint` instead of `Priority::MessageCopy`, which is refused sooner when space is short, so
-/// that one idle session can't block the trim of a full store.
+/// `Priority::Checkpoint`. Larger copies get `Priority::MessageCopy`, which is refused sooner when space is
+/// short. Without this exception, the few messages of one idle session could block the trim of a full store.
 const SMALL_COPY_BYTES_MAX: usize = 64 << 10;
 /// The maximum number of pieces in flight. It is small so that pieces do not delay appends, which use the
 /// same connection.
@@ -220,7 +220,7 @@ impl CheckpointSets {
             let read = || async move {
                 let mut messages = self.stream.read_direct(subject, next_sequence, READ_BYTES).await?;
                 if messages.is_empty() {
-                    // The replica may lag, so ask the leader.
+                    // The replica that served the read may lag, so ask the stream's leader.
                     messages.extend(self.stream.next_message(subject, next_sequence).await?);
                 }
                 Ok(messages)

@@ -88,8 +88,9 @@ impl From<RawMessageError> for ApiError {
 }
 
 impl From<ApiError> for StoreError {
-    /// An error is definite (the request had no effect) only if NATS returns its code before it starts to
-    /// replicate the message. Other codes, and failures without a response, are indefinite.
+    /// Classifies an error as definite (the request had no effect) only if it has a code that NATS returns
+    /// before it starts to replicate the message. Other codes, and failures without a response, are
+    /// indefinite.
     fn from(ApiError { code, text }: ApiError) -> Self {
         let needs_change = |advice| misconfigured(format!("{text}: {advice}"));
         match code.unwrap_or_default() {

@@ -33,13 +33,13 @@ use crate::store::nats::settings::{NatsSettings, Timeouts};
 pub const SUBSCRIPTION_MESSAGES_MAX: usize = 256;
 /// The timeout of a request or a connection attempt.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause between two attempts.
+/// The pause before a failed operation is retried.
 pub const RETRY_PAUSE: Duration = Duration::from_millis(40);
 /// The client disconnects from a server that is silent for three ping intervals.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause before a standby dials its server again.
 const STANDBY_RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// The part of `max_payload` that is left for headers, in bytes.
+/// The part of the server's message size limit (`max_payload`) that is reserved for headers, in bytes.
 const HEADERS_BYTES: usize = 1024;
 
 /// An idle connection to one configured URL. It shows whether that server reaches a stream's leader when the
@@ -211,10 +211,10 @@ impl Connection {
     /// Makes one attempt to store a message, and returns its sequence. A definite failure has stored nothing.
     /// Tells `space` if NATS accepted the message, or rejected it for lack of space.
     ///
-    /// This is a plain request, because each attempt has a time limit of its own. `Context::publish` has one
-    /// limit for all attempts. It also keeps one of its limited in-flight permits for each abandoned attempt,
-    /// and most attempts are abandoned: an append stops waiting for the response once its message is read
-    /// back.
+    /// This sends a plain NATS request instead of calling `Context::publish`, so that each attempt can have
+    /// its own time limit. `Context::publish` uses the same limit for every attempt. It also keeps one of its
+    /// limited in-flight permits for each abandoned attempt, and most attempts are abandoned: an append stops
+    /// waiting for the response once its message is read back.
     pub async fn publish(
         &self,
         subject: &str,
@@ -276,7 +276,8 @@ async fn retry<T, F: Future<Output = Result<T>>>(
 async fn common_options(settings: &NatsSettings) -> Result<ConnectOptions> {
     let mut options = ConnectOptions::new()
         .name("oncewire")
-        // Advertised addresses may bypass a proxy or be unreachable.
+        // Use only the configured URLs. Addresses that the servers advertise may bypass a proxy or be
+        // unreachable.
         .ignore_discovered_servers()
         .ping_interval(PING_INTERVAL)
         .connection_timeout(REQUEST_TIMEOUT)
@@ -307,7 +308,8 @@ async fn dial_standbys(settings: &NatsSettings) -> Result<Vec<Standby>> {
             .name("oncewire standby")
             .retry_on_initial_connect()
             .reconnect_delay_callback(|attempts| STANDBY_RETRY_PAUSE * u32::from(attempts > 1));
-        // Only a bad setting fails here, and the main connection has reported that.
+        // `connect` retries in the background, so it fails only on an invalid setting, which opening the main
+        // connection has already reported.
         if let Ok(client) = options.connect(address.clone()).await {
             standbys.push(Standby { address, client });
         }

@@ -1,10 +1,10 @@
 //! Moves the connection away from a NATS server that accepts clients but is cut off from the other servers.
 //!
-//! From a single connection, that is indistinguishable from the election of a stream's leader. So a process
-//! keeps an idle *standby* connection to each URL. When a stream's leader can't be reached, the process
-//! queries the stream through every standby, and moves only to a server that does reach the leader. Gateways
-//! also answer liveness probes on their standbys, so that other gateways do not declare them gone in the
-//! meantime.
+//! Through a single connection, such a server looks the same as a stream that is electing a leader. So a
+//! process keeps an idle *standby* connection to each URL. When a stream's leader can't be reached, the
+//! process queries the stream through every standby, and moves only to a server that does reach the leader.
+//! Gateways also answer liveness probes on their standbys, so that other gateways do not declare them gone in
+//! the meantime.
 
 use std::time::{Duration, Instant};
 
@@ -22,7 +22,8 @@ use super::stream::StreamInfo;
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause between two comparisons.
 const COMPARE_PAUSE: Duration = Duration::from_millis(250);
-/// The maximum number of comparisons after one reported failure. Together they outlast an election.
+/// The maximum number of comparisons after one reported failure. Together they take longer than the election
+/// of a stream's leader.
 const COMPARISONS_MAX: usize = 40;
 
 /// Starts the failover of a connection in the background, if it has standbys. The task ends when the
@@ -69,16 +70,16 @@ impl Failover {
 
     /// Moves the main connection if a standby reaches more of the leaders of `streams`. `failing_for` is the
     /// time since the failure was reported. Returns false if a leader is unreachable and no server does
-    /// better. In that case, a sole standby that is on the main connection's server reconnects, to try
-    /// another.
+    /// better. In that case, a sole standby that is on the main connection's server reconnects, in case its
+    /// URL also leads to other servers.
     async fn compare(&self, streams: &[String], failing_for: Duration) -> bool {
         if self.main_client.connection_state() != State::Connected {
-            // The client is choosing a server already.
+            // The main connection is already reconnecting, so there is nothing to move.
             return true;
         }
         let current_server = self.main_client.server_info();
-        // A leader that is cut off keeps responding. So a standby counts only the leaders that have heard
-        // from a majority since the failure.
+        // A stream leader that is cut off from the other servers keeps responding. So a standby counts only
+        // the leaders that have heard from a majority since the failure.
         let count_via = |client, max_age| count_reachable_leaders(client, streams, max_age);
         let standby_counts =
             join_all(self.standbys.iter().map(|standby| count_via(&standby.client, failing_for)));
@@ -98,7 +99,8 @@ impl Failover {
             .filter(|(standby, count)| *count > main_count && is_on_other_server(standby))
             .max_by_key(|(_, count)| *count);
         if let Some((standby, standby_count)) = best_standby {
-            // An election may have ended between the two responses.
+            // Ask through the main connection again: the standby may have done better only because a leader
+            // was elected between the two responses.
             if count_via(&self.main_client, Duration::MAX).await >= standby_count {
                 return false;
             }

@@ -27,7 +27,7 @@ use crate::store::error::{Result, definite};
 use crate::store::nats::settings::NatsSettings;
 use crate::store::{StoreError, StoreErrorCause};
 
-/// The reserve is a third of a limit, but at most this.
+/// The maximum size of a limit's reserve, which is otherwise a third of the limit.
 const RESERVE_BYTES_MAX: u64 = 1 << 30;
 /// NATS stores about this much with each message: its subject, a header and a checksum.
 const MESSAGE_OVERHEAD_BYTES: u64 = 128;
@@ -105,7 +105,7 @@ struct Limit {
     measured_at: Instant,
     /// Stored bytes that `reported_usage` may not include yet.
     unreported_bytes: u64,
-    /// Bytes stored since `rotated_at`, and in the period before. They bound `unreported_bytes`, so that
+    /// Bytes stored since `rotated_at`, and in the period before. Their sum caps `unreported_bytes`, so that
     /// space freed by trims becomes visible.
     recent_bytes: [u64; 2],
     /// The start of the current period of `recent_bytes`.
@@ -180,7 +180,8 @@ impl SpaceTracker {
     /// Counts a write, by any gateway, that NATS has stored.
     pub fn record_stored(&self, priority: Priority, bytes: usize) {
         for (scope, limit) in &mut self.state.lock().limits {
-            // Other gateways can't see checkpoint writes, and the usage of an account is reported late.
+            // Gateways can't see each other's checkpoint writes, and NATS reports an account's usage late. So
+            // assume that the other gateways are copying as many message bytes as this one.
             let is_hidden_from_peers = priority == Priority::MessageCopy && *scope == Scope::Account;
             let weight = if is_hidden_from_peers { CONCURRENT_GATEWAYS } else { 1 };
             limit.add((bytes as u64 + MESSAGE_OVERHEAD_BYTES) * weight);
@@ -209,7 +210,7 @@ impl SpaceTracker {
         }
     }
 
-    /// Returns true if the reserve is gone too, so that NATS itself rejects writes or stalls.
+    /// Returns true if even the reserve is used up, so that NATS itself rejects writes or stalls.
     pub fn is_exhausted(&self) -> bool {
         self.exhaustion_reason().is_some()
     }
@@ -294,9 +295,9 @@ impl Limit {
     fn admits(&self, priority: Priority, bytes: u64, in_flight_bytes: u64) -> bool {
         let reserve = self.reserve();
         let required_bytes = match priority {
-            // A publish needs the whole reserve free, but may use up to half of it. If its size were required
-            // on top of the reserve, large publishes could be refused while `pressure` does not report `Full`
-            // to the gateway that trims.
+            // A publish is admitted only while the whole reserve is free, but may then use up to half of it.
+            // If its size were required on top of the reserve, large publishes could be refused before
+            // `pressure` reports `Full`, which is what makes the hub's leader trim the log at once.
             Priority::Publish => CONCURRENT_GATEWAYS * in_flight_bytes + reserve.max(bytes + reserve / 2),
             Priority::MessageCopy => CONCURRENT_GATEWAYS * in_flight_bytes + bytes + reserve / 2,
             Priority::Session => in_flight_bytes + bytes + reserve / 4,

@@ -27,7 +27,7 @@ use super::connection::{Connection, REQUEST_TIMEOUT, SUBSCRIPTION_MESSAGES_MAX};
 use crate::store::error::Result;
 use crate::store::nats::errors::transient;
 
-/// A direct read ends with the message that reaches this many bytes.
+/// The size limit of a direct read, in bytes. The message that reaches the limit is the last one returned.
 pub const READ_BYTES: usize = 2 << 20;
 /// The delays after which a direct read is sent and resent, until a response starts. NATS picks a replica at
 /// random, possibly a frozen one. Resends are few, because each may transfer the same bytes again.
@@ -36,7 +36,7 @@ const READ_ATTEMPT_DELAYS: [Duration; 3] =
 /// The *lease*: a stream's leader is trusted only if it has heard from a majority within this time. No other
 /// leader can exist yet, because an election starts only after 4 s of silence.
 const LEADER_LEASE: Duration = Duration::from_secs(3);
-/// The time to wait for a new leader after a step-down.
+/// The time to wait for a new leader after asking the current one to step down.
 const STEP_DOWN_WAIT: Duration = Duration::from_millis(600);
 
 /// A handle to a stream, which may or may not exist.
@@ -222,8 +222,8 @@ impl Stream {
         }
     }
 
-    /// Deletes the messages that match `subjects` and precede the sequence `before`. `None` disables that
-    /// filter. Retries during an election.
+    /// Deletes the messages that match `subjects` and precede the sequence `before`. Either filter is
+    /// disabled by passing `None`. Retries during an election.
     pub async fn purge(&self, subjects: Option<&str>, before: Option<u64>) -> Result<()> {
         // No message precedes sequence 1, but NATS may interpret such a request as "purge all".
         if before.is_some_and(|before| before <= 1) {
@@ -275,7 +275,8 @@ impl Stream {
         Ok(messages)
     }
 
-    /// Sends a direct read after a delay. Returns its first response, and the subscription for the others.
+    /// Sends a direct read after a delay. Returns its first response, and the subscription on which the
+    /// remaining responses arrive.
     async fn query_replica(&self, delay: Duration, body: &Value) -> Result<(Option<Message>, Subscriber)> {
         if !delay.is_zero() {
             sleep(delay).await;
@@ -287,7 +288,7 @@ impl Stream {
         Ok((responses.next().await, responses))
     }
 
-    /// Reads one message from the leader. `select` specifies which.
+    /// Reads the message that `select` specifies from the stream's leader.
     async fn get(
         &self,
         select: impl FnOnce(RawMessageBuilder) -> RawMessageBuilder,

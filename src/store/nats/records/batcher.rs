@@ -2,11 +2,12 @@
 //! NATS message, and keeps one in flight at a time, so batches are stored in order. The *fetcher* is the
 //! stream's reader in the same gateway.
 //!
-//! ```text
-//! form a batch --> publish --> seen by the fetcher: stored
-//!      ^            |  |  ^
-//!      '- refused --'  '--' outcome unknown: resend the same bytes, without a time limit
-//! ```
+//! Publishing a batch has one of three outcomes:
+//!
+//! * The fetcher sees the batch in the stream. The batch is stored, and the batcher forms the next one.
+//! * NATS refuses the batch. The batcher forms a new one from the appends that are still queued.
+//! * The outcome is unknown. The batcher resends the same bytes, without a time limit.
+//!
 //! An append fails only if no part of it can have been stored, unless the log itself is closed or fails.
 
 use std::collections::VecDeque;
@@ -146,8 +147,8 @@ impl Queue {
         }
     }
 
-    /// Fails the appends that `should_fail` selects. The error is indefinite for those that were sent in
-    /// whole or in part.
+    /// Fails the appends that `should_fail` selects. For those that were sent in whole or in part, the error
+    /// is indefinite: their records may have been stored.
     fn fail(&mut self, error: &StoreError, should_fail: impl Fn(&Append) -> bool) {
         for append in std::mem::take(&mut self.appends) {
             if should_fail(&append) {
@@ -298,7 +299,8 @@ impl Batcher {
         };
         self.fetcher.update_known_sequence(sequence);
         loop {
-            // If the fetcher passes `sequence` without seeing this batch, NATS has reused the sequence.
+            // If the fetcher passes `sequence` without seeing this batch, NATS has lost the batch and given
+            // its sequence to another message.
             let missed_batch = self.fetcher.wait_for(|state| {
                 (state.last_sequence >= sequence && state.in_flight_sequence.is_none()).then_some(())
             });
@@ -317,7 +319,8 @@ impl Batcher {
     async fn back_off(&self, error: &StoreError) {
         let connection = self.connection();
         connection.report_failure(Some(&self.fetcher.source.stream.name), error);
-        // Fail at once if the store is full, because that lasts longer than an election.
+        // Waiting helps with a brief outage, such as a NATS leader election. A full store stays full, so in
+        // that case fail the appends at once.
         let time_limit = if error.is_full() { Duration::ZERO } else { connection.timeouts.operation };
         let error = connection.space.explain_error(error.clone());
         let has_timed_out = |append: &Append| append.is_unsent() && append.queued_at.elapsed() >= time_limit;

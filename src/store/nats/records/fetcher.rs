@@ -6,9 +6,9 @@
 //! next sequence number, and reads from the stream after a gap or a silence. It never waits for a tail: a
 //! tail that lags beyond the fetcher's buffer reads from the stream itself.
 //!
-//! A stream that was rolled back may have grown again, so its length proves nothing. After each reconnect,
-//! and after any other sign of a different history, the fetcher accepts no messages until it has verified its
-//! last message against the stream's leader.
+//! A stream that was rolled back may have grown again, so its length does not show that it is intact. After
+//! each reconnect, and after any other sign of a different history, the fetcher accepts no messages until it
+//! has verified its last message against the stream's leader.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -67,7 +67,8 @@ pub struct State {
     pub known_sequence: u64,
     /// The estimated size of the stream: the leader's last report plus the messages accepted since.
     pub stream_bytes: u64,
-    /// The last sequence included in the leader's last report of the size.
+    /// The stream's last sequence when the leader last reported its size. Only later messages are added to
+    /// `stream_bytes`.
     counted_sequence: u64,
     /// The amount by which the local clock was ahead of the leader's in its last report, in milliseconds.
     pub clock_skew_ms: Option<i64>,
@@ -82,7 +83,7 @@ pub struct State {
     /// The `Connection::connect_count` at which the stream was last verified to continue the accepted
     /// history.
     verified_connect_count: Option<u64>,
-    /// The batcher's in-flight record batch, kept so that it need not be decoded.
+    /// The batcher's in-flight record batch, kept so that it need not be decoded when it is read back.
     in_flight_batch: Option<(BatchHeader, Arc<[Arc<Record>]>)>,
     /// The header and size of the last accepted message.
     last_message: Option<(BatchHeader, usize)>,
@@ -155,7 +156,8 @@ impl Fetcher {
             result = self.monitor() => result,
             result = self.wait_for(|state| state.reported_loss.clone()) => result.and_then(Err),
         };
-        // After any other failure, only a restart can determine what the stream holds.
+        // Any failure other than lost history is fatal, because only a restart can then determine what the
+        // stream holds.
         if error.is_history_lost() { error } else { definite(StoreErrorCause::Fatal(error.to_string())) }
     }
 
@@ -247,8 +249,9 @@ impl Fetcher {
             let missing_before = self.next_missing();
             sleep(LEADER_CHECK_INTERVAL).await;
             let response = self.query_leader().await;
-            // Detect a fetcher that is stuck. Heartbeats use another stream, so nothing else would move this
-            // gateway's clients to a gateway that can read the log.
+            // Detect a fetcher that keeps missing the same message. Heartbeats use another stream, so this
+            // gateway would not count as isolated, and its clients would never move to one that can read the
+            // log.
             if missing_before.is_none() || missing_before != self.next_missing() {
                 stuck_for = Duration::ZERO;
             } else if response.is_ok() {
@@ -288,7 +291,8 @@ impl Fetcher {
         let (mut state_changes, mut poll_interval) = (connection.state_changes.clone(), POLL_INTERVAL_MIN);
         loop {
             self.release_and_update_health();
-            // A message that the leader has reported is usually in flight already, so wait briefly for it.
+            // A message that the leader has reported is usually already on its way through the subscription,
+            // so wait briefly for it.
             let wait = if self.next_missing().is_some() { RETRY_PAUSE } else { poll_interval };
             tokio::select! {
                 biased;
@@ -378,8 +382,8 @@ impl Fetcher {
         if sequence == state.last_sequence
             && state.last_message.is_some_and(|(last_header, _)| Some(last_header) != header)
         {
-            // This differs from the message accepted at the same sequence. It may come from a stale replica,
-            // so verify with the leader before reporting a loss.
+            // This message differs from the one accepted at the same sequence. It may come from a stale
+            // replica, so verify with the leader before reporting a loss.
             state.verified_connect_count = None;
         }
         if state.verified_connect_count != Some(self.connection().connect_count()) {

@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! append --> batcher --> stream --> fetcher --> tail, one for each shard
-//!                           '--------------------^ while the tail lags
+//!                           '--------------------^ direct reads while the tail lags
 //! ```
 
 pub mod batcher;

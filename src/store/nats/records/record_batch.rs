@@ -29,7 +29,8 @@ pub const BATCH_RECORDS_MAX: usize = 4096;
 pub const HEADER_BYTES: usize = 33;
 /// The size of each record's length prefix, in bytes.
 const LENGTH_BYTES: usize = 4;
-/// The maximum number of batchers that `ContinuityChecker` tracks. One more resets its state.
+/// The maximum number of batchers that `ContinuityChecker` tracks. On seeing one more, it forgets them all
+/// and starts again.
 pub const BATCHERS_MAX: usize = 4096;
 
 /// Returns the offset of the first record in the message at `sequence`.

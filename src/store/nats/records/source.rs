@@ -16,10 +16,10 @@ use crate::store::nats::client::stream::{READ_BYTES, StoredMessage, Stream, Stre
 use crate::store::nats::errors::{history_lost, transient};
 use crate::store::nats::layout::{StreamKind, epoch_of};
 
-/// The number of consecutive responses from the stream's leader that must show a loss. A single one may come
-/// from a deposed leader.
+/// The number of consecutive responses from the stream's leader that must show a loss before it is believed.
+/// A single response may come from a server that is no longer the leader.
 const LOSS_RESPONSES_MIN: usize = 3;
-/// After this many responses, a loss is accepted even if they all came from the same server.
+/// After this many responses, a loss is believed even if they all came from the same server.
 const LOSS_RESPONSES_MAX: usize = 10;
 /// The pause between two checks of a suspected loss.
 const LOSS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -116,7 +116,7 @@ impl LogSource {
             Some(StreamInfo { state, .. }) if state.num_deleted > 0 => {
                 format!("{} messages are missing inside the stream", state.num_deleted)
             }
-            // A trim always leaves the last message.
+            // A trim always leaves the last message, so an emptied stream means a loss.
             Some(StreamInfo { state, .. }) if state.messages == 0 && state.last_seq > 0 => {
                 "the stream was purged".to_owned()
             }

@@ -102,8 +102,8 @@ impl Reader {
                 Err(error) if error.is_transient() => sleep(RETRY_PAUSE).await,
                 result => self.unread_messages = result?.into(),
             }
-            // Drop messages beyond the fetcher's position, because only the fetcher verifies that the history
-            // is unchanged.
+            // Drop messages beyond the fetcher's position, because only the fetcher verifies that the stream
+            // has not lost or replaced messages.
             let last_sequence = self.fetcher.state.lock().last_sequence;
             self.unread_messages.retain(|message| message.sequence <= last_sequence);
         }

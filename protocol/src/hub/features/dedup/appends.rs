@@ -7,8 +7,8 @@ use crate::log::{AppendKey, AppliedAppends, BootId, CounterSet};
 /// The applied append counters of each boot and shard. A shard numbers the records that it appends with a
 /// counter, which a retry keeps.
 ///
-/// Few counters are stored: each record's key also carries a counter below which all of its shard's appends
-/// are resolved, and the counters below that are forgotten.
+/// Few counters are stored: each record's key also carries a bound below which all of its shard's appends are
+/// resolved. Counters below the bound are forgotten.
 #[derive(Debug, Default)]
 pub struct AppendDedup {
     proposers: BTreeMap<(BootId, u16), AppliedCounters>,
@@ -16,7 +16,7 @@ pub struct AppendDedup {
 
 #[derive(Debug, Default)]
 struct AppliedCounters {
-    /// All appends with a lower counter are resolved, so a record with one is a duplicate.
+    /// All appends with a lower counter are resolved, so a record with such a counter is a duplicate.
     resolved_below: u64,
     /// The applied counters from `resolved_below` upwards.
     counters: CounterSet,

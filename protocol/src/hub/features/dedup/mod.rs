@@ -51,7 +51,8 @@ impl Dedup {
         let Some(request) = &record.key.request else { return Ok(()) };
         match self.requests.look_up(request, time) {
             Lookup::Duplicate(refusal) => return Err(IgnoreReason::DuplicateRequest(refusal)),
-            // A single gateway refuses id conflicts and too-old requests before the append (R4).
+            // A standalone gateway has already refused id conflicts and too-old requests before the append
+            // (R4), so only a shared log needs the checks below.
             _ if !is_shared_log => {}
             Lookup::IdConflict if request.is_strict || request.is_repeatable() => {
                 return Err(IgnoreReason::IdConflict);

@@ -30,8 +30,8 @@ impl PendingRequests {
     }
 
     /// Returns the outcome of a request that must not be executed, or `None` if it may be. `lookup` is its
-    /// status among the requests that have been applied. A strict or repeatable request is also refused if a
-    /// pending request has its id.
+    /// status among the requests that have been applied. A request that is repeatable or has `is_strict` set
+    /// is also refused if a pending request has its id.
     pub fn known_outcome(&self, key: &IdempotencyKey, lookup: Lookup) -> Option<CommandResult> {
         let is_strict = key.is_strict || key.is_repeatable();
         let is_id_pending = || entries_with_id(&self.duplicates, key.digest.id).next().is_some();

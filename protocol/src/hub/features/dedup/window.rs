@@ -2,8 +2,9 @@
 //!
 //! A *repeatable* request carries the time at which it was first sent, and a *plain* one does not. The kinds
 //! are kept separately, so that neither evicts the other. The window remembers the latest first-sent time of
-//! the repeatable requests that it has evicted. An unknown one that was first sent later can't have been
-//! evicted, so it is new. This test uses only the application's timestamps, not the gateway's clock.
+//! the repeatable requests that it has evicted. A request that is not in the window and was first sent after
+//! that time can't have been evicted, so it is new. This test uses only the application's timestamps, not the
+//! gateway's clock.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -11,8 +11,8 @@ pub const LINE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Maximum number of lines read ahead.
 const LINES_AHEAD_MAX: usize = 8;
 
-/// A channel of lines without their line endings. An item from the line editor may hold several pasted lines.
-/// It closes at the end of the input.
+/// A channel of lines without their line endings, which closes at the end of the input. An item from the line
+/// editor may hold several pasted lines.
 pub type Lines = mpsc::Receiver<io::Result<String>>;
 
 /// Returns the lines of standard input.

@@ -93,7 +93,7 @@ async fn listen(
 /// Completes when the pipe on standard output is closed, so that `listen | head -1` does not wait for a
 /// second message. Returns `None` if the output cannot be watched, as with a file.
 async fn stdout_closed() -> Option<()> {
-    // `Sender::from_owned_fd` would make the pipe non-blocking, which would affect `print` too.
+    // Avoid `Sender::from_owned_fd`: it makes the pipe non-blocking, so printing to a full pipe would fail.
     let descriptor = std::io::stdout().as_fd().try_clone_to_owned().ok()?;
     let output = pipe::Sender::from_owned_fd_unchecked(descriptor).ok()?;
     output.ready(Interest::ERROR).await.ok().map(drop)

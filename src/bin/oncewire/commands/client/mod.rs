@@ -1,7 +1,7 @@
 //! `oncewire client`, `send` and `listen`: a reliable client for interactive use and for scripts.
 //!
-//! This module handles URLs, sockets and the terminal. `oncewire_protocol::client`, driven by `session`,
-//! decides when to resume, acknowledge and resend.
+//! This module handles URLs, sockets and the terminal. `oncewire_protocol::client`, driven by the `session`
+//! module, decides when to resume, acknowledge and resend.
 
 mod commands;
 mod input;

@@ -63,7 +63,7 @@ pub struct Session {
     socket: Option<(SocketId, Socket)>,
     /// Events not yet returned by `next`. The socket is not read until this queue is empty.
     events: VecDeque<Result<Event, SessionError>>,
-    /// The origin of the protocol client's clock.
+    /// The instant that is time zero on the protocol client's clock.
     started_at: Instant,
     /// How long to keep trying to connect or resume.
     retry_window: Duration,

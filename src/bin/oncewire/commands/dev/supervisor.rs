@@ -1,11 +1,9 @@
 //! Runs this program as a child process, and restarts it when it is killed.
 //!
-//! ```text
-//! supervisor --starts, forwards signals--> child process
-//!            <--listen addresses--- lifeline ---end of file when the supervisor is gone-->
-//! ```
-//! The lifeline is a Unix socket passed as the child's standard input. The child sends its listen addresses
-//! over it, and the supervisor passes them unchanged to the next child.
+//! The supervisor forwards signals to the child. The two are connected by the *lifeline*, a Unix socket
+//! passed as the child's standard input. The child sends its listen addresses over it, and the supervisor
+//! passes them unchanged to the next child. End of file on the lifeline tells the child that the supervisor
+//! is gone.
 //!
 //! A child is restarted only if SIGKILL ended it and no stop was requested. If the child exits, the
 //! supervisor exits with the same code. A child exits as soon as its supervisor is gone, however the

@@ -51,7 +51,7 @@ pub(super) async fn run(
         let outcome = match operation {
             Operation::Inspect => inspect(&store, hub).await,
             Operation::Verify => verify(&store, config, hub).await,
-            // The next session recreates a removed hub, in a new epoch.
+            // Removing the hub is enough: the next session to open recreates it in a new epoch.
             Operation::NewEpoch { .. } => remove(&store, hub).await.map(|()| NEW_EPOCH_MESSAGE.to_owned()),
             Operation::Remove => remove(&store, hub).await.map(|()| "removed".to_owned()),
         };

@@ -81,7 +81,8 @@ pub fn run(args: &TopArgs) -> Result<(), Failure> {
 /// Runs the interactive view. It keeps running if the gateway stops responding, because the operator may be
 /// watching a restart.
 async fn run_interactive(client: &AdminClient, mut snapshot: Snapshot) -> std::io::Result<()> {
-    // Install the handlers first, so that a signal cannot leave the terminal in raw mode.
+    // Install the signal handlers before entering raw mode, so that a signal cannot leave the terminal in
+    // that mode.
     let mut signals = StopSignals::listen()?;
     let mut terminal = Terminal::enter_full_screen()?;
     let mut snapshots = std::pin::pin!(stream::repeat(()).then(|()| async {
