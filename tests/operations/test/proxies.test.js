@@ -53,7 +53,7 @@ describe("behind a proxy", { concurrency: true }, () => {
       await gateway.daemon.says(new RegExp(`connections_per_address_max.* peer=${ann}:`));
 
       await serviceOf(proxy, { agent: new https.Agent({ localAddress: application }) }).closeUserConnections("nobody");
-      await gateway.daemon.says(new RegExp(`audit.* from="?${application}\\b`));
+      await gateway.daemon.says(new RegExp(`audit.* address="?${application}\\b`));
 
       await gateway.daemon.stop("SIGKILL");
       assert.ok((await upgrade(t, proxy, bob)) >= 500);

@@ -31,8 +31,10 @@ const SAMPLE_SIZE: usize = 3;
 const CAUGHT_BY_CORPORA_MIN: usize = 25;
 /// The packages whose features cargo resolves. With another selection it would build the dependencies again.
 const PACKAGES: [&str; 4] = ["-p", "oncewire-simulation", "-p", "oncewire-fuzz"];
+/// From this many worlds on, optimising the simulation saves more time than it takes.
+const OPTIMISED_WORLDS_MIN: u64 = 200;
 /// The packages that are built again for each mutation.
-const UNOPTIMISED: [&str; 4] =
+const REBUILT_PACKAGES: [&str; 4] =
     ["oncewire-checker", "oncewire-fuzz", "oncewire-protocol", "oncewire-simulation"];
 
 /// Checks that every mutation applies, and that the chosen ones are caught
@@ -220,7 +222,7 @@ impl SourceCopy {
             (None, test) => test.clone().context("nothing says what catches it")?,
         };
         if let Some(name) = &mutation.test {
-            let mut test = self.cargo("test");
+            let mut test = self.cargo("test", 0);
             test.args(["-p", "oncewire-protocol", "--lib", name]);
             test.env("PROPTEST_RNG_SEED", "1").env("PROPTEST_MAX_SHRINK_ITERS", "0");
             let test = test.env("PROPTEST_DISABLE_FAILURE_PERSISTENCE", "true").output()?;
@@ -235,7 +237,11 @@ impl SourceCopy {
 
     /// Runs worlds until one fails, and returns the failure.
     fn simulate(&self, worlds: u64, is_cluster: bool) -> Result<String> {
-        let build = self.cargo("build").args(PACKAGES).args(["--bin", "oncewire-simulate"]).output()?;
+        let build = self
+            .cargo("build", u8::from(worlds >= OPTIMISED_WORLDS_MIN))
+            .args(PACKAGES)
+            .args(["--bin", "oncewire-simulate"])
+            .output()?;
         ensure!(build.status.success(), "it can't be built: {}", text(&build));
         let mut simulate = Command::new(self.target.join("debug/oncewire-simulate"));
         simulate.args(is_cluster.then_some("--cluster"));
@@ -252,19 +258,19 @@ impl SourceCopy {
     /// Returns true if the fuzz corpora fail with the patch that is applied.
     fn is_caught_by_corpora(&self) -> Result<bool> {
         let name = "every_file_of_every_corpus_passes";
-        let mut test = self.cargo("test");
+        let mut test = self.cargo("test", 0);
         let test = test.args(PACKAGES).args(["--test", "corpora", name]).output()?;
         let out = String::from_utf8_lossy(&test.stdout);
         ensure!(out.contains("running 1 test"), "{name} did not run: {}", text(&test));
         Ok(!test.status.success())
     }
 
-    fn cargo(&self, command: &str) -> Command {
+    fn cargo(&self, command: &str, opt_level: u8) -> Command {
         let mut cargo = Command::new(env::var_os("CARGO").unwrap_or(OsString::from("cargo")));
         cargo.args([command, "--locked", "--quiet", "--target-dir"]).arg(&self.target);
         // Building takes nearly all the time, because most bugs are caught within a few worlds.
-        for package in UNOPTIMISED {
-            cargo.args(["--config", &format!("profile.dev.package.{package}.opt-level=0")]);
+        for package in REBUILT_PACKAGES {
+            cargo.args(["--config", &format!("profile.dev.package.{package}.opt-level={opt_level}")]);
         }
         cargo.env("CARGO_INCREMENTAL", "1");
         cargo.current_dir(&self.tree);
