@@ -121,7 +121,7 @@ fn production_lines<'a>(file: &str, text: &'a str) -> impl Iterator<Item = (usiz
     lines.filter(|(_, line)| !line.trim_start().starts_with("//"))
 }
 
-/// Returns the top-level module of a file: `src/edge/socket.rs` is in `edge`.
+/// Returns the top-level module of a file: `src/edge/socket/mod.rs` is in `edge`.
 fn top_module(file: &str, source_root: &str) -> String {
     let rest = file.strip_prefix(source_root).unwrap();
     rest.split('/').next().unwrap().trim_end_matches(".rs").to_owned()

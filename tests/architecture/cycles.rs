@@ -7,7 +7,7 @@ use proc_macro2::{Delimiter, Spacing, TokenStream, TokenTree};
 
 use super::{production_lines, rust_files, top_module};
 
-/// A module path, such as `["edge", "socket", "link"]` for `src/edge/socket/link.rs`.
+/// A module path, such as `["edge", "socket", "reader"]` for `src/edge/socket/reader.rs`.
 type Module = Vec<String>;
 type ImportGraph = BTreeMap<Module, BTreeSet<Module>>;
 

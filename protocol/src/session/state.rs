@@ -44,7 +44,7 @@ pub struct Session {
     pub outbox: SharedOutbox,
     /// The time for which the session survives without a socket, in seconds.
     pub retention_seconds: u32,
-    /// The expiry time. Set while the session is detached.
+    /// The expiry time. Set while the session is detached and this boot is responsible for ending it.
     pub expires_at: Option<Time>,
     /// True if this gateway tried to end the session for a reason other than expiry, and a resume cancelled
     /// the attempt. Only one such cancellation is allowed. Otherwise a client that keeps moving between
@@ -76,8 +76,10 @@ pub struct Session {
 /// ```text
 /// Live            --> Finishing   the client closes the session or violates the protocol, a raw frame or an
 ///                                 event is refused, or an unreliable session loses its socket
-/// Finishing       --> Ending      the pending requests are resolved, or an event handler has been called
+/// Finishing       --> Ending      the pending requests are resolved, or one is waiting for an event handler
 /// Live, Finishing --> Ending      outbox overflow, eviction, expiry, or the gateway stops
+/// Finishing       --> Live        the session moves to another gateway
+/// Ending          --> Live        a resume cancels the end
 /// Ending          --> (removed)   the `Ended` record is applied
 /// ```
 ///

@@ -37,7 +37,7 @@ impl PongQueue {
         }
     }
 
-    /// Moves all pongs to the end of `out`. Frees the buffer, because most sockets never receive a ping.
+    /// Moves all pongs to the end of `out`. Frees the buffer, because pings from clients are rare.
     pub fn write(&mut self, out: &mut BytesMut) {
         out.extend_from_slice(&std::mem::take(&mut self.0));
     }

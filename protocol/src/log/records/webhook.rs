@@ -24,8 +24,8 @@ impl fmt::Debug for HandlerState {
 }
 
 /// The id of an event within its session (`ce-id`), the same for every delivery attempt. `Display` gives the
-/// decimal integer that handlers see, which is unique within the session unless it has more boots, or more
-/// events in one boot, than `EventId::number` has ranges and ids for.
+/// decimal integer that handlers see, which is unique within the session for up to about a million boots and a
+/// billion events per boot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EventId {
     /// An id from the session's counter, below [`EventId::ACK_ID_BASE`]. 0 is the `connect` event.

@@ -20,7 +20,7 @@ const FORMAT_ADVICE: &str =
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Connection")]
 pub struct ConnectionArgs {
-    /// A connection string, a client URL (ws or wss), or the HTTP address of an `oncewire dev`. Prefer the
+    /// A connection string, a client URL (ws or wss), or the loopback URL of an `oncewire dev`. Prefer the
     /// variable, because other users can see the command line [default: the local `oncewire dev`]
     #[arg(long, value_name = "TARGET", env = "ONCEWIRE_CONNECT", hide_env_values = true, value_parser = parse_secret)]
     pub connect: Option<Secret>,
