@@ -90,12 +90,18 @@ impl GatewayProcess {
 
     /// Returns the current resident memory, in MiB.
     pub fn resident_mib(&self) -> usize {
-        self.status_mib("VmRSS:")
+        self.memory_mib("VmRSS:")
     }
 
     /// Returns the peak resident memory, in MiB.
     pub fn resident_mib_max(&self) -> usize {
-        self.status_mib("VmHWM:")
+        self.memory_mib("VmHWM:")
+    }
+
+    /// Counts the program's code as a fixed amount, because its size depends on the build profile.
+    fn memory_mib(&self, name: &str) -> usize {
+        const CODE_MIB: usize = 20;
+        (self.status_mib(name) + CODE_MIB).saturating_sub(self.status_mib("RssFile:"))
     }
 
     fn status_mib(&self, name: &str) -> usize {
