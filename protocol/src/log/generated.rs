@@ -269,7 +269,7 @@ pub struct MetadataEntry {
 /// The ack floors of sessions advance. Both lists have one element per session, and at least one.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Acked {
-    /// Session numbers, delta-encoded.
+    /// The offsets of the sessions' `Opened` records, delta-encoded.
     #[prost(uint64, repeated, tag = "1")]
     pub sessions: ::prost::alloc::vec::Vec<u64>,
     #[prost(uint64, repeated, tag = "2")]

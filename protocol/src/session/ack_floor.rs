@@ -19,8 +19,8 @@ use crate::log::Offset;
 /// messages.
 const URGENT_LIMIT_DIVISOR: usize = 4;
 
-/// The queue of a shard's sessions that need an ack floor update, by session number (the offset of the
-/// `Opened` record). Outboxes add to the queue and the shard drains it. The memory budget also uses it to
+/// The queue of a shard's sessions that need an ack floor update, each identified by the offset of its
+/// `Opened` record. Outboxes add to the queue and the shard drains it. The memory budget also uses it to
 /// wake the shard for eviction.
 #[derive(Debug, Default)]
 pub struct AckFloorQueue(Mutex<QueueState>);
@@ -101,7 +101,8 @@ impl AckFloorQueue {
 /// Counts the messages that one session has freed since its last ack floor update.
 #[derive(Debug, Default)]
 pub struct AckFloorTracker {
-    /// The session's number and its shard's queue. `None` if the session's acks need not be in the log.
+    /// The offset of the session's `Opened` record, and its shard's queue. `None` if the session's acks need not
+    /// be in the log.
     queue: Option<(Offset, Arc<AckFloorQueue>)>,
     /// True while the session is in the shard's queue.
     is_queued: bool,
@@ -113,7 +114,7 @@ pub struct AckFloorTracker {
 }
 
 impl AckFloorTracker {
-    /// Creates the tracker for the session with this number, which will be added to `queue` when needed.
+    /// Creates the tracker for the session opened at offset `session`, which it adds to `queue` when needed.
     pub fn new(session: Offset, queue: Arc<AckFloorQueue>) -> Self {
         Self { queue: Some((session, queue)), ..Self::default() }
     }

@@ -25,8 +25,8 @@ use crate::wire::{AckError, Close, Downstream, Encoding, SequenceId, Upstream};
 pub struct Session {
     /// The session's connection id, user and subprotocol.
     pub identity: SessionIdentity,
-    /// The offset of the session's `Opened` record. Ack floor updates identify the session by this number.
-    pub number: Offset,
+    /// The offset of the session's `Opened` record. Ack floor updates identify the session by it.
+    pub opened_offset: Offset,
     /// The session's holder (the gateway that it last connected to) and owner (the gateway that appends its
     /// records).
     pub ownership: Ownership,
@@ -107,7 +107,7 @@ impl Session {
         outbox.charge_to(budget);
         let mut session = Self {
             identity: opened.identity.clone(),
-            number: ownership.attach_offset,
+            opened_offset: ownership.attach_offset,
             ownership,
             chunk: chunk_of(&opened.identity.connection_id),
             permissions: Permissions::from_roles(&opened.roles),
@@ -190,7 +190,7 @@ impl Session {
             },
             state: self.events.state.clone(),
             boot_count: self.events.boot_count,
-            number: self.number,
+            opened_offset: self.opened_offset,
             ownership: self.ownership,
         }
     }
@@ -219,7 +219,7 @@ impl Session {
         }
         let mut session = Self {
             chunk: chunk_of(&identity.connection_id),
-            number: stored.number,
+            opened_offset: stored.opened_offset,
             ownership: stored.ownership,
             identity,
             permissions: Permissions::restore(stored.join_leave, stored.send),

@@ -28,7 +28,7 @@ const TIMER: Timer = Timer::Feature(FeatureTimer::AckFloors);
 /// Removes the acknowledged messages from the sessions' outboxes.
 pub fn apply(ctx: &mut ApplyContext, ack_floors: &[AckFloor]) {
     for ack_floor in ack_floors {
-        if let Some(session) = ctx.sessions.find_by_number(ack_floor.session) {
+        if let Some(session) = ctx.sessions.find_by_opened_offset(ack_floor.session) {
             session.outbox.lock().acknowledge(ack_floor.sequence_id);
         }
     }
@@ -70,7 +70,7 @@ impl AckFloors {
     /// Makes a reliable session's outbox add the session to the queue whenever its ack floor moves.
     pub fn on_session_added(&self, session: &Session) {
         if session.identity.subprotocol.is_reliable() {
-            let tracker = AckFloorTracker::new(session.number, Arc::clone(&self.queue));
+            let tracker = AckFloorTracker::new(session.opened_offset, Arc::clone(&self.queue));
             session.outbox.lock().set_ack_floor_tracker(tracker);
         }
     }
@@ -128,7 +128,8 @@ impl AckFloors {
             self.queue.take(usize::MAX);
             return;
         }
-        for session in failed.sessions.iter().filter_map(|number| ctx.sessions.find_by_number(*number)) {
+        for session in failed.sessions.iter().filter_map(|offset| ctx.sessions.find_by_opened_offset(*offset))
+        {
             session.outbox.lock().on_ack_floor_lost();
         }
         if !self.queue.is_empty() {
@@ -152,9 +153,9 @@ impl AckFloors {
     /// round started wait for the next one.
     fn continue_round(&mut self, ctx: &mut LiveContext) {
         while self.remaining > 0 {
-            let numbers = self.queue.take(self.remaining.min(ACK_FLOORS_PER_RECORD_MAX));
-            self.remaining = if numbers.is_empty() { 0 } else { self.remaining - numbers.len() };
-            let sessions = numbers.iter().filter_map(|number| ctx.sessions.find_by_number(*number));
+            let offsets = self.queue.take(self.remaining.min(ACK_FLOORS_PER_RECORD_MAX));
+            self.remaining = if offsets.is_empty() { 0 } else { self.remaining - offsets.len() };
+            let sessions = offsets.iter().filter_map(|offset| ctx.sessions.find_by_opened_offset(*offset));
             let mut ack_floors: Vec<_> = sessions.filter_map(take_ack_floor).collect();
             if ack_floors.is_empty() {
                 continue;
@@ -175,5 +176,5 @@ impl AckFloors {
 fn take_ack_floor(session: &Session) -> Option<AckFloor> {
     let sequence_id = session.outbox.lock().take_queued_ack_floor()?;
     let is_ending = matches!(session.phase, Phase::Ending(_));
-    (!is_ending).then_some(AckFloor { session: session.number, sequence_id })
+    (!is_ending).then_some(AckFloor { session: session.opened_offset, sequence_id })
 }

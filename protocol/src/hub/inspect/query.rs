@@ -85,8 +85,8 @@ impl Shard {
         let sessions = self.sessions.keys_of_user(user_id.as_str()).map(|key| &self.sessions[key]);
         let own_boot = self.proposer.boot();
         let evictable = sessions.filter(|session| expiry::is_evictable(session, own_boot, &self.handoffs));
-        let oldest = evictable.min_by_key(|session| session.number)?;
-        Some((oldest.number, oldest.identity.connection_id.clone()))
+        let oldest = evictable.min_by_key(|session| session.opened_offset)?;
+        Some((oldest.opened_offset, oldest.identity.connection_id.clone()))
     }
 
     /// Returns true if the request with this key is in the deduplication window at `now`.

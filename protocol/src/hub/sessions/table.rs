@@ -31,7 +31,7 @@ const PREFETCH_OUTBOXES: usize = 32;
 /// A group's members in fan-out order. Each entry has the outbox, so fan-out needs no session lookup.
 pub type Members = IndexMap<SessionKey, SharedOutbox, BuildHasherDefault<DefaultHasher>>;
 
-/// A shard's sessions, indexed by connection id, session number, chunk, group and user.
+/// A shard's sessions, indexed by connection id, `Opened` offset, chunk, group and user.
 #[derive(Debug)]
 pub struct SessionTable {
     shard_id: ShardId,
@@ -52,7 +52,7 @@ pub struct SessionTable {
 struct Indexes {
     by_connection_id: BTreeMap<ConnectionId, SessionKey>,
     /// Reliable sessions only, by the offset of their `Opened` record.
-    by_number: BTreeMap<Offset, SessionKey>,
+    by_opened_offset: BTreeMap<Offset, SessionKey>,
     by_chunk: BTreeMap<u16, BTreeSet<SessionKey>>,
     by_group: BTreeMap<GroupName, Members>,
     by_user: BTreeMap<UserId, BTreeSet<SessionKey>>,
@@ -119,9 +119,9 @@ impl SessionTable {
         self.get(self.key_of(connection_id)?).filter(|session| session.phase == Phase::Live)
     }
 
-    /// Returns the reliable session whose `Opened` record is at offset `number`.
-    pub fn find_by_number(&self, number: Offset) -> Option<&Session> {
-        self.get(*self.indexes.by_number.get(&number)?)
+    /// Returns the reliable session whose `Opened` record is at `offset`.
+    pub fn find_by_opened_offset(&self, offset: Offset) -> Option<&Session> {
+        self.get(*self.indexes.by_opened_offset.get(&offset)?)
     }
 
     pub fn by_connection_id(&self) -> &BTreeMap<ConnectionId, SessionKey> {
@@ -133,8 +133,8 @@ impl SessionTable {
     }
 
     #[cfg(test)]
-    pub fn by_number(&self) -> &BTreeMap<Offset, SessionKey> {
-        &self.indexes.by_number
+    pub fn by_opened_offset(&self) -> &BTreeMap<Offset, SessionKey> {
+        &self.indexes.by_opened_offset
     }
 
     /// Returns the groups that have members.
@@ -184,7 +184,7 @@ impl SessionTable {
         self.ownership.record_change(key, None, Some(session.ownership));
         indexes.by_connection_id.insert(session.identity.connection_id.clone(), key);
         if session.identity.subprotocol.is_reliable() {
-            indexes.by_number.insert(session.number, key);
+            indexes.by_opened_offset.insert(session.opened_offset, key);
         }
         if let Some(user_id) = &session.identity.user_id {
             indexes.by_user.entry(user_id.clone()).or_default().insert(key);
@@ -199,7 +199,7 @@ impl SessionTable {
         let (session, indexes) = (self.sessions.remove(key)?, &mut self.indexes);
         self.ownership.record_change(key, Some(session.ownership), None);
         indexes.by_connection_id.remove(&session.identity.connection_id);
-        indexes.by_number.remove(&session.number);
+        indexes.by_opened_offset.remove(&session.opened_offset);
         if let Some(user_id) = &session.identity.user_id {
             remove_from_set(&mut indexes.by_user, user_id, key);
         }
@@ -277,9 +277,9 @@ impl UncoveredSessions<'_> {
         self.get(self.table.key_of(connection_id)?)
     }
 
-    /// Returns the reliable session whose `Opened` record is at offset `number`.
-    pub fn find_by_number(&mut self, number: Offset) -> Option<SessionMut<'_>> {
-        self.get(*self.table.indexes.by_number.get(&number)?)
+    /// Returns the reliable session whose `Opened` record is at `offset`.
+    pub fn find_by_opened_offset(&mut self, offset: Offset) -> Option<SessionMut<'_>> {
+        self.get(*self.table.indexes.by_opened_offset.get(&offset)?)
     }
 
     /// Creates a session that `boot` holds and owns. Returns `None` if the session exists, belongs to another

@@ -253,7 +253,7 @@ fn an_ending_session_gets_no_ack_floor() {
     world.close(&bob, crate::hub::SocketEnd::ClosedNormally);
     ack_floor(&mut world);
     assert!(logged_ack_floors(&world).is_empty());
-    assert_eq!((world.shard.session_count(), world.shard.sessions.by_number().len()), (1, 1));
+    assert_eq!((world.shard.session_count(), world.shard.sessions.by_opened_offset().len()), (1, 1));
 }
 
 #[test]
@@ -265,7 +265,7 @@ fn unreliable_sessions_have_no_ack_floors() {
     publish_each(&mut world, &alice, 1..=5);
     assert_eq!(world.read_frames(&plain).len(), 6);
     world.read_frames(&plain);
-    assert_eq!((world.shard.poll_timeout(), world.shard.sessions.by_number().len()), (None, 1));
+    assert_eq!((world.shard.poll_timeout(), world.shard.sessions.by_opened_offset().len()), (None, 1));
 }
 
 /// Returns a restarted world whose detached subscriber has `unacked` messages above its ack floor.

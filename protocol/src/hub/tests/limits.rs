@@ -460,7 +460,7 @@ fn nothing_grows_over_ten_thousand_sessions() {
         (shard.session_count(), shard.sessions.by_connection_id().len(), shard.sessions.groups().len()),
         (1, 1, 1)
     );
-    assert_eq!((shard.sessions.by_number().len(), shard.are_ack_floors_flushed()), (1, true));
+    assert_eq!((shard.sessions.by_opened_offset().len(), shard.are_ack_floors_flushed()), (1, true));
     assert_eq!((shard.proposals.len(), shard.poll_timeout(), shard.effects.overflowed.len()), (0, None, 0));
     assert_eq!(
         (world.budget.used_bytes(), shard.effects.wakers.len(), shard.effects.outputs.len()),

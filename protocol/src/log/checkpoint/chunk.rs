@@ -49,8 +49,8 @@ pub struct SessionCheckpoint {
     pub state: Option<HandlerState>,
     /// The number of times that the session has passed to another boot, by a restart or a move.
     pub boot_count: u32,
-    /// The session's number: the offset of its `Opened` record. Ack floors refer to the session by it.
-    pub number: Offset,
+    /// The offset of the session's `Opened` record. Ack floors refer to the session by it.
+    pub opened_offset: Offset,
     /// The session's holder and owner.
     pub ownership: Ownership,
 }
@@ -136,7 +136,7 @@ impl stored::Session {
             end_reason: session.end_reason.map_or(0, EndReason::to_stored),
             state: session.state.as_ref().map(|state| state.0.clone()),
             boot_count: session.boot_count,
-            number: session.number.0,
+            number: session.opened_offset.0,
             holder: boots.intern(holder),
             attach_offset: attach_offset.0,
             owner: boots.intern(owner),
@@ -169,7 +169,7 @@ impl stored::Session {
             send: stored::PermissionRules::into_checkpoint(self.send)?,
             state: self.state.map(HandlerState),
             boot_count: self.boot_count.min(EventId::BOOTS_MAX),
-            number: Offset(self.number),
+            opened_offset: Offset(self.number),
             ownership: Ownership {
                 holder: boots.get(self.holder)?,
                 attach_offset: Offset(self.attach_offset),

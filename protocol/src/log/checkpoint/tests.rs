@@ -103,7 +103,7 @@ fn session() -> impl Strategy<Value = SessionCheckpoint> {
     let identity = (any::<String>(), option::of(any::<String>()), subprotocol, end_reason);
     let ack_ids = vec((any::<u64>(), any::<u64>()), 0..5);
     let messages = vec((1u64..1 << 40, any::<u64>(), prop_oneof![Just(0u32), any::<u32>()]), 0..6);
-    let number = prop_oneof![Just(0), any::<u64>()].prop_map(Offset);
+    let opened_offset = prop_oneof![Just(0), any::<u64>()].prop_map(Offset);
     let rules = (rules(), rules());
     (
         identity,
@@ -111,7 +111,7 @@ fn session() -> impl Strategy<Value = SessionCheckpoint> {
         vec(group(), 0..3),
         ack_ids,
         messages,
-        (any::<(u32, u32, u64)>(), number, ownership()),
+        (any::<(u32, u32, u64)>(), opened_offset, ownership()),
         handler_fields(),
     )
         .prop_map(
@@ -121,7 +121,7 @@ fn session() -> impl Strategy<Value = SessionCheckpoint> {
                 groups,
                 ack_ids,
                 messages,
-                (numbers, number, ownership),
+                (numbers, opened_offset, ownership),
                 handler_fields,
             )| {
                 let (state, custom_subprotocol, boots) = handler_fields;
@@ -155,7 +155,7 @@ fn session() -> impl Strategy<Value = SessionCheckpoint> {
                     end_reason,
                     state,
                     boot_count: boots,
-                    number,
+                    opened_offset,
                     ownership,
                 }
             },
@@ -296,7 +296,7 @@ fn session_encoding_is_stable() {
         end_reason: Some(EndReason::Evicted),
         state: None,
         boot_count: 0,
-        number: Offset(300),
+        opened_offset: Offset(300),
         ownership: Ownership::new(BootId(5), Offset(301)),
     };
     let fields: [&[u8]; 18] = [

@@ -10,7 +10,7 @@ use crate::wire::{SequenceId, allocation_bytes};
 /// sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AckFloor {
-    /// The session's number: the offset of its `Opened` record.
+    /// The session, identified by the offset of its `Opened` record.
     pub session: Offset,
     /// The sequence id just before the session's first unacknowledged message.
     pub sequence_id: SequenceId,
