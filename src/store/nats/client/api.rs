@@ -1,7 +1,8 @@
 //! Classifies the errors of the JetStream API, and makes best-effort queries to it.
 
 use std::error::Error;
-use std::time::Duration;
+use std::sync::LazyLock;
+use std::time::{Duration, Instant};
 
 use async_nats::connection::State;
 use async_nats::jetstream::context::{
@@ -18,9 +19,14 @@ use tokio::time::timeout;
 use crate::store::error::{definite, in_doubt};
 use crate::store::nats::errors::{misconfigured, transient};
 use crate::store::{StoreError, StoreErrorCause};
+use crate::telemetry::LogThrottle;
 
 /// The advice for a request whose subject no server subscribes to.
 pub const NO_RESPONDERS_ADVICE: &str = "are most of the servers up, with JetStream?";
+
+const PARSE_FAILURE: &str =
+    "a JetStream response can't be parsed, so a full NATS account or an isolated server may go unnoticed";
+static PARSE_FAILURE_THROTTLE: LazyLock<LogThrottle> = LazyLock::new(|| LogThrottle::new(PARSE_FAILURE, ""));
 
 /// A failed JetStream request. The library has one error type per operation, and they all convert to this.
 pub struct ApiError {
@@ -118,7 +124,7 @@ impl From<ApiError> for StoreError {
 }
 
 /// Makes one request without a body to the JetStream API. Returns `None` if it fails, is refused or times
-/// out.
+/// out. A response that is not a valid `T` also yields `None`, and logs a throttled warning.
 ///
 /// This is for requests that are repeated throughout an outage. It uses an inbox (reply subject) of its own
 /// instead of a [`jetstream::Context`], because the client never frees an unanswered request on the shared
@@ -128,7 +134,18 @@ pub async fn query<T: DeserializeOwned>(client: &Client, subject: String, time_l
         return None;
     }
     let request = Request::new().inbox(client.new_inbox());
-    let message = timeout(time_limit, client.send_request(subject, request)).await.ok()?.ok()?;
-    let Ok(Response::Ok(response)) = serde_json::from_slice(&message.payload) else { return None };
-    Some(response)
+    let message = timeout(time_limit, client.send_request(subject.clone(), request)).await.ok()?.ok()?;
+    match serde_json::from_slice::<Response<T>>(&message.payload) {
+        Ok(Response::Ok(response)) => Some(response),
+        Ok(Response::Err { .. }) => None,
+        Err(_) => {
+            if PARSE_FAILURE_THROTTLE.should_log(Instant::now()) {
+                // `Response` is untagged, so its own error does not name the field at fault.
+                let error =
+                    serde_json::from_slice::<T>(&message.payload).err().map(|error| error.to_string());
+                tracing::warn!(%subject, error = error.as_deref(), "{PARSE_FAILURE}");
+            }
+            None
+        }
+    }
 }
