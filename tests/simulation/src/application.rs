@@ -290,7 +290,7 @@ impl World {
         if let Some(audience) = closed {
             self.cover(Path::ClosedByApplication);
             if self.nodes[at].shards[shard].shard().has_session_in(&audience) {
-                self.fail(Failure::Driver(format!("{audience:?} is there after it was closed")));
+                self.fail(Failure::Driver(format!("{audience:?} still exists after it was closed")));
             }
         }
         if !targets.is_empty() {

@@ -115,7 +115,7 @@ impl World {
                     self.cover(Path::Restored);
                 }
                 if cursor < self.hubs[hub].log.first_index() {
-                    self.fail(Failure::Unrestorable("a record is trimmed that has to be folded".to_owned()));
+                    self.fail(Failure::Unrestorable("a record that must be replayed was trimmed".to_owned()));
                     return None;
                 }
                 let steps = self.profile.fold_steps();

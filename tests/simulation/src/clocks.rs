@@ -172,7 +172,9 @@ impl World {
             self.cover(Path::TtlChecked);
             if made_us > over_us {
                 let late_ms = (made_us - over_us) / 1000;
-                self.fail(Failure::Clock(format!("a message was sent {late_ms} ms after its time or later")));
+                self.fail(Failure::Clock(format!(
+                    "a message was sent at least {late_ms} ms after it expired"
+                )));
             }
         }
     }

@@ -159,7 +159,7 @@ impl World {
             .iter()
             .map(|node| node.frozen_until.max(node.reads_blocked_until).max(node.appends_blocked_until));
         if held_up.max() > Some(self.now_us) || self.late_landings > 0 {
-            return Some("something is held up".to_owned());
+            return Some("reads or appends are still blocked".to_owned());
         }
         self.hubs.iter().find_map(|hub| {
             let live = hub.observer.as_ref()?.fold.nodes().iter().filter(|node| node.is_live).count();

@@ -80,7 +80,9 @@ impl World {
         let UserEvent { subject: EventSubject { identity, state }, id, payload, .. } = event;
         let connection_id = identity.connection_id;
         let Some(marker) = marker_in(&payload) else {
-            return self.fail(Failure::Handlers(format!("{connection_id}: an event that nobody has sent")));
+            return self.fail(Failure::Handlers(format!(
+                "{connection_id}: a handler got an event that no client sent"
+            )));
         };
         if self.is_gone(at.hub, self.nodes[at].boot()) {
             // The boot has not read yet that it is gone. Its call is a duplicate with the same event id,
@@ -96,7 +98,7 @@ impl World {
             other.is_dropped = true;
             self.cover(Path::CallDropped);
             if !self.profile.is_cluster {
-                self.fail(Failure::Handlers(format!("{connection_id}: two calls at a time")));
+                self.fail(Failure::Handlers(format!("{connection_id}: two concurrent handler calls")));
             }
         }
         self.record(Seen::Called(Called {
@@ -168,7 +170,10 @@ impl World {
             accepted.state == subject.state && !std::mem::replace(&mut accepted.is_connected, true)
         });
         if !is_first {
-            self.fail(Failure::Handlers(format!("{}: told anew or wrongly", subject.identity.connection_id)));
+            self.fail(Failure::Handlers(format!(
+                "{}: `connected` was repeated or has the wrong state",
+                subject.identity.connection_id
+            )));
         }
         self.record_notification("connected", &subject, id);
     }
@@ -194,15 +199,15 @@ impl World {
         let earlier =
             self.handlers.notifiers.insert(id.clone(), node.boot()).filter(|_| self.profile.is_cluster);
         let wrong = if !self.profile.wants_disconnected[at.hub] {
-            Some("nobody wants to know of its end")
+            Some("`disconnected` was sent, but no handler subscribes to it")
         } else if self.session_exists(at.hub, &id) {
-            Some("its end is told, and it is there")
+            Some("`disconnected` was sent, but the session still exists")
         } else if !self.profile.is_cluster
             && state.applied_offset().is_none_or(|applied| self.hubs[at.hub].log.has_notified(&id, applied))
         {
-            Some("its end is told although that was confirmed")
-        } else if earlier.is_some_and(|teller| !self.is_gone(at.hub, teller)) {
-            Some("its end is told again although its teller is live")
+            Some("`disconnected` was sent again after it was confirmed")
+        } else if earlier.is_some_and(|notifier| !self.is_gone(at.hub, notifier)) {
+            Some("`disconnected` was sent again while its first sender is live")
         } else {
             None
         };
@@ -240,7 +245,7 @@ impl World {
         };
         let session = (ConnectionId::new(connection_id), self.hubs[at.hub].log.epoch);
         if self.handlers.sent_disconnects.contains(&session) {
-            self.fail(Failure::Handlers(format!("{}: resumed after its end was told", session.0)));
+            self.fail(Failure::Handlers(format!("{}: resumed after its `disconnected` event", session.0)));
         }
     }
 
@@ -249,8 +254,8 @@ impl World {
         let Some((at, shard)) = self.handlers.pending_disconnects.remove(&connection_id) else { return };
         let mut confirmed = vec![connection_id];
         if self.random.permille(300) {
-            self.handlers.pending_disconnects.retain(|id, teller| {
-                let is_another = *teller != (at, shard);
+            self.handlers.pending_disconnects.retain(|id, notifier| {
+                let is_another = *notifier != (at, shard);
                 if !is_another {
                     confirmed.push(id.clone());
                 }
@@ -284,11 +289,11 @@ impl World {
     /// Describes a pending call or notification, if any.
     pub(crate) fn pending_handler_work(&self) -> Option<String> {
         if let Some(calling) = self.handlers.calls.values().next() {
-            return Some(format!("{}: a handler is at work", calling.connection_id));
+            return Some(format!("{}: a handler call is in flight", calling.connection_id));
         }
         let at = HubLocation::all(self.nodes.len())
             .find(|at| self.nodes[*at].sum(Shard::pending_notifications) > 0)?;
-        Some(format!("{at}: ends are not told"))
+        Some(format!("{at}: `disconnected` events are pending"))
     }
 
     /// Finds an ended session whose `disconnected` event the application never confirmed.
@@ -300,7 +305,7 @@ impl World {
             })
         });
         over.find(|id| !self.handlers.confirmed_disconnects.contains(*id))
-            .map(|id| format!("{id} is over, and nobody was told"))
+            .map(|id| format!("{id} ended without a confirmed `disconnected` event"))
     }
 }
 

@@ -72,7 +72,7 @@ impl World {
     }
 
     fn heal(&mut self) {
-        self.trace.line(self.now_us, || "the storm is over".to_owned());
+        self.trace.line(self.now_us, || "fault injection ends".to_owned());
         self.profile.heal();
         self.outage_until = 0;
         self.heal_handlers();

@@ -152,7 +152,7 @@ impl HonestClient {
         let description =
             match (self.is_open && self.knows_session, self.pending.is_empty() && self.retries.is_empty()) {
                 (false, _) => "has no session",
-                (true, false) => "waits for answers",
+                (true, false) => "waits for acks",
                 (true, true) if self.client.pending_requests() > 0 => "waits for its groups",
                 (true, true) => return None,
             };
@@ -474,7 +474,7 @@ impl HonestClient {
                     world.record(event);
                 }
             }
-            Err(error) => world.fail(Failure::Driver(format!("a client wrote what can't be read: {error}"))),
+            Err(error) => world.fail(Failure::Driver(format!("a client sent an undecodable frame: {error}"))),
         }
         let opcode = if frame.kind == FrameKind::Text { Opcode::Text } else { Opcode::Binary };
         world.client_write(conn, &frame_bytes(opcode, &frame.data));

@@ -101,14 +101,14 @@ impl fmt::Display for Failure {
             Self::SessionRefused(session) => write!(f, "{session} was ended for no reason"),
             Self::SessionLostWhileIdle(who) => write!(f, "the healed world lost a session: {who}"),
             Self::RedeliveredAfterAck(what) => write!(f, "sent again although acknowledged: {what}"),
-            Self::Leak(what) => write!(f, "the gateway has something left over: {what}"),
+            Self::Leak(what) => write!(f, "the gateway leaks state: {what}"),
             Self::Panicked(what) => write!(f, "panicked: {what}"),
             Self::Unreadable(what) => write!(f, "a record can't be read back: {what}"),
             Self::Unrestorable(what) => write!(f, "a hub can't be restored: {what}"),
             Self::Handlers(what) => write!(f, "event handlers: {what}"),
-            Self::Clock(what) => write!(f, "out of time: {what}"),
+            Self::Clock(what) => write!(f, "a time limit was violated: {what}"),
             Self::FoldsDiffer(what) => write!(f, "folds differ: {what}"),
-            Self::Log(what) => write!(f, "the log shows: {what}"),
+            Self::Log(what) => write!(f, "the log violates an invariant: {what}"),
             Self::Driver(what) => write!(f, "driver and core disagree: {what}"),
         }
     }

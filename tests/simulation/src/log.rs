@@ -226,7 +226,7 @@ impl Log {
         for stored in &mut self.stored {
             let read = Record::decode(&stored.bytes)?;
             if read != *stored.record {
-                return Err(RecordError::Damaged("it reads back as another one".to_owned()));
+                return Err(RecordError::Damaged("it decodes to a different record".to_owned()));
             }
             stored.record = Arc::new(read);
         }

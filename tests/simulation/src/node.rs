@@ -142,7 +142,7 @@ impl HubNode {
     /// Describes the hub's unfinished work, if any.
     pub fn pending_work(&self, log: &Log) -> Option<&'static str> {
         if !self.appends.is_empty() || log.needs_sync() {
-            return Some("appends under way");
+            return Some("appends in flight");
         }
         self.shards.iter().find_map(|shard| {
             if !shard.shard().is_live() {
@@ -150,7 +150,7 @@ impl HubNode {
             } else if shard.cursor < log.durable_count() || shard.has_backlog() {
                 Some("a shard is behind")
             } else if !shard.shard().are_ack_floors_flushed() {
-                Some("a shard has marks to write")
+                Some("a shard has ack floors to append")
             } else {
                 None
             }

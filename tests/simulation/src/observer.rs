@@ -74,13 +74,13 @@ impl Observer {
             }
             (Body::Ended { .. }, _) if has_session(&self.fold) => Some(Path::EndOvertaken),
             (Body::Ended { reason, attach_offset: attached, .. }, Some(id)) if had_session => {
-                let attachments = self.attachments.get(id).ok_or("a session ended that never began")?;
+                let attachments = self.attachments.get(id).ok_or("a session ended that was never opened")?;
                 if leader != Some(boot) && attachments.keys().all(|(holder, _)| *holder != boot) {
                     return Err("a session was ended by a boot that never held it and does not lead");
                 }
                 let is_expired = *reason == EndReason::Expired;
                 if (is_expired || attached.is_some()) && attachments.values().max() != attached.as_ref() {
-                    return Err("a gateway ended a session although its client had come back");
+                    return Err("a gateway ended a session although its client had resumed");
                 }
                 (is_expired && is_orphan).then_some(Path::OrphanExpired)
             }

@@ -418,7 +418,7 @@ impl World {
             self.schedule_in((at.0 - now.0, at.0 - now.0), Event::WriteTimeout { conn });
         }
         if has_mismatch {
-            self.fail(Failure::Driver("the rest of a frame is another than what was left of it".to_owned()));
+            self.fail(Failure::Driver("a partial write continued with the wrong bytes".to_owned()));
         }
         if is_partial {
             self.cover(Path::PartialWrite);

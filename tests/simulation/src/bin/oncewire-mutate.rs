@@ -119,7 +119,7 @@ impl Mutation {
         let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("mutations");
         let mut patches = paths_in(&dir)?;
         patches.sort();
-        ensure!(!patches.is_empty(), "there is none in {}", dir.display());
+        ensure!(!patches.is_empty(), "there is no patch in {}", dir.display());
         patches
             .into_iter()
             .map(|path| Self::read(&path).with_context(|| path.display().to_string()))
@@ -135,7 +135,7 @@ impl Mutation {
         let clusters = value("Caught within ", " clusters.");
         Ok(Self {
             is_cluster: clusters.is_some(),
-            name: patch.file_stem().context("it has no name")?.to_string_lossy().into_owned(),
+            name: patch.file_stem().context("the patch has no name")?.to_string_lossy().into_owned(),
             patch: patch.to_owned(),
             files: diff.lines().filter_map(|line| Some(line.strip_prefix("+++ b/")?.to_owned())).collect(),
             worlds: value("Caught within ", " worlds.")
@@ -205,7 +205,7 @@ impl SourceCopy {
             output => output?,
         };
         ensure!(output.status.success(), "{}", text(&output));
-        ensure!(!mutation.files.is_empty(), "it changes nothing");
+        ensure!(!mutation.files.is_empty(), "the patch changes nothing");
         for file in &mutation.files {
             let [before, after] = [root(), self.tree.clone()].map(|dir| fs::read(dir.join(file)));
             ensure!(before? != after?, "{file} is still the same");
@@ -219,7 +219,7 @@ impl SourceCopy {
         self.apply(mutation)?;
         let caught = match (mutation.worlds, &mutation.test) {
             (Some(worlds), _) => self.simulate(worlds, mutation.is_cluster)?,
-            (None, test) => test.clone().context("nothing says what catches it")?,
+            (None, test) => test.clone().context("the patch has no \"Caught\" line")?,
         };
         if let Some(name) = &mutation.test {
             let mut test = self.cargo("test", 0);
@@ -242,7 +242,7 @@ impl SourceCopy {
             .args(PACKAGES)
             .args(["--bin", "oncewire-simulate"])
             .output()?;
-        ensure!(build.status.success(), "it can't be built: {}", text(&build));
+        ensure!(build.status.success(), "the mutated code does not build: {}", text(&build));
         let mut simulate = Command::new(self.target.join("debug/oncewire-simulate"));
         simulate.args(is_cluster.then_some("--cluster"));
         let run = simulate.arg("--seeds").arg(worlds.to_string()).output()?;
