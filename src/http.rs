@@ -127,17 +127,17 @@ impl HttpClient {
     /// # Errors
     /// Also fails if one of the proxy URLs is invalid.
     pub fn with_env_proxies(is_https: bool, tls_ca: Option<&Path>) -> Result<Self, ClientError> {
-        let read_env = |name: &str| {
+        let read_either_case = |name: &str| {
             let mut values = [name, &name.to_lowercase()].map(std::env::var).into_iter().flatten();
             values.find(|value| !value.is_empty())
         };
-        let no_proxy = read_env("NO_PROXY").unwrap_or_default();
+        let no_proxy = read_either_case("NO_PROXY").unwrap_or_default();
         let hosts: Vec<_> = no_proxy.split([',', ' ']).map(no_proxy_host).chain([LOOPBACK_HOSTS]).collect();
         let mut builder = Client::builder().no_proxy();
         for (name, new_proxy) in
             [("HTTP_PROXY", Proxy::http as fn(String) -> _), ("HTTPS_PROXY", Proxy::https)]
         {
-            let Some(url) = read_env(name) else { continue };
+            let Some(url) = read_either_case(name) else { continue };
             // reqwest accepts a SOCKS URL, but would fail each request.
             let is_http = url.split_once("://").is_none_or(|(scheme, _)| matches!(scheme, "http" | "https"));
             let proxy = new_proxy(url).ok().filter(|_| is_http).ok_or(ClientError::BadProxy(name))?;

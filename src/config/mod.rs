@@ -32,7 +32,9 @@ pub use keys::{
 };
 pub use listeners::{Listener, Scheme};
 pub use load::{ClusterOverrides, Overrides, variable_advice};
-pub use secrets::{BadSecret, SECRET_BYTES_MAX, Secret, has_credentials, mask_value, read_secret_file};
+pub use secrets::{
+    BadSecret, SECRET_BYTES_MAX, Secret, has_credentials, mask_value, read_env_var, read_secret_file,
+};
 pub use validate::{
     AdminKeyError, ClusterConfigError, DEVELOPMENT_ADMIN_KEY, DEVELOPMENT_ADMIN_PORT, IdentityConfigError,
 };

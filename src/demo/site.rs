@@ -71,13 +71,13 @@ impl Site {
             url_with_scheme(url.scheme()).is_some_and(|requested_url| requested_url.origin() == url.origin())
         };
         let public = self.public_urls.iter().filter(matches_host).cloned().collect::<Vec<_>>();
-        let loopback = url_with_scheme(&scheme.to_string()).filter(is_loopback);
+        let loopback = url_with_scheme(&scheme.to_string()).filter(is_localhost_or_loopback_ip);
         public.into_iter().chain(loopback)
     }
 }
 
 /// Returns true for `localhost` and loopback addresses, but not for subdomains of `localhost`.
-fn is_loopback(url: &Url) -> bool {
+fn is_localhost_or_loopback_ip(url: &Url) -> bool {
     match url.host() {
         Some(Host::Domain(name)) => name == "localhost",
         Some(Host::Ipv4(address)) => address.is_loopback(),

@@ -98,8 +98,8 @@ fn single_header<'a>(headers: &'a HeaderMap, name: &'static str) -> Result<Optio
 
 fn malformed(name: &'static str) -> RestError {
     let message = format!(
-        "A repeatable request has one `Repeatability-Request-ID` of at most {REQUEST_ID_BYTES_MAX} bytes and one \
-         `Repeatability-First-Sent`, a date as `Date` has it."
+        "A repeatable request needs exactly one `Repeatability-Request-ID` header of at most \
+         {REQUEST_ID_BYTES_MAX} bytes, and exactly one `Repeatability-First-Sent` header with an HTTP date."
     );
     RestError::repeatability_rejected(StatusCode::BAD_REQUEST, name, message)
 }
@@ -151,7 +151,7 @@ pub(super) fn idempotency_key(
     let id = head.headers.get(CLIENT_REQUEST_ID_HEADER).filter(|id| is_deduplicated && !is_blank(id));
     let Some(id) = id else { return Ok(None) };
     let id = id.to_str().ok().filter(|id| id.len() <= REQUEST_ID_BYTES_MAX).ok_or_else(|| {
-        let message = format!("The request id is no text of at most {REQUEST_ID_BYTES_MAX} bytes.");
+        let message = format!("The request id must be ASCII text of at most {REQUEST_ID_BYTES_MAX} bytes.");
         RestError::bad_request(CLIENT_REQUEST_ID_HEADER, message)
     })?;
     let (digest, is_strict) = (digest(id, None), settings.idempotency == Idempotency::Strict);

@@ -18,7 +18,7 @@ use opentelemetry_sdk::trace::SpanExporter as _;
 use tokio::runtime::Handle;
 use url::Url;
 
-use crate::config::Config;
+use crate::config::{Config, read_env_var};
 use crate::http::{ClientError, HttpClient, Limits};
 use crate::telemetry::LogThrottle;
 
@@ -64,10 +64,12 @@ fn endpoint(config: &Config) -> Option<String> {
     match &config.traces_url {
         Some(url) if url.path() == "/" => Some(with_default_path(url.as_str())),
         Some(url) => Some(url.to_string()),
-        None if read_env("OTEL_SDK_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true")) => None,
-        None if read_env("OTEL_TRACES_EXPORTER").is_some_and(|names| !names.contains("otlp")) => None,
-        None => read_env("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
-            .or_else(|| read_env("OTEL_EXPORTER_OTLP_ENDPOINT").map(|base| with_default_path(&base))),
+        None if read_env_var("OTEL_SDK_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true")) => {
+            None
+        }
+        None if read_env_var("OTEL_TRACES_EXPORTER").is_some_and(|names| !names.contains("otlp")) => None,
+        None => read_env_var("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
+            .or_else(|| read_env_var("OTEL_EXPORTER_OTLP_ENDPOINT").map(|base| with_default_path(&base))),
     }
 }
 
@@ -78,14 +80,9 @@ fn resource(config: &Config) -> Resource {
         .with_service_name("oncewire")
         .with_attribute(KeyValue::new("service.version", env!("CARGO_PKG_VERSION")))
         .with_detector(Box::new(EnvResourceDetector::new()))
-        .with_attributes(read_env("OTEL_SERVICE_NAME").map(|name| KeyValue::new("service.name", name)))
+        .with_attributes(read_env_var("OTEL_SERVICE_NAME").map(|name| KeyValue::new("service.name", name)))
         .with_attributes(config.node().map(|node| KeyValue::new("service.instance.id", node.to_string())))
         .build()
-}
-
-/// Reads an environment variable. OpenTelemetry treats an empty one as unset.
-fn read_env(name: &str) -> Option<String> {
-    std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
 /// Sends the exporter's requests with the gateway's HTTP client.
@@ -108,7 +105,7 @@ impl Transport {
         authorization.iter_mut().for_each(|value| value.set_sensitive(true));
         let timeout_ms = ["OTEL_EXPORTER_OTLP_TRACES_TIMEOUT", "OTEL_EXPORTER_OTLP_TIMEOUT"]
             .into_iter()
-            .find_map(|name| read_env(name)?.parse().ok())
+            .find_map(|name| read_env_var(name)?.parse().ok())
             .map_or(DEFAULT_TIMEOUT_MS, NonZero::get);
         Ok(Self {
             client: HttpClient::with_env_proxies(is_https, config.traces_tls_ca.as_deref())?,

@@ -1,4 +1,4 @@
-//! Which requests create a hub, and the limit on the number of hubs.
+//! The requests that create a hub, and the limit on the number of hubs.
 
 use std::sync::Arc;
 

@@ -14,7 +14,7 @@ use sha2::{Digest as _, Sha256};
 pub(super) use redaction::redacted;
 pub use redaction::{has_credentials, mask_value};
 pub(super) use reference::SecretReference;
-pub use reference::{BadSecret, SECRET_BYTES_MAX, read_secret_file};
+pub use reference::{BadSecret, SECRET_BYTES_MAX, read_env_var, read_secret_file};
 
 /// The placeholder shown instead of a secret.
 pub(super) const MASK: &str = "***";

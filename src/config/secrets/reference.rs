@@ -108,6 +108,6 @@ pub fn read_secret_file(path: &Path) -> Result<String, BadSecret> {
 }
 
 /// Returns the value of an environment variable, or `None` if it is unset, empty or not UTF-8.
-fn read_env_var(name: &str) -> Option<String> {
+pub fn read_env_var(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }

@@ -37,9 +37,9 @@ struct FaultControl {
     permits: Semaphore,
     /// Failures to inject into the next appends that contain a publish.
     faults: Mutex<Vec<FailureCertainty>>,
-    /// Whether reading the log's tail fails.
+    /// If true, reading the log's tail fails.
     is_unreadable: AtomicBool,
-    /// Whether injected failures are fatal for the store.
+    /// If true, injected failures are fatal for the store.
     is_fatal: AtomicBool,
 }
 

@@ -110,7 +110,7 @@ struct World {
     last_transmission: Option<(Vec<SentItem>, Vec<Item>)>,
     /// Deliveries written to a non-reliable client. They are released when the next pull confirms the write.
     written: Vec<usize>,
-    /// Whether the writer is waiting to be woken by the next item.
+    /// True if the writer is waiting to be woken by the next item.
     is_waiting: bool,
 }
 
