@@ -53,7 +53,7 @@ pub struct ConnectRequest {
     pub claims: Vec<(String, Vec<String>)>,
     /// The query of the upgrade request, without the access token.
     pub query: Vec<(String, Vec<String>)>,
-    /// The headers of the upgrade request, without `Authorization`.
+    /// The headers of the upgrade request, without `Authorization` and Azure's internal headers.
     pub headers: Vec<(String, Vec<String>)>,
     /// The subprotocols that the client offers, in its order.
     pub subprotocols: Vec<String>,

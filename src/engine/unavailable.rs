@@ -17,7 +17,8 @@ pub enum HubUnavailable {
     /// The hub can't be created or opened, because this limit on hubs has been reached.
     #[error("the limit of {0} hubs is reached")]
     TooMany(usize),
-    /// The hub exists, but its sessions have not been restored yet.
+    /// The hub is being started, closed or removed, or can't be started now: the gateway is shutting down, or
+    /// too many of the principal's clients are waiting to start hubs.
     #[error("the hub is starting")]
     Starting,
     /// The gateway is cut off from its cluster.

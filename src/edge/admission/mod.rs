@@ -3,8 +3,8 @@
 //! [`Admission`] limits the connections of the whole process by file descriptors and by client address. A
 //! connection then counts against its listener's [`Pool`] for as long as it speaks HTTP, and against the
 //! [`SocketRegistry`] once it is a WebSocket. At a limit, the pool evicts from the address with the most
-//! connections, and the registry from the principal with the most sockets, so that one client can't lock out
-//! the others.
+//! connections that wait for their client, and the registry from the principal with the most sockets, so that
+//! one client can't lock out the others.
 //!
 //! A process without free descriptors can neither open a new log file nor accept a resuming client, so the
 //! last descriptors are reserved:

@@ -259,8 +259,8 @@ impl SocketRegistry {
 impl SocketSlot {
     /// Charges a new session's slot to its principal. `hub_descriptors` is the number of descriptors that the
     /// session's hub is about to open. If the slot or those descriptors would exceed the limits, evicts
-    /// sockets of principals that have more sockets than `principal`. Returns false if too few can be
-    /// evicted, or if this slot was evicted itself.
+    /// sockets of principals that have more sockets than `principal` has, plus `hub_descriptors`. Returns
+    /// false if too few can be evicted, or if this slot was evicted itself.
     pub fn confirm(&mut self, principal: Principal, hub_descriptors: usize) -> bool {
         let Some((own_slots, used_slots, is_over_limit)) = self.charge(principal) else { return false };
         let excess_descriptors =

@@ -36,8 +36,8 @@ pub(super) struct Roster {
     nodes: BTreeMap<NodeName, RosterEntry>,
     /// The arrival time of the latest heartbeat.
     last_heartbeat_at: Time,
-    /// The total time spent receiving heartbeats, in milliseconds. A gap counts as at most one heartbeat
-    /// interval, so that entries don't expire during a NATS outage.
+    /// A clock that runs only while heartbeats arrive, in milliseconds. A gap between two heartbeats advances
+    /// it by at most one heartbeat interval, so that entries don't expire during a NATS outage.
     listened_ms: u64,
 }
 

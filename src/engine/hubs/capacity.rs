@@ -106,9 +106,9 @@ impl Engine {
         }
     }
 
-    /// Refuses a principal that has created many hubs when `hubs_max` is nearly reached. Also fails if
-    /// `check_limit` does. An evicted hub with a persistent log still exists, so eviction is not tried for
-    /// this limit.
+    /// Refuses a principal that has created many hubs when `hubs_max` is nearly reached. Also fails at
+    /// `hubs_max` and during shutdown. An evicted hub with a persistent log still exists, so eviction is not
+    /// tried for this limit.
     fn check_fair_share(&self, hubs: &HubRegistry, principal: Principal) -> Result<(), HubUnavailable> {
         let config = &self.0.config;
         let max = if self.0.node.is_some() { Some(config.cluster_hubs_max()) } else { config.hubs_max };

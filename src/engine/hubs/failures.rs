@@ -20,8 +20,8 @@ impl Engine {
         self.failed_hubs(|error| (self.0.node.is_none() && !error.is_storage_full()) || error.is_permanent())
     }
 
-    /// Returns true if the gateway is in a cluster and has damaged hubs, and no other gateway serves any of
-    /// them.
+    /// Returns true if the gateway is in a cluster and has damaged hubs, and no gateway can resume the
+    /// sessions of any of them.
     pub fn is_damage_cluster_wide(&self) -> bool {
         let errors: Vec<_> =
             self.0.hubs.lock().entries.values().filter_map(Entry::permanent_failure).collect();

@@ -169,8 +169,8 @@ impl Engine {
         Ok((starting, collect_replies(folded_replies).await?))
     }
 
-    /// Appends `NodeStarted` records until one takes effect. Returns each shard's session count. A store
-    /// error other than lost history is fatal to the process.
+    /// Appends `NodeStarted` records until one takes effect. Returns each shard's session count. Once the
+    /// first record is stored, a store error other than lost history is fatal to the process.
     ///
     /// At most one of the records can take effect: the `observed_end` of each is from before this boot
     /// joined, and the fold ignores a record if its node has joined since that offset.

@@ -67,8 +67,9 @@ impl Engine {
 
     /// Returns the hub in which to resume a session, or `None` if the session definitely does not exist.
     ///
-    /// A resume never creates a hub. A hub that has lost history has no sessions, so its clients get the
-    /// close code 1008, which tells them not to retry (R10).
+    /// A resume never creates a hub. The result is also `None` if the hub has lost history, or is damaged and
+    /// no other gateway may serve it. The client then gets the close code 1008, which tells it not to retry
+    /// (R10).
     ///
     /// # Errors
     /// Fails if the hub is unavailable, or the store can't determine whether it exists.

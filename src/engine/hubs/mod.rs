@@ -84,7 +84,7 @@ impl HubRegistry {
         }
     }
 
-    /// Checks that another hub may be created.
+    /// Fails if no hub may be created: `hubs_max` is reached, or the gateway is shutting down.
     fn check_limit(&self) -> Result<(), HubUnavailable> {
         if self.is_shutting_down {
             return Err(HubUnavailable::Starting);

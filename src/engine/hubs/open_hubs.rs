@@ -136,10 +136,11 @@ impl OpenHubs {
         is_within_fair_share(self.hub_count_of(principal), self.max.saturating_sub(self.principals.len()))
     }
 
-    /// Returns the hub to close so that `principal` can open one, and that hub's state. A principal that
-    /// holds `HUBS_PER_FREE_SLOT` hubs or more can only close a hub whose principals hold more hubs than it
-    /// does, even if that hub is empty. Without a principal, only an empty hub is chosen. `candidate` returns
-    /// the state of a hub, or `None` if it can't be closed now.
+    /// Returns the hub to close so that `principal` can open one, and that hub's state. A hub qualifies if
+    /// each of its principals holds more hubs than `principal` would after opening one. An empty hub also
+    /// qualifies if there is no `principal`, or it holds fewer than `HUBS_PER_FREE_SLOT` hubs. Empty hubs are
+    /// preferred, then those whose principals hold the most, then the least recently used. `candidate`
+    /// returns the state of a hub, or `None` if it can't be closed now.
     pub(super) fn select_victim(
         &self,
         principal: Option<Principal>,

@@ -37,7 +37,7 @@ use crate::store::{StoreError, StoreErrorCause};
 pub const BALLAST_FILE: &str = "ballast";
 
 const MIB: u64 = 1024 * 1024;
-/// The reserve is the capacity divided by this, within the limits below.
+/// The reserve is the space that the store can use divided by this, clamped to a minimum and a maximum.
 const RESERVE_DIVISOR: u64 = 4;
 const RESERVE_BYTES_MIN: u64 = MIB;
 const RESERVE_BYTES_MAX: u64 = 256 * MIB;

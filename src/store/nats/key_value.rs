@@ -23,8 +23,8 @@ use crate::store::error::Result;
 
 /// The interval at which a log's high-water mark is updated while the log grows.
 const HIGH_WATER_INTERVAL: Duration = Duration::from_secs(10);
-/// The number of times that the stream's leader is asked for a missing secret, and then made to step down,
-/// before the secret is considered lost.
+/// The number of stream leaders that are asked for a missing secret before it is considered lost. Each one
+/// that lacks it is made to step down, so that another replica answers next.
 const SECRET_LEADERS_MAX: usize = 3;
 
 /// A handle to the key-value stream.
@@ -112,8 +112,8 @@ impl KeyValueStore {
             .ok_or_else(|| damaged(&self.stream.name, format!("the high-water mark {key} is too short")))
     }
 
-    /// Stores the last sequence that the log's reader, `fetcher`, has accepted as the log's high-water mark,
-    /// without retrying.
+    /// Sets a log's high-water mark to the last sequence that its reader, `fetcher`, has accepted. Does not
+    /// retry.
     pub async fn write_high_water_mark(&self, kind: &StreamKind, fetcher: &Fetcher) -> Result<()> {
         let last_sequence = fetcher.state.lock().last_sequence;
         let mark = [&fetcher.source.epoch.0.to_le_bytes()[..], &last_sequence.to_le_bytes()].concat();

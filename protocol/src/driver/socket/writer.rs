@@ -101,7 +101,7 @@ pub struct SocketWriter {
     is_ping_due: bool,
     /// The number of consecutive ping intervals without a sign of life from the client.
     silent_intervals: u8,
-    /// Set from a change of the task's waker until the new waker is registered with the link.
+    /// True if the task's waker has changed and the new one is not yet registered with the link.
     needs_registration: bool,
     /// The waker registered with the link and the ping timer. Normally it never changes.
     registered_waker: Option<Waker>,

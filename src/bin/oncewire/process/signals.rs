@@ -17,8 +17,8 @@ pub struct StopSignals {
 }
 
 impl StopSignals {
-    /// Installs the handlers, after which these signals no longer kill the process. Also disarms SIGXFSZ (see
-    /// `FILE_SIZE_SIGNAL`).
+    /// Installs the handlers, after which these signals no longer kill the process. Also keeps SIGXFSZ from
+    /// killing it (see `FILE_SIZE_SIGNAL`).
     ///
     /// # Errors
     /// Fails if a handler cannot be installed.

@@ -36,9 +36,8 @@ pub struct FaultInjector {
 }
 
 struct RegisteredSocket {
-    /// The id of the socket's attachment, which is higher for a session's later sockets. Unrelated to the
-    /// epoch of a log.
-    epoch: AttachId,
+    /// The id of the socket's attachment, which is higher for a session's later sockets.
+    attach_id: AttachId,
     target: Arc<FaultTarget>,
 }
 
@@ -65,20 +64,20 @@ impl FaultInjector {
     }
 
     /// Registers a socket until the returned guard is dropped, or a newer socket of the session (one with a
-    /// higher attachment id, `epoch`) replaces it.
+    /// higher `attach_id`) replaces it.
     fn register(
         self: &Arc<Self>,
         connection_id: &ConnectionId,
-        epoch: AttachId,
+        attach_id: AttachId,
         target: Arc<FaultTarget>,
     ) -> Registration {
         let mut sockets = self.sockets.lock();
         // Sockets may register in a different order than they were attached in.
-        if sockets.get(connection_id).is_none_or(|registered| registered.epoch < epoch) {
-            sockets.insert(connection_id.clone(), RegisteredSocket { epoch, target });
+        if sockets.get(connection_id).is_none_or(|registered| registered.attach_id < attach_id) {
+            sockets.insert(connection_id.clone(), RegisteredSocket { attach_id, target });
         }
         drop(sockets);
-        Registration { injector: Arc::clone(self), connection_id: connection_id.clone(), epoch }
+        Registration { injector: Arc::clone(self), connection_id: connection_id.clone(), attach_id }
     }
 }
 
@@ -87,14 +86,14 @@ struct Registration {
     injector: Arc<FaultInjector>,
     connection_id: ConnectionId,
     /// The id of the socket's attachment.
-    epoch: AttachId,
+    attach_id: AttachId,
 }
 
 impl Drop for Registration {
     fn drop(&mut self) {
         let mut sockets = self.injector.sockets.lock();
         // A newer socket of the session may have replaced this entry.
-        if sockets.get(&self.connection_id).is_some_and(|registered| registered.epoch == self.epoch) {
+        if sockets.get(&self.connection_id).is_some_and(|registered| registered.attach_id == self.attach_id) {
             sockets.remove(&self.connection_id);
         }
     }

@@ -47,20 +47,21 @@ pub struct FaultSocket {
 
 impl FaultSocket {
     /// Wraps the halves of a connection and registers them with `faults`. `read_ahead` contains the bytes
-    /// that were already read after the upgrade request. `epoch` is the id of the socket's attachment, by
-    /// which the injector recognizes a session's newest socket.
+    /// that were already read after the upgrade request. The injector uses `attach_id` to recognize a
+    /// session's newest socket.
     pub fn wrap_halves(
         self,
         read_half: ReadHalf,
         write_half: WriteHalf,
         read_ahead: &[u8],
         faults: &Arc<FaultInjector>,
-        epoch: AttachId,
+        attach_id: AttachId,
     ) -> (FaultReadHalf, FaultWriteHalf) {
         let publish_scanner = PublishScanner::new(read_ahead, self.encoding, self.message_bytes_max);
         let ack_scanner = AckScanner::new(self.encoding);
         let target = Arc::new(FaultTarget { socket: self, state: Mutex::default() });
-        let registration = Some(faults.register(&target.socket.connection_id, epoch, Arc::clone(&target)));
+        let registration =
+            Some(faults.register(&target.socket.connection_id, attach_id, Arc::clone(&target)));
         (
             FaultReadHalf { io: read_half, target: Arc::clone(&target), publish_scanner, stall_timer: None },
             FaultWriteHalf { io: write_half, target, ack_scanner, stall_timer: None, registration },
@@ -306,7 +307,7 @@ mod tests {
             let limits = OutboxLimits { messages_max: 1, bytes_max: 1 };
             let request_limits = RequestLimits { requests_max: 1, request_bytes_max: 1, reply_bytes_max: 1 };
             let outbox = Arc::new(Mutex::new(Outbox::new(Subprotocol::JsonReliable, limits, request_limits)));
-            let epoch = outbox.lock().attach();
+            let attach_id = outbox.lock().attach();
             let (faults, link) = (FaultInjector::new("demo"), Link::new());
             let socket = FaultSocket {
                 connection_id: ConnectionId::new("c"),
@@ -318,7 +319,7 @@ mod tests {
             let (gateway, client) = duplex(1000);
             let (read_half, write_half) = split(gateway);
             let (reader, writer) =
-                socket.wrap_halves(Box::new(read_half), Box::new(write_half), &[], &faults, epoch);
+                socket.wrap_halves(Box::new(read_half), Box::new(write_half), &[], &faults, attach_id);
             Self { faults, link, reader, writer, client }
         }
 

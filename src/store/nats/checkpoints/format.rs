@@ -77,9 +77,8 @@ pub struct CheckpointSet {
 }
 
 impl CheckpointSet {
-    /// Returns true if no write is missing. The last write may lack pieces. This does not imply that the set
-    /// has its hub part, which is what *complete* means in `Log`.
-    pub fn is_complete(&self) -> bool {
+    /// Returns true if no write is missing. The last write may lack pieces.
+    pub fn has_no_gaps(&self) -> bool {
         self.highest_write_number <= self.write_number + 1
     }
 

@@ -235,7 +235,7 @@ impl CheckpointSets {
                 set.add_piece(message.bytes).ok_or_else(|| self.damaged_error())?;
             }
         }
-        Ok(Some(set).filter(CheckpointSet::is_complete))
+        Ok(Some(set).filter(CheckpointSet::has_no_gaps))
     }
 
     /// Returns the terms that have a set, each with the set's message count.

@@ -209,7 +209,7 @@ impl Connection {
     }
 
     /// Makes one attempt to store a message, and returns its sequence. A definite failure has stored nothing.
-    /// Tells `space` if NATS accepted the message, or rejected it for lack of space.
+    /// A success, or a rejection for lack of space, is also recorded in the space tracker.
     ///
     /// This sends a plain NATS request instead of calling `Context::publish`, so that each attempt can have
     /// its own time limit. `Context::publish` uses the same limit for every attempt. It also keeps one of its

@@ -33,8 +33,8 @@ const RESERVE_BYTES_MAX: u64 = 1 << 30;
 const MESSAGE_OVERHEAD_BYTES: u64 = 128;
 /// A limit with fewer bytes left counts as exhausted: NATS will soon reject even heartbeats.
 const EXHAUSTED_BYTES: u64 = 4 << 10;
-/// A gateway measures again after writing the free space divided by this, because it can't see all other
-/// writers.
+/// A gateway measures again once it has written 1/`MEASURE_DIVISOR` of the free space, or of the reserve if
+/// that is larger. Its estimate drifts, because it can't see all other writers.
 const MEASURE_DIVISOR: u64 = 32;
 /// The timeout of the request for the account's usage.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -105,8 +105,9 @@ struct Limit {
     measured_at: Instant,
     /// Stored bytes that `reported_usage` may not include yet.
     unreported_bytes: u64,
-    /// Bytes stored since `rotated_at`, and in the period before. Their sum caps `unreported_bytes`, so that
-    /// space freed by trims becomes visible.
+    /// The bytes stored in the current period and in the previous one. A period lasts at least `REPORT_LAG`,
+    /// so NATS has reported all older writes. The sum therefore caps `unreported_bytes`, which lets the
+    /// estimate fall after a trim.
     recent_bytes: [u64; 2],
     /// The start of the current period of `recent_bytes`.
     rotated_at: Instant,
@@ -308,7 +309,8 @@ impl Limit {
 }
 
 impl Claim<'_> {
-    /// Sets the claimed size. Growth counts towards the next measurement being due.
+    /// Sets the claimed size, in bytes. An increase counts as written, and so brings the next measurement
+    /// closer.
     pub fn resize(&mut self, bytes: usize) {
         let (mut state, bytes) = (self.space.state.lock(), bytes as u64);
         state.unmeasured_bytes += bytes.saturating_sub(self.bytes);

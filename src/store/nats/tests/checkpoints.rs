@@ -73,7 +73,7 @@ fn a_write_applies_atomically_and_once_and_a_missing_one_is_detected() {
     let read = |messages: &[&[Bytes]]| {
         let mut set = CheckpointSet::default();
         messages.concat().into_iter().try_for_each(|piece| set.add_piece(piece))?;
-        set.is_complete().then(|| {
+        set.has_no_gaps().then(|| {
             set.parts.iter().map(|(key, part)| format!("{key}{}", part.covered_offset.0)).collect::<String>()
         })
     };
