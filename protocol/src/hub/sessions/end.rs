@@ -75,11 +75,16 @@ pub fn propose_end(
     ctx.propose(Body::Ended { connection_id, reason, disconnected_number, attach_offset }, purpose);
 }
 
-/// Revives a session whose client resumed before its `Ended` record was appended.
+/// Revives a session whose client resumed before its `Ended` record was appended. The session has no socket
+/// here afterwards.
 pub fn on_end_cancelled(ctx: &mut LiveContext, key: SessionKey) {
     let Some(session) = ctx.sessions.get_mut(key) else { return };
     session.was_end_cancelled |= session.phase != Phase::Ending(EndReason::Expired);
     session.phase = Phase::Live;
+    // `end_session` has closed the socket, and its end may have been reported already: as a violation, which
+    // leaves it attached, or as a loss, which an ending session does not track.
+    session.outbox.lock().release_socket();
+    session.on_detach(ctx.now);
     ctx.handoffs.mark_changed(key);
 }
 

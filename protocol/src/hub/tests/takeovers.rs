@@ -3,9 +3,10 @@
 use super::cluster::*;
 use super::harness::*;
 use crate::hub::ownership::handoff::RELEASES_PER_RECORD_MAX;
-use crate::hub::{Action, CommandError, CommandOutcome, HolderCounts, Input, ShardConfig};
+use crate::hub::{Action, CommandError, CommandOutcome, HolderCounts, Input, ShardConfig, SocketEnd};
 use crate::log::{Audience, Body, EndReason, FailureCertainty, IdempotencyKey, RequestDigest, Selection};
-use crate::session::OutboxLimits;
+use crate::session::{OutboxLimits, RETRY_WAIT_MS};
+use crate::wire::Close;
 
 fn cluster_with_handlers(nodes: usize) -> Cluster {
     let mut cluster = Cluster::new(nodes);
@@ -235,6 +236,49 @@ fn a_lagging_gateway_cannot_end_a_session_that_has_moved() {
         let returned = cluster.move_to(A, &moved);
         assert_eq!(cluster[A].read_frames(&returned), ["4 well"]);
     }
+}
+
+/// Returns a cluster in which a session has survived an overflow, because its own `Attached` record was stored
+/// before its `Ended` record. Its last publish has failed, and its socket ended with `end` while it was ending.
+fn cluster_with_cancelled_end(end: SocketEnd) -> (Cluster, Client) {
+    let outbox = OutboxLimits { messages_max: 2, bytes_max: 1 << 20 };
+    let mut cluster = Cluster::with_config(2, ShardConfig { outbox, ..settings() });
+    let alice = cluster.open(A, "alice");
+    cluster[A].send(&alice, [publish(1, "h", "first")]);
+    cluster[A].fail(FailureCertainty::Definite);
+    let alice = cluster[A].resume(&alice);
+    for _ in 0..3 {
+        cluster[B].command(to_all("more"));
+        cluster.store_next_append(B);
+        cluster.catch_up(A);
+        cluster[A].read_frames(&alice);
+    }
+    cluster[A].send(&alice, [acknowledge(2)]);
+    cluster[A].close(&alice, end);
+    cluster.commit_all();
+    assert!(cluster.record_summaries_since(0).contains(&ended_summary("alice", EndReason::OutboxFull)));
+    assert_eq!(cluster[A].shard.session_count(), 1);
+    (cluster, alice)
+}
+
+#[test]
+fn a_session_expires_after_a_cancelled_end_however_its_socket_ended() {
+    for end in [SocketEnd::Lost, SocketEnd::Violation(Close::BROKEN_FRAMING)] {
+        let (mut cluster, _) = cluster_with_cancelled_end(end);
+        cluster[A].wait_ms(RETENTION_MS);
+        cluster.commit_all();
+        assert_eq!(cluster[A].shard.session_count(), 0, "{end:?}");
+    }
+}
+
+#[test]
+fn the_wait_for_a_retry_pauses_after_a_cancelled_end() {
+    let (mut cluster, alice) = cluster_with_cancelled_end(SocketEnd::Lost);
+    cluster[A].wait_ms(RETRY_WAIT_MS);
+    let resumed = cluster.move_to(A, &alice);
+    cluster[A].send(&resumed, [publish(2, "h", "second")]);
+    cluster.commit_all();
+    assert_eq!(cluster[A].read_frames(&resumed), ["3 more", "ack 2 InternalServerError"]);
 }
 
 #[test]
