@@ -66,14 +66,14 @@ impl HandlerCalls {
         }
     }
 
-    /// Waits for task results, a configuration change or the end of the backoff. Appends up to `count_max`
-    /// results to `results`.
+    /// Waits for task results or the end of the backoff. Appends up to `count_max` results to `results`.
     pub(super) async fn wait(&mut self, results: &mut Vec<CallResult>, count_max: usize) {
         let retry_at = self.backoff.map(|(_, until)| until).filter(|_| !self.queued_notifications.is_empty());
-        tokio::select! {
-            _ = self.results_rx.recv_many(results, count_max) => {}
-            Ok(()) = self.config_changes.changed() => self.config_changes.mark_changed(),
-            () = tokio::time::sleep_until(retry_at.unwrap_or_else(Instant::now)), if retry_at.is_some() => {}
+        let received = self.results_rx.recv_many(results, count_max);
+        if let Some(retry_at) = retry_at {
+            let _ = tokio::time::timeout_at(retry_at, received).await;
+        } else {
+            received.await;
         }
     }
 

@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::{BoxFuture, FutureExt, OptionFuture};
-use futures_util::stream::{FuturesUnordered, StreamExt};
+use futures_util::stream::{self, BoxStream, FuturesUnordered, SelectAll, StreamExt};
 use oncewire_protocol::driver::{AppendHandle, ReplaySummary, ShardDriver, ShardOutput};
 use oncewire_protocol::hub::{
     self, Attachment, CommandError, CommandId, CommandOutcome, Input, OpenError, OpenId, Shard, SocketEnd,
@@ -151,8 +151,9 @@ pub(super) struct ShardTask {
     inbox: mpsc::Receiver<ShardMessage>,
     /// The checkpoint write in flight, if any.
     checkpoint_write: Option<BoxFuture<'static, ()>>,
-    /// Wakes the task so that it asks the compactor for checkpoint work again.
-    compactor_wakeups: watch::Receiver<()>,
+    /// Starts a turn when the compactor has work or the handler configuration changes. Both are rare, and
+    /// `SelectAll` polls only the streams that were woken.
+    wakeups: SelectAll<BoxStream<'static, ()>>,
     fatal_errors: FatalErrors,
     metrics: ShardMetrics,
     /// This shard's current contribution to the hub's session count.
@@ -200,7 +201,10 @@ impl ShardTask {
             tail: hub.log.tail(replay.start),
             inbox: inbox_rx,
             checkpoint_write: None,
-            compactor_wakeups: hub.compactor.wakeups(),
+            wakeups: stream::select_all([
+                changes(hub.compactor.wakeups()),
+                changes(engine.event_handlers().config_changes()),
+            ]),
             fatal_errors: engine.0.fatal_errors.clone(),
             metrics: ShardMetrics::new(Arc::clone(engine.counters()), Arc::clone(hub)),
             reported_sessions: 0,
@@ -270,8 +274,8 @@ impl ShardTask {
                 }
                 () = self.calls.wait(&mut call_results, TURN_INPUTS_MAX) => {}
                 () = poll_fn(|context| self.driver.poll_wakeup(context)) => self.handle(Input::Wakeup),
-                Ok(()) = self.compactor_wakeups.changed() => {}
-                () = tokio::time::sleep(timeout.unwrap_or_default()), if timeout.is_some() && !needs_turn => {}
+                Some(()) = self.wakeups.next() => {}
+                Some(()) = OptionFuture::from(timeout.map(tokio::time::sleep)), if !needs_turn => {}
                 // Last branch, so it runs only when nothing else is ready.
                 () = tokio::task::yield_now(), if needs_turn => {}
             }
@@ -523,4 +527,13 @@ impl ShardTask {
             tracing::debug!(%error, ?certainty, "an append failed");
         }
     }
+}
+
+/// Returns a stream that yields whenever the watched value has changed, and ends when the sender is dropped.
+fn changes<T: Send + Sync + 'static>(receiver: watch::Receiver<T>) -> BoxStream<'static, ()> {
+    stream::unfold(
+        receiver,
+        |mut receiver| async move { receiver.changed().await.ok().map(|()| ((), receiver)) },
+    )
+    .boxed()
 }
