@@ -165,11 +165,16 @@ impl Stream for MemoryTail {
     type Item = Result<RecordPage>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let shared = Arc::clone(&self.state);
-        let mut state = shared.lock();
+        let mut state = self.state.lock();
         let Some(skip) = self.next_offset.checked_sub(state.first_offset) else {
             return Poll::Ready(Some(Err(definite(StoreErrorCause::Trimmed { first: state.first_offset }))));
         };
+        if self.next_offset >= state.end() {
+            if !state.wakers.iter().any(|waker| waker.will_wake(context.waker())) {
+                state.wakers.push(context.waker().clone());
+            }
+            return Poll::Pending;
+        }
         let page: Vec<_> = state
             .records
             .iter()
@@ -178,12 +183,7 @@ impl Stream for MemoryTail {
             .zip(self.next_offset..)
             .map(|(record, offset)| (Offset(offset), Arc::clone(record)))
             .collect();
-        if page.is_empty() {
-            if !state.wakers.iter().any(|waker| waker.will_wake(context.waker())) {
-                state.wakers.push(context.waker().clone());
-            }
-            return Poll::Pending;
-        }
+        drop(state);
         self.next_offset += page.len() as u64;
         Poll::Ready(Some(Ok(page)))
     }

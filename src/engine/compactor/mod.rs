@@ -222,9 +222,11 @@ impl Compactor {
             };
             let term = trim_state.term;
             drop(trim_state);
-            let trim_records = self.log.trim(before);
-            let delete_checkpoints = self.log.delete_checkpoints_before(term);
-            let mut trim = async move { trim_records.await.and(delete_checkpoints.await) }.boxed();
+            let mut trim = self.log.trim(before);
+            if let Strategy::Checkpointed(_) = self.strategy {
+                let delete_checkpoints = self.log.delete_checkpoints_before(term);
+                trim = async move { trim.await.and(delete_checkpoints.await) }.boxed();
+            }
             match trim.as_mut().now_or_never() {
                 Some(outcome) => self.on_trim_done(&outcome),
                 None => {
