@@ -38,8 +38,11 @@ impl PongQueue {
     }
 
     /// Moves all pongs to the end of `out`. Frees the buffer, because pings from clients are rare.
+    #[inline]
     pub fn write(&mut self, out: &mut BytesMut) {
-        out.extend_from_slice(&std::mem::take(&mut self.0));
+        if !self.0.is_empty() {
+            out.extend_from_slice(&std::mem::take(&mut self.0));
+        }
     }
 }
 

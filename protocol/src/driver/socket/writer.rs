@@ -164,6 +164,7 @@ impl SocketWriter {
 
     /// Records the waker of the writer's task. Returns true if it changed, in which case the caller must
     /// register it again with every event source.
+    #[inline]
     pub fn update_waker(&mut self, waker: &Waker) -> bool {
         let is_registered = self.registered_waker.as_ref().is_some_and(|current| current.will_wake(waker));
         if !is_registered {

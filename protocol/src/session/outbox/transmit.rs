@@ -190,11 +190,10 @@ impl Outbox {
     /// Drops the items of the last transmission that need no ack: replies, and an unreliable session's
     /// messages. Then wakes the socket's reader, which may be waiting for the space.
     fn drop_written(&mut self) {
-        for reply in self.replies.drain(..self.replies_sent) {
-            self.reply_bytes -= reply.memory_bytes();
+        for _ in 0..std::mem::take(&mut self.replies_sent) {
+            self.reply_bytes -= self.replies.pop_front().map_or(0, |reply| reply.memory_bytes());
         }
-        self.replies_sent = 0;
-        if self.replies.is_empty() {
+        if self.replies.is_empty() && self.replies.capacity() > 0 {
             // Free the buffer: most sessions get no reply after their `Connected` message.
             self.replies = VecDeque::new();
         }
@@ -213,7 +212,9 @@ impl Outbox {
         while self.entries.front().is_some_and(|entry| entry.message.is_none()) {
             self.drop_front();
         }
-        self.ack_floor_tracker.on_freed(messages - self.entries.len(), 0, &self.limits);
-        self.shrink_if_empty();
+        if self.entries.len() < messages {
+            self.ack_floor_tracker.on_freed(messages - self.entries.len(), 0, &self.limits);
+            self.shrink_if_empty();
+        }
     }
 }

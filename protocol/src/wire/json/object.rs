@@ -139,7 +139,7 @@ impl<'a> Object<'a> {
 /// contains an unpaired surrogate.
 pub(super) fn unescape(text: &str) -> Option<Cow<'_, str>> {
     let content = text.strip_prefix('"')?.strip_suffix('"')?;
-    if content.contains('\\') {
+    if memchr::memchr(b'\\', content.as_bytes()).is_some() {
         serde_json::from_str(text).ok().map(Cow::Owned)
     } else {
         Some(Cow::Borrowed(content))
