@@ -6,9 +6,10 @@
 use bytes::{Bytes, BytesMut};
 use oncewire_protocol::wire::limits::{EVENT_NAME_CHARS_MAX, GROUP_NAME_UTF16_MAX, TTL_SECONDS_MAX};
 use oncewire_protocol::wire::{
-    AckError, AckId, ConnectionId, Downstream, Encoding, ErrorName, EventName, FrameKind, GroupName, Message,
-    Metadata, MetadataBuilder, Payload, PayloadKind, ReconnectionToken, Sender, ServerMessage, Upstream,
-    UserId, decode_downstream, decode_upstream, encode_downstream, encode_message, encode_upstream,
+    AckError, AckId, ConnectionId, Downstream, Encoding, ErrorName, EventName, FrameKind, GroupName,
+    InvokeResponse, Message, Metadata, MetadataBuilder, Payload, PayloadKind, ReconnectionToken, Sender,
+    ServerMessage, TransactionMessage, Upstream, UserId, decode_downstream, decode_upstream,
+    encode_downstream, encode_message, encode_upstream,
 };
 use proptest::collection::vec;
 use proptest::option;
@@ -309,6 +310,18 @@ fn payload() -> impl Strategy<Value = Payload> {
     .prop_map(|(kind, bytes)| Payload { kind, bytes })
 }
 
+fn transaction_message() -> impl Strategy<Value = TransactionMessage> {
+    (group(), payload(), metadata(), any::<bool>(), 0..=TTL_SECONDS_MAX as u16).prop_map(
+        |(group, payload, metadata, no_echo, ttl_seconds)| TransactionMessage {
+            group,
+            payload,
+            metadata,
+            no_echo,
+            ttl_seconds,
+        },
+    )
+}
+
 fn upstream() -> impl Strategy<Value = Upstream> {
     prop_oneof![
         (group(), ack_id()).prop_map(|(group, ack_id)| Upstream::JoinGroup { group, ack_id }),
@@ -328,6 +341,14 @@ fn upstream() -> impl Strategy<Value = Upstream> {
         }),
         any::<u64>().prop_map(|sequence_id| Upstream::SequenceAck { sequence_id }),
         Just(Upstream::Ping),
+        (vec(transaction_message(), 0..4), option::of(any::<u64>()), 0..3_usize, ack_id()).prop_map(
+            |(messages, sequence_id, settlements, ack_id)| Upstream::Transaction {
+                messages,
+                sequence_id,
+                settlements,
+                ack_id
+            }
+        ),
         (operation_id(), event(), option::of(payload()), metadata()).prop_map(
             |(invocation_id, event, payload, metadata)| Upstream::Invoke {
                 invocation_id,
@@ -354,6 +375,9 @@ fn ack_error() -> impl Strategy<Value = AckError> {
         ErrorName::InternalServerError,
         ErrorName::PayloadMismatch,
         ErrorName::BadRequest,
+        ErrorName::Stale,
+        ErrorName::NotKept,
+        ErrorName::Cancelled,
     ]);
     (name, any::<String>()).prop_map(|(name, message)| AckError { name, message })
 }
@@ -371,6 +395,12 @@ fn downstream() -> impl Strategy<Value = Downstream> {
         (any::<AckId>(), option::of(ack_error()))
             .prop_map(|(ack_id, error)| Downstream::Ack { ack_id, error }),
         Just(Downstream::Pong),
+        (operation_id(), option::of(payload()), metadata(), any::<bool>()).prop_map(
+            |(invocation_id, payload, metadata, is_duplicate)| {
+                let response = InvokeResponse { invocation_id, payload, metadata, is_duplicate };
+                Downstream::InvokeResponse(Box::new(response))
+            }
+        ),
         (operation_id(), ack_error())
             .prop_map(|(invocation_id, error)| Downstream::InvokeFailed { invocation_id, error }),
         (operation_id(), ack_error())

@@ -178,7 +178,9 @@ impl Client {
                 self.outputs.push_back(Output::Disconnected { message });
             }
             ServerMessage::Control(
-                response @ (Downstream::InvokeFailed { .. } | Downstream::StreamClosed { .. }),
+                response @ (Downstream::InvokeResponse(_)
+                | Downstream::InvokeFailed { .. }
+                | Downstream::StreamClosed { .. }),
             ) => self.outputs.push_back(Output::Response(response)),
             ServerMessage::Control(Downstream::Pong) | ServerMessage::Unknown => {}
         }

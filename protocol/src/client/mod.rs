@@ -92,6 +92,9 @@ impl Client {
     /// Submits a request. A request with an ack id is queued until it can be sent, and results in an
     /// [`Output::Outcome`]. A request without one is sent immediately and is not tracked.
     ///
+    /// The client acknowledges messages on receipt, so the `sequence_id` of an [`Upstream::Transaction`] does
+    /// not make the processing of an input atomic here.
+    ///
     /// # Errors
     /// Fails if a limit is reached, the ack id is already pending, or a request without an ack id cannot be
     /// sent now. The client's state is then unchanged.

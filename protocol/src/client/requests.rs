@@ -272,6 +272,9 @@ impl Client {
                 | ErrorName::Forbidden
                 | ErrorName::PayloadMismatch
                 | ErrorName::TooManyRequests
+                | ErrorName::Stale
+                | ErrorName::NotKept
+                | ErrorName::Cancelled
                 | ErrorName::BadRequest => Outcome::Refused { error, may_have_happened },
             },
         };

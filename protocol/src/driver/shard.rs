@@ -118,6 +118,8 @@ pub enum ShardOutput {
     CommandDone(CommandId, Result<CommandOutcome, CommandError>),
     /// Send a user event to its handler, and report the result with [`Input::CallDone`].
     Call(CallId, Box<UserEvent>),
+    /// Abort an invocation's call. Its result is no longer wanted.
+    AbortCall(CallId),
     /// Notify the application that a session has started.
     Connected(Box<ConnectedEvent>),
     /// Notify the application that a session has ended, and eventually confirm with [`Input::Notified`].
@@ -130,6 +132,8 @@ pub enum ShardOutput {
     StartRecordStale,
     /// The log has declared this boot gone. The process must exit immediately and send no more responses.
     Fenced,
+    /// The hub's feature level, given here, is above this gateway's record version. The process must exit.
+    TooOld(u8),
 }
 
 impl ShardDriver {
@@ -226,11 +230,13 @@ impl ShardDriver {
                 Output::Opened { open_id, outcome } => ShardOutput::Opened(open_id, outcome),
                 Output::CommandDone { command, outcome } => ShardOutput::CommandDone(command, outcome),
                 Output::Call { call, event } => ShardOutput::Call(call, event),
+                Output::AbortCall(call) => ShardOutput::AbortCall(call),
                 Output::Connected(connected) => ShardOutput::Connected(connected),
                 Output::Disconnected(disconnected) => ShardOutput::Disconnected(disconnected),
                 Output::Ended(ended) => ShardOutput::Ended(ended),
                 Output::StartRecordStale => ShardOutput::StartRecordStale,
                 Output::Fenced => ShardOutput::Fenced,
+                Output::TooOld(level) => ShardOutput::TooOld(level),
             });
         }
         if let Some(MergedAppend { ids, records, .. }) = self.merged_appends.pop_front() {
@@ -246,7 +252,8 @@ impl ShardDriver {
     /// A single gateway merges consecutive appends of a turn, but keeps essential records apart, because a
     /// full disk accepts only essential records. A shared log refuses some records and accepts others: when
     /// it is full it still accepts `Released` records, and a handler's reply may be too large for it. In a
-    /// shared log, therefore, only clients' publishes, joins and leaves are merged.
+    /// shared log, therefore, only clients' publishes, joins and leaves are merged. A transaction may be too
+    /// large as well.
     fn merge_append(&mut self, append: AppendId, records: Vec<Arc<Record>>) {
         let is_request = |record: &Arc<Record>| {
             matches!(record.body, Body::Published(_) | Body::Joined { .. } | Body::Left { .. })

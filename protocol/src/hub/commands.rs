@@ -10,14 +10,16 @@
 use std::collections::BTreeSet;
 
 use super::apply::recipients::{candidates, selected_where};
+use super::context::RecordOptions;
 use super::features::dedup::pending::PendingRequests;
+use super::features::reports;
 use super::{
     Action, Command, CommandError, CommandId, CommandOutcome, CommandResult, IgnoreReason, LiveContext,
     MEMBERSHIPS_PER_REQUEST_MAX, Output, Purpose, SessionTable, ShardConfig, ValidatedRecord, Verdict,
 };
-use crate::log::{Audience, Body, Record, Refusal, Selection};
+use crate::log::{Audience, Body, IdempotencyKey, Producer, Record, Refusal, Selection, Transaction};
 use crate::session::{
-    Account, MemoryBudget, PermissionError, Principal, Reservation, Session, group_name_bytes,
+    Account, MemoryBudget, PermissionError, Principal, Rejection, Reservation, Session, group_name_bytes,
     membership_bytes, rule_bytes,
 };
 use crate::wire::GroupName;
@@ -26,7 +28,7 @@ use crate::wire::limits::GROUP_NAMES_BYTES_MAX;
 /// Validates a command and proposes its record. A duplicate or refused command is answered without a record,
 /// except that `validate`'s refusal of a repeatable request is appended.
 pub fn execute(ctx: &mut LiveContext, pending: &mut PendingRequests, command: Command) {
-    let Command { id: command, idempotency_key, action } = command;
+    let Command { id: command, idempotency_key, producer, action } = command;
     if !ctx.role.is_live() {
         return respond(ctx, command, Err(CommandError::Unavailable));
     }
@@ -36,7 +38,10 @@ pub fn execute(ctx: &mut LiveContext, pending: &mut PendingRequests, command: Co
         }
         let lookup = ctx.state.requests().look_up(key, ctx.proposer.last_time().max(ctx.now));
         if let Some(outcome) = pending.known_outcome(key, lookup) {
-            return respond(ctx, command, outcome);
+            let is_fence = matches!(action, Action::ChangeProducer(Producer { is_removed: false, .. }));
+            let outcome =
+                outcome.map(|outcome| original_epoch(ctx, key).filter(|_| is_fence).unwrap_or(outcome));
+            return respond_without_record(ctx, command, outcome);
         }
     }
     let reservation = match reserve_memory(ctx, &action) {
@@ -48,21 +53,47 @@ pub fn execute(ctx: &mut LiveContext, pending: &mut PendingRequests, command: Co
         Err(refusal) if idempotency_key.is_some_and(|key| key.is_repeatable()) => Body::Refused(refusal),
         Err(refusal) => return respond(ctx, command, Err(refusal.into())),
     };
+    let producer = producer.filter(|_| body.published().is_some());
+    if producer.is_some() && !ctx.state.rules().has_exactly_once_features() {
+        return respond(ctx, command, Rejection::BelowLevel.into());
+    }
+    if let Err(rejection) = ctx.state.check_proposal(&body, ctx.now, ctx.budget) {
+        ctx.stats.record_rejection(rejection);
+        return respond_without_record(ctx, command, rejection.into());
+    }
     if let Some(key) = &idempotency_key {
         pending.insert(key);
     }
-    ctx.propose_request(body, idempotency_key, Purpose::Command { command, _memory: reservation });
+    let options = RecordOptions { request: idempotency_key, producer, sequence_ack: None };
+    ctx.propose_with(body, options, Purpose::Command { command, _memory: reservation });
 }
 
 /// Returns the outcome of the command whose record has been read back.
-pub fn outcome_of(validated: &ValidatedRecord) -> CommandResult {
+pub fn outcome_of(ctx: &LiveContext, validated: &ValidatedRecord) -> CommandResult {
+    let Record { key, body, .. } = &*validated.record;
+    let is_fence = matches!(body, Body::Producer(Producer { is_removed: false, .. }));
     let (refusal, success) = match validated.verdict {
-        Verdict::Ignored(IgnoreReason::DuplicateRequest(refusal)) => (refusal, CommandOutcome::Duplicate),
+        Verdict::Ignored(IgnoreReason::DuplicateRequest(refusal)) => {
+            let epoch = key.request.filter(|_| is_fence).and_then(|key| original_epoch(ctx, &key));
+            (refusal, epoch.unwrap_or(CommandOutcome::Duplicate))
+        }
         Verdict::Ignored(IgnoreReason::IdConflict) => return Err(CommandError::IdConflict),
         Verdict::Ignored(IgnoreReason::OutcomeUnknown) => return Err(CommandError::OutcomeUnknown),
-        _ => (validated.record.body.refusal(), CommandOutcome::Executed),
+        Verdict::Ignored(IgnoreReason::Rejected(rejection)) => return rejection.into(),
+        Verdict::Ignored(IgnoreReason::ConditionFailed) if is_fence => {
+            return Err(CommandError::TooManyProducers);
+        }
+        Verdict::Ignored(IgnoreReason::ConditionFailed) => return Err(CommandError::Outdated),
+        _ if is_fence => (None, CommandOutcome::NewEpoch { offset: validated.offset, is_duplicate: false }),
+        _ => (body.refusal(), CommandOutcome::Executed),
     };
     refusal.map_or(Ok(success), |refusal| Err(refusal.into()))
+}
+
+/// Returns the outcome for a repeated request that started a producer's epoch. It must name that epoch and not
+/// the current one, which may belong to the producer's successor.
+fn original_epoch(ctx: &LiveContext, key: &IdempotencyKey) -> Option<CommandOutcome> {
+    Some(CommandOutcome::NewEpoch { offset: ctx.state.requests().offset_of(key)?, is_duplicate: true })
 }
 
 /// Answers a command, and any duplicates waiting for it, after its record was read back or definitely failed
@@ -76,8 +107,16 @@ pub fn on_resolved(
 ) {
     respond(ctx, command, outcome);
     for duplicate in record.key.request.iter().flat_map(|key| pending.remove(key)) {
-        respond(ctx, duplicate, outcome.map(|_| CommandOutcome::Duplicate));
+        respond_without_record(ctx, duplicate, outcome.map(CommandOutcome::as_duplicate));
     }
+}
+
+/// Answers a command that needed no record. The fold can't count such a duplicate, so it is reported.
+fn respond_without_record(ctx: &mut LiveContext, command: CommandId, outcome: CommandResult) {
+    if outcome.is_ok() {
+        reports::count_duplicate(ctx);
+    }
+    respond(ctx, command, outcome);
 }
 
 fn respond(ctx: &mut LiveContext, command: CommandId, outcome: CommandResult) {
@@ -132,7 +171,9 @@ fn validate(ctx: &LiveContext, action: &Action) -> Result<(), Refusal> {
             result.map_err(|PermissionError::TooManyRules| Refusal::TooManyRules)
         }
         Action::Refuse(refusal) => Err(*refusal),
-        Action::Send(_) | Action::Remove { .. } | Action::Close { .. } => Ok(()),
+        Action::Send(_) | Action::Transact(_) | Action::Remove { .. } | Action::Close { .. } => Ok(()),
+        // The fold checks the conditions of these.
+        Action::ChangeProducer(_) | Action::RaiseLevel(_) | Action::Configure { .. } => Ok(()),
     }
 }
 
@@ -201,6 +242,10 @@ pub fn check_memberships(
 fn into_body(action: Action, notify_disconnected: bool) -> Body {
     match action {
         Action::Send(sent) => Body::Sent(sent),
+        Action::Transact(items) => Body::Transaction(Transaction { items, ..Transaction::default() }),
+        Action::ChangeProducer(producer) => Body::Producer(producer),
+        Action::RaiseLevel(level) => Body::Level(level),
+        Action::Configure { rules, previous } => Body::Configured { rules, previous },
         Action::Add { selection, groups } => Body::Added { selection, groups },
         Action::Remove { selection, groups } => Body::Removed { selection, groups },
         Action::Close { selection, reason } => Body::Closed { selection, reason, notify_disconnected },

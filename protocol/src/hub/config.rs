@@ -48,6 +48,8 @@ pub struct ShardConfig {
     /// If true, a session ends when one of its user events fails. A raw client's session ends then regardless
     /// of this setting.
     pub closes_on_event_failure: bool,
+    /// The largest payload of an invocation's response that is stored, in bytes. Its record must fit the log.
+    pub response_bytes_max: usize,
 }
 
 impl Default for ShardConfig {
@@ -64,6 +66,7 @@ impl Default for ShardConfig {
             sessions: SessionLimits::default(),
             groups_per_session_max: 10_000,
             closes_on_event_failure: false,
+            response_bytes_max: 1 << 20,
         }
     }
 }

@@ -9,15 +9,19 @@ use std::sync::Arc;
 use std::task::Waker;
 
 use super::apply::messages::MessageSource;
+use super::features::reports::Reports;
+use super::features::rules::HubRules;
 use super::proposals::Proposal;
 use super::sessions::table::{SessionMut, UncoveredSessions};
 use super::{
     AppendId, HubState, OpenError, OpenId, Output, PendingHandoffs, Proposals, Purpose, Role, SessionKey,
     SessionTable, ShardConfig, Stats, Timers, ValidatedRecord,
 };
-use crate::log::{Body, BootId, EndReason, IdempotencyKey, Key, MessageRef, Offset, Proposer, Record, Time};
+use crate::log::{
+    Body, BootId, EndReason, IdempotencyKey, Key, MessageRef, Offset, ProducerEpoch, Proposer, Record, Time,
+};
 use crate::session::{MemoryBudget, RateLimits, Session, SharedMessage, SharedOutbox};
-use crate::wire::GroupName;
+use crate::wire::{GroupName, SequenceId};
 
 /// The view of a shard for applying one record.
 pub struct ApplyContext<'a> {
@@ -60,11 +64,20 @@ impl<'a> ApplyContext<'a> {
         }
     }
 
-    /// Delivers the record's only message to `recipients`.
-    pub fn deliver(&mut self, source: MessageSource<'_>, recipients: &[SessionKey]) {
-        let message_ref = MessageRef { offset: self.offset, part: 0 };
+    /// Returns the hub's feature level and rules.
+    pub fn rules(&self) -> &HubRules {
+        self.state.rules()
+    }
+
+    /// Builds the record's message number `part`.
+    pub fn build_message(&self, source: MessageSource<'_>, part: u32) -> Option<Arc<SharedMessage>> {
+        source.build(MessageRef { offset: self.offset, part }, self.record.time, self.budget)
+    }
+
+    /// Delivers the record's message number `part` to `recipients`.
+    pub fn deliver(&mut self, source: MessageSource<'_>, part: u32, recipients: &[SessionKey]) {
         if !recipients.is_empty()
-            && let Some(message) = source.build(message_ref, self.record.time, self.budget)
+            && let Some(message) = self.build_message(source, part)
         {
             self.effects.deliver(&message, self.sessions.outboxes(recipients));
         }
@@ -79,7 +92,7 @@ impl<'a> ApplyContext<'a> {
         excluded: Option<SessionKey>,
     ) {
         let message_ref = MessageRef { offset: self.offset, part };
-        if let Some(outboxes) = self.sessions.group_outboxes(group)
+        if let Some(outboxes) = self.sessions.group_outboxes(group, excluded)
             && let Some(message) = source.build(message_ref, self.record.time, self.budget)
         {
             self.effects.deliver(&message, outboxes.filter(|(key, _)| Some(*key) != excluded));
@@ -203,11 +216,13 @@ pub struct LiveContext<'a> {
     pub role: &'a mut Role,
     /// Generates the keys and timestamps of new records.
     pub proposer: &'a mut Proposer,
-    /// The unresolved records that were appended with `propose` or `propose_request`.
+    /// The unresolved records that were appended with `propose` or `propose_with`.
     pub proposals: &'a mut Proposals,
     pub timers: &'a mut Timers,
     /// The pending attachments, releases and ownership changes.
     pub handoffs: &'a mut PendingHandoffs,
+    /// The facts for the shard's next `Report` record.
+    pub reports: &'a mut Reports,
     /// The actions for the driver to carry out.
     pub outputs: &'a mut VecDeque<Output>,
     /// The socket writers that have new data.
@@ -217,23 +232,36 @@ pub struct LiveContext<'a> {
     pub stats: &'a mut Stats,
 }
 
+/// The optional fields of a proposed record.
+#[derive(Debug, Default)]
+pub struct RecordOptions {
+    pub request: Option<IdempotencyKey>,
+    pub producer: Option<ProducerEpoch>,
+    pub sequence_ack: Option<SequenceId>,
+}
+
 impl LiveContext<'_> {
     /// Asks the driver to append a record, and tracks the record until it is *resolved*: read back from the
     /// log, or given up after a failure.
     pub fn propose(&mut self, body: Body, purpose: Purpose) {
-        self.propose_request(body, None, purpose);
+        self.propose_with(body, RecordOptions::default(), purpose);
     }
 
-    /// Like `propose`, for an application request that may have an idempotency key.
-    pub fn propose_request(&mut self, body: Body, request: Option<IdempotencyKey>, purpose: Purpose) {
+    /// Like `propose`, for a record that has optional fields.
+    pub fn propose_with(&mut self, body: Body, options: RecordOptions, purpose: Purpose) {
+        let RecordOptions { request, producer, sequence_ack } = options;
         let (key, time) = self.proposer.next_key(self.now, None);
-        let record = Arc::new(Record { key: Key { request, ..key }, time, sequence_ack: None, body });
+        let record = Arc::new(Record { key: Key { request, ..key }, time, sequence_ack, producer, body });
         self.append(AppendId::Proposal(key.append.counter), vec![Arc::clone(&record)]);
         self.proposals.insert(key.append.counter, Proposal { record, purpose, is_in_doubt: false });
     }
 
     /// Asks the driver to append `records`, unless there are none.
     pub fn append(&mut self, append: AppendId, records: Vec<Arc<Record>>) {
+        debug_assert!(
+            records.iter().all(|record| self.state.may_write(record.version(), &record.body)),
+            "a record is above the hub's feature level"
+        );
         if !records.is_empty() {
             self.outputs.push_back(Output::Append { append, records });
         }

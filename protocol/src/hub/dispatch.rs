@@ -1,6 +1,7 @@
 //! Routes events to the live side, which makes this gateway's decisions: the changes that records cause, the
 //! outcomes of appends, and timers.
 
+use super::features::{invocations, retry_guard};
 use super::proposals::Proposal;
 use super::sessions::{end, rate_limit, requests, sockets};
 use super::timer::APPEND_RETRY_MS;
@@ -47,6 +48,7 @@ impl Dispatcher<'_> {
         if validated.resolves_append_of(self.ctx.proposer) {
             self.resolve_append(validated);
         }
+        validated.session.into_iter().for_each(|key| retry_guard::schedule_ping(&mut self.ctx, key));
         if self.ctx.state.is_shared() {
             handoff::process_ownership_changes(&mut self.ctx);
         }
@@ -67,6 +69,7 @@ impl Dispatcher<'_> {
         }
         eviction.end_overflowed(ctx);
         expiry.end_expired(ctx);
+        features.message_ids.after_batch(ctx, was_live);
     }
 
     /// Reacts to the changes that the apply side has reported, in order.
@@ -126,7 +129,7 @@ impl Dispatcher<'_> {
         }
     }
 
-    /// Fails a *proposal*, a single record appended with `propose` or `propose_request`, if it is definitely
+    /// Fails a *proposal*, a single record appended with `propose` or `propose_with`, if it is definitely
     /// not in the log and may be given up. Returns false if the append must be retried.
     fn on_proposal_failed(&mut self, counter: u64, certainty: FailureCertainty) -> bool {
         let Self { ctx, features, .. } = self;
@@ -138,7 +141,7 @@ impl Dispatcher<'_> {
             Purpose::End(key) => ctx.sessions.get(*key).is_some(),
             Purpose::Attach(connection_id) => ctx.sessions.key_if_held_by(connection_id, ctx.boot).is_some(),
             Purpose::Background => true,
-            Purpose::Open { .. } | Purpose::Command { .. } => false,
+            Purpose::Open { .. } | Purpose::Command { .. } | Purpose::Invoke(..) => false,
         };
         if proposal.is_in_doubt || must_retry {
             return false;
@@ -155,6 +158,7 @@ impl Dispatcher<'_> {
                 let outcome = Err(CommandError::Unavailable);
                 commands::on_resolved(ctx, &mut features.pending_requests, command, &record, outcome);
             }
+            Purpose::Invoke(key, invocation) => invocations::on_resolved(ctx, key, invocation, false),
             Purpose::End(_) | Purpose::Background => {}
         }
         true
@@ -170,9 +174,7 @@ impl Dispatcher<'_> {
             return;
         }
         let takes_effect = validated.takes_effect();
-        if takes_effect && let Some(bytes) = record.body.message_bytes() {
-            ctx.stats.incoming.add(1, bytes);
-        }
+        ctx.stats.record_verdict(&record.body, verdict);
         features.on_resolved(ctx, validated);
         let Some(proposal) = ctx.proposals.remove(&record.key.append.counter) else {
             return requests::on_record_resolved(ctx, validated);
@@ -193,8 +195,9 @@ impl Dispatcher<'_> {
                 end::on_end_cancelled(ctx, key);
             }
             Purpose::End(_) | Purpose::Background => {}
+            Purpose::Invoke(key, invocation) => invocations::on_resolved(ctx, key, invocation, takes_effect),
             Purpose::Command { command, .. } => {
-                let outcome = commands::outcome_of(validated);
+                let outcome = commands::outcome_of(ctx, validated);
                 commands::on_resolved(ctx, &mut features.pending_requests, command, record, outcome);
             }
         }

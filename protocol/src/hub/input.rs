@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use super::SessionKey;
 use crate::log::{
-    BootId, FailureCertainty, HandlerReply, HandlerState, IdempotencyKey, Offset, Permission, Record,
-    Refusal, Selection, Sent, SessionIdentity,
+    BootId, FailureCertainty, HandlerReply, HandlerState, IdempotencyKey, Offset, Permission, Producer,
+    ProducerEpoch, Record, Refusal, Rules, Selection, Sent, SessionIdentity, TransactionItem,
 };
-use crate::session::{AttachId, RateLimits, Request};
+use crate::session::{AttachId, Ping, RateLimits, Request};
 use crate::wire::{Close, ConnectionId, GroupName, ReconnectionToken, Subprotocol};
 
 /// The maximum number of memberships (sessions times groups) that one request may add. Applying this many
@@ -28,6 +28,8 @@ pub enum Input {
         /// The messages that [`Attachment::receive`](super::Attachment::receive) returned.
         requests: Vec<Request>,
     },
+    /// A client has answered a ping of the retry guard. Pass it after the requests that preceded the pong.
+    Pong(SessionHandle, Ping),
     /// A socket ended.
     SocketClosed {
         /// The session and socket concerned.
@@ -58,7 +60,7 @@ pub enum Input {
     Wakeup,
     /// The process is shutting down and the log does not persist, so every session ends.
     EndAllSessions,
-    /// The process is shutting down and the log persists, so pending ack floors must be appended.
+    /// The process is shutting down and the log persists, so pending ack floors and reports must be appended.
     FlushAckFloors,
     /// The next records from the log, in order and without gaps. They queue after any waiting records. To
     /// limit the backlog, a driver sends none while
@@ -144,6 +146,8 @@ pub struct NewSession {
     pub reconnection_token: Option<ReconnectionToken>,
     /// The connection state returned by the application's `connect` handler.
     pub state: Option<HandlerState>,
+    /// The producer epoch that the roles present. See [`ProducerEpoch::from_roles`].
+    pub producer: Option<ProducerEpoch>,
 }
 
 /// A request to resume a session on a new socket. The reconnection token has already been verified.
@@ -179,6 +183,8 @@ pub struct Command {
     pub id: CommandId,
     /// The key for detecting duplicates. Without one, the command is always treated as new.
     pub idempotency_key: Option<IdempotencyKey>,
+    /// The producer epoch that the request presents. It applies to sends and transactions only.
+    pub producer: Option<ProducerEpoch>,
     /// The operation to perform.
     pub action: Action,
 }
@@ -188,6 +194,19 @@ pub struct Command {
 pub enum Action {
     /// Send a message.
     Send(Sent),
+    /// Send several messages, all or nothing.
+    Transact(Vec<TransactionItem>),
+    /// Start a new epoch of a producer, or remove the producer.
+    ChangeProducer(Producer),
+    /// Raise the hub's feature level. See [`RulesStatus::next_action`](super::RulesStatus::next_action).
+    RaiseLevel(u8),
+    /// Replace the hub's rules.
+    Configure {
+        /// The new rules.
+        rules: Rules,
+        /// The offset of the `Configured` record to replace, if any.
+        previous: Option<Offset>,
+    },
     /// Add sessions to groups. If the audience is a single session, it must exist.
     Add {
         /// The sessions.
@@ -230,8 +249,20 @@ pub enum Action {
 pub struct CallId {
     /// The session that sent the event.
     pub session: SessionKey,
-    /// The number of the session's batch of requests that contains the event.
-    pub batch: u64,
+    /// The kind of request that caused the call.
+    pub kind: CallKind,
+    /// For an event, the number of the session's batch that contains it. For an invocation, its number among
+    /// the session's calls.
+    pub number: u64,
+}
+
+/// The kind of request that an event handler is called for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum CallKind {
+    /// An `event`. The handler's reply becomes a message.
+    Event,
+    /// An `invoke`. The handler's reply becomes its response.
+    Invocation,
 }
 
 /// A handler's successful response to a user event.

@@ -46,9 +46,15 @@ pub use checkpoint::config::{CheckpointConfig, StoragePressure};
 pub use checkpoint::restore::{CheckpointLoader, MessageResolver, RestoredHub};
 pub use config::{ShardConfig, ShardId};
 pub use features::ack_floor::{ACK_FLOOR_DELAY_MS, ACK_FLOORS_PER_RECORD_MAX};
+pub use features::invocations::RUNNING_INVOCATIONS_MAX;
+pub use features::message_ids::MESSAGE_ID_BYTES;
+pub use features::producers::PRODUCERS_MAX;
+pub use features::reports::REPORT_DELAY_MS;
+pub use features::retry_guard::GUARD_PING_INTERVAL_MS;
+pub use features::rules::{LEVEL_EXACTLY_ONCE, RulesStatus, WantedRules};
 pub use features::webhooks::PENDING_NOTIFICATIONS_MAX;
 pub use input::{
-    Action, AppendId, CallId, Command, CommandId, EventError, HandlerResponse, Input,
+    Action, AppendId, CallId, CallKind, Command, CommandId, EventError, HandlerResponse, Input,
     MEMBERSHIPS_PER_REQUEST_MAX, NewSession, OpenId, OpenRequest, ResumeRequest, SessionHandle, SocketEnd,
 };
 pub use inspect::list::{ClientState, LIST_PAGE_MAX, Member, Page, SessionSummary};
@@ -66,13 +72,14 @@ use std::task::{Context, Poll, Waker};
 use crate::log::{Body, BootId, NodeName, NodeStarted, Offset, Proposer, RECORD_VERSION, Record, Time};
 use crate::session::{CloseRequest, MemoryBudget, RateLimits};
 use crate::wire::Close;
-use apply::bulk::BulkApply;
+use apply::bulk::{BulkApply, Progress};
 use apply::scheduler::{RECORD_STEPS, Scheduler};
 use apply::state::HubState;
 use apply::verdict::{IgnoreReason, ValidatedRecord, Verdict};
 use context::{ApplyContext, Change, Effects, EndCause, EndedSession, LiveContext};
 use dispatch::Dispatcher;
-use features::{Features, RecordClass, classify, webhooks};
+use features::reports::{self, Reports};
+use features::{Features, RecordClass, classify, invocations, retry_guard, webhooks};
 use output::CommandResult;
 use ownership::pending::PendingHandoffs;
 use ownership::role::Role;
@@ -105,6 +112,7 @@ pub struct Shard {
     proposals: Proposals,
     timers: Timers,
     handoffs: PendingHandoffs,
+    reports: Reports,
     expiry: Expiry,
     eviction: Eviction,
     /// The side effects of inputs, such as outputs and writers to wake.
@@ -130,6 +138,7 @@ impl Shard {
             proposals: Proposals::default(),
             timers: Timers::default(),
             handoffs: PendingHandoffs::default(),
+            reports: Reports::default(),
             expiry: Expiry::default(),
             eviction: Eviction::default(),
             effects: Effects::default(),
@@ -189,6 +198,7 @@ impl Shard {
             Input::Open(request) => sockets::open(ctx, *request),
             Input::Resume(request) => resume::resume(ctx, request),
             Input::Requests { session, requests } => requests::receive(ctx, eviction, session, requests),
+            Input::Pong(session, ping) => retry_guard::on_pong(ctx, session, ping),
             Input::SocketClosed { session, end } => sockets::on_closed(ctx, session, end),
             Input::Command(command) => commands::execute(ctx, &mut features.pending_requests, *command),
             Input::Records(records) => {
@@ -196,14 +206,20 @@ impl Shard {
                 self.fold(now);
             }
             Input::Continue => self.fold(now),
-            Input::CallDone { call, response } => webhooks::on_call_done(ctx, call, response),
+            Input::CallDone { call, response } => match call.kind {
+                CallKind::Event => webhooks::on_call_done(ctx, call, response),
+                CallKind::Invocation => invocations::on_call_done(ctx, call, response),
+            },
             Input::Evict(connection_id) => sessions::expiry::expire_early(ctx, &connection_id),
             Input::Notified(connection_ids) => webhooks::propose_notified(ctx, connection_ids),
             Input::SetNotifyDisconnected(is_enabled) => features.notifications.set_enabled(is_enabled),
             Input::SetRateLimits(rate_limits) => self.rate_limits = *rate_limits,
             Input::Wakeup => features.ack_floors.schedule(ctx),
             Input::EndAllSessions => end::end_all_sessions(ctx),
-            Input::FlushAckFloors => features.ack_floors.flush(ctx),
+            Input::FlushAckFloors => {
+                features.ack_floors.flush(ctx);
+                reports::flush(ctx);
+            }
             Input::AppendFailed { append, certainty } => dispatcher.on_append_failed(append, certainty),
             Input::DeclareGone(boot) => handoff::declare_gone(ctx, boot),
             Input::SetIsolated(is_isolated) => expiry.set_isolated(ctx, is_isolated),
@@ -265,6 +281,7 @@ impl Shard {
                     self.scheduler.bulk = Some(bulk);
                     break;
                 }
+                apply::finish_record(&mut ctx);
                 self.dispatcher(now).after_apply(&bulk.validated);
             } else {
                 let next = self.scheduler.next_record(&self.state, &self.sessions, &mut steps);
@@ -288,8 +305,9 @@ impl Shard {
         let validated = apply::validate(&mut self.state, &mut self.sessions, offset, record, recipients);
         self.proposer.advance_time(self.state.time());
         let takes_effect = validated.takes_effect();
-        if takes_effect && let RecordClass::Bulk(_, change) = classify(&validated.record.body) {
-            let progress = change.start();
+        self.dispatcher(now).before_apply(&validated);
+        if takes_effect && let Some(progress) = Progress::start(classify(&validated.record.body)) {
+            apply::apply_ack_floor(&mut self.apply_context(&validated).0);
             self.scheduler.bulk = Some(Box::new(BulkApply { validated, previous_offset, progress }));
             return;
         }
@@ -297,7 +315,6 @@ impl Shard {
         let trace = observer.and_then(|observer| {
             inspect::trace::observe(observer, &validated, &self.sessions, &self.proposer)
         });
-        self.dispatcher(now).before_apply(&validated);
         if takes_effect {
             let (mut ctx, features) = self.apply_context(&validated);
             apply::apply_record(&mut ctx, features);
@@ -331,6 +348,7 @@ impl Shard {
             proposals: &mut self.proposals,
             timers: &mut self.timers,
             handoffs: &mut self.handoffs,
+            reports: &mut self.reports,
             outputs,
             wakers,
             overflowed,
@@ -341,5 +359,5 @@ impl Shard {
 }
 
 fn start_record(boot: BootId, time: Time, body: Body) -> Record {
-    Record { key: Proposer::first_key(boot), time, sequence_ack: None, body }
+    Record { key: Proposer::first_key(boot), time, sequence_ack: None, producer: None, body }
 }

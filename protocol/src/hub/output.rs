@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use super::{AppendId, CallId, CommandId, MEMBERSHIPS_PER_REQUEST_MAX, OpenId, SessionHandle};
-use crate::log::{Disconnected, EndReason, EventId, EventSubject, Record, Refusal, Time};
-use crate::session::{PermissionError, SharedOutbox};
+use super::{AppendId, CallId, CommandId, MEMBERSHIPS_PER_REQUEST_MAX, OpenId, PRODUCERS_MAX, SessionHandle};
+use crate::log::{Disconnected, EndReason, EventId, EventSubject, Offset, Record, Refusal, Time};
+use crate::session::{PermissionError, Ping, Rejection, SharedOutbox};
 use crate::wire::{ConnectionId, EventName, Metadata, Payload, Upstream, UserId};
 
 /// An action or event for the driver.
@@ -32,6 +32,8 @@ pub enum Output {
         /// The event.
         event: Box<UserEvent>,
     },
+    /// Abort an invocation's call. Its result is no longer wanted.
+    AbortCall(CallId),
     /// Notify the application that a session has started.
     Connected(Box<ConnectedEvent>),
     /// Notify the application that a session has ended, and eventually confirm with
@@ -42,6 +44,8 @@ pub enum Output {
     StartRecordStale,
     /// The log has declared this boot gone, so its later records are ignored. The process must exit.
     Fenced,
+    /// The hub's feature level, given here, is above this gateway's record version. The process must exit.
+    TooOld(u8),
     /// Report the end of a session to logs and metrics. Replaying the log does not report it again.
     Ended(Box<SessionEnded>),
     /// The result of a command.
@@ -86,6 +90,12 @@ impl Attachment {
             request => Some(request),
         }
     }
+
+    /// Handles a WebSocket pong. Returns the ping that it answers, for [`Input::Pong`](super::Input::Pong), if
+    /// that was a ping of the retry guard.
+    pub fn receive_pong(&self, payload: &[u8]) -> Option<Ping> {
+        Ping::from_bytes(payload).filter(|_| self.outbox.lock().on_pong(self.session.attach_id))
+    }
 }
 
 /// The reason why a socket was not attached.
@@ -129,6 +139,23 @@ pub enum CommandOutcome {
     Executed,
     /// The command repeated an earlier one and changed nothing.
     Duplicate,
+    /// A producer has a new epoch.
+    NewEpoch {
+        /// The offset that identifies the epoch.
+        offset: Offset,
+        /// True if the command repeated the one that started the epoch.
+        is_duplicate: bool,
+    },
+}
+
+impl CommandOutcome {
+    /// Returns the outcome for a duplicate of the command that had this outcome.
+    pub fn as_duplicate(self) -> Self {
+        match self {
+            Self::Executed | Self::Duplicate => Self::Duplicate,
+            Self::NewEpoch { offset, .. } => Self::NewEpoch { offset, is_duplicate: true },
+        }
+    }
 }
 
 /// The reason why a command failed.
@@ -155,6 +182,21 @@ pub enum CommandError {
     /// The request was first sent so long ago that it may have been executed and forgotten.
     #[error("the request is too old to check for duplicates")]
     OutcomeUnknown,
+    /// A different message has already been published with the same message id.
+    #[error("a different message has already used this message id")]
+    MessageIdConflict,
+    /// The command presents a producer epoch that is not the current one.
+    #[error("the producer has been replaced or removed")]
+    ProducerFenced,
+    /// The hub has `PRODUCERS_MAX` producers.
+    #[error("the hub already has {PRODUCERS_MAX} producers")]
+    TooManyProducers,
+    /// The hub's feature level is too low for the command. It may be retried after the upgrade.
+    #[error("the hub has not reached the feature level that this request needs")]
+    BelowLevel,
+    /// The hub's level, rules or gateways changed before the command's record.
+    #[error("the hub's feature level or rules have changed in the meantime")]
+    Outdated,
     /// The command could not be stored, or memory is short. It may be retried.
     #[error("the hub is not available now")]
     Unavailable,
@@ -167,6 +209,18 @@ impl From<Refusal> for CommandError {
             Refusal::UnknownUser => Self::UnknownUser,
             Refusal::TooManyRules => Self::Permission(PermissionError::TooManyRules),
             Refusal::TooManyGroups => Self::TooManyGroups,
+        }
+    }
+}
+
+impl From<Rejection> for CommandResult {
+    fn from(rejection: Rejection) -> Self {
+        match rejection {
+            Rejection::DuplicateMessage => Ok(CommandOutcome::Duplicate),
+            Rejection::MessageIdConflict => Err(CommandError::MessageIdConflict),
+            Rejection::Fenced => Err(CommandError::ProducerFenced),
+            Rejection::NoMemory => Err(CommandError::Unavailable),
+            Rejection::BelowLevel => Err(CommandError::BelowLevel),
         }
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{CommandId, OpenId, SessionKey};
-use crate::log::Record;
+use crate::log::{AckKey, Record};
 use crate::session::{Reservation, SessionCharge, UserPermit};
 use crate::wire::{ConnectionId, ReconnectionToken};
 
@@ -34,6 +34,8 @@ pub enum Purpose {
     Attach(ConnectionId),
     /// Executes a waiting command. `_memory` is reserved for the data that the command adds to sessions.
     Command { command: CommandId, _memory: Option<Reservation> },
+    /// Stores the response to a session's invocation.
+    Invoke(SessionKey, AckKey),
     /// A background record. No request waits for it, but it is retried until it is stored.
     Background,
 }

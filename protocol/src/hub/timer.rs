@@ -31,6 +31,12 @@ pub enum Timer {
 pub enum FeatureTimer {
     /// Ack floors are due to be written to the log.
     AckFloors,
+    /// An expired message id may be due for removal.
+    MessageIds,
+    /// A session with unconfirmed requests may be due for a ping.
+    Ping(SessionKey),
+    /// The shard's next report is due.
+    Report,
 }
 
 /// The delay before a failed append is retried, in milliseconds.

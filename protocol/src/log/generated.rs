@@ -14,10 +14,13 @@ pub struct Record {
     pub append_key: ::core::option::Option<AppendKey>,
     #[prost(message, optional, tag = "5")]
     pub idempotency_key: ::core::option::Option<IdempotencyKey>,
+    /// Requires record version 3.
+    #[prost(message, optional, tag = "7")]
+    pub producer: ::core::option::Option<ProducerEpoch>,
     /// Required.
     #[prost(
         oneof = "record::Body",
-        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 30, 31"
+        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 30, 31, 32, 33, 40, 41, 43, 46, 51"
     )]
     pub body: ::core::option::Option<record::Body>,
 }
@@ -68,6 +71,20 @@ pub mod record {
         Heartbeat(super::Heartbeat),
         #[prost(message, tag = "31")]
         Refused(super::Refused),
+        #[prost(message, tag = "32")]
+        Level(super::Level),
+        #[prost(message, tag = "33")]
+        Report(super::Report),
+        #[prost(message, tag = "40")]
+        RetrySuppressed(super::RetrySuppressed),
+        #[prost(message, tag = "41")]
+        Invoked(super::Invoked),
+        #[prost(message, tag = "43")]
+        Transaction(super::Transaction),
+        #[prost(message, tag = "46")]
+        ProducerChanged(super::Producer),
+        #[prost(message, tag = "51")]
+        Configured(super::Configured),
     }
 }
 /// Identifies a client request that has an ack id.
@@ -274,6 +291,9 @@ pub struct Acked {
     pub sessions: ::prost::alloc::vec::Vec<u64>,
     #[prost(uint64, repeated, tag = "2")]
     pub sequence_ids: ::prost::alloc::vec::Vec<u64>,
+    /// The sessions' total numbers of expired messages. Empty if all are 0.
+    #[prost(uint64, repeated, tag = "3")]
+    pub expired: ::prost::alloc::vec::Vec<u64>,
 }
 /// An event handler has handled a user event.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -404,6 +424,139 @@ pub struct NodeStatus {
     /// A fingerprint that is equal on gateways that accept each other's reconnection tokens.
     #[prost(fixed64, optional, tag = "14")]
     pub secret_fingerprint: ::core::option::Option<u64>,
+    /// A hash of the hub rules in the gateway's configuration. Absent before record version 3.
+    #[prost(fixed64, optional, tag = "15")]
+    pub rules_hash: ::core::option::Option<u64>,
+}
+/// Raises the hub's feature level. This record keeps version 3 in all later releases.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Level {
+    /// 1 to 255.
+    #[prost(uint32, tag = "1")]
+    pub level: u32,
+}
+/// Replaces the hub's rules.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Configured {
+    #[prost(message, optional, tag = "1")]
+    pub rules: ::core::option::Option<Rules>,
+    /// The offset of the previous `Configured` record, if any.
+    #[prost(uint64, optional, tag = "2")]
+    pub previous: ::core::option::Option<u64>,
+}
+/// The settings that all gateways must apply to a hub in the same way. By default, everything is off.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Rules {
+    /// The time after a resume in which retries under a new ack id are recognised, in seconds. 0 means off.
+    #[prost(uint32, tag = "1")]
+    pub retry_guard_seconds: u32,
+    /// Absent if messages are not deduplicated by id.
+    #[prost(message, optional, tag = "2")]
+    pub message_ids: ::core::option::Option<MessageIdRules>,
+}
+/// The settings for deduplicating messages by id.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MessageIdRules {
+    /// The metadata key whose value is the id, in lower case.
+    #[prost(string, tag = "1")]
+    pub metadata_key: ::prost::alloc::string::String,
+    /// The time for which an id is remembered, in seconds.
+    #[prost(uint32, tag = "2")]
+    pub window_seconds: u32,
+    /// The maximum number of remembered ids.
+    #[prost(uint32, tag = "3")]
+    pub messages_max: u32,
+}
+/// Starts a new epoch of a producer, or removes the producer.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Producer {
+    /// The XXH3-64 of the producer's name.
+    #[prost(fixed64, tag = "1")]
+    pub name_hash: u64,
+    /// True if the producer is removed.
+    #[prost(bool, tag = "2")]
+    pub is_removed: bool,
+}
+/// One epoch of a producer.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ProducerEpoch {
+    /// The XXH3-64 of the producer's name.
+    #[prost(fixed64, tag = "1")]
+    pub name_hash: u64,
+    /// The offset of the `Producer` record that started the epoch.
+    #[prost(uint64, tag = "2")]
+    pub offset: u64,
+}
+/// Facts that only one gateway has seen. An empty report only advances the hub's time.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Report {
+    /// The number of duplicate requests that were answered without a record.
+    #[prost(uint64, tag = "1")]
+    pub suppressed: u64,
+    /// The requests that clients will not retry.
+    #[prost(message, repeated, tag = "2")]
+    pub confirmations: ::prost::alloc::vec::Vec<Confirmation>,
+}
+/// A range of one session's requests that its client will not retry.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Confirmation {
+    /// The offset of the session's `Opened` record.
+    #[prost(uint64, tag = "1")]
+    pub session: u64,
+    /// The range starts after the record at this offset.
+    #[prost(uint64, tag = "2")]
+    pub after: u64,
+    /// The range ends with the record at this offset.
+    #[prost(uint64, tag = "3")]
+    pub through: u64,
+}
+/// The retry guard has recognised a request as a retry.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RetrySuppressed {
+    #[prost(string, tag = "1")]
+    pub connection_id: ::prost::alloc::string::String,
+    /// The offset of the original request's record.
+    #[prost(uint64, tag = "2")]
+    pub original: u64,
+}
+/// An event handler has answered an invocation.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Invoked {
+    #[prost(string, tag = "1")]
+    pub connection_id: ::prost::alloc::string::String,
+    /// Required. `ack_id` holds the XXH3-64 of the invocation id.
+    #[prost(message, optional, tag = "2")]
+    pub invocation: ::core::option::Option<AckKey>,
+    #[prost(message, optional, tag = "3")]
+    pub reply: ::core::option::Option<HandlerReply>,
+    /// True if the handler's reply was too large to store.
+    #[prost(bool, tag = "4")]
+    pub is_reply_dropped: bool,
+    /// The new connection state. Absent if it is unchanged.
+    #[prost(bytes = "bytes", optional, tag = "5")]
+    pub state: ::core::option::Option<::prost::bytes::Bytes>,
+}
+/// Several messages and an acknowledgement, which take effect together.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Transaction {
+    /// A connection id. Absent for the application's transaction.
+    #[prost(string, optional, tag = "1")]
+    pub publisher: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(string, optional, tag = "2")]
+    pub user_id: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(message, repeated, tag = "3")]
+    pub items: ::prost::alloc::vec::Vec<TransactionItem>,
+    #[prost(uint64, optional, tag = "4")]
+    pub sequence_id: ::core::option::Option<u64>,
+}
+/// One message of a transaction.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TransactionItem {
+    /// Required. The selection has no filter and no exclusions.
+    #[prost(message, optional, tag = "1")]
+    pub message: ::core::option::Option<Sent>,
+    #[prost(bool, tag = "2")]
+    pub no_echo: bool,
 }
 /// The part with the key `hub`: the state that belongs to no session.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -434,6 +587,69 @@ pub struct HubPart {
     /// One per chunk, or empty if the log is not shared.
     #[prost(fixed64, repeated, tag = "10")]
     pub chunk_hashes: ::prost::alloc::vec::Vec<u64>,
+    /// Absent at feature level 2. This field and all later ones require checkpoint version 3.
+    #[prost(message, optional, tag = "11")]
+    pub rules: ::core::option::Option<RulesCheckpoint>,
+    /// The numbers of the remembered message ids are `message_id_first..message_id_next`.
+    #[prost(uint64, tag = "12")]
+    pub message_id_first: u64,
+    #[prost(uint64, tag = "13")]
+    pub message_id_next: u64,
+    #[prost(message, repeated, tag = "14")]
+    pub producers: ::prost::alloc::vec::Vec<ProducerEpoch>,
+    #[prost(message, optional, tag = "15")]
+    pub counts: ::core::option::Option<HubCounts>,
+}
+/// A hub's feature level and rules.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RulesCheckpoint {
+    /// The highest record version that may be written.
+    #[prost(uint32, tag = "1")]
+    pub level: u32,
+    /// The rules in force.
+    #[prost(message, optional, tag = "2")]
+    pub rules: ::core::option::Option<Rules>,
+    /// The offset of the last `Configured` record, if any.
+    #[prost(uint64, optional, tag = "3")]
+    pub configured_offset: ::core::option::Option<u64>,
+    /// The last `retry_guard_seconds` other than 0.
+    #[prost(uint32, tag = "4")]
+    pub last_retry_guard_seconds: u32,
+}
+/// The hub-wide counts of the delivery audit.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HubCounts {
+    /// The number of messages that clients and the application have published.
+    #[prost(uint64, tag = "1")]
+    pub published: u64,
+    /// The number of requests that were recognised as duplicates.
+    #[prost(uint64, tag = "2")]
+    pub suppressed: u64,
+}
+/// The delivery audit's counts of messages, for one session or summed over several.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeliveryCounts {
+    /// Messages that were addressed to the session.
+    #[prost(uint64, tag = "1")]
+    pub owed: u64,
+    /// Messages that entered the session's outbox.
+    #[prost(uint64, tag = "2")]
+    pub delivered: u64,
+    /// Messages that the client acknowledged or, on a subprotocol without sequence ids, that were sent.
+    #[prost(uint64, tag = "3")]
+    pub acknowledged: u64,
+    /// Messages whose time-to-live passed before they were sent.
+    #[prost(uint64, tag = "4")]
+    pub expired: u64,
+    /// Messages that are still in the outbox.
+    #[prost(uint64, tag = "5")]
+    pub waiting: u64,
+    /// Messages that were in the outbox when the session ended.
+    #[prost(uint64, tag = "6")]
+    pub ended_unacknowledged: u64,
+    /// The number of messages by which the counts of single sessions fail to balance.
+    #[prost(uint64, tag = "7")]
+    pub imbalance: u64,
 }
 /// The applied appends of one shard in one boot.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -480,9 +696,12 @@ pub struct ChunkPart {
     /// Boot ids of 16 bytes each, big-endian. Sessions refer to them by index. The id 0 means no boot.
     #[prost(bytes = "bytes", repeated, tag = "3")]
     pub boots: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// The sums over the chunk's ended sessions. Requires checkpoint version 3.
+    #[prost(message, optional, tag = "4")]
+    pub ended_counts: ::core::option::Option<DeliveryCounts>,
 }
 /// The state of one session.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Session {
     #[prost(string, tag = "1")]
     pub connection_id: ::prost::alloc::string::String,
@@ -547,6 +766,33 @@ pub struct Session {
     /// The difference from `attach_offset`.
     #[prost(sint64, tag = "25")]
     pub owner_since: i64,
+    /// `waiting` is left at 0. This field and all later ones require checkpoint version 3.
+    #[prost(message, optional, tag = "26")]
+    pub counts: ::core::option::Option<DeliveryCounts>,
+    #[prost(message, optional, tag = "27")]
+    pub producer: ::core::option::Option<ProducerEpoch>,
+    /// The requests that the client may retry, oldest first.
+    #[prost(message, repeated, tag = "28")]
+    pub unconfirmed: ::prost::alloc::vec::Vec<AckKey>,
+    /// The offset of each unconfirmed request's record, delta-encoded.
+    #[prost(uint64, repeated, tag = "29")]
+    pub unconfirmed_offsets: ::prost::alloc::vec::Vec<u64>,
+    /// The executed invocations, oldest first.
+    #[prost(message, repeated, tag = "30")]
+    pub invocations: ::prost::alloc::vec::Vec<AckKey>,
+    /// The stored responses to invocations, oldest first.
+    #[prost(message, repeated, tag = "31")]
+    pub responses: ::prost::alloc::vec::Vec<InvocationResponse>,
+}
+/// The stored response to an invocation.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct InvocationResponse {
+    /// The XXH3-64 of the invocation id.
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    /// The offset of the `Invoked` record. Absent if the response has no body.
+    #[prost(uint64, optional, tag = "2")]
+    pub offset: ::core::option::Option<u64>,
 }
 /// A session's rules for one permission.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -581,7 +827,7 @@ pub struct Disconnected {
     #[prost(string, tag = "8")]
     pub reason: ::prost::alloc::string::String,
 }
-/// A part with the key `requests/<kind>/<page>`: a page of remembered application requests.
+/// A part with the key `requests/<kind>/<page>`: a page of remembered application requests or message ids.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RequestsPart {
     /// The id and fingerprint of each request, 16 bytes each, big-endian.
@@ -596,6 +842,9 @@ pub struct RequestsPart {
     /// One per request, unspecified if it was executed. Empty if all were executed.
     #[prost(enumeration = "Refusal", repeated, tag = "4")]
     pub refusals: ::prost::alloc::vec::Vec<i32>,
+    /// The offset of each request's record, delta-encoded. Empty if all are 0.
+    #[prost(uint64, repeated, tag = "5")]
+    pub offsets: ::prost::alloc::vec::Vec<u64>,
 }
 /// A part with the key `message/<offset>.<part>`: a copy of an unacknowledged message.
 #[derive(Clone, PartialEq, ::prost::Message)]

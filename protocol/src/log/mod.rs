@@ -10,6 +10,7 @@ mod counter_set;
 mod generated;
 mod hub_time;
 mod ownership;
+mod position;
 mod proposer;
 mod records;
 
@@ -20,15 +21,20 @@ pub use checkpoint::{
     SequenceIdsCheckpoint, SessionCheckpoint, chunk_of, decode_requests, encode_requests,
 };
 pub(crate) use counter_set::CounterSet;
-pub use generated::NodeStatus;
+pub use generated::{
+    Confirmation, DeliveryCounts, HubCounts, MessageIdRules, NodeStatus, Producer, ProducerEpoch, Report,
+    Rules, RulesCheckpoint,
+};
 pub use hub_time::HubTime;
 pub use ownership::Ownership;
+pub use position::Position;
 pub use proposer::Proposer;
 pub use records::{
     AckFloor, AckKey, AppendKey, Audience, Body, BodyInfo, Disconnected, EndReason, EventId, EventSubject,
-    Fingerprint, HandlerReply, HandlerState, Heartbeat, IdempotencyKey, Key, NodeGone, NodeName,
-    NodeNameError, NodeStarted, Opened, Permission, Published, RECORD_VERSION, Record, RecordError, Refusal,
-    Release, RequestDigest, RequestParts, ReserveClass, Selection, Sent, SessionIdentity,
+    Fingerprint, HandlerReply, HandlerState, Heartbeat, IdempotencyKey, Invoked, Key, LEVEL_MIN, NodeGone,
+    NodeName, NodeNameError, NodeStarted, Opened, Permission, ProducerName, Published, RECORD_VERSION,
+    Record, RecordError, Refusal, Release, RequestDigest, RequestParts, ReserveClass, Selection, Sent,
+    SessionIdentity, Transaction, TransactionItem,
 };
 
 use std::fmt;

@@ -6,11 +6,14 @@
 //!   acknowledged.
 //! * `memberships` and `permissions`: the session's groups, and the groups that it may use.
 //! * `events`: the session's state for the application's event handlers.
+//! * `invocations`: executed invocations and their responses.
+//! * `retry_guard`: the requests that the client may retry under a new ack id.
 //! * `rates`, `reconnect_loop` and `user_sessions`: limits on request rates, resumes and sessions per user.
 //! * `memory`: the process-wide memory budget, and eviction.
 
 mod ack_floor;
 mod events;
+mod invocations;
 mod limits;
 mod memberships;
 mod memory;
@@ -19,6 +22,7 @@ mod permissions;
 mod rates;
 mod reconnect_loop;
 mod requests;
+mod retry_guard;
 mod state;
 #[cfg(test)]
 pub(crate) mod testing;
@@ -26,6 +30,9 @@ mod user_sessions;
 
 pub use ack_floor::{AckFloorQueue, AckFloorTracker};
 pub use events::{CallOutcome, EventCall, SessionEvents};
+pub use invocations::{
+    INVOCATION_IDS_MAX, InvocationStatus, Invocations, RESPONSES_BYTES_MAX, RESPONSES_MAX, RunningInvocation,
+};
 pub use limits::{OutboxLimits, RequestLimits};
 pub use memberships::{Memberships, group_name_bytes, is_within_group_limits, membership_bytes};
 pub use memory::{
@@ -40,8 +47,9 @@ pub use permissions::{PermissionError, Permissions, rule_bytes};
 pub use rates::{Backlog, RATE_WAIT_MS_MAX, RateLimits, RatesPerSecond, Throttle, UserRates};
 pub use reconnect_loop::ReconnectLoopDetector;
 pub use requests::{
-    AckIdStatus, AckWindow, AppendOutcome, BatchWork, JoinLimits, RETRIES_MAX, RETRY_WAIT_MS, Request,
-    RequestQueue, ResolvedRequest, Slot,
+    AckIdStatus, AckWindow, AppendOutcome, Arrival, BatchWork, HubChecks, JoinLimits, RETRIES_MAX,
+    RETRY_WAIT_MS, Rejection, Request, RequestQueue, ResolvedRequest, Slot, ack_for_applied,
 };
+pub use retry_guard::{Ping, RetryGuard, UNCONFIRMED_MAX};
 pub use state::{NextBatch, Phase, Session};
 pub use user_sessions::{SessionLimits, UserPermit, UserSessions};

@@ -9,16 +9,17 @@ use super::requests::validation::{
     PendingGroups, RequestValidator, out_of_order_error, raw_refusal_close, refusal,
 };
 use super::{
-    AckWindow, AppendOutcome, AttachId, BatchWork, CallOutcome, EventCall, JoinLimits, Memberships,
-    MemoryBudget, Outbox, OutboxLimits, Permissions, Principal, RateLimits, ReconnectLoopDetector,
-    RequestLimits, RequestQueue, SessionCharge, SessionEvents, SessionLimits, SharedMessage, SharedOutbox,
-    Slot, Throttle, UserPermit, membership_bytes,
+    AckWindow, AppendOutcome, AttachId, BatchWork, CallOutcome, EventCall, HubChecks, Invocations,
+    JoinLimits, Memberships, MemoryBudget, Outbox, OutboxLimits, Permissions, Principal, RateLimits,
+    ReconnectLoopDetector, Rejection, RequestLimits, RequestQueue, RetryGuard, SessionCharge, SessionEvents,
+    SessionLimits, SharedMessage, SharedOutbox, Slot, Throttle, UserPermit, membership_bytes,
 };
 use crate::log::{
-    AckKey, Body, Disconnected, EndReason, EventSubject, Fingerprint, HandlerReply, HandlerState, Offset,
-    Opened, Ownership, Permission, Proposer, Record, SessionCheckpoint, SessionIdentity, Time, chunk_of,
+    AckKey, Body, DeliveryCounts, Disconnected, EndReason, EventSubject, Fingerprint, HandlerReply,
+    HandlerState, MessageRef, Offset, Opened, Ownership, Permission, ProducerEpoch, Proposer, Record,
+    SessionCheckpoint, SessionIdentity, Time, chunk_of,
 };
-use crate::wire::{AckError, Close, Downstream, Encoding, SequenceId, Upstream};
+use crate::wire::{AckError, Close, Downstream, Encoding, Upstream};
 
 /// All state that belongs to one connection id.
 #[derive(Debug)]
@@ -54,6 +55,15 @@ pub struct Session {
     pub phase: Phase,
     /// The session's state for event handlers.
     pub events: SessionEvents,
+    /// The session's invocations. Created by the first one.
+    pub invocations: Option<Box<Invocations>>,
+    /// The requests that the client may retry under a new ack id.
+    pub retry_guard: RetryGuard,
+    /// The producer epoch that the session's publishes carry, if its roles name one.
+    pub producer: Option<ProducerEpoch>,
+    /// The number of messages that were addressed to the session, for the delivery audit. While the session is
+    /// in a shard's table, the publish counts of its groups must be added to this, with wrapping.
+    pub owed: u64,
     /// The detector for reconnect loops.
     pub reconnect_loop: ReconnectLoopDetector,
     /// The session's slot in its user's session limit, if there is such a limit.
@@ -120,6 +130,10 @@ impl Session {
             was_end_cancelled: false,
             phase: Phase::Live,
             events: SessionEvents { state: opened.state.clone(), ..SessionEvents::default() },
+            invocations: None,
+            retry_guard: RetryGuard::default(),
+            producer: None,
+            owed: 0,
             reconnect_loop: ReconnectLoopDetector::default(),
             user_permit: None,
             throttle: None,
@@ -139,6 +153,8 @@ impl Session {
         let bytes = self.groups.memory_bytes()
             + self.permissions.memory_bytes()
             + self.ack_window.memory_bytes()
+            + self.retry_guard.memory_bytes()
+            + self.invocations.as_ref().map_or(0, |invocations| invocations.memory_bytes())
             + self.retry_order.as_ref().map_or(0, |order| order.memory_bytes())
             + self.identity.user_id.as_ref().map_or(0, |user_id| user_id.as_str().len())
             + state;
@@ -169,11 +185,21 @@ impl Session {
     }
 
     /// Returns the state that results from the session's records, for a checkpoint. An unreliable session's
-    /// messages are omitted, because that session ends with the boot that holds it.
-    pub fn to_checkpoint(&self) -> SessionCheckpoint {
+    /// messages and invocations are omitted, because that session ends with the boot that holds it. `owed` is
+    /// the total of messages addressed to the session, or `None` to leave out the audit's counts.
+    pub fn to_checkpoint(&self, owed: Option<u64>) -> SessionCheckpoint {
         let is_reliable = self.identity.subprotocol.is_reliable();
         let outbox = self.outbox.lock();
         let messages = outbox.unacknowledged().filter(|_| is_reliable);
+        let unacknowledged: Vec<_> = messages.map(|(id, message)| (id, message.message_ref())).collect();
+        let counts = owed.map(|owed| {
+            let mut counts = DeliveryCounts { owed, ..outbox.counts() };
+            let omitted = std::mem::take(&mut counts.waiting) - unacknowledged.len() as u64;
+            *(if is_reliable { &mut counts.expired } else { &mut counts.acknowledged }) += omitted;
+            counts
+        });
+        let invocations = self.invocations.as_deref().filter(|_| is_reliable);
+        let (invocations, responses) = invocations.map(Invocations::to_checkpoint).unwrap_or_default();
         SessionCheckpoint {
             identity: self.identity.clone(),
             join_leave: self.permissions.to_checkpoint(Permission::JoinLeaveGroup),
@@ -182,7 +208,7 @@ impl Session {
             ack_window_size: u32::try_from(self.ack_window.capacity()).unwrap_or(u32::MAX),
             executed_acks: self.ack_window.iter().collect(),
             retention_seconds: self.retention_seconds,
-            unacknowledged: messages.map(|(id, message)| (id, message.message_ref())).collect(),
+            unacknowledged,
             sequence_ids: if is_reliable { outbox.sequence_ids() } else { Default::default() },
             end_reason: match self.phase {
                 Phase::Ending(reason) => Some(reason),
@@ -192,14 +218,19 @@ impl Session {
             boot_count: self.events.boot_count,
             opened_offset: self.opened_offset,
             ownership: self.ownership,
+            counts,
+            producer: self.producer,
+            unconfirmed: self.retry_guard.to_checkpoint(),
+            invocations,
+            responses,
         }
     }
 
-    /// Restores a session from a checkpoint, with no socket attached. `unacknowledged` yields the messages
-    /// that the checkpoint refers to.
+    /// Restores a session from a checkpoint, with no socket attached. `find` returns the messages that
+    /// the checkpoint refers to.
     pub fn restore(
         stored: SessionCheckpoint,
-        unacknowledged: impl Iterator<Item = (SequenceId, Arc<SharedMessage>)>,
+        find: impl Fn(MessageRef) -> Option<Arc<SharedMessage>>,
         limits: OutboxLimits,
         request_limits: RequestLimits,
         budget: &Arc<MemoryBudget>,
@@ -211,9 +242,14 @@ impl Session {
             limits,
             request_limits,
             stored.sequence_ids,
-            unacknowledged,
+            stored.unacknowledged.iter().filter_map(|(id, message_ref)| Some((*id, find(*message_ref)?))),
         );
+        // Without stored counts, the audit starts with the messages that are waiting.
+        let owed = stored.counts.map_or(outbox.message_count() as u64, |counts| counts.owed);
+        outbox.restore_counts(&stored.counts.unwrap_or_default());
         outbox.charge_to(budget);
+        let responses = stored.responses.iter().map(|(id, body)| (*id, body.and_then(&find))).collect();
+        let has_invocations = !stored.invocations.is_empty();
         if stored.end_reason.is_some() {
             outbox.free();
         }
@@ -232,6 +268,11 @@ impl Session {
             was_end_cancelled: false,
             phase: stored.end_reason.map_or(Phase::Live, Phase::Ending),
             events: SessionEvents { state: stored.state, boot_count: stored.boot_count, event_count: 0 },
+            invocations: has_invocations
+                .then(|| Box::new(Invocations::restore(&stored.invocations, responses))),
+            retry_guard: RetryGuard::restore(stored.unconfirmed),
+            producer: stored.producer,
+            owed,
             reconnect_loop: ReconnectLoopDetector::default(),
             user_permit: None,
             throttle: None,
@@ -257,6 +298,13 @@ impl Session {
         self.throttle.as_ref().map_or(0, |throttle| throttle.delayed_count())
     }
 
+    /// Returns the arrival time of the oldest request that is delayed, queued or in flight, not counting
+    /// invocations that have passed the rate limits.
+    pub fn oldest_pending_arrival(&self) -> Option<Time> {
+        let delayed = self.throttle.as_ref().and_then(|throttle| throttle.oldest_arrival());
+        self.requests.oldest_arrival().map(|arrival| arrival.time).or(delayed)
+    }
+
     /// Returns true if `attach_id` identifies the socket that is currently attached.
     pub fn is_attached_to(&self, attach_id: AttachId) -> bool {
         self.outbox.lock().is_current(attach_id)
@@ -266,11 +314,9 @@ impl Session {
     /// publishes with an ack id are tracked. Call it when the batch's append has definitely failed.
     pub fn expect_retries(&mut self, now: Time) {
         let batch = self.requests.batch_number();
-        let attempt = |record: &Arc<Record>| match (&record.body, record.key.ack) {
-            (Body::Published(published), Some(ack)) => Some(Attempt::new(ack.ack_id, published, batch)),
-            _ => None,
-        };
+        let attempt = |record: &Arc<Record>| Attempt::new(record.key.ack?.ack_id, &record.body, batch);
         let attempts: Vec<_> = self.requests.unresolved_records().filter_map(attempt).collect();
+        self.retry_guard.on_append_failed(now);
         if attempts.is_empty() {
             return;
         }
@@ -289,8 +335,9 @@ impl Session {
     }
 
     /// Records that a socket has resumed the session: continues the timeout for expected retries, and
-    /// notifies the rate limiter.
+    /// notifies the retry guard and the rate limiter.
     pub fn on_resume(&mut self, now: Time, rates: &RateLimits) {
+        self.retry_guard.on_resume(now);
         if let Some(order) = &mut self.retry_order {
             order.on_attach(now);
         }
@@ -316,68 +363,110 @@ impl Session {
         now: Time,
         proposer: &mut Proposer,
         join_limits: JoinLimits<'_>,
+        hub: HubChecks<'_>,
     ) -> NextBatch {
         let is_raw = self.identity.subprotocol.encoding() == Encoding::Raw;
         let mut close = None;
         let had_retry_order = self.retry_order.is_some();
         self.retry_order.take_if(|order| order.is_finished(now));
-        let Self { requests, identity, permissions, groups, ack_window, outbox, retry_order, .. } = self;
+        let Self {
+            requests,
+            identity,
+            permissions,
+            groups,
+            ack_window,
+            outbox,
+            retry_order,
+            retry_guard,
+            producer,
+            ..
+        } = self;
+        requests.oldest_arrival().iter().for_each(|arrival| retry_guard.serve(arrival.socket));
         let batch = requests.batch_number() + 1;
         let outbox = &*outbox;
         // Only the first record of a batch carries the ack floor.
         let mut ack_floor_source = Some(outbox);
-        let validator = RequestValidator { identity, permissions, ack_window };
-        let mut pending_groups = PendingGroups::new(groups);
-        let steps = |message: &Upstream| validator.permissions.match_cost_steps(message);
-        let BatchWork { records, call } = requests.next_batch(steps, |message, ack_ids_in_batch| {
-            if close.is_some() {
-                return Slot::Response(None);
-            }
-            if let Upstream::SequenceAck { sequence_id } = message {
-                // A sequence ack is queued as a request only if it seemed to name an id that the log never
-                // assigned (R12). This gateway may just have been behind in reading the log, so check again
-                // now that it owns the session.
-                close =
-                    outbox.lock().rejects_sequence_ack(*sequence_id).then_some(Close::UNKNOWN_SEQUENCE_ID);
-                return Slot::Response(None);
-            }
-            let ack_key = |ack_id| AckKey { ack_id, fingerprint: Fingerprint::of(message) };
-            let ack = message.ack_id().map(ack_key);
-            let is_event = matches!(message, Upstream::Event { .. });
-            if let Some(slot) = ack.and_then(|ack| validator.check_reused_ack_id(ack, ack_ids_in_batch)) {
-                return slot;
-            }
-            if is_event {
-                return Slot::Call(ack);
-            }
-            let body = match validator.build_body(message) {
-                Ok(body) => body,
-                Err(response) => {
-                    close = is_raw.then(|| raw_refusal_close(message));
-                    return Slot::Response(response);
-                }
-            };
-            match message {
-                Upstream::JoinGroup { group, .. } => {
-                    if let Err(error) = pending_groups.join(group, join_limits) {
-                        return Slot::Response(refusal(message, error));
-                    }
-                }
-                Upstream::LeaveGroup { group, .. } => pending_groups.leave(group),
-                _ => {}
-            }
-            if let (Some(order), Some(ack), Body::Published(published)) = (&mut *retry_order, ack, &body)
-                && !order.admit(Attempt::new(ack.ack_id, published, batch))
-            {
-                return Slot::Response(refusal(message, out_of_order_error()));
-            }
+        let validator = RequestValidator { identity, permissions, ack_window, outbox };
+        let mut append = |ack, body: Body| {
             let (key, time) = proposer.next_key(now, ack);
             let sequence_ack = ack_floor_source.take().and_then(|outbox| outbox.lock().take_ack_floor());
-            let record = Arc::new(Record { key, time, sequence_ack, body });
+            let producer = producer.filter(|_| body.published().is_some());
+            let record = Arc::new(Record { key, time, sequence_ack, producer, body });
             Slot::Append { record, outcome: AppendOutcome::Pending }
-        });
+        };
+        let mut pending_groups = PendingGroups::new(groups);
+        let steps = |message: &Upstream| validator.permissions.match_cost_steps(message);
+        let BatchWork { records, call } =
+            requests.next_batch(steps, |message, arrived_at, ack_ids_in_batch| {
+                if close.is_some() {
+                    return Slot::Response(None);
+                }
+                if let Upstream::SequenceAck { sequence_id } = message {
+                    // A sequence ack is queued as a request only if it seemed to name an id that the log never
+                    // assigned (R12). This gateway may just have been behind in reading the log, so check again
+                    // now that it owns the session.
+                    close = outbox
+                        .lock()
+                        .rejects_sequence_ack(*sequence_id)
+                        .then_some(Close::UNKNOWN_SEQUENCE_ID);
+                    return Slot::Response(None);
+                }
+                let ack_key = |ack_id| AckKey { ack_id, fingerprint: Fingerprint::of(message) };
+                let ack = message.ack_id().map(ack_key);
+                let is_event = matches!(message, Upstream::Event { .. });
+                if let Some(ack) = ack {
+                    if let Some(slot) = validator.check_reused_ack_id(ack, ack_ids_in_batch) {
+                        retry_guard.on_resent(ack);
+                        return slot;
+                    }
+                    if let Some(original) = retry_guard.claim(message, ack, arrived_at, hub.guard_period_ms) {
+                        let connection_id = identity.connection_id.clone();
+                        return append(Some(ack), Body::RetrySuppressed { connection_id, original });
+                    }
+                }
+                if is_event {
+                    return Slot::Call(ack);
+                }
+                let body = match validator.build_body(message) {
+                    Ok(body) => body,
+                    Err(response) => {
+                        close = is_raw.then(|| raw_refusal_close(message));
+                        return Slot::Response(response);
+                    }
+                };
+                match message {
+                    Upstream::JoinGroup { group, .. } => {
+                        if let Err(error) = pending_groups.join(group, join_limits) {
+                            return Slot::Response(refusal(message, error));
+                        }
+                    }
+                    Upstream::LeaveGroup { group, .. } => pending_groups.leave(group),
+                    Upstream::Transaction { sequence_id: Some(id), .. }
+                        if outbox.lock().rejects_sequence_ack(*id) =>
+                    {
+                        close = Some(Close::UNKNOWN_SEQUENCE_ID);
+                        return Slot::Response(None);
+                    }
+                    _ => {}
+                }
+                let attempt = || Attempt::new(ack?.ack_id, &body, batch);
+                if let Some(order) = retry_order
+                    && attempt().is_some_and(|attempt| !order.admit(attempt))
+                {
+                    return Slot::Response(refusal(message, out_of_order_error()));
+                }
+                let Err(rejection) = (hub.check)(&body) else { return append(ack, body) };
+                if let (Rejection::NoMemory, Some(attempt)) = (rejection, attempt()) {
+                    // The client will retry, so later publishes must wait for that, as after a failed append.
+                    let is_attached = outbox.lock().is_attached();
+                    let order =
+                        retry_order.get_or_insert_with(|| Box::new(RetryOrder::new(now, is_attached)));
+                    order.on_append_failed(now, vec![attempt]);
+                }
+                Slot::Response(refusal(message, rejection.to_ack_error()))
+            });
         requests.reservation = pending_groups.reservation;
-        if had_retry_order {
+        if had_retry_order || self.retry_order.is_some() {
             self.charge_state();
         }
         let call = call.and_then(|message| self.events.build_call(message));
@@ -412,7 +501,7 @@ impl Session {
                 Ok((reply, state)) => {
                     let (key, time) = proposer.next_key(now, ack);
                     let body = Body::Handled { connection_id: connection_id.clone(), reply, state };
-                    let record = Arc::new(Record { key, time, sequence_ack: None, body });
+                    let record = Arc::new(Record { key, time, sequence_ack: None, producer: None, body });
                     let append = CallOutcome::Append(Arc::clone(&record));
                     (Slot::Append { record, outcome: AppendOutcome::Pending }, append)
                 }

@@ -4,7 +4,7 @@ use bytes::{Bytes, BytesMut};
 
 use super::{
     DecodeError, Downstream, Encoding, FrameKind, Message, Opcode, ServerMessage, SharedBody, Upstream, json,
-    protobuf, raw, write_frame_header,
+    protobuf, raw,
 };
 
 /// Decodes one message from a client. A raw client's frame becomes an event; for raw clients that publish,
@@ -53,16 +53,16 @@ pub fn encode_upstream(encoding: Encoding, message: &Upstream) -> Bytes {
     }
 }
 
-/// Appends `message` to `out` as one complete frame. Appends nothing for the raw encoding, which has no
-/// control messages.
+/// Appends `message` to `out` as one frame, or as several if it is larger than
+/// [`FRAME_PAYLOAD_BYTES_MAX`](super::limits::FRAME_PAYLOAD_BYTES_MAX). Appends nothing for the raw encoding,
+/// which has no control messages.
 pub fn encode_downstream(encoding: Encoding, message: &Downstream, out: &mut BytesMut) {
     let (opcode, payload) = match encoding {
         Encoding::Json => (Opcode::Text, json::encode_downstream(message)),
         Encoding::Protobuf => (Opcode::Binary, protobuf::encode_downstream(message)),
         Encoding::Raw => return,
     };
-    write_frame_header(opcode, payload.len(), out);
-    out.extend_from_slice(&payload);
+    SharedBody::raw(opcode, payload).write_message(None, out);
 }
 
 /// Encodes the part of a message that is the same for all receivers with this encoding.

@@ -20,6 +20,13 @@ pub enum ErrorName {
     /// The client has exceeded its rate limit by more than delaying its requests can absorb, and its session
     /// ends. An Oncewire extension.
     TooManyRequests,
+    /// The request depends on something that has been superseded, such as a producer's epoch, and was not
+    /// executed. A retry can't succeed. An Oncewire extension.
+    Stale,
+    /// The invocation was executed, but its response is not stored. An Oncewire extension.
+    NotKept,
+    /// The invocation that this duplicate waited for was cancelled. An Oncewire extension.
+    Cancelled,
 }
 
 impl ErrorName {
@@ -32,16 +39,28 @@ impl ErrorName {
             Self::PayloadMismatch => "PayloadMismatch",
             Self::BadRequest => "BadRequest",
             Self::TooManyRequests => "TooManyRequests",
+            Self::Stale => "Stale",
+            Self::NotKept => "NotKept",
+            Self::Cancelled => "Cancelled",
         }
     }
 
     /// Parses a name from the wire. An unknown name is treated as a temporary failure
     /// (`InternalServerError`), as in the official clients.
     pub fn from_wire(name: &str) -> Self {
-        [Self::Duplicate, Self::Forbidden, Self::PayloadMismatch, Self::BadRequest, Self::TooManyRequests]
-            .into_iter()
-            .find(|candidate| candidate.as_str() == name)
-            .unwrap_or(Self::InternalServerError)
+        [
+            Self::Duplicate,
+            Self::Forbidden,
+            Self::PayloadMismatch,
+            Self::BadRequest,
+            Self::TooManyRequests,
+            Self::Stale,
+            Self::NotKept,
+            Self::Cancelled,
+        ]
+        .into_iter()
+        .find(|candidate| candidate.as_str() == name)
+        .unwrap_or(Self::InternalServerError)
     }
 }
 

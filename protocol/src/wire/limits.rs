@@ -22,6 +22,8 @@ pub const METADATA_BYTES_MAX: usize = 8192;
 /// The maximum length of an invocation id or stream id, in bytes. Responses echo the id, so this limits their
 /// size.
 pub const CLIENT_OPERATION_ID_BYTES_MAX: usize = 1024;
+/// The maximum number of messages in a transaction.
+pub const TRANSACTION_MESSAGES_MAX: usize = 100;
 /// The default for the configurable maximum size of a reassembled client message, in bytes.
 pub const WEBSOCKET_MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 /// The maximum nesting depth of a JSON message, including the message object itself. The gateway could handle

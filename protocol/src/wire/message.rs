@@ -1,6 +1,6 @@
 //! The protocol's messages, independent of their encoding.
 
-use super::{AckError, ConnectionId, EventName, GroupName, Metadata, Payload, UserId};
+use super::{AckError, ConnectionId, EventName, GroupName, Metadata, Payload, PayloadKind, UserId};
 
 /// The id that a client gives a request to get an ack. Any `u64`, including 0. The client should reuse an id
 /// within a session only to retry a request.
@@ -42,6 +42,20 @@ pub enum Upstream {
         /// With the default of 0 the message does not expire.
         ttl_seconds: u16,
     },
+    /// Publishes several messages and acknowledges their input, all or nothing. An Oncewire extension.
+    Transaction {
+        /// The messages, in order. Decoding keeps at most one more than
+        /// [`TRANSACTION_MESSAGES_MAX`](super::limits::TRANSACTION_MESSAGES_MAX), which is enough to refuse
+        /// the request.
+        messages: Vec<TransactionMessage>,
+        /// Acknowledges all messages up to and including this id, if the transaction succeeds.
+        sequence_id: Option<SequenceId>,
+        /// The number of `settle` entries, which the gateway refuses as unsupported. Their content is
+        /// validated but not kept, so they are encoded as placeholders.
+        settlements: usize,
+        /// Set if the client wants an ack.
+        ack_id: Option<AckId>,
+    },
     /// A user event for the application's event handler.
     Event {
         /// The event's name.
@@ -60,7 +74,7 @@ pub enum Upstream {
     },
     /// Requests a pong.
     Ping,
-    /// Calls the event handler and expects its response. The gateway refuses it as unsupported.
+    /// Calls the event handler and expects its response.
     Invoke {
         /// The client's id for the call.
         invocation_id: String,
@@ -71,7 +85,7 @@ pub enum Upstream {
         /// Key-value pairs sent with the payload.
         metadata: Metadata,
     },
-    /// Cancels an invocation. The gateway ignores it.
+    /// Cancels an invocation. It gets no response.
     CancelInvocation {
         /// The client's id for the call.
         invocation_id: String,
@@ -94,6 +108,21 @@ pub enum Upstream {
     },
 }
 
+/// One publish of an [`Upstream::Transaction`].
+#[derive(Debug, Clone, PartialEq)]
+pub struct TransactionMessage {
+    /// The group to publish to.
+    pub group: GroupName,
+    /// The message's content.
+    pub payload: Payload,
+    /// Key-value pairs sent with the payload.
+    pub metadata: Metadata,
+    /// If true, the message is not delivered to the sending session.
+    pub no_echo: bool,
+    /// The time-to-live in seconds, as in [`Upstream::SendToGroup`].
+    pub ttl_seconds: u16,
+}
+
 impl Upstream {
     /// Returns the request's ack id, if the client wants an ack.
     pub fn ack_id(&self) -> Option<AckId> {
@@ -101,6 +130,7 @@ impl Upstream {
             Self::JoinGroup { ack_id, .. }
             | Self::LeaveGroup { ack_id, .. }
             | Self::SendToGroup { ack_id, .. }
+            | Self::Transaction { ack_id, .. }
             | Self::Event { ack_id, .. }
             | Self::Stream { ack_id, .. }
             | Self::GroupState { ack_id, .. } => *ack_id,
@@ -137,6 +167,8 @@ pub enum Downstream {
     },
     /// The response to a ping.
     Pong,
+    /// The response to a successful invocation.
+    InvokeResponse(Box<InvokeResponse>),
     /// The response to a failed invocation.
     InvokeFailed {
         /// The client's id for the call.
@@ -151,6 +183,29 @@ pub enum Downstream {
         /// The reason why the stream is closed.
         error: AckError,
     },
+}
+
+/// The event handler's response to an invocation.
+#[derive(Debug, Clone, PartialEq)]
+pub struct InvokeResponse {
+    /// The client's id for the call.
+    pub invocation_id: String,
+    /// The response's content, if any. JSON `null` is sent as no content.
+    pub payload: Option<Payload>,
+    /// Key-value pairs sent with the payload.
+    pub metadata: Metadata,
+    /// True if the response is replayed from an earlier call with the same id. An Oncewire extension.
+    pub is_duplicate: bool,
+}
+
+impl InvokeResponse {
+    /// Returns the payload to encode. The official JavaScript client drops a response whose data is JSON
+    /// `null`, and its call then hangs.
+    pub(super) fn wire_payload(&self) -> Option<&Payload> {
+        let is_null =
+            |payload: &Payload| payload.kind == PayloadKind::Json && payload.bytes.trim_ascii() == b"null";
+        self.payload.as_ref().filter(|payload| !is_null(payload))
+    }
 }
 
 /// The secret with which a client resumes its session. It is sent only to that client, and `Debug` hides it.

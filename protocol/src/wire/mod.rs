@@ -20,6 +20,8 @@ mod protobuf;
 pub mod raw;
 mod shared_body;
 mod subprotocol;
+#[cfg(test)]
+mod tests;
 
 pub use close::{Close, CloseCode};
 pub use codec::{decode_downstream, decode_upstream, encode_downstream, encode_message, encode_upstream};
@@ -27,7 +29,8 @@ pub use error::{AckError, DecodeError, ErrorName};
 pub use frame::{FrameKind, Opcode, frame_header_bytes, write_frame_header};
 pub use memory::allocation_bytes;
 pub use message::{
-    AckId, Downstream, Message, ReconnectionToken, Sender, SequenceId, ServerMessage, Upstream,
+    AckId, Downstream, InvokeResponse, Message, ReconnectionToken, Sender, SequenceId, ServerMessage,
+    TransactionMessage, Upstream,
 };
 #[cfg(test)]
 pub use names::name_read_count;

@@ -130,6 +130,11 @@ impl Metadata {
         self.0.iter().flat_map(|block| block.entries())
     }
 
+    /// Returns the value of the first key, in key order, that equals `key` apart from ASCII case.
+    pub fn get_ignoring_case(&self, key: &str) -> Option<&str> {
+        self.iter().find(|(candidate, _)| candidate.eq_ignore_ascii_case(key)).map(|(_, value)| value)
+    }
+
     /// Returns the total length of the keys and values, in bytes.
     pub fn bytes(&self) -> usize {
         self.0.as_ref().map_or(0, |block| block.text.len())
@@ -279,6 +284,14 @@ mod tests {
     fn keys_are_unique_and_case_sensitive() {
         assert!(metadata(&[("k", "1"), ("K", "1")]).is_ok());
         assert_eq!(metadata(&[("k", "1"), ("l", "1"), ("k", "1")]), Err(MetadataError::DuplicateKey));
+    }
+
+    #[test]
+    fn a_lookup_that_ignores_case_finds_the_first_key_in_order() {
+        let entries = metadata(&[("id", "lower"), ("ID", "upper"), ("ids", "other")]).unwrap();
+        assert_eq!(entries.get_ignoring_case("id"), Some("upper"));
+        assert_eq!(entries.get_ignoring_case("i"), None);
+        assert_eq!(Metadata::default().get_ignoring_case("id"), None);
     }
 
     #[test]

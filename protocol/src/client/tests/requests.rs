@@ -27,7 +27,7 @@ fn a_duplicate_error_counts_as_success() {
 
 #[test]
 fn permanent_errors_are_not_retried() {
-    for name in ["Forbidden", "PayloadMismatch", "BadRequest"] {
+    for name in ["Forbidden", "PayloadMismatch", "BadRequest", "Stale"] {
         let mut harness = Harness::connected();
         harness.request(publish("a", 1));
         harness.receive(&failure(1, name));

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::link::{Link, PeerClose};
 use crate::hub::{Attachment, Input, SocketEnd};
-use crate::session::{CloseRequest, Request};
+use crate::session::{CloseRequest, Ping, Request};
 use crate::wire::raw::{self, RawTarget};
 use crate::wire::{Close, CloseCode, DecodeError, Encoding, FrameKind, decode_upstream};
 
@@ -22,6 +22,8 @@ pub struct SocketReader {
 pub struct ReadBatch {
     /// The requests to pass to the shard, in order.
     pub requests: Vec<Request>,
+    /// The last ping of the retry guard that the client has answered. Pass it to the shard after `requests`.
+    pub pong: Option<Ping>,
     /// Set if this was the last read.
     pub end: Option<ReadEnd>,
 }

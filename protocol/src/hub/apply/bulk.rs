@@ -1,5 +1,5 @@
 //! Applies bulk records in batches, so that other work is served in between (R15). A *bulk record* (`Added`,
-//! `Removed` or `Closed`) changes every session that it selects. A batch is limited in *steps*, units of work
+//! `Removed`, `Closed` or `Transaction`) may change very many sessions. A batch is limited in *steps*, units of work
 //! of about 20 ns.
 //!
 //! Adding many sessions to groups, removing them or closing them in one go would block the shard. No other
@@ -7,8 +7,10 @@
 
 use std::collections::BTreeSet;
 
+use super::messages::MessageSource;
+use crate::hub::features::transactions;
 use crate::hub::sessions::table::INDEXING_STEPS;
-use crate::hub::{ApplyContext, EndCause, SessionKey, ValidatedRecord};
+use crate::hub::{ApplyContext, EndCause, RecordClass, SessionKey, ValidatedRecord};
 use crate::log::Offset;
 use crate::session::Memberships;
 use crate::wire::GroupName;
@@ -34,7 +36,35 @@ pub struct BulkApply {
     pub validated: ValidatedRecord,
     /// The offset of the last record applied before this one.
     pub previous_offset: Option<Offset>,
-    pub progress: BulkProgress,
+    pub progress: Progress,
+}
+
+/// The part of a bulk record that has yet to be applied.
+#[derive(Debug)]
+pub enum Progress {
+    /// The record makes one change to each selected session.
+    Selection(BulkProgress),
+    /// The record is a transaction, and this is the number of its next message.
+    Transaction(u32),
+}
+
+impl Progress {
+    /// Returns the initial progress of a record, or `None` if it is not a bulk record.
+    pub fn start(class: RecordClass<'_>) -> Option<Self> {
+        match class {
+            RecordClass::Bulk(_, change) => Some(Self::Selection(change.start())),
+            RecordClass::Delivery(MessageSource::Transaction(_)) => Some(Self::Transaction(0)),
+            _ => None,
+        }
+    }
+
+    /// Continues applying the record until `steps` runs out. Returns true when it is complete.
+    pub fn advance(&mut self, ctx: &mut ApplyContext, steps: &mut usize) -> bool {
+        match self {
+            Self::Selection(progress) => progress.advance(ctx, steps),
+            Self::Transaction(next_part) => transactions::advance(ctx, next_part, steps),
+        }
+    }
 }
 
 /// A bulk record's change, and the sessions and groups to which it has yet to be applied.

@@ -14,6 +14,7 @@ pub mod verdict;
 
 use std::sync::Arc;
 
+use super::features::retry_guard;
 use super::{ApplyContext, Features, RecordClass, SessionKey, SessionTable, classify};
 use crate::log::{Offset, Record};
 use crate::session::Session;
@@ -62,20 +63,30 @@ fn validate_for_session(record: &Record, session: Option<&Session>) -> Verdict {
     Verdict::TakesEffect
 }
 
-/// Applies a record that takes effect: its body, and then the ack id and sequence ack that it carries. Also
-/// updates the memory charge of the record's session and, if there is an ack id, the time of its last
-/// activity.
+/// Applies a record that takes effect and is not a bulk record.
 pub fn apply_record(ctx: &mut ApplyContext, features: &mut Features) {
+    apply_ack_floor(ctx);
     features.apply(ctx);
     features.apply_session_ends(ctx);
+    finish_record(ctx);
+}
+
+/// Applies the ack floor that a record carries. This precedes the body, which may end the session.
+pub fn apply_ack_floor(ctx: &mut ApplyContext) {
+    if let Some(id) = ctx.record.sequence_ack {
+        ctx.update_session(|session| session.outbox.lock().acknowledge(id));
+    }
+}
+
+/// Remembers the ack id of a record whose body has been applied. Also updates the memory charge of the record's
+/// session and, if there is an ack id, the time of its last activity.
+pub fn finish_record(ctx: &mut ApplyContext) {
+    retry_guard::apply_request(ctx);
     let record = ctx.record;
     ctx.update_session(|session| {
         if let Some(ack) = record.key.ack {
             session.ack_window.insert(ack.ack_id, ack.fingerprint);
             session.last_active_at = record.time;
-        }
-        if let Some(id) = record.sequence_ack {
-            session.outbox.lock().acknowledge(id);
         }
         session.charge_state();
     });

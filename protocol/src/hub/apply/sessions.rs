@@ -8,6 +8,7 @@ use crate::log::{Opened, Ownership, Published, Release};
 pub fn apply_opened(ctx: &mut ApplyContext, opened: &Opened) {
     let Some(mut session) = ctx.sessions.open(opened, ctx.record.key.append.boot) else { return };
     session.last_active_at = ctx.record.time;
+    session.producer = ctx.record.producer;
     let key = session.key();
     ctx.report(Change::Added(key));
 }

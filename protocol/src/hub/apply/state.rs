@@ -4,10 +4,17 @@
 //! sessions, so duplicate ack ids are detected by the session's shard instead.
 
 use super::verdict::{IgnoreReason, Verdict};
+use crate::hub::features::dedup::pages::RequestPages;
 use crate::hub::features::dedup::window::RequestWindow;
 use crate::hub::features::dedup::{Dedup, StoredPages};
+use crate::hub::features::message_ids::MessageIds;
+use crate::hub::features::producers::Producers;
+use crate::hub::features::rules::HubRules;
 use crate::hub::ownership::nodes::Nodes;
-use crate::log::{Body, BootId, HubCheckpoint, Offset, Record, Time};
+use crate::log::{
+    Body, BootId, HubCheckpoint, HubCounts, Offset, Record, RequestDigest, RequestKind, RequestPage, Time,
+};
+use crate::session::{MemoryBudget, Rejection};
 
 /// The hub-wide part of the fold.
 #[derive(Debug, Default)]
@@ -19,6 +26,11 @@ pub struct HubState {
     dedup: Dedup,
     /// The boots that share the log. Empty if the log is not shared.
     nodes: Nodes,
+    rules: HubRules,
+    message_ids: MessageIds,
+    producers: Producers,
+    /// The hub-wide counts of the delivery audit. They start at feature level 3.
+    counts: HubCounts,
 }
 
 impl HubState {
@@ -26,17 +38,41 @@ impl HubState {
     /// application requests, which a checkpoint stores separately. Returns `None` if a page is missing or too
     /// short.
     pub fn restore(applied: Offset, stored: &HubCheckpoint, pages: &StoredPages) -> Option<Self> {
-        let (dedup, nodes) = (Dedup::restore(stored, pages)?, Nodes::restore(&stored.nodes));
-        Some(Self { applied: Some(applied), applied_bytes: 0, time: stored.time, dedup, nodes })
+        let id_page = |number| pages.get(&RequestPage { kind: RequestKind::MessageId, number }).cloned();
+        Some(Self {
+            applied: Some(applied),
+            applied_bytes: 0,
+            time: stored.time,
+            dedup: Dedup::restore(stored, pages)?,
+            nodes: Nodes::restore(&stored.nodes),
+            rules: stored.rules.clone().map(HubRules::restore).unwrap_or_default(),
+            message_ids: MessageIds::restore(RequestPages::restore(stored.requests.message_ids, id_page)?),
+            producers: Producers::restore(&stored.producers),
+            counts: stored.counts,
+        })
     }
 
     /// Returns the state as the hub part of a checkpoint. The chunk offsets and chunk hashes are left empty,
     /// and the pages of remembered requests are not included.
     pub fn to_checkpoint(&self) -> HubCheckpoint {
-        let (proposers, requests) = self.dedup.to_checkpoint();
-        let (time, nodes) = (self.time, self.nodes.to_checkpoint());
-        let (chunk_offsets, chunk_hashes) = (Vec::new(), Vec::new());
-        HubCheckpoint { time, proposers, requests, chunk_offsets, chunk_hashes, nodes }
+        let (proposers, mut requests) = self.dedup.to_checkpoint();
+        requests.message_ids = self.message_ids.pages().numbers();
+        HubCheckpoint {
+            time: self.time,
+            proposers,
+            requests,
+            nodes: self.nodes.to_checkpoint(),
+            rules: self.rules.to_checkpoint(),
+            producers: self.producers.to_checkpoint(),
+            counts: self.counts,
+            ..HubCheckpoint::default()
+        }
+    }
+
+    /// Returns the pages of remembered requests, in the order of `RequestKind::ALL`.
+    pub fn pages(&self) -> [RequestPages; 3] {
+        let [plain, repeatable] = self.dedup.requests().pages();
+        [plain, repeatable, self.message_ids.pages()].map(RequestPages::clone)
     }
 
     /// Returns the offset of the last validated record.
@@ -65,6 +101,42 @@ impl HubState {
         &self.nodes
     }
 
+    pub fn rules(&self) -> &HubRules {
+        &self.rules
+    }
+
+    pub fn message_ids(&self) -> &MessageIds {
+        &self.message_ids
+    }
+
+    pub fn producers(&self) -> &Producers {
+        &self.producers
+    }
+
+    pub fn counts(&self) -> HubCounts {
+        self.counts
+    }
+
+    /// Returns true if the feature level allows a record of this version. A `Level` record is always allowed.
+    pub fn may_write(&self, version: u8, body: &Body) -> bool {
+        version <= self.rules.level() || matches!(body, Body::Level(_))
+    }
+
+    /// Checks a request's record before it is appended (R4). It fails if the feature level is too low, if the
+    /// message's id is known and has not expired by `now`, or if there is no memory for a new id. The fold
+    /// checks the id again, because another shard or gateway may be appending it too.
+    pub fn check_proposal(&self, body: &Body, now: Time, budget: &MemoryBudget) -> Result<(), Rejection> {
+        if !self.rules.has_exactly_once_features() && !self.may_write(body.info().version, body) {
+            return Err(Rejection::BelowLevel);
+        }
+        let Some(rules) = self.rules.message_ids() else { return Ok(()) };
+        let Some(digest) = RequestDigest::of_message(body, &rules.metadata_key) else { return Ok(()) };
+        self.message_ids.check(digest, rules, now.max(self.time))?;
+        let replaces_oldest = self.message_ids.len() >= rules.messages_max as usize;
+        let has_memory = budget.hub_state_bytes() < budget.message_id_bytes_max();
+        if replaces_oldest || has_memory { Ok(()) } else { Err(Rejection::NoMemory) }
+    }
+
     /// Returns true if several gateways may write the log.
     pub fn is_shared(&self) -> bool {
         !self.nodes.is_empty()
@@ -86,14 +158,17 @@ impl HubState {
         self.applied.is_some_and(|applied| offset <= applied)
     }
 
-    /// Validates the next record of the log, and updates the hub's time, the boots that share the log and the
-    /// deduplication state. `applied` and `applied_bytes` advance even if the record is ignored.
+    /// Validates the next record of the log, and applies it to this state.
+    /// `applied` and `applied_bytes` advance even if the record is ignored.
     pub fn validate(&mut self, offset: Offset, record: &Record) -> Verdict {
         self.applied = Some(offset);
         self.applied_bytes += record.encoded_bytes() as u64;
         let boot = record.key.append.boot;
         let ended_boot = self.boot_ended_by(record);
         if let Body::NodeStarted(started) = &record.body {
+            if started.record_version < self.rules.level() {
+                return Verdict::Ignored(IgnoreReason::TooOld);
+            }
             if !self.nodes.start(offset, boot, started) {
                 return Verdict::Ignored(IgnoreReason::ConditionFailed);
             }
@@ -101,13 +176,13 @@ impl HubState {
             return Verdict::Ignored(IgnoreReason::GoneBoot);
         }
         self.time = self.time.max(record.time);
-        if let Err(reason) = self.dedup.validate(record, self.time, self.is_shared()) {
+        if let Err(reason) = self.apply(offset, record) {
+            let is_duplicate = matches!(
+                reason,
+                IgnoreReason::DuplicateRequest(None) | IgnoreReason::Rejected(Rejection::DuplicateMessage)
+            );
+            self.counts.suppressed += u64::from(is_duplicate && self.rules.has_exactly_once_features());
             return Verdict::Ignored(reason);
-        }
-        if let Body::NodeGone(gone) = &record.body
-            && !self.nodes.end(offset, gone.boot)
-        {
-            return Verdict::Ignored(IgnoreReason::ConditionFailed);
         }
         if let Some(ended_boot) = ended_boot {
             self.dedup.remove_boot(ended_boot);
@@ -116,6 +191,59 @@ impl HubState {
             self.dedup.retain_boot(boot);
         }
         Verdict::TakesEffect
+    }
+
+    /// Checks the conditions of a live boot's record, and applies it if all hold. Duplicates are recognised
+    /// first, so that the retry of a publish that succeeded is not refused because of a later fence.
+    fn apply(&mut self, offset: Offset, record: &Record) -> Result<(), IgnoreReason> {
+        self.dedup.validate(record, self.time, self.is_shared())?;
+        if let Some((messages, _)) = record.body.published() {
+            self.apply_publish(offset, record).map_err(IgnoreReason::Rejected)?;
+            self.counts.published += if self.rules.has_exactly_once_features() { messages as u64 } else { 0 };
+        }
+        match &record.body {
+            Body::NodeGone(gone) if !self.nodes.end(offset, gone.boot) => {
+                return Err(IgnoreReason::ConditionFailed);
+            }
+            Body::Level(level) => self.rules.raise_level(*level, self.nodes.lowest_record_version())?,
+            Body::Configured { rules, previous } => {
+                if self.rules.configure(offset, rules, *previous)?.message_id_key() != rules.message_id_key()
+                {
+                    self.message_ids.clear();
+                }
+            }
+            Body::Producer(producer) => self.producers.apply(offset, *producer)?,
+            Body::RetrySuppressed { .. } => self.counts.suppressed += 1,
+            Body::Report(report) => {
+                self.counts.suppressed = self.counts.suppressed.saturating_add(report.suppressed);
+                self.rules
+                    .message_ids()
+                    .into_iter()
+                    .for_each(|rules| self.message_ids.sweep(rules, self.time));
+            }
+            _ => {}
+        }
+        // Older builds don't remember a request's offset, and all folds must agree.
+        let stored_offset = if self.rules.has_exactly_once_features() { offset } else { Offset(0) };
+        self.dedup.remember_request(record, stored_offset, self.time);
+        Ok(())
+    }
+
+    /// Checks the message id and the producer epoch of a record that publishes, and remembers the id.
+    fn apply_publish(&mut self, offset: Offset, record: &Record) -> Result<(), Rejection> {
+        let rules = self.rules.message_ids();
+        let id = rules
+            .and_then(|rules| Some((RequestDigest::of_message(&record.body, &rules.metadata_key)?, rules)));
+        if let Some((digest, rules)) = id {
+            self.message_ids.check(digest, rules, self.time)?;
+        }
+        if record.producer.is_some_and(|epoch| !self.producers.is_current(epoch)) {
+            return Err(Rejection::Fenced);
+        }
+        if let Some((digest, rules)) = id {
+            self.message_ids.insert(digest, rules, offset, self.time);
+        }
+        Ok(())
     }
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::hub::SessionKey;
 use crate::log::{BootId, Offset, Proposer, Record, Refusal};
-use crate::session::Session;
+use crate::session::{Rejection, Session};
 use crate::wire::Subprotocol;
 
 /// A record with its verdict and the sessions that it concerns.
@@ -63,6 +63,10 @@ pub enum IgnoreReason {
     GoneBoot,
     /// The record carries a condition that no longer holds.
     ConditionFailed,
+    /// The record's message id has been used, or its producer epoch is not current.
+    Rejected(Rejection),
+    /// The gateway that wants to join can't read records of the hub's feature level.
+    TooOld,
 }
 
 /// A condition on the session that a record names. The record is ignored unless it holds.

@@ -18,9 +18,9 @@ pub struct Inventory {
     pub messages: BTreeMap<MessageRef, bool>,
     /// The number of requests in each stored page, or `None` if unknown.
     pub pages: BTreeMap<RequestPage, Option<usize>>,
-    /// For each `RequestKind` (plain, then repeatable), the number of the first page that the stored hub part
+    /// For each `RequestKind` in the order of `RequestKind::ALL`, the number of the first page that the stored hub part
     /// needs.
-    pub first_needed_pages: [u64; 2],
+    pub first_needed_pages: [u64; 3],
 }
 
 /// The hash and size of a stored chunk.
@@ -36,7 +36,7 @@ impl Default for Inventory {
     fn default() -> Self {
         let empty_chunk = StoredChunk::from_bytes(&ChunkCheckpoint::default().encode());
         let chunks = vec![empty_chunk; usize::from(CHUNKS)];
-        Self { chunks, messages: BTreeMap::new(), pages: BTreeMap::new(), first_needed_pages: [0; 2] }
+        Self { chunks, messages: BTreeMap::new(), pages: BTreeMap::new(), first_needed_pages: [0; 3] }
     }
 }
 

@@ -17,15 +17,18 @@ use crate::session::{Session, SharedMessage};
 
 impl Shard {
     /// Returns the state on which all gateways sharing a log must agree at a given offset, limited to the
-    /// sessions of shard `shard_id`. Unacknowledged messages are left out, because they differ between
-    /// gateways: the holder drops a message when the client acknowledges it, and the others only when the log
-    /// records a higher ack floor. Returns `None` while parts of the shard are at different offsets.
+    /// sessions of shard `shard_id`. Unacknowledged messages, unconfirmed requests and the audit's counts are
+    /// left out, because the holder learns of acks and pongs before the other gateways do.
+    /// Returns `None` while parts of the shard are at different offsets.
     pub fn comparable_state(&self, shard_id: ShardId) -> Option<(HubCheckpoint, Vec<ChunkCheckpoint>)> {
         let chunks: BTreeSet<u16> =
             self.sessions.by_chunk().keys().copied().chain(self.features.chunks()).collect();
         let chunks = chunks.into_iter().filter(|chunk| shard_id.owns_chunk(*chunk)).map(|chunk| {
             let mut chunk = self.chunk_to_checkpoint(chunk);
-            chunk.sessions.iter_mut().for_each(|session| session.unacknowledged.clear());
+            chunk.ended_counts = None;
+            for session in &mut chunk.sessions {
+                (session.unacknowledged, session.unconfirmed, session.counts) = Default::default();
+            }
             chunk
         });
         self.is_at_single_offset().then(|| (self.state.to_checkpoint(), chunks.collect()))
@@ -34,7 +37,10 @@ impl Shard {
     /// Builds a chunk's checkpoint. Sessions are sorted by connection id, so equal state encodes to equal
     /// bytes.
     fn chunk_to_checkpoint(&self, chunk: u16) -> ChunkCheckpoint {
-        let mut sessions: Vec<_> = self.sessions_of(chunk).map(Session::to_checkpoint).collect();
+        let has_counts = self.state.rules().has_exactly_once_features();
+        let to_checkpoint =
+            |session: &Session| session.to_checkpoint(has_counts.then(|| self.sessions.owed_to(session)));
+        let mut sessions: Vec<_> = self.sessions_of(chunk).map(to_checkpoint).collect();
         if self.state.is_shared() {
             // Other gateways restore this checkpoint too, and must not see a session as ending before the log
             // has its `Ended` record.
@@ -43,18 +49,20 @@ impl Shard {
         sessions.sort_unstable_by(|a, b| a.identity.connection_id.cmp(&b.identity.connection_id));
         let mut checkpoint = ChunkCheckpoint { sessions, ..ChunkCheckpoint::default() };
         self.features.checkpoint(chunk, &mut checkpoint);
+        checkpoint.ended_counts.take_if(|_| !has_counts);
         checkpoint
     }
 
     /// Returns the messages up to offset `up_to` that a chunk's checkpoint refers to: those that its reliable
-    /// sessions have not acknowledged. A shared message appears once per session.
+    /// sessions have not acknowledged, and their stored responses. A shared message appears once per session.
     fn needed_messages(&self, chunk: u16, up_to: Option<Offset>) -> Vec<Arc<SharedMessage>> {
         let mut needed = Vec::new();
         for session in self.sessions_of(chunk).filter(|session| session.identity.subprotocol.is_reliable()) {
             let outbox = session.outbox.lock();
             let messages = outbox.unacknowledged().map(|(_, message)| message);
-            let old_messages = messages.take_while(|message| Some(message.message_ref().offset) <= up_to);
-            needed.extend(old_messages.cloned());
+            let responses = session.invocations.iter().flat_map(|invocations| invocations.bodies());
+            let is_old = |message: &&Arc<SharedMessage>| Some(message.message_ref().offset) <= up_to;
+            needed.extend(messages.take_while(is_old).chain(responses.take_while(is_old)).cloned());
         }
         needed
     }

@@ -23,7 +23,7 @@ use crate::hub::{
 };
 use crate::log::{
     BootId, CheckpointError, CheckpointKey, ChunkCheckpoint, HubCheckpoint, MessageCheckpoint, MessageRef,
-    Offset, Record, Time, decode_requests,
+    Offset, Record, SessionCheckpoint, Time, decode_requests,
 };
 use crate::session::{MemoryBudget, SharedMessage};
 
@@ -69,7 +69,7 @@ impl CheckpointLoader {
         match CheckpointKey::parse(key).ok_or(CheckpointError::Invalid("key"))? {
             CheckpointKey::Hub => {
                 let hub = HubCheckpoint::decode(bytes, covered_offset)?;
-                let ranges = [hub.requests.plain, hub.requests.repeatable];
+                let ranges = [hub.requests.plain, hub.requests.repeatable, hub.requests.message_ids];
                 self.stored.first_needed_pages = ranges.map(|numbers| numbers.pages().start);
                 self.hub = Some((covered_offset, hub));
             }
@@ -121,8 +121,7 @@ impl CheckpointLoader {
             let shard = Shard::new(config.clone(), id, boot, Arc::clone(budget));
             let own_chunks = self.chunks.iter().filter(|(chunk, _)| id.owns_chunk(**chunk));
             let sessions = own_chunks.flat_map(|(_, (_, chunk))| &chunk.sessions);
-            let unacknowledged = sessions.flat_map(|session| &session.unacknowledged);
-            let message_refs: Vec<MessageRef> = unacknowledged.map(|(_, message_ref)| *message_ref).collect();
+            let message_refs: Vec<MessageRef> = sessions.flat_map(SessionCheckpoint::message_refs).collect();
             if message_refs.iter().any(|message_ref| message_ref.offset >= log_end) {
                 return Err(CheckpointError::AheadOfLog);
             }
@@ -191,7 +190,7 @@ impl MessageResolver {
         let shard_count = shards.len();
         for (chunk, (_, checkpoint)) in parts.chunks {
             let (shard, needed) = &mut shards[usize::from(chunk) % shard_count];
-            restore_chunk(shard, checkpoint, needed);
+            restore_chunk(shard, chunk, checkpoint, needed);
         }
         let applied = parts.hub.map(|(applied, _)| applied);
         let checkpointer = Checkpointer::new(shard_count as u16, config, applied, parts.stored);
@@ -201,12 +200,11 @@ impl MessageResolver {
 }
 
 /// Adds a chunk's sessions and feature state to its shard.
-fn restore_chunk(shard: &mut Shard, mut checkpoint: ChunkCheckpoint, needed: &NeededMessages) {
-    shard.features.restore(&mut checkpoint);
-    for mut session in checkpoint.sessions {
-        let message_refs = std::mem::take(&mut session.unacknowledged).into_iter();
-        let messages = message_refs.filter_map(|(id, message_ref)| Some((id, needed.get(message_ref)?)));
-        shard.effects.changes.push(Change::Added(shard.sessions.restore(session, messages)));
+fn restore_chunk(shard: &mut Shard, chunk: u16, mut checkpoint: ChunkCheckpoint, needed: &NeededMessages) {
+    shard.features.restore(chunk, &mut checkpoint);
+    for session in checkpoint.sessions {
+        let key = shard.sessions.restore(session, |message_ref| needed.get(message_ref));
+        shard.effects.changes.push(Change::Added(key));
     }
     // `Time(0)` is a placeholder: the shard makes no decisions before this boot's start record is applied.
     shard.dispatcher(Time(0)).react_to_changes();

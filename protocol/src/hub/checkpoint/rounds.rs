@@ -78,7 +78,7 @@ struct Round {
     /// one have been examined.
     scanned_up_to: Option<MessageRef>,
     /// For each request kind, the first page that this round's hub part needs.
-    first_needed_pages: [u64; 2],
+    first_needed_pages: [u64; 3],
 }
 
 /// A snapshot of the hub-wide state at an offset.
@@ -86,8 +86,8 @@ struct Round {
 struct HubSnapshot {
     applied: Offset,
     state: HubCheckpoint,
-    /// The requests remembered for deduplication, in the order of `KINDS`.
-    pages: [RequestPages; 2],
+    /// The requests remembered for deduplication, in the order of `RequestKind::ALL`.
+    pages: [RequestPages; 3],
 }
 
 /// The next step of a round, once all sessions are stored.
@@ -103,8 +103,6 @@ pub(super) enum FinalStep {
     /// Write the hub part, as of this offset.
     Hub(Offset, Box<HubCheckpoint>),
 }
-
-const KINDS: [RequestKind; 2] = [RequestKind::Plain, RequestKind::Repeatable];
 
 impl Rounds {
     pub fn new(shards: usize, config: CheckpointConfig, applied: Option<Offset>, stored: Inventory) -> Self {
@@ -186,7 +184,7 @@ impl Rounds {
     pub fn snapshot_hub_state(&mut self, state: &HubState) {
         let (Some(round), Some(applied)) = (&mut self.round, state.applied()) else { return };
         if round.hub.as_ref().is_none_or(|lowest| applied < lowest.applied) {
-            let pages = KINDS.map(|kind| state.requests().pages(kind).clone());
+            let pages = state.pages();
             round.hub = Some(HubSnapshot { applied, state: state.to_checkpoint(), pages });
         }
     }
@@ -250,7 +248,7 @@ impl Rounds {
         }
         let mut bytes = 0;
         let mut pages_to_write = Vec::new();
-        for (kind, pages) in KINDS.into_iter().zip(&hub.pages) {
+        for (kind, pages) in RequestKind::ALL.into_iter().zip(&hub.pages) {
             for number in pages.numbers().pages() {
                 let page = RequestPage { kind, number };
                 let Some(requests) = pages.page(number) else { continue };

@@ -29,7 +29,9 @@ const TIMER: Timer = Timer::Feature(FeatureTimer::AckFloors);
 pub fn apply(ctx: &mut ApplyContext, ack_floors: &[AckFloor]) {
     for ack_floor in ack_floors {
         if let Some(session) = ctx.sessions.find_by_opened_offset(ack_floor.session) {
-            session.outbox.lock().acknowledge(ack_floor.sequence_id);
+            let mut outbox = session.outbox.lock();
+            outbox.acknowledge(ack_floor.sequence_id);
+            outbox.on_expiry_logged(ack_floor.expired);
         }
     }
 }
@@ -163,7 +165,8 @@ impl AckFloors {
             ack_floors.sort_unstable();
             let sessions = ack_floors.iter().map(|ack_floor| ack_floor.session).collect();
             let (key, time) = ctx.proposer.next_key(ctx.now, None);
-            let record = Record { key, time, sequence_ack: None, body: Body::Acked { ack_floors } };
+            let record =
+                Record { key, time, sequence_ack: None, producer: None, body: Body::Acked { ack_floors } };
             self.in_flight = Some(InFlight { counter: key.append.counter, sessions });
             return ctx.append(AppendId::AckFloors(key.append.counter), vec![Arc::new(record)]);
         }
@@ -174,7 +177,8 @@ impl AckFloors {
 /// Returns the ack floor of a session taken from the queue, unless the floor has not moved or the session is
 /// ending.
 fn take_ack_floor(session: &Session) -> Option<AckFloor> {
-    let sequence_id = session.outbox.lock().take_queued_ack_floor()?;
+    let mut outbox = session.outbox.lock();
+    let (sequence_id, expired) = (outbox.take_queued_ack_floor()?, outbox.counts().expired);
     let is_ending = matches!(session.phase, Phase::Ending(_));
-    (!is_ending).then_some(AckFloor { session: session.opened_offset, sequence_id })
+    (!is_ending).then_some(AckFloor { session: session.opened_offset, sequence_id, expired })
 }

@@ -12,7 +12,15 @@
 //! handle it.
 
 pub mod ack_floor;
+pub mod audit;
 pub mod dedup;
+pub mod invocations;
+pub mod message_ids;
+pub mod producers;
+pub mod reports;
+pub mod retry_guard;
+pub mod rules;
+pub mod transactions;
 pub mod webhooks;
 
 use std::sync::Arc;
@@ -23,10 +31,12 @@ use super::apply::sessions;
 use super::apply::verdict::Condition;
 use super::timer::FeatureTimer;
 use super::{ApplyContext, Change, EndCause, LiveContext, ValidatedRecord};
-use crate::log::{Body, ChunkCheckpoint, NodeGone, NodeStarted, Selection};
+use crate::log::{Body, ChunkCheckpoint, Invoked, NodeGone, NodeStarted, Selection};
 use crate::session::MemoryBudget;
 use ack_floor::AckFloors;
+use audit::EndedCounts;
 use dedup::pending::PendingRequests;
+use message_ids::MessageIdUpkeep;
 use webhooks::Notifications;
 
 /// The special treatment that the fold gives a kind of record.
@@ -49,7 +59,9 @@ impl<'a> RecordClass<'a> {
         match self {
             Self::Delivery(MessageSource::Sent(sent)) => Some(&sent.selection),
             Self::Bulk(selection, _) => Some(selection),
-            Self::Delivery(MessageSource::Published(_) | MessageSource::Reply(_)) => None,
+            Self::Delivery(
+                MessageSource::Published(_) | MessageSource::Reply(_) | MessageSource::Transaction(_),
+            ) => None,
             Self::Plain | Self::Conditional(_) => None,
         }
     }
@@ -61,7 +73,10 @@ pub fn classify(body: &Body) -> RecordClass<'_> {
     match body {
         Body::Published(published) => Delivery(MessageSource::Published(published)),
         Body::Sent(sent) => Delivery(MessageSource::Sent(sent)),
-        Body::Handled { reply: Some(reply), .. } => Delivery(MessageSource::Reply(reply)),
+        Body::Transaction(transaction) => Delivery(MessageSource::Transaction(transaction)),
+        Body::Handled { reply: Some(reply), .. } | Body::Invoked(Invoked { reply: Some(reply), .. }) => {
+            Delivery(MessageSource::Reply(reply))
+        }
         Body::Attached { subprotocol, .. } => Conditional(Condition::ResumableWith(*subprotocol)),
         Body::Ended { attach_offset: Some(offset), .. } => Conditional(Condition::AttachedAt(*offset)),
         Body::Added { selection, groups } => Bulk(selection, BulkChange::Join(groups)),
@@ -73,7 +88,11 @@ pub fn classify(body: &Body) -> RecordClass<'_> {
         Body::Joined { .. } | Body::Left { .. } | Body::Granted { .. } | Body::Revoked { .. } => Plain,
         Body::Booted { .. } | Body::NodeStarted(_) | Body::NodeGone(_) | Body::Heartbeat(_) => Plain,
         Body::Released { .. } | Body::Acked { .. } => Plain,
-        Body::Handled { reply: None, .. } | Body::Notified { .. } => Plain,
+        Body::Handled { reply: None, .. }
+        | Body::Invoked(Invoked { reply: None, .. })
+        | Body::Notified { .. } => Plain,
+        Body::Level(_) | Body::Configured { .. } | Body::Producer(_) => Plain,
+        Body::Report(_) | Body::RetrySuppressed { .. } => Plain,
     }
 }
 
@@ -86,6 +105,10 @@ pub struct Features {
     pub notifications: Notifications,
     /// Tracks the application requests in flight, for deduplication.
     pub pending_requests: PendingRequests,
+    /// The delivery audit's sums over ended sessions.
+    pub ended_counts: EndedCounts,
+    /// Accounts for the memory of message ids, and frees it.
+    pub message_ids: MessageIdUpkeep,
 }
 
 impl Features {
@@ -94,6 +117,8 @@ impl Features {
             ack_floors: AckFloors::default(),
             notifications: Notifications::new(budget),
             pending_requests: PendingRequests::default(),
+            ended_counts: EndedCounts::default(),
+            message_ids: MessageIdUpkeep::new(budget),
         }
     }
 
@@ -118,7 +143,7 @@ impl Features {
                 ctx.end_session(key, EndCause::Decided { reason, event_number });
             }
             Body::Published(published) => sessions::apply_published(ctx, published),
-            Body::Sent(sent) => ctx.deliver(MessageSource::Sent(sent), ctx.recipients),
+            Body::Sent(sent) => ctx.deliver(MessageSource::Sent(sent), 0, ctx.recipients),
             Body::Booted { notify_disconnected, ends_all_sessions } => {
                 sessions::apply_booted(ctx, *notify_disconnected, *ends_all_sessions);
             }
@@ -133,11 +158,19 @@ impl Features {
                 webhooks::apply_handled(ctx, reply.as_ref(), state.as_ref())
             }
             Body::Notified { connection_ids } => self.notifications.apply(ctx, connection_ids),
-            // These are applied elsewhere: see `RecordClass::Bulk`.
-            Body::Added { .. } | Body::Removed { .. } | Body::Closed { .. } => {}
+            Body::Invoked(invoked) => invocations::apply(ctx, invoked),
+            Body::Report(report) => retry_guard::apply_confirmations(ctx, &report.confirmations),
+            // This has no effect apart from its ack id: see `apply::finish_record`.
+            Body::RetrySuppressed { .. } => {}
+            // These are applied in batches: see `BulkApply`.
+            Body::Added { .. } | Body::Removed { .. } | Body::Closed { .. } | Body::Transaction(_) => {}
             // These change no session. Their effect on the hub-wide state was applied when the record was
             // validated.
-            Body::Refused(_) | Body::Heartbeat(_) => {}
+            Body::Refused(_)
+            | Body::Heartbeat(_)
+            | Body::Level(_)
+            | Body::Configured { .. }
+            | Body::Producer(_) => {}
         }
     }
 
@@ -146,6 +179,7 @@ impl Features {
         for change in ctx.changes() {
             if let Change::Ended(ended) = change {
                 self.notifications.on_session_removed(ended);
+                self.ended_counts.on_session_removed(ended);
             }
         }
     }
@@ -173,6 +207,9 @@ impl Features {
     pub fn on_timer(&mut self, ctx: &mut LiveContext, timer: FeatureTimer) {
         match timer {
             FeatureTimer::AckFloors => self.ack_floors.on_timer(ctx),
+            FeatureTimer::MessageIds => self.message_ids.on_timer(ctx),
+            FeatureTimer::Ping(key) => retry_guard::on_timer(ctx, key),
+            FeatureTimer::Report => reports::on_timer(ctx),
         }
     }
 
@@ -181,7 +218,7 @@ impl Features {
         self.notifications.len() == 0
     }
 
-    /// Returns the chunks in which a feature has state. A chunk may be repeated.
+    /// Returns the chunks in which a feature has state that all gateways agree on. A chunk may be repeated.
     pub fn chunks(&self) -> impl Iterator<Item = u16> {
         self.notifications.chunks()
     }
@@ -189,10 +226,12 @@ impl Features {
     /// Adds the features' state in `chunk` to that chunk's checkpoint.
     pub fn checkpoint(&self, chunk: u16, checkpoint: &mut ChunkCheckpoint) {
         checkpoint.pending_notifications = self.notifications.in_chunk(chunk).cloned().collect();
+        checkpoint.ended_counts = self.ended_counts.in_chunk(chunk);
     }
 
     /// Takes the features' state out of a chunk's checkpoint.
-    pub fn restore(&mut self, checkpoint: &mut ChunkCheckpoint) {
+    pub fn restore(&mut self, chunk: u16, checkpoint: &mut ChunkCheckpoint) {
+        self.ended_counts.restore(chunk, checkpoint.ended_counts);
         self.notifications.restore(std::mem::take(&mut checkpoint.pending_notifications));
     }
 }

@@ -28,10 +28,10 @@ use crate::wire::{AckError, Close, ConnectionId, Encoding, ErrorName, allocation
 /// shutdown does, can exceed the limit.
 pub const PENDING_NOTIFICATIONS_MAX: usize = 100_000;
 
-/// Handles the result of a handler call: appends the response to the log or acks the client's event, and may
+/// Handles the result of a user event's call: appends the response to the log or acks the client's event, and may
 /// end the session after a failure. The result is ignored if the session has ended or is ending.
 pub fn on_call_done(ctx: &mut LiveContext, call: CallId, response: Result<HandlerResponse, EventError>) {
-    let CallId { session: key, batch } = call;
+    let CallId { session: key, number: batch, .. } = call;
     let Some(session) = ctx.sessions.get_mut(key) else { return };
     if matches!(session.phase, Phase::Ending(_)) {
         return;
@@ -80,7 +80,7 @@ pub fn apply_handled(ctx: &mut ApplyContext, reply: Option<&HandlerReply>, state
         ctx.update_session(|session| session.events.state = Some(state.clone()));
     }
     if let (Some(reply), Some(key)) = (reply, ctx.session) {
-        ctx.deliver(MessageSource::Reply(reply), &[key]);
+        ctx.deliver(MessageSource::Reply(reply), 0, &[key]);
     }
 }
 

@@ -1,10 +1,14 @@
 //! Answers the driver's and the application's questions about a shard's current state.
 
+use crate::hub::features::audit;
 use crate::hub::features::dedup::window::Lookup;
 use crate::hub::sessions::expiry;
-use crate::hub::{CommandError, CommandId, HolderCounts, Purpose, SessionHandle, Shard, ShardId, commands};
+use crate::hub::{
+    CommandError, CommandId, HolderCounts, Purpose, RulesStatus, SessionHandle, Shard, ShardId, commands,
+};
 use crate::log::{
-    AppendKey, Audience, BootId, IdempotencyKey, NodeCheckpoint, Offset, Permission, Refusal, Selection, Time,
+    AppendKey, Audience, BootId, DeliveryCounts, HubCounts, IdempotencyKey, NodeCheckpoint, Offset,
+    Permission, Refusal, Selection, Time,
 };
 use crate::session::Phase;
 use crate::wire::{ConnectionId, GroupName, UserId};
@@ -24,8 +28,56 @@ impl Shard {
     /// Returns true if the shard accepts sockets, and has no sessions and no pending work. An idle shard may
     /// be closed and later restored from its log.
     pub fn is_idle(&self) -> bool {
-        let has_no_work = self.features.is_idle() && self.proposals.is_empty() && self.scheduler.is_idle();
+        let has_no_work = self.features.is_idle()
+            && self.reports.is_empty()
+            && self.proposals.is_empty()
+            && self.scheduler.is_idle();
         self.is_live() && self.session_count() == 0 && has_no_work
+    }
+
+    /// Returns true if the hub has producers, or message ids that have not expired by `now`. Its log must not
+    /// be removed then, even if it has no sessions.
+    pub fn has_lasting_state(&self, now: Time) -> bool {
+        let last_expiry =
+            self.state.rules().message_ids().and_then(|rules| self.state.message_ids().last_expiry(rules));
+        self.producer_count() > 0 || last_expiry > Some(now)
+    }
+
+    /// Returns the hub's feature level and rules.
+    pub fn rules_status(&self) -> RulesStatus {
+        self.state.rules().status(self.state.nodes().lowest_record_version(), self.role.leads(&self.state))
+    }
+
+    /// Returns the number of remembered message ids, which may include some that have just expired.
+    pub fn message_id_count(&self) -> usize {
+        self.state.message_ids().len()
+    }
+
+    /// Returns the number of producers.
+    pub fn producer_count(&self) -> usize {
+        self.state.producers().len()
+    }
+
+    /// Returns this shard's share of the audit's hub-wide counts. The first shard gives the counts in the log,
+    /// and every shard adds the duplicates that it has not logged yet.
+    pub fn audit_hub(&self) -> HubCounts {
+        let logged = if self.id().index == 0 { self.state.counts() } else { HubCounts::default() };
+        HubCounts {
+            suppressed: logged.suppressed + self.reports.unlogged_duplicates(&self.proposals),
+            ..logged
+        }
+    }
+
+    /// Audits a batch of this shard's live and ended sessions. Start with a `cursor` of 0, and add up the
+    /// counts until the returned cursor is `None`.
+    pub fn audit_sessions(&self, cursor: u16) -> (DeliveryCounts, Option<u16>) {
+        self.features.ended_counts.audit(&self.sessions, cursor)
+    }
+
+    /// Audits one session. Returns `None` if it has ended or is not in this shard.
+    pub fn audit_session(&self, id: &ConnectionId) -> Option<DeliveryCounts> {
+        let session = &self.sessions[self.sessions.key_of(id)?];
+        Some(audit::balance(session, self.sessions.owed_to(session)))
     }
 
     /// Returns true if records are still waiting to be applied. The driver must then serve other work and

@@ -3,6 +3,9 @@
 //! The counters are plain integers that the driver publishes once per turn, so a delivery needs no atomic
 //! operation. The fold does not depend on them.
 
+use crate::hub::{IgnoreReason, Verdict};
+use crate::log::Body;
+use crate::session::Rejection;
 use crate::wire::{Downstream, ErrorName};
 
 /// A count of messages and their total size.
@@ -43,12 +46,63 @@ pub struct Stats {
     pub acks_succeeded: u64,
     /// The number of requests that were acknowledged with an error, by error name.
     pub acks_failed: Vec<(ErrorName, u64)>,
+    /// Retries that the retry guard has kept from being executed again.
+    pub retries_guarded: u64,
+    /// Publishes that repeated a message with its id.
+    pub message_id_duplicates: u64,
+    /// Publishes that were refused because another message had their id.
+    pub message_id_conflicts: u64,
+    /// Message ids that were forgotten before their time because of the limit on their number. Every gateway
+    /// counts these.
+    pub message_ids_evicted_early: u64,
+    /// Publishes and transactions that were refused for their producer epoch.
+    pub publishes_fenced: u64,
+    /// Transactions that took effect.
+    pub transactions: u64,
+    /// Invocations that were answered with the response of their own handler call.
+    pub invocations_executed: u64,
+    /// Invocations that were answered with the response of an earlier one.
+    pub invocations_replayed: u64,
+    /// Invocations that were answered with an error.
+    pub invocations_failed: u64,
 }
 
 impl Stats {
-    /// Counts the response to a request if it is an ack.
+    /// Counts a record of this shard that has been read back.
+    pub(in crate::hub) fn record_verdict(&mut self, body: &Body, verdict: Verdict) {
+        match verdict {
+            Verdict::TakesEffect => {
+                let (messages, bytes) = body.published().unwrap_or_default();
+                self.incoming.add(messages, bytes);
+                self.transactions += u64::from(matches!(body, Body::Transaction(_)));
+                self.retries_guarded += u64::from(matches!(body, Body::RetrySuppressed { .. }));
+            }
+            Verdict::Ignored(IgnoreReason::Rejected(rejection)) => self.record_rejection(rejection),
+            Verdict::Ignored(_) => {}
+        }
+    }
+
+    /// Counts a request that the hub-wide state has kept from being executed.
+    pub(in crate::hub) fn record_rejection(&mut self, rejection: Rejection) {
+        match rejection {
+            Rejection::DuplicateMessage => self.message_id_duplicates += 1,
+            Rejection::MessageIdConflict => self.message_id_conflicts += 1,
+            Rejection::Fenced => self.publishes_fenced += 1,
+            Rejection::NoMemory | Rejection::BelowLevel => {}
+        }
+    }
+
+    /// Counts the response to a request if it is an ack or answers an invocation.
     pub(in crate::hub) fn record_response(&mut self, response: &Downstream) {
-        let Downstream::Ack { error, .. } = response else { return };
+        let error = match response {
+            Downstream::Ack { error, .. } => error,
+            Downstream::InvokeResponse(response) if response.is_duplicate => {
+                return self.invocations_replayed += 1;
+            }
+            Downstream::InvokeResponse(_) => return self.invocations_executed += 1,
+            Downstream::InvokeFailed { .. } => return self.invocations_failed += 1,
+            _ => return,
+        };
         match error {
             None => self.acks_succeeded += 1,
             Some(error) => match self.acks_failed.iter_mut().find(|(name, _)| *name == error.name) {

@@ -1,10 +1,10 @@
 //! The live side's reactions when a session changes its holder or owner.
 
+use crate::hub::features::{invocations, reports};
 use crate::hub::sessions::{end, expiry, requests};
 use crate::hub::{LiveContext, Purpose, SessionKey, ValidatedRecord};
 use crate::log::{Body, BootId, NodeGone, Release};
-use crate::session::Phase;
-use crate::wire::Downstream;
+use crate::session::{Phase, ack_for_applied};
 
 /// The maximum number of sessions in one `Released` record.
 pub const RELEASES_PER_RECORD_MAX: usize = 1_000;
@@ -108,7 +108,7 @@ pub fn after_apply(ctx: &mut LiveContext, validated: &ValidatedRecord) {
         && session.ownership.is_held_by(ctx.boot)
         && !ctx.handoffs.is_attaching(session)
     {
-        ctx.wakers.extend(session.outbox.lock().reply(Downstream::Ack { ack_id: ack.ack_id, error: None }));
+        ctx.wakers.extend(session.outbox.lock().reply(ack_for_applied(ack.ack_id, &record.body)));
     }
 }
 
@@ -132,7 +132,9 @@ pub fn process_ownership_changes(ctx: &mut LiveContext) {
             if let Some(bytes) = session.requests.drop_call() {
                 session.outbox.lock().resolve_requests(1, bytes);
             }
+            invocations::drop_calls(ctx, key);
         }
+        let session = &ctx.sessions[key];
         if ctx.role.is_responsible_for(session) {
             // The session may have exceeded a limit while another boot was responsible for it.
             ctx.overflowed.push(key);
@@ -149,7 +151,13 @@ pub fn process_ownership_changes(ctx: &mut LiveContext) {
 
 /// Proposes the queued releases in as few records as possible.
 pub fn propose_releases(ctx: &mut LiveContext) {
-    let releases = ctx.handoffs.take_queued_releases().into_iter().filter_map(|(key, attach_offset)| {
+    let queued = ctx.handoffs.take_queued_releases();
+    if queued.is_empty() {
+        return;
+    }
+    // The next owner would otherwise suspect requests that the client has confirmed.
+    reports::flush(ctx);
+    let releases = queued.into_iter().filter_map(|(key, attach_offset)| {
         Some(Release { connection_id: ctx.sessions.get(key)?.identity.connection_id.clone(), attach_offset })
     });
     for batch in releases.collect::<Vec<_>>().chunks(RELEASES_PER_RECORD_MAX) {

@@ -47,6 +47,11 @@ impl Nodes {
         self.live.values().next().copied()
     }
 
+    /// Returns the lowest record version among the live gateways, if there are any.
+    pub fn lowest_record_version(&self) -> Option<u8> {
+        self.by_name.values().filter(|node| node.is_live).map(|node| node.record_version).min()
+    }
+
     /// Returns the live boot of the gateway with this name.
     pub fn live_boot_of(&self, name: &NodeName) -> Option<BootId> {
         self.by_name.get(name).filter(|node| node.is_live).map(|node| node.boot)

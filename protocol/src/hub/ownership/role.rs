@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use crate::hub::{HubState, Output, PendingHandoffs, SessionTable, ValidatedRecord};
-use crate::log::{AppendKey, Body, BootId, Offset};
+use crate::hub::{HubState, IgnoreReason, Output, PendingHandoffs, SessionTable, ValidatedRecord, Verdict};
+use crate::log::{AppendKey, Body, BootId, Offset, RECORD_VERSION};
 use crate::session::Session;
 
 /// This boot's liveness and leadership, according to the records so far.
@@ -72,8 +72,8 @@ impl Role {
     }
 
     /// Updates the role for a record that has been validated, but not yet applied to the sessions. Outputs
-    /// `StartRecordStale` if this boot's start record was ignored, and `Fenced` if the record declares this
-    /// boot gone. When this boot becomes the leader, it becomes responsible for the orphans, and queues them
+    /// `StartRecordStale` if this boot's start record was ignored, `Fenced` if the record declares this
+    /// boot gone, and `TooOld` if this boot can't read the records of the hub's level. When this boot becomes the leader, it becomes responsible for the orphans, and queues them
     /// to have that ownership change processed.
     pub fn update(
         &mut self,
@@ -86,6 +86,11 @@ impl Role {
         let body = &validated.record.body;
         let AppendKey { boot: author, counter, .. } = validated.record.key.append;
         let is_own_join = matches!(body, Body::NodeStarted(_)) && author == self.boot && counter == 0;
+        let is_refused = is_own_join && validated.verdict == Verdict::Ignored(IgnoreReason::TooOld);
+        if is_refused || state.rules().level() > RECORD_VERSION {
+            self.is_live = false;
+            return outputs.push_back(Output::TooOld(state.rules().level()));
+        }
         if !validated.takes_effect() {
             return outputs.extend((is_own_join && !self.has_joined).then_some(Output::StartRecordStale));
         }

@@ -1,5 +1,6 @@
 //! Ends sessions: proposes their `Ended` records, and cleans up once a record has removed them.
 
+use crate::hub::context::RecordOptions;
 use crate::hub::{EndCause, EndedSession, LiveContext, Output, Purpose, SessionEnded, SessionKey, Timer};
 use crate::log::{Body, EndReason, EventId, Offset};
 use crate::session::{CloseRequest, Phase, Session};
@@ -17,7 +18,14 @@ pub fn end_session(ctx: &mut LiveContext, key: SessionKey, reason: EndReason, cl
     session.phase = Phase::Ending(reason);
     drop_queued_requests(session);
     let is_shared = ctx.state.is_shared();
-    let mut outbox = session.outbox.lock();
+    // The client may have resumed on another gateway without this one knowing yet. Such a resume cancels the
+    // end, unless the client itself caused the end. An end other than expiry can be cancelled only once:
+    // otherwise a client that keeps moving between gateways could hold unlimited memory.
+    let yields_to_resume =
+        reason == EndReason::Expired || !(is_caused_by_client(reason) || session.was_end_cancelled);
+    let attach_offset = (is_shared && yields_to_resume).then_some(session.ownership.attach_offset);
+    propose_end(ctx, key, reason, attach_offset, Purpose::End(key));
+    let mut outbox = ctx.sessions[key].outbox.lock();
     ctx.wakers.extend(match close {
         // In a shared log, a resume on another gateway may reach the log before the `Ended` record, so keep
         // the outbox.
@@ -28,14 +36,6 @@ pub fn end_session(ctx: &mut LiveContext, key: SessionKey, reason: EndReason, cl
             outbox.close(CloseRequest::Now(close))
         }
     });
-    drop(outbox);
-    // The client may have resumed on another gateway without this one knowing yet. Such a resume cancels the
-    // end, unless the client itself caused the end. An end other than expiry can be cancelled only once:
-    // otherwise a client that keeps moving between gateways could hold unlimited memory.
-    let yields_to_resume =
-        reason == EndReason::Expired || !(is_caused_by_client(reason) || session.was_end_cancelled);
-    let attach_offset = (is_shared && yields_to_resume).then_some(session.ownership.attach_offset);
-    propose_end(ctx, key, reason, attach_offset, Purpose::End(key));
 }
 
 /// Ends all sessions because the process is stopping. Does nothing unless this boot is live.
@@ -65,14 +65,17 @@ pub fn propose_end(
     attach_offset: Option<Offset>,
     purpose: Purpose,
 ) {
-    let Session { identity, ownership, events, .. } = &mut ctx.sessions[key];
+    let Session { identity, ownership, events, outbox, .. } = &mut ctx.sessions[key];
     // Only the holder knows the session's event counter.
     let is_holder = ownership.is_held_by(ctx.boot);
     let event_number =
         || if is_holder { events.next_number() } else { EventId::last_number(events.boot_count) };
     let disconnected_number = ctx.notify_disconnected.then(event_number);
     let connection_id = identity.connection_id.clone();
-    ctx.propose(Body::Ended { connection_id, reason, disconnected_number, attach_offset }, purpose);
+    // Without the floor, the audit of a replay would count the last acknowledged messages as unacknowledged.
+    let sequence_ack = outbox.lock().ack_floor().filter(|_| ctx.state.rules().has_exactly_once_features());
+    let body = Body::Ended { connection_id, reason, disconnected_number, attach_offset };
+    ctx.propose_with(body, RecordOptions { sequence_ack, ..RecordOptions::default() }, purpose);
 }
 
 /// Revives a session whose client resumed before its `Ended` record was appended. The session has no socket

@@ -146,10 +146,12 @@ fn scan_batch(
         if matches!(session.phase, Phase::Ending(_)) {
             continue;
         }
+        let response_bytes =
+            session.invocations.as_ref().map_or(0, |invocations| invocations.response_bytes());
         let (outbox, state_bytes) = (session.outbox.lock(), session.state_bytes());
         steps += outbox.message_count();
         let mut usage = outbox.usage();
-        usage += Usage::exclusive(state_bytes);
+        usage += Usage::exclusive(state_bytes + response_bytes);
         let is_local = ctx.role.is_responsible_for(session);
         let candidate =
             EvictionCandidate { usage, session: Reverse(key.data().as_ffi()), state_bytes, is_local };

@@ -2,19 +2,20 @@
 //! its queue of delayed requests, grows too long is ended.
 
 use super::end;
+use crate::hub::features::invocations;
 use crate::hub::{LiveContext, SessionKey, Timer};
-use crate::session::{Backlog, CloseRequest, Request, Session, Throttle};
+use crate::session::{Arrival, Backlog, CloseRequest, Request, Session, Throttle};
 use crate::wire::Close;
 
 /// Queues a session's requests for execution, in order. Those over the rate limits go to the backlog.
-pub fn queue_requests(ctx: &mut LiveContext, key: SessionKey, requests: Vec<Request>) {
+pub fn queue_requests(ctx: &mut LiveContext, key: SessionKey, arrival: Arrival, requests: Vec<Request>) {
     let session = &mut ctx.sessions[key];
     if ctx.rate_limits.is_unlimited() && session.throttled_count() == 0 {
-        return requests.into_iter().for_each(|request| session.requests.push(request));
+        return requests.into_iter().for_each(|request| session.requests.push(arrival, request));
     }
     let (count, user) = (requests.len(), &session.identity.user_id);
     let throttle = session.throttle.get_or_insert_with(|| Box::new(Throttle::new(user.clone())));
-    requests.into_iter().for_each(|request| throttle.push(ctx.now, request));
+    requests.into_iter().for_each(|request| throttle.push(arrival, request));
     release_throttled(ctx, key);
     ctx.stats.throttled += ctx.sessions[key].throttled_count().min(count) as u64;
 }
@@ -43,6 +44,7 @@ pub fn release_throttled(ctx: &mut LiveContext, key: SessionKey) -> Backlog {
 /// already executed can then be recognized as a duplicate.
 pub fn serve_throttled(ctx: &mut LiveContext, key: SessionKey) -> bool {
     let backlog = release_throttled(ctx, key);
+    invocations::start_waiting(ctx, key);
     let Session { throttle, ack_window, requests, outbox, .. } = &mut ctx.sessions[key];
     if !requests.is_empty() || backlog != Backlog::TooLong {
         return !requests.is_empty();

@@ -3,28 +3,54 @@
 //! session waits for its `Ended` record.
 
 use super::{end, rate_limit};
+use crate::hub::features::{invocations, reports};
 use crate::hub::{
-    AppendId, CallId, Eviction, LiveContext, Output, SessionHandle, SessionKey, UserEvent, ValidatedRecord,
+    AppendId, CallId, CallKind, Eviction, IgnoreReason, LiveContext, Output, SessionHandle, SessionKey,
+    UserEvent, ValidatedRecord, Verdict,
 };
-use crate::log::FailureCertainty;
+use crate::log::{Body, FailureCertainty};
 use crate::session::{
-    AppendOutcome, CloseRequest, EventCall, JoinLimits, NextBatch, Phase, Request, Session,
+    AppendOutcome, Arrival, CloseRequest, EventCall, HubChecks, JoinLimits, NextBatch, Phase, Request,
+    Session,
 };
-use crate::wire::{Close, Encoding};
+use crate::wire::{Close, Downstream, Encoding, ErrorName, Upstream};
 
 /// Queues the requests from one read of a socket, and starts the next batch if possible. If requests remain
 /// queued, checks the memory budget. The requests are dropped if the socket is no longer attached, or the
 /// session is finishing or ending.
-pub fn receive(ctx: &mut LiveContext, eviction: &Eviction, handle: SessionHandle, requests: Vec<Request>) {
-    let Some(session) = ctx.sessions.get(handle.key) else { return };
+pub fn receive(
+    ctx: &mut LiveContext,
+    eviction: &Eviction,
+    handle: SessionHandle,
+    mut requests: Vec<Request>,
+) {
+    let Some(session) = ctx.sessions.get_mut(handle.key) else { return };
     if session.phase != Phase::Live || !session.is_attached_to(handle.attach_id) {
         // Remove the dropped requests from the pending count, which the next socket inherits.
         let bytes = requests.iter().map(|request| request.bytes).sum();
         return session.outbox.lock().resolve_requests(requests.len(), bytes);
     }
-    rate_limit::queue_requests(ctx, handle.key, requests);
+    if !session.retry_guard.is_empty() {
+        let is_stopped = !session.outbox.lock().is_within_request_limits();
+        session.retry_guard.set_reading_stopped(ctx.now, is_stopped, ctx.state.rules().guard_period_ms());
+    }
+    let arrival = Arrival { time: ctx.now, socket: handle.attach_id };
+    // A cancel never waits, and applies only to the invocations before it.
+    let is_cancel = |request: &Request| matches!(request.message, Upstream::CancelInvocation { .. });
+    while let Some(position) = requests.iter().position(is_cancel) {
+        rate_limit::queue_requests(ctx, handle.key, arrival, requests.drain(..position).collect());
+        if let Request { message: Upstream::CancelInvocation { invocation_id }, bytes } = requests.remove(0) {
+            ctx.sessions[handle.key].outbox.lock().resolve_requests(1, bytes);
+            invocations::cancel(ctx, handle.key, &invocation_id);
+        }
+    }
+    rate_limit::queue_requests(ctx, handle.key, arrival, requests);
     append_next_batch(ctx, handle.key);
-    let has_backlog = |session: &Session| session.requests.has_queued() || session.throttled_count() > 0;
+    let has_backlog = |session: &Session| {
+        session.requests.has_queued()
+            || !session.requests.invocations.is_empty()
+            || session.throttled_count() > 0
+    };
     if ctx.sessions.get(handle.key).is_some_and(has_backlog) {
         // Queued requests use memory. The budget is otherwise checked when records are applied, which does
         // not happen while the log is stalled.
@@ -36,19 +62,24 @@ pub fn receive(ctx: &mut LiveContext, eviction: &Eviction, handle: SessionHandle
 /// requests that need no record. The batch may also call an event handler, pause the session if validation
 /// was expensive, or close the socket to refuse a request.
 ///
-/// Does nothing while a batch is in flight, the socket is unconfirmed or the session is ending. Appends no
+/// Starts the waiting invocations first, since they do not wait for a batch. Does nothing else while a batch is in flight, the socket is unconfirmed or the session is ending. Appends no
 /// requests while the session is paused or moves between gateways. Instead, a session that has moved away is
 /// released, and a finishing session without requests is ended.
 pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
     if ctx.is_unconfirmed(key) {
         return;
     }
+    if ctx.sessions.get(key).is_some_and(|session| !session.requests.invocations.is_empty()) {
+        invocations::start_waiting(ctx, key);
+    }
     let Some(session) = ctx.sessions.get_mut(key) else { return };
     if session.requests.has_batch() || matches!(session.phase, Phase::Ending(_)) {
         return;
     }
     if !session.ownership.is_held_and_owned_by(ctx.boot) {
-        if session.ownership.is_owned_by(ctx.boot) && session.ownership.holder.is_some() {
+        let is_invoking =
+            session.invocations.as_ref().is_some_and(|invocations| !invocations.running.is_empty());
+        if session.ownership.is_owned_by(ctx.boot) && session.ownership.holder.is_some() && !is_invoking {
             ctx.handoffs.queue_release(key, session.ownership.attach_offset);
         }
         return;
@@ -68,7 +99,13 @@ pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
     }
     let groups_max = ctx.config.groups_per_session_max;
     let join_limits = JoinLimits { groups_max, budget: ctx.budget, principal: session.principal() };
-    let NextBatch { records, call, close } = session.next_batch(ctx.now, ctx.proposer, join_limits);
+    let mut check = |body: &Body| {
+        ctx.state
+            .check_proposal(body, ctx.now, ctx.budget)
+            .inspect_err(|why| ctx.stats.record_rejection(*why))
+    };
+    let hub = HubChecks { check: &mut check, guard_period_ms: ctx.state.rules().guard_period_ms() };
+    let NextBatch { records, call, close } = session.next_batch(ctx.now, ctx.proposer, join_limits, hub);
     if session.requests.is_paused() {
         ctx.timers.set_pause(ctx.now, key);
     }
@@ -77,7 +114,10 @@ pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
     if let Some(EventCall { id, event, payload, metadata }) = call {
         let subject = ctx.sessions[key].event_subject();
         let event = Box::new(UserEvent { subject, id, time: ctx.now, event, payload, metadata });
-        ctx.outputs.push_back(Output::Call { call: CallId { session: key, batch }, event });
+        ctx.outputs.push_back(Output::Call {
+            call: CallId { session: key, kind: CallKind::Event, number: batch },
+            event,
+        });
         end_if_awaiting_call(ctx, key);
     }
     if let Some(close) = close {
@@ -95,15 +135,29 @@ pub fn end_pause(ctx: &mut LiveContext, key: SessionKey) {
     append_next_batch(ctx, key);
 }
 
-/// Resolves the request whose record has been read back. The request succeeds even if the fold ignored the
-/// record as a duplicate, because that means that a request with the same ack id has already been executed.
+/// Resolves the request whose record has been read back. It fails if the fold rejected the record. It succeeds
+/// if the fold ignored the record for its ack id, because a request with that id has then been executed.
 pub fn on_record_resolved(ctx: &mut LiveContext, validated: &ValidatedRecord) {
-    if let Some(key) = validated.session
-        && let Some(session) = ctx.sessions.get_mut(key)
-        && session.requests.set_outcome(&validated.record.key.append, AppendOutcome::Applied)
-    {
-        respond_to_resolved(ctx, key);
+    let Some((key, session)) = validated.session.and_then(|key| Some((key, ctx.sessions.get_mut(key)?)))
+    else {
+        return;
+    };
+    let outcome = match validated.verdict {
+        Verdict::Ignored(IgnoreReason::Rejected(rejection)) => AppendOutcome::Rejected(rejection),
+        _ => AppendOutcome::Applied,
+    };
+    if !session.requests.set_outcome(&validated.record.key.append, outcome) {
+        return;
     }
+    if outcome != AppendOutcome::Applied {
+        if validated.record.sequence_ack.is_some() {
+            session.outbox.lock().on_ack_floor_lost();
+        }
+        if session.identity.subprotocol.encoding() == Encoding::Raw {
+            end::close_for_refusal(ctx, key, CloseRequest::Now(Close::RAW_SEND_FORBIDDEN));
+        }
+    }
+    respond_to_resolved(ctx, key);
 }
 
 /// Handles a failed append of batch number `batch`. Returns false if the batch may be in the log, so that the
@@ -153,9 +207,12 @@ pub fn respond_to_resolved(ctx: &mut LiveContext, key: SessionKey) {
         return;
     }
     let mut outbox = session.outbox.lock();
+    let mut unlogged_duplicates = 0;
     while let Some(resolved) = session.requests.resolve_next(&session.ack_window) {
         outbox.resolve_requests(1, resolved.bytes);
         if !is_unconfirmed && let Some(response) = resolved.response {
+            let is_duplicate = matches!(&response, Downstream::Ack { error: Some(error), .. } if error.name == ErrorName::Duplicate);
+            unlogged_duplicates += usize::from(is_duplicate && !resolved.has_record);
             ctx.stats.record_response(&response);
             ctx.wakers.extend(outbox.reply(response));
         }
@@ -165,6 +222,7 @@ pub fn respond_to_resolved(ctx: &mut LiveContext, key: SessionKey) {
         session.on_batch_resolved(ctx.now);
         append_next_batch(ctx, key);
     }
+    (0..unlogged_duplicates).for_each(|_| reports::count_duplicate(ctx));
 }
 
 /// Ends a finishing session without waiting for its event handler call, which may be slow and whose reply

@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::{expiry, rate_limit, requests};
+use crate::hub::context::RecordOptions;
+use crate::hub::features::retry_guard;
 use crate::hub::proposals::SessionReservation;
 use crate::hub::{
     Attachment, ConnectedEvent, LiveContext, NewSession, OpenError, OpenId, OpenRequest, Output, Purpose,
@@ -17,8 +19,8 @@ use crate::wire::{ConnectionId, Downstream, GroupName, ReconnectionToken};
 /// not accept sockets now, or a limit on groups, sessions or memory is reached.
 pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
     let OpenRequest { open_id, session } = request;
-    let NewSession { identity, roles, groups, reconnection_token: token, state } = session;
-    if !ctx.role.is_live() {
+    let NewSession { identity, roles, groups, reconnection_token: token, state, producer } = session;
+    if !ctx.role.is_live() || (producer.is_some() && !ctx.state.rules().has_exactly_once_features()) {
         return ctx.refuse_open(open_id, OpenError::Unavailable);
     }
     let groups: BTreeSet<GroupName> = groups.into_iter().collect();
@@ -32,7 +34,8 @@ pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
     let user_limit = ctx.config.sessions.per_user.as_ref().zip(opened.identity.user_id.as_ref());
     match reserve(ctx, &opened) {
         Some(_reservation) => {
-            ctx.propose(Body::Opened(opened), Purpose::Open { open_id, token, _reservation })
+            let options = RecordOptions { producer, ..RecordOptions::default() };
+            ctx.propose_with(Body::Opened(opened), options, Purpose::Open { open_id, token, _reservation })
         }
         None if user_limit.is_some_and(|(users, user_id)| users.is_full(user_id)) => {
             ctx.refuse_open(open_id, OpenError::UserAtCapacity);
@@ -63,7 +66,7 @@ pub fn on_session_added(ctx: &mut LiveContext, key: SessionKey) {
     if !session.identity.subprotocol.is_reliable() && !ctx.role.is_responsible_for(session) {
         // An unreliable session can't move from the boot that holds it, so this boot will never send its
         // messages.
-        session.outbox.lock().free();
+        session.outbox.lock().free_as_foreign();
     }
     expiry::start_retention(ctx, key, ctx.state.time());
 }
@@ -100,6 +103,7 @@ pub fn attach_resumed(ctx: &mut LiveContext, key: SessionKey, open_id: OpenId) {
     let first_unacked_id = session.outbox.lock().first_unacknowledged().map(|(id, _)| id);
     session.reconnect_loop.on_resume(ctx.now, first_unacked_id);
     session.on_resume(ctx.now, ctx.rate_limits);
+    retry_guard::schedule_ping(ctx, key);
 }
 
 /// Attaches the socket `open_id` to the session's outbox, cancels the retention timer, and accepts the

@@ -12,13 +12,16 @@ use std::sync::Arc;
 use indexmap::IndexMap;
 use slotmap::SlotMap;
 
+use crate::hub::apply::recipients::candidates;
 use crate::hub::ownership::counts::OwnershipTracker;
 use crate::hub::{SessionKey, ShardConfig, ShardId};
-use crate::log::{BootId, CHUNKS, Offset, Opened, Ownership, SessionCheckpoint, chunk_of};
+use crate::log::{
+    BootId, CHUNKS, MessageRef, Offset, Opened, Ownership, Selection, SessionCheckpoint, chunk_of,
+};
 use crate::session::{
     MemoryBudget, OutboxLimits, Phase, RequestLimits, Session, SharedMessage, SharedOutbox,
 };
-use crate::wire::{ConnectionId, GroupName, SequenceId, UserId};
+use crate::wire::{ConnectionId, GroupName, UserId};
 
 /// The cost of adding or removing a group membership, in steps. About a microsecond. A step is the unit of
 /// work by which the shard's scheduler limits how long it applies records without a break.
@@ -30,6 +33,23 @@ const PREFETCH_OUTBOXES: usize = 32;
 
 /// A group's members in fan-out order. Each entry has the outbox, so fan-out needs no session lookup.
 pub type Members = IndexMap<SessionKey, SharedOutbox, BuildHasherDefault<DefaultHasher>>;
+
+/// A group that has members in this shard.
+#[derive(Debug, Default)]
+pub struct Group {
+    members: Members,
+    /// The number of publishes to the group, for the delivery audit. A session subtracts it from its `owed`
+    /// when it joins, and adds it when it leaves, so a publish need not count each member.
+    published: u64,
+}
+
+impl Deref for Group {
+    type Target = Members;
+
+    fn deref(&self) -> &Members {
+        &self.members
+    }
+}
 
 /// A shard's sessions, indexed by connection id, `Opened` offset, chunk, group and user.
 #[derive(Debug)]
@@ -54,7 +74,7 @@ struct Indexes {
     /// Reliable sessions only, by the offset of their `Opened` record.
     by_opened_offset: BTreeMap<Offset, SessionKey>,
     by_chunk: BTreeMap<u16, BTreeSet<SessionKey>>,
-    by_group: BTreeMap<GroupName, Members>,
+    by_group: BTreeMap<GroupName, Group>,
     by_user: BTreeMap<UserId, BTreeSet<SessionKey>>,
 }
 
@@ -107,7 +127,7 @@ impl SessionTable {
     }
 
     pub fn keys_in_group(&self, group: &str) -> impl Iterator<Item = SessionKey> {
-        self.indexes.by_group.get(group).into_iter().flat_map(Members::keys).copied()
+        self.indexes.by_group.get(group).into_iter().flat_map(|group| group.keys()).copied()
     }
 
     pub fn keys_of_user(&self, user_id: &str) -> impl Iterator<Item = SessionKey> {
@@ -138,8 +158,14 @@ impl SessionTable {
     }
 
     /// Returns the groups that have members.
-    pub fn groups(&self) -> &BTreeMap<GroupName, Members> {
+    pub fn groups(&self) -> &BTreeMap<GroupName, Group> {
         &self.indexes.by_group
+    }
+
+    /// Returns the number of messages that have been addressed to a session in this table.
+    pub fn owed_to(&self, session: &Session) -> u64 {
+        let groups = session.groups.iter().filter_map(|name| self.indexes.by_group.get(name));
+        groups.fold(session.owed, |owed, group| owed.wrapping_add(group.published))
     }
 
     pub fn ownership(&self) -> &OwnershipTracker {
@@ -161,14 +187,14 @@ impl SessionTable {
         self.coverage.is_some()
     }
 
-    /// Adds a session from a checkpoint. `unacknowledged` yields the messages in its outbox.
+    /// Adds a session from a checkpoint. `find` returns the messages that it refers to.
     pub fn restore(
         &mut self,
         stored: SessionCheckpoint,
-        unacknowledged: impl Iterator<Item = (SequenceId, Arc<SharedMessage>)>,
+        find: impl Fn(MessageRef) -> Option<Arc<SharedMessage>>,
     ) -> SessionKey {
         let (outbox_limits, request_limits) = self.limits;
-        self.insert(Session::restore(stored, unacknowledged, outbox_limits, request_limits, &self.budget))
+        self.insert(Session::restore(stored, find, outbox_limits, request_limits, &self.budget))
     }
 
     /// Returns the view for applying the record at `offset`. Once `offset` is past everything that the
@@ -180,7 +206,7 @@ impl SessionTable {
 
     fn insert(&mut self, session: Session) -> SessionKey {
         let key = self.sessions.insert(session);
-        let (session, indexes) = (&self.sessions[key], &mut self.indexes);
+        let (session, indexes) = (&mut self.sessions[key], &mut self.indexes);
         self.ownership.record_change(key, None, Some(session.ownership));
         indexes.by_connection_id.insert(session.identity.connection_id.clone(), key);
         if session.identity.subprotocol.is_reliable() {
@@ -190,13 +216,16 @@ impl SessionTable {
             indexes.by_user.entry(user_id.clone()).or_default().insert(key);
         }
         indexes.by_chunk.entry(session.chunk).or_default().insert(key);
-        session.groups.iter().for_each(|group| indexes.add_member(group, key, session));
+        session
+            .groups
+            .iter()
+            .for_each(|group| indexes.add_member(group, key, &session.outbox, &mut session.owed));
         self.steps_used += INDEXING_STEPS * session.groups.len();
         key
     }
 
     fn remove(&mut self, key: SessionKey) -> Option<Session> {
-        let (session, indexes) = (self.sessions.remove(key)?, &mut self.indexes);
+        let (mut session, indexes) = (self.sessions.remove(key)?, &mut self.indexes);
         self.ownership.record_change(key, Some(session.ownership), None);
         indexes.by_connection_id.remove(&session.identity.connection_id);
         indexes.by_opened_offset.remove(&session.opened_offset);
@@ -204,7 +233,7 @@ impl SessionTable {
             remove_from_set(&mut indexes.by_user, user_id, key);
         }
         remove_from_set(&mut indexes.by_chunk, &session.chunk, key);
-        session.groups.iter().for_each(|group| indexes.remove_member(group, key));
+        session.groups.iter().for_each(|group| indexes.remove_member(group, key, &mut session.owed));
         self.steps_used += INDEXING_STEPS * session.groups.len();
         Some(session)
     }
@@ -225,15 +254,18 @@ impl IndexMut<SessionKey> for SessionTable {
 }
 
 impl Indexes {
-    fn add_member(&mut self, group: &GroupName, key: SessionKey, session: &Session) {
-        self.by_group.entry(group.clone()).or_default().insert(key, Arc::clone(&session.outbox));
+    fn add_member(&mut self, name: &GroupName, key: SessionKey, outbox: &SharedOutbox, owed: &mut u64) {
+        let group = self.by_group.entry(name.clone()).or_default();
+        group.members.insert(key, Arc::clone(outbox));
+        *owed = owed.wrapping_sub(group.published);
     }
 
-    fn remove_member(&mut self, group: &GroupName, key: SessionKey) {
-        let Some(members) = self.by_group.get_mut(group) else { return };
-        members.swap_remove(&key);
-        if members.is_empty() {
-            self.by_group.remove(group);
+    fn remove_member(&mut self, name: &GroupName, key: SessionKey, owed: &mut u64) {
+        let Some(group) = self.by_group.get_mut(name) else { return };
+        group.members.swap_remove(&key);
+        *owed = owed.wrapping_add(group.published);
+        if group.is_empty() {
+            self.by_group.remove(name);
         }
     }
 }
@@ -297,27 +329,54 @@ impl UncoveredSessions<'_> {
         Some(SessionMut { key: self.table.insert(session), table: self.table })
     }
 
-    /// Returns the outboxes of the uncovered sessions among `keys`, and counts the steps of one delivery per
-    /// key.
+    /// Returns the sessions in a selection's audience, including covered ones.
+    pub fn candidates(&self, selection: &Selection) -> Vec<SessionKey> {
+        candidates(self.table, selection)
+    }
+
+    /// Returns the outboxes of the uncovered sessions among `keys`, in order to deliver one message to each.
+    /// Counts that message as owed to them, and the steps of its delivery.
     pub fn outboxes(&mut self, keys: &[SessionKey]) -> impl Iterator<Item = (SessionKey, &SharedOutbox)> {
         self.table.steps_used += DELIVERY_STEPS * keys.len();
+        for key in keys {
+            if let Some(mut session) = self.get(*key) {
+                session.owed = session.owed.wrapping_add(1);
+            }
+        }
         let view = &*self;
         keys.iter().filter(|key| view.contains(**key)).map(|key| (*key, &view.table[*key].outbox))
     }
 
-    /// Like `outboxes`, for the members of a group. Returns `None` if the group has none.
+    /// Like `outboxes`, for the members of a group. The message is not counted as owed to `excluded`, whose
+    /// outbox the caller must skip. Returns `None` if the group has no members.
     pub fn group_outboxes(
         &mut self,
-        group: &GroupName,
+        name: &GroupName,
+        excluded: Option<SessionKey>,
     ) -> Option<impl Iterator<Item = (SessionKey, &SharedOutbox)>> {
-        let members = self.table.indexes.by_group.get(group)?;
-        self.table.steps_used += DELIVERY_STEPS * members.len();
-        let view = &*self;
+        let SessionTable { indexes, sessions, coverage, steps_used, .. } = &mut *self.table;
+        let group = indexes.by_group.get_mut(name)?;
+        group.published += 1;
+        *steps_used += DELIVERY_STEPS * group.len();
+        let (members, offset) = (&group.members, Some(self.offset));
+        let is_covered =
+            move |session: &Session, coverage: &Coverage| coverage.offset_of(session.chunk) >= offset;
+        if let Some(key) = excluded.filter(|key| members.contains_key(key)) {
+            sessions[key].owed = sessions[key].owed.wrapping_sub(1);
+        }
+        let coverage = coverage.as_ref();
+        if let Some(coverage) = coverage {
+            for key in members.keys() {
+                sessions[*key].owed =
+                    sessions[*key].owed.wrapping_sub(is_covered(&sessions[*key], coverage).into());
+            }
+        }
+        let sessions = &*sessions;
         Some(members.iter().enumerate().filter_map(move |(index, (&key, outbox))| {
             if index % PREFETCH_OUTBOXES == 0 {
                 prefetch(members[index..].values());
             }
-            view.contains(key).then_some((key, outbox))
+            coverage.is_none_or(|coverage| !is_covered(&sessions[key], coverage)).then_some((key, outbox))
         }))
     }
 
@@ -348,7 +407,8 @@ impl SessionMut<'_> {
     pub fn join(&mut self, group: &GroupName) {
         if self.groups.insert(group.clone()) {
             self.charge_state();
-            self.table.indexes.add_member(group, self.key, &self.table.sessions[self.key]);
+            let Session { outbox, owed, .. } = &mut self.table.sessions[self.key];
+            self.table.indexes.add_member(group, self.key, outbox, owed);
             self.table.steps_used += INDEXING_STEPS;
         }
     }
@@ -356,7 +416,7 @@ impl SessionMut<'_> {
     pub fn leave(&mut self, group: &GroupName) {
         if self.groups.remove(group) {
             self.charge_state();
-            self.table.indexes.remove_member(group, self.key);
+            self.table.indexes.remove_member(group, self.key, &mut self.table.sessions[self.key].owed);
             self.table.steps_used += INDEXING_STEPS;
         }
     }

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use super::{CheckpointError, MessageRef, decode_part, encode_part};
 use crate::log::records::fields::{StoredEnum, decode_groups, delta_decode, delta_encode, encode_names};
 use crate::log::{
-    AckKey, BootId, Disconnected, EndReason, EventId, EventSubject, Fingerprint, HandlerState, Offset,
-    Ownership, SessionIdentity, Time, generated as stored,
+    AckKey, BootId, DeliveryCounts, Disconnected, EndReason, EventId, EventSubject, Fingerprint,
+    HandlerState, Offset, Ownership, ProducerEpoch, SessionIdentity, Time, generated as stored,
 };
 use crate::wire::{GroupName, SequenceId};
 
@@ -20,6 +20,8 @@ pub struct ChunkCheckpoint {
     pub sessions: Vec<SessionCheckpoint>,
     /// The `disconnected` events not yet delivered to the application, sorted by connection id.
     pub pending_notifications: Vec<Disconnected>,
+    /// The delivery audit's sums over the chunk's ended sessions, if there are any.
+    pub ended_counts: Option<DeliveryCounts>,
 }
 
 /// The stored state of a session.
@@ -53,6 +55,25 @@ pub struct SessionCheckpoint {
     pub opened_offset: Offset,
     /// The session's holder and owner.
     pub ownership: Ownership,
+    /// The delivery audit's counts. `waiting` is 0, since `unacknowledged` lists those messages. `None` below
+    /// feature level 3, where the following fields are empty too.
+    pub counts: Option<DeliveryCounts>,
+    /// The producer epoch that the session's publishes carry.
+    pub producer: Option<ProducerEpoch>,
+    /// The requests that the client may retry under a new ack id, each with its record's offset, oldest first.
+    pub unconfirmed: Vec<(Offset, AckKey)>,
+    /// The executed invocations, oldest first. Each has the hash of its id in place of an ack id.
+    pub invocations: Vec<AckKey>,
+    /// The stored responses, oldest first: the hash of the invocation id, and the body if there is one.
+    pub responses: Vec<(u64, Option<MessageRef>)>,
+}
+
+impl SessionCheckpoint {
+    /// Iterates over the messages that a restore must find: unacknowledged ones, and the bodies of responses.
+    pub fn message_refs(&self) -> impl Iterator<Item = MessageRef> {
+        let unacknowledged = self.unacknowledged.iter().map(|(_, message)| *message);
+        unacknowledged.chain(self.responses.iter().filter_map(|(_, body)| *body))
+    }
 }
 
 /// A session's rules for one permission.
@@ -88,8 +109,10 @@ impl ChunkCheckpoint {
             sessions: self.sessions.iter().map(|session| stored::Session::new(session, &mut boots)).collect(),
             pending_notifications: self.pending_notifications.iter().map(stored::Disconnected::new).collect(),
             boots: boots.0.iter().map(|boot| Bytes::copy_from_slice(&boot.0.to_be_bytes())).collect(),
+            ended_counts: self.ended_counts,
         };
-        encode_part(1, &chunk)
+        let has_counts = self.ended_counts.is_some() || self.sessions.iter().any(|s| s.counts.is_some());
+        encode_part(if has_counts { 3 } else { 1 }, &chunk)
     }
 
     /// Decodes a chunk.
@@ -104,6 +127,7 @@ impl ChunkCheckpoint {
         Ok(Self {
             sessions: sessions.collect::<Result<_, _>>()?,
             pending_notifications: pending_notifications.collect::<Result<_, _>>()?,
+            ended_counts: chunk.ended_counts,
         })
     }
 }
@@ -115,6 +139,10 @@ impl stored::Session {
         let Ownership { holder, attach_offset, owner, owner_since } = session.ownership;
         let messages = || session.unacknowledged.iter().map(|(_, message)| message);
         let has_parts = messages().any(|message| message.part > 0);
+        let responses = session
+            .responses
+            .iter()
+            .map(|&(id, body)| stored::InvocationResponse { id, offset: body.map(|body| body.offset.0) });
         Self {
             connection_id: session.identity.connection_id.to_string(),
             user_id: session.identity.user_id.as_ref().map(ToString::to_string),
@@ -141,13 +169,29 @@ impl stored::Session {
             attach_offset: attach_offset.0,
             owner: boots.intern(owner),
             owner_since: owner_since.0.wrapping_sub(attach_offset.0) as i64,
+            counts: session.counts,
+            producer: session.producer,
+            unconfirmed: session.unconfirmed.iter().map(|(_, ack)| (*ack).into()).collect(),
+            unconfirmed_offsets: delta_encode(session.unconfirmed.iter().map(|(offset, _)| offset.0)),
+            invocations: session.invocations.iter().copied().map(Into::into).collect(),
+            responses: responses.collect(),
         }
     }
 
     pub(super) fn into_checkpoint(self, boots: &BootTable) -> Result<SessionCheckpoint, CheckpointError> {
         let executed_acks = self.executed_acks()?;
         let unacknowledged = self.unacknowledged()?;
+        if self.unconfirmed.len() != self.unconfirmed_offsets.len() {
+            return Err(CheckpointError::Invalid("list of unconfirmed requests"));
+        }
+        let unconfirmed_offsets = delta_decode(&self.unconfirmed_offsets).map(Offset);
+        let body_at = |offset| MessageRef { offset: Offset(offset), part: 0 };
         Ok(SessionCheckpoint {
+            counts: self.counts,
+            producer: self.producer,
+            unconfirmed: unconfirmed_offsets.zip(self.unconfirmed.into_iter().map(Into::into)).collect(),
+            invocations: self.invocations.into_iter().map(Into::into).collect(),
+            responses: self.responses.iter().map(|stored| (stored.id, stored.offset.map(body_at))).collect(),
             identity: SessionIdentity::from_stored(
                 &self.connection_id,
                 self.user_id.as_deref(),

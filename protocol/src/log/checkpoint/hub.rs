@@ -5,7 +5,10 @@ use bytes::Bytes;
 use super::{CHUNKS, CheckpointError, RequestRange, RequestsCheckpoint, decode_part, encode_part};
 use crate::log::records::fields::{delta_decode, delta_encode, join_u128, split_u128};
 use crate::log::records::{decode_node_name, decode_record_version};
-use crate::log::{BootId, NodeName, Offset, Time, generated as stored};
+use crate::log::{
+    BootId, HubCounts, NodeName, Offset, ProducerEpoch, RECORD_VERSION, RulesCheckpoint, Time,
+    generated as stored,
+};
 
 /// The hub part of a checkpoint: the state that belongs to no session.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -23,12 +26,18 @@ pub struct HubCheckpoint {
     pub chunk_hashes: Vec<u64>,
     /// The gateways that share the log or once did, sorted by name. Empty unless the log is shared.
     pub nodes: Vec<NodeCheckpoint>,
+    /// The feature level and the rules. `None` at level 2.
+    pub rules: Option<RulesCheckpoint>,
+    /// The current epoch of each producer, sorted by the hash of its name.
+    pub producers: Vec<ProducerEpoch>,
+    /// The hub-wide counts of the delivery audit.
+    pub counts: HubCounts,
 }
 
 impl HubCheckpoint {
     /// Encodes the hub part. `applied` is the offset of the last record that it includes.
     pub fn encode(&self, applied: Offset) -> Bytes {
-        let RequestsCheckpoint { plain, repeatable, evicted_first_sent_at } = self.requests;
+        let RequestsCheckpoint { plain, repeatable, message_ids, evicted_first_sent_at } = self.requests;
         let hub = stored::HubPart {
             time: self.time.0,
             proposers: self.proposers.iter().map(Into::into).collect(),
@@ -42,8 +51,14 @@ impl HubCheckpoint {
             chunk_offsets: self.chunk_offsets.iter().map(|offset| offset.0.wrapping_sub(applied.0)).collect(),
             chunk_hashes: self.chunk_hashes.clone(),
             nodes: self.nodes.iter().map(Into::into).collect(),
+            rules: self.rules.clone(),
+            message_id_first: message_ids.first,
+            message_id_next: message_ids.next,
+            producers: self.producers.clone(),
+            counts: Some(self.counts).filter(|counts| *counts != HubCounts::default()),
         };
-        encode_part(if self.nodes.is_empty() { 1 } else { 2 }, &hub)
+        let version_at_level_2 = if self.nodes.is_empty() { 1 } else { 2 };
+        encode_part(if self.rules.is_some() { 3 } else { version_at_level_2 }, &hub)
     }
 
     /// Decodes a hub part that covers the log up to `applied`.
@@ -56,6 +71,9 @@ impl HubCheckpoint {
         if hub.chunk_offsets.len() != chunks || ![0, chunks].contains(&hub.chunk_hashes.len()) {
             return Err(CheckpointError::Invalid("list of chunks"));
         }
+        if let Some(rules) = hub.rules.as_ref().filter(|rules| rules.level > RECORD_VERSION.into()) {
+            return Err(CheckpointError::UnknownVersion(decode_record_version(rules.level)?));
+        }
         let chunk_offsets = hub.chunk_offsets.iter().map(|offset| Offset(offset.wrapping_add(applied.0)));
         Ok(Self {
             time: Time(hub.time),
@@ -63,10 +81,14 @@ impl HubCheckpoint {
             requests: RequestsCheckpoint {
                 plain: RequestRange { first: hub.plain_first, next: hub.plain_next },
                 repeatable: RequestRange { first: hub.repeatable_first, next: hub.repeatable_next },
+                message_ids: RequestRange { first: hub.message_id_first, next: hub.message_id_next },
                 evicted_first_sent_at: hub.evicted_first_sent_at,
             },
             chunk_offsets: chunk_offsets.collect(),
             chunk_hashes: hub.chunk_hashes,
+            rules: hub.rules,
+            producers: hub.producers,
+            counts: hub.counts.unwrap_or_default(),
             nodes: hub.nodes.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
         })
     }

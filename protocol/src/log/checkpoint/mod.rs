@@ -4,7 +4,7 @@
 //! key                        contents
 //! hub                        the "hub part": hub-wide state, and the offset that each chunk covers
 //! chunk/0000 .. chunk/1023   the sessions whose connection ids hash to this chunk
-//! requests/<kind>/<page>     a page of remembered application requests
+//! requests/<kind>/<page>     a page of remembered application requests or message ids
 //! message/<offset>.<part>    a copy of a message that a session needs and that may be trimmed from the log;
 //!                            both numbers are decimal, the offset with 20 digits
 //! ```
@@ -40,8 +40,8 @@ use super::{Offset, RecordError};
 use crate::wire::ConnectionId;
 
 /// The highest checkpoint version that this build can read. Each part is written with the lowest version that
-/// can represent it. Version 2 adds the gateways of a shared log.
-pub const CHECKPOINT_VERSION: u8 = 2;
+/// can represent it. Version 2 adds the gateways of a shared log, and version 3 the state of feature level 3.
+pub const CHECKPOINT_VERSION: u8 = 3;
 
 /// The number of chunks that sessions are hashed into. Part of the checkpoint format.
 pub const CHUNKS: u16 = 1024;
@@ -124,11 +124,7 @@ impl CheckpointKey {
             return (chunk < CHUNKS).then_some(Self::Chunk(chunk));
         }
         if let Some((kind, page)) = key.strip_prefix("requests/").and_then(|page| page.split_once('/')) {
-            let kind = match kind {
-                "plain" => RequestKind::Plain,
-                "repeatable" => RequestKind::Repeatable,
-                _ => return None,
-            };
+            let kind = RequestKind::ALL.into_iter().find(|candidate| candidate.name() == kind)?;
             return Some(Self::Requests(RequestPage { kind, number: parse_number(page, 20)? }));
         }
         let (offset, part) = key.strip_prefix("message/")?.split_once('.')?;
@@ -142,11 +138,8 @@ impl std::fmt::Display for CheckpointKey {
         match self {
             Self::Hub => f.write_str("hub"),
             Self::Chunk(chunk) => write!(f, "chunk/{chunk:04}"),
-            Self::Requests(RequestPage { kind: RequestKind::Plain, number }) => {
-                write!(f, "requests/plain/{number:020}")
-            }
-            Self::Requests(RequestPage { kind: RequestKind::Repeatable, number }) => {
-                write!(f, "requests/repeatable/{number:020}")
+            Self::Requests(RequestPage { kind, number }) => {
+                write!(f, "requests/{}/{number:020}", kind.name())
             }
             Self::Message(MessageRef { offset, part }) => write!(f, "message/{:020}.{part}", offset.0),
         }

@@ -4,9 +4,10 @@ use bytes::{Buf, BufMut, Bytes};
 
 use super::{CheckpointError, decode_part, encode_part};
 use crate::log::records::fields::{StoredEnum, delta_decode, delta_encode};
-use crate::log::{Refusal, RequestDigest, Time, generated as stored};
+use crate::log::{Offset, Refusal, RequestDigest, Time, generated as stored};
 
-/// A remembered request: one that was executed, or a repeatable one that was refused.
+/// A remembered request: one that was executed, or a repeatable one that was refused. Message ids are
+/// remembered in the same form.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RememberedRequest {
     /// The hashes that identify the request.
@@ -18,6 +19,8 @@ pub struct RememberedRequest {
     pub first_sent_at: Option<u64>,
     /// The reason for the refusal, or `None` if the request was executed.
     pub refusal: Option<Refusal>,
+    /// The offset of the request's record, or 0 if it was applied below feature level 3.
+    pub offset: Offset,
 }
 
 /// The number of requests in a checkpoint page. Part of the checkpoint format. This crate's tests use small
@@ -48,6 +51,22 @@ pub enum RequestKind {
     /// A request that carries the time at which it was first sent. The application thereby asks that every
     /// retry get the same response.
     Repeatable,
+    /// A publish, from a client or the application, whose message has an id.
+    MessageId,
+}
+
+impl RequestKind {
+    /// All kinds, in the order of their discriminants.
+    pub const ALL: [Self; 3] = [Self::Plain, Self::Repeatable, Self::MessageId];
+
+    /// Returns the kind's name in checkpoint keys.
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Plain => "plain",
+            Self::Repeatable => "repeatable",
+            Self::MessageId => "message-id",
+        }
+    }
 }
 
 /// Identifies a page of requests in a checkpoint.
@@ -66,6 +85,8 @@ pub struct RequestsCheckpoint {
     pub plain: RequestRange,
     /// The range of repeatable requests.
     pub repeatable: RequestRange,
+    /// The range of message ids.
+    pub message_ids: RequestRange,
     /// The latest [`first_sent_at`](crate::log::IdempotencyKey::first_sent_at) of any forgotten repeatable
     /// request. An unknown request that was first sent no later than this may have been executed already.
     pub evicted_first_sent_at: Option<u64>,
@@ -82,6 +103,7 @@ pub fn encode_requests(requests: &[RememberedRequest]) -> Bytes {
         digests.put_u128(digest.fingerprint);
     }
     let has_refusals = requests.iter().any(|request| request.refusal.is_some());
+    let has_offsets = requests.iter().any(|request| request.offset.0 > 0);
     let refusals = requests.iter().map(|request| request.refusal.map_or(0, Refusal::to_stored));
     encode_part(
         1,
@@ -90,6 +112,7 @@ pub fn encode_requests(requests: &[RememberedRequest]) -> Bytes {
             times: delta_encode(requests.iter().map(|request| request.time.0)),
             first_sent_at: delta_encode(requests.iter().filter_map(|request| request.first_sent_at)),
             refusals: refusals.filter(|_| has_refusals).collect(),
+            offsets: delta_encode(requests.iter().map(|request| request.offset.0).filter(|_| has_offsets)),
         },
     )
 }
@@ -99,22 +122,24 @@ pub fn encode_requests(requests: &[RememberedRequest]) -> Bytes {
 /// # Errors
 /// Fails if the bytes are not a valid page of this `kind`.
 pub fn decode_requests(kind: RequestKind, bytes: Bytes) -> Result<Vec<RememberedRequest>, CheckpointError> {
-    let stored::RequestsPart { mut digests, times, first_sent_at, refusals } = decode_part(bytes)?;
+    let stored::RequestsPart { mut digests, times, first_sent_at, refusals, offsets } = decode_part(bytes)?;
     let first_sent_len = if kind == RequestKind::Repeatable { times.len() } else { 0 };
     if digests.len() != times.len() * REQUEST_DIGEST_BYTES
         || times.len() as u64 > REQUESTS_PER_PAGE
         || first_sent_at.len() != first_sent_len
-        || (!refusals.is_empty() && refusals.len() != times.len())
+        || [refusals.len(), offsets.len()].iter().any(|len| ![0, times.len()].contains(len))
     {
         return Err(CheckpointError::Invalid("list of requests"));
     }
     let first_sent_times = delta_decode(&first_sent_at).map(Some).chain(std::iter::repeat(None));
     let refusals = refusals.into_iter().chain(std::iter::repeat(0));
+    let mut offsets = delta_decode(&offsets).map(Offset);
     let requests =
         delta_decode(&times).zip(first_sent_times).zip(refusals).map(|((time, first_sent_at), refusal)| {
             let digest = RequestDigest { id: digests.get_u128(), fingerprint: digests.get_u128() };
             let refusal = Refusal::from_stored_optional(refusal)?;
-            Ok(RememberedRequest { digest, time: Time(time), first_sent_at, refusal })
+            let offset = offsets.next().unwrap_or_default();
+            Ok(RememberedRequest { digest, time: Time(time), first_sent_at, refusal, offset })
         });
     requests.collect()
 }

@@ -14,6 +14,8 @@ pub struct AckFloor {
     pub session: Offset,
     /// The sequence id just before the session's first unacknowledged message.
     pub sequence_id: SequenceId,
+    /// The number of the session's messages that have expired so far. Only its holder sees them expire.
+    pub expired: u64,
 }
 
 pub(super) fn ack_floors_size(ack_floors: &[AckFloor]) -> Size {
@@ -23,9 +25,11 @@ pub(super) fn ack_floors_size(ack_floors: &[AckFloor]) -> Size {
 
 impl stored::Acked {
     pub(super) fn new(ack_floors: &[AckFloor]) -> Self {
+        let has_expired = ack_floors.iter().any(|ack_floor| ack_floor.expired > 0);
         Self {
             sessions: delta_encode(ack_floors.iter().map(|ack_floor| ack_floor.session.0)),
             sequence_ids: ack_floors.iter().map(|ack_floor| ack_floor.sequence_id).collect(),
+            expired: ack_floors.iter().map(|ack_floor| ack_floor.expired).filter(|_| has_expired).collect(),
         }
     }
 
@@ -34,7 +38,9 @@ impl stored::Acked {
             return Err(RecordError::Invalid("list of ack floors"));
         }
         let pairs = delta_decode(&self.sessions).map(Offset).zip(self.sequence_ids);
-        let ack_floors = pairs.map(|(session, sequence_id)| AckFloor { session, sequence_id }).collect();
+        let expired = self.expired.into_iter().chain(std::iter::repeat(0));
+        let ack_floor = |((session, sequence_id), expired)| AckFloor { session, sequence_id, expired };
+        let ack_floors = pairs.zip(expired).map(ack_floor).collect();
         Ok(Body::Acked { ack_floors })
     }
 }

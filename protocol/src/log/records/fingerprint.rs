@@ -10,21 +10,25 @@
 //! send     3       group, no_echo, ttl_seconds, metadata, payload kind (one byte)
 //! event    4       event name, metadata, payload kind (one byte)
 //! others   5 to 7  unspecified: these requests are never executed, so their fingerprints are never stored
+//! transact 8       number of messages, each one's fingerprint as a send, has sequence id, sequence id or 0,
+//!                  number of settlements
+//! invoke   9       event name, metadata, and the payload kind (one byte) if there is a payload
 //! ```
 //!
 //! Numbers and flags take 8 bytes, little-endian. A string is its length as a number, then its bytes.
 //! Metadata is the number of entries, then the key and value strings of each, sorted by key.
 
-use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128, xxh3_128_with_seed};
 
-use crate::wire::{Metadata, Payload, PayloadKind, Upstream};
+use super::{Audience, Body, RequestDigest, Selection};
+use crate::wire::{GroupName, Metadata, Payload, PayloadKind, Upstream};
 
-/// An XXH3-64 hash of all fields that affect the execution of a join, leave, send or event request. Other
-/// requests are hashed only in part, because their fingerprints are never stored.
+/// An XXH3-64 hash of all fields that affect the execution of a request. Requests that are never
+/// executed are hashed only in part, because their fingerprints are never stored.
 ///
 /// The hash is part of the record format, so it never changes within a record version. The only public
 /// constructor takes a request, so an ack id cannot be remembered without its request's fingerprint.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Fingerprint(u64);
 
 impl Fingerprint {
@@ -35,20 +39,32 @@ impl Fingerprint {
         match request {
             Upstream::JoinGroup { group, ack_id: _ } => head.tag(1).text(group.as_str()).finish(&[]),
             Upstream::LeaveGroup { group, ack_id: _ } => head.tag(2).text(group.as_str()).finish(&[]),
-            Upstream::SendToGroup { group, payload, metadata, ack_id: _, no_echo, ttl_seconds } => head
-                .tag(3)
-                .text(group.as_str())
-                .number(u64::from(*no_echo))
-                .number(u64::from(*ttl_seconds))
-                .metadata(metadata)
-                .payload(payload),
+            Upstream::SendToGroup { group, payload, metadata, ack_id: _, no_echo, ttl_seconds } => {
+                head.send(group, *no_echo, *ttl_seconds, metadata).payload(payload)
+            }
             Upstream::Event { event, payload, metadata, ack_id: _ } => {
                 head.tag(4).text(event.as_str()).metadata(metadata).payload(payload)
             }
-            Upstream::SequenceAck { .. }
-            | Upstream::Ping
-            | Upstream::Invoke { .. }
-            | Upstream::CancelInvocation { .. } => head.tag(5).finish(&[]),
+            Upstream::Transaction { messages, sequence_id, settlements, ack_id: _ } => {
+                head.tag(8).number(messages.len() as u64);
+                for message in messages {
+                    let mut send = Head(Vec::with_capacity(64));
+                    send.send(&message.group, message.no_echo, message.ttl_seconds, &message.metadata);
+                    head.number(send.payload(&message.payload).0);
+                }
+                head.number(u64::from(sequence_id.is_some())).number(sequence_id.unwrap_or_default());
+                head.number(*settlements as u64).finish(&[])
+            }
+            Upstream::Invoke { event, payload, metadata, invocation_id: _ } => {
+                head.tag(9).text(event.as_str()).metadata(metadata);
+                match payload {
+                    Some(payload) => head.payload(payload),
+                    None => head.finish(&[]),
+                }
+            }
+            Upstream::SequenceAck { .. } | Upstream::Ping | Upstream::CancelInvocation { .. } => {
+                head.tag(5).finish(&[])
+            }
             Upstream::Stream { stream_id, group, ack_id: _ } => head
                 .tag(6)
                 .text(stream_id)
@@ -64,6 +80,33 @@ impl Fingerprint {
 
     pub(in crate::log) fn to_stored(self) -> u64 {
         self.0
+    }
+}
+
+impl RequestDigest {
+    /// Returns the digest of the message that a `Published` or `Sent` record carries, if its metadata has an
+    /// id under `id_key`. Returns `None` for other records, and for an empty id.
+    ///
+    /// The fingerprint covers the audience, the payload, its kind and the other metadata. It leaves out the
+    /// sender, `no_echo` and the time-to-live, so a client and the application can publish the same message.
+    /// The fold depends on both hashes, so they never change within a record version.
+    pub fn of_message(body: &Body, id_key: &str) -> Option<Self> {
+        let mut head = Head(Vec::with_capacity(128));
+        let (payload, metadata) = if let Body::Published(published) = body {
+            published.groups.iter().for_each(|group| _ = head.tag(1).text(group.as_str()));
+            (&published.payload, &published.metadata)
+        } else if let Body::Sent(sent) = body {
+            head.selection(&sent.selection);
+            (&sent.payload, &sent.metadata)
+        } else {
+            return None;
+        };
+        let id = metadata.get_ignoring_case(id_key).filter(|id| !id.is_empty())?;
+        for (key, value) in metadata.iter().filter(|(key, _)| !key.eq_ignore_ascii_case(id_key)) {
+            head.tag(7).text(key).text(value);
+        }
+        let seed = xxh3_64(&head.payload_kind(payload).0);
+        Some(Self { id: xxh3_128(id.as_bytes()), fingerprint: xxh3_128_with_seed(&payload.bytes, seed) })
     }
 }
 
@@ -96,15 +139,34 @@ impl Head {
         self
     }
 
+    fn send(&mut self, group: &GroupName, no_echo: bool, ttl_seconds: u16, metadata: &Metadata) -> &mut Self {
+        self.tag(3).text(group.as_str()).number(no_echo.into()).number(ttl_seconds.into()).metadata(metadata)
+    }
+
+    fn selection(&mut self, Selection { audience, excluded, filter }: &Selection) {
+        match audience {
+            Audience::Group(group) => self.tag(1).text(group.as_str()),
+            Audience::User(user_id) => self.tag(2).text(user_id.as_str()),
+            Audience::Connection(id) => self.tag(3).text(id.as_str()),
+            Audience::All => self.tag(4),
+        };
+        excluded.iter().for_each(|id| _ = self.tag(5).text(id.as_str()));
+        filter.iter().for_each(|filter| _ = self.tag(6).text(filter.as_str()));
+    }
+
     /// Adds the payload's kind to the head, and returns the fingerprint of head and payload.
     fn payload(&mut self, payload: &Payload) -> Fingerprint {
+        self.payload_kind(payload).finish(&payload.bytes)
+    }
+
+    fn payload_kind(&mut self, payload: &Payload) -> &mut Self {
         let kind = match payload.kind {
             PayloadKind::Text => 1,
             PayloadKind::Json => 2,
             PayloadKind::Binary => 3,
             PayloadKind::Any => 4,
         };
-        self.tag(kind).finish(&payload.bytes)
+        self.tag(kind)
     }
 
     fn finish(&mut self, payload: &[u8]) -> Fingerprint {

@@ -81,6 +81,11 @@ pub struct Sent {
 }
 
 impl Sent {
+    /// Returns the size of payload and metadata, in bytes.
+    pub fn content_bytes(&self) -> usize {
+        self.payload.bytes.len() + self.metadata.bytes()
+    }
+
     pub(super) fn size(&self) -> Size {
         self.selection.size().add_message(&self.payload, &self.metadata)
     }

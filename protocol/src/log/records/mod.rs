@@ -9,7 +9,8 @@
 //! sequence ids depend on every record.
 //!
 //! Each family of records has one file with its types, conversions and size estimates: `session`, `message`,
-//! `ack_floor`, `webhook` and `cluster`. To add a record, add it to `log.proto`, to its family and to
+//! `transaction`, `ack_floor`, `webhook` and `cluster`. Records that need no validation use the generated
+//! types. To add a record, add it to `log.proto`, to its family and to
 //! [`Body`]. The compiler then reports every match that must handle it. A new record also raises
 //! [`RECORD_VERSION`].
 
@@ -23,11 +24,13 @@ mod idempotency_key;
 mod identity;
 mod key;
 mod message;
+mod producer;
 mod selection;
 mod session;
 mod size;
 #[cfg(test)]
 mod tests;
+mod transaction;
 mod webhook;
 
 pub use ack_floor::AckFloor;
@@ -38,15 +41,17 @@ pub use idempotency_key::{IdempotencyKey, Refusal, RequestDigest, RequestParts};
 pub use identity::SessionIdentity;
 pub use key::{AckKey, AppendKey, Key};
 pub use message::{Published, Sent};
+pub use producer::ProducerName;
 pub use selection::{Audience, Selection};
 pub use session::{EndReason, Opened, Permission};
-pub use webhook::{Disconnected, EventId, EventSubject, HandlerReply, HandlerState};
+pub use transaction::{Transaction, TransactionItem};
+pub use webhook::{Disconnected, EventId, EventSubject, HandlerReply, HandlerState, Invoked};
 
 use bytes::Bytes;
 use prost::Message as _;
 
 use super::generated::{self as stored, record::Body as StoredBody};
-use super::{Offset, Time};
+use super::{Offset, Producer, ProducerEpoch, Report, Rules, Time};
 use crate::wire::{ConnectionId, GroupName, SequenceId, Subprotocol, allocation_bytes};
 use fields::StoredEnum;
 use size::Size;
@@ -58,7 +63,12 @@ use size::Size;
 /// |---|---|
 /// | 1 | the records of a single gateway |
 /// | 2 | nodes, heartbeats, attachments, releases, and an `Ended` that is conditional on an attachment |
-pub const RECORD_VERSION: u8 = 2;
+/// | 3 | the feature level, rules, reports, guarded retries, invocations, transactions and producers |
+pub const RECORD_VERSION: u8 = 3;
+
+/// The feature level of a log without a `Level` record. A hub's *feature level* is the highest record version
+/// that may be written to its log.
+pub const LEVEL_MIN: u8 = 2;
 
 /// One change to shared state. It takes effect when it is read back from the log with its offset.
 #[derive(Debug, Clone, PartialEq)]
@@ -70,11 +80,19 @@ pub struct Record {
     pub time: Time,
     /// An ack floor for the record's session: its client needs no message up to this sequence id (R14).
     pub sequence_ack: Option<SequenceId>,
+    /// The epoch that the publisher presents. A record that publishes is ignored unless the epoch is current.
+    /// On `Opened`, it is the epoch for all of the session's publishes.
+    pub producer: Option<ProducerEpoch>,
     /// The change itself.
     pub body: Body,
 }
 
 impl Record {
+    /// Returns the lowest format version that can represent the record.
+    pub fn version(&self) -> u8 {
+        self.body.info().version.max(if self.producer.is_some() { 3 } else { 1 })
+    }
+
     /// Encodes the record as it is stored in the log.
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::new();
@@ -90,10 +108,11 @@ impl Record {
             ack_key: self.key.ack.map(Into::into),
             append_key: Some(self.key.append.into()),
             idempotency_key: self.key.request.map(Into::into),
+            producer: self.producer,
             body: Some(self.body.to_stored()),
         };
         out.reserve(1 + record.encoded_len());
-        out.push(self.body.info().version);
+        out.push(self.version());
         record.encode_raw(out);
     }
 
@@ -114,7 +133,13 @@ impl Record {
             request: record.idempotency_key.map(Into::into),
         };
         let body = Body::from_stored(record.body.ok_or(RecordError::Invalid("body"))?)?;
-        Ok(Self { key, time: Time(record.time), sequence_ack: record.sequence_ack, body })
+        Ok(Self {
+            key,
+            time: Time(record.time),
+            sequence_ack: record.sequence_ack,
+            producer: record.producer,
+            body,
+        })
     }
 
     /// Returns the approximate encoded size in bytes, without encoding the record.
@@ -256,6 +281,32 @@ pub enum Body {
     },
     /// A repeatable application request was refused. The only effect is that a retry gets the same refusal.
     Refused(Refusal),
+    /// The hub's feature level rises to this record version. Ignored if it is not higher than the current
+    /// level, or if a live gateway can't read that version.
+    Level(u8),
+    /// The hub's rules are replaced.
+    Configured {
+        /// The new rules.
+        rules: Rules,
+        /// The offset of the previous `Configured` record. The record is ignored if that differs, so nobody
+        /// replaces rules that they have not seen.
+        previous: Option<Offset>,
+    },
+    /// A producer starts a new epoch, which is this record's offset, or is removed.
+    Producer(Producer),
+    /// A gateway logs facts that only it has seen.
+    Report(Report),
+    /// A request was a retry under a new ack id, and is not executed.
+    RetrySuppressed {
+        /// The session.
+        connection_id: ConnectionId,
+        /// The offset of the original request's record.
+        original: Offset,
+    },
+    /// An event handler has answered an invocation.
+    Invoked(Invoked),
+    /// A client or the application publishes several messages, all or nothing.
+    Transaction(Transaction),
 }
 
 /// The properties of a kind of record that code outside the fold needs. See [`Body::info`].
@@ -275,7 +326,7 @@ pub enum ReserveClass {
     /// Refused when the log is full.
     Ordinary,
     /// Accepted until the log exceeds its size limit by a fixed reserve. Such a record starts a gateway, ends
-    /// or moves sessions, revokes a permission or frees messages.
+    /// or moves sessions, revokes a permission, changes the hub's rules or frees messages.
     Essential,
     /// Exempt from the log's size limit. Such a record changes which gateways share the log. Without it, the
     /// hub might never again get a leader to trim the log.
@@ -310,6 +361,13 @@ impl Body {
             Self::Attached { .. } => ("sessions attached", 2, Essential),
             Self::Released { .. } => ("sessions released", 2, Essential),
             Self::Refused(_) => ("refused requests", 1, Ordinary),
+            Self::Level(_) => ("feature levels", 3, Essential),
+            Self::Configured { .. } => ("changes of rules", 3, Essential),
+            Self::Producer(_) => ("producer epochs", 3, Essential),
+            Self::Report(_) => ("reports", 3, Essential),
+            Self::RetrySuppressed { .. } => ("retries suppressed", 3, Ordinary),
+            Self::Invoked(_) => ("invocations", 3, Ordinary),
+            Self::Transaction(_) => ("transactions", 3, Ordinary),
         };
         BodyInfo { name, version, class }
     }
@@ -319,12 +377,15 @@ impl Body {
         self.info().class != ReserveClass::Ordinary
     }
 
-    /// Returns the bytes of payload and metadata if a client or the application publishes a message with this
-    /// record, and `None` otherwise.
-    pub fn message_bytes(&self) -> Option<usize> {
+    /// Returns the number of messages and their bytes of payload and metadata, if a client or the application
+    /// publishes with this record. Returns `None` for other records.
+    pub fn published(&self) -> Option<(usize, usize)> {
         match self {
             Self::Published(Published { payload, metadata, .. })
-            | Self::Sent(Sent { payload, metadata, .. }) => Some(payload.bytes.len() + metadata.bytes()),
+            | Self::Sent(Sent { payload, metadata, .. }) => Some((1, payload.bytes.len() + metadata.bytes())),
+            Self::Transaction(Transaction { items, .. }) => {
+                Some((items.len(), items.iter().map(|item| item.message.content_bytes()).sum()))
+            }
             Self::Booted { .. }
             | Self::Opened(_)
             | Self::Joined { .. }
@@ -343,7 +404,13 @@ impl Body {
             | Self::Heartbeat(_)
             | Self::Attached { .. }
             | Self::Released { .. }
-            | Self::Refused(_) => None,
+            | Self::Refused(_)
+            | Self::Level(_)
+            | Self::Configured { .. }
+            | Self::Producer(_)
+            | Self::Report(_)
+            | Self::RetrySuppressed { .. }
+            | Self::Invoked(_) => None,
         }
     }
 
@@ -366,7 +433,12 @@ impl Body {
             | Self::NodeGone(_)
             | Self::Heartbeat(_)
             | Self::Released { .. }
-            | Self::Refused(_) => None,
+            | Self::Refused(_)
+            | Self::Level(_)
+            | Self::Configured { .. }
+            | Self::Producer(_)
+            | Self::Report(_) => None,
+            Self::Transaction(transaction) => transaction.publisher.as_ref(),
             Self::Opened(opened) => Some(&opened.identity.connection_id),
             Self::Published(published) => published.publisher.as_ref(),
             Self::Joined { connection_id, .. }
@@ -375,6 +447,8 @@ impl Body {
             | Self::Revoked { connection_id, .. }
             | Self::Handled { connection_id, .. }
             | Self::Attached { connection_id, .. }
+            | Self::RetrySuppressed { connection_id, .. }
+            | Self::Invoked(Invoked { connection_id, .. })
             | Self::Ended { connection_id, .. } => Some(connection_id),
         }
     }
@@ -406,6 +480,14 @@ impl Body {
             Self::NodeStarted(started) => Size::of(started.node.as_str()),
             Self::Heartbeat(heartbeat) => heartbeat.size(),
             Self::Released { releases } => cluster::releases_size(releases),
+            Self::Level(_) | Self::Producer(_) => Size::default(),
+            Self::Configured { rules, .. } => Size::default().add_field(rules.encoded_len()),
+            Self::Report(report) => Size::default().add_field(size_of_val(report.confirmations.as_slice())),
+            Self::RetrySuppressed { connection_id, .. } => Size::of(connection_id.as_str()),
+            Self::Invoked(Invoked { connection_id, reply, state, .. }) => {
+                webhook::handled_size(connection_id, reply.as_ref(), state.as_ref())
+            }
+            Self::Transaction(transaction) => transaction.size(),
         }
     }
 
@@ -459,6 +541,19 @@ impl Body {
             }
             Self::Released { releases } => StoredBody::Released(stored::Released::new(releases)),
             Self::Refused(refusal) => StoredBody::Refused(stored::Refused { refusal: refusal.to_stored() }),
+            &Self::Level(level) => StoredBody::Level(stored::Level { level: level.into() }),
+            Self::Configured { rules, previous } => {
+                let (rules, previous) = (Some(rules.clone()), previous.map(|offset| offset.0));
+                StoredBody::Configured(stored::Configured { rules, previous })
+            }
+            Self::Producer(producer) => StoredBody::ProducerChanged(*producer),
+            Self::Report(report) => StoredBody::Report(report.clone()),
+            Self::RetrySuppressed { connection_id, original } => {
+                let (connection_id, original) = (connection_id.to_string(), original.0);
+                StoredBody::RetrySuppressed(stored::RetrySuppressed { connection_id, original })
+            }
+            Self::Invoked(invoked) => StoredBody::Invoked(invoked.into()),
+            Self::Transaction(transaction) => StoredBody::Transaction(transaction.into()),
         }
     }
 
@@ -487,6 +582,18 @@ impl Body {
             StoredBody::Attached(attached) => attached.into_body(),
             StoredBody::Released(released) => released.into_body(),
             StoredBody::Refused(refused) => Refusal::from_stored(refused.refusal).map(Self::Refused),
+            StoredBody::Level(stored::Level { level }) => decode_record_version(level).map(Self::Level),
+            StoredBody::Configured(stored::Configured { rules, previous }) => {
+                Ok(Self::Configured { rules: rules.unwrap_or_default(), previous: previous.map(Offset) })
+            }
+            StoredBody::ProducerChanged(producer) => Ok(Self::Producer(producer)),
+            StoredBody::Report(report) => Ok(Self::Report(report)),
+            StoredBody::RetrySuppressed(stored::RetrySuppressed { connection_id, original }) => {
+                let connection_id = ConnectionId::new(&connection_id);
+                Ok(Self::RetrySuppressed { connection_id, original: Offset(original) })
+            }
+            StoredBody::Invoked(invoked) => invoked.try_into().map(Self::Invoked),
+            StoredBody::Transaction(transaction) => transaction.try_into().map(Self::Transaction),
         }
     }
 }

@@ -8,7 +8,7 @@ use super::fields::{
     StoredEnum, decode_connection_ids, decode_metadata, decode_payload, encode_metadata, encode_names,
 };
 use super::size::Size;
-use super::{Body, RecordError, SessionIdentity};
+use super::{AckKey, Body, RecordError, SessionIdentity};
 use crate::log::{Time, generated as stored};
 use crate::wire::{AckId, ConnectionId, Metadata, Payload};
 
@@ -32,6 +32,8 @@ pub enum EventId {
     FromCounter(u64),
     /// An id derived from the client's ack id, so a resent event has the same id, even in another boot.
     FromAckId(AckId),
+    /// An id derived from the XXH3-64 of an invocation id, so a repeated call has the same id.
+    FromInvocation(u64),
 }
 
 impl EventId {
@@ -42,6 +44,8 @@ impl EventId {
     /// It is far below 2^53, so the event id is exact as a floating-point number unless the ack id is very
     /// large.
     pub const ACK_ID_BASE: u64 = 1_000_000_000_000_000;
+    /// The number that is added to the hash of an invocation id. It is above every id from an ack id.
+    pub const INVOCATION_BASE: u128 = 100_000_000_000_000_000_000;
     /// The cap on a session's `boot_count` (see `number`). Later boots share the last range of ids.
     pub const BOOTS_MAX: u32 = 999_999;
     /// The number of ids that each boot has for one session.
@@ -68,6 +72,7 @@ impl fmt::Display for EventId {
         match self {
             Self::FromCounter(number) => write!(f, "{number}"),
             Self::FromAckId(ack_id) => write!(f, "{}", u128::from(Self::ACK_ID_BASE) + u128::from(*ack_id)),
+            Self::FromInvocation(hash) => write!(f, "{}", Self::INVOCATION_BASE + u128::from(*hash)),
         }
     }
 }
@@ -101,6 +106,21 @@ pub struct HandlerReply {
     pub metadata: Metadata,
 }
 
+/// An event handler's successful response to an invocation.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Invoked {
+    /// The session.
+    pub connection_id: ConnectionId,
+    /// The XXH3-64 of the invocation id, in place of an ack id, and the request's fingerprint.
+    pub invocation: AckKey,
+    /// The body of the response, if it has one and that was stored.
+    pub reply: Option<HandlerReply>,
+    /// True if the response had a body that was too large to store.
+    pub is_reply_dropped: bool,
+    /// The session's new connection state. `None` leaves it unchanged.
+    pub state: Option<HandlerState>,
+}
+
 /// A `disconnected` event, which notifies the event handler that a session has ended permanently.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Disconnected {
@@ -121,7 +141,7 @@ impl Disconnected {
     }
 }
 
-/// Returns the size of the variable-length fields of a `Handled` record.
+/// Returns the size of the variable-length fields of a `Handled` or `Invoked` record.
 pub(super) fn handled_size(
     id: &ConnectionId,
     reply: Option<&HandlerReply>,
@@ -131,25 +151,59 @@ pub(super) fn handled_size(
     reply.iter().fold(size, |size, reply| size.add_message(&reply.payload, &reply.metadata))
 }
 
+impl From<&HandlerReply> for stored::HandlerReply {
+    fn from(HandlerReply { payload, metadata }: &HandlerReply) -> Self {
+        let (payload_kind, metadata) = (payload.kind.to_stored(), encode_metadata(metadata));
+        Self { payload_kind, payload: payload.bytes.clone(), metadata }
+    }
+}
+
+impl TryFrom<stored::HandlerReply> for HandlerReply {
+    type Error = RecordError;
+
+    fn try_from(reply: stored::HandlerReply) -> Result<Self, RecordError> {
+        let payload = decode_payload(reply.payload_kind, reply.payload)?;
+        Ok(Self { payload, metadata: decode_metadata(&reply.metadata)? })
+    }
+}
+
 impl stored::Handled {
     pub(super) fn new(id: &ConnectionId, reply: Option<&HandlerReply>, state: Option<&HandlerState>) -> Self {
-        let reply = reply.map(|HandlerReply { payload, metadata }| stored::HandlerReply {
-            payload_kind: payload.kind.to_stored(),
-            payload: payload.bytes.clone(),
-            metadata: encode_metadata(metadata),
-        });
-        Self { connection_id: id.to_string(), reply, state: state.map(|state| state.0.clone()) }
+        let state = state.map(|state| state.0.clone());
+        Self { connection_id: id.to_string(), reply: reply.map(Into::into), state }
     }
 
     pub(super) fn into_body(self) -> Result<Body, RecordError> {
-        let reply = self.reply.map(|reply| {
-            let payload = decode_payload(reply.payload_kind, reply.payload)?;
-            Ok(HandlerReply { payload, metadata: decode_metadata(&reply.metadata)? })
-        });
         Ok(Body::Handled {
             connection_id: ConnectionId::new(&self.connection_id),
-            reply: reply.transpose()?,
+            reply: self.reply.map(TryInto::try_into).transpose()?,
             state: self.state.map(HandlerState),
+        })
+    }
+}
+
+impl From<&Invoked> for stored::Invoked {
+    fn from(invoked: &Invoked) -> Self {
+        Self {
+            connection_id: invoked.connection_id.to_string(),
+            invocation: Some(invoked.invocation.into()),
+            reply: invoked.reply.as_ref().map(Into::into),
+            is_reply_dropped: invoked.is_reply_dropped,
+            state: invoked.state.as_ref().map(|state| state.0.clone()),
+        }
+    }
+}
+
+impl TryFrom<stored::Invoked> for Invoked {
+    type Error = RecordError;
+
+    fn try_from(invoked: stored::Invoked) -> Result<Self, RecordError> {
+        Ok(Self {
+            connection_id: ConnectionId::new(&invoked.connection_id),
+            invocation: invoked.invocation.ok_or(RecordError::Invalid("invocation"))?.into(),
+            reply: invoked.reply.map(TryInto::try_into).transpose()?,
+            is_reply_dropped: invoked.is_reply_dropped,
+            state: invoked.state.map(HandlerState),
         })
     }
 }

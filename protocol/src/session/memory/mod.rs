@@ -42,6 +42,11 @@ const NOTIFICATIONS_DIVISOR: usize = 4;
 /// The minimum size of the share for pending notifications, in bytes.
 const NOTIFICATION_BYTES_MIN: usize = 4 * 1024 * 1024;
 
+/// The size of the share for hub-wide state, as a divisor of the budget. The share comes on top of the budget,
+/// so that such state never causes the eviction of a session.
+const HUB_STATE_DIVISOR: usize = 4;
+/// The minimum size of the share for hub-wide state, in bytes.
+const HUB_STATE_BYTES_MIN: usize = 32 * 1024 * 1024;
 /// The minimum reservation of a new session, in bytes, unless the budget is tiny. It exceeds the memory of
 /// any one group membership, so that an account that is refused a join can't open a session instead.
 const SESSION_RESERVATION_BYTES_MIN: usize = 4096;
@@ -71,6 +76,8 @@ pub struct MemoryBudget {
 struct ProcessState {
     /// Session state that in-flight records will add, in bytes.
     reserved_bytes: AtomicUsize,
+    /// The message ids and producers of all shards, in bytes.
+    hub_state_bytes: AtomicUsize,
     /// Charged for each session on top of its state.
     session_overhead_bytes: usize,
     state_accounts: Mutex<StateAccounts>,
@@ -159,6 +166,29 @@ impl MemoryBudget {
         let root = self.root();
         let bytes_max = (root.bytes_max / NOTIFICATIONS_DIVISOR).max(NOTIFICATION_BYTES_MIN);
         root.notification_bytes.load(Ordering::Relaxed) < bytes_max
+    }
+
+    /// Returns the bytes of hub-wide state in the process: message ids and producers.
+    pub fn hub_state_bytes(&self) -> usize {
+        self.process.hub_state_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the size of hub-wide state at which new message ids are refused, in bytes. It is three quarters
+    /// of the share, so that ids can't crowd out other state.
+    pub fn message_id_bytes_max(&self) -> usize {
+        (self.bytes_max / HUB_STATE_DIVISOR).max(HUB_STATE_BYTES_MIN) / 4 * 3
+    }
+
+    /// Adjusts the bytes of hub-wide state.
+    pub fn adjust_hub_state_bytes(&self, delta: isize) {
+        self.process.hub_state_bytes.fetch_add(delta as usize, Ordering::Relaxed);
+    }
+
+    /// Returns true if a response of this size may be stored. Responses stay for a long time, so they leave
+    /// the last quarter of the budget to messages.
+    pub fn has_capacity_for_response(&self, bytes: usize) -> bool {
+        let root = self.root();
+        root.used_bytes() + root.state_bytes() + bytes <= root.limit_bytes() / 4 * 3
     }
 
     /// Adjusts the bytes held for ended sessions whose notification is pending.

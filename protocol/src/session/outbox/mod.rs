@@ -9,6 +9,7 @@
 //!                                 ^ base_position          ^ cursor   ^ delivery_count
 //! ```
 
+mod counts;
 mod observer;
 mod resume_check;
 mod sequence_ids;
@@ -24,9 +25,10 @@ use std::task::Waker;
 use parking_lot::Mutex;
 
 use super::limits::shrink_if_empty;
-use super::{AckFloorTracker, MemoryBudget, MemoryCharge, OutboxLimits, RequestLimits, Usage};
+use super::{AckFloorTracker, MemoryBudget, MemoryCharge, OutboxLimits, Ping, RequestLimits, Usage};
 use crate::log::SequenceIdsCheckpoint;
 use crate::wire::{Close, Downstream, Encoding, SequenceId, Subprotocol};
+use counts::Departures;
 use resume_check::ResumeCheck;
 
 pub use observer::{DeliveryObserver, OBSERVED_DELIVERIES_MAX};
@@ -40,7 +42,7 @@ pub type SharedOutbox = Arc<Mutex<Outbox>>;
 
 /// Identifies one of a session's sockets. Each attach gets a higher id, so that the outbox can ignore calls
 /// from a socket that has been replaced (R6).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AttachId(u64);
 
 /// The way in which a socket is to be closed.
@@ -75,13 +77,25 @@ struct Entry {
 struct Reply {
     /// The number of the session's deliveries that must be sent before this reply.
     after_deliveries: u64,
-    message: Downstream,
+    content: ReplyContent,
+}
+
+#[derive(Debug)]
+enum ReplyContent {
+    Message(Downstream),
+    /// A WebSocket ping whose pong proves that the client has received the replies before it.
+    Ping(Ping),
 }
 
 impl Reply {
     /// Returns the memory of the reply, in bytes.
     fn memory_bytes(&self) -> usize {
-        let text_bytes = match &self.message {
+        let ReplyContent::Message(message) = &self.content else { return size_of::<Self>() };
+        let text_bytes = match message {
+            Downstream::InvokeResponse(response) => {
+                let payload_bytes = response.payload.as_ref().map_or(0, |payload| payload.bytes.len());
+                response.invocation_id.len() + payload_bytes + response.metadata.bytes()
+            }
             Downstream::Ack { error, .. } => error.as_ref().map_or(0, |error| error.message.len()),
             Downstream::InvokeFailed { invocation_id, error } => invocation_id.len() + error.message.len(),
             Downstream::StreamClosed { stream_id, error } => stream_id.len() + error.message.len(),
@@ -117,6 +131,9 @@ pub struct Outbox {
     subprotocol: Subprotocol,
     request_limits: RequestLimits,
     ack_floor_tracker: AckFloorTracker,
+    departures: Departures,
+    /// The number of pings with a payload on this socket that have not been answered.
+    unanswered_pings: u32,
     /// Index of the next entry to transmit.
     cursor: usize,
     /// Control messages, in the order in which they are sent.
@@ -149,6 +166,8 @@ impl Outbox {
             request_limits,
             ids: SequenceIdGenerator::default(),
             ack_floor_tracker: AckFloorTracker::default(),
+            departures: Departures::default(),
+            unanswered_pings: 0,
             entries: VecDeque::new(),
             content_bytes: 0,
             delivery_count: 0,
@@ -211,19 +230,26 @@ impl Outbox {
         self.ack_floor_tracker = ack_floor_tracker;
     }
 
-    /// Returns the ack floor (the id before the first unacknowledged message) if an update is pending: the
-    /// floor has advanced since the last call, or the last update was lost. The caller must write it to the
-    /// log. Returns `None` for an unreliable session or a freed outbox.
-    pub fn take_ack_floor(&mut self) -> Option<SequenceId> {
-        let has_advanced =
-            self.ack_floor_tracker.take_pending() && self.subprotocol.is_reliable() && !self.is_freed;
+    /// Returns the ack floor: the id before the first unacknowledged message. Returns `None` for an unreliable
+    /// session or a freed outbox.
+    pub fn ack_floor(&self) -> Option<SequenceId> {
         let first = self.entries.iter().find(|entry| entry.message.is_some());
-        has_advanced.then(|| first.map_or(self.ids.last(), |first| first.id - 1))
+        let has_floor = self.subprotocol.is_reliable() && !self.is_freed;
+        has_floor.then(|| first.map_or(self.ids.last(), |first| first.id - 1))
+    }
+
+    /// Returns the ack floor if an update is pending: the floor has advanced since the last call, or the last
+    /// update was lost. The caller must write it to the log. After messages have expired, the update is left
+    /// to `take_queued_ack_floor`, since only an `Acked` record can carry their number.
+    pub fn take_ack_floor(&mut self) -> Option<SequenceId> {
+        let is_pending = !self.departures.has_unlogged_expiry && self.ack_floor_tracker.take_pending();
+        if is_pending { self.ack_floor() } else { None }
     }
 
     /// Like `take_ack_floor`, for a session that the shard has just removed from its `AckFloorQueue`.
     pub fn take_queued_ack_floor(&mut self) -> Option<SequenceId> {
         self.ack_floor_tracker.on_dequeued();
+        self.departures.has_unlogged_expiry = false;
         self.take_ack_floor()
     }
 
@@ -276,6 +302,7 @@ impl Outbox {
         let id = self.ids.next(message.payload_bytes());
         self.delivery_count += 1;
         if self.is_freed {
+            self.departures.discarded += 1;
             return None;
         }
         self.content_bytes += message.content_bytes();
@@ -290,7 +317,18 @@ impl Outbox {
     /// Queues a reply after all messages delivered so far. The reply is dropped if no socket is attached, or
     /// if the socket is closing or raw. Returns the writer to wake, if any.
     pub fn reply(&mut self, message: Downstream) -> Option<Waker> {
-        self.insert_reply(self.replies.len(), self.delivery_count, message)
+        self.insert_reply(self.replies.len(), self.delivery_count, ReplyContent::Message(message))
+    }
+
+    /// Queues a WebSocket ping after all replies so far, unless the replies are at their limit. Returns the
+    /// writer to wake, if any.
+    pub fn ping(&mut self, ping: Ping) -> Option<Waker> {
+        if self.reply_bytes >= self.request_limits.reply_bytes_max {
+            return None;
+        }
+        self.unanswered_pings = self.unanswered_pings.saturating_add(1);
+        let after_deliveries = self.replies.back().map_or(0, |last| last.after_deliveries);
+        self.insert_reply(self.replies.len(), after_deliveries, ReplyContent::Ping(ping))
     }
 
     /// Returns true if the queued messages exceed the limits, which are doubled for a while after a restart
@@ -354,6 +392,7 @@ impl Outbox {
         self.replies = VecDeque::new();
         self.replies_sent = 0;
         self.reply_bytes = 0;
+        self.unanswered_pings = 0;
         self.closing = None;
         self.update_charge();
         let wakers = [self.writer_waker.take(), self.reader_waker.take(), self.blocked_writer_waker.take()];
@@ -363,6 +402,11 @@ impl Outbox {
     /// Returns true if a socket is attached.
     pub fn is_attached(&self) -> bool {
         self.is_attached
+    }
+
+    /// Returns the id of the attached socket, if any.
+    pub fn attached_socket(&self) -> Option<AttachId> {
+        self.is_attached.then_some(self.attach_id)
     }
 
     /// Returns true if the socket with this id is the attached one.
@@ -386,6 +430,7 @@ impl Outbox {
     /// Drops all queued messages and discards future ones. Sequence ids are still assigned.
     pub fn free(&mut self) {
         self.is_freed = true;
+        self.departures.discarded += self.entries.len() as u64;
         self.entries = VecDeque::new();
         self.content_bytes = 0;
         self.cursor = 0;
@@ -416,8 +461,8 @@ impl Outbox {
     }
 
     /// Frees all messages up to and including `id` and notifies their observers, without requesting an ack
-    /// floor update. An `id` above the last assigned one frees all messages. Does nothing for an unreliable
-    /// session.
+    /// floor update. An `id` above the last assigned one frees all messages. Ends the doubling of the limits
+    /// once all restored messages are acknowledged. Does nothing for an unreliable session.
     pub fn acknowledge(&mut self, id: SequenceId) {
         if !self.subprotocol.is_reliable() {
             return;
@@ -427,7 +472,9 @@ impl Outbox {
                 break;
             }
             self.drop_front();
+            self.departures.removed += 1;
         }
+        self.restored_up_to.take_if(|last| id >= *last);
         self.shrink_if_empty();
         if self.observers.is_some() {
             self.notify_acknowledged();
@@ -458,8 +505,8 @@ impl Outbox {
         self.resume_check.as_mut().is_some_and(|check| !check.accepts(id))
     }
 
-    /// Handles a sequence ack, if it is from the attached socket: frees the acknowledged messages, requests
-    /// an ack floor update, and ends the doubling of the limits once all restored messages are acknowledged.
+    /// Handles a sequence ack, if it is from the attached socket: frees the acknowledged messages, and
+    /// requests an ack floor update.
     pub fn sequence_ack(&mut self, attach_id: AttachId, id: SequenceId) {
         if !self.is_current(attach_id) {
             return;
@@ -468,7 +515,6 @@ impl Outbox {
         self.acknowledge(id);
         let (freed_messages, freed_bytes) = (messages - self.entries.len(), bytes - self.content_bytes);
         self.ack_floor_tracker.on_freed(freed_messages, freed_bytes, &self.limits);
-        self.restored_up_to.take_if(|last| id >= *last);
     }
 
     /// Queues a pong for this socket, ahead of queued messages but after the session's `Connected` message.
@@ -479,7 +525,15 @@ impl Outbox {
         }
         let waiting = self.replies.range(self.replies_sent..);
         let index = self.replies_sent + waiting.take_while(|reply| reply.after_deliveries == 0).count();
-        self.insert_reply(index, 0, Downstream::Pong)
+        self.insert_reply(index, 0, ReplyContent::Message(Downstream::Pong))
+    }
+
+    /// Counts a pong with a payload. Returns false if this socket has no unanswered ping, so that a client
+    /// can't make work for the shard with unsolicited pongs.
+    pub fn on_pong(&mut self, attach_id: AttachId) -> bool {
+        let is_expected = self.is_current(attach_id) && self.unanswered_pings > 0;
+        self.unanswered_pings -= u32::from(is_expected);
+        is_expected
     }
 
     /// Adds requests that the socket passes to the shard to the pending counts.
@@ -506,11 +560,11 @@ impl Outbox {
         is_current
     }
 
-    fn insert_reply(&mut self, index: usize, after_deliveries: u64, message: Downstream) -> Option<Waker> {
+    fn insert_reply(&mut self, index: usize, after_deliveries: u64, content: ReplyContent) -> Option<Waker> {
         if !self.is_attached || self.closing.is_some() || self.subprotocol.encoding() == Encoding::Raw {
             return None;
         }
-        let reply = Reply { after_deliveries, message };
+        let reply = Reply { after_deliveries, content };
         self.reply_bytes += reply.memory_bytes();
         self.replies.insert(index, reply);
         self.update_charge();
@@ -526,6 +580,9 @@ impl Outbox {
         if let Some(entry) = self.entries.pop_front() {
             if let Some(message) = entry.message {
                 self.subtract_content(&message);
+            } else {
+                self.departures.expired += 1;
+                self.departures.has_unlogged_expiry = true;
             }
             self.cursor = self.cursor.saturating_sub(1);
         }
@@ -535,7 +592,8 @@ impl Outbox {
         self.content_bytes -= message.content_bytes();
     }
 
-    fn is_within_request_limits(&self) -> bool {
+    /// Returns false while the limits on pending requests and replies stop the reading of the socket.
+    pub fn is_within_request_limits(&self) -> bool {
         self.requests < self.request_limits.requests_max
             && self.request_bytes < self.request_limits.request_bytes_max
             && self.reply_bytes < self.request_limits.reply_bytes_max

@@ -49,6 +49,11 @@ impl SharedMessage {
         self.message_ref
     }
 
+    /// Returns the message.
+    pub fn message(&self) -> &Message {
+        &self.message
+    }
+
     /// Returns the message and its expiry time, for a checkpoint.
     pub fn to_checkpoint(&self) -> MessageCheckpoint {
         MessageCheckpoint { message: self.message.clone(), expires_at: self.expires_at }

@@ -6,9 +6,9 @@ use std::task::Waker;
 
 use bytes::BytesMut;
 
-use super::{AttachId, CloseRequest, Outbox};
+use super::{AttachId, CloseRequest, Outbox, ReplyContent};
 use crate::log::Time;
-use crate::wire::{Close, MessageRemainder, encode_downstream};
+use crate::wire::{Close, MessageRemainder, Opcode, encode_downstream, write_frame_header};
 
 /// The writer's next step after [`Outbox::transmit`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,7 +68,16 @@ impl Outbox {
             if let Some(reply) = self.replies.get(self.replies_sent)
                 && reply.after_deliveries <= self.cursor_position()
             {
-                encode_downstream(self.subprotocol.encoding(), &reply.message, out);
+                match &reply.content {
+                    ReplyContent::Message(message) => {
+                        encode_downstream(self.subprotocol.encoding(), message, out)
+                    }
+                    ReplyContent::Ping(ping) => {
+                        let payload = ping.to_bytes();
+                        write_frame_header(Opcode::Ping, payload.len(), out);
+                        out.extend_from_slice(&payload);
+                    }
+                }
                 self.replies_sent += 1;
                 sent.push(SentItem { end: out.len(), item: Item::Reply });
                 continue;
@@ -200,6 +209,7 @@ impl Outbox {
         if !self.subprotocol.is_reliable() {
             while self.cursor > 0 {
                 self.drop_front();
+                self.departures.removed += 1;
             }
         }
         self.shrink_if_empty();
@@ -211,6 +221,7 @@ impl Outbox {
         let messages = self.entries.len();
         while self.entries.front().is_some_and(|entry| entry.message.is_none()) {
             self.drop_front();
+            self.departures.removed += 1;
         }
         if self.entries.len() < messages {
             self.ack_floor_tracker.on_freed(messages - self.entries.len(), 0, &self.limits);

@@ -108,14 +108,19 @@ impl Permissions {
 
     /// Returns the worst-case cost of pattern matching for a request, in steps of about 5 nanoseconds.
     pub(super) fn match_cost_steps(&self, request: &Upstream) -> usize {
-        let (rules, group) = match request {
-            Upstream::JoinGroup { group, .. } | Upstream::LeaveGroup { group, .. } => {
-                (&self.join_leave, group)
-            }
-            Upstream::SendToGroup { group, .. } => (&self.send, group),
-            _ => return 0,
+        let cost = |patterns: &[Pattern], group: &GroupName| -> usize {
+            patterns.iter().map(|pattern| pattern.cost_steps(group.as_str().len())).sum()
         };
-        rules.patterns().iter().map(|pattern| pattern.cost_steps(group.as_str().len())).sum()
+        match request {
+            Upstream::JoinGroup { group, .. } | Upstream::LeaveGroup { group, .. } => {
+                cost(self.join_leave.patterns(), group)
+            }
+            Upstream::SendToGroup { group, .. } => cost(self.send.patterns(), group),
+            Upstream::Transaction { messages, .. } => {
+                messages.iter().map(|message| cost(self.send.patterns(), &message.group)).sum()
+            }
+            _ => 0,
+        }
     }
 
     /// Checks that a grant or revocation stays within the limit on literal rules. `pending` is the number of

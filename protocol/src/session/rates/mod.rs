@@ -12,9 +12,9 @@ use std::collections::VecDeque;
 
 use super::limits::shrink_if_empty;
 use super::requests::reused_ack_id_error;
-use super::{AckIdStatus, AckWindow, Request, RequestLimits, RequestQueue};
+use super::{AckIdStatus, AckWindow, Arrival, Request, RequestLimits, RequestQueue};
 use crate::log::{Fingerprint, Time};
-use crate::wire::{AckError, Downstream, ErrorName, UserId};
+use crate::wire::{AckError, Downstream, ErrorName, Upstream, UserId};
 use token_bucket::{Buckets, SessionRates};
 
 /// The longest time that a rate limit may delay a request, in milliseconds. It is well below the 30 seconds
@@ -31,8 +31,8 @@ const CATCH_UP_MS: u64 = 10_000;
 pub struct Throttle {
     user: Option<UserId>,
     buckets: Buckets,
-    /// The delayed requests, each with its arrival time.
-    delayed: VecDeque<(Time, Request)>,
+    /// The delayed requests, oldest first.
+    delayed: VecDeque<(Arrival, Request)>,
     delayed_bytes: usize,
     /// The time at which the first request may proceed. Set once that request has been charged to the
     /// buckets.
@@ -87,14 +87,32 @@ impl Throttle {
     }
 
     /// Adds a request to the end of the delayed requests.
-    pub fn push(&mut self, now: Time, request: Request) {
+    pub fn push(&mut self, arrival: Arrival, request: Request) {
         self.delayed_bytes += request.bytes;
-        self.delayed.push_back((now, request));
+        self.delayed.push_back((arrival, request));
     }
 
     /// Returns the number of delayed requests.
     pub fn delayed_count(&self) -> usize {
         self.delayed.len()
+    }
+
+    /// Returns the arrival time of the oldest delayed request.
+    pub fn oldest_arrival(&self) -> Option<Time> {
+        self.delayed.front().map(|(arrival, _)| arrival.time)
+    }
+
+    /// Removes and returns the delayed invocations with this id.
+    pub fn take_invocations(&mut self, id: &str) -> Vec<Request> {
+        if self.delayed.front().is_some_and(|(_, request)| request.is_invocation(id)) {
+            self.ready_at = None;
+        }
+        let delayed = std::mem::take(&mut self.delayed).into_iter();
+        let (taken, kept): (VecDeque<_>, _) = delayed.partition(|(_, request)| request.is_invocation(id));
+        self.delayed = kept;
+        self.delayed_bytes -= taken.iter().map(|(_, request)| request.bytes).sum::<usize>();
+        self.was_overfull &= !self.delayed.is_empty();
+        taken.into_iter().map(|(_, request)| request).collect()
     }
 
     /// Moves the requests that the rate limits now allow to `requests`, in order. `retention_ms` limits the
@@ -110,7 +128,7 @@ impl Throttle {
         // A duplicate is not charged, because it won't be executed. That is certain only if no request ahead
         // of it could push its id out of the ack window.
         let mut is_free = requests.is_empty();
-        while let Some((arrived_at, request)) = self.delayed.front() {
+        while let Some(&(arrival, ref request)) = self.delayed.front() {
             is_free = is_free
                 && self.free_duplicates < request_limits.requests_max
                 && ack_id_status(request, window) == AckIdStatus::Duplicate;
@@ -121,10 +139,10 @@ impl Throttle {
                     return Backlog::TooLong;
                 }
                 let outage =
-                    self.outage.filter(|outage| *arrived_at <= outage.resumed_at.plus_ms(CATCH_UP_MS));
+                    self.outage.filter(|outage| arrival.time <= outage.resumed_at.plus_ms(CATCH_UP_MS));
                 let outage_ms = outage.map(|outage| now.0.saturating_sub(outage.since.0));
                 let rates = SessionRates { limits, users, user: self.user.as_ref(), retention_ms, outage_ms };
-                let deadline = arrived_at.plus_ms(RATE_WAIT_MS_MAX).max(now);
+                let deadline = arrival.time.plus_ms(RATE_WAIT_MS_MAX).max(now);
                 self.ready_at =
                     self.ready_at.or_else(|| rates.charge(&mut self.buckets, now, request, deadline));
                 let Some(ready_at) = self.ready_at else { return Backlog::TooLong };
@@ -135,7 +153,7 @@ impl Throttle {
                 self.free_duplicates = self.free_duplicates.saturating_sub(1);
             }
             if let Some(request) = self.pop() {
-                requests.push(request);
+                requests.push(arrival, request);
             }
         }
         Backlog::Empty
@@ -164,15 +182,17 @@ impl Throttle {
         removed
     }
 
-    /// Returns the error ack for a delayed request that will not be executed, or `None` if it has no ack id.
-    /// An ack id that was already executed is still reported as a duplicate or mismatch.
+    /// Returns the response to a delayed request that will not be executed, or `None` if it expects none. An
+    /// ack id that was already executed is still reported as a duplicate or mismatch.
     pub fn refusal(request: &Request, window: &AckWindow) -> Option<Downstream> {
+        let message = "The client sends faster than it may. The request was not executed.".to_owned();
+        let error = AckError { name: ErrorName::TooManyRequests, message };
+        if let Upstream::Invoke { invocation_id, .. } = &request.message {
+            return Some(Downstream::InvokeFailed { invocation_id: invocation_id.clone(), error });
+        }
         let ack_id = request.message.ack_id()?;
         let error = match ack_id_status(request, window) {
-            AckIdStatus::New => AckError {
-                name: ErrorName::TooManyRequests,
-                message: "The client sends faster than it may. The request was not executed.".to_owned(),
-            },
+            AckIdStatus::New => error,
             status => reused_ack_id_error(ack_id, status),
         };
         Some(Downstream::Ack { ack_id, error: Some(error) })

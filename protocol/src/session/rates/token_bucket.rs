@@ -118,9 +118,13 @@ pub(super) struct Buckets {
 impl Buckets {
     /// Charges a request to the buckets, and returns the time at which it may proceed.
     fn take(&mut self, now: Time, request: &Request, rates: RatesPerSecond, policy: BurstPolicy) -> Time {
-        let is_join = matches!(request.message, Upstream::JoinGroup { .. } | Upstream::LeaveGroup { .. });
-        let messages = self.messages.take(now, u64::from(!is_join), rates.messages, policy);
-        let joins = self.joins.take(now, u64::from(is_join), rates.joins, policy);
+        let (messages, joins) = match &request.message {
+            Upstream::JoinGroup { .. } | Upstream::LeaveGroup { .. } => (0, 1),
+            Upstream::Transaction { messages, .. } => (messages.len().max(1) as u64, 0),
+            _ => (1, 0),
+        };
+        let messages = self.messages.take(now, messages, rates.messages, policy);
+        let joins = self.joins.take(now, joins, rates.joins, policy);
         self.bytes.take(now, request.bytes as u64, rates.bytes, policy).max(messages).max(joins)
     }
 

@@ -12,7 +12,8 @@
 //! ```
 //!
 //! A user event forms a batch of its own: earlier requests are executed before its handler is called, and
-//! later requests wait for the handler's response.
+//! later requests wait for the handler's response. Invocations have no order against other requests, so they
+//! wait in a queue of their own and never enter a batch.
 
 mod ack_window;
 pub(super) mod retry_order;
@@ -22,14 +23,14 @@ pub(super) mod validation;
 
 pub use ack_window::{AckIdStatus, AckWindow};
 pub use retry_order::{RETRIES_MAX, RETRY_WAIT_MS};
-pub use validation::JoinLimits;
+pub use validation::{HubChecks, JoinLimits, Rejection};
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use super::Reservation;
 use super::limits::shrink_if_empty;
-use crate::log::{AckKey, AppendKey, FailureCertainty, Record};
+use super::{AttachId, Reservation};
+use crate::log::{AckKey, AppendKey, Body, FailureCertainty, Record, Time};
 use crate::wire::{AckError, AckId, Downstream, ErrorName, Upstream};
 
 /// A request whose validation takes more than this many steps is *costly*, and its steps count towards
@@ -58,6 +59,22 @@ pub struct Request {
     pub bytes: usize,
 }
 
+impl Request {
+    /// Returns true if this is an invocation with this id.
+    pub fn is_invocation(&self, id: &str) -> bool {
+        matches!(&self.message, Upstream::Invoke { invocation_id, .. } if invocation_id == id)
+    }
+}
+
+/// The time at which a request reached the shard, and the socket that it came from.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Arrival {
+    /// The time.
+    pub time: Time,
+    /// The socket.
+    pub socket: AttachId,
+}
+
 /// The state of one request in a batch.
 #[derive(Debug)]
 pub enum Slot {
@@ -83,6 +100,8 @@ pub enum AppendOutcome {
     Pending,
     /// The record was read back from the log.
     Applied,
+    /// The record was read back from the log, but the fold ignored it for this reason.
+    Rejected(Rejection),
     /// The record is certainly not in the log.
     Failed,
 }
@@ -94,6 +113,8 @@ pub struct ResolvedRequest {
     pub response: Option<Downstream>,
     /// The request's size on the wire, in bytes.
     pub bytes: usize,
+    /// True if a record was appended for the request.
+    pub has_record: bool,
 }
 
 /// The work that a new batch requires: records to append, or an event handler to call.
@@ -108,10 +129,14 @@ pub struct BatchWork {
 /// A session's queued requests and its batch in flight.
 #[derive(Debug, Default)]
 pub struct RequestQueue {
-    queue: VecDeque<Request>,
+    queue: VecDeque<(Arrival, Request)>,
+    /// The invocations that have not started, oldest first.
+    pub invocations: VecDeque<Request>,
     /// The slots of the batch in flight, each with the size of its request on the wire, in bytes.
     batch: VecDeque<(Slot, usize)>,
     batch_number: u64,
+    /// The arrival of the first request of the current or last batch.
+    batch_arrival: Arrival,
     /// Memory reserved for the batch's joins.
     pub(super) reservation: Option<Reservation>,
     /// True once an attempt to append the batch has had an unknown outcome. A later failure then no longer
@@ -124,14 +149,24 @@ pub struct RequestQueue {
 }
 
 impl RequestQueue {
-    /// Adds a request to the end of the queue.
-    pub fn push(&mut self, request: Request) {
-        self.queue.push_back(request);
+    /// Adds a request to the end of its queue.
+    pub fn push(&mut self, arrival: Arrival, request: Request) {
+        match request.message {
+            Upstream::Invoke { .. } => self.invocations.push_back(request),
+            _ => self.queue.push_back((arrival, request)),
+        }
     }
 
-    /// Removes and returns all requests that are not in a batch yet.
-    pub fn take_queued(&mut self) -> VecDeque<Request> {
-        std::mem::take(&mut self.queue)
+    /// Removes and returns all requests that are not in a batch yet, and the invocations that have not started.
+    pub fn take_queued(&mut self) -> impl Iterator<Item = Request> + use<> {
+        let queued = std::mem::take(&mut self.queue).into_iter().map(|(_, request)| request);
+        queued.chain(std::mem::take(&mut self.invocations))
+    }
+
+    /// Returns the arrival of the oldest request that is queued or in flight, not counting invocations.
+    pub fn oldest_arrival(&self) -> Option<Arrival> {
+        let queued = self.queue.front().map(|(arrival, _)| *arrival);
+        self.has_batch().then_some(self.batch_arrival).or(queued)
     }
 
     /// Returns true if a batch is in flight.
@@ -144,7 +179,7 @@ impl RequestQueue {
         !self.queue.is_empty()
     }
 
-    /// Returns true if no request is queued or in flight.
+    /// Returns true if no request is queued or in flight, not counting invocations.
     pub fn is_empty(&self) -> bool {
         self.queue.is_empty() && self.batch.is_empty()
     }
@@ -155,21 +190,24 @@ impl RequestQueue {
     }
 
     /// Moves queued requests into the next batch, stopping at a user event or when the session must pause.
+    /// It also stops at a request from another socket, which may be a retry of one in this batch.
     ///
-    /// `steps` returns the cost of validating a request. `classify` returns a request's slot, given the ack
-    /// ids of the records that are already in the batch.
+    /// `steps` returns the cost of validating a request. `classify` returns a request's slot, given its
+    /// arrival time and the ack ids of the records that are already in the batch.
     pub fn next_batch(
         &mut self,
         steps: impl Fn(&Upstream) -> usize,
-        mut classify: impl FnMut(&Upstream, &BTreeSet<AckId>) -> Slot,
+        mut classify: impl FnMut(&Upstream, Time, &BTreeSet<AckId>) -> Slot,
     ) -> BatchWork {
         let mut records = Vec::new();
         let mut ack_ids = BTreeSet::new();
         self.batch_number += 1;
         self.is_in_doubt = false;
+        self.batch_arrival = self.oldest_arrival().unwrap_or_default();
         let mut call = None;
         while !self.is_paused()
-            && let Some(Request { message, .. }) = self.queue.front()
+            && let Some((arrival, Request { message, .. })) = self.queue.front()
+            && arrival.socket == self.batch_arrival.socket
         {
             let steps = steps(message);
             if steps > CHEAP_STEPS_MAX {
@@ -180,12 +218,12 @@ impl RequestQueue {
             {
                 self.steps += if self.has_paused { MEMBERSHIP_STEPS } else { FIRST_MEMBERSHIP_STEPS };
             }
-            let slot = classify(message, &ack_ids);
+            let slot = classify(message, arrival.time, &ack_ids);
             let is_call = matches!(slot, Slot::Call(_));
             if is_call && !self.batch.is_empty() {
                 break;
             }
-            let Some(Request { message, bytes }) = self.queue.pop_front() else { break };
+            let Some((_, Request { message, bytes })) = self.queue.pop_front() else { break };
             if let Slot::Append { record, .. } = &slot {
                 ack_ids.extend(record.key.ack.map(|ack| ack.ack_id));
                 records.push(Arc::clone(record));
@@ -259,10 +297,24 @@ impl RequestQueue {
                 && record.key.append == *key
             {
                 *outcome = new_outcome;
+                if let (AppendOutcome::Rejected(rejection), Some(ack)) = (new_outcome, record.key.ack) {
+                    self.reject_duplicates(ack, rejection);
+                }
                 return true;
             }
         }
         false
+    }
+
+    /// Gives the duplicates of a rejected request the same response. They can't find it in the ack window,
+    /// which holds only executed requests.
+    fn reject_duplicates(&mut self, ack: AckKey, rejection: Rejection) {
+        for (slot, _) in &mut self.batch {
+            if matches!(slot, Slot::Duplicate(duplicate) if *duplicate == ack) {
+                let error = Some(rejection.to_ack_error());
+                *slot = Slot::Response(Some(Downstream::Ack { ack_id: ack.ack_id, error }));
+            }
+        }
     }
 
     /// Removes and returns the first request of the batch, if its outcome is known.
@@ -274,13 +326,15 @@ impl RequestQueue {
             return None;
         }
         let (slot, bytes) = self.batch.pop_front()?;
+        let has_record = matches!(slot, Slot::Append { .. });
         let response = match slot {
             Slot::Response(response) => response,
             // Not reached: a pending call returns early above.
             Slot::Call(_) => None,
-            Slot::Append { record, outcome } => record.key.ack.map(|AckKey { ack_id, .. }| Downstream::Ack {
-                ack_id,
-                error: (outcome == AppendOutcome::Failed).then(append_failed_error),
+            Slot::Append { record, outcome } => record.key.ack.map(|AckKey { ack_id, .. }| match outcome {
+                AppendOutcome::Failed => Downstream::Ack { ack_id, error: Some(append_failed_error()) },
+                AppendOutcome::Rejected(why) => Downstream::Ack { ack_id, error: Some(why.to_ack_error()) },
+                AppendOutcome::Applied | AppendOutcome::Pending => ack_for_applied(ack_id, &record.body),
             }),
             Slot::Duplicate(AckKey { ack_id, fingerprint }) => {
                 let status = window.lookup(ack_id, fingerprint);
@@ -291,8 +345,17 @@ impl RequestQueue {
         if self.batch.is_empty() {
             self.reservation = None;
         }
-        Some(ResolvedRequest { response, bytes })
+        Some(ResolvedRequest { response, bytes, has_record })
     }
+}
+
+/// Returns the ack for a request whose record has taken effect.
+pub fn ack_for_applied(ack_id: AckId, body: &Body) -> Downstream {
+    let error = matches!(body, Body::RetrySuppressed { .. }).then(|| AckError {
+        name: ErrorName::Duplicate,
+        message: "The same request was already executed before the connection dropped.".to_owned(),
+    });
+    Downstream::Ack { ack_id, error }
 }
 
 /// Returns the error for a reused ack id. `AckIdStatus::New` means that the earlier request with this id

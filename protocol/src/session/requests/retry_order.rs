@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use crate::log::{Published, Time};
+use crate::log::{Audience, Body, Time};
 use crate::wire::AckId;
 
 /// The time for which later publishes are refused while no retry makes progress, in milliseconds. The Python
@@ -44,7 +44,7 @@ pub struct RetryOrder {
     is_retry_in_flight: bool,
 }
 
-/// A publish that has an ack id.
+/// A publish or transaction that has an ack id.
 #[derive(Debug, Clone, Copy)]
 pub struct Attempt {
     ack_id: AckId,
@@ -56,9 +56,24 @@ pub struct Attempt {
 }
 
 impl Attempt {
-    pub fn new(ack_id: AckId, published: &Published, batch_number: u64) -> Self {
-        let group = published.groups.first().map_or(0, |group| xxh3_64(group.as_str().as_bytes()));
-        Self { ack_id, content_hash: xxh3_64_with_seed(&published.payload.bytes, group), batch_number }
+    /// Returns the attempt to append `body`, or `None` if that record publishes nothing.
+    pub fn new(ack_id: AckId, body: &Body, batch_number: u64) -> Option<Self> {
+        let hash =
+            |seed, group: &str, payload: &[u8]| xxh3_64_with_seed(payload, seed ^ xxh3_64(group.as_bytes()));
+        let content_hash = match body {
+            Body::Published(published) => {
+                hash(0, published.groups.first()?.as_str(), &published.payload.bytes)
+            }
+            Body::Transaction(transaction) => {
+                let seed = transaction.sequence_id.unwrap_or_default();
+                transaction.items.iter().fold(seed, |seed, item| match &item.message.selection.audience {
+                    Audience::Group(group) => hash(seed, group.as_str(), &item.message.payload.bytes),
+                    _ => seed,
+                })
+            }
+            _ => return None,
+        };
+        Some(Self { ack_id, content_hash, batch_number })
     }
 
     /// Returns true if this is a retry of `earlier`. Equal messages with different ack ids in one batch are

@@ -4,10 +4,66 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::{AckIdStatus, AckWindow, Slot, reused_ack_id_error};
-use crate::log::{AckKey, Body, Permission, Published, SessionIdentity};
-use crate::session::{Memberships, MemoryBudget, Permissions, Principal, Reservation, membership_bytes};
-use crate::wire::limits::GROUP_NAMES_BYTES_MAX;
-use crate::wire::{AckError, AckId, Close, Downstream, ErrorName, GroupName, Upstream};
+use crate::log::{
+    AckKey, Audience, Body, Permission, Published, Selection, Sent, SessionIdentity, Transaction,
+    TransactionItem,
+};
+use crate::session::{
+    Memberships, MemoryBudget, Permissions, Principal, Reservation, SharedOutbox, membership_bytes,
+};
+use crate::wire::limits::{GROUP_NAMES_BYTES_MAX, TRANSACTION_MESSAGES_MAX};
+use crate::wire::{
+    AckError, AckId, Close, Downstream, ErrorName, GroupName, SequenceId, TransactionMessage, Upstream,
+};
+
+/// The reason why the hub-wide state keeps a request from being executed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Rejection {
+    /// The same message was already published under its id.
+    DuplicateMessage,
+    /// A different message was already published under this id.
+    MessageIdConflict,
+    /// The publisher's producer epoch is not the current one.
+    Fenced,
+    /// There is no memory for another message id. Never the verdict on a record.
+    NoMemory,
+    /// The hub's feature level is too low for the request's record. Never the verdict on a record.
+    BelowLevel,
+}
+
+impl Rejection {
+    /// Returns the error for the request's ack.
+    pub fn to_ack_error(self) -> AckError {
+        let (name, message) = match self {
+            Self::DuplicateMessage => {
+                (ErrorName::Duplicate, "The message with this id was already published.")
+            }
+            Self::MessageIdConflict => (
+                ErrorName::PayloadMismatch,
+                "Another message was already published with this id; this one was not.",
+            ),
+            Self::Fenced => {
+                (ErrorName::Stale, "This producer has been replaced or removed. Nothing was published.")
+            }
+            Self::NoMemory => (
+                ErrorName::InternalServerError,
+                "The gateway has no memory for more message ids. The message may be sent again.",
+            ),
+            Self::BelowLevel => {
+                (ErrorName::BadRequest, "This request needs feature level 3, which the hub has not reached.")
+            }
+        };
+        AckError { name, message: message.to_owned() }
+    }
+}
+
+/// The hub's part in validating a session's requests.
+pub struct HubChecks<'a> {
+    /// Checks a record against the hub-wide state before it is appended.
+    pub check: &'a mut dyn FnMut(&Body) -> Result<(), Rejection>,
+    /// The length of the retry guard's period, in milliseconds.
+    pub guard_period_ms: u64,
+}
 
 /// The limits that a session's joins are checked against.
 #[derive(Debug, Clone, Copy)]
@@ -81,6 +137,7 @@ pub struct RequestValidator<'a> {
     pub identity: &'a SessionIdentity,
     pub permissions: &'a Permissions,
     pub ack_window: &'a AckWindow,
+    pub outbox: &'a SharedOutbox,
 }
 
 impl RequestValidator<'_> {
@@ -123,21 +180,56 @@ impl RequestValidator<'_> {
                 }))
             }
             Upstream::GroupState { .. } => Err(refusal(message, unsupported_error("Group state"))),
-            Upstream::Invoke { invocation_id, .. } => Err(Some(Downstream::InvokeFailed {
-                invocation_id: invocation_id.clone(),
-                error: unsupported_error("Invocations"),
-            })),
+            Upstream::Transaction { messages, sequence_id, settlements, .. } => {
+                self.check_transaction(messages.len(), *sequence_id, *settlements).map_err(|text| {
+                    refusal(message, AckError { name: ErrorName::BadRequest, message: text })
+                })?;
+                for TransactionMessage { group, .. } in messages {
+                    self.require_permission(message, Permission::SendToGroup, group, "send to group")?;
+                }
+                Ok(Body::Transaction(Transaction {
+                    publisher: Some(connection_id()),
+                    user_id: self.identity.user_id.clone(),
+                    items: messages.iter().cloned().map(into_item).collect(),
+                    sequence_id: *sequence_id,
+                }))
+            }
             // The client asked for an ack, and would wait forever without one.
             Upstream::Stream { ack_id: Some(_), .. } => Err(refusal(message, unsupported_error("Streams"))),
             Upstream::Stream { stream_id, .. } => Err(Some(Downstream::StreamClosed {
                 stream_id: stream_id.clone(),
                 error: unsupported_error("Streams"),
             })),
-            // Events do not get here: `Session::next_batch` passes them to their handler.
+            // Events and invocations do not get here: they are passed to their handler.
             Upstream::Event { .. }
+            | Upstream::Invoke { .. }
             | Upstream::CancelInvocation { .. }
             | Upstream::SequenceAck { .. }
             | Upstream::Ping => Err(None),
+        }
+    }
+
+    /// Checks the parts of a transaction. Returns the message for its `BadRequest` ack.
+    fn check_transaction(
+        &self,
+        messages: usize,
+        sequence_id: Option<SequenceId>,
+        settlements: usize,
+    ) -> Result<(), String> {
+        let last_id = || self.outbox.lock().sequence_ids().last;
+        match sequence_id {
+            _ if settlements > 0 => Err(unsupported_error("Subscriptions").message),
+            _ if messages > TRANSACTION_MESSAGES_MAX => {
+                Err(format!("A transaction may have at most {TRANSACTION_MESSAGES_MAX} messages."))
+            }
+            None if messages == 0 => Err("A transaction needs a message or a sequence id.".to_owned()),
+            Some(_) if !self.identity.subprotocol.is_reliable() => {
+                Err("This subprotocol has no sequence ids to acknowledge.".to_owned())
+            }
+            Some(id) if id > last_id() => {
+                Err(format!("No message with sequence id {id} has been delivered."))
+            }
+            _ => Ok(()),
         }
     }
 
@@ -156,6 +248,12 @@ impl RequestValidator<'_> {
         let message_text = format!("The client does not have permission to {verb} '{group}'.");
         Err(refusal(message, AckError { name: ErrorName::Forbidden, message: message_text }))
     }
+}
+
+fn into_item(message: TransactionMessage) -> TransactionItem {
+    let TransactionMessage { group, payload, metadata, no_echo, ttl_seconds } = message;
+    let selection = Selection::unfiltered(Audience::Group(group));
+    TransactionItem { message: Sent { selection, ttl_seconds, payload, metadata }, no_echo }
 }
 
 /// Returns an ack with this error, or `None` if the request has no ack id.

@@ -8,11 +8,12 @@ use bytes::Bytes;
 
 use super::data_type;
 use super::object::{Object, Property, unescape, unescape_lossy};
-use crate::wire::limits::{CLIENT_OPERATION_ID_BYTES_MAX, TTL_SECONDS_MAX};
+use crate::wire::limits::{CLIENT_OPERATION_ID_BYTES_MAX, TRANSACTION_MESSAGES_MAX, TTL_SECONDS_MAX};
 use crate::wire::payload::should_share_frame;
 use crate::wire::{
-    AckError, ConnectionId, DecodeError, Downstream, ErrorName, EventName, GroupName, Message, Metadata,
-    Payload, PayloadKind, ReconnectionToken, Sender, ServerMessage, Upstream, UserId,
+    AckError, ConnectionId, DecodeError, Downstream, ErrorName, EventName, GroupName, InvokeResponse,
+    Message, Metadata, Payload, PayloadKind, ReconnectionToken, Sender, ServerMessage, TransactionMessage,
+    Upstream, UserId,
 };
 
 pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, DecodeError> {
@@ -26,6 +27,7 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
             Ok(Upstream::LeaveGroup { group: group(&object)?, ack_id: ack_id(&object)? })
         }
         RequestKind::SendToGroup => send_to_group(frame, &object),
+        RequestKind::Transaction => transaction(frame, &object),
         RequestKind::Event => event(frame, &object),
         RequestKind::SequenceAck => sequence_ack(&object),
         // An early draft of the reliable subprotocol used the type `ack` for sequence acks.
@@ -62,6 +64,14 @@ pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage,
             invocation_id: object.required_string(Property::InvocationId)?.into_owned(),
             error: required_error(&object)?,
         })),
+        "invokeResponse" => {
+            Ok(ServerMessage::Control(Downstream::InvokeResponse(Box::new(InvokeResponse {
+                invocation_id: object.required_string(Property::InvocationId)?.into_owned(),
+                payload: payload(frame, &object)?,
+                metadata: object.metadata(Property::Metadata)?.unwrap_or_default(),
+                is_duplicate: object.boolean(Property::Duplicate)?.unwrap_or(false),
+            }))))
+        }
         "streamClosed" => Ok(ServerMessage::Control(Downstream::StreamClosed {
             stream_id: object.required_string(Property::StreamId)?.into_owned(),
             error: required_error(&object)?,
@@ -76,6 +86,7 @@ enum RequestKind {
     JoinGroup,
     LeaveGroup,
     SendToGroup,
+    Transaction,
     Event,
     SequenceAck,
     Ack,
@@ -88,7 +99,7 @@ enum RequestKind {
 
 impl RequestKind {
     fn from_type(name: &str) -> Option<Self> {
-        const TYPES: [(&str, RequestKind); 14] = [
+        const TYPES: [(&str, RequestKind); 15] = [
             ("sendToGroup", RequestKind::SendToGroup),
             ("sequenceAck", RequestKind::SequenceAck),
             ("joinGroup", RequestKind::JoinGroup),
@@ -96,6 +107,7 @@ impl RequestKind {
             ("event", RequestKind::Event),
             ("ping", RequestKind::Ping),
             ("ack", RequestKind::Ack),
+            ("transaction", RequestKind::Transaction),
             ("invoke", RequestKind::Invoke),
             ("cancelInvocation", RequestKind::CancelInvocation),
             ("streamData", RequestKind::Stream),
@@ -111,26 +123,67 @@ impl RequestKind {
 fn send_to_group(frame: &Bytes, object: &Object<'_>) -> Result<Upstream, DecodeError> {
     let group = group(object)?;
     let ack_id = ack_id(object)?;
-    if let Some(stream) = object.object(Property::Stream)? {
-        let stream_id = operation_id(&stream, Property::StreamId)?;
+    if let Some(stream_id) = started_stream(object)? {
         return Ok(Upstream::Stream { stream_id, group: Some(group), ack_id });
     }
+    let TransactionMessage { group, payload, metadata, no_echo, ttl_seconds } =
+        publish(frame, object, group)?;
+    Ok(Upstream::SendToGroup { group, payload, metadata, ack_id, no_echo, ttl_seconds })
+}
+
+/// Reads the properties that `sendToGroup` and the items of a transaction have in common.
+fn publish(frame: &Bytes, object: &Object<'_>, group: GroupName) -> Result<TransactionMessage, DecodeError> {
     let (payload, metadata) = content(frame, object)?;
     let ttl_seconds = object.integer(Property::TtlSeconds)?.unwrap_or(0);
     if ttl_seconds > u64::from(TTL_SECONDS_MAX) {
         return Err(Property::TtlSeconds.invalid());
     }
-    Ok(Upstream::SendToGroup {
-        group,
-        payload,
-        metadata,
-        ack_id,
-        no_echo: object.boolean(Property::NoEcho)?.unwrap_or(false),
-        ttl_seconds: ttl_seconds as u16,
-    })
+    let no_echo = object.boolean(Property::NoEcho)?.unwrap_or(false);
+    Ok(TransactionMessage { group, payload, metadata, no_echo, ttl_seconds: ttl_seconds as u16 })
+}
+
+fn transaction(frame: &Bytes, object: &Object<'_>) -> Result<Upstream, DecodeError> {
+    let mut messages = Vec::new();
+    object.for_each_object(Property::Messages, |item| {
+        let message = publish(frame, item, group(item)?)?;
+        if messages.len() <= TRANSACTION_MESSAGES_MAX {
+            messages.push(message);
+        }
+        Ok(())
+    })?;
+    let mut settlements = 0;
+    object.for_each_object(Property::Settle, |entry| {
+        settlements += 1;
+        check_settlement(entry)
+    })?;
+    let sequence_id = object.integer(Property::SequenceId)?;
+    Ok(Upstream::Transaction { messages, sequence_id, settlements, ack_id: ack_id(object)? })
+}
+
+fn check_settlement(entry: &Object<'_>) -> Result<(), DecodeError> {
+    operation_id(entry, Property::Subscription)?;
+    operation_id(entry, Property::Delivery)?;
+    let outcome = entry.required_string(Property::Outcome)?;
+    if !["complete", "abandon", "deadLetter", "renew"].iter().any(|name| name.eq_ignore_ascii_case(&outcome))
+    {
+        return Err(Property::Outcome.invalid());
+    }
+    if entry.integer(Property::DelaySeconds)?.is_some_and(|seconds| seconds > u64::from(u32::MAX)) {
+        return Err(Property::DelaySeconds.invalid());
+    }
+    Ok(())
+}
+
+/// Returns the id of the stream that the request starts, if it has a `stream` property.
+fn started_stream(object: &Object<'_>) -> Result<Option<String>, DecodeError> {
+    let Some(stream) = object.object(Property::Stream)? else { return Ok(None) };
+    operation_id(&stream, Property::StreamId).map(Some)
 }
 
 fn event(frame: &Bytes, object: &Object<'_>) -> Result<Upstream, DecodeError> {
+    if let Some(stream_id) = started_stream(object)? {
+        return Ok(Upstream::Stream { stream_id, group: None, ack_id: ack_id(object)? });
+    }
     let (payload, metadata) = content(frame, object)?;
     Ok(Upstream::Event { event: event_name(object)?, payload, metadata, ack_id: ack_id(object)? })
 }
@@ -140,6 +193,9 @@ fn sequence_ack(object: &Object<'_>) -> Result<Upstream, DecodeError> {
 }
 
 fn invoke(frame: &Bytes, object: &Object<'_>) -> Result<Upstream, DecodeError> {
+    if let Some(stream_id) = started_stream(object)? {
+        return Ok(Upstream::Stream { stream_id, group: None, ack_id: None });
+    }
     if object.required_string(Property::Target)? != "event" {
         return Err(Property::Target.invalid());
     }
@@ -203,7 +259,7 @@ fn ack_id(object: &Object<'_>) -> Result<Option<u64>, DecodeError> {
     object.integer(Property::AckId)
 }
 
-/// Reads an invocation id or a stream id, which must not be empty or too long.
+/// Reads an id, such as that of an invocation or a stream, which must not be empty or too long.
 fn operation_id(object: &Object<'_>, property: Property) -> Result<String, DecodeError> {
     let id = object.required_string(property)?;
     if id.is_empty() || id.len() > CLIENT_OPERATION_ID_BYTES_MAX {

@@ -51,6 +51,19 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
             ObjectWriter::new("ack", 0).integer("ackId", *ack_id).outcome(error.as_ref()).finish()
         }
         Downstream::Pong => ObjectWriter::new("pong", 0).finish(),
+        Downstream::InvokeResponse(response) => {
+            let payload = response.wire_payload();
+            let mut object =
+                ObjectWriter::new("invokeResponse", payload.map_or(0, |payload| payload.bytes.len()));
+            object.string("invocationId", &response.invocation_id).outcome(None);
+            if let Some(payload) = payload {
+                object.payload(payload);
+            }
+            if response.is_duplicate {
+                object.boolean("duplicate", true);
+            }
+            object.metadata(&response.metadata).finish()
+        }
         Downstream::InvokeFailed { invocation_id, error } => ObjectWriter::new("invokeResponse", 0)
             .string("invocationId", invocation_id)
             .outcome(Some(error))
@@ -72,13 +85,21 @@ pub(in crate::wire) fn encode_upstream(message: &Upstream) -> Bytes {
         Upstream::SendToGroup { group, payload, metadata, ack_id, no_echo, ttl_seconds } => {
             let mut object = ObjectWriter::new("sendToGroup", payload.bytes.len());
             object.string("group", group.as_str()).ack_id(*ack_id).payload(payload);
-            if *no_echo {
-                object.boolean("noEcho", true);
+            object.publish_options(*no_echo, *ttl_seconds).metadata(metadata).finish()
+        }
+        Upstream::Transaction { messages, sequence_id, settlements, ack_id } => {
+            let mut object = ObjectWriter::new("transaction", 0);
+            object.ack_id(*ack_id).array("messages", messages, |item, message| {
+                item.string("group", message.group.as_str()).payload(&message.payload);
+                item.publish_options(message.no_echo, message.ttl_seconds).metadata(&message.metadata);
+            });
+            if let Some(sequence_id) = sequence_id {
+                object.integer("sequenceId", *sequence_id);
             }
-            if *ttl_seconds != 0 {
-                object.integer("ttlSeconds", u64::from(*ttl_seconds));
-            }
-            object.metadata(metadata).finish()
+            object.array("settle", 0..*settlements, |entry, _| {
+                entry.string("subscription", "-").string("delivery", "-").string("outcome", "renew");
+            });
+            object.finish()
         }
         Upstream::Event { event, payload, metadata, ack_id } => {
             ObjectWriter::new("event", payload.bytes.len())
@@ -181,6 +202,37 @@ impl ObjectWriter {
     fn nested(&mut self, name: &str, content: impl FnOnce(&mut Self) -> &mut Self) -> &mut Self {
         self.json(name, b"{");
         content(self).out.push(b'}');
+        self
+    }
+
+    /// Writes an array with one object for each element, or nothing if there are no elements.
+    fn array<T>(
+        &mut self,
+        name: &str,
+        elements: impl IntoIterator<Item = T>,
+        content: impl Fn(&mut Self, T),
+    ) {
+        let mut is_empty = true;
+        for element in elements {
+            if std::mem::take(&mut is_empty) {
+                self.json(name, b"[{");
+            } else {
+                self.out.extend_from_slice(b"},{");
+            }
+            content(self, element);
+        }
+        if !is_empty {
+            self.out.extend_from_slice(b"}]");
+        }
+    }
+
+    fn publish_options(&mut self, no_echo: bool, ttl_seconds: u16) -> &mut Self {
+        if no_echo {
+            self.boolean("noEcho", true);
+        }
+        if ttl_seconds != 0 {
+            self.integer("ttlSeconds", u64::from(ttl_seconds));
+        }
         self
     }
 

@@ -7,7 +7,7 @@
 use std::borrow::Cow;
 use std::fmt;
 
-use serde::de::{Deserialize, Deserializer, Error, IgnoredAny, MapAccess, Visitor};
+use serde::de::{Deserialize, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
 use super::document::exceeds_depth;
@@ -47,6 +47,9 @@ properties! {
     ConnectionId = "connectionId",
     Data = "data",
     DataType = "dataType",
+    DelaySeconds = "delaySeconds",
+    Delivery = "delivery",
+    Duplicate = "duplicate",
     Error = "error",
     Event = "event",
     From = "from",
@@ -54,13 +57,17 @@ properties! {
     Group = "group",
     InvocationId = "invocationId",
     Message = "message",
+    Messages = "messages",
     Metadata = "metadata",
     Name = "name",
     NoEcho = "noEcho",
+    Outcome = "outcome",
     ReconnectionToken = "reconnectionToken",
     SequenceId = "sequenceId",
+    Settle = "settle",
     Stream = "stream",
     StreamId = "streamId",
+    Subscription = "subscription",
     Success = "success",
     Target = "target",
     TtlSeconds = "ttlSeconds",
@@ -84,9 +91,21 @@ impl<'a> Object<'a> {
     pub(super) fn parse(message: &'a [u8]) -> Option<Self> {
         let text = std::str::from_utf8(message).ok()?;
         if exceeds_depth(message, JSON_DEPTH_MAX) {
-            return None;
+            return Self::parse_deep_transaction(text);
         }
         serde_json::from_str(text).ok()
+    }
+
+    /// Parses a transaction that exceeds the depth limit only by the array and the item around a payload.
+    /// Receivers don't get those two levels, so its payloads may be as deep as any other.
+    #[cold]
+    fn parse_deep_transaction(text: &'a str) -> Option<Self> {
+        if exceeds_depth(text.as_bytes(), JSON_DEPTH_MAX + 2) {
+            return None;
+        }
+        let object: Self = serde_json::from_str(text).ok()?;
+        let is_transaction = object.string(Property::Type).ok()??.eq_ignore_ascii_case("transaction");
+        is_transaction.then_some(object)
     }
 
     /// Returns the raw JSON text of a property, even if it is `null`.
@@ -126,6 +145,18 @@ impl<'a> Object<'a> {
     pub(super) fn object(&self, property: Property) -> Result<Option<Object<'a>>, DecodeError> {
         let Some(text) = self.non_null_text(property) else { return Ok(None) };
         serde_json::from_str(text).map(Some).map_err(|_| property.invalid())
+    }
+
+    /// Visits the elements of an array of objects one at a time, so that its length costs no memory. A
+    /// missing property counts as an empty array.
+    pub(super) fn for_each_object(
+        &self,
+        property: Property,
+        visit: impl FnMut(&Object<'a>) -> Result<(), DecodeError>,
+    ) -> Result<(), DecodeError> {
+        let Some(text) = self.non_null_text(property) else { return Ok(()) };
+        let mut deserializer = serde_json::Deserializer::from_str(text);
+        deserializer.deserialize_seq(ElementVisitor(visit)).map_err(|_| property.invalid())?
     }
 
     pub(super) fn metadata(&self, property: Property) -> Result<Option<Metadata>, DecodeError> {
@@ -222,6 +253,25 @@ impl<'de> Deserialize<'de> for Object<'de> {
         }
 
         deserializer.deserialize_map(ObjectVisitor)
+    }
+}
+
+/// Passes each object of an array to a function, and yields that function's first error.
+struct ElementVisitor<F>(F);
+
+impl<'de, F: FnMut(&Object<'de>) -> Result<(), DecodeError>> Visitor<'de> for ElementVisitor<F> {
+    type Value = Result<(), DecodeError>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an array of objects")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(mut self, mut elements: A) -> Result<Self::Value, A::Error> {
+        let mut result = Ok(());
+        while let Some(object) = elements.next_element::<Object<'de>>()? {
+            result = result.and_then(|()| (self.0)(&object));
+        }
+        Ok(result)
     }
 }
 

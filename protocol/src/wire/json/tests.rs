@@ -183,7 +183,6 @@ fn clients_ignore_unknown_messages() {
         r#"{"type":"groupStateUpdate","group":"a","items":[]}"#,
         r#"{"type":"system","event":"renamed"}"#,
         r#"{"type":"message","from":"moon","dataType":"text","data":""}"#,
-        r#"{"type":"invokeResponse","invocationId":"1","success":true}"#,
     ] {
         assert_eq!(decode_response(text), Ok(ServerMessage::Unknown), "{text}");
     }

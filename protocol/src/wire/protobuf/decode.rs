@@ -4,21 +4,53 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use prost::Message as _;
+use prost::encoding::{self, DecodeContext};
 
 use super::generated::{self as schema, downstream_message, message_data, system_message, upstream_message};
 use super::is_any;
-use crate::wire::limits::{CLIENT_OPERATION_ID_BYTES_MAX, TTL_SECONDS_MAX};
+use crate::wire::limits::{CLIENT_OPERATION_ID_BYTES_MAX, TRANSACTION_MESSAGES_MAX, TTL_SECONDS_MAX};
 use crate::wire::payload::should_share_frame;
 use crate::wire::{
-    AckError, AckId, ConnectionId, DecodeError, Downstream, ErrorName, EventName, GroupName, Message,
-    Metadata, Payload, PayloadKind, ReconnectionToken, Sender, ServerMessage, Upstream, UserId, json,
+    AckError, AckId, ConnectionId, DecodeError, Downstream, ErrorName, EventName, GroupName, InvokeResponse,
+    Message, Metadata, Payload, PayloadKind, ReconnectionToken, Sender, ServerMessage, TransactionMessage,
+    Upstream, UserId, json,
 };
+
+/// The field number of `transaction` in `UpstreamMessage`.
+const TRANSACTION_FIELD: u32 = 1001;
 
 /// Decodes a message from a client.
 pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, DecodeError> {
     use upstream_message::Message as Request;
-    let decoded = schema::UpstreamMessage::decode(frame.clone()).map_err(|_| DecodeError::Malformed)?;
+    let mut decoded = schema::UpstreamMessage::default();
+    let mut items = TransactionItems::default();
+    let mut fields = frame.clone();
+    while !fields.is_empty() {
+        let (number, wire_type) = encoding::decode_key(&mut fields).map_err(malformed)?;
+        let context = DecodeContext::default();
+        if number != TRANSACTION_FIELD {
+            decoded.merge_field(number, wire_type, &mut fields, context).map_err(malformed)?;
+            continue;
+        }
+        let mut body = Bytes::new();
+        encoding::bytes::merge(wire_type, &mut body, &mut fields, context).map_err(malformed)?;
+        // As in any oneof, a repeated case is merged, and another case is replaced.
+        let mut transaction = if let Some(Request::Transaction(earlier)) = decoded.message.take() {
+            earlier
+        } else {
+            items = TransactionItems::default();
+            schema::Transaction::default()
+        };
+        items.merge(frame, body, &mut transaction)?;
+        decoded.message = Some(Request::Transaction(transaction));
+    }
     match decoded.message.ok_or(DecodeError::UnknownType)? {
+        Request::Transaction(transaction) => Ok(Upstream::Transaction {
+            messages: items.messages,
+            sequence_id: transaction.sequence_id,
+            settlements: items.settlements,
+            ack_id: transaction.ack_id,
+        }),
         Request::JoinGroup(join) => {
             Ok(Upstream::JoinGroup { group: GroupName::new(&join.group)?, ack_id: join.ack_id })
         }
@@ -68,12 +100,78 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
     }
 }
 
+/// The validated content of a transaction's repeated fields. The generated decoder would collect all items
+/// first, at about 100 bytes of memory for 2 on the wire.
+#[derive(Default)]
+struct TransactionItems {
+    messages: Vec<TransactionMessage>,
+    settlements: usize,
+}
+
+impl TransactionItems {
+    /// Decodes `fields` into `transaction`, and takes each item out of it as soon as it is decoded.
+    fn merge(
+        &mut self,
+        frame: &Bytes,
+        mut fields: Bytes,
+        transaction: &mut schema::Transaction,
+    ) -> Result<(), DecodeError> {
+        while !fields.is_empty() {
+            let (number, wire_type) = encoding::decode_key(&mut fields).map_err(malformed)?;
+            let context = DecodeContext::default();
+            transaction.merge_field(number, wire_type, &mut fields, context).map_err(malformed)?;
+            if let Some(item) = transaction.messages.pop() {
+                let message = transaction_message(frame, item)?;
+                if self.messages.len() <= TRANSACTION_MESSAGES_MAX {
+                    self.messages.push(message);
+                }
+            }
+            if let Some(entry) = transaction.settle.pop() {
+                check_settlement(entry)?;
+                self.settlements += 1;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn transaction_message(
+    frame: &Bytes,
+    item: schema::transaction::Item,
+) -> Result<TransactionMessage, DecodeError> {
+    let group = GroupName::new(&item.group)?;
+    let (payload, metadata) = content(frame, item.data, &item.metadata)?;
+    let no_echo = item.no_echo.unwrap_or(false);
+    Ok(TransactionMessage { group, payload, metadata, no_echo, ttl_seconds: ttl_seconds(item.ttl_seconds)? })
+}
+
+fn check_settlement(entry: schema::Settle) -> Result<(), DecodeError> {
+    // The getter also returns `None` for a number that the schema lacks.
+    if entry.outcome() == schema::settle::Outcome::None {
+        return Err(DecodeError::Property("outcome"));
+    }
+    operation_id(entry.subscription, "subscription")?;
+    operation_id(entry.delivery, "delivery")?;
+    Ok(())
+}
+
+fn ttl_seconds(seconds: Option<u32>) -> Result<u16, DecodeError> {
+    match seconds.unwrap_or(0) {
+        seconds @ 0..=TTL_SECONDS_MAX => Ok(seconds as u16),
+        _ => Err(DecodeError::Property("ttl_seconds")),
+    }
+}
+
+fn malformed(_: prost::DecodeError) -> DecodeError {
+    DecodeError::Malformed
+}
+
 /// Decodes a message from the gateway, as a client does. Message types that `ServerMessage` has no variant
 /// for become `Unknown`.
 pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage, DecodeError> {
     use downstream_message::Message as DownstreamKind;
     use system_message::Message as System;
-    let decoded = schema::DownstreamMessage::decode(frame.clone()).map_err(|_| DecodeError::Malformed)?;
+    let decoded = schema::DownstreamMessage::decode(frame.clone()).map_err(malformed)?;
     let control = match decoded.message {
         Some(DownstreamKind::Data(data)) => return message(frame, data),
         Some(DownstreamKind::System(schema::SystemMessage {
@@ -98,6 +196,14 @@ pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage,
             invocation_id: response.invocation_id,
             error: required_error(response.error)?,
         },
+        Some(DownstreamKind::InvokeResponse(response)) => {
+            Downstream::InvokeResponse(Box::new(InvokeResponse {
+                invocation_id: response.invocation_id,
+                payload: payload(frame, response.data)?,
+                metadata: metadata(&response.metadata)?,
+                is_duplicate: response.duplicate,
+            }))
+        }
         Some(DownstreamKind::StreamClosed(closed)) => {
             Downstream::StreamClosed { stream_id: closed.stream_id, error: required_error(closed.error)? }
         }
@@ -113,17 +219,13 @@ fn send_to_group(frame: &Bytes, send: schema::SendToGroup) -> Result<Upstream, D
         return stream_start(stream, Some(group), send.ack_id);
     }
     let (payload, metadata) = content(frame, send.data, &send.metadata)?;
-    let ttl_seconds = send.ttl_seconds.unwrap_or(0);
-    if ttl_seconds > TTL_SECONDS_MAX {
-        return Err(DecodeError::Property("ttl_seconds"));
-    }
     Ok(Upstream::SendToGroup {
         group,
         payload,
         metadata,
         ack_id: send.ack_id,
         no_echo: send.no_echo.unwrap_or(false),
-        ttl_seconds: ttl_seconds as u16,
+        ttl_seconds: ttl_seconds(send.ttl_seconds)?,
     })
 }
 
@@ -152,7 +254,7 @@ fn message(frame: &Bytes, data: schema::DataMessage) -> Result<ServerMessage, De
     Ok(ServerMessage::Message { message, sequence_id: data.sequence_id })
 }
 
-/// Checks that an invocation id or a stream id is not empty or too long. `property` names it in the error.
+/// Checks that an id is not empty or too long. `property` names it in the error.
 fn operation_id(id: String, property: &'static str) -> Result<String, DecodeError> {
     if id.is_empty() || id.len() > CLIENT_OPERATION_ID_BYTES_MAX {
         return Err(DecodeError::Property(property));

@@ -8,7 +8,8 @@ use prost::Message as _;
 use super::generated::{self as schema, downstream_message, message_data, system_message, upstream_message};
 use super::is_any;
 use crate::wire::{
-    AckError, Downstream, Message, Metadata, Payload, PayloadKind, Sender, SharedBody, Upstream,
+    AckError, Downstream, Message, Metadata, Payload, PayloadKind, Sender, SharedBody, TransactionMessage,
+    Upstream,
 };
 
 /// Encodes the part of a published message that all receivers share, without a sequence id. The protobuf
@@ -54,6 +55,14 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
             error: ack_error.as_ref().map(error),
         }),
         Downstream::Pong => DownstreamKind::Pong(schema::Pong {}),
+        Downstream::InvokeResponse(response) => DownstreamKind::InvokeResponse(schema::InvokeResponse {
+            invocation_id: response.invocation_id.clone(),
+            success: true,
+            data: response.wire_payload().map(data),
+            error: None,
+            metadata: metadata(&response.metadata),
+            duplicate: response.is_duplicate,
+        }),
         Downstream::InvokeFailed { invocation_id, error: failure } => {
             DownstreamKind::InvokeResponse(schema::InvokeResponse {
                 invocation_id: invocation_id.clone(),
@@ -94,6 +103,20 @@ pub(in crate::wire) fn encode_upstream(message: &Upstream) -> Bytes {
                 stream: None,
             })
         }
+        Upstream::Transaction { messages, sequence_id, settlements, ack_id } => {
+            let placeholder = schema::Settle {
+                subscription: "-".into(),
+                delivery: "-".into(),
+                outcome: schema::settle::Outcome::Renew as i32,
+                ..schema::Settle::default()
+            };
+            Request::Transaction(schema::Transaction {
+                ack_id: *ack_id,
+                messages: messages.iter().map(transaction_item).collect(),
+                sequence_id: *sequence_id,
+                settle: vec![placeholder; *settlements],
+            })
+        }
         Upstream::Event { event, payload, metadata: entries, ack_id } => Request::Event(schema::Event {
             event: event.to_string(),
             data: Some(data(payload)),
@@ -132,6 +155,16 @@ pub(in crate::wire) fn encode_upstream(message: &Upstream) -> Bytes {
         }),
     };
     schema::UpstreamMessage { message: Some(request) }.encode_to_vec().into()
+}
+
+fn transaction_item(message: &TransactionMessage) -> schema::transaction::Item {
+    schema::transaction::Item {
+        group: message.group.to_string(),
+        data: Some(data(&message.payload)),
+        metadata: metadata(&message.metadata),
+        no_echo: message.no_echo.then_some(true),
+        ttl_seconds: (message.ttl_seconds != 0).then_some(u32::from(message.ttl_seconds)),
+    }
 }
 
 /// Converts a payload to protobuf. A JSON client may have published a protobuf payload that is not a valid

@@ -4,7 +4,7 @@
 pub struct UpstreamMessage {
     #[prost(
         oneof = "upstream_message::Message",
-        tags = "1, 5, 6, 7, 8, 9, 10, 11, 13, 14, 15, 16, 17"
+        tags = "1, 5, 6, 7, 8, 9, 10, 11, 13, 14, 15, 16, 17, 1001"
     )]
     pub message: ::core::option::Option<upstream_message::Message>,
 }
@@ -38,6 +38,9 @@ pub mod upstream_message {
         SubscribeGroupState(super::SubscribeGroupState),
         #[prost(message, tag = "17")]
         UnsubscribeGroupState(super::UnsubscribeGroupState),
+        /// Numbers from 1001 on are Oncewire extensions.
+        #[prost(message, tag = "1001")]
+        Transaction(super::Transaction),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -175,6 +178,99 @@ pub struct UnsubscribeGroupState {
     #[prost(uint64, optional, tag = "2")]
     pub ack_id: ::core::option::Option<u64>,
 }
+/// Several publishes and the acknowledgement of their input, all or nothing.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Transaction {
+    #[prost(uint64, optional, tag = "1")]
+    pub ack_id: ::core::option::Option<u64>,
+    #[prost(message, repeated, tag = "2")]
+    pub messages: ::prost::alloc::vec::Vec<transaction::Item>,
+    #[prost(uint64, optional, tag = "3")]
+    pub sequence_id: ::core::option::Option<u64>,
+    #[prost(message, repeated, tag = "4")]
+    pub settle: ::prost::alloc::vec::Vec<Settle>,
+}
+/// Nested message and enum types in `Transaction`.
+pub mod transaction {
+    #[derive(Clone, PartialEq, ::prost::Message)]
+    pub struct Item {
+        #[prost(string, tag = "1")]
+        pub group: ::prost::alloc::string::String,
+        #[prost(message, optional, tag = "2")]
+        pub data: ::core::option::Option<super::MessageData>,
+        #[prost(btree_map = "string, string", tag = "3")]
+        pub metadata: ::prost::alloc::collections::BTreeMap<
+            ::prost::alloc::string::String,
+            ::prost::alloc::string::String,
+        >,
+        #[prost(bool, optional, tag = "4")]
+        pub no_echo: ::core::option::Option<bool>,
+        #[prost(uint32, optional, tag = "5")]
+        pub ttl_seconds: ::core::option::Option<u32>,
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Settle {
+    #[prost(string, tag = "1")]
+    pub subscription: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub delivery: ::prost::alloc::string::String,
+    #[prost(enumeration = "settle::Outcome", tag = "3")]
+    pub outcome: i32,
+    #[prost(uint32, optional, tag = "4")]
+    pub delay_seconds: ::core::option::Option<u32>,
+    #[prost(uint64, optional, tag = "5")]
+    pub ack_id: ::core::option::Option<u64>,
+}
+/// Nested message and enum types in `Settle`.
+pub mod settle {
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Outcome {
+        /// Invalid.
+        None = 0,
+        Complete = 1,
+        Abandon = 2,
+        DeadLetter = 3,
+        Renew = 4,
+    }
+    impl Outcome {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::None => "NONE",
+                Self::Complete => "COMPLETE",
+                Self::Abandon => "ABANDON",
+                Self::DeadLetter => "DEAD_LETTER",
+                Self::Renew => "RENEW",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "NONE" => Some(Self::None),
+                "COMPLETE" => Some(Self::Complete),
+                "ABANDON" => Some(Self::Abandon),
+                "DEAD_LETTER" => Some(Self::DeadLetter),
+                "RENEW" => Some(Self::Renew),
+                _ => None,
+            }
+        }
+    }
+}
 /// From the gateway to a client.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DownstreamMessage {
@@ -292,6 +388,9 @@ pub struct InvokeResponse {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
+    /// Set if the response is a replay. An Oncewire extension.
+    #[prost(bool, tag = "1001")]
+    pub duplicate: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StreamAck {

@@ -107,7 +107,6 @@ fn clients_ignore_unknown_messages() {
         b"\x52\x00",
         b"\xaa\x06\x00",
         b"\x12\x0c\x0a\x04moon\x1a\x04\x0a\x02hi",
-        b"\x2a\x05\x0a\x011\x10\x01",
     ] {
         assert_eq!(decode_downstream(&Bytes::from_static(frame)), Ok(ServerMessage::Unknown), "{frame:02x?}");
     }

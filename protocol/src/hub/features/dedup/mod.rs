@@ -10,7 +10,8 @@ use std::sync::Arc;
 
 use crate::hub::IgnoreReason;
 use crate::log::{
-    AppliedAppends, BootId, HubCheckpoint, Record, RememberedRequest, RequestPage, RequestsCheckpoint, Time,
+    AppliedAppends, BootId, HubCheckpoint, Offset, Record, RememberedRequest, RequestPage,
+    RequestsCheckpoint, Time,
 };
 use appends::AppendDedup;
 use window::{Lookup, RequestWindow};
@@ -42,8 +43,8 @@ impl Dedup {
         &self.requests
     }
 
-    /// Remembers a record's append key and idempotency key as of the log's `time`, or returns the reason to
-    /// ignore the record. The append key is remembered even if the record is ignored for its idempotency key.
+    /// Checks a record's append key and idempotency key as of the log's `time`, and remembers the append key.
+    /// Returns the reason to ignore the record, if any.
     pub fn validate(&mut self, record: &Record, time: Time, is_shared_log: bool) -> Result<(), IgnoreReason> {
         if !self.appends.insert(&record.key.append) {
             return Err(IgnoreReason::DuplicateAppend);
@@ -60,8 +61,15 @@ impl Dedup {
             Lookup::OutcomeUnknown => return Err(IgnoreReason::OutcomeUnknown),
             Lookup::New | Lookup::IdConflict => {}
         }
-        self.requests.insert(request, time, record.body.refusal());
         Ok(())
+    }
+
+    /// Remembers the idempotency key of a record that takes effect. An ignored record must leave none, or its
+    /// retry would be reported as executed.
+    pub fn remember_request(&mut self, record: &Record, offset: Offset, time: Time) {
+        if let Some(request) = &record.key.request {
+            self.requests.insert(request, offset, time, record.body.refusal());
+        }
     }
 
     /// Forgets the appends of a boot that is gone. Its late records are ignored anyway.

@@ -11,8 +11,8 @@ use std::sync::Arc;
 
 use super::pages::RequestPages;
 use crate::log::{
-    IdempotencyKey, Refusal, RememberedRequest, RequestDigest, RequestKind, RequestPage, RequestsCheckpoint,
-    Time,
+    IdempotencyKey, Offset, Refusal, RememberedRequest, RequestDigest, RequestKind, RequestPage,
+    RequestRange, RequestsCheckpoint, Time,
 };
 
 /// The deduplication window for application requests, identical in all shards of a hub.
@@ -56,16 +56,20 @@ impl RequestWindow {
         RequestsCheckpoint {
             plain: self.plain.pages.numbers(),
             repeatable: self.repeatable.pages.numbers(),
+            message_ids: RequestRange::default(),
             evicted_first_sent_at: self.evicted_first_sent,
         }
     }
 
-    /// Returns the current pages of one kind, which are cheap to clone.
-    pub fn pages(&self, kind: RequestKind) -> &RequestPages {
-        match kind {
-            RequestKind::Plain => &self.plain.pages,
-            RequestKind::Repeatable => &self.repeatable.pages,
-        }
+    /// Returns the current pages of plain and of repeatable requests, which are cheap to clone.
+    pub fn pages(&self) -> [&RequestPages; 2] {
+        [&self.plain.pages, &self.repeatable.pages]
+    }
+
+    /// Returns the offset of the record that executed this request, if the request is remembered.
+    pub fn offset_of(&self, key: &IdempotencyKey) -> Option<Offset> {
+        let set = if key.is_repeatable() { &self.repeatable } else { &self.plain };
+        Some(set.pages.get(*set.by_digest.get(&key.digest)?)?.offset)
     }
 
     /// Restores the window from a checkpoint. Returns `None` if a page is missing or too short.
@@ -106,9 +110,9 @@ impl RequestWindow {
     }
 
     /// Inserts a new request, and evicts those of its kind that are outside the age and size limits in `key`.
-    pub fn insert(&mut self, key: &IdempotencyKey, time: Time, refusal: Option<Refusal>) {
+    pub fn insert(&mut self, key: &IdempotencyKey, offset: Offset, time: Time, refusal: Option<Refusal>) {
         let request =
-            RememberedRequest { digest: key.digest, time, first_sent_at: key.first_sent_at, refusal };
+            RememberedRequest { digest: key.digest, time, first_sent_at: key.first_sent_at, refusal, offset };
         if key.is_repeatable() {
             let latest_evicted = self.repeatable.insert(key, request);
             self.evicted_first_sent = self.evicted_first_sent.max(latest_evicted);
@@ -177,7 +181,7 @@ mod tests {
     #[test]
     fn a_duplicate_is_detected_until_the_original_expires() {
         let mut window = RequestWindow::default();
-        window.insert(&key(1, 1), Time(1_000), None);
+        window.insert(&key(1, 1), Offset(0), Time(1_000), None);
         assert_eq!(window.look_up(&key(1, 1), Time(60_999)), DUPLICATE);
         assert_eq!(window.look_up(&key(1, 2), Time(60_999)), Lookup::IdConflict);
         assert_eq!(window.look_up(&key(2, 1), Time(60_999)), Lookup::New);
@@ -188,9 +192,9 @@ mod tests {
     #[test]
     fn an_expired_request_can_be_inserted_again() {
         let mut window = RequestWindow::default();
-        window.insert(&key(1, 1), Time(0), None);
-        window.insert(&key(2, 1), Time(30_000), None);
-        window.insert(&key(1, 1), Time(60_000), None);
+        window.insert(&key(1, 1), Offset(0), Time(0), None);
+        window.insert(&key(2, 1), Offset(0), Time(30_000), None);
+        window.insert(&key(1, 1), Offset(0), Time(60_000), None);
         let requests = window.plain.pages.iter();
         let ids: Vec<_> = requests.map(|(_, request)| request.digest.id).collect();
         assert_eq!(ids, [2, 1]);
@@ -201,11 +205,11 @@ mod tests {
     fn the_oldest_request_is_evicted_at_the_limit_and_on_expiry() {
         let mut window = RequestWindow::default();
         for id in 1..=4 {
-            window.insert(&key(id, 1), Time(id as u64), None);
+            window.insert(&key(id, 1), Offset(0), Time(id as u64), None);
         }
         assert_eq!(window.look_up(&key(1, 1), Time(4)), Lookup::New);
         assert_eq!(window.look_up(&key(2, 1), Time(4)), DUPLICATE);
-        window.insert(&key(5, 1), Time(100_000), None);
+        window.insert(&key(5, 1), Offset(0), Time(100_000), None);
         assert_eq!((window.plain.by_digest.len(), window.plain.pages.iter().count()), (1, 1));
     }
 
@@ -213,7 +217,7 @@ mod tests {
     fn a_repeatable_request_that_may_have_been_evicted_is_not_treated_as_new() {
         let mut window = RequestWindow::default();
         for id in 1..=4 {
-            window.insert(&repeatable(id, 100 + id as u64), Time(id as u64), None);
+            window.insert(&repeatable(id, 100 + id as u64), Offset(0), Time(id as u64), None);
         }
         let look_up =
             |window: &RequestWindow, id, first_sent| window.look_up(&repeatable(id, first_sent), Time(9));
@@ -222,7 +226,7 @@ mod tests {
         assert_eq!((look_up(&window, 2, 102), look_up(&window, 9, 102)), (DUPLICATE, Lookup::New));
         // Expired repeatable requests stay known until an insert evicts them.
         assert_eq!(window.look_up(&repeatable(2, 102), Time(1_000_000)), DUPLICATE);
-        window.insert(&repeatable(5, 50), Time(1_000_000), None);
+        window.insert(&repeatable(5, 50), Offset(0), Time(1_000_000), None);
         assert_eq!(look_up(&window, 4, 104), Lookup::OutcomeUnknown);
         assert_eq!((look_up(&window, 5, 50), look_up(&window, 6, 105)), (DUPLICATE, Lookup::New));
     }
@@ -230,9 +234,9 @@ mod tests {
     #[test]
     fn plain_and_repeatable_requests_do_not_evict_each_other() {
         let mut window = RequestWindow::default();
-        window.insert(&repeatable(1, 7), Time(0), Some(Refusal::UnknownUser));
-        (2..=5).for_each(|id| window.insert(&key(id, 1), Time(0), None));
-        (6..=7).for_each(|id| window.insert(&repeatable(id, 8), Time(0), None));
+        window.insert(&repeatable(1, 7), Offset(0), Time(0), Some(Refusal::UnknownUser));
+        (2..=5).for_each(|id| window.insert(&key(id, 1), Offset(0), Time(0), None));
+        (6..=7).for_each(|id| window.insert(&repeatable(id, 8), Offset(0), Time(0), None));
         assert_eq!(window.look_up(&repeatable(1, 7), Time(0)), Lookup::Duplicate(Some(Refusal::UnknownUser)));
         assert_eq!(window.look_up(&key(3, 1), Time(0)), DUPLICATE);
         assert_eq!(window.look_up(&key(1, 1), Time(0)), Lookup::New, "an id of the other kind");
@@ -241,9 +245,14 @@ mod tests {
     #[test]
     fn the_window_is_restored_from_a_checkpoint() {
         let mut window = RequestWindow::default();
-        (1..=3).for_each(|id| window.insert(&key(id, id), Time(id as u64), None));
+        (1..=3).for_each(|id| window.insert(&key(id, id), Offset(0), Time(id as u64), None));
         for id in 1..=4 {
-            window.insert(&repeatable(id, id as u64), Time(id as u64), Some(Refusal::TooManyRules));
+            window.insert(
+                &repeatable(id, id as u64),
+                Offset(0),
+                Time(id as u64),
+                Some(Refusal::TooManyRules),
+            );
         }
         let page = |page: RequestPage| window.pages(page.kind).page(page.number).cloned();
         let restored = RequestWindow::restore(&window.to_checkpoint(), page).unwrap();

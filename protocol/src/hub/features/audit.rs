@@ -1,0 +1,86 @@
+//! The delivery audit: sums that balance only if every message reached each of its receivers exactly once.
+//!
+//! For each session, ended ones included:
+//!
+//! ```text
+//! owed      = delivered
+//! delivered = acknowledged + expired + waiting + ended unacknowledged
+//! ```
+//! The sides of each equation come from different code. The session table counts what is owed, mostly with one
+//! counter per group. The outbox counts what enters and leaves it, and `waiting` is its actual length.
+
+use std::collections::BTreeMap;
+use std::ops::AddAssign;
+
+use crate::hub::{EndedSession, SessionTable};
+use crate::log::DeliveryCounts;
+use crate::session::Session;
+
+/// The work limit for one batch of an audit, about 2 ms (R15). A session and a membership each cost one step.
+const AUDIT_STEPS_MAX: usize = 10_000;
+
+/// The sums over ended sessions. They are per-chunk state.
+#[derive(Debug, Default)]
+pub struct EndedCounts(BTreeMap<u16, DeliveryCounts>);
+
+impl EndedCounts {
+    /// Adds the counts of a session that a record has ended.
+    pub fn on_session_removed(&mut self, EndedSession { session, .. }: &EndedSession) {
+        let mut counts = balance(session, session.owed);
+        counts.ended_unacknowledged += std::mem::take(&mut counts.waiting);
+        if counts != DeliveryCounts::default() {
+            *self.0.entry(session.chunk).or_default() += counts;
+        }
+    }
+
+    pub fn in_chunk(&self, chunk: u16) -> Option<DeliveryCounts> {
+        self.0.get(&chunk).copied()
+    }
+
+    pub fn restore(&mut self, chunk: u16, counts: Option<DeliveryCounts>) {
+        self.0.extend(counts.map(|counts| (chunk, counts)));
+    }
+
+    /// Sums the live and ended sessions of the chunks from `first_chunk` on, up to a work limit. Also returns
+    /// the chunk to continue with, if any. A session that ends between two batches stays in its chunk, so it is
+    /// counted once.
+    pub fn audit(&self, sessions: &SessionTable, first_chunk: u16) -> (DeliveryCounts, Option<u16>) {
+        let (mut sum, mut steps, mut next_chunk) = (DeliveryCounts::default(), 0, None);
+        for (chunk, keys) in sessions.by_chunk().range(first_chunk..) {
+            if steps >= AUDIT_STEPS_MAX {
+                next_chunk = Some(*chunk);
+                break;
+            }
+            for session in keys.iter().map(|key| &sessions[*key]) {
+                sum += balance(session, sessions.owed_to(session));
+                steps += 1 + session.groups.len();
+            }
+        }
+        self.0.range(first_chunk..next_chunk.unwrap_or(u16::MAX)).for_each(|(_, counts)| sum += *counts);
+        (sum, next_chunk)
+    }
+}
+
+/// Returns a session's counts with their imbalance. That is computed per session, so that one session's lost
+/// message can't hide another's duplicate.
+pub fn balance(session: &Session, owed: u64) -> DeliveryCounts {
+    let counts = session.outbox.lock().counts();
+    let accounted = counts.acknowledged + counts.expired + counts.waiting + counts.ended_unacknowledged;
+    let imbalance = owed.abs_diff(counts.delivered).saturating_add(counts.delivered.abs_diff(accounted));
+    DeliveryCounts { owed, imbalance, ..counts }
+}
+
+impl AddAssign for DeliveryCounts {
+    fn add_assign(&mut self, other: Self) {
+        let pairs = [
+            (&mut self.owed, other.owed),
+            (&mut self.delivered, other.delivered),
+            (&mut self.acknowledged, other.acknowledged),
+            (&mut self.expired, other.expired),
+            (&mut self.waiting, other.waiting),
+            (&mut self.ended_unacknowledged, other.ended_unacknowledged),
+            (&mut self.imbalance, other.imbalance),
+        ];
+        pairs.into_iter().for_each(|(sum, count)| *sum = sum.saturating_add(count));
+    }
+}

@@ -1,0 +1,272 @@
+//! Invocations: calls of the event handler whose response goes back to the client, and is stored.
+//!
+//! ```text
+//! invoke --> known id? --yes--> the stored response, or an error
+//!               | no
+//!               v
+//!         Output::Call --> handler --> Input::CallDone --> `Invoked` record --> response
+//! ```
+//! Only the gateway that both holds and owns a session looks up ids and calls the handler. It releases the
+//! session only when no `Invoked` record is in flight (R7), so the next owner sees every stored response. If a
+//! crash or a move comes between the call and the record, the handler is called again with the same event id.
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::reports;
+use crate::hub::apply::messages::MessageSource;
+use crate::hub::sessions::requests;
+use crate::hub::{
+    ApplyContext, CallId, CallKind, EventError, HandlerResponse, LiveContext, Output, Purpose, SessionKey,
+    UserEvent,
+};
+use crate::log::{AckKey, Body, EventId, Fingerprint, HandlerReply, Invoked};
+use crate::session::{InvocationStatus, Rejection, Request, RunningInvocation};
+use crate::wire::{AckError, Downstream, ErrorName, InvokeResponse, Payload, PayloadKind, Upstream};
+
+/// The maximum number of a session's invocations in flight. Further ones wait in order.
+pub const RUNNING_INVOCATIONS_MAX: usize = 16;
+
+/// Stores an invocation's id and response, and the session's new connection state.
+pub fn apply(ctx: &mut ApplyContext, invoked: &Invoked) {
+    let reply = invoked.reply.as_ref().filter(|_| ctx.session.is_some());
+    let body = reply.and_then(|reply| ctx.build_message(MessageSource::Reply(reply), 0));
+    ctx.update_session(|session| {
+        let response = (!invoked.is_reply_dropped).then_some(body);
+        session.invocations.get_or_insert_default().insert(invoked.invocation, response);
+        if let Some(state) = &invoked.state {
+            session.events.state = Some(state.clone());
+        }
+    });
+}
+
+/// Answers or starts the session's waiting invocations in order, up to the limit in flight. Does nothing unless
+/// this gateway holds and owns the session, and the log has confirmed its socket.
+pub fn start_waiting(ctx: &mut LiveContext, key: SessionKey) {
+    if !ctx.sessions.get(key).is_some_and(|session| session.ownership.is_held_and_owned_by(ctx.boot))
+        || ctx.is_unconfirmed(key)
+    {
+        return;
+    }
+    while let Some(request) = ctx.sessions[key].requests.invocations.pop_front() {
+        if let Some(request) = start(ctx, key, request) {
+            return ctx.sessions[key].requests.invocations.push_front(request);
+        }
+    }
+}
+
+/// Answers an invocation, makes it wait for its running original, or calls the handler. Returns the request if
+/// it must wait because of `RUNNING_INVOCATIONS_MAX`.
+fn start(ctx: &mut LiveContext, key: SessionKey, request: Request) -> Option<Request> {
+    let Upstream::Invoke { invocation_id, event, payload, metadata } = &request.message else { return None };
+    if !ctx.state.rules().has_exactly_once_features() {
+        respond(ctx, key, request.bytes, failure(invocation_id, Rejection::BelowLevel.to_ack_error()));
+        return None;
+    }
+    let id =
+        AckKey { ack_id: xxh3_64(invocation_id.as_bytes()), fingerprint: Fingerprint::of(&request.message) };
+    let session = &mut ctx.sessions[key];
+    let invocations = session.invocations.get_or_insert_default();
+    let status = match invocations.running.iter_mut().find(|running| running.key.ack_id == id.ack_id) {
+        Some(original) if original.key == id => {
+            original.request_bytes.push(request.bytes);
+            return None;
+        }
+        Some(_) => InvocationStatus::Mismatch,
+        None => invocations.look_up(id),
+    };
+    if !matches!(status, InvocationStatus::New) {
+        answer(ctx, key, request.bytes, invocation_id, &status, true);
+        return None;
+    }
+    if invocations.running.len() >= RUNNING_INVOCATIONS_MAX {
+        return Some(request);
+    }
+    invocations.call_count += 1;
+    let call = CallId { session: key, kind: CallKind::Invocation, number: invocations.call_count };
+    let (invocation_id, request_bytes) = (invocation_id.clone(), vec![request.bytes]);
+    invocations.running.push(RunningInvocation {
+        invocation_id,
+        key: id,
+        call: Some(call.number),
+        request_bytes,
+    });
+    let event = Box::new(UserEvent {
+        subject: session.event_subject(),
+        id: EventId::FromInvocation(id.ack_id),
+        time: ctx.now,
+        event: event.clone(),
+        payload: payload.clone().unwrap_or(Payload { kind: PayloadKind::Binary, bytes: Default::default() }),
+        metadata: metadata.clone(),
+    });
+    ctx.outputs.push_back(Output::Call { call, event });
+    None
+}
+
+/// Proposes the `Invoked` record for a handler's response, or reports the handler's failure to the client.
+/// Does nothing if the call was cancelled or dropped.
+pub fn on_call_done(ctx: &mut LiveContext, call: CallId, response: Result<HandlerResponse, EventError>) {
+    let Some(session) = ctx.sessions.get_mut(call.session) else { return };
+    let mut running = session.invocations.iter_mut().flat_map(|invocations| &mut invocations.running);
+    let Some(running) = running.find(|running| running.call == Some(call.number)) else { return };
+    running.call = None;
+    let invocation = running.key;
+    let HandlerResponse { mut reply, state } = match response {
+        Ok(response) => response,
+        Err(error) => return finish(ctx, call.session, invocation, Err(handler_error(error))),
+    };
+    // The handler has acted, so the id must be stored even if the body can't be.
+    let is_too_large = |reply: &mut HandlerReply| {
+        let bytes = reply.payload.bytes.len();
+        bytes > ctx.config.response_bytes_max || !ctx.budget.has_capacity_for_response(bytes)
+    };
+    let is_reply_dropped = reply.take_if(is_too_large).is_some();
+    let connection_id = session.identity.connection_id.clone();
+    let invoked = Invoked { connection_id, invocation, reply, is_reply_dropped, state };
+    ctx.propose(Body::Invoked(invoked), Purpose::Invoke(call.session, invocation));
+}
+
+/// Answers an invocation whose `Invoked` record was applied or, if `is_stored` is false, definitely failed to
+/// append.
+pub fn on_resolved(ctx: &mut LiveContext, key: SessionKey, invocation: AckKey, is_stored: bool) {
+    let not_stored = "The response could not be stored. The invocation may be repeated with the same id.";
+    let outcome = if is_stored { Ok(()) } else { Err(error(ErrorName::InternalServerError, not_stored)) };
+    finish(ctx, key, invocation, outcome);
+}
+
+/// Answers a running invocation and its duplicates, and continues with the session's other work.
+fn finish(ctx: &mut LiveContext, key: SessionKey, id: AckKey, outcome: Result<(), AckError>) {
+    let Some(invocations) = ctx.sessions.get_mut(key).and_then(|session| session.invocations.as_mut()) else {
+        return;
+    };
+    let Some(running) = invocations.running.extract_if(.., |running| running.key == id).next() else {
+        return;
+    };
+    let status = invocations.look_up(id);
+    for (index, bytes) in running.request_bytes.into_iter().enumerate() {
+        match &outcome {
+            Ok(()) => answer(ctx, key, bytes, &running.invocation_id, &status, index > 0),
+            Err(error) => respond(ctx, key, bytes, failure(&running.invocation_id, error.clone())),
+        }
+    }
+    // This starts the next invocation, or releases a session that has moved away.
+    requests::append_next_batch(ctx, key);
+}
+
+/// Cancels the invocations with this id, unless the handler has already answered. The first gets no response,
+/// and its duplicates get `Cancelled`. Nothing is stored, so the id may be used again.
+pub fn cancel(ctx: &mut LiveContext, key: SessionKey, invocation_id: &str) {
+    let session = &mut ctx.sessions[key];
+    let running = session.invocations.iter().flat_map(|invocations| &invocations.running);
+    if running.clone().any(|running| running.invocation_id == invocation_id && running.call.is_none()) {
+        return;
+    }
+    let waiting = &mut session.requests.invocations;
+    let mut cancelled: Vec<_> =
+        waiting.iter().filter(|r| r.is_invocation(invocation_id)).map(|r| r.bytes).collect();
+    waiting.retain(|request| !request.is_invocation(invocation_id));
+    let delayed = session.throttle.iter_mut().flat_map(|throttle| throttle.take_invocations(invocation_id));
+    cancelled.extend(delayed.map(|request| request.bytes));
+    let running = abort_calls(ctx, key, |running| running.invocation_id == invocation_id);
+    for (index, bytes) in running.into_iter().chain(cancelled).enumerate() {
+        match index {
+            0 => ctx.sessions[key].outbox.lock().resolve_requests(1, bytes),
+            _ => respond(
+                ctx,
+                key,
+                bytes,
+                failure(invocation_id, error(ErrorName::Cancelled, "The invocation was cancelled.")),
+            ),
+        }
+    }
+}
+
+/// Drops the handler calls of a session that has moved to another gateway. Its client will invoke again there.
+pub fn drop_calls(ctx: &mut LiveContext, key: SessionKey) {
+    for bytes in abort_calls(ctx, key, |_| true) {
+        ctx.sessions[key].outbox.lock().resolve_requests(1, bytes);
+    }
+}
+
+/// Aborts the selected invocations whose handler has not answered. Returns the sizes of their requests.
+fn abort_calls(
+    ctx: &mut LiveContext,
+    key: SessionKey,
+    is_selected: impl Fn(&RunningInvocation) -> bool,
+) -> Vec<usize> {
+    let Some(invocations) = &mut ctx.sessions[key].invocations else { return Vec::new() };
+    let mut request_bytes = Vec::new();
+    for running in
+        invocations.running.extract_if(.., |running| running.call.is_some() && is_selected(running))
+    {
+        let call = running.call.map(|number| CallId { session: key, kind: CallKind::Invocation, number });
+        ctx.outputs.extend(call.map(Output::AbortCall));
+        request_bytes.extend(running.request_bytes);
+    }
+    request_bytes
+}
+
+/// Answers a request for an invocation id that has been used.
+fn answer(
+    ctx: &mut LiveContext,
+    key: SessionKey,
+    bytes: usize,
+    id: &str,
+    status: &InvocationStatus,
+    is_duplicate: bool,
+) {
+    let response = match status {
+        InvocationStatus::Answered(body) => {
+            let message = body.as_ref().map(|body| body.message());
+            Downstream::InvokeResponse(Box::new(InvokeResponse {
+                invocation_id: id.to_owned(),
+                payload: message.map(|message| message.payload.clone()),
+                metadata: message.map(|message| message.metadata.clone()).unwrap_or_default(),
+                is_duplicate,
+            }))
+        }
+        InvocationStatus::NotKept | InvocationStatus::New => failure(
+            id,
+            error(ErrorName::NotKept, "The invocation was executed, but its response was not kept."),
+        ),
+        InvocationStatus::Mismatch => {
+            let message = "Another invocation has already used this id; this one was not executed.";
+            return respond(ctx, key, bytes, failure(id, error(ErrorName::PayloadMismatch, message)));
+        }
+    };
+    if is_duplicate {
+        reports::count_duplicate(ctx);
+    }
+    respond(ctx, key, bytes, response);
+}
+
+/// Resolves a request of `bytes` bytes, and sends its response if the session has a socket.
+fn respond(ctx: &mut LiveContext, key: SessionKey, bytes: usize, response: Downstream) {
+    ctx.stats.record_response(&response);
+    let mut outbox = ctx.sessions[key].outbox.lock();
+    ctx.wakers.extend(outbox.reply(response));
+    outbox.resolve_requests(1, bytes);
+}
+
+/// Returns the error for a failed call. It reveals nothing of the handler's response.
+fn handler_error(cause: EventError) -> AckError {
+    let (name, message) = match cause {
+        EventError::NoHandler => (ErrorName::BadRequest, "No event handler is configured for this event."),
+        EventError::Busy => (
+            ErrorName::InternalServerError,
+            "The event handler is busy. The invocation may be repeated with the same id.",
+        ),
+        EventError::Failed => (
+            ErrorName::InternalServerError,
+            "The event handler failed. The invocation may be repeated with the same id.",
+        ),
+    };
+    error(name, message)
+}
+
+fn error(name: ErrorName, message: &str) -> AckError {
+    AckError { name, message: message.to_owned() }
+}
+
+fn failure(invocation_id: &str, error: AckError) -> Downstream {
+    Downstream::InvokeFailed { invocation_id: invocation_id.to_owned(), error }
+}

@@ -1,0 +1,93 @@
+//! Writes `Report` records, which log the facts that only this shard has seen: requests that the retry guard
+//! may forget, and duplicates that were answered without a record. No request waits for a report, so the facts
+//! are collected for a while first.
+
+use crate::hub::timer::FeatureTimer;
+use crate::hub::{LiveContext, Proposals, Purpose, Timer};
+use crate::log::{Body, Confirmation, Report};
+
+/// The time for which facts are collected, in milliseconds. A crash forgets them.
+pub const REPORT_DELAY_MS: u64 = 500;
+/// The maximum number of confirmations in one report.
+const CONFIRMATIONS_MAX: usize = 4096;
+
+/// The facts for a shard's next report.
+#[derive(Debug, Default)]
+pub struct Reports {
+    next: Report,
+    has_timer: bool,
+}
+
+impl Reports {
+    /// Returns true if there is nothing to report.
+    pub fn is_empty(&self) -> bool {
+        self.next == Report::default()
+    }
+
+    /// Returns the number of suppressed duplicates that the fold has yet to count.
+    pub fn unlogged_duplicates(&self, proposals: &Proposals) -> u64 {
+        self.next.suppressed + in_flight(proposals).map(|report| report.suppressed).sum::<u64>()
+    }
+}
+
+/// Counts a duplicate request that was answered without a record.
+pub fn count_duplicate(ctx: &mut LiveContext) {
+    if ctx.state.rules().has_exactly_once_features() {
+        ctx.reports.next.suppressed += 1;
+        set_timer(ctx);
+    }
+}
+
+/// Adds a range of requests that the retry guard has forgotten.
+pub fn add_confirmation(ctx: &mut LiveContext, confirmation: Confirmation) {
+    ctx.reports.next.confirmations.push(confirmation);
+    if ctx.reports.next.confirmations.len() >= CONFIRMATIONS_MAX {
+        flush(ctx);
+    }
+    set_timer(ctx);
+}
+
+/// Proposes the next report now, unless it is empty.
+pub fn flush(ctx: &mut LiveContext) {
+    if !ctx.reports.is_empty() {
+        propose(ctx);
+    }
+}
+
+/// Proposes the next report, even if it is empty, unless one is in flight. While the store fails, reports
+/// would otherwise pile up. Returns true if it was proposed.
+pub fn propose_unless_in_flight(ctx: &mut LiveContext) -> bool {
+    let is_free = in_flight(ctx.proposals).next().is_none();
+    if is_free {
+        propose(ctx);
+    }
+    is_free
+}
+
+/// Proposes the report that is due, or waits again if one is still in flight.
+pub fn on_timer(ctx: &mut LiveContext) {
+    ctx.reports.has_timer = false;
+    if !ctx.reports.is_empty() && !propose_unless_in_flight(ctx) {
+        set_timer(ctx);
+    }
+}
+
+fn propose(ctx: &mut LiveContext) {
+    let report = std::mem::take(&mut ctx.reports.next);
+    if ctx.role.is_live() {
+        ctx.propose(Body::Report(report), Purpose::Background);
+    }
+}
+
+fn set_timer(ctx: &mut LiveContext) {
+    if !std::mem::replace(&mut ctx.reports.has_timer, true) {
+        ctx.timers.set(ctx.now.plus_ms(REPORT_DELAY_MS), Timer::Feature(FeatureTimer::Report));
+    }
+}
+
+fn in_flight(proposals: &Proposals) -> impl Iterator<Item = &Report> {
+    proposals.values().filter_map(|proposal| match &proposal.record.body {
+        Body::Report(report) => Some(report),
+        _ => None,
+    })
+}

@@ -1,0 +1,98 @@
+//! The shard's side of the retry guard: lists executed requests, sends the pings that confirm them, and logs
+//! the confirmations. [`RetryGuard`](crate::session::RetryGuard) explains the mechanism.
+
+use super::reports;
+use crate::hub::timer::FeatureTimer;
+use crate::hub::{ApplyContext, LiveContext, SessionHandle, SessionKey, Timer};
+use crate::log::{Body, Confirmation, Offset};
+use crate::session::Ping;
+
+/// The interval between a session's pings while it has unconfirmed requests, in milliseconds.
+pub const GUARD_PING_INTERVAL_MS: u64 = 1_000;
+
+/// Lists the record's request as unconfirmed, if it is a publish, transaction or event with an ack id, or the
+/// retry of one. A suppressed retry takes the place of its original, because its ack can be lost too.
+pub fn apply_request(ctx: &mut ApplyContext) {
+    let (record, offset) = (ctx.record, ctx.offset);
+    let original = match record.body {
+        Body::RetrySuppressed { original, .. } => Some(original),
+        Body::Published(_) | Body::Transaction(_) | Body::Handled { .. }
+            if ctx.rules().is_retry_guard_on() =>
+        {
+            None
+        }
+        _ => return,
+    };
+    ctx.update_session(|session| {
+        if let Some(ack) = record.key.ack.filter(|_| session.identity.subprotocol.is_reliable()) {
+            session.retry_guard.insert(offset, ack);
+        }
+        original.into_iter().for_each(|original| session.retry_guard.remove(original..=original));
+    });
+}
+
+/// Forgets the requests that a `Report` record confirms. The gateway that wrote it has already done so.
+pub fn apply_confirmations(ctx: &mut ApplyContext, confirmations: &[Confirmation]) {
+    for &Confirmation { session, after, through } in confirmations {
+        if let Some(mut session) = ctx.sessions.find_by_opened_offset(Offset(session)) {
+            session.retry_guard.remove(Offset(after.saturating_add(1))..=Offset(through));
+            session.charge_state();
+        }
+    }
+}
+
+/// Starts the session's ping timer if it has unconfirmed requests and a socket on this gateway.
+#[inline]
+pub fn schedule_ping(ctx: &mut LiveContext, key: SessionKey) {
+    if let Some(session) = ctx.sessions.get_mut(key)
+        && !session.retry_guard.is_empty()
+        && !session.retry_guard.has_timer
+        && session.outbox.lock().is_attached()
+    {
+        session.retry_guard.has_timer = true;
+        ctx.timers.set(ctx.now.plus_ms(GUARD_PING_INTERVAL_MS), Timer::Feature(FeatureTimer::Ping(key)));
+    }
+}
+
+/// Sends a ping if its pong would confirm a request, and restarts the timer.
+pub fn on_timer(ctx: &mut LiveContext, key: SessionKey) {
+    let (is_unconfirmed, period_ms) = (ctx.is_unconfirmed(key), ctx.state.rules().guard_period_ms());
+    let Some(session) = ctx.sessions.get_mut(key) else { return };
+    session.retry_guard.has_timer = false;
+    let is_idle = session.oldest_pending_arrival().is_none();
+    let mut outbox = session.outbox.lock();
+    let Some(socket) = outbox.attached_socket() else { return };
+    session.retry_guard.set_reading_stopped(ctx.now, !outbox.is_within_request_limits(), period_ms);
+    if session.ownership.is_held_and_owned_by(ctx.boot) && !is_unconfirmed {
+        if is_idle {
+            // Otherwise the socket's first batch does this. The client may never send one.
+            session.retry_guard.serve(socket);
+        }
+        let ping = session.retry_guard.next_ping(ctx.now, period_ms);
+        ctx.wakers.extend(
+            ping.filter(|_| session.retry_guard.is_serving(socket)).and_then(|ping| outbox.ping(ping)),
+        );
+    }
+    drop(outbox);
+    schedule_ping(ctx, key);
+}
+
+/// Forgets the requests that a pong confirms, and reports them to the log.
+pub fn on_pong(ctx: &mut LiveContext, handle: SessionHandle, ping: Ping) {
+    let period_ms = ctx.state.rules().guard_period_ms();
+    let Some(session) = ctx.sessions.get_mut(handle.key) else { return };
+    // After a move, the list may have requests whose acks went to another gateway's socket.
+    if !session.retry_guard.is_serving(handle.attach_id) || !session.ownership.is_held_and_owned_by(ctx.boot)
+    {
+        return;
+    }
+    let Some(offsets) = session.retry_guard.confirmed_by(ping, session.oldest_pending_arrival(), period_ms)
+    else {
+        return;
+    };
+    let (after, through) = (offsets.start().0 - 1, offsets.end().0);
+    let confirmation = Confirmation { session: session.opened_offset.0, after, through };
+    session.retry_guard.remove(offsets);
+    session.charge_state();
+    reports::add_confirmation(ctx, confirmation);
+}

@@ -1,0 +1,191 @@
+//! The hub's feature level and rules. Both are in the log, so all gateways apply the same ones.
+//!
+//! The *feature level* is the highest record version that may be written. It rises only when every gateway can
+//! read that version, which makes a rolling upgrade safe, and it never falls.
+//!
+//! The *rules* are the settings that decide the effect of records. A gateway's configuration only says which
+//! rules it would like. [`RulesStatus::next_action`] decides when those may replace the rules in the log.
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::hub::{Action, IgnoreReason};
+use crate::log::{LEVEL_MIN, MessageIdRules, Offset, RECORD_VERSION, Rules, RulesCheckpoint};
+
+/// The feature level that rules, transactions, invocations, producers and the delivery audit need.
+pub const LEVEL_EXACTLY_ONCE: u8 = 3;
+
+/// The feature level and rules in force. This is hub-wide state.
+#[derive(Debug)]
+pub struct HubRules {
+    level: u8,
+    rules: Rules,
+    configured_offset: Option<Offset>,
+    /// The last guard period other than 0. Suspects expire under it after the guard is turned off.
+    last_retry_guard_seconds: u32,
+}
+
+impl Default for HubRules {
+    fn default() -> Self {
+        Self {
+            level: LEVEL_MIN,
+            rules: Rules::default(),
+            configured_offset: None,
+            last_retry_guard_seconds: 0,
+        }
+    }
+}
+
+impl HubRules {
+    pub fn restore(stored: RulesCheckpoint) -> Self {
+        Self {
+            level: u8::try_from(stored.level).unwrap_or(u8::MAX),
+            rules: stored.rules.unwrap_or_default(),
+            configured_offset: stored.configured_offset.map(Offset),
+            last_retry_guard_seconds: stored.last_retry_guard_seconds,
+        }
+    }
+
+    /// Returns the state in checkpoint form, or `None` at the lowest level, which older builds must be able to
+    /// restore.
+    pub fn to_checkpoint(&self) -> Option<RulesCheckpoint> {
+        (self.level > LEVEL_MIN).then(|| RulesCheckpoint {
+            level: self.level.into(),
+            rules: Some(self.rules.clone()),
+            configured_offset: self.configured_offset.map(|offset| offset.0),
+            last_retry_guard_seconds: self.last_retry_guard_seconds,
+        })
+    }
+
+    pub fn level(&self) -> u8 {
+        self.level
+    }
+
+    /// Returns true if the level allows the records and checkpoint fields of version 3.
+    pub fn has_exactly_once_features(&self) -> bool {
+        self.level >= LEVEL_EXACTLY_ONCE
+    }
+
+    pub fn message_ids(&self) -> Option<&MessageIdRules> {
+        self.rules.message_ids.as_ref()
+    }
+
+    pub fn is_retry_guard_on(&self) -> bool {
+        self.rules.retry_guard_seconds > 0
+    }
+
+    /// Returns the length of the guard period in milliseconds, or 0 if the guard was never on.
+    pub fn guard_period_ms(&self) -> u64 {
+        u64::from(self.last_retry_guard_seconds) * 1_000
+    }
+
+    /// Applies a `Level` record. `readable_max` is the lowest record version among the live gateways of a
+    /// shared log.
+    pub fn raise_level(&mut self, level: u8, readable_max: Option<u8>) -> Result<(), IgnoreReason> {
+        if level <= self.level || readable_max.is_some_and(|version| level > version) {
+            return Err(IgnoreReason::ConditionFailed);
+        }
+        self.level = level;
+        Ok(())
+    }
+
+    /// Applies the `Configured` record at `offset`. Returns the rules that it replaces.
+    pub fn configure(
+        &mut self,
+        offset: Offset,
+        rules: &Rules,
+        previous: Option<Offset>,
+    ) -> Result<Rules, IgnoreReason> {
+        if previous != self.configured_offset {
+            return Err(IgnoreReason::ConditionFailed);
+        }
+        self.configured_offset = Some(offset);
+        if rules.retry_guard_seconds > 0 {
+            self.last_retry_guard_seconds = rules.retry_guard_seconds;
+        }
+        Ok(std::mem::replace(&mut self.rules, rules.clone()))
+    }
+
+    /// Returns the status. `readable_max` is as for `raise_level`.
+    pub fn status(&self, readable_max: Option<u8>, is_leader: bool) -> RulesStatus {
+        let Self { level, ref rules, configured_offset, .. } = *self;
+        RulesStatus { level, rules: rules.clone(), configured_offset, readable_max, is_leader }
+    }
+}
+
+/// A hub's feature level and rules, as one gateway has folded them.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RulesStatus {
+    /// The highest record version that may be written.
+    pub level: u8,
+    /// The rules in force.
+    pub rules: Rules,
+    /// The offset of the last `Configured` record, if any.
+    pub configured_offset: Option<Offset>,
+    /// The lowest record version among the hub's live gateways. `None` if the log is not shared.
+    pub readable_max: Option<u8>,
+    /// True if this gateway is the hub's leader or its only gateway.
+    pub is_leader: bool,
+}
+
+/// The feature level and rules that a gateway would like a hub to have.
+#[derive(Debug, Clone)]
+pub struct WantedRules {
+    /// The highest level that every running gateway allows, including those that have not joined the hub.
+    pub level: u8,
+    /// The rules in this gateway's configuration.
+    pub rules: Rules,
+    /// True if all running gateways are configured with the same rules.
+    pub is_agreed: bool,
+    /// True if a change may delete data without an operator's confirmation.
+    pub may_delete: bool,
+}
+
+impl RulesStatus {
+    /// Returns the command that brings the hub a step closer to `wanted`, if this gateway may issue one. Ask
+    /// again with a new status after the command.
+    ///
+    /// Only the leader acts. A hub's first rules need no agreement. A later change needs it, so that it starts
+    /// at the end of a rolling restart, and a change of leader alone changes nothing.
+    pub fn next_action(&self, wanted: &WantedRules) -> Option<Action> {
+        let level = wanted.level.min(self.readable_max.unwrap_or(RECORD_VERSION));
+        if !self.is_leader {
+            return None;
+        }
+        if level > self.level {
+            return Some(Action::RaiseLevel(level));
+        }
+        // The other gateways of a shared log wait for its first rules, even if those are the defaults.
+        let is_first = self.configured_offset.is_none() && self.readable_max.is_some();
+        let may_change = wanted.is_agreed && (wanted.may_delete || !self.rules.loses_data_to(&wanted.rules));
+        let is_due = is_first || (self.rules != wanted.rules && may_change);
+        (is_due && self.level >= LEVEL_EXACTLY_ONCE).then(|| self.configure(wanted.rules.clone()))
+    }
+
+    /// Returns the command that replaces the rules in this status. It fails if they have changed meanwhile.
+    pub fn configure(&self, rules: Rules) -> Action {
+        Action::Configure { rules, previous: self.configured_offset }
+    }
+}
+
+impl Rules {
+    /// Returns true if changing to `new` is *destructive*: the hub would forget message ids that these rules
+    /// remember.
+    pub fn loses_data_to(&self, new: &Self) -> bool {
+        let (Some(old), Some(new)) = (&self.message_ids, &new.message_ids) else {
+            return self.message_ids.is_some();
+        };
+        new.metadata_key != old.metadata_key
+            || new.window_seconds < old.window_seconds
+            || new.messages_max < old.messages_max
+    }
+
+    /// Returns the key under which messages carry their id, if they are deduplicated by id.
+    pub fn message_id_key(&self) -> Option<&str> {
+        self.message_ids.as_ref().map(|rules| rules.metadata_key.as_str())
+    }
+
+    /// Returns a hash that is equal for equal rules, in all releases that know their fields.
+    pub fn to_hash(&self) -> u64 {
+        xxh3_64(&prost::Message::encode_to_vec(self))
+    }
+}

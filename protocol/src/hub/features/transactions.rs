@@ -1,0 +1,32 @@
+//! Applies transactions: their messages in order, and then the acknowledgement of their input.
+//!
+//! A transaction to large groups is a hundred times the work of a publish, so it is applied in batches (R15).
+//! No other record is applied in between, which keeps each receiver's messages contiguous.
+
+use crate::hub::ApplyContext;
+use crate::hub::apply::messages::MessageSource;
+use crate::log::{Audience, Body};
+
+/// Delivers the record's messages from number `next_part` on, until `steps` runs out. Returns true when the
+/// transaction is complete.
+pub fn advance(ctx: &mut ApplyContext, next_part: &mut u32, steps: &mut usize) -> bool {
+    let Body::Transaction(transaction) = &ctx.record.body else { return true };
+    let source = MessageSource::Transaction(transaction);
+    while let Some(item) = transaction.items.get(*next_part as usize) {
+        if *steps == 0 {
+            return false;
+        }
+        match &item.message.selection.audience {
+            Audience::Group(group) => {
+                ctx.fan_out(source, *next_part, group, ctx.session.filter(|_| item.no_echo))
+            }
+            _ => ctx.deliver(source, *next_part, &ctx.sessions.candidates(&item.message.selection)),
+        }
+        *next_part += 1;
+        *steps = steps.saturating_sub(1 + ctx.sessions.take_steps());
+    }
+    if let Some(id) = transaction.sequence_id {
+        ctx.update_session(|session| session.outbox.lock().acknowledge(id));
+    }
+    true
+}

@@ -1,0 +1,40 @@
+//! Positions: offsets in a form that can be given to the application.
+
+use std::fmt;
+
+use super::{LogEpoch, Offset};
+
+/// A record's offset, together with the history of the log that it belongs to. A bare offset would name
+/// another record after the log was wiped or restored.
+///
+/// Its text is `EPOCH.REVISION`: the first 16 hex digits of the log's epoch, and the offset in decimal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Position {
+    epoch_prefix: u64,
+    offset: Offset,
+}
+
+impl Position {
+    /// Returns the position of the record at `offset` in a log with this epoch.
+    pub fn new(epoch: LogEpoch, offset: Offset) -> Self {
+        Self { epoch_prefix: (epoch.0 >> 64) as u64, offset }
+    }
+
+    /// Parses a position. Returns `None` unless `text` is exactly as `Display` writes it.
+    pub fn parse(text: &str) -> Option<Self> {
+        let (epoch, revision) = text.split_once('.')?;
+        let (epoch_prefix, offset) = (u64::from_str_radix(epoch, 16).ok()?, Offset(revision.parse().ok()?));
+        Some(Self { epoch_prefix, offset }).filter(|position| position.to_string() == text)
+    }
+
+    /// Returns the offset, or `None` if the position belongs to another epoch.
+    pub fn offset_in(self, epoch: LogEpoch) -> Option<Offset> {
+        (self == Self::new(epoch, self.offset)).then_some(self.offset)
+    }
+}
+
+impl fmt::Display for Position {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}.{}", self.epoch_prefix, self.offset.0)
+    }
+}

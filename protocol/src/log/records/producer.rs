@@ -1,0 +1,60 @@
+//! The names and epochs of producers. A *producer* is a named publisher of which only the newest instance may
+//! publish.
+
+use std::fmt;
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::log::{LogEpoch, Position, ProducerEpoch};
+use crate::wire::{EventName, NameError};
+
+/// The prefix of the role with which a session presents a producer's epoch.
+const ROLE_PREFIX: &str = "oncewire.producer.";
+
+/// The name of a producer. It is spelled like an event name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ProducerName(EventName);
+
+impl ProducerName {
+    /// Validates a producer name.
+    ///
+    /// # Errors
+    /// Fails if the name is empty, is too long, or has an invalid character.
+    pub fn new(name: &str) -> Result<Self, NameError> {
+        EventName::new(name).map(Self)
+    }
+
+    /// Returns the hash that stands for the name in the log.
+    pub fn to_hash(&self) -> u64 {
+        xxh3_64(self.0.as_str().as_bytes())
+    }
+}
+
+impl fmt::Display for ProducerName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl ProducerEpoch {
+    /// An epoch that is never current, because a log does not start with a `Producer` record.
+    pub const FENCED: Self = Self { name_hash: 0, offset: 0 };
+
+    /// Parses `NAME@POSITION` for a log with this epoch. Returns `None` if the text is malformed, and
+    /// [`Self::FENCED`] if the position is from another epoch of the log.
+    pub fn parse(text: &str, log_epoch: LogEpoch) -> Option<Self> {
+        let (name, position) = text.split_once('@')?;
+        let name_hash = ProducerName::new(name).ok()?.to_hash();
+        let offset = Position::parse(position)?.offset_in(log_epoch);
+        Some(offset.map_or(Self::FENCED, |offset| Self { name_hash, offset: offset.0 }))
+    }
+
+    /// Returns the epoch that the role `oncewire.producer.NAME@POSITION` presents, or `None` if there is no
+    /// such role. A malformed role, or roles that disagree, give [`Self::FENCED`]: ignoring them would let a
+    /// replaced process publish.
+    pub fn from_roles(roles: &[String], log_epoch: LogEpoch) -> Option<Self> {
+        let texts = roles.iter().filter_map(|role| role.strip_prefix(ROLE_PREFIX));
+        let epochs = texts.map(|text| Self::parse(text, log_epoch).unwrap_or(Self::FENCED));
+        epochs.reduce(|first, other| if first == other { first } else { Self::FENCED })
+    }
+}

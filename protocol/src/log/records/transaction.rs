@@ -1,0 +1,74 @@
+//! The record that publishes several messages, and acknowledges their input, all or nothing.
+
+use super::size::{ENCODED_NUMBERS_BYTES, Size};
+use super::{RecordError, Sent};
+use crate::log::generated as stored;
+use crate::wire::{ConnectionId, SequenceId, UserId};
+
+/// Messages that each receiver gets in order, with no other message between them.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Transaction {
+    /// The publishing session, or `None` for the application.
+    pub publisher: Option<ConnectionId>,
+    /// The publisher's user.
+    pub user_id: Option<UserId>,
+    /// The messages, in order.
+    pub items: Vec<TransactionItem>,
+    /// Acknowledges the publisher's messages up to this sequence id. Unlike
+    /// [`Record::sequence_ack`](super::Record::sequence_ack), it must be forgotten if the record has no effect.
+    pub sequence_id: Option<SequenceId>,
+}
+
+/// One message of a transaction.
+#[derive(Debug, Clone, PartialEq)]
+pub struct TransactionItem {
+    /// The message and its audience. The selection has no filter and no exclusions.
+    pub message: Sent,
+    /// If true, the publishing session does not receive the message.
+    pub no_echo: bool,
+}
+
+impl Transaction {
+    pub(super) fn size(&self) -> Size {
+        let size = Size::of(self.publisher.as_ref().map_or("", ConnectionId::as_str))
+            .add_text(self.user_id.as_ref().map_or("", UserId::as_str))
+            .add_memory(size_of_val(self.items.as_slice()));
+        self.items.iter().map(|item| item.message.size()).fold(size, |sum, item| Size {
+            encoded: sum.encoded + item.encoded + 2 * ENCODED_NUMBERS_BYTES,
+            memory: sum.memory + item.memory,
+        })
+    }
+}
+
+impl From<&Transaction> for stored::Transaction {
+    fn from(transaction: &Transaction) -> Self {
+        let items = transaction.items.iter().map(|TransactionItem { message, no_echo }| {
+            stored::TransactionItem { message: Some(message.into()), no_echo: *no_echo }
+        });
+        Self {
+            publisher: transaction.publisher.as_ref().map(ToString::to_string),
+            user_id: transaction.user_id.as_ref().map(ToString::to_string),
+            items: items.collect(),
+            sequence_id: transaction.sequence_id,
+        }
+    }
+}
+
+impl TryFrom<stored::Transaction> for Transaction {
+    type Error = RecordError;
+
+    fn try_from(transaction: stored::Transaction) -> Result<Self, RecordError> {
+        let items = transaction.items.into_iter().map(|stored::TransactionItem { message, no_echo }| {
+            Ok(TransactionItem {
+                message: message.ok_or(RecordError::Invalid("message"))?.try_into()?,
+                no_echo,
+            })
+        });
+        Ok(Self {
+            publisher: transaction.publisher.as_deref().map(ConnectionId::new),
+            user_id: transaction.user_id.as_deref().map(UserId::new),
+            items: items.collect::<Result<_, RecordError>>()?,
+            sequence_id: transaction.sequence_id,
+        })
+    }
+}

@@ -1,0 +1,130 @@
+//! A session's invocations: the ids that it has executed, their stored responses, and the calls in flight.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use super::{AckIdStatus, AckWindow, SharedMessage};
+use crate::log::{AckKey, MessageRef};
+
+/// The number of executed invocation ids that a session remembers. The fold depends on this limit and on the
+/// two for responses, so they never change within a record version.
+pub const INVOCATION_IDS_MAX: usize = 10_000;
+/// The number of responses that a session stores.
+pub const RESPONSES_MAX: usize = 256;
+/// The total payload and metadata of a session's stored responses, in bytes.
+pub const RESPONSES_BYTES_MAX: usize = 4 << 20;
+
+/// The body of a response, or `None` if the handler sent none.
+pub type ResponseBody = Option<Arc<SharedMessage>>;
+
+/// The result of looking up an invocation.
+#[derive(Debug)]
+pub enum InvocationStatus {
+    /// The id was never executed, or has been forgotten.
+    New,
+    /// A different request was executed with this id.
+    Mismatch,
+    /// The invocation was executed, but its response is not stored.
+    NotKept,
+    /// The invocation was executed with this response.
+    Answered(ResponseBody),
+}
+
+/// An invocation whose handler call or `Invoked` record is in flight.
+#[derive(Debug)]
+pub struct RunningInvocation {
+    /// The client's id for the invocation.
+    pub invocation_id: String,
+    /// The hash of that id, and the request's fingerprint.
+    pub key: AckKey,
+    /// The number of the handler call, or `None` once the handler has answered.
+    pub call: Option<u64>,
+    /// The sizes on the wire of the original request and of the duplicates that wait for it, in bytes.
+    pub request_bytes: Vec<usize>,
+}
+
+/// The invocations of one session. They are identified by an [`AckKey`] that has the hash of the invocation id
+/// in place of an ack id.
+#[derive(Debug)]
+pub struct Invocations {
+    executed: AckWindow,
+    /// The responses by the hash of their invocation id, oldest first.
+    responses: VecDeque<(u64, ResponseBody)>,
+    response_bytes: usize,
+    /// The invocations in flight on this gateway. They are not part of the fold.
+    pub running: Vec<RunningInvocation>,
+    /// The number of handler calls that this gateway has started.
+    pub call_count: u64,
+}
+
+impl Default for Invocations {
+    fn default() -> Self {
+        Self::restore(&[], VecDeque::new())
+    }
+}
+
+impl Invocations {
+    /// Restores the state from a checkpoint. Both lists are ordered oldest first.
+    pub fn restore(executed: &[AckKey], responses: VecDeque<(u64, ResponseBody)>) -> Self {
+        let response_bytes = responses.iter().map(|(_, body)| content_bytes(body)).sum();
+        let executed = AckWindow::restore(INVOCATION_IDS_MAX, executed);
+        Self { executed, responses, response_bytes, running: Vec::new(), call_count: 0 }
+    }
+
+    /// Returns the executed invocations and the stored responses, for a checkpoint.
+    pub fn to_checkpoint(&self) -> (Vec<AckKey>, Vec<(u64, Option<MessageRef>)>) {
+        let responses = self.responses.iter().map(|(id, body)| (*id, body.as_ref().map(|b| b.message_ref())));
+        (self.executed.iter().collect(), responses.collect())
+    }
+
+    /// Iterates over the bodies of the stored responses, oldest first.
+    pub fn bodies(&self) -> impl Iterator<Item = &Arc<SharedMessage>> {
+        self.responses.iter().filter_map(|(_, body)| body.as_ref())
+    }
+
+    /// Returns the approximate size in memory, in bytes. The bodies charge their own memory, and are left out.
+    pub fn memory_bytes(&self) -> usize {
+        self.executed.memory_bytes() + self.responses.capacity() * size_of::<(u64, ResponseBody)>()
+    }
+
+    /// Returns the payload and metadata of the stored responses, in bytes.
+    pub fn response_bytes(&self) -> usize {
+        self.response_bytes
+    }
+
+    /// Looks up an invocation among those that have been executed.
+    pub fn look_up(&self, key: AckKey) -> InvocationStatus {
+        match self.executed.lookup(key.ack_id, key.fingerprint) {
+            AckIdStatus::New => InvocationStatus::New,
+            AckIdStatus::Mismatch => InvocationStatus::Mismatch,
+            AckIdStatus::Duplicate => match self.responses.iter().rfind(|(id, _)| *id == key.ack_id) {
+                Some((_, body)) => InvocationStatus::Answered(body.clone()),
+                None => InvocationStatus::NotKept,
+            },
+        }
+    }
+
+    /// Remembers an executed invocation, and its response unless that is `None`. Evicts the oldest ids and
+    /// responses at their limits. An id that is already known keeps its first response.
+    pub fn insert(&mut self, key: AckKey, response: Option<ResponseBody>) {
+        if self.executed.contains(key.ack_id) {
+            return;
+        }
+        self.executed.insert(key.ack_id, key.fingerprint);
+        self.response_bytes += response.as_ref().map_or(0, content_bytes);
+        self.responses.extend(response.map(|body| (key.ack_id, body)));
+        // A response goes with its id, or it would be replayed after that id has run again.
+        while let Some((oldest, body)) = self.responses.front()
+            && (self.responses.len() > RESPONSES_MAX
+                || self.response_bytes > RESPONSES_BYTES_MAX
+                || !self.executed.contains(*oldest))
+        {
+            self.response_bytes -= content_bytes(body);
+            self.responses.pop_front();
+        }
+    }
+}
+
+fn content_bytes(body: &ResponseBody) -> usize {
+    body.as_ref().map_or(0, |body| body.content_bytes())
+}

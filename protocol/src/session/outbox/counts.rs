@@ -1,0 +1,57 @@
+//! Counts how messages leave an outbox, for the delivery audit.
+
+use super::Outbox;
+use crate::log::DeliveryCounts;
+
+/// The numbers of messages that have left an outbox.
+#[derive(Debug, Default)]
+pub(super) struct Departures {
+    /// Messages that were acknowledged or had expired.
+    pub removed: u64,
+    /// The expired messages among `removed`. Only the holder sees a message expire. To other gateways it looks
+    /// acknowledged until an ack floor brings them this number.
+    pub expired: u64,
+    /// Messages that a freed outbox has dropped.
+    pub discarded: u64,
+    /// True if `expired` has grown since the last ack floor update that carried it.
+    pub has_unlogged_expiry: bool,
+    /// True if another boot sends this unreliable session's messages.
+    is_foreign: bool,
+}
+
+impl Outbox {
+    /// Returns the audit's counts, except `owed` and `imbalance`, which are 0.
+    pub fn counts(&self) -> DeliveryCounts {
+        let Departures { removed, expired, discarded, is_foreign, .. } = self.departures;
+        let expired = expired.min(removed);
+        let sent_elsewhere = if is_foreign { discarded } else { 0 };
+        DeliveryCounts {
+            delivered: self.delivery_count,
+            acknowledged: removed - expired + sent_elsewhere,
+            expired,
+            waiting: self.entries.len() as u64,
+            ended_unacknowledged: discarded - sent_elsewhere,
+            ..DeliveryCounts::default()
+        }
+    }
+
+    /// Continues from the counts in a checkpoint. Call it after [`Outbox::restore`].
+    pub fn restore_counts(&mut self, counts: &DeliveryCounts) {
+        self.delivery_count = self.delivery_count.max(counts.delivered);
+        self.departures.removed = counts.acknowledged.saturating_add(counts.expired);
+        self.departures.expired = counts.expired;
+        self.departures.discarded = counts.ended_unacknowledged;
+    }
+
+    /// Raises the number of expired messages to the total that the session's holder has logged.
+    pub fn on_expiry_logged(&mut self, total: u64) {
+        self.departures.expired = self.departures.expired.max(total);
+    }
+
+    /// Frees the outbox of an unreliable session that another boot serves. That boot does not log what it has
+    /// sent, so the messages count as acknowledged here.
+    pub fn free_as_foreign(&mut self) {
+        self.departures.is_foreign = true;
+        self.free();
+    }
+}

@@ -1,0 +1,255 @@
+//! A session's state for the retry guard, which recognises a request that is retried under a new ack id.
+//!
+//! After a socket drops, the official clients repeat each request whose ack they missed, and give it a new ack
+//! id. The guard therefore lists the executed requests whose ack may not have arrived. Such a request is
+//! *unconfirmed* until a pong answers a ping that followed its ack. When the session gets a new socket, its
+//! unconfirmed requests become *suspects*. During the *guard period* after the resume, each suspect absorbs one
+//! request with the same fingerprint.
+//!
+//! ```text
+//! executed --> unconfirmed --pong--> forgotten
+//!                  | new socket
+//!                  v
+//!               suspect --retry--> replaced by the retry, which is unconfirmed in turn
+//!                  '--pong after the guard period--> forgotten
+//! ```
+//! A suspect leaves only on a pong, never by time alone: the retry may have gone into a dead socket, and will
+//! then follow the next resume.
+//!
+//! The list is part of the fold, so it survives a restart or a move. The split into suspects and other
+//! requests is known only to the session's holder.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::RangeInclusive;
+
+use super::AttachId;
+use crate::log::{AckKey, Fingerprint, Offset, Time};
+use crate::wire::{AckId, Upstream};
+
+/// The maximum number of suspects, and also of unconfirmed requests on the current socket. The oldest are
+/// forgotten first. The limits are separate, so that a burst after a resume can't displace the suspects.
+pub const UNCONFIRMED_MAX: usize = 10_000;
+
+/// The approximate memory of a suspect and its index entry, in bytes.
+const SUSPECT_BYTES: usize = 96;
+
+/// The payload of a ping that confirms requests. The client returns it in its pong. A forged pong can only
+/// make the client's own session forget requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Ping {
+    /// The acks of the current socket's requests up to this offset precede the ping.
+    pub through: Offset,
+    /// The time at which the ping was queued.
+    pub sent_at: Time,
+}
+
+impl Ping {
+    /// Encodes the payload.
+    pub fn to_bytes(self) -> [u8; 16] {
+        (u128::from(self.through.0) << 64 | u128::from(self.sent_at.0)).to_be_bytes()
+    }
+
+    /// Decodes a pong's payload. Returns `None` if it has another length, as the pong for a keepalive does.
+    pub fn from_bytes(payload: &[u8]) -> Option<Self> {
+        let number = u128::from_be_bytes(payload.try_into().ok()?);
+        Some(Self { through: Offset((number >> 64) as u64), sent_at: Time(number as u64) })
+    }
+}
+
+/// The retry guard of one session.
+#[derive(Debug, Default)]
+pub struct RetryGuard {
+    /// The socket whose requests are being executed.
+    socket: AttachId,
+    /// The start of the guard period. It moves forward while reading is stopped.
+    period_start: Time,
+    /// `None` while no request is unconfirmed, which is always the case if the guard is off.
+    list: Option<Box<Unconfirmed>>,
+    /// True while the shard has a ping timer for the session.
+    pub has_timer: bool,
+}
+
+#[derive(Debug, Default)]
+struct Unconfirmed {
+    /// The requests of earlier sockets, by the offset of their record.
+    suspects: BTreeMap<Offset, AckKey>,
+    /// The ack ids of the suspects that no request has matched yet.
+    unclaimed: BTreeMap<(Fingerprint, Offset), AckId>,
+    /// The requests of the current socket, oldest first.
+    recent: VecDeque<(Offset, AckKey)>,
+    /// Set while backpressure stops the reading of the socket during the guard period.
+    stopped_at: Option<Time>,
+}
+
+impl RetryGuard {
+    /// Restores the list from a checkpoint.
+    pub fn restore(requests: Vec<(Offset, AckKey)>) -> Self {
+        let suspects: BTreeMap<_, _> = requests.into_iter().collect();
+        let list =
+            (!suspects.is_empty()).then(|| Box::new(Unconfirmed { suspects, ..Unconfirmed::default() }));
+        Self { list, ..Self::default() }
+    }
+
+    /// Returns the unconfirmed requests, oldest first.
+    pub fn to_checkpoint(&self) -> Vec<(Offset, AckKey)> {
+        let Some(list) = &self.list else { return Vec::new() };
+        list.suspects.iter().map(|(offset, ack)| (*offset, *ack)).chain(list.recent.iter().copied()).collect()
+    }
+
+    /// Returns true if no request is unconfirmed.
+    pub fn is_empty(&self) -> bool {
+        self.list.is_none()
+    }
+
+    /// Returns the approximate size in memory, in bytes.
+    pub fn memory_bytes(&self) -> usize {
+        self.list.as_ref().map_or(0, |list| {
+            list.suspects.len() * SUSPECT_BYTES + list.recent.capacity() * size_of::<(Offset, AckKey)>()
+        })
+    }
+
+    /// Adds a request that the record at `offset` has executed.
+    pub fn insert(&mut self, offset: Offset, ack: AckKey) {
+        let recent = &mut self.list.get_or_insert_default().recent;
+        if recent.len() == UNCONFIRMED_MAX {
+            recent.pop_front();
+        }
+        recent.push_back((offset, ack));
+    }
+
+    /// Forgets the requests whose records are in a range of offsets.
+    pub fn remove(&mut self, offsets: RangeInclusive<Offset>) {
+        let Some(list) = self.list.as_mut().filter(|_| !offsets.is_empty()) else { return };
+        let start = list.recent.partition_point(|(offset, _)| offset < offsets.start());
+        let end = list.recent.partition_point(|(offset, _)| offset <= offsets.end());
+        list.recent.drain(start..end);
+        for (offset, ack) in list.suspects.extract_if(offsets, |_, _| true) {
+            list.unclaimed.remove(&(ack.fingerprint, offset));
+        }
+        self.list.take_if(|list| list.suspects.is_empty() && list.recent.is_empty());
+    }
+
+    /// Starts the guard period, because a socket has resumed the session.
+    pub fn on_resume(&mut self, now: Time) {
+        self.period_start = now;
+        self.list.iter_mut().for_each(|list| list.stopped_at = None);
+    }
+
+    /// Returns true if `socket` is the one whose requests are being executed.
+    pub fn is_serving(&self, socket: AttachId) -> bool {
+        self.socket == socket
+    }
+
+    /// Turns all unconfirmed requests into suspects, unless `socket` is already being served. Call it only
+    /// when every request of earlier sockets is resolved, on this gateway and on any previous owner.
+    pub fn serve(&mut self, socket: AttachId) {
+        if std::mem::replace(&mut self.socket, socket) != socket
+            && let Some(list) = &mut self.list
+        {
+            list.suspects.extend(std::mem::take(&mut list.recent));
+            while list.suspects.len() > UNCONFIRMED_MAX {
+                list.suspects.pop_first();
+            }
+            list.release_claims();
+        }
+    }
+
+    /// Claims the oldest suspect that `request` is a retry of, and returns its offset. `ack` is the request's
+    /// key. Returns `None` if there is none, or if the request arrived after the guard period.
+    pub fn claim(
+        &mut self,
+        request: &Upstream,
+        ack: AckKey,
+        arrived_at: Time,
+        period_ms: u64,
+    ) -> Option<Offset> {
+        let list = self.list.as_mut().filter(|list| !list.unclaimed.is_empty())?;
+        if arrived_at > self.period_start.plus_ms(period_ms) {
+            return None;
+        }
+        // The Python client leaves `noEcho` out of its retries.
+        let mut with_other_echo = request.clone();
+        if let Upstream::SendToGroup { no_echo, .. } = &mut with_other_echo {
+            *no_echo = !*no_echo;
+        }
+        let fingerprints = [ack.fingerprint, Fingerprint::of(&with_other_echo)];
+        let matches =
+            fingerprints.into_iter().filter_map(|fingerprint| list.unclaimed_with(fingerprint).next());
+        let (key, _) = matches.min_by_key(|((_, offset), _)| *offset)?;
+        list.unclaimed.remove(&key).map(|_| key.1)
+    }
+
+    /// Handles a request that was resent with its original ack id. No retry under a new id will follow, so its
+    /// suspect must not absorb a later message that happens to be equal.
+    pub fn on_resent(&mut self, ack: AckKey) {
+        let Some(list) = &mut self.list else { return };
+        // Clients resend in order, so the suspect is the oldest with its fingerprint.
+        let oldest = list.unclaimed_with(ack.fingerprint).next();
+        if let Some((key, _)) = oldest.filter(|(_, ack_id)| *ack_id == ack.ack_id) {
+            list.unclaimed.remove(&key);
+        }
+    }
+
+    /// Releases the claims of a batch that could not be appended, and restarts the guard period, because the
+    /// client will retry once more.
+    pub fn on_append_failed(&mut self, now: Time) {
+        if let Some(list) = &mut self.list {
+            list.release_claims();
+            self.on_resume(now);
+        }
+    }
+
+    /// Stops or continues the clock of the guard period. While the gateway does not read the socket, a retry
+    /// may be waiting in it.
+    pub fn set_reading_stopped(&mut self, now: Time, is_stopped: bool, period_ms: u64) {
+        let Some(list) = &mut self.list else { return };
+        if let Some(stopped_at) = list.stopped_at.take() {
+            self.period_start = self.period_start.plus_ms(now.0.saturating_sub(stopped_at.0));
+        }
+        list.stopped_at = (is_stopped && now <= self.period_start.plus_ms(period_ms)).then_some(now);
+    }
+
+    /// Returns the ping to send now, if its pong would let the guard forget a request.
+    pub fn next_ping(&self, now: Time, period_ms: u64) -> Option<Ping> {
+        let list = self.list.as_ref()?;
+        let last_suspect =
+            list.suspects.keys().next_back().filter(|_| now > self.period_start.plus_ms(period_ms));
+        let through = list.recent.back().map(|(offset, _)| offset).or(last_suspect)?;
+        Some(Ping { through: *through, sent_at: now })
+    }
+
+    /// Returns the offsets of the requests that a pong confirms. They include the suspects if the ping was sent
+    /// after the guard period, and no request that arrived within that period is pending. `oldest_pending` is
+    /// the arrival time of the session's oldest pending request.
+    pub fn confirmed_by(
+        &self,
+        ping: Ping,
+        oldest_pending: Option<Time>,
+        period_ms: u64,
+    ) -> Option<RangeInclusive<Offset>> {
+        let list = self.list.as_ref()?;
+        let period_end = self.period_start.plus_ms(period_ms);
+        let is_over = ping.sent_at > period_end && oldest_pending.is_none_or(|time| time > period_end);
+        let last_suspect = list.suspects.keys().next_back();
+        let last = list.recent.back().map(|(offset, _)| offset).or(last_suspect)?;
+        let first = last_suspect.filter(|_| !is_over).map_or(1, |offset| offset.0 + 1);
+        Some(Offset(first)..=ping.through.min(*last)).filter(|offsets| !offsets.is_empty())
+    }
+}
+
+impl Unconfirmed {
+    /// Makes every suspect available to `claim`.
+    fn release_claims(&mut self) {
+        let suspects = self.suspects.iter();
+        self.unclaimed = suspects.map(|(offset, ack)| ((ack.fingerprint, *offset), ack.ack_id)).collect();
+    }
+
+    /// Iterates over the entries of `unclaimed` with this fingerprint, oldest first.
+    fn unclaimed_with(
+        &self,
+        fingerprint: Fingerprint,
+    ) -> impl Iterator<Item = ((Fingerprint, Offset), AckId)> {
+        let entries = self.unclaimed.range((fingerprint, Offset(0))..=(fingerprint, Offset(u64::MAX)));
+        entries.map(|(key, ack_id)| (*key, *ack_id))
+    }
+}
