@@ -256,6 +256,7 @@ pub fn shard_config(config: &Config, name: &HubName) -> ShardConfig {
         },
         groups_per_session_max: config.groups_per_session_max,
         closes_on_event_failure: hub_config.on_event_failure == EventFailure::Close,
+        response_bytes_max: 1 << 20,
     }
 }
 

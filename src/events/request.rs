@@ -192,6 +192,7 @@ impl<'a> Event<'a> {
         let (kind, number) = match self.id {
             EventId::FromCounter(number) => (0, number),
             EventId::FromAckId(number) => (1, number),
+            EventId::FromInvocation(number) => (2, number),
         };
         hash.update(&[kind]);
         hash.update(&number.to_le_bytes());

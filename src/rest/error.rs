@@ -198,7 +198,22 @@ impl From<CommandError> for RestError {
                 FIRST_SENT_HEADER,
                 "The request is so old that it may have been executed and forgotten.",
             ),
-            CommandError::Unavailable => Self::unavailable(),
+            CommandError::MessageIdConflict => Self::new(
+                StatusCode::CONFLICT,
+                "Error.Message.PayloadMismatch",
+                "Message",
+                "Another message was already published with this message id.",
+            ),
+            CommandError::ProducerFenced => Self::new(
+                StatusCode::CONFLICT,
+                "Error.Producer.Fenced",
+                "Producer",
+                "This producer has been replaced or removed. Nothing was published.",
+            ),
+            CommandError::TooManyProducers => Self::conflict(error.to_string()),
+            CommandError::Unavailable | CommandError::BelowLevel | CommandError::Outdated => {
+                Self::unavailable()
+            }
         }
     }
 }

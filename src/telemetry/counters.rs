@@ -105,6 +105,8 @@ label_values! {
         PayloadMismatch = "payload_mismatch",
         /// The client lacks a permission.
         Forbidden = "forbidden",
+        /// The publisher's producer epoch has been replaced.
+        Stale = "stale",
         /// The request is unsupported or exceeds a limit.
         BadRequest = "bad_request",
         /// The client was too far over a rate limit for the request to be delayed instead.

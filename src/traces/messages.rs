@@ -101,7 +101,10 @@ impl MessageTracer {
         let mut span = self.tracer.root_span(ids, SpanKind::Server, "publish");
         span.error = NOT_READ_BACK;
         span.set_attribute("oncewire.hub", self.hub.to_string());
-        span.set_attribute("oncewire.message.bytes", record.body.message_bytes().unwrap_or_default() as i64);
+        span.set_attribute(
+            "oncewire.message.bytes",
+            record.body.published().map_or(0, |(_, bytes)| bytes as i64),
+        );
         if let Some(publisher) = record.body.connection_id() {
             span.set_attribute("oncewire.connection_id", publisher.to_string());
         }

@@ -303,6 +303,7 @@ fn session(name: &str, group: Option<GroupName>) -> NewSession {
         groups: group.into_iter().collect(),
         reconnection_token: None,
         state: None,
+        producer: None,
     }
 }
 

@@ -257,5 +257,6 @@ fn record(number: u32, payload_bytes: u32) -> Result<Record> {
             payload: Payload { kind: PayloadKind::Text, bytes: vec![b'x'; payload_bytes as usize].into() },
             metadata: Metadata::default(),
         }),
+        producer: None,
     })
 }

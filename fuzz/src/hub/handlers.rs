@@ -54,6 +54,7 @@ impl Handlers {
         let session = model.sessions.get(name);
         assert!(session.is_none_or(|session| session.state == event.subject.state), "the state of {name}");
         match event.id {
+            EventId::FromInvocation(_) => {}
             EventId::FromCounter(_) => self.count(name, event.id),
             EventId::FromAckId(ack_id) => {
                 let is_executed = session.is_some_and(|session| session.has_in_window(ack_id));

@@ -139,6 +139,13 @@ impl Model {
             session.raise_ack_floor(id);
         }
         match &record.body {
+            Body::Level(_)
+            | Body::Configured { .. }
+            | Body::Producer(_)
+            | Body::Report(_)
+            | Body::RetrySuppressed { .. }
+            | Body::Invoked(_)
+            | Body::Transaction(_) => {}
             Body::Acked { ack_floors: marks } => {
                 for mark in marks {
                     let named = self.sessions.values_mut().find(|session| session.number == mark.session);

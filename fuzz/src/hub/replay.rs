@@ -83,6 +83,7 @@ fn append_probes(log: &mut Vec<(Offset, Arc<Record>)>, model: &Model, expected: 
             time: Time(0),
             sequence_ack: None,
             body,
+            producer: None,
         };
         log.push((Offset(last + 1 + counter), Arc::new(record)));
         for (member, owed) in expected.iter_mut() {
@@ -125,6 +126,7 @@ pub fn outcome(hub: &mut Shard, names: &[(String, Subprotocol)]) -> Outcome {
         let mut attachment = None;
         while let Some(output) = hub.poll_output() {
             match output {
+                Output::AbortCall(_) | Output::TooOld(_) => {}
                 Output::Opened { outcome, .. } => attachment = outcome.ok(),
                 Output::Append { append, .. } => {
                     hub.handle(

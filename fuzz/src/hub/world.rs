@@ -203,7 +203,12 @@ impl World {
     fn command(&mut self, action: Action) {
         let command = CommandId(self.id());
         self.commands.push(command);
-        self.handle(Input::Command(Box::new(Command { id: command, idempotency_key: None, action })));
+        self.handle(Input::Command(Box::new(Command {
+            id: command,
+            idempotency_key: None,
+            action,
+            producer: None,
+        })));
     }
 
     /// Stores and applies all appends, then checks that nothing is pending and that each session receives its
@@ -325,6 +330,7 @@ impl World {
         }
         while let Some(output) = self.shard.poll_output() {
             match output {
+                Output::AbortCall(_) | Output::TooOld(_) => {}
                 Output::Append { append, records } => {
                     assert!(!records.is_empty());
                     records.iter().for_each(|record| self.check_end(record));
@@ -374,6 +380,7 @@ impl World {
             groups: select_by_bits(&GROUPS, groups).filter_map(|name| GroupName::new(name).ok()).collect(),
             reconnection_token: subprotocol.is_reliable().then(|| ReconnectionToken("token".to_owned())),
             state: (roles_left_out % 4 == 3).then(|| HandlerState(Bytes::copy_from_slice(name.as_bytes()))),
+            producer: None,
         };
         let open = OpenId(self.id());
         self.pending_attaches.insert(open, PendingAttach::Open { name, subprotocol });

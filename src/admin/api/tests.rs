@@ -41,8 +41,14 @@ impl Fixture {
                 custom_subprotocol: None,
             };
             let groups = ["all", &format!("g{}", n / 2)].map(|name| GroupName::new(name).unwrap()).to_vec();
-            let session =
-                NewSession { identity, roles: Vec::new(), groups, reconnection_token: None, state: None };
+            let session = NewSession {
+                identity,
+                roles: Vec::new(),
+                groups,
+                reconnection_token: None,
+                state: None,
+                producer: None,
+            };
             sockets.push(hub.open(session).await.unwrap());
         }
         let (router, sampler) =

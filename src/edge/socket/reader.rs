@@ -87,6 +87,9 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             if !batch.requests.is_empty() {
                 self.socket.submit(batch.requests).await;
             }
+            if let Some(ping) = batch.pong {
+                Box::pin(self.socket.submit_pong(ping)).await;
+            }
             if let Some(end) = batch.end {
                 return end;
             }
@@ -127,7 +130,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
                 self.link.record_activity();
                 Poll::Ready(self.decode_batch())
             }
-            Poll::Ready(_) => Poll::Ready(ReadBatch { requests: Vec::new(), end: Some(ReadEnd::Lost) }),
+            Poll::Ready(_) => Poll::Ready(ReadBatch { end: Some(ReadEnd::Lost), ..ReadBatch::default() }),
         }
     }
 
@@ -192,14 +195,18 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         is_ready
     }
 
-    /// Adds a message's request to `batch`, queues the pong for a ping, or records a close frame in
+    /// Adds a request or pong to `batch`, queues the pong for a ping, or records a close frame in
     /// `batch.end`.
     fn handle_message(&self, message: Message, batch: &mut ReadBatch) {
         let (kind, data) = match message {
             Message::Text(text) => (FrameKind::Text, Bytes::from(text)),
             Message::Binary(data) => (FrameKind::Binary, data),
             Message::Ping(content) => return self.link.queue_pong(&content),
-            Message::Pong(_) | Message::Frame(_) => return,
+            Message::Pong(content) => {
+                batch.pong = self.socket.attachment().receive_pong(&content).or(batch.pong);
+                return;
+            }
+            Message::Frame(_) => return,
             Message::Close(frame) => {
                 batch.end = Some(match frame {
                     Some(frame) if is_substitute_close_frame(&frame) => {

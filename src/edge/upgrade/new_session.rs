@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use axum::http::request;
 use oncewire_protocol::hub::OpenError;
-use oncewire_protocol::log::{Disconnected, EventSubject, HandlerState, SessionIdentity};
+use oncewire_protocol::log::{Disconnected, EventSubject, HandlerState, ProducerEpoch, SessionIdentity};
 use oncewire_protocol::session::tagged_connection_id;
 use oncewire_protocol::wire::{ConnectionId, HubName, ReconnectionToken, Subprotocol};
 use tokio::time::timeout;
@@ -183,7 +183,8 @@ impl PendingSession {
             ReconnectionToken(tokens.issue(hub.as_str(), connection_id.as_str(), handle.epoch().0, now))
         });
         let state = acceptance.as_ref().and_then(|acceptance| acceptance.state.clone());
-        let new_session = NewSession { identity, roles, groups, reconnection_token, state };
+        let producer = ProducerEpoch::from_roles(&roles, handle.epoch());
+        let new_session = NewSession { identity, roles, groups, reconnection_token, state, producer };
         let result = match acceptance {
             None => handle.open(new_session).await,
             Some(Acceptance { disconnect_guard, .. }) => {

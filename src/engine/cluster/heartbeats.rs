@@ -82,7 +82,7 @@ impl ClusterTask<'_> {
                     Heartbeat { node: name.clone(), record_version: RECORD_VERSION, number, status };
                 let body = Body::Heartbeat(Box::new(heartbeat));
                 let key = Proposer::first_key(self.engine.0.boot);
-                let record = Record { key, time: wall_clock(), sequence_ack: None, body };
+                let record = Record { key, time: wall_clock(), sequence_ack: None, body, producer: None };
                 if let Err(error) = cluster.log().append(vec![Arc::new(record)]).await {
                     tracing::debug!(%error, "a heartbeat was not stored");
                     liveness.lock().on_heartbeat_failed(clock.now());

@@ -6,7 +6,7 @@ use std::task::Poll;
 use futures_util::future::{BoxFuture, FutureExt};
 use oncewire_protocol::driver::socket::submit;
 use oncewire_protocol::hub::{Attachment, Input, SocketEnd};
-use oncewire_protocol::session::Request;
+use oncewire_protocol::session::{Ping, Request};
 use oncewire_protocol::wire::UserId;
 use tokio::sync::mpsc::error::TrySendError;
 
@@ -58,6 +58,14 @@ impl AttachedSocket {
             if let Some(pending_send) = pending_send {
                 pending_send.await;
             }
+        }
+    }
+
+    /// Tells the shard that the client has answered a ping of the retry guard.
+    pub async fn submit_pong(&self, ping: Ping) {
+        if let Some(pending_send) = self.send(ShardMessage::Input(Input::Pong(self.attachment.session, ping)))
+        {
+            pending_send.await;
         }
     }
 

@@ -57,7 +57,13 @@ fn result_without_sessions(action: &Action) -> Result<CommandOutcome, CommandErr
             Audience::User(_) => Err(CommandError::UnknownUser),
             Audience::All | Audience::Group(_) => Ok(CommandOutcome::Executed),
         },
-        Action::Send(_) | Action::Remove { .. } | Action::Close { .. } => Ok(CommandOutcome::Executed),
+        Action::Send(_) | Action::Transact(_) | Action::Remove { .. } | Action::Close { .. } => {
+            Ok(CommandOutcome::Executed)
+        }
+        Action::ChangeProducer(producer) if producer.is_removed => Ok(CommandOutcome::Executed),
+        Action::ChangeProducer(_) | Action::RaiseLevel(_) | Action::Configure { .. } => {
+            Err(CommandError::Unavailable)
+        }
     }
 }
 
@@ -126,7 +132,8 @@ impl HubHandle {
             },
             _ => action,
         };
-        let command = Box::new(hub::Command { id: CommandId(self.next_id()), idempotency_key, action });
+        let command =
+            Box::new(hub::Command { id: CommandId(self.next_id()), idempotency_key, action, producer: None });
         let (outcome, applied) =
             request(shard, |reply| ShardMessage::Command(command, SpanIds::current(), reply)).await?;
         if let Some(Offset(applied)) = applied {
@@ -226,7 +233,8 @@ impl HubHandle {
             Action::Add { selection, .. }
             | Action::Remove { selection, .. }
             | Action::Close { selection, .. } => connection_of(selection),
-            Action::Refuse(_) => None,
+            Action::Refuse(_) | Action::Transact(_) | Action::ChangeProducer(_) => None,
+            Action::RaiseLevel(_) | Action::Configure { .. } => None,
         };
         if let Some(connection_id) = connection_id {
             return self.shard_of(connection_id);
@@ -247,7 +255,10 @@ fn is_costly(action: &Action) -> bool {
         Action::Send(message) => (&message.selection, 0),
         Action::Close { selection, .. } => (selection, 0),
         Action::Add { selection, groups } | Action::Remove { selection, groups } => (selection, groups.len()),
-        Action::ChangeRule { .. } | Action::Refuse(_) => return false,
+        Action::ChangeRule { .. } | Action::Refuse(_) | Action::Transact(_) | Action::ChangeProducer(_) => {
+            return false;
+        }
+        Action::RaiseLevel(_) | Action::Configure { .. } => return false,
     };
     let filter_cost = selection.filter.as_ref().map_or(0, |filter| filter.cost());
     filter_cost > CHEAP_FILTER_COST_MAX || group_count > CHEAP_GROUPS_MAX

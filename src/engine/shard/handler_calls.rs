@@ -4,7 +4,7 @@
 //! notification moves to the back of the queue, so that it does not block others, and the whole queue backs
 //! off.
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +14,7 @@ use oncewire_protocol::hub::{CallId, ConnectedEvent, EventError, HandlerResponse
 use oncewire_protocol::log::Disconnected;
 use oncewire_protocol::wire::{ConnectionId, HubName};
 use tokio::sync::{mpsc, watch};
+use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use crate::engine::EventHandlers;
@@ -31,6 +32,8 @@ pub(super) struct HandlerCalls {
     handlers: Arc<dyn EventHandlers>,
     /// Signals that the handler configuration was replaced.
     config_changes: watch::Receiver<u64>,
+    /// The tasks of the events and invocations in flight.
+    user_calls: HashMap<CallId, AbortHandle>,
     queued_notifications: VecDeque<Disconnected>,
     notifications_in_flight: usize,
     /// The current backoff's length and end. Set after a failed notification.
@@ -58,6 +61,7 @@ impl HandlerCalls {
             hub,
             handlers,
             config_changes,
+            user_calls: HashMap::new(),
             queued_notifications: VecDeque::new(),
             notifications_in_flight: 0,
             backoff: None,
@@ -102,7 +106,10 @@ impl HandlerCalls {
         let mut notified_ids = Vec::new();
         for result in results.drain(..) {
             match result {
-                CallResult::UserEvent(call, response) => inputs.push(Input::CallDone { call, response }),
+                CallResult::UserEvent(call, response) => {
+                    self.user_calls.remove(&call);
+                    inputs.push(Input::CallDone { call, response });
+                }
                 CallResult::Notified(connection_id) => {
                     self.notifications_in_flight -= 1;
                     self.backoff = None;
@@ -134,14 +141,20 @@ impl HandlerCalls {
         self.backoff = Some((delay, now + delay));
     }
 
-    pub(super) fn send_user_event(&self, call: CallId, event: UserEvent) {
+    pub(super) fn send_user_event(&mut self, call: CallId, event: UserEvent) {
         let response = AssertUnwindSafe(self.handlers.user_event(&self.hub, event)).catch_unwind();
         let results_tx = self.results_tx.clone();
-        tokio::spawn(async move {
+        let task = tokio::spawn(async move {
             // A panic in the handler call must not leave the session waiting forever.
             let result = response.await.unwrap_or(Err(EventError::Failed));
             let _ = results_tx.send(CallResult::UserEvent(call, result));
         });
+        self.user_calls.insert(call, task.abort_handle());
+    }
+
+    /// Drops a call's HTTP request, if it is still in flight.
+    pub(super) fn abort(&mut self, call: CallId) {
+        self.user_calls.remove(&call).iter().for_each(AbortHandle::abort);
     }
 
     pub(super) fn notify_connected(&self, connected: ConnectedEvent) {

@@ -88,6 +88,7 @@ impl ShardMetrics {
             ended_for_rollback,
             acks_succeeded,
             acks_failed,
+            ..
         } = stats;
         let Counters { metrics, acks, .. } = &*self.counters;
         self.hub.counts.add_messages(incoming.messages, outgoing.messages);
@@ -114,6 +115,10 @@ fn ack_result(error: ErrorName) -> AckResult {
         ErrorName::Forbidden => AckResult::Forbidden,
         ErrorName::TooManyRequests => AckResult::TooManyRequests,
         ErrorName::BadRequest => AckResult::BadRequest,
-        ErrorName::InternalServerError => AckResult::InternalServerError,
+        ErrorName::Stale => AckResult::Stale,
+        // The last two answer only invocations.
+        ErrorName::InternalServerError | ErrorName::NotKept | ErrorName::Cancelled => {
+            AckResult::InternalServerError
+        }
     }
 }

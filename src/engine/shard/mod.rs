@@ -424,6 +424,7 @@ impl ShardTask {
                 ShardOutput::Append(append_handle, records) => self.append(append_handle, records)?,
                 ShardOutput::Opened(open_id, outcome) => self.on_opened(open_id, outcome),
                 ShardOutput::Call(call, event) => self.calls.send_user_event(call, *event),
+                ShardOutput::AbortCall(call) => self.calls.abort(call),
                 ShardOutput::Connected(connected) => self.calls.notify_connected(*connected),
                 ShardOutput::Disconnected(disconnected) => self.on_disconnected(*disconnected),
                 ShardOutput::Ended(ended) => self.hub.session_ends.report(&ended),
@@ -434,6 +435,10 @@ impl ShardTask {
                 }
                 ShardOutput::StartRecordStale => self.on_stale_start(),
                 ShardOutput::Fenced => self.on_declared_gone(),
+                ShardOutput::TooOld(level) => {
+                    let data = format!("feature level {level}");
+                    self.fatal_errors.raise(FatalError::VersionTooOld(self.hub.name.clone(), data));
+                }
             }
         }
     }

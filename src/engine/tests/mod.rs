@@ -164,6 +164,7 @@ fn session(id: &str, groups: &[&str]) -> NewSession {
         groups: groups.iter().map(|name| group(name)).collect(),
         reconnection_token: Some(ReconnectionToken("proof".to_owned())),
         state: None,
+        producer: None,
     }
 }
 

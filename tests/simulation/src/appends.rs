@@ -229,6 +229,13 @@ impl World {
 pub(crate) fn summary(records: &[Arc<Record>]) -> String {
     let one = |record: &Arc<Record>| {
         let description = match &record.body {
+            Body::Level(_)
+            | Body::Configured { .. }
+            | Body::Producer(_)
+            | Body::Report(_)
+            | Body::RetrySuppressed { .. }
+            | Body::Invoked(_)
+            | Body::Transaction(_) => record.body.info().name,
             Body::Booted { .. } => "booted",
             Body::Opened(_) => "opened",
             Body::Joined { .. } => "joined",

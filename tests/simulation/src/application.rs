@@ -233,7 +233,8 @@ impl World {
     ) {
         self.next_command += 1;
         self.commands.insert(self.next_command, (at.node, pending));
-        let command = Command { id: CommandId(self.next_command), idempotency_key: request, action };
+        let command =
+            Command { id: CommandId(self.next_command), idempotency_key: request, action, producer: None };
         self.send(at, shard, Input::Command(Box::new(command)), None);
     }
 
@@ -249,6 +250,7 @@ impl World {
         let Some(pending) = self.application_requests.get_mut(&number) else { return };
         let answer = outcome.map(|_| ());
         match outcome {
+            Ok(CommandOutcome::NewEpoch { .. }) => {}
             Err(CommandError::Unavailable) => {
                 return self.schedule_in((20, 500), Event::RetryRequest { number });
             }

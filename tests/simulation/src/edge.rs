@@ -78,6 +78,7 @@ impl World {
                     groups,
                     reconnection_token,
                     state,
+                    producer: None,
                 };
                 self.send(at, shard, OpenRequest { open_id: open, session }.into(), None);
             }

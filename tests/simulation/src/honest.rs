@@ -207,6 +207,7 @@ impl HonestClient {
             }
             Ok(ServerMessage::Control(Downstream::Ack { ack_id, error })) => {
                 world.cover(match error.as_ref().map(|error| error.name) {
+                    Some(ErrorName::Stale | ErrorName::NotKept | ErrorName::Cancelled) => Path::Forbidden,
                     None => Path::Success,
                     Some(ErrorName::Duplicate) => Path::Duplicate,
                     Some(ErrorName::PayloadMismatch) => Path::Mismatch,

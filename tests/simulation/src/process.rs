@@ -298,6 +298,7 @@ impl World {
     fn run_driver_outputs(&mut self, at: HubLocation, shard: usize) {
         while let Some(output) = self.nodes[at].shards[shard].driver.poll_output() {
             match output {
+                ShardOutput::AbortCall(_) | ShardOutput::TooOld(_) => {}
                 ShardOutput::Replayed(folded) => self.on_shard_folded(at, folded),
                 ShardOutput::Live => {}
                 ShardOutput::Append(appending, records) => {

@@ -313,7 +313,7 @@ impl World {
             // An invalid frame is recorded as the end of the batch.
             let _ = serving.reader.decode_into(&serving.attachment, kind, &frame.payload, &mut batch);
         }
-        let ReadBatch { requests, mut end } = batch;
+        let ReadBatch { requests, mut end, .. } = batch;
         if up.is_at_end() {
             end.get_or_insert(ReadEnd::Lost);
         }

@@ -69,6 +69,7 @@ impl Fixture {
             groups: Vec::new(),
             reconnection_token: Some(ReconnectionToken("token".to_owned())),
             state: None,
+            producer: None,
         };
         self.driver.handle(NOW, OpenRequest { open_id: OpenId(self.open_count), session }.into());
     }

@@ -262,7 +262,13 @@ mod tests {
             first_sent_at: None,
         });
         let body = Body::Notified { connection_ids: Vec::new() };
-        Record { key: Key { append: boot, ack: None, request }, time: Time(time), sequence_ack: None, body }
+        Record {
+            key: Key { append: boot, ack: None, request },
+            time: Time(time),
+            sequence_ack: None,
+            body,
+            producer: None,
+        }
     }
 
     #[test]

@@ -79,7 +79,7 @@ fn an_ack_floor_is_written_after_a_second_and_identifies_the_session_by_offset()
     world.commit_all();
     let number = world.log.iter().position(|record| record_summary(record) == "bob opened");
     let session = Offset(number.expect("bob's session") as u64);
-    assert_eq!(logged_ack_floors(&world), [[AckFloor { session, sequence_id: 2 }]]);
+    assert_eq!(logged_ack_floors(&world), [[AckFloor { session, sequence_id: 2, expired: 0 }]]);
     world.wait_ms(ACK_FLOOR_DELAY_MS);
     assert_eq!(
         (world.pending_record_count(), world.shard.are_ack_floors_flushed()),

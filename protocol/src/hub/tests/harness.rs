@@ -372,7 +372,12 @@ impl World {
     pub fn request(&mut self, action: Action, request: Option<IdempotencyKey>, is_strict: bool) -> CommandId {
         let command = CommandId(self.next_id());
         let request = request.map(|key| IdempotencyKey { is_strict, ..key });
-        self.handle(Input::Command(Box::new(Command { id: command, idempotency_key: request, action })));
+        self.handle(Input::Command(Box::new(Command {
+            id: command,
+            idempotency_key: request,
+            action,
+            producer: None,
+        })));
         command
     }
 
@@ -402,6 +407,7 @@ pub(super) fn new_session(id: &str) -> NewSession {
         groups: Vec::new(),
         reconnection_token: Some(ReconnectionToken("secret".to_owned())),
         state: None,
+        producer: None,
     }
 }
 

@@ -349,7 +349,13 @@ fn record(kind: RecordKind, node: u8, key: u8) -> Record {
         _ => Body::Notified { connection_ids: Vec::new() },
     };
     let boot = AppendKey { boot: boot(node), shard: 0, counter: key.into(), resolved_below: 0 };
-    Record { key: Key { append: boot, ack: None, request: None }, time: Time(0), sequence_ack: None, body }
+    Record {
+        key: Key { append: boot, ack: None, request: None },
+        time: Time(0),
+        sequence_ack: None,
+        body,
+        producer: None,
+    }
 }
 
 fn fault_budget(moves: u8, crashes: u8, declared: u8, late: u8) -> FaultBudget {

@@ -250,7 +250,7 @@ impl LogWriter {
             Step::Acked(names, sequence_id) => {
                 let numbers = names.iter().filter_map(|name| self.opened.get(name));
                 let to_ack_floor =
-                    |session: &Offset| AckFloor { session: *session, sequence_id: *sequence_id };
+                    |session: &Offset| AckFloor { session: *session, sequence_id: *sequence_id, expired: 0 };
                 let mut ack_floors: Vec<_> = numbers.map(to_ack_floor).collect();
                 ack_floors.sort_unstable();
                 if ack_floors.is_empty() {
@@ -303,6 +303,12 @@ impl LogWriter {
         let proposer = &mut self.proposers[n as usize % 2];
         let (key, time) = proposer.next_key(Time(n), ack);
         proposer.resolve(key.append.counter);
-        self.log.push(Arc::new(Record { key: Key { request, ..key }, time, sequence_ack, body }));
+        self.log.push(Arc::new(Record {
+            key: Key { request, ..key },
+            time,
+            sequence_ack,
+            body,
+            producer: None,
+        }));
     }
 }

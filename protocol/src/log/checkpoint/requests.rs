@@ -166,6 +166,7 @@ mod tests {
             time: Time(time),
             first_sent_at: is_repeatable.then_some(first_sent_at),
             refusal: refusal.filter(|_| is_repeatable),
+            offset: Default::default(),
         })
     }
 
@@ -195,6 +196,7 @@ mod tests {
             time: Time(time),
             first_sent_at,
             refusal,
+            offset: Default::default(),
         };
         let digest = |id: u128| [id.to_be_bytes(), 2u128.to_be_bytes()].concat();
         let plain = [&[1, 0x0a, 64][..], &digest(1), &digest(1 << 120), &[0x12, 3, 0xac, 0x02, 1]];
@@ -223,6 +225,7 @@ mod tests {
             times: vec![1],
             first_sent_at: vec![1],
             refusals: vec![],
+            offsets: Default::default(),
         };
         let read =
             |page: &stored::RequestsPart| decode_requests(RequestKind::Repeatable, encode_part(1, page));
@@ -244,6 +247,7 @@ mod tests {
             times: vec![0; count],
             first_sent_at: vec![0; count],
             refusals: vec![],
+            offsets: Default::default(),
         };
         assert_eq!(read(&long), Err(CheckpointError::Invalid("list of requests")));
     }

@@ -16,7 +16,7 @@ use crate::wire::{
 proptest! {
     #[test]
     fn chunks_round_trip(sessions in vec(session(), 0..4), pending_notifications in vec(disconnected_event(), 0..2)) {
-        let chunk = ChunkCheckpoint { sessions, pending_notifications };
+        let chunk = ChunkCheckpoint { sessions, pending_notifications, ended_counts: None };
         prop_assert_eq!(ChunkCheckpoint::decode(chunk.encode()), Ok(chunk));
     }
 
@@ -157,6 +157,11 @@ fn session() -> impl Strategy<Value = SessionCheckpoint> {
                     boot_count: boots,
                     opened_offset,
                     ownership,
+                    counts: Default::default(),
+                    invocations: Default::default(),
+                    producer: None,
+                    responses: Default::default(),
+                    unconfirmed: Default::default(),
                 }
             },
         )
@@ -216,6 +221,7 @@ fn hub() -> impl Strategy<Value = HubCheckpoint> {
             plain,
             repeatable,
             evicted_first_sent_at,
+            message_ids: Default::default(),
         },
     );
     let parts = (any::<u64>(), vec(proposer, 0..3), requests, chunk_offsets, vec(node(), 0..3));
@@ -226,6 +232,9 @@ fn hub() -> impl Strategy<Value = HubCheckpoint> {
         requests,
         chunk_offsets,
         nodes,
+        counts: Default::default(),
+        producers: Default::default(),
+        rules: None,
     })
 }
 
@@ -298,6 +307,11 @@ fn session_encoding_is_stable() {
         boot_count: 0,
         opened_offset: Offset(300),
         ownership: Ownership::new(BootId(5), Offset(301)),
+        counts: Default::default(),
+        invocations: Default::default(),
+        producer: None,
+        responses: Default::default(),
+        unconfirmed: Default::default(),
     };
     let fields: [&[u8]; 18] = [
         &[0x0a, 2, b'c', b'1'],
@@ -323,7 +337,11 @@ fn session_encoding_is_stable() {
     let boots = [0x1a, 16, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 5];
     let fields = fields.concat();
     let expected = [&[1, 0x0a, fields.len() as u8][..], &fields, &boots].concat();
-    assert_eq!(ChunkCheckpoint { sessions: vec![session], pending_notifications: vec![] }.encode(), expected);
+    assert_eq!(
+        ChunkCheckpoint { sessions: vec![session], pending_notifications: vec![], ended_counts: None }
+            .encode(),
+        expected
+    );
 }
 
 #[test]
@@ -355,6 +373,7 @@ fn inconsistent_checkpoints_are_rejected() {
                 sessions: vec![session],
                 pending_notifications: vec![],
                 boots: vec![Bytes::from_static(&[0; 16])],
+                ended_counts: None,
             },
         ))
     };
@@ -397,10 +416,14 @@ fn hub_encoding_is_stable() {
             plain: RequestRange { first: 1, next: 300 },
             repeatable: RequestRange { first: 0, next: 2 },
             evicted_first_sent_at: Some(5),
+            message_ids: Default::default(),
         },
         chunk_hashes: Vec::new(),
         chunk_offsets: vec![Offset(7); usize::from(CHUNKS)],
         nodes: Vec::new(),
+        counts: Default::default(),
+        producers: Default::default(),
+        rules: None,
     };
     let expected = [
         &[1, 0x08, 5][..],
@@ -453,7 +476,11 @@ fn event_handler_data_encoding_is_stable() {
         &disconnected_fields,
         &[0x1a, 16, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 5],
     ];
-    let chunk = ChunkCheckpoint { sessions: vec![session], pending_notifications: vec![disconnected] };
+    let chunk = ChunkCheckpoint {
+        sessions: vec![session],
+        pending_notifications: vec![disconnected],
+        ended_counts: None,
+    };
     assert_eq!(chunk.encode(), expected.concat());
 }
 

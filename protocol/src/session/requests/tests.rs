@@ -165,8 +165,13 @@ fn append_all() -> impl FnMut(&Upstream, &BTreeSet<AckId>) -> Slot {
         let boot = AppendKey { boot: BootId(1), shard: 0, counter, resolved_below: 1 };
         let ack = message.ack_id().map(|ack_id| AckKey { ack_id, fingerprint: fingerprint(1) });
         let body = Body::Joined { connection_id: ConnectionId::new("c"), groups: vec![] };
-        let record =
-            Record { key: Key { append: boot, ack, request: None }, time: Time(0), sequence_ack: None, body };
+        let record = Record {
+            key: Key { append: boot, ack, request: None },
+            time: Time(0),
+            sequence_ack: None,
+            body,
+            producer: None,
+        };
         Slot::Append { record: Arc::new(record), outcome: AppendOutcome::Pending }
     }
 }

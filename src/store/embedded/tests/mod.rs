@@ -135,6 +135,7 @@ fn publish_record(number: u64, bytes: usize) -> Arc<Record> {
             payload: Payload { kind: PayloadKind::Binary, bytes: payload.into() },
             metadata: Metadata::default(),
         }),
+        producer: None,
     })
 }
 

@@ -89,7 +89,13 @@ fn record(number: u64, bytes: usize) -> Arc<Record> {
         payload: Payload { kind: PayloadKind::Binary, bytes: vec![7; bytes].into() },
         metadata: Metadata::default(),
     });
-    Arc::new(Record { key: Proposer::first_key(BootId(1)), time: Time(number), sequence_ack: None, body })
+    Arc::new(Record {
+        key: Proposer::first_key(BootId(1)),
+        time: Time(number),
+        sequence_ack: None,
+        body,
+        producer: None,
+    })
 }
 
 fn records(numbers: Range<u64>) -> Vec<Arc<Record>> {

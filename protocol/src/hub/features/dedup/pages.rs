@@ -101,6 +101,7 @@ mod tests {
             time: Time(0),
             first_sent_at: None,
             refusal: None,
+            offset: Default::default(),
         }
     }
 

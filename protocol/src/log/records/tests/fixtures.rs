@@ -263,7 +263,7 @@ fn event_handler_records() -> Vec<(&'static str, Record)> {
 
 /// Ack floors, a boot from a backup, and a refusal.
 fn other_records() -> Vec<(&'static str, Record)> {
-    let ack_floor = |session, sequence_id| AckFloor { session: Offset(session), sequence_id };
+    let ack_floor = |session, sequence_id| AckFloor { session: Offset(session), sequence_id, expired: 0 };
     let ack_floors = vec![ack_floor(3, 17), ack_floor(300, 0), ack_floor(301, 1 << 40)];
     let booted = Body::Booted { notify_disconnected: true, ends_all_sessions: true };
     let mut refused = fixture_record(2, 1, None, None, Body::Refused(Refusal::UnknownUser));
@@ -348,5 +348,5 @@ pub(super) fn fixture_record(
     let ack = ack
         .map(|(ack_id, fingerprint)| AckKey { ack_id, fingerprint: Fingerprint::from_stored(fingerprint) });
     let key = Key { append: AppendKey { boot, shard: 0, counter, resolved_below }, ack, request: None };
-    Record { key, time: Time(1_764_284_400_123), sequence_ack, body }
+    Record { key, time: Time(1_764_284_400_123), sequence_ack, body, producer: None }
 }

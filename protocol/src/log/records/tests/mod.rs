@@ -386,8 +386,9 @@ fn group_name(name: &str) -> GroupName {
 }
 
 fn record() -> impl Strategy<Value = Record> {
-    (key(), any::<u64>(), option::of(any::<u64>()), body())
-        .prop_map(|(key, time, sequence_ack, body)| Record { key, time: Time(time), sequence_ack, body })
+    (key(), any::<u64>(), option::of(any::<u64>()), body()).prop_map(|(key, time, sequence_ack, body)| {
+        Record { key, time: Time(time), sequence_ack, body, producer: None }
+    })
 }
 
 fn key() -> impl Strategy<Value = Key> {
@@ -485,7 +486,7 @@ fn body() -> impl Strategy<Value = Body> {
 }
 
 fn to_ack_floors(ack_floors: &[(u64, u64)]) -> Vec<AckFloor> {
-    let ack_floor = |&(session, sequence_id)| AckFloor { session: Offset(session), sequence_id };
+    let ack_floor = |&(session, sequence_id)| AckFloor { session: Offset(session), sequence_id, expired: 0 };
     ack_floors.iter().map(ack_floor).collect()
 }
 
