@@ -64,17 +64,23 @@
 //!
 //! ## R4: Refuse requests before the append
 //!
-//! Every refusal (for format, permission, publish order, limits or duplicates) happens before the append. The
-//! check uses the applied state plus the session's own pending records. A record that is in the log always
-//! takes effect, except that the fold ignores it in these cases:
+//! Every refusal for format, permission, publish order or limits happens before the append. The check uses the
+//! applied state plus the session's own pending records. A record that is in the log always takes effect,
+//! except that the fold ignores it in these cases:
 //!
-//! * Its key is a duplicate (R8).
+//! * Its key or its message id is a duplicate (R8).
+//! * It presents a producer epoch that is not the current one.
 //! * Its session has ended.
 //! * In a shared log, the gateway that wrote it is gone.
-//! * In a shared log, the record carries a condition that no longer holds.
+//! * It carries a condition that no longer holds.
 //!
-//! A record's condition may depend only on hub-wide state or on the record's own session, so that all shards
-//! and gateways reach the same result.
+//! A record's condition may depend only on hub-wide state or on the record's own session, and its effect on
+//! other sessions only on hub-wide state, so that all shards and gateways reach the same result. Hub-wide state
+//! never depends on a session, the number of shards or local configuration. An ignored record leaves no request
+//! id, message id or ack id behind.
+//!
+//! A gateway's fold may lag behind the log. It refuses a request for good only if later records can't change
+//! the answer. Otherwise it appends the request, and answers with the fold's verdict.
 //!
 //! ## R5: Applying a record reads no clock and enforces no limit
 //!
@@ -98,13 +104,16 @@
 //! Later publishes are refused until the failed publishes have been retried or have timed out. A duplicate
 //! request waits for the outcome of the original. The set of pending requests outlives the socket.
 //!
-//! At any offset, a session has only one owner. The owner releases the session only when its batch is
-//! resolved. The next gateway becomes the owner only after that release, or once the previous owner is gone.
+//! At any offset, a session has only one owner. The owner releases the session only when its batch and
+//! the records of its invocations are resolved. The next gateway becomes the owner only after that release, or once the previous owner is gone.
 //!
-//! ## R8: Every record has a key
+//! ## R8: Every record has a key and a version
 //!
 //! If it is unknown whether an append succeeded, the append is retried with the same key. The fold ignores
 //! the second copy.
+//!
+//! A record is written only if the hub's *feature level* allows its version. The level is in the log, and rises
+//! only when every gateway can read that version.
 //!
 //! ## R9: Memory is bounded
 //!
@@ -147,7 +156,8 @@
 //!
 //! A stored position records how far a consumer, such as a client, has got through its messages. If consuming
 //! a message changes the hub's state, one record both makes that change and advances the position. If the
-//! effect is outside the hub, the position advances only after the effect.
+//! effect is outside the hub, the position advances only after the effect. A record that replaces a stored
+//! value, such as the hub's rules, also names the old one, and is ignored if that differs.
 //!
 //! Sequence acks therefore go into the log, as *ack floors*: the sequence id up to which a client has
 //! acknowledged everything. An ack floor is appended at most one second after the ack, or immediately once
