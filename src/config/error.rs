@@ -99,6 +99,12 @@ pub enum ConfigError {
         "traces_url must be an http or https URL without a user, query or fragment, such as http://127.0.0.1:4318"
     )]
     BadTracesUrl,
+    /// `message_id_metadata` is not a valid metadata key.
+    #[error("{key} must be a metadata key: up to 256 letters, digits and characters of !#$%&'*+-.^_`|~")]
+    BadMetadataKey {
+        /// The key.
+        key: String,
+    },
     /// `admin_key` is invalid.
     #[error(transparent)]
     AdminKey(#[from] AdminKeyError),

@@ -27,8 +27,8 @@ pub use error::ConfigError;
 pub use flat::FlatConfig;
 pub use keys::{
     BadUserEventPattern, ClientAddressFrom, ClientCertificates, Config, Durability, EventFailure,
-    EventHandler, HubOverrides, HubSettings, Idempotency, Oidc, Rates, Store, SystemEvent, TokenUse,
-    UserEventPattern, machine_memory_bytes,
+    EventHandler, HubOverrides, HubSettings, Idempotency, Oidc, RETRY_GUARD_FLAG_SECONDS, Rates, Store,
+    SystemEvent, TokenUse, UserEventPattern, describe_rule_changes, machine_memory_bytes,
 };
 pub use listeners::{Listener, Scheme};
 pub use load::{ClusterOverrides, Overrides, variable_advice};

@@ -2,6 +2,9 @@
 
 use std::net::SocketAddr;
 
+use oncewire_protocol::hub::MESSAGE_ID_BYTES;
+use oncewire_protocol::session::MemoryBudget;
+
 use super::keys::hub_key;
 use super::{
     ClientCertificates, Config, Durability, EventHandler, Oidc, Store, SystemEvent, TokenUse,
@@ -50,6 +53,17 @@ pub enum ConfigWarning {
     ShortAckWindow {
         /// The path of the configuration key.
         key: String,
+    },
+    /// The hubs' message ids can't all be kept in memory.
+    #[error(
+        "message_id_messages_max allows {needed_bytes} bytes of ids in all hubs and shards, but new ids are refused at \
+         {bytes_max}: lower it, or raise message_memory_bytes_max"
+    )]
+    MessageIdMemory {
+        /// The memory of the ids at their limits, in bytes. The general rules count as one hub.
+        needed_bytes: usize,
+        /// The memory that ids may use, in bytes.
+        bytes_max: usize,
     },
     /// The demo is on, and it needs no authentication.
     #[error(
@@ -125,7 +139,17 @@ impl Config {
         for (name, hub) in &self.hubs {
             warnings.extend(handler_warnings(name, &hub.event_handlers));
         }
+        warnings.extend(self.message_id_memory_warning());
         warnings
+    }
+
+    fn message_id_memory_warning(&self) -> Option<ConfigWarning> {
+        let limits = self.distinct_rules().into_iter().filter_map(|(_, rules)| rules.message_ids);
+        let ids: usize = limits.map(|ids| ids.messages_max as usize).sum();
+        let needed_bytes = ids.saturating_mul(MESSAGE_ID_BYTES * usize::from(self.hub_shards));
+        let budget = MemoryBudget::new(usize::try_from(self.message_memory_bytes_max).unwrap_or(usize::MAX));
+        let bytes_max = budget.message_id_bytes_max();
+        (needed_bytes > bytes_max).then_some(ConfigWarning::MessageIdMemory { needed_bytes, bytes_max })
     }
 
     /// Returns true if the operator has set `tls_listen` although TLS is off.

@@ -11,6 +11,7 @@
 //! * `shard/` is the task of one shard.
 //! * `compactor/` writes checkpoints and trims logs.
 //! * `cluster/` coordinates with the other gateways that share the store.
+//! * `rules.rs` keeps each hub's feature level and rules in line with the configuration.
 //! * `stats/` collects statistics for operators.
 //!
 //! Network I/O is left to `edge`, and the storage of logs to `store`.
@@ -23,6 +24,7 @@ mod fatal;
 mod handle;
 mod hubs;
 mod principal;
+mod rules;
 mod shard;
 mod stats;
 mod unavailable;
@@ -40,6 +42,7 @@ pub use oncewire_protocol::hub::{
     MEMBERSHIPS_PER_REQUEST_MAX, Member, NewSession, UserEvent,
 };
 pub use principal::{Principal, client_network};
+pub use rules::{HubRules, RulesChange, RulesDifference};
 pub use stats::{
     EndedSession, HubClusterCounts, HubCounts, ReplayProgress, Throughput, ThroughputMeter,
     USER_BYTES_SHOWN_MAX,
@@ -48,6 +51,7 @@ pub use unavailable::HubUnavailable;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use oncewire_protocol::hub::{CheckpointConfig, ShardConfig};
@@ -94,6 +98,8 @@ pub(crate) struct EngineState {
     checkpoint_config: CheckpointConfig,
     hub_retention: HubRetention,
     hubs: Mutex<HubRegistry>,
+    /// Set if some hub's level or rules could not be brought up to date.
+    rules_need_retry: AtomicBool,
     replay_progress: Arc<ReplayProgress>,
     storage: Arc<StorageMonitor>,
     fatal_errors: FatalErrors,
@@ -162,6 +168,7 @@ impl Engine {
             budget,
             checkpoint_config,
             hub_retention,
+            rules_need_retry: AtomicBool::new(false),
             replay_progress: Arc::default(),
             storage: Arc::default(),
             fatal_errors: FatalErrors::default(),
@@ -237,6 +244,11 @@ impl Engine {
 pub fn shard_config(config: &Config, name: &HubName) -> ShardConfig {
     let hub_config = config.hub(name.as_str());
     let saturating_u32 = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
+    let mut response_bytes_max = ShardConfig::default().response_bytes_max;
+    if config.store == crate::config::Store::Nats {
+        // Only messages of this size are known to fit the `max_payload` of all servers.
+        response_bytes_max = response_bytes_max.min(config.message_bytes_max());
+    }
     ShardConfig {
         outbox: OutboxLimits {
             messages_max: hub_config.outbox_messages_max,
@@ -256,7 +268,7 @@ pub fn shard_config(config: &Config, name: &HubName) -> ShardConfig {
         },
         groups_per_session_max: config.groups_per_session_max,
         closes_on_event_failure: hub_config.on_event_failure == EventFailure::Close,
-        response_bytes_max: 1 << 20,
+        response_bytes_max,
     }
 }
 

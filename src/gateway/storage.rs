@@ -88,7 +88,7 @@ pub fn nats_settings(config: &Config) -> NatsSettings {
         prefix: config.nats_prefix.clone(),
         monitor_urls: config.nats_monitor_urls.clone(),
         hub_log_bytes_max: config.hub_log_bytes_max,
-        message_bytes_max: config.websocket_message_bytes_max.max(config.http_body_bytes_max),
+        message_bytes_max: config.message_bytes_max(),
         hubs_max: config.cluster_hubs_max(),
     }
 }

@@ -159,7 +159,9 @@ async fn execute(
     let key = dedup::idempotency_key(request, &api.config.hub(hub.as_str()), body)?;
     let target = api.engine.command_target(hub).await?;
     // The outcome of a repeatable request is stored in its hub, so start the hub even if it has no sessions.
-    if request.repeatability.is_some() && matches!(target, CommandTarget::NoHub) {
+    if matches!(target, CommandTarget::NoHub)
+        && (request.repeatability.is_some() || api.engine.creates_hub(hub, &action))
+    {
         let principal = Principal::new(request.caller.user().map(UserId::new).as_ref(), None);
         let handle = api.engine.open_hub_for(hub, principal, |_| Ok::<_, RestError>(())).await?;
         return Ok(handle.execute(action, key).await);

@@ -427,6 +427,9 @@ pub struct NodeStatus {
     /// A hash of the hub rules in the gateway's configuration. Absent before record version 3.
     #[prost(fixed64, optional, tag = "15")]
     pub rules_hash: ::core::option::Option<u64>,
+    /// Descriptions of some of the hubs whose rules differ from the gateway's configuration.
+    #[prost(string, repeated, tag = "16")]
+    pub rules_differences: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Raises the hub's feature level. This record keeps version 3 in all later releases.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

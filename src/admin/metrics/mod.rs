@@ -31,7 +31,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use crate::config::Config;
-use crate::engine::{Engine, HubClusterCounts, HubCounts, LocalNodeStatus, MembershipState};
+use crate::engine::{Engine, HubClusterCounts, HubCounts, HubRules, LocalNodeStatus, MembershipState};
 use crate::store;
 use crate::telemetry;
 use cached::CachedMetric;
@@ -111,6 +111,7 @@ impl Exporter {
             session_counts.register(registry);
         }
         register_hubs(registry, engine.hub_counts(), &engine.damaged_hubs());
+        register_rules(registry, engine.hub_rules());
         let is_full = ConstGauge::new(i64::from(engine.is_storage_full()));
         registry.register("storage_full", "1 while publishes are refused for lack of storage space", is_full);
         engine.counters().register(registry);
@@ -161,6 +162,17 @@ fn register_hubs(registry: &mut Registry, mut hubs: Vec<HubCounts>, damaged: &[H
     if hubs.iter().any(|counts| counts.cluster.is_some()) {
         register_cluster_hubs(registry, &hubs);
     }
+}
+
+/// Registers the hubs' levels and rules. Hubs that need attention are the first to get a series.
+fn register_rules(registry: &mut Registry, mut hubs: Vec<(HubName, HubRules)>) {
+    hubs.sort_by_key(|(_, rules)| (rules.difference.is_none(), rules.level));
+    hubs.truncate(LABELLED_HUBS_MAX);
+    let levels = gauge_per_hub(hubs.iter().map(|(hub, rules)| (hub, rules.level.into())));
+    registry.register("hub_feature_level", "Highest record version that the hub's log may contain", levels);
+    let differences = gauge_per_hub(hubs.iter().map(|(hub, rules)| (hub, rules.difference.is_some().into())));
+    let help = "1 while the hub keeps rules that differ from this gateway's configuration";
+    registry.register("hub_rules_differ", help, differences);
 }
 
 fn gauge_per_hub<'a>(values: impl Iterator<Item = (&'a HubName, usize)>) -> HubFamily<Gauge> {

@@ -7,7 +7,9 @@ use std::path::PathBuf;
 
 use clap::Args;
 use clap::builder::BoolishValueParser;
-use oncewire::config::{ClusterOverrides, Config, ConfigError, Durability, Overrides, Secret, Store};
+use oncewire::config::{
+    ClusterOverrides, Config, ConfigError, Durability, Overrides, RETRY_GUARD_FLAG_SECONDS, Secret, Store,
+};
 use oncewire::telemetry::LogFormat;
 
 /// The flags that select and configure the store.
@@ -35,6 +37,22 @@ impl StorageArgs {
             durability: self.durability,
             ..Overrides::default()
         }
+    }
+}
+
+/// The flags that set the rules of all hubs.
+#[derive(Debug, Args)]
+pub struct RuleArgs {
+    /// Publish a message only once if an SDK sends it again after a lost ack. An identical message that is sent
+    /// on purpose right after a reconnect can be dropped. Sets retry_guard_seconds to 10
+    #[arg(long, env = "ONCEWIRE_RETRY_GUARD", value_parser = BoolishValueParser::new())]
+    retry_guard: bool,
+}
+
+impl RuleArgs {
+    /// Returns the value that overrides the general `retry_guard_seconds`, if any.
+    pub fn retry_guard_seconds(&self) -> Option<u32> {
+        self.retry_guard.then_some(RETRY_GUARD_FLAG_SECONDS)
     }
 }
 

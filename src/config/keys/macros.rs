@@ -60,7 +60,7 @@ macro_rules! config_tables {
 
         overridable {$(
             $(#[doc = $doc:literal])*
-            $key:ident: $type:ty = $default:expr $(, range: $range:expr)?;
+            $key:ident: $type:ty = $default:expr $(, range: $range:expr)? $(, reloadable: $reloadable:literal)?;
         )*}
 
         $(#[$hub_attribute:meta])*
@@ -73,7 +73,7 @@ macro_rules! config_tables {
                 $(
                     $(#[doc = $doc])*
                     #[schemars(extend("x-hub-override" = true))]
-                    $key: $type = $default $(, range: $range)?;
+                    $key: $type = $default $(, range: $range)? $(, reloadable: $reloadable)?;
                 )*
             }
         }
@@ -82,7 +82,7 @@ macro_rules! config_tables {
             $(#[$hub_attribute])*
             pub struct HubOverrides {
                 $($hub_keys)*
-                $($(#[doc = $doc])* $key: Option<$type> = None $(, range: $range)?;)*
+                $($(#[doc = $doc])* $key: Option<$type> = None $(, range: $range)? $(, reloadable: $reloadable)?;)*
             }
         }
 

@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 use super::MIB;
 
 /// The default budget is the memory that the process may use, divided by this number. The rest is left for
-/// event handlers, sockets, the store and the allocator.
+/// event handlers, message ids, sockets, the store and the allocator.
 const BUDGET_DIVISOR: u64 = 4;
 /// The budget on a system whose memory is unknown.
 const FALLBACK_BUDGET_BYTES: u64 = 512 * MIB;

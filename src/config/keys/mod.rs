@@ -14,7 +14,8 @@
 //! - `reloadable` lets the key change without a restart. Code must then read it from `ActiveConfig`.
 //!
 //! A key in the `overridable` block can be set both at the top level and under `[hubs."name"]`. It takes only a
-//! `range`. Read it with [`Config::hub`]. If the protocol crate needs it, map it in `engine::shard_config`.
+//! `range` and `reloadable`. Read it with [`Config::hub`]. If the protocol crate needs it, map it in
+//! `engine::shard_config`, or in [`Config::rules`] if all gateways must apply the same value.
 //!
 //! The doc comment gives the unit, and any cost or danger. It does not repeat the default, the range or an enum's
 //! values, which the reference adds. After a change, run `cargo build && node docs/reference/generate.mjs`.
@@ -25,6 +26,7 @@ mod macros;
 mod memory;
 mod oidc;
 mod rates;
+mod rules;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -42,6 +44,7 @@ pub use memory::machine_memory_bytes;
 pub use oidc::{Oidc, TokenUse};
 pub(super) use rates::DEFAULT_BURST_SECONDS;
 pub use rates::Rates;
+pub use rules::{RETRY_GUARD_FLAG_SECONDS, describe_rule_changes};
 
 const MIB: u64 = 1024 * 1024;
 const GIB: u64 = 1024 * MIB;
@@ -353,7 +356,8 @@ config_tables! {
         /// quarter.
         ///
         /// Cost: in addition, events for handlers may use an eighth of this amount (at least 4 MiB), their responses
-        /// a quarter (at least 64 MiB), and undelivered `disconnected` events a quarter (at least 4 MiB).
+        /// a quarter (at least 64 MiB), undelivered `disconnected` events a quarter (at least 4 MiB), and message ids
+        /// and producers a quarter (at least 32 MiB).
         ///
         /// Danger: at the limit, the user, address or hub that uses the most is refused, and its sessions are ended.
         message_memory_bytes_max: u64 = memory::default_budget_bytes(),
@@ -430,6 +434,25 @@ config_tables! {
         /// the user visits could read and publish messages.
         #[serde(skip)]
         is_key_public: bool = false;
+
+        /// True if a change of rules may delete data without `oncewire rules apply`, as with the `dev` command.
+        /// Not a key of the TOML file.
+        #[serde(skip)]
+        confirms_rule_changes: bool = false;
+
+        /// The highest feature level that hubs may rise to. Set it to the previous release's level during an
+        /// upgrade, so that you can still roll back. One gateway's setting holds back the whole cluster. It does
+        /// not lower the level of a hub. Unlimited if unset.
+        ///
+        /// Danger: at level 2, the retry guard, message ids, invocations, transactions, producers and the delivery
+        /// audit are off.
+        feature_level_max: Option<u8> = None, range: 2..=255, example: 3, reloadable: true;
+
+        /// The metadata key whose value is a message's id, in any case. A hub publishes a message only once under
+        /// its id, and refuses other content under that id. Off if unset or empty. This is a hub rule: removing or
+        /// changing it needs `oncewire rules apply`.
+        #[schemars(extend("x-hub-override" = true))]
+        message_id_metadata: Option<String> = None, example: "message-id", reloadable: true;
 
         /// The OpenID Connect providers whose tokens are accepted, one `[[oidc]]` section each.
         #[schemars(length(max = 16))]
@@ -508,6 +531,29 @@ config_tables! {
         /// Danger: if the application makes more requests than this before it retries one, that request may be
         /// executed twice. With `Repeatability-Request-ID`, it gets 412 instead.
         idempotency_requests_max: usize = 100_000, range: 1..=1_000_000;
+
+        /// Time after a resume, in seconds, during which the gateway recognizes a request that an SDK sends again
+        /// under a new ack id, and does not execute it twice. Off if 0. The official SDKs need 10. This is a hub
+        /// rule.
+        ///
+        /// Cost: up to one WebSocket ping a second for each socket that publishes.
+        ///
+        /// Danger: after a lost connection, a message that is meant to equal one from the last second or two before
+        /// the loss can be mistaken for a retry, and dropped.
+        retry_guard_seconds: u32 = 0, range: 0..=3600, reloadable: true;
+
+        /// Time for which a message id is remembered, in seconds. See `message_id_metadata`. This is a hub rule:
+        /// lowering it needs `oncewire rules apply`.
+        message_id_window_seconds: u32 = 300, range: 60..=WEEK_SECONDS, reloadable: true;
+
+        /// Maximum number of remembered message ids per hub. At the limit, the oldest id is dropped, with a
+        /// warning. This is a hub rule: lowering it needs `oncewire rules apply`.
+        ///
+        /// Cost: about 100 bytes of memory per shard for each id. The ids of all hubs may use 3/16 of
+        /// `message_memory_bytes_max`, and at least 24 MiB. Beyond that, messages with new ids are refused.
+        ///
+        /// Danger: a message that is sent again after this many others is published twice.
+        message_id_messages_max: u32 = 100_000, range: 1000..=10_000_000, reloadable: true;
     }
 
     /// The settings of one hub. An unset key inherits the general key of the same name, if there is one.
@@ -532,6 +578,10 @@ config_tables! {
 
         /// The point at which a message of this hub is acknowledged. Overrides the general `durability`.
         durability: Option<Durability> = None;
+
+        /// The metadata key whose value is a message's id, or an empty string for none. Overrides the general
+        /// `message_id_metadata`.
+        message_id_metadata: Option<String> = None, reloadable: true;
     }
 }
 
@@ -540,6 +590,11 @@ impl Config {
     pub fn hub(&self, name: &str) -> HubSettings {
         let no_overrides = HubOverrides::default();
         HubSettings::resolve(self, self.hubs.get(&name.to_ascii_lowercase()).unwrap_or(&no_overrides))
+    }
+
+    /// Returns the size of the largest message that a client or the application may send, in bytes.
+    pub fn message_bytes_max(&self) -> usize {
+        self.websocket_message_bytes_max.max(self.http_body_bytes_max)
     }
 
     /// Returns true if `address` is in [`Config::trusted_proxies`].

@@ -46,6 +46,8 @@ pub struct Overrides {
     pub demo: Option<bool>,
     /// See [`Config::start_with_damaged_hubs`].
     pub start_with_damaged_hubs: Option<bool>,
+    /// See [`Config::retry_guard_seconds`].
+    pub retry_guard_seconds: Option<u32>,
     /// The cluster settings.
     pub cluster: ClusterOverrides,
 }
@@ -116,6 +118,7 @@ impl Overrides {
         replace(&mut config.durability, self.durability);
         replace(&mut config.demo, self.demo);
         replace(&mut config.start_with_damaged_hubs, self.start_with_damaged_hubs);
+        replace(&mut config.retry_guard_seconds, self.retry_guard_seconds);
         replace(&mut config.node_name, self.cluster.node_name);
         replace_list(&mut config.nats_urls, self.cluster.nats_urls);
         replace(&mut config.nats_credentials, self.cluster.nats_credentials);

@@ -7,7 +7,7 @@ mod identity;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 
-use oncewire_protocol::wire::HubName;
+use oncewire_protocol::wire::{HubName, Metadata};
 use serde_json::Value;
 
 use super::keys::hub_key;
@@ -48,7 +48,19 @@ impl Config {
         }
         let values = serde_json::to_value(self).map_err(|_| ConfigError::PathNotUtf8)?;
         check_against_schema("", &values, Self::schema())?;
+        self.check_message_id_keys()?;
         self.check_ack_windows()
+    }
+
+    fn check_message_id_keys(&self) -> Result<(), ConfigError> {
+        const KEY: &str = "message_id_metadata";
+        for (hub, rules) in self.distinct_rules() {
+            if rules.message_id_key().is_some_and(|name| Metadata::new([(name, "")]).is_err()) {
+                let key = if hub.is_empty() { KEY.to_owned() } else { hub_key(hub, KEY) };
+                return Err(ConfigError::BadMetadataKey { key });
+            }
+        }
+        Ok(())
     }
 
     /// Checks that no two enabled listeners need the same port.

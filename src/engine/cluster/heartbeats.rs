@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use futures_util::stream::StreamExt;
 use oncewire_protocol::cluster::{Evacuation, EvacuationScope, PROBE_INTERVAL_MS};
-use oncewire_protocol::log::{Body, BootId, Heartbeat, NodeStatus, Proposer, RECORD_VERSION, Record, Time};
+use oncewire_protocol::log::{Body, BootId, Heartbeat, NodeStatus, Proposer, Record, Time};
 use oncewire_protocol::wire::HubName;
 use tokio::time::{sleep, timeout};
 
@@ -25,6 +25,8 @@ const HUB_DISCOVERY_INTERVAL_MAX: Duration = Duration::from_secs(30);
 const HUB_DISCOVERY_INTERVAL_MIN: Duration = Duration::from_secs(2);
 /// The interval between checks of the hubs whose logs have lost history.
 const LOST_HUB_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// The maximum number of hubs whose differing rules a heartbeat describes.
+const RULES_DIFFERENCES_MAX: usize = 3;
 
 impl Engine {
     /// Runs this gateway's cluster membership until the future is dropped, or until a fatal error, which is
@@ -77,9 +79,15 @@ impl ClusterTask<'_> {
             let next_number = liveness.lock().poll_heartbeat(clock.now());
             if let Some(number) = next_number {
                 let status = node_status(&self.engine.hub_counts(), health(), self.node.clock_skew_ms());
-                let status = NodeStatus { secret_fingerprint: Some(self.secret_fingerprint), ..status };
+                let config = self.engine.0.current_config.get();
+                let status = NodeStatus {
+                    secret_fingerprint: Some(self.secret_fingerprint),
+                    rules_hash: Some(config.rules_hash()),
+                    rules_differences: rules_differences(self.engine),
+                    ..status
+                };
                 let heartbeat =
-                    Heartbeat { node: name.clone(), record_version: RECORD_VERSION, number, status };
+                    Heartbeat { node: name.clone(), record_version: config.feature_level(), number, status };
                 let body = Body::Heartbeat(Box::new(heartbeat));
                 let key = Proposer::first_key(self.engine.0.boot);
                 let record = Record { key, time: wall_clock(), sequence_ack: None, body, producer: None };
@@ -262,6 +270,13 @@ impl ClusterTask<'_> {
         }
         Ok(())
     }
+}
+
+/// Describes the first few hubs whose rules differ from this gateway's configuration.
+fn rules_differences(engine: &Engine) -> Vec<String> {
+    let hubs = engine.hub_rules().into_iter();
+    let differences = hubs.filter_map(|(hub, rules)| Some(format!("hub {hub}: {}", rules.difference?)));
+    differences.take(RULES_DIFFERENCES_MAX).collect()
 }
 
 /// Sums the statistics of all hubs into the status for a heartbeat.

@@ -118,6 +118,13 @@ impl Node {
         !knows_all_peers || self.roster.lock().has_peer_with_more_hubs(now, &self.name)
     }
 
+    /// Returns the highest feature level that all running gateways allow, and the hash of their rules if all
+    /// report the same. Returns `None` until this gateway has listened long enough to know them all.
+    pub(super) fn common_level_and_rules(&self) -> Option<(u8, Option<u64>)> {
+        let knows_all_peers = self.liveness.lock().heartbeats() >= DISCOVERY_HEARTBEATS;
+        self.roster.lock().common_level_and_rules().filter(|_| knows_all_peers)
+    }
+
     /// Fetches the end of the cluster's log, which makes the store detect and record a rollback (a loss of
     /// the newest records).
     ///

@@ -13,6 +13,9 @@ const SILENT_AFTER_MS: u64 = 4 * HEARTBEAT_INTERVAL_MS;
 /// The fingerprint of a gateway's reconnection secret is compared with the others' for this many milliseconds
 /// after its last heartbeat, as measured by `Roster::listened_ms`.
 const FINGERPRINT_TTL_MS: u64 = 15 * HEARTBEAT_INTERVAL_MS;
+/// A gateway holds back the feature level and changes of rules for this many milliseconds after its last
+/// heartbeat, as measured by `Roster::listened_ms`. A silent gateway is declared gone after as long.
+const VOTE_TTL_MS: u64 = 10 * HEARTBEAT_INTERVAL_MS;
 /// A gateway is removed from the roster after this many milliseconds without a heartbeat, as measured by
 /// `Roster::listened_ms`.
 const REMOVE_AFTER_MS: u64 = 5 * 60 * 1000;
@@ -46,6 +49,8 @@ struct RosterEntry {
     received_at: Time,
     /// The value of `Roster::listened_ms` at `received_at`.
     listened_ms: u64,
+    /// The highest feature level that the gateway allows.
+    level: u8,
     status: NodeStatus,
     meter: ThroughputMeter,
     throughput: Throughput,
@@ -66,7 +71,7 @@ impl Roster {
         self.nodes.retain(|_, entry| self.listened_ms < entry.listened_ms + REMOVE_AFTER_MS);
         let entry = self.nodes.entry(heartbeat.node.clone()).or_default();
         (entry.received_at, entry.listened_ms) = (now, self.listened_ms);
-        entry.status = heartbeat.status.clone();
+        (entry.level, entry.status) = (heartbeat.record_version, heartbeat.status.clone());
         entry.throughput = entry.meter.update(sent_at, entry.status.messages_in, entry.status.messages_out);
     }
 
@@ -76,6 +81,15 @@ impl Roster {
             self.nodes.values().filter(|entry| self.listened_ms < entry.listened_ms + FINGERPRINT_TTL_MS);
         let mut fingerprints = recent.filter_map(|entry| entry.status.secret_fingerprint);
         fingerprints.next().is_some_and(|first| fingerprints.any(|other| other != first))
+    }
+
+    /// Returns the highest feature level that all running gateways allow, and the hash of their rules if all
+    /// report the same. Returns `None` if no gateway is known.
+    pub(super) fn common_level_and_rules(&self) -> Option<(u8, Option<u64>)> {
+        let running = self.nodes.values().filter(|entry| self.listened_ms < entry.listened_ms + VOTE_TTL_MS);
+        running
+            .map(|entry| (entry.level, entry.status.rules_hash))
+            .reduce(|a, b| (a.0.min(b.0), a.1.filter(|_| a.1 == b.1)))
     }
 
     /// Returns true if a gateway that is not silent serves more hubs than the named one.
@@ -121,6 +135,28 @@ mod tests {
                 if now < REMOVE_AFTER_MS { vec![now >= SILENT_AFTER_MS, false] } else { vec![false] }
             );
             assert_eq!(roster.has_secret_mismatch(), now < FINGERPRINT_TTL_MS);
+        }
+    }
+
+    #[test]
+    fn a_gateway_holds_back_level_and_rules_through_an_outage_until_others_have_outlasted_it() {
+        let mut roster = Roster::default();
+        let mut hear = |name, record_version, rules_hash, now| {
+            let (node, status) =
+                (NodeName::new(name).unwrap(), NodeStatus { rules_hash, ..NodeStatus::default() });
+            roster.record_heartbeat(
+                Time(now),
+                Time(now),
+                &Heartbeat { node, record_version, number: 1, status },
+            );
+            roster.common_level_and_rules().unwrap()
+        };
+        assert_eq!(hear("a", 3, Some(1), 0), (3, Some(1)));
+        assert_eq!(hear("b", 3, Some(2), 0), (3, None));
+        assert_eq!(hear("b", 2, None, 0), (2, None));
+        for beat in 1..=10 {
+            let expected = if beat < 10 { (2, None) } else { (3, Some(1)) };
+            assert_eq!(hear("a", 3, Some(1), 60_000 + beat * HEARTBEAT_INTERVAL_MS), expected);
         }
     }
 

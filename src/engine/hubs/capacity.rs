@@ -170,7 +170,7 @@ impl Engine {
         let (name, EvictionCandidate { is_empty, .. }) = hubs.open.select_victim(principal, |name| {
             let entry = hubs.entries.get(name)?;
             let handle = entry.live_handle().filter(|handle| handle.is_only_handle())?;
-            Some(EvictionCandidate {
+            (handle.0.is_persistent || !entry.has_lasting_state).then(|| EvictionCandidate {
                 is_empty: !handle.0.counts.has_sessions(),
                 last_used_at: entry.last_used_at,
             })
@@ -189,7 +189,8 @@ impl Engine {
     }
 
     /// Ends the sessions of a hub that has no other handle, and closes it without the usual idle period. A
-    /// hub with an in-memory log is removed instead. The hub stays open if it does not become empty in time.
+    /// hub with an in-memory log is removed instead. The hub stays open if it does not become empty in time, or
+    /// if lasting state would be lost.
     async fn evict_hub(
         self,
         name: HubName,
@@ -197,6 +198,9 @@ impl Engine {
         has_sessions: bool,
     ) -> Result<(), HubUnavailable> {
         let close_sessions = async {
+            if !hub.0.is_persistent && self.check_lasting_state(&name, &hub).await {
+                return false;
+            }
             let selection = Selection::unfiltered(Audience::All);
             let close = Action::Close { selection, reason: EVICTION_REASON.to_owned() };
             (!has_sessions || hub.execute(close, None).await.is_ok()) && hub.wait_until_empty().await

@@ -57,6 +57,8 @@ impl Engine {
                     break;
                 }
                 let idle_time = entry.last_used_at.elapsed();
+                // Ids expire, so the next eviction must look again.
+                entry.has_lasting_state &= entry.live_handle().is_none();
                 match &entry.phase {
                     // An in-memory log is dropped with its shards, so its hub stays open until it is due for
                     // removal.
@@ -65,9 +67,14 @@ impl Engine {
                     Phase::Live(handle) if idle_time >= retention.close_after && handle.is_only_handle() => {
                         closes.push(self.close_if_idle(name.clone(), handle.clone(), entry.last_used_at));
                     }
-                    Phase::Closed if idle_time >= self.removal_delay(name) => {
-                        removals.push(self.spawn_transition(name, entry, Self::remove_hub));
+                    Phase::Closed if idle_time < self.removal_delay(name) => {}
+                    // Only its shards can tell if the state has expired. A later sweep closes or removes it.
+                    Phase::Closed if entry.has_lasting_state => {
+                        removals.push(
+                            self.spawn_transition(name, entry, |engine, name| engine.reopen_hub(name, false)),
+                        );
                     }
+                    Phase::Closed => removals.push(self.spawn_transition(name, entry, Self::remove_hub)),
                     _ => {}
                 }
             }
@@ -121,17 +128,36 @@ impl Engine {
         self.close_empty_hub(name, handle, should_remove).await
     }
 
-    /// Stops the shards of an empty hub, and then closes its log or removes it.
+    /// Finds out and records whether a hub has lasting state. Assumes so if its shards have ended.
+    pub(super) async fn check_lasting_state(&self, name: &HubName, handle: &HubHandle) -> bool {
+        let now = handle.0.clock.now();
+        let query = handle.query_shard(&handle.0.shards[0], move |shard| shard.has_lasting_state(now));
+        let has_lasting_state = query.await.unwrap_or(true);
+        if let Some(entry) = self.0.hubs.lock().entries.get_mut(name) {
+            entry.has_lasting_state = has_lasting_state;
+        }
+        has_lasting_state
+    }
+
+    /// Stops the shards of an empty hub, and then closes its log or removes it. A hub with lasting state is
+    /// closed instead of removed, or stays open if its log is in memory.
     pub(super) async fn close_empty_hub(
         self,
         name: HubName,
         handle: HubHandle,
         should_remove: bool,
     ) -> Result<(), HubUnavailable> {
+        let has_lasting_state = self.check_lasting_state(&name, &handle).await;
+        if has_lasting_state && !handle.0.is_persistent {
+            if let Some(entry) = self.0.hubs.lock().entries.get_mut(&name) {
+                (entry.phase, entry.last_used_at) = (Phase::Live(handle), Instant::now());
+            }
+            return Ok(());
+        }
         let idle_ms = self.idle_time(&name).as_millis() as u64;
         let empty_since = Time(handle.0.clock.now().0.saturating_sub(idle_ms));
         handle.stop_shards().await;
-        if should_remove {
+        if should_remove && !has_lasting_state {
             return self.remove_hub(name).await;
         }
         match self.0.store.close_hub(&name, empty_since).await {

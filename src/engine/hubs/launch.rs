@@ -41,7 +41,7 @@ impl Engine {
     /// Launches a hub. Also returns the time since which it has been empty, if known. `boot` identifies this
     /// start in the hub's log. In a cluster, it also spawns the tasks that detect failures of the hub's other
     /// gateways and this gateway's isolation, and waits for gateways that are no longer connected to the
-    /// store to be declared gone.
+    /// store to be declared gone. The hub has its level and rules when this returns.
     pub(super) async fn launch_hub(
         &self,
         name: &HubName,
@@ -88,8 +88,6 @@ impl Engine {
             }
         };
         let sessions: usize = session_counts.iter().sum();
-        let elapsed_ms = started_at.elapsed().as_millis() as u64;
-        tracing::info!(hub = %name, shards = inboxes.len(), sessions, elapsed_ms, "hub started");
         let handle = HubHandle(Arc::new(HubState {
             epoch,
             clock,
@@ -107,6 +105,9 @@ impl Engine {
             tokio::spawn(self.clone().forward_isolation(handle.clone()));
             self.wait_for_absent_peers(&handle).await;
         }
+        let feature_level = self.wait_for_rules(name, &handle).await;
+        let (shards, elapsed_ms) = (handle.0.shards.len(), started_at.elapsed().as_millis() as u64);
+        tracing::info!(hub = %name, shards, sessions, feature_level, elapsed_ms, "hub started");
         Ok((handle, empty_since))
     }
 

@@ -185,7 +185,8 @@ impl Engine {
                     hubs.open.insert(name);
                 }
                 if mode == LookupMode::StartClosed && matches!(entry.phase, Phase::Closed) {
-                    return Ok(LookupResult::Busy(self.spawn_transition(name, entry, Self::reopen_hub)));
+                    let reopen = |engine: Self, name| engine.reopen_hub(name, true);
+                    return Ok(LookupResult::Busy(self.spawn_transition(name, entry, reopen)));
                 }
                 Ok(LookupResult::Busy(self.spawn_start(name, entry, mode != LookupMode::SkipClosed)))
             }

@@ -14,6 +14,9 @@
 //! handle to it and its shards then report no sessions and nothing in flight. Everything acknowledged is
 //! therefore in its log, and a session that arrives meanwhile starts after the close.
 //!
+//! A hub with *lasting state*, that is, producers or unexpired message ids, is never removed. If its log is in
+//! memory, it is not closed or evicted either.
+//!
 //! A closed hub has no sessions: a resume is definitely refused, and queries treat the hub as nonexistent.
 //!
 //! The number of open hubs is limited (`open_hubs.rs`). At the limit, a hub is evicted so that another can
@@ -48,7 +51,7 @@ use oncewire_protocol::log::BootId;
 use oncewire_protocol::wire::HubName;
 
 use super::stats::LiveCounts;
-use super::{Engine, HubCounts, HubHandle, HubUnavailable, Principal};
+use super::{Engine, HubCounts, HubHandle, HubRules, HubUnavailable, Principal};
 use crate::config::Config;
 use crate::telemetry::LogThrottle;
 use open_hubs::OpenHubs;
@@ -141,6 +144,10 @@ struct Entry {
     duplicate_requests: Arc<AtomicU64>,
     /// The error that keeps the hub out of service, if any. Any sessions that it has are then unavailable.
     failure: Option<HubUnavailable>,
+    /// The hub's level and rules, once it has been started.
+    rules: Option<HubRules>,
+    /// True if the hub had lasting state at the last attempt to close it.
+    has_lasting_state: bool,
 }
 
 enum Phase {
@@ -216,6 +223,40 @@ impl Engine {
         self.0.hubs.lock().entries.len()
     }
 
+    /// Returns the sorted names of the hubs that are known to exist.
+    pub fn hub_names(&self) -> Vec<HubName> {
+        let mut names: Vec<_> = self.0.hubs.lock().entries.keys().cloned().collect();
+        names.sort_unstable();
+        names
+    }
+
+    /// Returns a hub if it is live, without starting it or counting it as used. Fails if it is busy.
+    pub(super) fn peek_hub(&self, name: &HubName) -> Result<Option<HubHandle>, HubUnavailable> {
+        match self.0.hubs.lock().entries.get(name) {
+            Some(Entry { phase: Phase::Busy(_), .. }) => Err(HubUnavailable::Starting),
+            entry => Ok(entry.and_then(Entry::live_handle).cloned()),
+        }
+    }
+
+    pub(super) fn is_shutting_down(&self) -> bool {
+        self.0.hubs.lock().is_shutting_down
+    }
+
+    /// Returns the level and rules of all hubs that have been started, sorted by name.
+    pub fn hub_rules(&self) -> Vec<(HubName, HubRules)> {
+        let with_rules = |name| self.last_rules(&name).map(|rules| (name, rules));
+        self.hub_names().into_iter().filter_map(with_rules).collect()
+    }
+
+    pub(super) fn last_rules(&self, name: &HubName) -> Option<HubRules> {
+        self.0.hubs.lock().entries.get(name)?.rules.clone()
+    }
+
+    /// Stores a hub's level and rules, and returns the previous ones.
+    pub(super) fn set_last_rules(&self, name: &HubName, rules: HubRules) -> Option<HubRules> {
+        self.0.hubs.lock().entries.get_mut(name)?.rules.replace(rules)
+    }
+
     /// Returns the statistics of all live and closed hubs, sorted by name. A closed hub has no sessions.
     pub fn hub_counts(&self) -> Vec<HubCounts> {
         let (mut hubs, closed_counts) = (Vec::new(), LiveCounts::default());
@@ -243,6 +284,8 @@ impl Entry {
             is_new,
             duplicate_requests: Arc::default(),
             failure: None,
+            rules: None,
+            has_lasting_state: false,
         }
     }
 

@@ -108,10 +108,10 @@ impl Engine {
         self.spawn_transition(name, entry, |engine, name| engine.start_hub(name, is_used))
     }
 
-    /// Starts a closed hub for a command of the application, within the limit on open hubs.
-    pub(super) async fn reopen_hub(self, name: HubName) -> Result<(), HubUnavailable> {
+    /// Starts a closed hub within the limit on open hubs. If `is_used` is true, the start resets its idle time.
+    pub(super) async fn reopen_hub(self, name: HubName, is_used: bool) -> Result<(), HubUnavailable> {
         self.wait_for_capacity(&name, false).await.inspect_err(|_| self.set_phase(&name, Phase::Closed))?;
-        self.start_hub(name, true).await
+        self.start_hub(name, is_used).await
     }
 
     /// Waits for capacity, starts a hub, charges it to its sessions' principals and records the outcome in

@@ -115,6 +115,7 @@ pub(super) struct HubContext {
     pub seen_offset: watch::Sender<Offset>,
     session_ends: SessionEndReporter,
     append_failure_throttle: LogThrottle,
+    evicted_ids_throttle: LogThrottle,
     traces: Option<MessageTracer>,
 }
 
@@ -130,6 +131,7 @@ impl HubContext {
             seen_offset: watch::Sender::new(end),
             session_ends: SessionEndReporter::new(name, engine),
             append_failure_throttle: LogThrottle::new("appends to the log failed", format!("hub {name}")),
+            evicted_ids_throttle: LogThrottle::new("message ids were forgotten early", format!("hub {name}")),
             traces: traces::tracer().map(|tracer| MessageTracer::new(tracer, name)),
         }
     }
@@ -301,6 +303,14 @@ impl ShardTask {
             let stats = self.driver.take_stats();
             if stats.ended_for_rollback > 0 {
                 self.hub.session_ends.warn_of_rollback();
+            }
+            if stats.message_ids_evicted_early > 0 && self.hub.evicted_ids_throttle.should_log(Instant::now())
+            {
+                tracing::warn!(
+                    hub = %self.hub.name,
+                    "message ids are forgotten before their time, so a late retry is published again: raise \
+                     message_id_messages_max"
+                );
             }
             self.metrics.on_turn_end(stats);
             self.step_checkpoint();

@@ -104,6 +104,10 @@ fn find_problems(gateways: &GatewayStatuses, exceeded_limit: Option<&str>) -> Ve
         if status.health == "damaged" {
             problems.push(format!("gateway {name} can't start a hub: see its log for details"));
         }
+        for difference in &status.rules_differences {
+            problems
+                .push(format!("the rules in the log differ from those of gateway {name}, in {difference}"));
+        }
         if status.lag_records > LAG_RECORDS_MAX {
             problems.push(format!(
                 "gateway {name} is falling behind the log: check its CPU and its connection to NATS"

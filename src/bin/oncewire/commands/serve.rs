@@ -17,7 +17,7 @@ use super::Cli;
 use crate::access::{
     check_development_key, connection_string, endpoint, parse_access_keys, require_access_key,
 };
-use crate::args::{LoggingArgs, NatsArgs, StorageArgs, parse_secret};
+use crate::args::{LoggingArgs, NatsArgs, RuleArgs, StorageArgs, parse_secret};
 use crate::failure::{Failure, print, usage_failure};
 use crate::process::lifecycle;
 
@@ -75,6 +75,9 @@ pub struct ServeArgs {
 
     #[command(flatten)]
     storage: StorageArgs,
+
+    #[command(flatten)]
+    rules: RuleArgs,
 
     /// URL at which clients reach this gateway. Repeat the flag or use commas for several
     #[arg(
@@ -142,6 +145,7 @@ impl ServeArgs {
             log: self.logging.filter.clone(),
             demo: self.demo.then_some(true),
             start_with_damaged_hubs: self.start_with_damaged_hubs.then_some(true),
+            retry_guard_seconds: self.rules.retry_guard_seconds(),
             cluster: self.node.overrides(),
             ..self.storage.overrides()
         }

@@ -15,7 +15,7 @@ use oncewire::config::{
 use oncewire::telemetry;
 
 use crate::access::DEVELOPMENT_ADDRESS;
-use crate::args::{LoggingArgs, StorageArgs};
+use crate::args::{LoggingArgs, RuleArgs, StorageArgs};
 use crate::failure::{Failure, print, usage_failure};
 use crate::process::lifecycle;
 
@@ -60,6 +60,9 @@ pub struct DevArgs {
     storage: StorageArgs,
 
     #[command(flatten)]
+    rules: RuleArgs,
+
+    #[command(flatten)]
     logging: LoggingArgs,
 
     /// Run the gateway itself. The supervisor passes this flag to its child process
@@ -99,12 +102,14 @@ fn build_config(args: &DevArgs) -> Result<Config, Failure> {
         admin_listen: args.admin_listen.or(Some((args.listen.ip(), admin_port).into())),
         admin_key: Some(Secret::new(DEVELOPMENT_ADMIN_KEY)),
         demo: Some(true),
+        retry_guard_seconds: args.rules.retry_guard_seconds(),
         ..args.storage.overrides()
     };
     if overrides.store == Some(Store::Nats) {
         return Err(usage_failure("dev runs a single gateway; for a cluster, use serve --store nats"));
     }
-    Ok(Config { is_key_public: true, ..Config::from_toml("", overrides).map_err(usage_failure)? })
+    let config = Config::from_toml("", overrides).map_err(usage_failure)?;
+    Ok(Config { is_key_public: true, confirms_rule_changes: true, ..config })
 }
 
 /// Runs the gateway in the supervised child process. After a restart, it listens on the same ports as before,

@@ -1,0 +1,255 @@
+//! Brings each hub's feature level and rules in line with the configuration, and reports why they differ.
+//!
+//! [`RulesStatus::next_action`] decides which change may be made. This module issues those commands when a hub
+//! starts, after a reload and, in a cluster, once a second, because leaders and heartbeats change.
+
+use std::fmt;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::stream::{self, StreamExt};
+use oncewire_protocol::hub::{LEVEL_EXACTLY_ONCE, RulesStatus, Shard, WantedRules};
+use oncewire_protocol::log::Rules;
+use oncewire_protocol::wire::HubName;
+use tokio::time::{sleep, timeout};
+
+use super::{Action, CommandError, CommandTarget, Engine, HubHandle};
+use crate::config::{Config, describe_rule_changes};
+
+/// The interval between checks of the hubs in a cluster, and between retries.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval at which a starting hub checks for its rules.
+const START_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The time after which a check goes on without a hub whose log does not respond.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+/// The maximum number of hubs that are checked at the same time.
+const CONCURRENT_HUBS_MAX: usize = 64;
+
+/// A hub's feature level and rules, as this gateway last saw them.
+#[derive(Debug, Clone)]
+pub struct HubRules {
+    /// The feature level.
+    pub level: u8,
+    /// The rules in force.
+    pub rules: Rules,
+    /// The difference from this gateway's configuration, unless the hub is about to adopt it.
+    pub difference: Option<RulesDifference>,
+}
+
+/// A change of rules that the configuration asks for, and that does not happen by itself.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RulesDifference {
+    changes: String,
+    /// The reason, with its remedy.
+    obstacle: &'static str,
+}
+
+impl RulesDifference {
+    fn find(level: u8, rules: &Rules, wanted: &WantedRules) -> Option<Self> {
+        let obstacle = if *rules == wanted.rules {
+            return None;
+        } else if level.max(wanted.level) < LEVEL_EXACTLY_ONCE {
+            "rules need feature level 3: upgrade all gateways, and raise or remove feature_level_max"
+        } else if rules.loses_data_to(&wanted.rules) && !wanted.may_delete {
+            "the change deletes message ids: correct the configuration, or confirm it with `oncewire rules apply`"
+        } else if !wanted.is_agreed {
+            "the gateways have different rules: give them the same, or choose one's with `oncewire rules apply`"
+        } else {
+            return None;
+        };
+        Some(Self { changes: describe_rule_changes(rules, &wanted.rules), obstacle })
+    }
+}
+
+impl fmt::Display for RulesDifference {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}; {}", self.changes, self.obstacle)
+    }
+}
+
+/// The change that would give a hub the rules of this gateway's configuration.
+pub struct RulesChange {
+    /// The keys that change, with their old and new values.
+    pub changes: String,
+    /// A description of the data that the change deletes, if it is destructive.
+    pub deletes: Option<String>,
+    hub: HubHandle,
+    action: Action,
+}
+
+impl Engine {
+    /// Keeps the level and rules of all running hubs up to date. Never returns.
+    pub async fn run_rules_task(self) {
+        let _guard = self.0.fatal_errors.panic_guard();
+        let mut config = self.0.current_config.subscribe();
+        loop {
+            let is_reloaded = timeout(CHECK_INTERVAL, config.changed()).await.is_ok();
+            let needs_retry = self.0.rules_need_retry.swap(false, Ordering::Relaxed);
+            if is_reloaded || needs_retry || self.0.node.is_some() {
+                self.check_all_rules().await;
+            }
+        }
+    }
+
+    /// Updates the running hubs. A closed hub is updated when it opens, but its difference is reported now.
+    pub(super) async fn check_all_rules(&self) {
+        let config = self.0.current_config.get();
+        let check = async |name: HubName| {
+            let is_done = match self.peek_hub(&name) {
+                Ok(Some(hub)) => {
+                    matches!(timeout(CHECK_TIMEOUT, self.update_rules(&name, &hub)).await, Ok(Ok(_)))
+                }
+                Ok(None) => {
+                    if let Some(HubRules { level, rules, .. }) = self.last_rules(&name) {
+                        self.report_rules(&name, level, &rules, self.wanted_rules(&config, &name).as_ref());
+                    }
+                    true
+                }
+                Err(_) => false,
+            };
+            self.0.rules_need_retry.fetch_or(!is_done, Ordering::Relaxed);
+        };
+        stream::iter(self.hub_names()).for_each_concurrent(CONCURRENT_HUBS_MAX, |name| check(name)).await;
+    }
+
+    /// Waits until all shards of a starting hub have the rules that it must be served with. Returns its level.
+    ///
+    /// If the leader fails meanwhile, this gateway or another takes over. The wait ends early if storage is
+    /// full, because only a running hub can free space, and publishes are refused until then.
+    pub(super) async fn wait_for_rules(&self, name: &HubName, hub: &HubHandle) -> Option<u8> {
+        while self.update_rules(name, hub).await != Ok(true) {
+            if self.is_storage_full() || self.is_shutting_down() || hub.0.shards[0].is_closed() {
+                self.0.rules_need_retry.store(true, Ordering::Relaxed);
+                break;
+            }
+            sleep(START_POLL_INTERVAL).await;
+        }
+        self.last_rules(name).map(|rules| rules.level)
+    }
+
+    /// Issues the commands that are due. Returns false if the hub can't be served yet.
+    async fn update_rules(&self, name: &HubName, hub: &HubHandle) -> Result<bool, CommandError> {
+        loop {
+            let status = hub.rules_status().await?;
+            let config = self.0.current_config.get();
+            let known = self.wanted_rules(&config, name);
+            self.report_rules(name, status.level, &status.rules, known.as_ref());
+            // Until this gateway has heard from all others, it can only tell that nothing is due.
+            let wanted = known.clone().unwrap_or_else(|| own_rules(&config, name));
+            match status.next_action(&wanted) {
+                None => return Ok(!awaits_first_rules(&status, wanted.level)),
+                Some(_) if known.is_none() || self.is_shutting_down() => return Ok(false),
+                Some(action) => {
+                    if matches!(action, Action::Configure { .. }) && status.rules.loses_data_to(&wanted.rules)
+                    {
+                        tracing::warn!(hub = %name, "the new rules delete message ids; only `oncewire dev` does that unasked");
+                    }
+                    hub.execute(action, None).await?;
+                }
+            }
+        }
+    }
+
+    /// Returns the level and rules that a hub should have, or `None` if other gateways may still be unknown.
+    fn wanted_rules(&self, config: &Config, name: &HubName) -> Option<WantedRules> {
+        let own = own_rules(config, name);
+        let Some(node) = &self.0.node else { return Some(own) };
+        let (level, common_hash) = node.common_level_and_rules()?;
+        let is_agreed = common_hash == Some(config.rules_hash());
+        Some(WantedRules { level: own.level.min(level), is_agreed, ..own })
+    }
+
+    /// Records a hub's level and rules, and logs the changes since the last call.
+    fn report_rules(&self, name: &HubName, level: u8, rules: &Rules, wanted: Option<&WantedRules>) {
+        let difference = wanted.and_then(|wanted| RulesDifference::find(level, rules, wanted));
+        let last = self
+            .set_last_rules(name, HubRules { level, rules: rules.clone(), difference: difference.clone() });
+        if last.as_ref().is_some_and(|last| last.level < level) {
+            tracing::info!(hub = %name, feature_level = level, "feature level raised");
+        }
+        if let Some(last) = last.as_ref().filter(|last| last.rules != *rules) {
+            tracing::info!(hub = %name, changes = describe_rule_changes(&last.rules, rules), "rules changed");
+        }
+        if difference != last.and_then(|last| last.difference)
+            && let Some(RulesDifference { changes, obstacle }) = difference
+        {
+            tracing::warn!(hub = %name, changes, "a hub keeps the rules in its log, because {obstacle}");
+        }
+    }
+
+    /// Returns the change that would give a hub the rules of this gateway's configuration, or `None` if it has
+    /// them or does not exist. Opens the hub if it is closed and needs a change.
+    ///
+    /// # Errors
+    /// Fails if the hub is unavailable.
+    pub async fn plan_rules_change(&self, name: &HubName) -> Result<Option<RulesChange>, CommandError> {
+        let rules = self.0.current_config.get().rules(name.as_str());
+        if self.0.node.is_none() && self.last_rules(name).is_some_and(|last| last.rules == rules) {
+            return Ok(None);
+        }
+        let target = self.command_target(name).await.map_err(|_| CommandError::Unavailable)?;
+        let CommandTarget::Hub(hub) = target else { return Ok(None) };
+        hub.catch_up().await?;
+        let status = hub.rules_status().await?;
+        if status.rules == rules {
+            return Ok(None);
+        }
+        let count = hub.query_shard(&hub.0.shards[0], Shard::message_id_count).await?;
+        let deletes = status.rules.loses_data_to(&rules).then(|| {
+            if status.rules.message_id_key() == rules.message_id_key() {
+                format!("the message ids beyond the new limits (the hub has {count})")
+            } else {
+                format!("all message ids (the hub has {count})")
+            }
+        });
+        let changes = describe_rule_changes(&status.rules, &rules);
+        Ok(Some(RulesChange { changes, deletes, action: status.configure(rules), hub }))
+    }
+
+    /// Makes a change, even if it deletes data or other gateways are configured differently.
+    ///
+    /// # Errors
+    /// Fails if the hub is unavailable, its level is too low, or its rules have changed since the plan.
+    pub async fn apply_rules_change(&self, name: &HubName, change: &RulesChange) -> Result<(), CommandError> {
+        change.hub.execute(change.action.clone(), None).await?;
+        // This logs the change. The periodic check makes up for a failure.
+        let is_reported = self.update_rules(name, &change.hub).await.is_ok();
+        self.0.rules_need_retry.fetch_or(!is_reported, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Returns true if `action` must create its hub, because it leaves state there even without sessions.
+    pub fn creates_hub(&self, name: &HubName, action: &Action) -> bool {
+        match action {
+            Action::ChangeProducer(producer) => !producer.is_removed,
+            Action::Send(sent) if !sent.metadata.is_empty() => {
+                let rules = self.0.current_config.get().rules(name.as_str());
+                let id = rules.message_id_key().and_then(|key| sent.metadata.get_ignoring_case(key));
+                id.is_some_and(|id| !id.is_empty())
+            }
+            _ => false,
+        }
+    }
+}
+
+impl HubHandle {
+    /// Returns the level and rules of the shard that is furthest behind.
+    async fn rules_status(&self) -> Result<RulesStatus, CommandError> {
+        let statuses = self.query_all_shards(Shard::rules_status).await?.into_iter();
+        statuses
+            .min_by_key(|status| (status.level, status.configured_offset))
+            .ok_or(CommandError::Unavailable)
+    }
+}
+
+/// Returns the level and rules that a hub would get if this were its only gateway.
+fn own_rules(config: &Config, name: &HubName) -> WantedRules {
+    let (level, rules) = (config.feature_level(), config.rules(name.as_str()));
+    WantedRules { level, rules, is_agreed: true, may_delete: config.confirms_rule_changes }
+}
+
+/// Returns true if the leader of a shared log is about to append its first rules.
+fn awaits_first_rules(status: &RulesStatus, wanted_level: u8) -> bool {
+    let next_level = status.readable_max.map(|readable| status.level.max(wanted_level.min(readable)));
+    status.configured_offset.is_none() && next_level >= Some(LEVEL_EXACTLY_ONCE)
+}
