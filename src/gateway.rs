@@ -308,7 +308,7 @@ impl Gateway {
             engine: engine.clone(),
         });
         let api = if config.metrics && admin_task.is_none() { api.merge(metrics) } else { api };
-        let faults = config.demo.then(|| FaultInjector::new(demo::HUB));
+        let faults = config.demo.then(|| FaultInjector::new(&demo::HUBS));
         let demo = faults.as_ref().map(|faults| {
             demo::router(Demo {
                 config: Arc::clone(&config),

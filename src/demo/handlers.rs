@@ -14,7 +14,7 @@ use super::error::DemoError;
 use super::site::BaseUrl;
 use super::{Demo, HUB, STALL_MILLISECONDS_MAX, USER_BYTES_MAX, json_response};
 use crate::auth::{ClientGrant, SignError};
-use crate::config::{Durability, Store};
+use crate::config::{DEMO_GUARD_HUBS, Durability, Store};
 use crate::edge::Fault;
 use crate::engine;
 use crate::telemetry;
@@ -24,9 +24,11 @@ const TOKEN_VALIDITY_SECONDS: u64 = 60 * 60;
 
 /// The request body of `POST /demo/negotiate`.
 #[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub(super) struct NegotiateRequest {
     user: String,
+    /// If present, selects the hub in which the retry guard is on, or the one in which it is off.
+    retry_guard: Option<bool>,
 }
 
 #[derive(Serialize)]
@@ -37,28 +39,29 @@ struct NegotiateResponse {
     user_id: String,
 }
 
-/// `POST /demo/negotiate`: returns a URL with which the page can open a session in [`HUB`].
+/// `POST /demo/negotiate`: returns a URL with which the page can open a session in one of its hubs.
 pub(super) async fn negotiate(
     State(demo): State<Arc<Demo>>,
     Extension(BaseUrl(base)): Extension<BaseUrl>,
-    JsonBody(NegotiateRequest { user }): JsonBody<NegotiateRequest>,
+    JsonBody(NegotiateRequest { user, retry_guard }): JsonBody<NegotiateRequest>,
 ) -> Result<Response, DemoError> {
     if user.trim().is_empty() || user.len() > USER_BYTES_MAX {
         return Err(DemoError::BadUser);
     }
-    let url = client_url(&demo, &base, &user).map_err(|_| DemoError::SigningFailed)?;
-    Ok(json_response(NegotiateResponse { url: url.into(), hub: HUB, user_id: user }))
+    let hub = retry_guard.map_or(HUB, |is_on| DEMO_GUARD_HUBS[usize::from(is_on)]);
+    let url = client_url(&demo, &base, hub, &user).map_err(|_| DemoError::SigningFailed)?;
+    Ok(json_response(NegotiateResponse { url: url.into(), hub, user_id: user }))
 }
 
 /// Returns a client URL, including an access token, under `base_url`.
 ///
 /// If public URLs are configured, the gateway accepts only tokens signed for one of those URLs. So if
 /// `base_url` is another URL, such as a loopback address, the token is signed for the first public URL.
-fn client_url(demo: &Demo, base_url: &Url, user: &str) -> Result<Url, SignError> {
+fn client_url(demo: &Demo, base_url: &Url, hub: &str, user: &str) -> Result<Url, SignError> {
     let now_unix_seconds = engine::wall_clock().unix_seconds();
     let grant = ClientGrant {
         endpoint: base_url,
-        hub: HUB,
+        hub,
         user_id: Some(user),
         roles: &["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"].map(str::to_owned),
         groups: &[],

@@ -1,7 +1,7 @@
 //! The demo page, which shows reliable delivery under injected faults, and the HTTP endpoints that it calls.
 //!
 //! The demo is for development only and is off by default, because anyone who can reach the page gets access
-//! tokens for [`HUB`] (but no other hub). Pages of other sites can't call its endpoints.
+//! tokens for [`HUBS`] (but no other hub). Pages of other sites can't call its endpoints.
 
 mod body;
 mod error;
@@ -19,12 +19,15 @@ use axum::{Json, Router, middleware};
 use oncewire_protocol::log::BootId;
 
 use crate::auth::AccessKeys;
-use crate::config::Config;
+use crate::config::{Config, DEMO_GUARD_HUBS};
 use crate::edge::FaultInjector;
 use site::Site;
 
-/// The hub that the page uses.
+/// The hub of the lab and the chat.
 pub const HUB: &str = "demo";
+
+/// All hubs that the page uses.
+pub const HUBS: [&str; 3] = [HUB, DEMO_GUARD_HUBS[0], DEMO_GUARD_HUBS[1]];
 
 /// The maximum size of a request body, in bytes.
 pub const BODY_BYTES_MAX: usize = 4096;
@@ -45,7 +48,7 @@ pub struct Demo {
     pub boot: BootId,
     /// True if a supervisor restarts this process when it is killed.
     pub is_supervised: bool,
-    /// The fault injector for the sockets of [`HUB`].
+    /// The fault injector for the sockets of [`HUBS`].
     pub faults: Arc<FaultInjector>,
 }
 

@@ -32,8 +32,9 @@ let isCluster = false;
 
 export type SocketFault = "cut" | "stall" | "lose-next-ack";
 
-export async function negotiate(user: string): Promise<NegotiateResponse> {
-  const response = await post("demo/negotiate", { user });
+/** Gets a client URL. With `retryGuard`, it is for one of the two hubs that compare the retry guard. */
+export async function negotiate(user: string, retryGuard?: boolean): Promise<NegotiateResponse> {
+  const response = await post("demo/negotiate", { user, retryGuard });
   return response.json();
 }
 

@@ -4,6 +4,7 @@
 import "./styles/base.css";
 import "./styles/lab.css";
 import "./styles/tour.css";
+import "./styles/guard.css";
 import "./styles/chat.css";
 
 import { ChatView } from "./chat/chat_view.js";

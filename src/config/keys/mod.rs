@@ -44,7 +44,7 @@ pub use memory::machine_memory_bytes;
 pub use oidc::{Oidc, TokenUse};
 pub(super) use rates::DEFAULT_BURST_SECONDS;
 pub use rates::Rates;
-pub use rules::{RETRY_GUARD_FLAG_SECONDS, describe_rule_changes};
+pub use rules::{DEMO_GUARD_HUBS, RETRY_GUARD_FLAG_SECONDS, describe_rule_changes};
 
 const MIB: u64 = 1024 * 1024;
 const GIB: u64 = 1024 * MIB;
@@ -391,7 +391,8 @@ config_tables! {
         /// Serves the demo page at `/` and its API under `/demo/`, but only for loopback hosts and the hosts of
         /// `public_urls`. `oncewire dev` turns it on.
         ///
-        /// Danger: anyone who can reach it gets access tokens for the hub `demo`, and can disrupt that hub's sockets.
+        /// Danger: anyone who can reach it gets access tokens for the hubs `demo`, `demo_guard_off` and
+        /// `demo_guard_on`, and can disrupt their sockets.
         demo: bool = false;
 
         /// Serves `GET /metrics` on the client listeners, in the OpenMetrics text format. If `admin_listen` is set,

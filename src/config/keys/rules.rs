@@ -8,6 +8,10 @@ use super::Config;
 /// The `retry_guard_seconds` that `--retry-guard` sets. It covers all retries of the official SDKs.
 pub const RETRY_GUARD_FLAG_SECONDS: u32 = 10;
 
+/// The hubs in which the demo page compares a lost ack without and with the retry guard. While the demo is on,
+/// they ignore `retry_guard_seconds`.
+pub const DEMO_GUARD_HUBS: [&str; 2] = ["demo_guard_off", "demo_guard_on"];
+
 impl Config {
     /// Returns the general rules with the hub's overrides applied. `hub` is case-insensitive.
     pub fn rules(&self, hub: &str) -> Rules {
@@ -20,7 +24,12 @@ impl Config {
             window_seconds: settings.message_id_window_seconds,
             messages_max: settings.message_id_messages_max,
         });
-        Rules { retry_guard_seconds: settings.retry_guard_seconds, message_ids }
+        let retry_guard_seconds = match DEMO_GUARD_HUBS {
+            [off, _] if self.demo && hub.eq_ignore_ascii_case(off) => 0,
+            [_, on] if self.demo && hub.eq_ignore_ascii_case(on) => RETRY_GUARD_FLAG_SECONDS,
+            _ => settings.retry_guard_seconds,
+        };
+        Rules { retry_guard_seconds, message_ids }
     }
 
     /// Returns the general rules under the empty name, followed by the hubs whose rules differ from them.
@@ -88,6 +97,15 @@ mod tests {
             "message_id_window_seconds: 300 -> 60"
         );
         assert_eq!([config.rules("B"), load("").rules("a")], [Rules::default(), Rules::default()]);
+    }
+
+    #[test]
+    fn the_demo_fixes_the_guard_of_its_two_hubs_and_of_no_other() {
+        let [off, on] = DEMO_GUARD_HUBS;
+        let seconds = |text| [off, on, "demo"].map(|hub| load(text).rules(hub).retry_guard_seconds);
+        assert_eq!(seconds("demo = true"), [0, 10, 0]);
+        assert_eq!(seconds("demo = true\nretry_guard_seconds = 5"), [0, 10, 5]);
+        assert_eq!(seconds("retry_guard_seconds = 5"), [5, 5, 5]);
     }
 
     #[test]

@@ -13,7 +13,7 @@ import { until, within } from "../../sdk/js/support/waiting.js";
 
 export class DevGateway {
   /** Starts it on free ports of loopback, to be stopped after test `t`, which fails if an error was logged. */
-  static async start(t, { store = "disk", durability = "sync" } = {}) {
+  static async start(t, { store = "disk", durability = "sync", args: more = [] } = {}) {
     const gateway = new DevGateway();
     gateway.folder = await mkdtemp(path.join(os.tmpdir(), "oncewire-browser-"));
     gateway.lines = [];
@@ -29,7 +29,7 @@ export class DevGateway {
     });
     gateway.port = await freePort();
     const args = ["dev", "--tls-self-signed", "--tls-listen", `127.0.0.1:${gateway.port}`, "--listen", "127.0.0.1:0"];
-    args.push("--store", store, "--log-format", "json");
+    args.push("--store", store, "--log-format", "json", ...more);
     if (store === "disk") args.push("--data-dir", path.join(gateway.folder, "data"), "--durability", durability);
     gateway.process = start("oncewire", args, { onLine: (stream, line) => gateway.#hear(stream, line) });
     gateway.process.ended.then(() => (gateway.hasEnded = true), () => (gateway.hasEnded = true));

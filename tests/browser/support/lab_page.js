@@ -109,6 +109,15 @@ export class LabPage {
     for (const name of SUBSCRIBERS) assert.equal(await this.counter(name, "gaps"), 0, `gaps at ${name}`);
   }
 
+  /** Runs the comparison of the retry guard, and asserts that only the hub without it delivers an order twice. */
+  async assertGuardComparison() {
+    await this.page.click('#guard-run[aria-disabled="false"]');
+    await this.page.waitForSelector('#guard-run[aria-disabled="false"]');
+    const shown = (side) => this.page.locator(`#guard-${side} :is(li, b)`).allTextContents();
+    assert.deepEqual(await shown("off"), ["Order 1", "Order 2", "Order 2 again", "Order 3", "1 duplicated."]);
+    assert.deepEqual(await shown("on"), ["Order 1", "Order 2", "Order 3", "Each order arrived once."]);
+  }
+
   async #value(selector) {
     return Number(await this.page.getAttribute(selector, "data-value"));
   }

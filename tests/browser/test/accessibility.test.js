@@ -19,6 +19,8 @@ async function show(page, gateway, view) {
     await page.waitForSelector('.story-box[data-state="good"]');
     await page.click("#fault-reload");
     await page.waitForSelector(".reload:not([hidden])");
+    await page.click("#guard-run");
+    await page.waitForSelector('#guard-run[aria-disabled="false"]');
     for (const summary of await page.locator("summary").all()) await summary.click();
   } else {
     await page.click("#chat-enter");
@@ -97,7 +99,7 @@ test("the page can be operated with the keyboard alone", async (t) => {
   await tabTo("fault-lose-ack");
   await page.keyboard.press("Space");
   await gateway.fault("lose-next-ack");
-  for (const id of ["rate", "fault-flood", "fault-reload"]) await tabTo(id);
+  for (const id of ["rate", "fault-flood", "fault-reload", "guard-run"]) await tabTo(id);
 
   await page.keyboard.press("Shift+Tab");
   await until("the way back to the views", async () => {

@@ -38,6 +38,7 @@ test("a session moves to another gateway when its own is killed, and the page na
   const cluster = await localCluster(t);
   const browser = await Browser.launch(cluster, { breaksConnections: true });
   const lab = await LabPage.open(browser, cluster.origin, "lab-cluster");
+  await lab.assertGuardComparison();
   const session = await lab.connectionId("S1");
   // On a slow machine the killed gateway may be back before its client is.
   for (let kills = 1, hasMoved = false; !hasMoved; kills++) {

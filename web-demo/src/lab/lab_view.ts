@@ -4,6 +4,7 @@
 import { h, onClick, setText } from "../dom.js";
 import { Card } from "./cards.js";
 import { Controls } from "./controls.js";
+import { GuardComparison } from "./guard_comparison.js";
 import { waitingFor } from "./incident.js";
 import { Lab, type ReloadReport } from "./lab.js";
 import { Plot } from "./plots.js";
@@ -58,6 +59,7 @@ export class LabView {
       new TimelineView(lab.timeline, names).element,
       this.#controls.element,
       this.#reload,
+      new GuardComparison().element,
       h("section", { class: "cards", "aria-label": "Publishers and subscribers" }, ...this.#cards.map(({ element }) => element)),
       h(
         "div",

@@ -99,7 +99,7 @@ pub struct ServeArgs {
     )]
     allowed_origins: Vec<AllowedOrigin>,
 
-    /// Also serve the demo page at /. Anyone who can reach it gets access tokens for the hub "demo"
+    /// Also serve the demo page at /. Anyone who can reach it gets access tokens for the demo's hubs
     #[arg(long, env = "ONCEWIRE_DEMO", value_parser = BoolishValueParser::new())]
     demo: bool,
 

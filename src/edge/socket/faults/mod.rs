@@ -1,4 +1,4 @@
-//! Fault injection on the sockets of one hub, to demonstrate how clients recover.
+//! Fault injection on the sockets of some hubs, to demonstrate how clients recover.
 //!
 //! Unless the gateway is given a [`FaultInjector`], no socket is registered and no fault can be injected.
 
@@ -28,9 +28,9 @@ pub enum Fault {
     LoseNextAck,
 }
 
-/// The fault injector for the sockets of one hub.
+/// The fault injector for the sockets of some hubs.
 pub struct FaultInjector {
-    hub: &'static str,
+    hubs: &'static [&'static str],
     /// The newest socket of each session.
     sockets: Mutex<HashMap<ConnectionId, RegisteredSocket>>,
 }
@@ -42,9 +42,9 @@ struct RegisteredSocket {
 }
 
 impl FaultInjector {
-    /// Creates a fault injector for `hub`, which must be in lower case.
-    pub fn new(hub: &'static str) -> Arc<Self> {
-        Arc::new(Self { hub, sockets: Mutex::default() })
+    /// Creates a fault injector for `hubs`, whose names must be in lower case.
+    pub fn new(hubs: &'static [&'static str]) -> Arc<Self> {
+        Arc::new(Self { hubs, sockets: Mutex::default() })
     }
 
     /// Injects a fault into a session's socket. Returns false if the session has no socket on this gateway.
@@ -60,7 +60,7 @@ impl FaultInjector {
 
     /// Returns true if this injector is for `hub`.
     pub(in crate::edge) fn applies_to(&self, hub: &HubName) -> bool {
-        self.hub == hub.as_str()
+        self.hubs.contains(&hub.as_str())
     }
 
     /// Registers a socket until the returned guard is dropped, or a newer socket of the session (one with a

@@ -308,7 +308,7 @@ mod tests {
             let request_limits = RequestLimits { requests_max: 1, request_bytes_max: 1, reply_bytes_max: 1 };
             let outbox = Arc::new(Mutex::new(Outbox::new(Subprotocol::JsonReliable, limits, request_limits)));
             let attach_id = outbox.lock().attach();
-            let (faults, link) = (FaultInjector::new("demo"), Link::new());
+            let (faults, link) = (FaultInjector::new(&["demo"]), Link::new());
             let socket = FaultSocket {
                 connection_id: ConnectionId::new("c"),
                 outbox,
