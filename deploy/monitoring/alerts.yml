@@ -18,6 +18,14 @@ groups:
           summary: Hub {{ $labels.hub }} is damaged
           description: Its clients get 503. Run oncewire log verify, then restore a backup or discard the hub's data.
 
+      - alert: OncewireAuditImbalance
+        expr: oncewire_audit_imbalance > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: The delivery audit of hub {{ $labels.hub }} does not balance
+          description: Messages may have been lost or duplicated. Save GET /api/hubs/HUB/audit, the gateway's log and a backup, and report the bug.
+
       - alert: OncewireAppendsFailing
         expr: sum without (reason) (increase(oncewire_appends_failed_total[5m])) > 0
         for: 1m
@@ -96,7 +104,7 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: A client uses one ack id for different requests
+          summary: A client uses one ack id or message id for different requests
           description: Those requests are not executed. This is a bug in the client.
 
       - alert: OncewireHandlersFailing

@@ -12,10 +12,12 @@
 //! * `compactor/` writes checkpoints and trims logs.
 //! * `cluster/` coordinates with the other gateways that share the store.
 //! * `rules.rs` keeps each hub's feature level and rules in line with the configuration.
+//! * `audit.rs` runs the delivery audit.
 //! * `stats/` collects statistics for operators.
 //!
 //! Network I/O is left to `edge`, and the storage of logs to `store`.
 
+mod audit;
 mod clock;
 mod cluster;
 mod compactor;
@@ -29,6 +31,7 @@ mod shard;
 mod stats;
 mod unavailable;
 
+pub use audit::DeliveryAudit;
 pub use clock::{HubClock, wall_clock};
 pub use cluster::{CLOCK_SKEW_MS_WARNING, LocalNodeStatus, MembershipState, NodeReport};
 pub use event_handlers::{ConnectError, ConnectRequest, ConnectResponse, EventHandlers, NoEventHandlers};

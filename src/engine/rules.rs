@@ -218,6 +218,18 @@ impl Engine {
         Ok(())
     }
 
+    /// Returns the metadata key that a hub takes as the message id, or would take if it were created.
+    ///
+    /// # Errors
+    /// Fails if the hub exists but is unavailable.
+    pub async fn message_id_key(&self, name: &HubName) -> Result<Option<String>, CommandError> {
+        let rules = match self.command_target(name).await.map_err(|_| CommandError::Unavailable)? {
+            CommandTarget::Hub(hub) => hub.rules_status().await?.rules,
+            CommandTarget::NoHub => self.0.current_config.get().rules(name.as_str()),
+        };
+        Ok(rules.message_ids.map(|rules| rules.metadata_key))
+    }
+
     /// Returns true if `action` must create its hub, because it leaves state there even without sessions.
     pub fn creates_hub(&self, name: &HubName, action: &Action) -> bool {
         match action {

@@ -8,7 +8,7 @@ use crate::config::Oidc;
 /// The prefix of Azure's names for rights. It is optional in tokens.
 const AZURE_PREFIX: &str = "Microsoft.SignalRService/WebPubSub/";
 
-/// The right that a REST operation requires. Rights correspond to the data actions of Azure Web PubSub.
+/// The right that a REST operation requires. Most correspond to the data actions of Azure Web PubSub.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Right {
     /// Send to all connections of a hub.
@@ -31,6 +31,12 @@ pub enum Right {
     ConnectionWrite,
     /// Generate client access tokens.
     GenerateToken,
+    /// Read a hub's delivery audit.
+    HubRead,
+    /// Fence and remove producers.
+    ProducerWrite,
+    /// Any of the four rights to send. A transaction needs it before its messages are read and checked.
+    AnySend,
 }
 
 impl Right {
@@ -47,6 +53,9 @@ impl Right {
             Self::ConnectionRead => "clientConnection/read",
             Self::ConnectionWrite => "clientConnection/write",
             Self::GenerateToken => "clientConnection/generateToken/action",
+            Self::HubRead => "hub/read",
+            Self::ProducerWrite => "producer/write",
+            Self::AnySend => "*/send/action",
         }
     }
 
@@ -55,7 +64,14 @@ impl Right {
     fn is_granted_by(self, claimed_right: &str) -> bool {
         match claimed_right {
             "owner" => true,
-            "reader" => matches!(self, Self::GroupRead | Self::UserRead | Self::ConnectionRead),
+            "reader" => {
+                matches!(self, Self::GroupRead | Self::UserRead | Self::ConnectionRead | Self::HubRead)
+            }
+            _ if self == Self::AnySend => {
+                [Self::HubSend, Self::GroupSend, Self::UserSend, Self::ConnectionSend]
+                    .iter()
+                    .any(|right| right.is_granted_by(claimed_right))
+            }
             _ => claimed_right.strip_prefix(AZURE_PREFIX).unwrap_or(claimed_right) == self.name(),
         }
     }

@@ -16,7 +16,7 @@ use crate::telemetry::AuditEntry;
 pub(super) struct RequestAudit(Option<AuditEntry>);
 
 impl RequestAudit {
-    /// Starts the entry, unless the request is a read, or a send while DEBUG-level audit entries are off.
+    /// Starts the entry, unless the request is a read, or publishes while DEBUG-level audit entries are off.
     /// Only the query parameters listed in this function are logged, because others may contain secrets.
     pub(super) fn start(
         &mut self,
@@ -27,7 +27,10 @@ impl RequestAudit {
     ) {
         let (action, parameters): (_, &[&str]) = match kind {
             OperationKind::Send if AuditEntry::is_routine_enabled() => ("send", &["filter", "excluded"]),
+            OperationKind::Transaction if AuditEntry::is_routine_enabled() => ("transaction", &[]),
             OperationKind::Send
+            | OperationKind::Transaction
+            | OperationKind::Audit
             | OperationKind::Exists
             | OperationKind::CheckPermission
             | OperationKind::ListConnections => return,
@@ -38,13 +41,15 @@ impl RequestAudit {
             | OperationKind::BulkRemoveFromGroups => ("remove_from_group", &[]),
             OperationKind::GrantPermission => ("grant", &["targetName"]),
             OperationKind::RevokePermission => ("revoke", &["targetName"]),
+            OperationKind::FenceProducer => ("fence_producer", &[]),
+            OperationKind::RemoveProducer => ("remove_producer", &[]),
             OperationKind::GenerateToken => {
                 ("generate_token", &["userId", "minutesToExpire", "role", "group"])
             }
         };
         let peer = head.extensions.get::<ConnectInfo<SocketAddr>>().map(|peer| peer.ip());
         let audit = AuditEntry::start(actor, peer, action, head.uri.path());
-        self.0 = Some(if kind == OperationKind::Send { audit.routine() } else { audit });
+        self.0 = Some(if kind.publishes() { audit.routine() } else { audit });
         self.set_details(parameters.iter().flat_map(|name| query.get_all(name).map(|value| (*name, value))));
     }
 

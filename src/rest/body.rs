@@ -2,6 +2,7 @@
 
 use std::error::Error;
 use std::fmt;
+use std::marker::PhantomData;
 use std::sync::Arc;
 
 use axum::body::Body;
@@ -67,6 +68,14 @@ impl MediaType {
             Self::Text(charset) => Payload::text(to_utf8(charset, body)?).ok_or_else(invalid_text),
             Self::Json(charset) => Payload::json(json_to_utf8(charset, body)?).ok_or_else(invalid_json),
         }
+    }
+
+    /// Validates a body that must be JSON, and transcodes it to UTF-8.
+    fn checked_json(self, body: Bytes) -> Result<Bytes, RestError> {
+        let Self::Json(charset) = self else { return Err(RestError::unsupported_media_type()) };
+        let body = json_to_utf8(charset, body)?;
+        serde_json::from_slice::<IgnoredAny>(&body).map_err(|_| invalid_json())?;
+        Ok(body)
     }
 }
 
@@ -139,6 +148,19 @@ pub(super) struct ChargedBody {
     charge: MemoryCharge,
 }
 
+impl ChargedBody {
+    /// Returns a JSON body as UTF-8. Also charges for its parsed form, which is `size_factor` times as large.
+    pub(super) fn json(&mut self, media: MediaType, size_factor: usize) -> Result<Bytes, RestError> {
+        self.charge.grow_to(self.bytes.len().saturating_mul(1 + size_factor))?;
+        media.checked_json(self.bytes.clone())
+    }
+}
+
+/// Deserializes a JSON object. serde alone would also accept an array of the field values.
+pub(super) fn parse_object<'a, T: Deserialize<'a>>(json: &'a [u8]) -> Option<T> {
+    serde_json::from_slice(json).ok().filter(|_| json.trim_ascii_start().starts_with(b"{"))
+}
+
 fn read_error(error: &(dyn Error + 'static), bytes_max: usize) -> RestError {
     let mut causes = std::iter::successors(Some(error), |&cause| cause.source());
     if causes.any(|cause| cause.is::<LengthLimitError>()) {
@@ -172,8 +194,8 @@ impl MemoryCharge {
 }
 
 /// Extracts message metadata from headers. The last header for a key wins, and so does the last item of a
-/// comma-separated value.
-pub(super) fn metadata(headers: &HeaderMap) -> Result<Metadata, RestError> {
+/// comma-separated value. The value of `id_key` is kept whole, or different message ids could become equal.
+pub(super) fn metadata(headers: &HeaderMap, id_key: Option<&str>) -> Result<Metadata, RestError> {
     let invalid =
         |reason: &str| RestError::bad_request("Request", format!("Invalid message metadata: {reason}."));
     let mut metadata = MetadataBuilder::default();
@@ -182,10 +204,18 @@ pub(super) fn metadata(headers: &HeaderMap) -> Result<Metadata, RestError> {
         let value = headers.get_all(name).iter().next_back();
         let value =
             value.and_then(|value| value.to_str().ok()).ok_or_else(|| invalid("a value is not ASCII"))?;
-        let value = value.rsplit(',').next().unwrap_or_default().trim();
-        metadata.insert(key, value).map_err(|error| invalid(&error.to_string()))?;
+        let is_id = id_key.is_some_and(|id_key| id_key.eq_ignore_ascii_case(key));
+        let value = if is_id { value } else { value.rsplit(',').next().unwrap_or_default() };
+        metadata.insert(key, value.trim()).map_err(|error| invalid(&error.to_string()))?;
     }
     Ok(metadata.build())
+}
+
+/// Returns true if a metadata header contains a comma.
+pub(super) fn has_metadata_list(headers: &HeaderMap) -> bool {
+    headers
+        .iter()
+        .any(|(name, value)| name.as_str().starts_with(METADATA_PREFIX) && value.as_bytes().contains(&b','))
 }
 
 /// The body of `:addToGroups` or `:removeFromGroups`: the groups, and a filter that selects connections.
@@ -204,60 +234,53 @@ const BULK_SIZE_FACTOR: usize = 8;
 /// The JSON form of a `BulkChange`, before validation.
 #[derive(Deserialize)]
 struct BulkBody {
-    groups: GroupNames,
+    groups: CappedList<String, GROUPS_PER_REQUEST_MAX>,
     filter: Option<String>,
 }
 
-/// A list of group names. Names beyond `GROUPS_PER_REQUEST_MAX` are counted but not stored.
-struct GroupNames {
-    stored: Vec<String>,
-    count: usize,
+/// A list whose elements beyond the first `MAX` are counted but not stored.
+pub(super) struct CappedList<T, const MAX: usize> {
+    pub(super) stored: Vec<T>,
+    pub(super) count: usize,
 }
 
-impl<'de> Deserialize<'de> for GroupNames {
+impl<'de, T: Deserialize<'de>, const MAX: usize> Deserialize<'de> for CappedList<T, MAX> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct GroupNamesVisitor;
+        struct ListVisitor<T, const MAX: usize>(PhantomData<T>);
 
-        impl<'de> Visitor<'de> for GroupNamesVisitor {
-            type Value = GroupNames;
+        impl<'de, T: Deserialize<'de>, const MAX: usize> Visitor<'de> for ListVisitor<T, MAX> {
+            type Value = CappedList<T, MAX>;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a list of strings")
+                f.write_str("a list")
             }
 
-            fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<GroupNames, A::Error> {
-                let mut names = GroupNames { stored: Vec::new(), count: 0 };
-                while names.count < GROUPS_PER_REQUEST_MAX {
-                    let Some(name) = list.next_element()? else { return Ok(names) };
-                    names.stored.push(name);
-                    names.count += 1;
+            fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<Self::Value, A::Error> {
+                let mut list = CappedList { stored: Vec::new(), count: 0 };
+                while list.count < MAX {
+                    let Some(element) = elements.next_element()? else { return Ok(list) };
+                    list.stored.push(element);
+                    list.count += 1;
                 }
-                while list.next_element::<IgnoredAny>()?.is_some() {
-                    names.count += 1;
+                while elements.next_element::<IgnoredAny>()?.is_some() {
+                    list.count += 1;
                 }
-                Ok(names)
+                Ok(list)
             }
         }
 
-        deserializer.deserialize_seq(GroupNamesVisitor)
+        deserializer.deserialize_seq(ListVisitor(PhantomData))
     }
 }
 
 impl BulkChange {
     /// Parses the body of a bulk operation. The content type must be JSON.
     pub(super) fn from_body(media: MediaType, body: &mut ChargedBody) -> Result<Self, RestError> {
-        // Charge for the parsed form too, before it is built.
-        body.charge.grow_to(body.bytes.len().saturating_mul(1 + BULK_SIZE_FACTOR))?;
-        Self::parse(media, body.bytes.clone())
+        Self::parse(&body.json(media, BULK_SIZE_FACTOR)?)
     }
 
-    fn parse(media: MediaType, body: Bytes) -> Result<Self, RestError> {
-        let MediaType::Json(charset) = media else { return Err(RestError::unsupported_media_type()) };
-        let body = json_to_utf8(charset, body)?;
-        serde_json::from_slice::<IgnoredAny>(&body).map_err(|_| invalid_json())?;
-        // Require an object: serde would also accept an array of the field values.
-        let object = serde_json::from_slice(&body).ok().filter(|_| body.trim_ascii_start().starts_with(b"{"));
-        let BulkBody { groups, filter } = object.ok_or_else(|| {
+    fn parse(json: &[u8]) -> Result<Self, RestError> {
+        let BulkBody { groups, filter } = parse_object(json).ok_or_else(|| {
             let message =
                 "The request body is no object with a list of texts `groups` and perhaps a text `filter`.";
             RestError::bad_request("Request", message)
@@ -278,6 +301,10 @@ impl BulkChange {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn parse_bulk(media: MediaType, body: Bytes) -> Result<BulkChange, RestError> {
+        BulkChange::parse(&media.checked_json(body)?)
+    }
 
     fn media(content_type: &str) -> Result<MediaType, u16> {
         let headers = HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_str(content_type).unwrap())]);
@@ -304,8 +331,8 @@ mod tests {
 
     #[test]
     fn an_array_is_not_accepted_as_a_bulk_body() {
-        assert!(BulkChange::parse(MediaType::Json(UTF_8), Bytes::from(r#"[["a"], null]"#)).is_err());
-        assert!(BulkChange::parse(MediaType::Json(UTF_8), Bytes::from(r#" {"groups": ["a"]}"#)).is_ok());
+        assert!(parse_bulk(MediaType::Json(UTF_8), Bytes::from(r#"[["a"], null]"#)).is_err());
+        assert!(parse_bulk(MediaType::Json(UTF_8), Bytes::from(r#" {"groups": ["a"]}"#)).is_ok());
     }
 
     #[test]
@@ -335,10 +362,7 @@ mod tests {
             assert_eq!(payload(UTF_8, bad), Err(400), "{bad:?}");
         }
         let bulk = "\u{FEFF}{\"groups\":[\"g\"]}".as_bytes();
-        assert_eq!(
-            BulkChange::parse(MediaType::Json(UTF_8), Bytes::from_static(bulk)).unwrap().groups.len(),
-            1
-        );
+        assert_eq!(parse_bulk(MediaType::Json(UTF_8), Bytes::from_static(bulk)).unwrap().groups.len(), 1);
         // Plain text keeps its byte order mark.
         let text = MediaType::Text(UTF_8).into_payload(Bytes::from_static("\u{FEFF}hi".as_bytes())).unwrap();
         assert_eq!(text.bytes, "\u{FEFF}hi");
@@ -390,7 +414,7 @@ mod tests {
                 let name = axum::http::HeaderName::from_bytes(name.as_bytes()).unwrap();
                 headers.append(name, HeaderValue::from_bytes(value.as_bytes()).unwrap());
             }
-            metadata(&headers).map(|metadata| {
+            metadata(&headers, None).map(|metadata| {
                 metadata.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>()
             })
         };
@@ -408,7 +432,7 @@ mod tests {
     #[test]
     fn bulk_bodies_are_fully_validated() {
         let read = |body: &'static str| {
-            BulkChange::parse(MediaType::Json(UTF_8), Bytes::from_static(body.as_bytes()))
+            parse_bulk(MediaType::Json(UTF_8), Bytes::from_static(body.as_bytes()))
                 .map_err(|error| error.status.as_u16())
         };
         for everybody in [
@@ -434,8 +458,7 @@ mod tests {
             assert_eq!(read(bad).unwrap_err(), 400, "{bad}");
         }
         let error_message = |body: &'static str| {
-            let error =
-                BulkChange::parse(MediaType::Json(UTF_8), Bytes::from_static(body.as_bytes())).unwrap_err();
+            let error = parse_bulk(MediaType::Json(UTF_8), Bytes::from_static(body.as_bytes())).unwrap_err();
             error.message.into_owned()
         };
         for no_json in ["", "{", "[1", "{\"groups\":[1]", "nul"] {
@@ -451,18 +474,18 @@ mod tests {
         ] {
             assert!(error_message(another_shape).contains("`groups`"), "{another_shape}");
         }
-        assert_eq!(BulkChange::parse(MediaType::Binary, Bytes::new()).unwrap_err().status.as_u16(), 415);
+        assert_eq!(parse_bulk(MediaType::Binary, Bytes::new()).unwrap_err().status.as_u16(), 415);
     }
 
     #[test]
     fn a_request_names_no_more_groups_than_a_session_may_be_in() {
         let names = |count: usize| format!("{{\"groups\":[{}]}}", vec!["\"g\""; count].join(","));
-        let read = |count: usize| BulkChange::parse(MediaType::Json(UTF_8), names(count).into());
+        let read = |count: usize| parse_bulk(MediaType::Json(UTF_8), names(count).into());
         assert_eq!(read(GROUPS_PER_REQUEST_MAX).unwrap().groups.len(), GROUPS_PER_REQUEST_MAX);
         let error = read(GROUPS_PER_REQUEST_MAX + 1).unwrap_err();
         assert_eq!(error.status.as_u16(), 400);
         assert!(error.message.contains("20000 groups"), "{}", error.message);
         let mixed = names(GROUPS_PER_REQUEST_MAX + 1).replace("]}", ",1]}");
-        assert_eq!(BulkChange::parse(MediaType::Json(UTF_8), mixed.into()).unwrap_err().status.as_u16(), 400);
+        assert_eq!(parse_bulk(MediaType::Json(UTF_8), mixed.into()).unwrap_err().status.as_u16(), 400);
     }
 }

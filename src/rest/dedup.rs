@@ -144,7 +144,10 @@ pub(super) fn idempotency_key(
         }));
     }
     let is_deduplicated = match settings.idempotency {
-        Idempotency::Sends | Idempotency::Strict => call.kind == OperationKind::Send,
+        // A late retry of a fence would otherwise fence the producer's successor.
+        Idempotency::Sends | Idempotency::Strict => {
+            call.kind.publishes() || call.kind == OperationKind::FenceProducer
+        }
         Idempotency::All => true,
         Idempotency::Off => false,
     };
@@ -160,6 +163,8 @@ pub(super) fn idempotency_key(
 
 /// Returns the headers that identify a request together with its method, target and body. They are sorted by
 /// name, and values of the same name keep their order.
+///
+/// The producer epoch is not among them, so a producer's successor can safely repeat its requests.
 fn identifying_headers(headers: &HeaderMap) -> Vec<(&str, &[u8])> {
     let is_identifying = |name: &str| {
         name == CONTENT_TYPE.as_str() || name == FIRST_SENT_HEADER || name.starts_with(METADATA_PREFIX)

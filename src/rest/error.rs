@@ -8,6 +8,7 @@ use axum::Json;
 use axum::http::header::{ALLOW, HeaderName, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
+use oncewire_protocol::hub::PRODUCERS_MAX;
 use serde::Serialize;
 
 use super::{CLIENT_REQUEST_ID_HEADER, FIRST_SENT_HEADER, REJECTED, REPEATABILITY_RESULT_HEADER};
@@ -85,8 +86,8 @@ impl RestError {
 
     pub(super) fn unsupported_media_type() -> Self {
         let message = "The content type is not supported. A message is text/plain, application/json or \
-                       application/octet-stream, the groups and the filter of a change are application/json; a charset \
-                       has to be a known one.";
+                       application/octet-stream, a transaction and the groups and filter of a change are \
+                       application/json; a charset has to be a known one.";
         let status = StatusCode::UNSUPPORTED_MEDIA_TYPE;
         Self::new(status, "Error.UnsupportedMediaType", "Content-Type", message)
     }
@@ -210,10 +211,20 @@ impl From<CommandError> for RestError {
                 "Producer",
                 "This producer has been replaced or removed. Nothing was published.",
             ),
-            CommandError::TooManyProducers => Self::conflict(error.to_string()),
-            CommandError::Unavailable | CommandError::BelowLevel | CommandError::Outdated => {
-                Self::unavailable()
+            CommandError::TooManyProducers => Self::new(
+                StatusCode::CONFLICT,
+                "Error.Producer.Conflict",
+                "Producer",
+                format!(
+                    "The hub has {PRODUCERS_MAX} producers already. Remove those that are no longer used."
+                ),
+            ),
+            CommandError::BelowLevel => {
+                let message = "The hub's feature level is too low for this request. It rises when all gateways are \
+                               upgraded, unless feature_level_max holds it back.";
+                Self { message: message.into(), ..Self::unavailable() }
             }
+            CommandError::Unavailable | CommandError::Outdated => Self::unavailable(),
         }
     }
 }

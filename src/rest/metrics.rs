@@ -57,5 +57,9 @@ fn operation_name(kind: OperationKind) -> &'static str {
         OperationKind::CheckPermission => "check_permission",
         OperationKind::ListConnections => "list_connections",
         OperationKind::GenerateToken => "generate_token",
+        OperationKind::Transaction => "transaction",
+        OperationKind::FenceProducer => "fence_producer",
+        OperationKind::RemoveProducer => "remove_producer",
+        OperationKind::Audit => "audit",
     }
 }

@@ -18,9 +18,11 @@ mod error;
 mod list_connections;
 mod metrics;
 mod operations;
+mod producers;
 mod query;
 mod route;
 mod tokens;
+mod transaction;
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -47,8 +49,8 @@ use metrics::RequestMetrics;
 use query::Query;
 use route::Call;
 
-/// Response header set to `true` if the request is a duplicate of one that succeeded. It is not set for a
-/// retry of a repeatable request, which gets the original response.
+/// Response header set to `true` if the request is a duplicate of one that succeeded, or repeats a
+/// message with its id. A retry of a repeatable request gets the original response instead.
 const DUPLICATE_HEADER: HeaderName = HeaderName::from_static("x-oncewire-duplicate");
 /// Request header with the application's id for the request.
 const CLIENT_REQUEST_ID_HEADER: &str = "x-ms-client-request-id";

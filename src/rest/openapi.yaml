@@ -4,7 +4,8 @@ info:
   version: "2024-12-01"
   license: { name: Apache-2.0 }
   description: |
-    Your server uses this API to publish and to manage connections. It is compatible with Azure Web PubSub.
+    Your server uses this API to publish and to manage connections. It is compatible with Azure Web PubSub, and adds
+    transactions, producers and the delivery audit.
 
     A 2xx answer means that the change is in the hub's log and has taken effect. The gateway ignores query parameters that an
     operation does not list. `x-right` names the right that the token of an OpenID Connect provider needs.
@@ -47,6 +48,7 @@ paths:
         - $ref: "#/components/parameters/excluded"
         - $ref: "#/components/parameters/filter"
         - $ref: "#/components/parameters/messageTtlSeconds"
+        - $ref: "#/components/parameters/producer"
       requestBody: { $ref: "#/components/requestBodies/Message" }
       responses:
         "202": { $ref: "#/components/responses/Done" }
@@ -77,6 +79,7 @@ paths:
         - $ref: "#/components/parameters/excluded"
         - $ref: "#/components/parameters/filter"
         - $ref: "#/components/parameters/messageTtlSeconds"
+        - $ref: "#/components/parameters/producer"
       requestBody: { $ref: "#/components/requestBodies/Message" }
       responses:
         "202": { $ref: "#/components/responses/Done" }
@@ -106,6 +109,7 @@ paths:
       parameters:
         - $ref: "#/components/parameters/filter"
         - $ref: "#/components/parameters/messageTtlSeconds"
+        - $ref: "#/components/parameters/producer"
       requestBody: { $ref: "#/components/requestBodies/Message" }
       responses:
         "202": { $ref: "#/components/responses/Done" }
@@ -134,6 +138,7 @@ paths:
       x-right: clientConnection/send/action
       parameters:
         - $ref: "#/components/parameters/messageTtlSeconds"
+        - $ref: "#/components/parameters/producer"
       requestBody: { $ref: "#/components/requestBodies/Message" }
       responses:
         "202": { $ref: "#/components/responses/Done" }
@@ -582,6 +587,103 @@ paths:
         "501": { $ref: "#/components/responses/NotImplemented" }
         "503": { $ref: "#/components/responses/Unavailable" }
 
+  /api/hubs/{hub}/:transaction:
+    parameters:
+      - $ref: "#/components/parameters/hub"
+      - $ref: "#/components/parameters/apiVersion"
+      - $ref: "#/components/parameters/requestId"
+      - $ref: "#/components/parameters/repeatabilityId"
+      - $ref: "#/components/parameters/firstSent"
+      - $ref: "#/components/parameters/repeatabilityClient"
+    post:
+      operationId: sendTransaction
+      summary: Send several messages, all or nothing
+      description: It needs the right to send to each message's receivers.
+      x-right: "*/send/action"
+      parameters:
+        - $ref: "#/components/parameters/producer"
+      requestBody: { $ref: "#/components/requestBodies/Transaction" }
+      responses:
+        "202": { $ref: "#/components/responses/Done" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "409": { $ref: "#/components/responses/Conflict" }
+        "412": { $ref: "#/components/responses/TooOld" }
+        "413": { $ref: "#/components/responses/TooLarge" }
+        "415": { $ref: "#/components/responses/UnsupportedType" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+
+  /api/hubs/{hub}/producers/{name}/:fence:
+    parameters:
+      - $ref: "#/components/parameters/hub"
+      - $ref: "#/components/parameters/producerName"
+      - $ref: "#/components/parameters/apiVersion"
+      - $ref: "#/components/parameters/requestId"
+      - $ref: "#/components/parameters/repeatabilityId"
+      - $ref: "#/components/parameters/firstSent"
+      - $ref: "#/components/parameters/repeatabilityClient"
+    post:
+      operationId: fenceProducer
+      summary: Start a producer's new epoch, so that its earlier instances can't publish
+      x-right: producer/write
+      responses:
+        "200": { $ref: "#/components/responses/Epoch" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "409": { $ref: "#/components/responses/Conflict" }
+        "412": { $ref: "#/components/responses/TooOld" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+
+  /api/hubs/{hub}/producers/{name}:
+    parameters:
+      - $ref: "#/components/parameters/hub"
+      - $ref: "#/components/parameters/producerName"
+      - $ref: "#/components/parameters/apiVersion"
+      - $ref: "#/components/parameters/requestId"
+      - $ref: "#/components/parameters/repeatabilityId"
+      - $ref: "#/components/parameters/firstSent"
+      - $ref: "#/components/parameters/repeatabilityClient"
+    delete:
+      operationId: removeProducer
+      summary: Remove a producer, which also fences it
+      x-right: producer/write
+      responses:
+        "204": { $ref: "#/components/responses/Done" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "412": { $ref: "#/components/responses/TooOld" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+
+  /api/hubs/{hub}/audit:
+    parameters:
+      - $ref: "#/components/parameters/hub"
+      - $ref: "#/components/parameters/apiVersion"
+      - $ref: "#/components/parameters/requestId"
+      - $ref: "#/components/parameters/repeatabilityId"
+      - $ref: "#/components/parameters/firstSent"
+      - $ref: "#/components/parameters/repeatabilityClient"
+    get:
+      operationId: getDeliveryAudit
+      summary: Check that every message has reached each of its receivers once
+      x-right: hub/read
+      parameters:
+        - $ref: "#/components/parameters/auditedConnection"
+      responses:
+        "200": { $ref: "#/components/responses/Audit" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "404": { $ref: "#/components/responses/NotFound" }
+        "412": { $ref: "#/components/responses/TooOld" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+
 components:
   securitySchemes:
     token:
@@ -623,6 +725,22 @@ components:
       required: true
       description: The permission.
       schema: { type: string, enum: [sendToGroup, joinLeaveGroup] }
+    producerName:
+      name: name
+      in: path
+      required: true
+      description: The producer. Case matters.
+      schema: { type: string, pattern: '^[A-Za-z][A-Za-z0-9_.-]{0,127}$' }
+    producer:
+      name: x-oncewire-producer
+      in: header
+      description: The text that `:fence` has returned. Nothing is published unless it is the producer's current epoch.
+      schema: { $ref: "#/components/schemas/Producer" }
+    auditedConnection:
+      name: connectionId
+      in: query
+      description: Audits only this connection. `published` and `suppressed` are still those of the hub.
+      schema: { $ref: "#/components/schemas/Id" }
     apiVersion:
       name: api-version
       in: query
@@ -697,7 +815,7 @@ components:
     requestId:
       name: x-ms-client-request-id
       in: header
-      description: Up to 256 ASCII characters. A send that is retried with the same id is executed once.
+      description: Up to 256 ASCII characters. A send, transaction or fence that is retried with the same id is executed once.
       schema: { type: string }
     repeatabilityId:
       name: Repeatability-Request-ID
@@ -725,6 +843,15 @@ components:
           schema: {}
         application/octet-stream:
           schema: { type: string, format: binary }
+    Transaction:
+      required: true
+      content:
+        application/json:
+          schema:
+            type: object
+            required: [messages]
+            properties:
+              messages: { type: array, minItems: 1, maxItems: 100, items: { $ref: "#/components/schemas/TransactionMessage" } }
     Selection:
       required: true
       content:
@@ -741,7 +868,7 @@ components:
       description: It has taken effect.
       headers:
         x-oncewire-duplicate:
-          description: The request was executed earlier, and not again.
+          description: The request was executed earlier, or the message was published with its id. Nothing was done.
           schema: { type: string, enum: ["true"] }
         Repeatability-Result:
           description: Each retry gets this answer.
@@ -780,6 +907,32 @@ components:
             required: [token]
             properties:
               token: { type: string }
+    Epoch:
+      description: The producer has a new epoch.
+      content:
+        application/json:
+          schema:
+            type: object
+            required: [producer]
+            properties:
+              producer: { $ref: "#/components/schemas/Producer" }
+    Audit:
+      description: The sums. From `owed` on, a message counts once for each receiver.
+      content:
+        application/json:
+          schema:
+            type: object
+            required: [published, suppressed, owed, delivered, acknowledged, expired, waiting, endedUnacknowledged, balanced]
+            properties:
+              published: { type: integer, description: Messages that clients and the application have published. }
+              suppressed: { type: integer, description: Requests that were recognized as duplicates. }
+              owed: { type: integer, description: Messages that were addressed to a session. }
+              delivered: { type: integer, description: Messages that entered a session's outbox. }
+              acknowledged: { type: integer, description: "Messages that were acknowledged, or sent to a client that is not reliable." }
+              expired: { type: integer, description: Messages whose time to live passed before they were sent. }
+              waiting: { type: integer, description: Messages that are still in an outbox. }
+              endedUnacknowledged: { type: integer, description: Messages that were in an outbox when its session ended. }
+              balanced: { type: boolean, description: "For each session, `owed` equals `delivered`, which equals the sum of the last four." }
     Unhealthy:
       description: It takes no work.
       content:
@@ -820,7 +973,9 @@ components:
         application/json:
           schema: { $ref: "#/components/schemas/Error" }
     Conflict:
-      description: A connection would have too many groups or permissions, or another send had this id in `strict` mode.
+      description: >
+        A connection would have too many groups or permissions, or the hub too many producers. Or the producer is fenced, another
+        message had this message id, or another request had this request id in `strict` mode.
       headers:
         x-ms-error-code: { $ref: "#/components/headers/ErrorCode" }
       content:
@@ -885,6 +1040,23 @@ components:
       type: string
       format: filter
       example: userId ne 'bob' and 'lobby' in groups
+    Producer:
+      description: A producer's name and epoch, as `NAME@POSITION`.
+      type: string
+      pattern: '^[A-Za-z][A-Za-z0-9_.-]{0,127}@[0-9a-f]{16}\.(0|[1-9][0-9]{0,18})$'
+      example: billing@3f2a9c1e5b7d0864.17
+    TransactionMessage:
+      description: A message for one group, user or connection. Without any of the three, all connections get it.
+      type: object
+      additionalProperties: false
+      properties:
+        group: { $ref: "#/components/schemas/Group" }
+        user: { $ref: "#/components/schemas/Id" }
+        connection: { $ref: "#/components/schemas/Id" }
+        dataType: { type: string, enum: [json, text, binary, protobuf], default: json }
+        data: { description: "By `dataType`: any JSON but `null`, a string, or base64. Required unless there is `metadata`." }
+        metadata: { type: object, additionalProperties: { type: string } }
+        ttlSeconds: { type: integer, minimum: 0, maximum: 300, default: 0 }
     Error:
       type: object
       required: [code, message, target]

@@ -1,18 +1,22 @@
 //! Executes REST operations by translating them into engine calls.
 
+use axum::Json;
 use axum::body::Body;
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use oncewire_protocol::log::{Audience, Selection, Sent};
-use oncewire_protocol::wire::{GroupName, UserId};
+use oncewire_protocol::log::{Audience, Position, Producer, Selection, Sent};
+use oncewire_protocol::wire::{ConnectionId, GroupName, UserId};
 
 use super::audit::RequestAudit;
 use super::body::{self, BulkChange, ChargedBody, MediaType, MemoryCharge};
 use super::error::RestError;
+use super::producers::{self, NewEpoch};
 use super::query::Query;
 use super::route::{self, Call, OperationKind};
-use super::{DUPLICATE_HEADER, REPEATABILITY_ID_HEADER, Request, RestApi, dedup, list_connections, tokens};
-use crate::engine::{Action, CommandError, CommandOutcome, CommandTarget, Principal};
+use super::{
+    DUPLICATE_HEADER, REPEATABILITY_ID_HEADER, Request, RestApi, dedup, list_connections, tokens, transaction,
+};
+use crate::engine::{Action, CommandError, CommandOutcome, CommandTarget, DeliveryAudit, Principal};
 
 /// Executes the operation of a request.
 pub(super) async fn run(
@@ -33,7 +37,15 @@ pub(super) async fn run(
             Action::Remove { selection: selection(), groups: vec![call.group()?] }
         }
         OperationKind::RemoveFromAllGroups => Action::Remove { selection: selection(), groups: Vec::new() },
+        OperationKind::RemoveProducer => {
+            Action::ChangeProducer(Producer { name_hash: call.producer()?.to_hash(), is_removed: true })
+        }
+        OperationKind::FenceProducer => {
+            Action::ChangeProducer(Producer { name_hash: call.producer()?.to_hash(), is_removed: false })
+        }
         OperationKind::Send => return send(api, request, body).await,
+        OperationKind::Transaction => return transact(api, request, body).await,
+        OperationKind::Audit => return delivery_audit(api, call, query).await,
         OperationKind::Exists => return exists(api, call).await,
         OperationKind::BulkAddToGroups | OperationKind::BulkRemoveFromGroups => {
             return change_groups_in_bulk(api, request, body, audit).await;
@@ -56,9 +68,35 @@ async fn send(api: &RestApi, request: &Request, body: Body) -> Result<Response, 
     let media = MediaType::from_headers(&head.headers)?;
     let body = read_body(api, request, body).await?;
     let payload = media.into_payload(body.bytes.clone())?;
-    let metadata = body::metadata(&head.headers)?;
+    let has_list = body::has_metadata_list(&head.headers);
+    let id_key = if has_list { api.engine.message_id_key(&call.hub).await? } else { None };
+    let metadata = body::metadata(&head.headers, id_key.as_deref())?;
     let action = Action::Send(Sent { selection, ttl_seconds, payload, metadata });
     build_response(request, execute(api, request, action, &body.bytes).await?)
+}
+
+async fn transact(api: &RestApi, request: &Request, body: Body) -> Result<Response, RestError> {
+    let media = json_media_type(request)?;
+    let mut body = read_body(api, request, body).await?;
+    let items = transaction::parse(&body.json(media, 1)?)?;
+    for item in &items {
+        request.caller.authorize(transaction::right_for(item), request.call.hub.as_str())?;
+    }
+    build_response(request, execute(api, request, Action::Transact(items), &body.bytes).await?)
+}
+
+async fn delivery_audit(api: &RestApi, call: &Call, query: &Query) -> Result<Response, RestError> {
+    let session = query.get("connectionId")?;
+    if session.is_some_and(|id| id.trim().is_empty()) {
+        return Err(RestError::bad_request("connectionId", "Invalid connection id."));
+    }
+    // A closed hub has no sessions, but its log has the sums.
+    let audit = match api.engine.command_target(&call.hub).await? {
+        CommandTarget::Hub(hub) => hub.audit(session.map(ConnectionId::new)).await?,
+        CommandTarget::NoHub if session.is_some() => return Err(CommandError::UnknownConnection.into()),
+        CommandTarget::NoHub => DeliveryAudit::default(),
+    };
+    Ok(Json(audit).into_response())
 }
 
 async fn change_groups_in_bulk(
@@ -67,10 +105,7 @@ async fn change_groups_in_bulk(
     body: Body,
     audit: &mut RequestAudit,
 ) -> Result<Response, RestError> {
-    let media = MediaType::from_headers(&request.head.headers)?;
-    if !matches!(media, MediaType::Json(_)) {
-        return Err(RestError::unsupported_media_type());
-    }
+    let media = json_media_type(request)?;
     let mut body = read_body(api, request, body).await?;
     let bulk = BulkChange::from_body(media, &mut body)?;
     audit.add_bulk(&bulk);
@@ -82,6 +117,12 @@ async fn change_groups_in_bulk(
         _ => Action::Remove { selection, groups },
     };
     build_response(request, execute(api, request, action, &body.bytes).await?)
+}
+
+/// Returns the request's media type. Fails unless it is JSON.
+fn json_media_type(request: &Request) -> Result<MediaType, RestError> {
+    let media = MediaType::from_headers(&request.head.headers)?;
+    if matches!(media, MediaType::Json(_)) { Ok(media) } else { Err(RestError::unsupported_media_type()) }
 }
 
 async fn read_body(api: &RestApi, request: &Request, body: Body) -> Result<ChargedBody, RestError> {
@@ -146,46 +187,68 @@ async fn check_permission(api: &RestApi, call: &Call, query: &Query) -> Result<R
     if is_allowed { Ok(call.operation.success_status.into_response()) } else { Err(not_found()) }
 }
 
-/// Executes an action that changes state. `body` is part of the request's identity for deduplication. Opens
-/// the hub if the request is repeatable and the hub does not exist. The outer error means that the action was
-/// not submitted, and the inner result is the hub's response.
+/// The result of an action that succeeded.
+struct Done {
+    /// True if the response says that the request, or its message, is a duplicate.
+    is_duplicate: bool,
+    /// The position that identifies a producer's new epoch.
+    new_epoch: Option<Position>,
+}
+
+/// Executes an action that changes state. `body` is part of the request's identity for deduplication. Creates
+/// the hub if it must remember something. The outer error means that the action was not submitted, and the
+/// inner result is the hub's response.
 async fn execute(
     api: &RestApi,
     request: &Request,
     action: Action,
     body: &[u8],
-) -> Result<Result<CommandOutcome, CommandError>, RestError> {
-    let hub = &request.call.hub;
-    let key = dedup::idempotency_key(request, &api.config.hub(hub.as_str()), body)?;
-    let target = api.engine.command_target(hub).await?;
+) -> Result<Result<Done, CommandError>, RestError> {
+    let Request { call, head, caller, repeatability, .. } = request;
+    let producer = if call.kind.publishes() { producers::presented_epoch(&head.headers)? } else { None };
+    let key = dedup::idempotency_key(request, &api.config.hub(call.hub.as_str()), body)?;
+    let mut target = api.engine.command_target(&call.hub).await?;
     // The outcome of a repeatable request is stored in its hub, so start the hub even if it has no sessions.
     if matches!(target, CommandTarget::NoHub)
-        && (request.repeatability.is_some() || api.engine.creates_hub(hub, &action))
+        && (repeatability.is_some() || api.engine.creates_hub(&call.hub, &action))
     {
-        let principal = Principal::new(request.caller.user().map(UserId::new).as_ref(), None);
-        let handle = api.engine.open_hub_for(hub, principal, |_| Ok::<_, RestError>(())).await?;
-        return Ok(handle.execute(action, key).await);
+        let principal = Principal::new(caller.user().map(UserId::new).as_ref(), None);
+        let hub = api.engine.open_hub_for(&call.hub, principal, |_| Ok::<_, RestError>(())).await?;
+        target = CommandTarget::Hub(hub);
     }
-    Ok(target.execute(action, key).await)
+    let (mut is_duplicate, offset) = match target.execute_as(producer, action, key).await {
+        Ok(CommandOutcome::Executed) => (false, None),
+        Ok(CommandOutcome::Duplicate) => (true, None),
+        Ok(CommandOutcome::NewEpoch { offset, is_duplicate }) => (is_duplicate, Some(offset)),
+        Err(error) => return Ok(Err(error)),
+    };
+    let mut new_epoch = None;
+    if let CommandTarget::Hub(hub) = &target {
+        new_epoch = offset.map(|offset| Position::new(hub.epoch(), offset));
+        // A retry of a repeatable request must get exactly the original response. A duplicate that the hub
+        // does not remember as a request has repeated a message id instead.
+        if let Some(key) = key.filter(|key| is_duplicate && key.is_repeatable()) {
+            is_duplicate = !hub.remembers_request(key).await?;
+        }
+    }
+    Ok(Ok(Done { is_duplicate, new_epoch }))
 }
 
 /// Converts the hub's outcome of an action to the HTTP response.
-fn build_response(
-    request: &Request,
-    outcome: Result<CommandOutcome, CommandError>,
-) -> Result<Response, RestError> {
-    let is_repeatable = request.repeatability.is_some();
-    let outcome = outcome.map_err(|error| match error {
-        CommandError::IdConflict if is_repeatable => RestError::repeatability_rejected(
+fn build_response(request: &Request, outcome: Result<Done, CommandError>) -> Result<Response, RestError> {
+    let Done { is_duplicate, new_epoch } = outcome.map_err(|error| match error {
+        CommandError::IdConflict if request.repeatability.is_some() => RestError::repeatability_rejected(
             StatusCode::BAD_REQUEST,
             REPEATABILITY_ID_HEADER,
             "Another request had this request id.",
         ),
         error => error.into(),
     })?;
-    let mut response = request.call.operation.success_status.into_response();
-    // A retry of a repeatable request must get exactly the original response, so it gets no extra header.
-    if outcome == CommandOutcome::Duplicate && !is_repeatable {
+    let mut response = match new_epoch {
+        Some(position) => Json(NewEpoch::new(request.call.producer()?, position)).into_response(),
+        None => request.call.operation.success_status.into_response(),
+    };
+    if is_duplicate {
         response.headers_mut().insert(DUPLICATE_HEADER, HeaderValue::from_static("true"));
     }
     Ok(response)

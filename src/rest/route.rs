@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 
 use axum::http::{Method, StatusCode};
-use oncewire_protocol::log::{Audience, Permission};
+use oncewire_protocol::log::{Audience, Permission, ProducerName};
 use oncewire_protocol::wire::{ConnectionId, GroupName, HubName, UserId};
 use percent_encoding::percent_decode_str;
 
@@ -29,6 +29,17 @@ pub(super) enum OperationKind {
     CheckPermission,
     ListConnections,
     GenerateToken,
+    Transaction,
+    FenceProducer,
+    RemoveProducer,
+    Audit,
+}
+
+impl OperationKind {
+    /// Returns true if the operation publishes messages.
+    pub(super) fn publishes(self) -> bool {
+        matches!(self, Self::Send | Self::Transaction)
+    }
 }
 
 /// One REST operation: a row of `OPERATIONS`.
@@ -86,6 +97,10 @@ const OPERATIONS: &[Operation] = &operations! {
     HEAD   "permissions/{permission}/connections/{connection}" CheckPermission      ConnectionRead  OK         ["targetName"];
     GET    "groups/{group}/connections"                        ListConnections      GroupRead       OK         ["maxpagesize", "top", "continuationToken"];
     POST   ":generateToken"                                    GenerateToken        GenerateToken   OK         ["userId", "role", "group", "minutesToExpire", "clientType"];
+    POST   ":transaction"                                      Transaction          AnySend         ACCEPTED   [];
+    POST   "producers/{name}/:fence"                           FenceProducer        ProducerWrite   OK         [];
+    DELETE "producers/{name}"                                  RemoveProducer       ProducerWrite   NO_CONTENT [];
+    GET    "audit"                                             Audit                HubRead         OK         ["connectionId"];
 };
 
 /// Number of path segments before an operation's pattern: `api`, `hubs` and the hub name.
@@ -121,8 +136,9 @@ pub(super) struct Call {
     user_id: Option<UserId>,
     connection_id: Option<ConnectionId>,
     permission: Option<Permission>,
-    /// The zero-based indices of the path segments that name a group, a user or a connection. These
-    /// are case-sensitive when the path is compared with a token's audience.
+    producer: Option<ProducerName>,
+    /// The zero-based indices of the path segments that name a group, a user, a connection or a producer.
+    /// These are case-sensitive when the path is compared with a token's audience.
     pub(super) name_segments: Vec<usize>,
 }
 
@@ -199,6 +215,7 @@ impl RouteMatch<'_> {
             user_id: None,
             connection_id: None,
             permission: None,
+            producer: None,
             name_segments: Vec::new(),
         };
         for PathParameter { placeholder, index, segment } in path_parameters {
@@ -212,6 +229,7 @@ impl RouteMatch<'_> {
                 "user" if !is_blank => call.user_id = Some(UserId::new(&text)),
                 "connection" if !is_blank => call.connection_id = Some(ConnectionId::new(&text)),
                 "permission" => call.permission = Some(parse_permission(&text)?),
+                "name" => call.producer = Some(parse_producer_name(&text)?),
                 _ => return Err(RestError::bad_request("Request", format!("Invalid {placeholder} id."))),
             }
         }
@@ -222,6 +240,11 @@ impl RouteMatch<'_> {
 /// Validates a group name. `target` names the part of the request that an error refers to.
 pub(super) fn parse_group_name(target: &'static str, name: &str) -> Result<GroupName, RestError> {
     GroupName::new(name).map_err(|_| RestError::bad_request(target, "Invalid group name."))
+}
+
+fn parse_producer_name(name: &str) -> Result<ProducerName, RestError> {
+    ProducerName::new(name)
+        .map_err(|error| RestError::bad_request("Request", format!("Invalid producer name: {error}.")))
 }
 
 fn parse_permission(name: &str) -> Result<Permission, RestError> {
@@ -251,6 +274,11 @@ impl Call {
     /// Returns the connection id in the path. Only for operations whose pattern has `{connection}`.
     pub(super) fn connection_id(&self) -> Result<ConnectionId, RestError> {
         self.connection_id.clone().ok_or_else(RestError::no_such_operation)
+    }
+
+    /// Returns the producer in the path. Only for operations whose pattern has `{name}`.
+    pub(super) fn producer(&self) -> Result<&ProducerName, RestError> {
+        self.producer.as_ref().ok_or_else(RestError::no_such_operation)
     }
 
     /// Returns the permission in the path. Only for operations whose pattern has `{permission}`.

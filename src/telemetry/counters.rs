@@ -95,13 +95,37 @@ macro_rules! label_values {
 }
 
 label_values! {
+    /// An outcome of the deduplication by message id.
+    MessageIdEvent by "result" {
+        /// A publish repeated a message with its id, and was not executed.
+        Duplicate = "duplicate",
+        /// A publish was refused, because a different message had its id.
+        PayloadMismatch = "payload_mismatch",
+        /// An id was forgotten within its window, because of `message_id_messages_max`.
+        EvictedEarly = "evicted_early",
+    }
+}
+
+label_values! {
+    /// The way in which an invocation was answered.
+    InvocationResult by "result" {
+        /// With the response of its own handler call.
+        Executed = "executed",
+        /// With the response of an earlier invocation that had its id.
+        Replayed = "replayed",
+        /// With an error.
+        Failed = "failed",
+    }
+}
+
+label_values! {
     /// The result in the ack of a client's request.
     AckResult by "result" {
         /// The request was executed.
         Success = "success",
         /// The request had already been executed.
         Duplicate = "duplicate",
-        /// The ack id was already used for a different request.
+        /// The ack id or the message id was already used for a different request.
         PayloadMismatch = "payload_mismatch",
         /// The client lacks a permission.
         Forbidden = "forbidden",
@@ -404,6 +428,10 @@ macro_rules! counters {
 counters! {
     /// Acks sent in response to client requests.
     acks: AckResult,
+    /// Publishes that had a known message id, and ids that were forgotten early.
+    message_ids: MessageIdEvent,
+    /// Invocations that were answered.
+    invocations: InvocationResult,
     /// Attempts to resume a session.
     recoveries: RecoveryResult,
     /// Finished trace spans, by export result.

@@ -62,6 +62,10 @@ metrics! {
     bytes_out: Counter = Counter::default() => "messages_out_bytes",
     /// Messages that were unacknowledged when their session was resumed.
     redelivered: Counter = Counter::default() => "messages_redelivered",
+    /// Transactions of clients and REST callers that took effect.
+    transactions: Counter = Counter::default() => "transactions",
+    /// Publishes and transactions refused because their producer was replaced or removed.
+    publishes_fenced: Counter = Counter::default() => "publishes_fenced",
     /// Client requests delayed by a rate limit.
     throttled: Counter = Counter::default() => "requests_throttled",
     /// Sessions ended for exceeding a rate limit.

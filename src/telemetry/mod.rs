@@ -26,8 +26,9 @@ use tracing_subscriber::{Layer, Registry, fmt, reload};
 pub use audit::{AuditEntry, truncate_with_ellipsis};
 pub use counters::{
     AckResult, AppendFailure, ConnectionRejection, CounterVec, Counters, EventFailure, Eviction,
-    KeyFetchResult, LabelValue, NodeSuspicion, RecoveryDelay, RecoveryRefusal, RecoveryResult, RequestAbort,
-    RestRefusal, SessionEnd, SocketEnd, SpanResult, TokenRefusal, UpgradeRefusal,
+    InvocationResult, KeyFetchResult, LabelValue, MessageIdEvent, NodeSuspicion, RecoveryDelay,
+    RecoveryRefusal, RecoveryResult, RequestAbort, RestRefusal, SessionEnd, SocketEnd, SpanResult,
+    TokenRefusal, UpgradeRefusal,
 };
 pub use log_throttle::{KeyedLogThrottle, LogThrottle};
 pub use log_writer::LOG_BYTES_MAX;

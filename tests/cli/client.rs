@@ -238,3 +238,41 @@ fn listen_ends_when_its_pipe_is_closed_without_waiting_for_a_message() {
     drop(listener.child.stdout.take());
     assert_eq!(listener.end(), (Some(141), String::new()));
 }
+
+#[test]
+fn send_publishes_an_id_once_however_often_it_runs() {
+    let config = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&config, "message_id_metadata = 'message-id'\n[hubs.other]\nmessage_id_metadata = 'key'")
+        .unwrap();
+    let mut dev = Dev::start(&["--config", config.path().to_str().unwrap()]);
+    let listener = start_listener(&mut dev.command(&["listen", "g"]));
+    let send = |dev: &Dev, arguments: &[&str]| run_to_completion(dev.command(&["send", "g"]).args(arguments));
+    let silent_success = (0, String::new(), String::new());
+    assert_eq!(send(&dev, &["--id", "1", "a"]), silent_success);
+    dev.kill();
+    assert_exits(send(&dev, &["--id", "1", "a"]), 0, "duplicate");
+    assert_exits(send(&dev, &["--id", "1", "b"]), 1, "PayloadMismatch: Another message");
+    let with_key = ["--hub", "other", "--id-key", "key", "--id", "1", "b"];
+    assert_eq!(send(&dev, &with_key), silent_success);
+    assert_exits(send(&dev, &with_key), 0, "duplicate");
+    for arguments in
+        [&["--id", ""][..], &["--id", "é"], &["--id", "2", "--id-key", "a b"], &["--id-key", "key"]]
+    {
+        assert_exits(send(&dev, &[arguments, &["never"]].concat()), 2, "--id");
+    }
+    assert_exits(with_input(&mut dev.command(&["send", "g", "--id", "2"]), "c\nnever\n"), 2, "a second line");
+    assert_eq!(send(&dev, &["d"]), silent_success);
+    assert_eq!([listener.line(), listener.line(), listener.line()], ["a", "c", "d"]);
+}
+
+#[test]
+fn token_accepts_only_a_well_formed_producer_role() {
+    let token = |role| {
+        run_to_completion(&mut oncewire(&["token", "--hub", "chat", "--access-key", KEY, "--role", role]))
+    };
+    let role = "oncewire.producer.billing@0123456789abcdef.7";
+    let (code, url, stderr) = token(role);
+    assert_eq!((code, stderr.as_str()), (0, ""));
+    assert_eq!(verify(url.trim_end(), "127.0.0.1:7080", "chat", KEY, 0).unwrap().roles, [role]);
+    assert_exits(token("oncewire.producer.billing"), 2, "NAME@POSITION");
+}

@@ -263,3 +263,26 @@ fn damage_in_a_log_is_found_and_its_location_reported() {
         assert!(stdout.contains("damaged: ") && stdout.contains("00000000000000000000.redb"), "{stdout}");
     }
 }
+
+#[test]
+fn audit_exits_with_0_if_balanced_1_if_a_hub_fails_and_2_for_wrong_usage() {
+    let directory = tempfile::tempdir().unwrap();
+    let audit =
+        |arguments: &[&str]| run_to_completion(oncewire_in(directory.path(), &["audit"]).args(arguments));
+    serve_once(directory.path());
+    for arguments in
+        [&[][..], &["--data-dir", "nowhere"], &["--data-dir", "data", "--hub", "nobody"], &["--unknown"]]
+    {
+        let (code, stdout, stderr) = audit(arguments);
+        assert_eq!((code, stdout.as_str()), (2, ""), "{arguments:?}: {stderr}");
+    }
+    copy_hub(directory.path());
+    std::fs::write(directory.path().join("data/hubs/other/meta.redb"), "nonsense").unwrap();
+    let (code, stdout, _) = audit(&["--data-dir", "data", "--hub", "chat"]);
+    assert!(code == 0 && stdout.starts_with("hub chat: balanced\n  published: 0\n"), "{stdout}");
+    let (code, stdout, _) = audit(&["--data-dir", "data"]);
+    assert!(
+        code == 1 && stdout.contains("chat: balanced") && stdout.contains("other: can't be read"),
+        "{stdout}"
+    );
+}

@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use oncewire_proxy::Direction;
+use serde_json::json;
 
 use crate::nodes::*;
 use crate::support::*;
@@ -94,4 +95,105 @@ async fn a_lagging_gateway_does_not_report_a_new_session_as_unknown() {
     assert_eq!(statuses, [200; 5]);
     assert!(String::from_utf8(listed.body).unwrap().contains(&ann.connection_id));
     recovered.request_ok(publish_no_echo(1, "here")).await;
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn a_fence_at_one_gateway_holds_at_all_even_if_they_lag() {
+    let cluster = Cluster::with("hub_shards = 2");
+    let (a, (b, link), c) =
+        tokio::join!(cluster.node("a"), cluster.node_behind_proxy("b"), cluster.node("c"));
+    let fence = async |node: &Node, id: &str| {
+        let response =
+            node.rest_request("POST", "producers/p/:fence").header("x-ms-client-request-id", id).send().await;
+        assert_eq!(response.status, 200);
+        response.json()["producer"].as_str().unwrap().to_owned()
+    };
+    let old = fence(&a, "old").await;
+    let mut ann = c.reliable("ann").await;
+    let token = Token::user("zombie").role(&format!("oncewire.producer.{old}"));
+    let mut zombie = Connector::new(b.address).token(&token).offer(RELIABLE).open().await.unwrap();
+    zombie.read_connected().await;
+    zombie.request_ok(publish("room", 1, "before")).await;
+
+    link.stall(Direction::ServerToClient);
+    let new = fence(&c, "new").await;
+    let [stale, early] = [(1, &old), (2, &new)]
+        .map(|(id, producer)| send(&b, id, producer).header("x-oncewire-producer", producer));
+    let (stale, early, (), ()) = tokio::join!(
+        stale.send(),
+        early.send(),
+        zombie.request_refused(publish("room", 2, "zombie"), "Stale"),
+        async {
+            wait_quiet_period().await;
+            link.resume(Direction::ServerToClient);
+        }
+    );
+    assert_eq!(
+        (stale.status, stale.header("x-ms-error-code"), early.status),
+        (409, "Error.Producer.Fenced", 202)
+    );
+    assert_eq!(fence(&b, "old").await, old);
+    let mut moved = a.recover(&zombie.identity()).await;
+    assert_eq!(moved.read().await["data"], new);
+    moved.request_refused(publish("room", 2, "zombie"), "Stale").await;
+    let received = ann.drain().await;
+    assert_eq!(Vec::from_iter(received.iter().map(|message| &message["data"])), ["before", &new]);
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn three_gateways_publish_transactions_and_message_ids_once_and_agree_on_the_audit() {
+    let cluster = Cluster::with("hub_shards = 2\nmessage_id_metadata = 'id'");
+    let nodes: [Node; 3] = tokio::join!(cluster.node("a"), cluster.node("b"), cluster.node("c")).into();
+    let (mut ann, mut bob) = (nodes[0].reliable("ann").await, nodes[1].session("bob", JSON).await);
+    let mut expected = Vec::new();
+    for id in (0..10).map(|id| id.to_string()) {
+        let body =
+            json!({"messages": [{"group": "room", "data": format!("{id}a")}, {"data": format!("{id}b")}]});
+        let transactions = nodes.each_ref().map(|node| {
+            let request =
+                node.rest_request("POST", ":transaction").header("content-type", "application/json");
+            request.header("x-ms-client-request-id", &id).body(body.to_string())
+        });
+        let sends = [0, 1, 2].map(|n| send(&nodes[n], n, &id).header("x-webpubsub-metadata-id", &id));
+        for requests in [transactions, sends] {
+            let responses = futures_util::future::join_all(requests.iter().map(HttpRequest::send)).await;
+            assert!(responses.iter().all(|response| response.status == 202), "{responses:?}");
+            assert_eq!(
+                responses.iter().filter(|response| response.has_header("x-oncewire-duplicate")).count(),
+                2
+            );
+        }
+        expected.extend([format!("{id}a"), format!("{id}b"), id]);
+    }
+    assert_eq!(send(&nodes[2], 0, "other").header("x-webpubsub-metadata-id", "0").send().await.status, 409);
+    for client in [&mut ann, &mut bob] {
+        assert_eq!(
+            Vec::from_iter(client.drain().await.into_iter().map(|mut message| message["data"].take())),
+            expected
+        );
+    }
+    ann.send(sequence_ack(20)).await;
+    let sums = json!({"published": 30, "suppressed": 40, "owed": 60, "delivered": 60, "acknowledged": 50,
+                      "expired": 0, "waiting": 10, "endedUnacknowledged": 0, "balanced": true});
+    for node in &nodes {
+        // Other gateways learn about acks and duplicates a little later.
+        wait_until(async || {
+            let audit = node.rest_request("GET", "audit").send().await.json();
+            assert_eq!(
+                [&audit["published"], &audit["delivered"], &audit["balanced"]],
+                [&json!(30), &json!(60), &json!(true)]
+            );
+            audit == sums
+        })
+        .await;
+    }
+    expect_output(
+        &mut cluster.command(&["audit"]),
+        0,
+        &["hub chat: balanced", "suppressed: 40", "waiting: 10"],
+    )
+    .await;
+    expect_output(&mut cluster.command(&["audit", "--hub", "nobody"]), 2, &["no hub nobody"]).await;
 }

@@ -33,7 +33,7 @@ pub fn execute(ctx: &mut LiveContext, pending: &mut PendingRequests, command: Co
         return respond(ctx, command, Err(CommandError::Unavailable));
     }
     if let Some(key) = &idempotency_key {
-        if pending.wait_for_original(key, command) {
+        if pending.wait_for_original(key, (command, producer)) {
             return;
         }
         let lookup = ctx.state.requests().look_up(key, ctx.proposer.last_time().max(ctx.now));
@@ -106,8 +106,15 @@ pub fn on_resolved(
     outcome: CommandResult,
 ) {
     respond(ctx, command, outcome);
-    for duplicate in record.key.request.iter().flat_map(|key| pending.remove(key)) {
-        respond_without_record(ctx, duplicate, outcome.map(CommandOutcome::as_duplicate));
+    for (duplicate, producer) in record.key.request.iter().flat_map(|key| pending.remove(key)) {
+        let outcome = match outcome {
+            // A successor may repeat the request of the producer that it has fenced. It must try again.
+            Err(CommandError::ProducerFenced) if producer != record.producer => {
+                Err(CommandError::Unavailable)
+            }
+            outcome => outcome.map(CommandOutcome::as_duplicate),
+        };
+        respond_without_record(ctx, duplicate, outcome);
     }
 }
 

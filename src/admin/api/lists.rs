@@ -1,6 +1,6 @@
-//! The admin API's lists of connections, groups and ended sessions.
+//! The admin API's lists of connections, groups, delivery audits and ended sessions.
 //!
-//! Connections and groups are listed by scanning the hubs. Only one such scan runs at a time, however many
+//! All but the last are listed by scanning the hubs. Only one such scan runs at a time, however many
 //! requests there are. A scan keeps only the rows that sort first, and has a timeout.
 
 use std::cmp::Reverse;
@@ -17,8 +17,8 @@ use tokio::sync::Mutex;
 
 use super::connection::{self, display_user, parse_hub_name};
 use super::error::AdminError;
-use super::responses::{Connection, EndedSession, Group, List};
-use crate::engine::{Engine, HubHandle, ScanThrottle, wall_clock};
+use super::responses::{Connection, EndedSession, Group, HubAudit, List};
+use crate::engine::{CommandError, Engine, HubHandle, ScanThrottle, wall_clock};
 use crate::query::{Parameter, parameters};
 use crate::telemetry::{LabelValue as _, SessionEnd};
 
@@ -80,6 +80,26 @@ pub(super) async fn groups(State(lists): State<Arc<Lists>>, query: ListQuery) ->
         name: name.to_string(),
         members,
     }))
+}
+
+/// Handles `GET /admin/api/audits`, for the open hubs. The largest imbalance comes first, and then the hub that
+/// has delivered the most.
+pub(super) async fn audits(State(lists): State<Arc<Lists>>, query: ListQuery) -> Json<List<HubAudit>> {
+    let (_throttle, mut top_rows) = (lists.throttle.lock().await, TopRows::new(query.limit));
+    let is_complete = scan_with_timeout(async {
+        let names = lists.engine.hub_counts().into_iter().map(|counts| counts.hub);
+        for name in names.filter(|name| query.matches_hub(name) && query.matches_search(name.as_str())) {
+            let Ok(Some(hub)) = lists.engine.try_get_hub(&name) else { continue };
+            let audit = match hub.audit_local_fold().await {
+                Err(CommandError::BelowLevel) => continue,
+                audit => audit.ok()?,
+            };
+            top_rows.offer(Reverse((audit.sessions.imbalance, audit.sessions.delivered)), &name, audit);
+        }
+        Some(())
+    })
+    .await;
+    Json(top_rows.into_list(is_complete, |hub, audit| HubAudit { hub: hub.to_string(), audit }))
 }
 
 /// Handles `GET /admin/api/ended-sessions`. The most recent comes first.

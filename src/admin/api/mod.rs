@@ -37,6 +37,7 @@ pub fn router(health: Health) -> (Router, impl Future<Output = ()>) {
         .route("/admin/api/overview", get(overview::show).with_state(Arc::clone(&sampler)))
         .route("/admin/api/connections", get(lists::connections))
         .route("/admin/api/groups", get(lists::groups))
+        .route("/admin/api/audits", get(lists::audits))
         .route("/admin/api/ended-sessions", get(lists::ended_sessions))
         .route("/admin/api/hubs/{hub}/connections/{id}", connection_route)
         .route("/admin/api/{*other}", any(async || AdminError::NoSuchOperation))

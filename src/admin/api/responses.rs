@@ -3,6 +3,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::engine::DeliveryAudit;
+
 /// The response to `GET /admin/api/overview`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -141,6 +143,16 @@ pub struct Group {
     pub name: String,
     /// The number of sessions in the group.
     pub members: usize,
+}
+
+/// The delivery audit of a hub.
+#[derive(Debug, Clone, Serialize)]
+pub struct HubAudit {
+    /// The hub's name.
+    pub hub: String,
+    /// The sums and `balanced`, as in the REST API.
+    #[serde(flatten)]
+    pub audit: DeliveryAudit,
 }
 
 /// A session that has ended.

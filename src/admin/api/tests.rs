@@ -9,8 +9,8 @@ use axum::http::Request;
 use futures_util::future::join_all;
 use http_body_util::BodyExt as _;
 use oncewire_protocol::hub::LIST_PAGE_MAX;
-use oncewire_protocol::log::{Audience, BootId, Selection, SessionIdentity};
-use oncewire_protocol::wire::{ConnectionId, GroupName, HubName, Subprotocol, UserId};
+use oncewire_protocol::log::{Audience, BootId, Selection, Sent, SessionIdentity};
+use oncewire_protocol::wire::{ConnectionId, GroupName, HubName, Metadata, Payload, Subprotocol, UserId};
 use serde_json::{Value, json};
 use tower::ServiceExt as _;
 
@@ -96,6 +96,18 @@ async fn groups_are_summed_over_shards_whose_batches_end_at_different_names() {
     users.sort();
     let listed = connections["rows"].as_array().unwrap().iter().map(|row| row["user"].as_str().unwrap());
     assert_eq!(listed.collect::<Vec<_>>(), users[..lists::ROWS_MAX]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_audit_in_several_batches_counts_each_session_once() {
+    let fixture = Fixture::new(9000, 2).await;
+    let (payload, metadata) = (Payload::text("x".into()).unwrap(), Metadata::default());
+    let sent = Sent { selection: Selection::unfiltered(Audience::All), ttl_seconds: 0, payload, metadata };
+    fixture.hub.execute(Action::Send(sent), None).await.unwrap();
+    let row = json!({"hub": "chat", "published": 1, "suppressed": 0, "owed": 9000, "delivered": 9000,
+                     "acknowledged": 0, "expired": 0, "waiting": 9000, "endedUnacknowledged": 0, "balanced": true});
+    assert_eq!(fixture.get("audits").await, json!({"total": 1, "isComplete": true, "rows": [row]}));
+    assert_eq!(fixture.get("audits?hub=other").await["total"], 0);
 }
 
 #[tokio::test(start_paused = true)]

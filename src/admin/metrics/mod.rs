@@ -47,7 +47,7 @@ const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset
 const CACHE_TTL: Duration = Duration::from_secs(1);
 
 /// Maximum number of hubs with their own series in a metric. The hubs with the most sessions are chosen,
-/// except in `hub_damaged`, which has the first damaged hubs.
+/// except that `hub_damaged` has the first damaged hubs, and `audit_imbalance` prefers those that don't balance.
 const LABELLED_HUBS_MAX: usize = 1000;
 
 /// Returns the router for `GET` [`METRICS_PATH`].
@@ -146,17 +146,27 @@ type HubFamily<M> = Family<[(&'static str, String); 1], M>;
 fn register_hubs(registry: &mut Registry, mut hubs: Vec<HubCounts>, damaged: &[HubName]) {
     registry.register("hubs", "Usable hubs, open or closed", ConstGauge::new(hubs.len()));
     hubs.sort_by_key(|counts| Reverse(counts.sessions));
+    let (unbalanced, balanced): (Vec<_>, Vec<_>) = hubs.iter().partition(|counts| counts.audit_imbalance > 0);
+    let audited = unbalanced.into_iter().chain(balanced).take(LABELLED_HUBS_MAX);
+    let imbalance = gauge_per_hub(audited.map(|counts| (&counts.hub, counts.audit_imbalance as usize)));
+    registry.register(
+        "audit_imbalance",
+        "Messages by which the last delivery audit did not balance",
+        imbalance,
+    );
     hubs.truncate(LABELLED_HUBS_MAX);
     let sessions = gauge_per_hub(hubs.iter().map(|counts| (&counts.hub, counts.sessions)));
     registry.register("sessions", "Sessions, including those without a socket", sessions);
     let sockets = gauge_per_hub(hubs.iter().map(|counts| (&counts.hub, counts.sockets)));
     registry.register("sockets", "Sockets attached to a session", sockets);
-    let duplicates = HubFamily::<Counter>::default();
-    for counts in &hubs {
-        duplicates.get_or_create(&[("hub", counts.hub.to_string())]).inc_by(counts.duplicate_requests);
-    }
     let help = "Retried REST requests that were recognized as duplicates and not executed again";
-    registry.register("rest_requests_deduplicated", help, duplicates);
+    registry.register(
+        "rest_requests_deduplicated",
+        help,
+        counter_per_hub(&hubs, |hub| hub.duplicate_requests),
+    );
+    let help = "Retries of clients that the retry guard kept from being executed again";
+    registry.register("retries_guarded", help, counter_per_hub(&hubs, |hub| hub.retries_guarded));
     let damaged = gauge_per_hub(damaged.iter().take(LABELLED_HUBS_MAX).map(|hub| (hub, 1)));
     registry.register("hub_damaged", "1 if the hub's stored data is damaged or unreadable", damaged);
     if hubs.iter().any(|counts| counts.cluster.is_some()) {
@@ -173,6 +183,14 @@ fn register_rules(registry: &mut Registry, mut hubs: Vec<(HubName, HubRules)>) {
     let differences = gauge_per_hub(hubs.iter().map(|(hub, rules)| (hub, rules.difference.is_some().into())));
     let help = "1 while the hub keeps rules that differ from this gateway's configuration";
     registry.register("hub_rules_differ", help, differences);
+}
+
+fn counter_per_hub(hubs: &[HubCounts], value: fn(&HubCounts) -> u64) -> HubFamily<Counter> {
+    let family = HubFamily::<Counter>::default();
+    for counts in hubs {
+        family.get_or_create(&[("hub", counts.hub.to_string())]).inc_by(value(counts));
+    }
+    family
 }
 
 fn gauge_per_hub<'a>(values: impl Iterator<Item = (&'a HubName, usize)>) -> HubFamily<Gauge> {
@@ -195,6 +213,10 @@ fn register_memory(registry: &mut Registry, budget: &MemoryBudget, bytes_max: u6
     registry.register("memory_charged_bytes", "Memory that counts against the limit", charged);
     let limit = ConstGauge::new(bytes_max as f64);
     registry.register("memory_limit_bytes", "Value of the setting message_memory_bytes_max", limit);
+    let help = "Memory of message ids and producers, which does not count against the limit";
+    registry.register("hub_state_bytes", help, ConstGauge::new(budget.hub_state_bytes()));
+    let help = "Size of the hub state at which new message ids are refused";
+    registry.register("hub_state_limit_bytes", help, ConstGauge::new(budget.message_id_bytes_max()));
 }
 
 /// Registers the metrics of this gateway as a member of its cluster.
@@ -255,6 +277,8 @@ mod tests {
             sessions,
             sockets: 1,
             duplicate_requests: 7,
+            retries_guarded: 8,
+            audit_imbalance: (sessions == 0).into(),
             messages_in: 0,
             messages_out: 0,
             cluster: None,
@@ -271,10 +295,14 @@ mod tests {
             r#"sessions{hub="a[1000]"} 1000"#,
             r#"sockets{hub="a[1]"} 1"#,
             r#"rest_requests_deduplicated_total{hub="a[1]"} 7"#,
+            r#"retries_guarded_total{hub="a[1]"} 8"#,
+            r#"audit_imbalance{hub="a[1000]"} 0"#,
             r#"hub_damaged{hub="old"} 1"#,
         ] {
             assert!(text.lines().any(|actual| actual == line), "{line}");
         }
-        assert!(!text.contains("a[0]"));
+        let unlabelled: Vec<_> = text.lines().filter(|line| line.contains("a[0]")).collect();
+        assert_eq!(unlabelled, [r#"audit_imbalance{hub="a[0]"} 1"#], "only an imbalance gives it a series");
+        assert_eq!(text.matches("audit_imbalance{").count(), LABELLED_HUBS_MAX);
     }
 }

@@ -15,6 +15,19 @@ const TRAFFIC = [
   ["Out/s", ({ current }) => count(current.outPerSecond), "wide number"],
 ];
 
+const AUDIT = [
+  ["Hub", (audit) => link("connections", { hub: audit.hub }, audit.hub), "first"],
+  ["Sums", (audit) => (audit.balanced ? badge("balanced", "good") : badge("not balanced", "bad")), "state"],
+  ["Published", (audit) => count(audit.published), "wide number"],
+  ["Suppressed", (audit) => count(audit.suppressed), "wide number"],
+  ["Owed", (audit) => count(audit.owed), "wide number"],
+  ["Delivered", (audit) => count(audit.delivered), "number"],
+  ["Acked", (audit) => count(audit.acknowledged), "wide number"],
+  ["Expired", (audit) => count(audit.expired), "wide number"],
+  ["Waiting", (audit) => count(audit.waiting), "wide number"],
+  ["Left at end", (audit) => count(audit.endedUnacknowledged), "wide number"],
+];
+
 /** The explanation shown for each health status other than `ready`. */
 const ADVICE = {
   starting: "Stored hubs are still loading.",
@@ -49,6 +62,8 @@ export function overview(_, signal) {
   const groups = new Table("Largest groups", [GROUP, GROUP_HUB, MEMBERS]);
   const endedTitle = h("span", {}, "Recently ended");
   const ended = new Table("Recently ended", [USER, REASON, ENDED_AGO]);
+  const audits = new Table("Delivery audit", AUDIT);
+  audits.element.className = "audit";
 
   function show(data) {
     setChildren(title, data.node ? `Cluster, seen from ${data.node}` : "Gateway", " ", health(data.health));
@@ -68,6 +83,7 @@ export function overview(_, signal) {
   pollTopRows("connections?order=outbox&", fullest, "No pending messages. All clients are keeping up.", (row) => row.outboxMessages > 0);
   pollTopRows("groups?", groups, "No client is in a group.");
   pollTopRows("ended-sessions?", ended, "No session has ended on this gateway since it started.");
+  pollTopRows("audits?", audits, "No open hub has a delivery audit.");
   return [
     h("div", { class: "lead" }, title, subtitle),
     advice,
@@ -81,6 +97,7 @@ export function overview(_, signal) {
       panel("Hubs", hubs, hubCount),
       panel("Largest groups", groups, link("groups", {}, "All groups")),
     ),
+    panel("Delivery audit", audits),
   ];
 }
 

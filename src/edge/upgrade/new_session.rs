@@ -125,19 +125,25 @@ impl PendingSession {
     }
 
     /// Applies a `connect` handler's acceptance, and arms the `DisconnectGuard`. Fails if the handler chose a
-    /// subprotocol that is not in `offer`, the client's list.
+    /// subprotocol that is not in `offer`, the client's list. The guard then sends `disconnected`.
     fn apply_handler_response(mut self, response: ConnectResponse, offer: &str) -> Result<Self, Refusal> {
-        let ConnectResponse { user_id, roles, groups, subprotocol, state } = response;
-        if let Some(name) = subprotocol.filter(|name| !name.is_empty()) {
-            self.selection = select_subprotocol(&name, offer).ok_or_else(|| {
-                self.shared.refusals.report_unoffered_subprotocol(&self.params.hub);
-                Refusal::HandlerFailed
-            })?;
+        let ConnectResponse { user_id, mut roles, groups, subprotocol, state } = response;
+        let chosen = subprotocol.filter(|name| !name.is_empty()).map(|name| select_subprotocol(&name, offer));
+        let is_unoffered = matches!(chosen, Some(None));
+        self.selection = chosen.flatten().unwrap_or(self.selection);
+        // A producer role restricts its session. A handler that only sets permissions must not lift that.
+        let is_producer_role = |role: &String| role.starts_with(ProducerEpoch::ROLE_PREFIX);
+        if !roles.iter().any(is_producer_role) {
+            roles.extend(self.params.roles.iter().filter(|role| is_producer_role(role)).cloned());
         }
         let has_handler_groups = groups != self.params.groups;
         self.params = NewSessionParams { user_id, roles, groups, ..self.params };
         let subject = EventSubject { identity: self.identity(), state: state.clone() };
         let disconnect_guard = DisconnectGuard::new(&self.shared, &self.params.hub, subject);
+        if is_unoffered {
+            self.shared.refusals.report_unoffered_subprotocol(&self.params.hub);
+            return Err(Refusal::HandlerFailed);
+        }
         self.acceptance = Some(Acceptance { state, has_handler_groups, disconnect_guard });
         Ok(self)
     }

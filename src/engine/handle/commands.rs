@@ -9,7 +9,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use oncewire_protocol::hub::{self, Action, CommandError, CommandId, CommandOutcome, Member, Shard};
-use oncewire_protocol::log::{Audience, IdempotencyKey, Offset, Permission, Refusal, Selection};
+use oncewire_protocol::log::{
+    Audience, IdempotencyKey, Offset, Permission, ProducerEpoch, Refusal, Selection,
+};
 use oncewire_protocol::wire::{ConnectionId, GroupName};
 
 use super::{HubHandle, request};
@@ -31,17 +33,24 @@ pub enum CommandTarget {
 }
 
 impl CommandTarget {
-    /// Executes an application command; see [`HubHandle::execute`].
+    /// Executes an application command; see [`HubHandle::execute_as`]. `producer` is the `NAME@POSITION` that
+    /// the request presents.
     ///
     /// # Errors
     /// Fails if the command is refused or can't be stored.
-    pub async fn execute(
+    pub async fn execute_as(
         &self,
+        producer: Option<&str>,
         action: Action,
         idempotency_key: Option<IdempotencyKey>,
     ) -> Result<CommandOutcome, CommandError> {
         match self {
-            Self::Hub(hub) => hub.execute(action, idempotency_key).await,
+            Self::Hub(hub) => {
+                let parse = |text| ProducerEpoch::parse(text, hub.epoch()).unwrap_or(ProducerEpoch::FENCED);
+                hub.execute_as(producer.map(parse), action, idempotency_key).await
+            }
+            // The hub has no producers, and an unknown one is fenced.
+            Self::NoHub if producer.is_some() => Err(CommandError::ProducerFenced),
             Self::NoHub => result_without_sessions(&action),
         }
     }
@@ -77,41 +86,57 @@ impl HubHandle {
         action: Action,
         idempotency_key: Option<IdempotencyKey>,
     ) -> Result<CommandOutcome, CommandError> {
-        let outcome = if is_costly(&action) {
-            self.execute_exclusive(action, idempotency_key).await
+        self.execute_as(None, action, idempotency_key).await
+    }
+
+    /// Like [`HubHandle::execute`]. A send or a transaction takes effect only if `producer` is `None`, or is
+    /// its producer's current epoch.
+    ///
+    /// # Errors
+    /// Fails if the command is refused or can't be stored.
+    pub async fn execute_as(
+        &self,
+        producer: Option<ProducerEpoch>,
+        action: Action,
+        idempotency_key: Option<IdempotencyKey>,
+    ) -> Result<CommandOutcome, CommandError> {
+        let command = hub::Command { id: CommandId(self.next_id()), idempotency_key, producer, action };
+        let outcome = if is_costly(&command.action) {
+            self.execute_exclusive(command).await
         } else {
-            self.execute_on_shard(action, idempotency_key).await
+            self.execute_on_shard(command).await
         };
-        if outcome == Ok(CommandOutcome::Duplicate) {
-            self.0.duplicate_requests.fetch_add(1, Ordering::Relaxed);
+        if outcome.is_ok_and(|outcome| outcome == outcome.as_duplicate()) {
+            self.0.counts.totals.duplicate_requests.fetch_add(1, Ordering::Relaxed);
         }
         outcome
     }
 
+    /// Returns true if the hub remembers the request with this key as executed.
+    ///
+    /// # Errors
+    /// Fails if the hub is unavailable.
+    pub async fn remembers_request(&self, key: IdempotencyKey) -> Result<bool, CommandError> {
+        self.query_shard(&self.0.shards[0], move |shard| shard.is_duplicate_request(&key, shard.time())).await
+    }
+
     /// Executes a costly command, one at a time per hub on this gateway. Records are applied in log order, so
     /// a publish then waits for at most one costly command per gateway, however many callers there are (R15).
-    async fn execute_exclusive(
-        &self,
-        action: Action,
-        idempotency_key: Option<IdempotencyKey>,
-    ) -> Result<CommandOutcome, CommandError> {
+    async fn execute_exclusive(&self, command: hub::Command) -> Result<CommandOutcome, CommandError> {
         let guard = Arc::clone(&self.0.costly_command_lock).lock_owned().await;
         let hub = self.clone();
         // Use a task, so that a caller that is cancelled does not release the lock early.
         let task = tokio::spawn(SpanIds::scope(SpanIds::current(), async move {
             let _guard = guard;
-            hub.execute_on_shard(action, idempotency_key).await
+            hub.execute_on_shard(command).await
         }));
         task.await.map_err(|_| CommandError::Unavailable)?
     }
 
     /// Runs the checks that need all shards, passes the command to the shard that appends its record, and
     /// waits for the outcome. Later queries then wait until that record is applied.
-    async fn execute_on_shard(
-        &self,
-        action: Action,
-        idempotency_key: Option<IdempotencyKey>,
-    ) -> Result<CommandOutcome, CommandError> {
+    async fn execute_on_shard(&self, command: hub::Command) -> Result<CommandOutcome, CommandError> {
+        let hub::Command { idempotency_key, action, .. } = command;
         let shard = self.shard_for(&action, idempotency_key.as_ref());
         if self.0.shared_log.is_some() && matches!(action, Action::Add { .. } | Action::ChangeRule { .. }) {
             self.catch_up().await?;
@@ -125,15 +150,15 @@ impl HubHandle {
                 Ok(Some(refusal)) => Action::Refuse(refusal),
                 Err(error) => {
                     // Limits must not fail a duplicate: the original request may have used up the capacity.
-                    let key = idempotency_key.ok_or(error)?;
-                    let is_duplicate = move |shard: &Shard| shard.is_duplicate_request(&key, shard.time());
-                    self.query_shard(shard, is_duplicate).await?.then_some(action).ok_or(error)?
+                    self.remembers_request(idempotency_key.ok_or(error)?)
+                        .await?
+                        .then_some(action)
+                        .ok_or(error)?
                 }
             },
             _ => action,
         };
-        let command =
-            Box::new(hub::Command { id: CommandId(self.next_id()), idempotency_key, action, producer: None });
+        let command = Box::new(hub::Command { action, ..command });
         let (outcome, applied) =
             request(shard, |reply| ShardMessage::Command(command, SpanIds::current(), reply)).await?;
         if let Some(Offset(applied)) = applied {

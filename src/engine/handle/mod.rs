@@ -54,8 +54,6 @@ pub(super) struct HubState {
     /// Held while a command that is costly to apply, such as one with a large filter, is in flight. Such
     /// commands therefore run one at a time (R15).
     pub costly_command_lock: Arc<tokio::sync::Mutex<()>>,
-    /// The number of duplicate application requests that were not executed.
-    pub duplicate_requests: Arc<AtomicU64>,
     /// The statistics that the hub's shards publish.
     pub counts: Arc<LiveCounts>,
 }
@@ -228,7 +226,7 @@ impl HubHandle {
         join_all(self.0.shards.iter().map(|shard| request(shard, message))).await
     }
 
-    fn shard_of(&self, connection_id: &ConnectionId) -> &Inbox {
+    pub(super) fn shard_of(&self, connection_id: &ConnectionId) -> &Inbox {
         let count = self.0.shards.len() as u16;
         &self.0.shards[usize::from(ShardId::index_for(connection_id, count))]
     }

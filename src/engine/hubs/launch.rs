@@ -46,7 +46,6 @@ impl Engine {
         &self,
         name: &HubName,
         boot: BootId,
-        duplicate_requests: Arc<AtomicU64>,
     ) -> Result<(HubHandle, Option<Time>), HubUnavailable> {
         let started_at = Instant::now();
         let log = self.0.store.open(name).await.map_err(|error| match error.cause {
@@ -97,7 +96,6 @@ impl Engine {
             next_id: AtomicU64::new(1),
             acked_offset: AtomicU64::new(0),
             costly_command_lock: Arc::default(),
-            duplicate_requests,
             counts,
         }));
         if self.0.node.is_some() {

@@ -43,14 +43,13 @@ pub use start::StartingHubs;
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use futures_util::future::{BoxFuture, FutureExt, Shared, join_all};
 use oncewire_protocol::log::BootId;
 use oncewire_protocol::wire::HubName;
 
-use super::stats::LiveCounts;
+use super::stats::{HubTotals, LiveCounts};
 use super::{Engine, HubCounts, HubHandle, HubRules, HubUnavailable, Principal};
 use crate::config::Config;
 use crate::telemetry::LogThrottle;
@@ -93,6 +92,11 @@ impl HubRegistry {
             return Err(HubUnavailable::Starting);
         }
         if self.entries.len() < self.hubs_max { Ok(()) } else { Err(HubUnavailable::TooMany(self.hubs_max)) }
+    }
+
+    /// Returns the statistics that a hub keeps while it is closed.
+    pub(super) fn totals(&self, name: &HubName) -> Arc<HubTotals> {
+        self.entries.get(name).map(|entry| Arc::clone(&entry.totals)).unwrap_or_default()
     }
 
     fn remove(&mut self, name: &HubName) {
@@ -140,8 +144,7 @@ struct Entry {
     /// True until the hub is known to be in the store. Such a hub is unregistered if its start fails
     /// transiently.
     is_new: bool,
-    /// The number of duplicate application requests that were not executed.
-    duplicate_requests: Arc<AtomicU64>,
+    totals: Arc<HubTotals>,
     /// The error that keeps the hub out of service, if any. Any sessions that it has are then unavailable.
     failure: Option<HubUnavailable>,
     /// The hub's level and rules, once it has been started.
@@ -266,7 +269,7 @@ impl Engine {
                 Phase::Closed => &closed_counts,
                 Phase::Busy(_) | Phase::Failed => continue,
             };
-            hubs.push(counts.snapshot(name.clone(), entry.duplicate_requests.load(Ordering::Relaxed)));
+            hubs.push(counts.snapshot(name.clone(), &entry.totals));
         }
         hubs.sort_unstable_by(|a, b| a.hub.cmp(&b.hub));
         hubs
@@ -282,7 +285,7 @@ impl Entry {
             last_used_at: Instant::now(),
             reopened_at: None,
             is_new,
-            duplicate_requests: Arc::default(),
+            totals: Arc::default(),
             failure: None,
             rules: None,
             has_lasting_state: false,

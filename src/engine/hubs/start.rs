@@ -1,7 +1,6 @@
 //! Starts hubs in the background, and records the outcome in the registry. Each hub that is already in the
 //! store has had one attempt to start before the gateway is ready.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
@@ -119,10 +118,8 @@ impl Engine {
     /// affects more than this hub is also raised as fatal.
     async fn start_hub(self, name: HubName, is_used: bool) -> Result<(), HubUnavailable> {
         self.wait_for_capacity(&name, true).await?;
-        let launch_args = |entry: &Entry| (entry.boot, Arc::clone(&entry.duplicate_requests));
-        let launch_args = self.0.hubs.lock().entries.get(&name).map(launch_args);
-        let (boot, duplicate_requests) = launch_args.ok_or(HubUnavailable::Starting)?;
-        let result = self.launch_hub(&name, boot, duplicate_requests).await;
+        let boot = self.0.hubs.lock().entries.get(&name).ok_or(HubUnavailable::Starting)?.boot;
+        let result = self.launch_hub(&name, boot).await;
         let principals = match &result {
             Ok((handle, _)) => handle.principals().await,
             Err(error) => {

@@ -2,6 +2,7 @@
 //! loop), per command, per append or per batch of records read, never per delivery.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use oncewire_protocol::hub::{CommandId, Shard, Stats};
@@ -10,7 +11,7 @@ use oncewire_protocol::wire::ErrorName;
 
 use super::HubContext;
 use crate::store::RecordPage;
-use crate::telemetry::{AckResult, AppendFailure, Counters};
+use crate::telemetry::{AckResult, AppendFailure, Counters, InvocationResult, MessageIdEvent};
 use crate::traces::SpanIds;
 
 /// Records the metrics and traces of one shard.
@@ -88,9 +89,17 @@ impl ShardMetrics {
             ended_for_rollback,
             acks_succeeded,
             acks_failed,
-            ..
+            retries_guarded,
+            message_id_duplicates,
+            message_id_conflicts,
+            message_ids_evicted_early,
+            publishes_fenced,
+            transactions,
+            invocations_executed,
+            invocations_replayed,
+            invocations_failed,
         } = stats;
-        let Counters { metrics, acks, .. } = &*self.counters;
+        let Counters { metrics, acks, message_ids, invocations, .. } = &*self.counters;
         self.hub.counts.add_messages(incoming.messages, outgoing.messages);
         metrics.messages_in.inc_by(incoming.messages);
         metrics.bytes_in.inc_by(incoming.bytes);
@@ -105,6 +114,15 @@ impl ShardMetrics {
         for (error, count) in acks_failed {
             acks.add(ack_result(error), count);
         }
+        self.hub.counts.totals.retries_guarded.fetch_add(retries_guarded, Ordering::Relaxed);
+        message_ids.add(MessageIdEvent::Duplicate, message_id_duplicates);
+        message_ids.add(MessageIdEvent::PayloadMismatch, message_id_conflicts);
+        message_ids.add(MessageIdEvent::EvictedEarly, message_ids_evicted_early);
+        metrics.publishes_fenced.inc_by(publishes_fenced);
+        metrics.transactions.inc_by(transactions);
+        invocations.add(InvocationResult::Executed, invocations_executed);
+        invocations.add(InvocationResult::Replayed, invocations_replayed);
+        invocations.add(InvocationResult::Failed, invocations_failed);
     }
 }
 

@@ -127,7 +127,7 @@ impl HubContext {
             log: Arc::clone(&compactor.log),
             clock: compactor.clock.clone(),
             compactor,
-            counts: Arc::default(),
+            counts: Arc::new(LiveCounts::new(engine.hubs.lock().totals(name))),
             seen_offset: watch::Sender::new(end),
             session_ends: SessionEndReporter::new(name, engine),
             append_failure_throttle: LogThrottle::new("appends to the log failed", format!("hub {name}")),

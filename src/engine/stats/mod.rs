@@ -30,6 +30,10 @@ pub struct HubCounts {
     pub sockets: usize,
     /// The number of duplicate REST requests that were not executed, since the gateway started.
     pub duplicate_requests: u64,
+    /// The number of client retries that the retry guard has suppressed, since the gateway started.
+    pub retries_guarded: u64,
+    /// The number of messages by which the last delivery audit failed to balance.
+    pub audit_imbalance: u64,
     /// The number of messages published through this gateway since the hub was opened.
     pub messages_in: u64,
     /// The number of messages queued for this gateway's sockets since the hub was opened.
@@ -55,9 +59,18 @@ pub struct HubClusterCounts {
     pub is_connected: bool,
 }
 
+/// The statistics that a hub keeps while it is closed. [`HubCounts`] describes them.
+#[derive(Debug, Default)]
+pub(super) struct HubTotals {
+    pub duplicate_requests: AtomicU64,
+    pub retries_guarded: AtomicU64,
+    pub audit_imbalance: AtomicU64,
+}
+
 /// The counters that the shards and sockets of an open hub share.
 #[derive(Debug, Default)]
 pub(super) struct LiveCounts {
+    pub totals: Arc<HubTotals>,
     sessions: AtomicUsize,
     sockets: AtomicUsize,
     messages_in: AtomicU64,
@@ -66,12 +79,18 @@ pub(super) struct LiveCounts {
 }
 
 impl LiveCounts {
-    pub(super) fn snapshot(&self, hub: HubName, duplicate_requests: u64) -> HubCounts {
+    pub(super) fn new(totals: Arc<HubTotals>) -> Self {
+        Self { totals, ..Self::default() }
+    }
+
+    pub(super) fn snapshot(&self, hub: HubName, totals: &HubTotals) -> HubCounts {
         HubCounts {
             hub,
             sessions: self.sessions.load(Ordering::Relaxed),
             sockets: self.sockets.load(Ordering::Relaxed),
-            duplicate_requests,
+            duplicate_requests: totals.duplicate_requests.load(Ordering::Relaxed),
+            retries_guarded: totals.retries_guarded.load(Ordering::Relaxed),
+            audit_imbalance: totals.audit_imbalance.load(Ordering::Relaxed),
             messages_in: self.messages_in.load(Ordering::Relaxed),
             messages_out: self.messages_out.load(Ordering::Relaxed),
             cluster: self.cluster.lock().clone(),
@@ -125,7 +144,7 @@ mod tests {
     fn session_counts_sum_across_shards_and_sockets_count_until_dropped() {
         let counts = Arc::new(LiveCounts::default());
         let sessions_and_sockets = || {
-            let snapshot = counts.snapshot(HubName::new("chat").unwrap(), 0);
+            let snapshot = counts.snapshot(HubName::new("chat").unwrap(), &counts.totals);
             (snapshot.sessions, snapshot.sockets)
         };
         counts.update_sessions(0, 5);

@@ -91,7 +91,7 @@ async fn execute(
     action: Action,
     idempotency_key: Option<IdempotencyKey>,
 ) -> Result<CommandOutcome, CommandError> {
-    engine.command_target(&hub_name()).await.unwrap().execute(action, idempotency_key).await
+    engine.command_target(&hub_name()).await.unwrap().execute_as(None, action, idempotency_key).await
 }
 
 #[tokio::test]

@@ -3,17 +3,23 @@
 //! The tests follow the API's specification, with literal paths, statuses and bodies. Tokens are built by
 //! hand, each for the URL of one request, as in the server SDKs.
 
+mod audit;
 mod authentication;
 mod closes;
 mod filters;
 mod idempotency;
 mod list_connections;
 mod membership;
+mod message_ids;
 mod permissions;
+mod producers;
 mod repeatable;
 mod responses;
 mod sends;
 mod tokens;
+mod transactions;
+
+use std::net::SocketAddr;
 
 use serde_json::{Value, json};
 
@@ -34,7 +40,7 @@ fn signed(gateway: &Gateway, method: &'static str, target: &str) -> HttpRequest 
 }
 
 /// Like `signed`, for the gateway at `address`.
-pub fn signed_at(address: std::net::SocketAddr, method: &'static str, target: &str) -> HttpRequest {
+pub fn signed_at(address: SocketAddr, method: &'static str, target: &str) -> HttpRequest {
     let token = Token::bare().sign(&format!("http://{address}{target}"));
     HttpRequest::new(address, method, target)
         .header("authorization", &format!("Bearer {token}"))
@@ -56,6 +62,71 @@ async fn send_text(gateway: &Gateway, path: &str, text: &str) {
         rest_request(gateway, "POST", path).header("content-type", "text/plain").body(text).send().await;
     assert_eq!(response.status, 202, "{path}: {}", String::from_utf8_lossy(&response.body));
     assert!(response.body.is_empty());
+}
+
+/// Builds a signed request to the default test hub of the gateway at `address`.
+fn request_at(address: SocketAddr, method: &'static str, path: &str) -> HttpRequest {
+    signed_at(address, method, &format!("/api/hubs/{HUB}/{path}"))
+}
+
+/// Builds a request that sends `text` to a `:send` path.
+fn text_request(address: SocketAddr, path: &str, text: &str) -> HttpRequest {
+    request_at(address, "POST", path).header("content-type", "text/plain").body(text)
+}
+
+fn transaction_request(address: SocketAddr, body: &Value) -> HttpRequest {
+    request_at(address, "POST", ":transaction")
+        .header("content-type", "application/json")
+        .body(body.to_string())
+}
+
+/// Sends a request, and returns its status followed by its error code or by `duplicate`, if it has either.
+async fn outcome(request: &HttpRequest) -> String {
+    let response = request.send().await;
+    let details = response.headers().filter_map(|header| match header {
+        ("x-oncewire-duplicate", "true") => Some(" duplicate".to_owned()),
+        ("x-ms-error-code", code) => Some(format!(" {code}")),
+        _ => None,
+    });
+    format!("{}{}", response.status, details.collect::<String>())
+}
+
+/// Opens a session in the group `g`.
+async fn member_at(address: SocketAddr, subprotocol: &str, token: Token) -> Socket {
+    let mut socket =
+        Connector::new(address).token(&token.group("g")).offer(subprotocol).open().await.unwrap();
+    socket.read_connected().await;
+    socket
+}
+
+/// A gateway process on the disk store.
+struct DiskGateway {
+    process: GatewayProcess,
+    directory: tempfile::TempDir,
+}
+
+impl DiskGateway {
+    async fn start(settings: &str) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let settings = format!("data_dir = {:?}\n{settings}", directory.path().join("data"));
+        std::fs::write(directory.path().join("oncewire.toml"), settings).unwrap();
+        Self::start_in(directory).await
+    }
+
+    async fn start_in(directory: tempfile::TempDir) -> Self {
+        let file = directory.path().join("oncewire.toml");
+        let process = GatewayProcess::start_on(None, "disk", &["--config", file.to_str().unwrap()]).await;
+        Self { process, directory }
+    }
+
+    async fn kill_and_restart(mut self) -> Self {
+        self.process.child.kill().await.unwrap();
+        Self::start_in(self.directory).await
+    }
+
+    fn address(&self) -> SocketAddr {
+        self.process.address
+    }
 }
 
 fn id_of(socket: &Socket) -> String {

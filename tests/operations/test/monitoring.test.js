@@ -152,6 +152,20 @@ const TROUBLES = {
     return [gateway, { SessionsRolledBack() {} }];
   },
 
+  // Only a bug unbalances the audit, so a proxy changes the value in a real gateway's metrics.
+  async bug(t) {
+    const gateway = await startGateway(t, 'store = "memory"');
+    await gateway.connect();
+    const proxy = http.createServer(async (_, response) => {
+      const metrics = await fetch(`http://${gateway.instance}/metrics`);
+      response.setHeader("content-type", metrics.headers.get("content-type"));
+      response.end((await metrics.text()).replace(/^(oncewire_audit_imbalance{hub="chat"}) 0$/m, "$1 1"));
+    });
+    await new Promise((resolve) => proxy.listen(0, "127.0.0.1", resolve));
+    defer(t, () => proxy.close().closeAllConnections());
+    return [{ instance: `127.0.0.1:${proxy.address().port}` }, { AuditImbalance() {} }];
+  },
+
   async fullDisk(t) {
     const data = await temporaryFolder(t);
     // The mount is only in the gateway's namespace, so it goes with the process.

@@ -8,9 +8,6 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::log::{LogEpoch, Position, ProducerEpoch};
 use crate::wire::{EventName, NameError};
 
-/// The prefix of the role with which a session presents a producer's epoch.
-const ROLE_PREFIX: &str = "oncewire.producer.";
-
 /// The name of a producer. It is spelled like an event name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProducerName(EventName);
@@ -40,6 +37,14 @@ impl ProducerEpoch {
     /// An epoch that is never current, because a log does not start with a `Producer` record.
     pub const FENCED: Self = Self { name_hash: 0, offset: 0 };
 
+    /// The prefix of the role with which a session presents a producer's epoch.
+    pub const ROLE_PREFIX: &str = "oncewire.producer.";
+
+    /// Returns true if `text` has the form `NAME@POSITION`.
+    pub fn is_well_formed(text: &str) -> bool {
+        Self::parse(text, LogEpoch(0)).is_some()
+    }
+
     /// Parses `NAME@POSITION` for a log with this epoch. Returns `None` if the text is malformed, and
     /// [`Self::FENCED`] if the position is from another epoch of the log.
     pub fn parse(text: &str, log_epoch: LogEpoch) -> Option<Self> {
@@ -53,7 +58,7 @@ impl ProducerEpoch {
     /// such role. A malformed role, or roles that disagree, give [`Self::FENCED`]: ignoring them would let a
     /// replaced process publish.
     pub fn from_roles(roles: &[String], log_epoch: LogEpoch) -> Option<Self> {
-        let texts = roles.iter().filter_map(|role| role.strip_prefix(ROLE_PREFIX));
+        let texts = roles.iter().filter_map(|role| role.strip_prefix(Self::ROLE_PREFIX));
         let epochs = texts.map(|text| Self::parse(text, log_epoch).unwrap_or(Self::FENCED));
         epochs.reduce(|first, other| if first == other { first } else { Self::FENCED })
     }

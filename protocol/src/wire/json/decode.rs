@@ -134,12 +134,29 @@ fn send_to_group(frame: &Bytes, object: &Object<'_>) -> Result<Upstream, DecodeE
 /// Reads the properties that `sendToGroup` and the items of a transaction have in common.
 fn publish(frame: &Bytes, object: &Object<'_>, group: GroupName) -> Result<TransactionMessage, DecodeError> {
     let (payload, metadata) = content(frame, object)?;
-    let ttl_seconds = object.integer(Property::TtlSeconds)?.unwrap_or(0);
-    if ttl_seconds > u64::from(TTL_SECONDS_MAX) {
+    let ttl_seconds = ttl_seconds(object)?;
+    let no_echo = object.boolean(Property::NoEcho)?.unwrap_or(false);
+    Ok(TransactionMessage { group, payload, metadata, no_echo, ttl_seconds })
+}
+
+/// Decodes the payload, the metadata and the time-to-live (in seconds) of a JSON object that spells them as
+/// `sendToGroup` does. The payload may share the buffer of `message`.
+///
+/// # Errors
+///
+/// Fails if `message` is not a JSON object, or one of those properties is invalid.
+pub fn decode_json_content(message: &Bytes) -> Result<(Payload, Metadata, u16), DecodeError> {
+    let object = Object::parse(message).ok_or(DecodeError::Malformed)?;
+    let (payload, metadata) = content(message, &object)?;
+    Ok((payload, metadata, ttl_seconds(&object)?))
+}
+
+fn ttl_seconds(object: &Object<'_>) -> Result<u16, DecodeError> {
+    let seconds = object.integer(Property::TtlSeconds)?.unwrap_or(0);
+    if seconds > u64::from(TTL_SECONDS_MAX) {
         return Err(Property::TtlSeconds.invalid());
     }
-    let no_echo = object.boolean(Property::NoEcho)?.unwrap_or(false);
-    Ok(TransactionMessage { group, payload, metadata, no_echo, ttl_seconds: ttl_seconds as u16 })
+    Ok(seconds as u16)
 }
 
 fn transaction(frame: &Bytes, object: &Object<'_>) -> Result<Upstream, DecodeError> {

@@ -10,6 +10,7 @@ mod object;
 #[cfg(test)]
 mod tests;
 
+pub use decode::decode_json_content;
 pub(super) use decode::{decode_downstream, decode_upstream};
 pub(super) use document::{is_document, is_payload};
 pub(super) use encode::{encode_downstream, encode_message, encode_upstream};

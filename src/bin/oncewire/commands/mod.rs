@@ -43,6 +43,7 @@ pub fn run() -> Result<(), Failure> {
         Command::Config(command) => config::run(&command),
         Command::Health(args) => health::run(&args),
         Command::Log(command) => log::run(&command),
+        Command::Audit(args) => log::audit(&args),
         Command::Cluster(command) => cluster::run(&command),
         Command::Completions { shell } => print_completions(shell),
         Command::Man { directory } => write_man_pages(&directory),
@@ -89,6 +90,12 @@ enum Command {
     /// Inspect, verify, back up or remove stored hubs.
     #[command(subcommand)]
     Log(Box<log::LogCommand>),
+    /// Check the delivery audit of stored hubs. The exit code is 0 if all sums balance, and 1 if not.
+    #[command(
+        after_help = "A data directory must not be in use. While its gateway runs, ask that for the sums:\n\
+                            GET /api/hubs/HUB/audit, or the admin page. A cluster can be audited while it runs."
+    )]
+    Audit(Box<log::HubsArgs>),
     /// Inspect a cluster of gateways through NATS.
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),

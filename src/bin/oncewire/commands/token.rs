@@ -7,6 +7,7 @@ use clap::Args;
 use oncewire::auth::{ClientGrant, DEVELOPMENT_KEY};
 use oncewire::config::{Config, Overrides, Scheme, Secret, parse_public_url};
 use oncewire::engine;
+use oncewire_protocol::log::ProducerEpoch;
 use oncewire_protocol::session::Permissions;
 use oncewire_protocol::wire::{GroupName, HubName};
 use url::Url;
@@ -92,6 +93,14 @@ pub fn run(args: &TokenArgs) -> Result<(), Failure> {
     if args.roles.iter().any(|role| role.trim().is_empty()) {
         return Err(usage_failure("--role is empty"));
     }
+    let (producers, permissions): (Vec<_>, Vec<_>) =
+        args.roles.iter().partition(|role| role.starts_with(ProducerEpoch::ROLE_PREFIX));
+    if !producers.iter().all(|role| ProducerEpoch::is_well_formed(&role[ProducerEpoch::ROLE_PREFIX.len()..]))
+    {
+        return Err(usage_failure(
+            "--role: write oncewire.producer.NAME@POSITION, with the text that :fence returns",
+        ));
+    }
     let grant = ClientGrant {
         endpoint: &endpoint(&config)?,
         hub: &args.hub,
@@ -101,7 +110,7 @@ pub fn run(args: &TokenArgs) -> Result<(), Failure> {
         validity_seconds: u64::from(args.minutes) * 60,
     };
     let url = keys.client_url(&grant, engine::wall_clock().unix_seconds()).map_err(usage_failure)?;
-    for role in args.roles.iter().filter(|role| !Permissions::is_role(role)) {
+    for role in permissions.iter().filter(|role| !Permissions::is_role(role)) {
         // An unknown role gets only a warning, because the application may give it its own meaning.
         let _ = writeln!(
             std::io::stderr(),

@@ -211,11 +211,17 @@ async fn a_handler_may_choose_any_subprotocol_that_is_offered() {
     ] {
         let mut socket = server.send_upgrade(HUB_WITH_HANDLER, offer).await;
         let chosen = ConnectResponse { subprotocol: chosen.map(str::to_owned), ..accepted() };
-        server.events.next_call().await.1.send(Ok(chosen)).unwrap();
+        let (connecting, reply) = server.events.next_call().await;
+        reply.send(Ok(chosen)).unwrap();
         let (head, _) = read_response(&mut socket).await;
         match expected {
             Some(name) => assert!(head.contains(&format!("sec-websocket-protocol: {name}\r\n")), "{head}"),
-            None => assert!(head.starts_with("http/1.1 500 "), "{head}"),
+            None => {
+                assert!(head.starts_with("http/1.1 500 "), "{head}");
+                let disconnected = timeout(Duration::from_secs(60), server.events.disconnects.recv()).await;
+                let disconnected = disconnected.expect("the handler has accepted the client").unwrap();
+                assert_eq!(disconnected.subject.identity.connection_id, connecting.connection_id);
+            }
         }
         open.push(socket);
     }
@@ -228,7 +234,6 @@ async fn a_handler_may_choose_any_subprotocol_that_is_offered() {
         .send(Ok(ConnectResponse { subprotocol: Some("mine".into()), ..accepted() }))
         .unwrap();
     assert_eq!(status(&mut without).await, 500);
-    assert!(server.events.disconnects.try_recv().is_err(), "an answer that is not valid accepts nothing");
 }
 
 #[tokio::test]
@@ -319,6 +324,21 @@ async fn accept_then_fail_to_open(
     };
     let (connecting, result) = tokio::join!(respond, pending_session.call_connect_handler(&request));
     (connecting, result.ok().unwrap().open().await.err())
+}
+
+#[tokio::test]
+async fn a_handler_can_replace_the_producer_role_of_the_token_but_not_drop_it() {
+    let shared = shared(edge(Config::default()).0);
+    let (old, new) = ("oncewire.producer.p@0000000000000001.5", "oncewire.producer.p@0000000000000001.9");
+    for (returned, expected) in [(vec![], vec![old]), (vec!["b"], vec!["b", old]), (vec![new], vec![new])] {
+        let mut session = pending_session(&shared).await;
+        session.params.roles = vec!["a".to_owned(), old.to_owned()];
+        let response =
+            ConnectResponse { roles: returned.into_iter().map(str::to_owned).collect(), ..accepted() };
+        let mut session = session.apply_handler_response(response, "").ok().unwrap();
+        session.acceptance.take().unwrap().disconnect_guard.disarm();
+        assert_eq!(session.params.roles, expected);
+    }
 }
 
 #[tokio::test]

@@ -4,8 +4,9 @@ import WebSocket from "ws";
 import { until } from "./waiting.js";
 
 /** The status and the body of a REST request; by default a send to all. */
-export async function call(gateway, token, { method = "POST", path = "/:send", hub = "chat" } = {}) {
-  const response = await fetch(`${gateway.endpoint}/api/hubs/${hub}${path}`, { method, headers: { authorization: `Bearer ${await token}` } });
+export async function call(gateway, token, { method = "POST", path = "/:send", hub = "chat", json } = {}) {
+  const headers = { authorization: `Bearer ${await token}`, ...(json && { "content-type": "application/json" }) };
+  const response = await fetch(`${gateway.endpoint}/api/hubs/${hub}${path}`, { method, headers, body: JSON.stringify(json) });
   return { status: response.status, headers: response.headers, body: await response.text() };
 }
 

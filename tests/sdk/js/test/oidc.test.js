@@ -96,6 +96,29 @@ test("with a token credential over TLS, an owner can do everything, a reader can
   for (const right of rights) assert.ok(page("docs/operations/identity.md").prose.includes(`\`${right}\``), right);
 });
 
+test("a transaction needs the right of each message, and fencing and the audit have rights of their own", async () => {
+  const hub = "rights";
+  const sends = { "hub/send/action": {}, "group/send/action": { group: "g" }, "user/send/action": { user: "u" }, "clientConnection/send/action": { connection: "c" } };
+  const transaction = (...receivers) => ({ path: "/:transaction", json: { messages: receivers.map((receiver) => ({ ...receiver, data: 1 })) } });
+  const all = [...Object.keys(sends), "producer/write", "hub/read"];
+  for (const [needed, request, status] of [
+    [["producer/write"], { path: "/producers/p/:fence" }, 200],
+    [["producer/write"], { method: "DELETE", path: "/producers/p" }, 204],
+    [["hub/read"], { method: "GET", path: "/audit" }, 200],
+    ...Object.entries(sends).map(([right, receiver]) => [[right], transaction(receiver), 202]),
+    [Object.keys(sends), transaction(...Object.values(sends)), 202],
+  ]) {
+    const statusWith = (roles) => restStatus(gateway, issuer.sign({ roles }), { ...request, hub });
+    for (const right of needed) {
+      assert.equal(await statusWith(all.filter((other) => other !== right)), 403, right);
+      assert.ok(page("docs/operations/identity.md").prose.includes(`\`${right}\``), right);
+    }
+    assert.deepEqual([await statusWith(["reader"]), await statusWith(needed)], [request.method === "GET" ? 200 : 403, status]);
+  }
+  const audit = await call(gateway, issuer.sign({ roles: ["owner"] }), { method: "GET", path: "/audit", hub });
+  assert.equal(JSON.parse(audit.body).published, 8, "a refused transaction publishes nothing");
+});
+
 test("the provider's tokens are accepted with RS256, ES256 and EdDSA, and refused if tampered with", async () => {
   for (const keys of [[ed, rsa, ec], [ec, ed, rsa], [rsa, ec, ed]]) {
     await issuer.setKeys(keys);

@@ -26,3 +26,11 @@ def before_call(context, case, kwargs):
     # Only the gateway can make one.
     if case.meta.generation.mode.is_positive:
         case.query.pop("continuationToken", None)
+        if case.path.endswith(":transaction"):
+            case.body["messages"] = [consistent(message) for message in case.body["messages"]]
+
+
+def consistent(message):
+    """A transaction's message with one receiver at most, valid metadata, and data that fits every data type."""
+    extra_receivers = [name for name in ("group", "user", "connection") if name in message][1:]
+    return {name: value for name, value in message.items() if name not in extra_receivers} | {"data": "AP8=", "metadata": {"k": "v"}}

@@ -81,9 +81,9 @@ def test_each_operation_gives_exactly_the_statuses_that_are_described(start_gate
         for attempt in (usual | changed for changed in attempts):
             answer = requests.request(
                 method,
-                gateway.endpoint + path.format(**attempt),
-                params={"targetName": attempt["group"], **attempt.get("query", {})},
-                json={"groups": [attempt["group"]]} if "requestBody" in operation else None,
+                gateway.endpoint + path.format(name=attempt["group"], **attempt),
+                params={"targetName": attempt["group"], "connectionId": attempt["connectionId"], **attempt.get("query", {})},
+                json={"groups": [attempt["group"]], "messages": [{"data": 1}]} if "requestBody" in operation else None,
                 headers=attempt.get("headers"),
                 auth=attempt["auth"],
             )

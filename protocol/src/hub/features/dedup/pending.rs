@@ -4,13 +4,16 @@ use std::collections::BTreeMap;
 
 use super::window::{Lookup, entries_with_id};
 use crate::hub::{CommandError, CommandId, CommandOutcome, CommandResult};
-use crate::log::{IdempotencyKey, RequestDigest};
+use crate::log::{IdempotencyKey, ProducerEpoch, RequestDigest};
+
+/// A duplicate command that waits for the original's outcome, and the producer epoch that it presents.
+pub type Waiter = (CommandId, Option<ProducerEpoch>);
 
 /// The application requests that are being appended.
 #[derive(Debug, Default)]
 pub struct PendingRequests {
     /// For each request, the duplicate commands that wait for its outcome.
-    duplicates: BTreeMap<RequestDigest, Vec<CommandId>>,
+    duplicates: BTreeMap<RequestDigest, Vec<Waiter>>,
 }
 
 impl PendingRequests {
@@ -20,12 +23,12 @@ impl PendingRequests {
     }
 
     /// Removes a request whose append is resolved. Returns the duplicates that waited for it.
-    pub fn remove(&mut self, key: &IdempotencyKey) -> Vec<CommandId> {
+    pub fn remove(&mut self, key: &IdempotencyKey) -> Vec<Waiter> {
         self.duplicates.remove(&key.digest).unwrap_or_default()
     }
 
     /// Makes `command` wait for the pending request that it duplicates. Returns false if there is none.
-    pub fn wait_for_original(&mut self, key: &IdempotencyKey, command: CommandId) -> bool {
+    pub fn wait_for_original(&mut self, key: &IdempotencyKey, command: Waiter) -> bool {
         self.duplicates.get_mut(&key.digest).map(|duplicates| duplicates.push(command)).is_some()
     }
 

@@ -72,7 +72,7 @@ pub fn parse(line: &str, next_ack_id: impl FnOnce() -> AckId) -> Result<Command,
     };
     let parse_publish = |data_type, ack_id| {
         let (group, data) = split_word(arguments)?;
-        publish_request(GroupName::new(group)?, data_type, data, ack_id)
+        publish_request(GroupName::new(group)?, data_type, data, Metadata::default(), ack_id)
     };
     let request = match verb {
         "join" => Upstream::JoinGroup { group: parse_group()?, ack_id: Some(next_ack_id()) },
@@ -103,9 +103,10 @@ pub fn publish_request(
     group: GroupName,
     data_type: DataType,
     data: &str,
+    metadata: Metadata,
     ack_id: AckId,
 ) -> Result<Upstream, ParseError> {
-    let (payload, metadata, ack_id) = (parse_payload(data_type, data)?, Metadata::default(), Some(ack_id));
+    let (payload, ack_id) = (parse_payload(data_type, data)?, Some(ack_id));
     Ok(Upstream::SendToGroup { group, payload, metadata, ack_id, no_echo: false, ttl_seconds: 0 })
 }
 

@@ -2,7 +2,8 @@
 
 use std::io::IsTerminal as _;
 
-use oncewire_protocol::wire::GroupName;
+use clap::builder::NonEmptyStringValueParser;
+use oncewire_protocol::wire::{GroupName, Metadata};
 
 use super::commands::{DataType, publish_request};
 use super::input;
@@ -10,7 +11,7 @@ use super::output::{escaped_failure, print_notice};
 use super::runner::{self, OnSignal};
 use super::session::{Event, Session};
 use super::target::ConnectionArgs;
-use crate::failure::Failure;
+use crate::failure::{Failure, usage_failure};
 
 /// Arguments of `send`.
 #[derive(Debug, clap::Args)]
@@ -21,6 +22,7 @@ or a gateway restart neither loses nor duplicates messages.
 Examples:
   oncewire send lobby hello
   oncewire send lobby --type json '{\"temperature\": 21}'
+  oncewire send orders --id order-17 paid
   tail -f app.log | oncewire send logs")]
 pub struct SendArgs {
     /// The group to send to
@@ -35,19 +37,34 @@ pub struct SendArgs {
     #[arg(long = "type", value_enum, value_name = "TYPE", default_value = "text")]
     data_type: DataType,
 
+    /// The id of a single message. If the hub has message_id_metadata set, it publishes the message only once,
+    /// however often the command runs, and refuses other content with this id
+    #[arg(long, value_name = "ID", value_parser = NonEmptyStringValueParser::new())]
+    id: Option<String>,
+
+    /// The metadata key for --id. It must be the hub's message_id_metadata
+    #[arg(long, value_name = "KEY", default_value = "message-id", requires = "id")]
+    id_key: String,
+
     #[command(flatten)]
     connection: ConnectionArgs,
 }
 
 /// Sends until the input ends or a message fails.
 pub fn run(args: &SendArgs) -> Result<(), Failure> {
-    runner::run(&args.connection, OnSignal::CloseSession, async |session| send(session, args).await)
+    let metadata = Metadata::new(args.id.iter().map(|id| (&args.id_key, id)));
+    let metadata = metadata.map_err(|error| usage_failure(format!("--id or --id-key: {error}")))?;
+    runner::run(&args.connection, OnSignal::CloseSession, async |session| {
+        send(session, args, &metadata).await
+    })
 }
 
 async fn send(
     session: &mut Session,
-    SendArgs { group, message, data_type, .. }: &SendArgs,
+    SendArgs { group, message, data_type, id, .. }: &SendArgs,
+    metadata: &Metadata,
 ) -> Result<(), Failure> {
+    session.shows_duplicates = id.is_some();
     let mut lines = match message {
         Some(message) => input::spawn_reader(std::iter::once(Ok(message.clone()))),
         None => input::stdin_lines(),
@@ -60,9 +77,12 @@ async fn send(
             line = lines.recv(), if is_ready => {
                 let Some(line) = line else { return Ok(()) };
                 message_number += 1;
+                if id.is_some() && message_number > 1 {
+                    return Err(usage_failure("--id names one message, but the input has a second line"));
+                }
                 let usage_error = |error: &dyn std::error::Error| Failure::Usage(format!("message {message_number}: {error}"));
                 let line = line.map_err(|error| usage_error(&error))?;
-                let request = publish_request(group.clone(), *data_type, &line, session.next_ack_id());
+                let request = publish_request(group.clone(), *data_type, &line, metadata.clone(), session.next_ack_id());
                 session.request(request.map_err(|error| usage_error(&error))?).map_err(escaped_failure)?;
             }
             event = session.next() => match event {

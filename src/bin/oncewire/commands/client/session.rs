@@ -54,6 +54,8 @@ pub enum SessionError {
 pub struct Session {
     /// If true, each frame is reported as a notice.
     pub shows_frames: bool,
+    /// If true, a request that was not executed again is reported with a notice before its outcome.
+    pub shows_duplicates: bool,
     client: Client,
     /// The gateway's address and credentials.
     target: Target,
@@ -101,6 +103,7 @@ impl Session {
         };
         let mut session = Self {
             shows_frames: false,
+            shows_duplicates: false,
             retry_window: Duration::from_millis(settings.recovery_window_ms),
             client: Client::new(settings),
             target,
@@ -304,6 +307,11 @@ impl Session {
 
     fn report_outcome(&mut self, ack_id: AckId, outcome: Outcome) {
         const OUTCOME_UNKNOWN: &str = "it may or may not have been executed";
+        if self.shows_duplicates && outcome == Outcome::Duplicate {
+            self.push_notice(
+                "duplicate: the gateway has this message already, and did not publish it again".to_owned(),
+            );
+        }
         let result = match outcome {
             Outcome::Done | Outcome::Duplicate => Ok(()),
             Outcome::Refused { error, may_have_happened } => {

@@ -9,10 +9,10 @@ use oncewire::admin::control::{HubBackupResult, request_backup};
 use oncewire::store::{
     HubBackupOutcome, HubReport, OfflineStore, ScanItem, StoreError, StoreErrorCause, new_epoch, remove_hub,
 };
-use oncewire_protocol::log::Offset;
+use oncewire_protocol::hub::Shard;
 use oncewire_protocol::wire::HubName;
 
-use super::fold::{FOLD_PASSES, sessions_after_fold};
+use super::fold::{FOLD_PASSES, fold_hub};
 use super::record_kinds::KindCounts;
 use super::{NEW_EPOCH_MESSAGE, Operation};
 use crate::failure::{Failure, print};
@@ -51,9 +51,8 @@ fn verify(
     if !report.problems.is_empty() {
         return (format!("{summary}: damaged"), None);
     }
-    let first = report.segments.first().map_or(Offset(0), |segment| segment.first);
-    let end = report.segments.last().map_or(Offset(0), |segment| segment.end);
-    match sessions_after_fold(store, hub, first..end, progress) {
+    let shards = fold_hub(store, hub, report, progress);
+    match shards.map(|shards| shards.iter().map(Shard::session_count).sum::<usize>()) {
         Ok(sessions) => (format!("{summary}, {} sessions: ok", HumanCount(sessions as u64)), None),
         Err(error) => (format!("{summary}: damaged"), Some(format!("the checkpoints of hub {hub}: {error}"))),
     }

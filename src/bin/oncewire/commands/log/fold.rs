@@ -1,34 +1,34 @@
 //! Restores a hub from its checkpoints and folds its log as at gateway startup, without serving the hub.
 
-use std::ops::Range;
 use std::sync::Arc;
 
 use indicatif::ProgressBar;
 use oncewire::config::Config;
 use oncewire::engine::shard_config;
-use oncewire::store::{OfflineStore, ScanItem};
+use oncewire::store::{HubReport, OfflineStore, ScanItem};
 use oncewire_protocol::hub::{CheckpointConfig, CheckpointLoader, Input, RestoredHub, Shard};
 use oncewire_protocol::log::{BootId, CheckpointError, Offset, Record};
 use oncewire_protocol::session::MemoryBudget;
 use oncewire_protocol::wire::HubName;
 
-/// Number of times [`sessions_after_fold`] reads a hub's files. Each pass advances the progress bar by their
+/// Number of times [`fold_hub`] reads a hub's files. Each pass advances the progress bar by their
 /// size.
 pub const FOLD_PASSES: u64 = 2;
 
-/// Returns the number of sessions after the fold. `offsets` is the range of stored offsets.
+/// Returns the hub's shards after the fold. `report` is the result of an earlier scan.
 ///
 /// # Errors
 /// Fails if the gateway could not start from the checkpoints: one is unreadable, the log starts after them,
 /// or a message that a session needs is neither in the log nor copied into a checkpoint.
-pub fn sessions_after_fold(
+pub fn fold_hub(
     store: &OfflineStore,
     hub: &HubName,
-    offsets: Range<Offset>,
+    report: &HubReport,
     progress: &ProgressBar,
-) -> anyhow::Result<usize> {
-    let RestoredHub { mut shards, applied, .. } = restore(store, hub, offsets.end, progress)?;
-    let first = offsets.start.0;
+) -> anyhow::Result<Vec<Shard>> {
+    let end = report.segments.last().map_or(Offset(0), |segment| segment.end);
+    let RestoredHub { mut shards, applied, .. } = restore(store, hub, end, progress)?;
+    let first = report.segments.first().map_or(0, |segment| segment.first.0);
     let first_needed = applied.map_or(0, |applied| applied.0 + 1);
     anyhow::ensure!(first <= first_needed, "the log starts at offset {first}, but {first_needed} is needed");
     store.scan(hub, |item| match item {
@@ -38,7 +38,7 @@ pub fn sessions_after_fold(
         ScanItem::Progress(bytes) => progress.inc(bytes),
         ScanItem::Record(..) | ScanItem::Checkpoint(..) => {}
     });
-    Ok(shards.iter().map(Shard::session_count).sum())
+    Ok(shards)
 }
 
 /// Folds one record into each shard.

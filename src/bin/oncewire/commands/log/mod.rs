@@ -1,5 +1,7 @@
-//! `oncewire log`: inspects, verifies, backs up and modifies stored logs, on [`disk`] or in [`nats`].
+//! `oncewire log`: inspects, verifies, backs up and modifies stored logs, on [`disk`] or in [`nats`]. Also
+//! `oncewire audit`, which folds them in the same way.
 
+mod audit;
 mod disk;
 mod fold;
 mod nats;
@@ -134,6 +136,15 @@ enum Operation {
     NewEpoch { keep_data: bool },
     /// Deletes one hub.
     Remove,
+}
+
+/// Runs `oncewire audit`.
+pub fn audit(HubsArgs { location, hub_filter }: &HubsArgs) -> Result<(), Failure> {
+    telemetry::init(LogFormat::Text, "warn").map_err(usage_failure)?;
+    match location.resolve()? {
+        Location::Disk(directory) => audit::on_disk(directory, hub_filter.as_ref()),
+        Location::Nats(config) => block_on(audit::in_nats(&config, hub_filter.as_ref())),
+    }
 }
 
 /// Runs a `log` subcommand.

@@ -93,8 +93,19 @@ async fn inspect(store: &NatsStore, hub: &HubName) -> anyhow::Result<String> {
     ))
 }
 
-/// Restores a hub and folds its log as at gateway startup. Returns a summary line.
+/// Folds a hub's log. Returns a summary line.
 async fn verify(store: &NatsStore, config: &Config, hub: &HubName) -> anyhow::Result<String> {
+    let (shards, record_count) = fold_hub(store, config, hub).await?;
+    let sessions: usize = shards.iter().map(Shard::session_count).sum();
+    Ok(format!("{} records, {} sessions: ok", HumanCount(record_count), HumanCount(sessions as u64)))
+}
+
+/// Restores a hub and folds its log as at gateway startup. Returns its shards and the number of records read.
+pub(super) async fn fold_hub(
+    store: &NatsStore,
+    config: &Config,
+    hub: &HubName,
+) -> anyhow::Result<(Vec<Shard>, u64)> {
     let (log, budget) = (store.open(hub).await?, Arc::new(MemoryBudget::new(usize::MAX)));
     let RestoredHub { mut shards, applied, .. } =
         restore(&*log, &shard_config(config, hub), 1, BootId(0), &budget, CheckpointConfig::default())
@@ -109,8 +120,7 @@ async fn verify(store: &NatsStore, config: &Config, hub: &HubName) -> anyhow::Re
         }
     })
     .await?;
-    let sessions: usize = shards.iter().map(Shard::session_count).sum();
-    Ok(format!("{} records, {} sessions: ok", HumanCount(record_count), HumanCount(sessions as u64)))
+    Ok((shards, record_count))
 }
 
 /// Passes the records from `from` to at least the current end of the log to `on_record`. Returns the record

@@ -1,0 +1,80 @@
+//! `oncewire audit`: folds stored hubs, and prints their delivery audits.
+
+use std::path::Path;
+
+use anyhow::anyhow;
+use oncewire::config::Config;
+use oncewire::engine::DeliveryAudit;
+use oncewire::gateway::nats_settings;
+use oncewire::store::{NatsStore, OfflineStore, ScanItem, Store};
+use oncewire_protocol::hub::Shard;
+use oncewire_protocol::wire::HubName;
+
+use super::fold::{self, FOLD_PASSES};
+use super::nats;
+use crate::failure::{Failure, print, usage_failure};
+use crate::progress;
+
+/// Audits the hub `hub_filter`, or all hubs, in a data directory.
+pub(super) fn on_disk(directory: &Path, hub_filter: Option<&HubName>) -> Result<(), Failure> {
+    // A wrong directory or hub must not look like an imbalance, which has exit code 1.
+    let store = OfflineStore::open(directory).map_err(usage_failure)?;
+    let hubs = store.hubs(hub_filter).map_err(usage_failure)?;
+    let bytes = hubs.iter().map(|hub| store.file_bytes(hub)).sum::<Result<u64, _>>()?;
+    let (progress, mut results) = (progress::new_bar("reading", bytes * (1 + FOLD_PASSES)), Vec::new());
+    for hub in &hubs {
+        let report = store.scan(hub, |item| {
+            if let ScanItem::Progress(bytes) = item {
+                progress.inc(bytes);
+            }
+        });
+        let shards = match report.problems.first() {
+            Some(problem) => Err(anyhow!("{problem}")),
+            None => fold::fold_hub(&store, hub, &report, &progress),
+        };
+        results.push(progress.suspend(|| print_audit(hub, shards))?);
+    }
+    progress.finish_and_clear();
+    finish(&results)
+}
+
+/// Audits the hub `hub_filter`, or all hubs, in a cluster.
+pub(super) async fn in_nats(config: &Config, hub_filter: Option<&HubName>) -> Result<(), Failure> {
+    let store = NatsStore::connect_as_tool(nats_settings(config)).await?;
+    let (mut hubs, mut results) = (store.hubs().await?, Vec::new());
+    hubs.retain(|hub| hub_filter.is_none_or(|hub_filter| hub == hub_filter));
+    if let Some(hub) = hub_filter.filter(|_| hubs.is_empty()) {
+        return Err(usage_failure(format!("there is no hub {hub} in NATS")));
+    }
+    for hub in &hubs {
+        results.push(print_audit(hub, nats::fold_hub(&store, config, hub).await.map(|(shards, _)| shards))?);
+        store.close_hub(hub, Default::default()).await?;
+    }
+    finish(&results)
+}
+
+/// Prints a hub's sums. Returns false if they do not balance, or the hub could not be folded.
+fn print_audit(hub: &HubName, shards: anyhow::Result<Vec<Shard>>) -> Result<bool, Failure> {
+    let (is_ok, text) = match shards.map(|shards| DeliveryAudit::of_shards(&shards)) {
+        Err(error) => (false, format!("can't be read: {error}")),
+        Ok(None) => (true, "no audit, because its feature level is too low".to_owned()),
+        Ok(Some(audit)) => {
+            let verdict = match audit.sessions.imbalance {
+                0 => "balanced".to_owned(),
+                imbalance => format!("NOT balanced, by {imbalance}"),
+            };
+            let sums = audit.sums().map(|(name, sum)| format!("\n  {name}: {sum}"));
+            (audit.is_balanced(), verdict + &sums.concat())
+        }
+    };
+    print(&format!("hub {hub}: {text}")).map(|()| is_ok)
+}
+
+/// Ends the command. `results` has the result of [`print_audit`] for each hub.
+fn finish(results: &[bool]) -> Result<(), Failure> {
+    match results.iter().filter(|is_ok| !**is_ok).count() {
+        0 if results.is_empty() => print("there are no hubs"),
+        0 => Ok(()),
+        failures => Err(anyhow!("hubs that failed the audit: {failures}").into()),
+    }
+}

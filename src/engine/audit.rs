@@ -1,0 +1,190 @@
+//! Runs the delivery audit, on request and once a minute. Each gateway audits its own fold, which covers the
+//! whole hub. The protocol crate keeps the counts.
+
+use std::collections::HashMap;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use oncewire_protocol::hub::{LEVEL_EXACTLY_ONCE, Shard};
+use oncewire_protocol::log::{DeliveryCounts, Offset};
+use oncewire_protocol::wire::{ConnectionId, HubName};
+use serde::ser::{Serialize, SerializeMap as _, Serializer};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{CommandError, Engine, HubHandle};
+
+/// The pause between two checks of all hubs. It is also the timeout for one hub.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// The minimum interval between warnings about one hub.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60 * 60);
+/// The pause between two batches of sessions, in which the shard serves its clients.
+const BATCH_PAUSE: Duration = Duration::from_millis(1);
+
+/// The result of a delivery audit. It is serialized as its [sums](Self::sums) and `balanced`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct DeliveryAudit {
+    /// The number of messages that were published in the hub.
+    pub published: u64,
+    /// The number of requests that the hub has recognized as duplicates.
+    pub suppressed: u64,
+    /// The sums over the audited sessions.
+    pub sessions: DeliveryCounts,
+}
+
+impl DeliveryAudit {
+    /// Audits the shards of a hub that is not being served, without pausing. Returns `None` if the hub's
+    /// feature level is too low.
+    pub fn of_shards(shards: &[Shard]) -> Option<Self> {
+        let mut audit = Self::sum(shards.iter().map(Self::of_hub_state))?;
+        for shard in shards {
+            let mut next_cursor = Some(0);
+            while let Some(cursor) = next_cursor {
+                let counts;
+                (counts, next_cursor) = shard.audit_sessions(cursor);
+                audit.sessions += counts;
+            }
+        }
+        Some(audit)
+    }
+
+    /// Returns a shard's share of `published` and `suppressed`, or `None` if the feature level is too low.
+    fn of_hub_state(shard: &Shard) -> Option<(u64, u64)> {
+        let counts = shard.audit_hub();
+        (shard.rules_status().level >= LEVEL_EXACTLY_ONCE).then_some((counts.published, counts.suppressed))
+    }
+
+    fn sum(shares: impl IntoIterator<Item = Option<(u64, u64)>>) -> Option<Self> {
+        let (published, suppressed): (Vec<_>, Vec<_>) = shares.into_iter().collect::<Option<_>>()?;
+        Some(Self {
+            published: published.iter().sum(),
+            suppressed: suppressed.iter().sum(),
+            ..Self::default()
+        })
+    }
+
+    /// Returns true if the counts of every audited session add up.
+    pub fn is_balanced(&self) -> bool {
+        self.sessions.imbalance == 0
+    }
+
+    /// Returns the sums, with the names that users see.
+    pub fn sums(&self) -> [(&'static str, u64); 8] {
+        [
+            ("published", self.published),
+            ("suppressed", self.suppressed),
+            ("owed", self.sessions.owed),
+            ("delivered", self.sessions.delivered),
+            ("acknowledged", self.sessions.acknowledged),
+            ("expired", self.sessions.expired),
+            ("waiting", self.sessions.waiting),
+            ("endedUnacknowledged", self.sessions.ended_unacknowledged),
+        ]
+    }
+}
+
+impl Serialize for DeliveryAudit {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut map = serializer.serialize_map(None)?;
+        self.sums().iter().try_for_each(|(name, sum)| map.serialize_entry(name, sum))?;
+        map.serialize_entry("balanced", &self.is_balanced())?;
+        map.end()
+    }
+}
+
+impl HubHandle {
+    /// Audits the hub, or one of its sessions. The result includes every request that any gateway had
+    /// acknowledged before the call.
+    ///
+    /// # Errors
+    /// Fails if the hub is unavailable or its feature level is too low, or if the session does not exist.
+    pub async fn audit(&self, session: Option<ConnectionId>) -> Result<DeliveryAudit, CommandError> {
+        self.catch_up().await?;
+        // A client's ack comes from one shard, which may be ahead of the others.
+        for Offset(applied) in self.query_all_shards(Shard::applied_offset).await?.into_iter().flatten() {
+            self.0.acked_offset.fetch_max(applied, Ordering::AcqRel);
+        }
+        let Some(id) = session else { return self.audit_local_fold().await };
+        let audit = self.audit_hub_state().await?;
+        let sessions = self.query_shard(self.shard_of(&id), move |shard| shard.audit_session(&id)).await?;
+        Ok(DeliveryAudit { sessions: sessions.ok_or(CommandError::UnknownConnection)?, ..audit })
+    }
+
+    /// Audits the hub as far as this gateway has folded it, and updates the hub's statistics. It does not wait
+    /// for a shared log, so it also works on an isolated gateway.
+    ///
+    /// # Errors
+    /// Fails if the hub is unavailable or its feature level is too low.
+    pub async fn audit_local_fold(&self) -> Result<DeliveryAudit, CommandError> {
+        let mut audit = self.audit_hub_state().await?;
+        for shard in &self.0.shards {
+            let mut cursor = 0;
+            loop {
+                let (counts, next) =
+                    self.query_shard(shard, move |shard| shard.audit_sessions(cursor)).await?;
+                audit.sessions += counts;
+                let Some(next) = next else { break };
+                cursor = next;
+                sleep(BATCH_PAUSE).await;
+            }
+        }
+        self.0.counts.totals.audit_imbalance.store(audit.sessions.imbalance, Ordering::Relaxed);
+        Ok(audit)
+    }
+
+    async fn audit_hub_state(&self) -> Result<DeliveryAudit, CommandError> {
+        let shares = self.query_all_shards(DeliveryAudit::of_hub_state).await?;
+        DeliveryAudit::sum(shares).ok_or(CommandError::BelowLevel)
+    }
+}
+
+impl Engine {
+    /// Audits the open hubs once a minute, and warns about those that do not balance. Never returns.
+    pub async fn run_delivery_audit(self) {
+        let mut warnings = Warnings::default();
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            for name in self.hub_counts().into_iter().map(|counts| counts.hub) {
+                if let Ok(Some(hub)) = self.try_get_hub(&name)
+                    && let Ok(Ok(audit)) = timeout(CHECK_INTERVAL, hub.audit_local_fold()).await
+                    && !audit.is_balanced()
+                    && warnings.is_due(&name)
+                {
+                    tracing::warn!(
+                        hub = %name,
+                        imbalance = audit.sessions.imbalance,
+                        sums = ?audit.sums(),
+                        "the delivery audit does not balance: messages may have been lost or duplicated"
+                    );
+                }
+            }
+        }
+    }
+}
+
+/// The time of each hub's last warning.
+#[derive(Default)]
+struct Warnings(HashMap<HubName, Instant>);
+
+impl Warnings {
+    /// Returns true, and notes the time, unless the hub has had a warning within `WARNING_INTERVAL`.
+    fn is_due(&mut self, hub: &HubName) -> bool {
+        self.0.retain(|_, warned_at| warned_at.elapsed() < WARNING_INTERVAL);
+        !self.0.contains_key(hub) && self.0.insert(hub.clone(), Instant::now()).is_none()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn each_hub_is_warned_about_once_an_hour() {
+        let (mut warnings, [a, b]) =
+            (Warnings::default(), ["a", "b"].map(|name| HubName::new(name).unwrap()));
+        assert!(warnings.is_due(&a));
+        sleep(WARNING_INTERVAL - CHECK_INTERVAL).await;
+        assert_eq!((warnings.is_due(&a), warnings.is_due(&b)), (false, true));
+        sleep(CHECK_INTERVAL).await;
+        assert_eq!((warnings.is_due(&a), warnings.is_due(&b)), (true, false));
+    }
+}
