@@ -28,7 +28,8 @@ export async function clientUrl(endpoint, { hub = "chat", key = ACCESS_KEY, ...c
 export class Client {
   /**
    * Connects to `via` (a gateway or a proxy before one) and waits for `connected`.
-   * `token` are the claims, `url` replaces the URL that would be made from them; all else goes to the SDK.
+   * `token` are the claims, `url` replaces the URL that would be made from them, `Sdk` is the client class of
+   * another version; all else goes to the SDK.
    */
   static async connect(t, via, options = {}) {
     const client = Client.create(t, via, options);
@@ -37,10 +38,10 @@ export class Client {
   }
 
   /** The same without starting it. */
-  static create(t, via, { token = {}, url, ...options } = {}) {
+  static create(t, via, { token = {}, url, Sdk = WebPubSubClient, ...options } = {}) {
     const client = new Client();
     const getClientAccessUrl = url ?? (() => clientUrl(via.endpoint, token));
-    client.sdk = new WebPubSubClient({ getClientAccessUrl: asFunction(getClientAccessUrl) }, options);
+    client.sdk = new Sdk({ getClientAccessUrl: asFunction(getClientAccessUrl) }, options);
     client.connections = [];
     client.disconnections = 0;
     client.stopped = false;

@@ -19,14 +19,16 @@ export class Gateway {
   /**
    * Starts a gateway on a free port of loopback, which it keeps over restarts.
    * `toml` is the text of its configuration file, `env` its extra environment; `disk` keeps its log over restarts. With
-   * `secured` it does that, too, and serves https alone, with a certificate of its own making.
+   * `secured` it does that, too, and serves https alone, with a certificate of its own making. `args` are further
+   * flags; they may name another store.
    * It is stopped after test `t`, which fails if the gateway logged an error or ended badly.
    */
-  static async start(t, { toml = "", env = {}, disk = false, secured = false } = {}) {
+  static async start(t, { toml = "", env = {}, disk = false, secured = false, args = [] } = {}) {
     const gateway = new Gateway();
     gateway.folder = await mkdtemp(path.join(os.tmpdir(), "oncewire-sdk-"));
     gateway.toml = toml;
     gateway.env = env;
+    gateway.args = args;
     gateway.disk = disk || secured;
     gateway.secured = secured;
     gateway.port = 0;
@@ -47,10 +49,10 @@ export class Gateway {
     const config = path.join(this.folder, "oncewire.toml");
     await writeFile(config, this.toml);
     const args = ["serve", "--access-key", ACCESS_KEY, "--secondary-key", SECONDARY_ACCESS_KEY, "--config", config];
-    args.push("--print-connection-string");
+    args.push("--print-connection-string", ...this.args);
     const listen = `127.0.0.1:${this.port}`;
     args.push(...(this.secured ? ["--tls-self-signed", "--tls-listen", listen] : ["--listen", listen]));
-    args.push(...(this.disk ? ["--data-dir", this.dataFolder] : ["--store", "memory"]));
+    if (!args.includes("--store")) args.push(...(this.disk ? ["--data-dir", this.dataFolder] : ["--store", "memory"]));
     let ready;
     const connectionString = new Promise((resolve) => (ready = resolve));
     const onLine = (stream, line) => {

@@ -27,6 +27,7 @@ export class ProtobufClient {
     client.url = await clientUrl(via.endpoint, token);
     client.messages = [];
     client.acks = new Map();
+    client.invocations = new Map();
     client.lastAckId = 0;
     client.largestSequenceId = 0;
     client.repeated = 0;
@@ -66,6 +67,15 @@ export class ProtobufClient {
   event(name, kind, content, options = {}) {
     const data = { [kind]: Buffer.from(content) };
     return this.#ask({ event: { event: name, data, ackId: ++this.lastAckId, ...options } });
+  }
+
+  /** Invokes an event with a text, and returns the `InvokeResponse`, or nothing if the socket ends first. */
+  async invoke(event, invocationId, text) {
+    const { socket } = this;
+    this.invocations.delete(invocationId);
+    this.#say({ invokeEvent: { event, invocationId, data: { text: Buffer.from(text) } } });
+    await until(`the response to ${invocationId}`, () => this.invocations.has(invocationId) || socket.readyState === WebSocket.CLOSED);
+    return this.invocations.get(invocationId);
   }
 
   /** Waits until `count` messages have come and returns them: `{ group, kind, content, sequenceId }`. */
@@ -119,6 +129,9 @@ export class ProtobufClient {
         break;
       case "data":
         this.#deliver(content);
+        break;
+      case "invokeResponse":
+        this.invocations.set(content.invocationId, content);
         break;
       case "pong":
         this.pong = true;

@@ -195,13 +195,13 @@ test("a refused request does not use up its ack id", async (t) => {
   assert.deepEqual(await client.join("a", { ackId: 7 }), { ackId: 7, isDuplicated: false });
 });
 
-test("unsupported requests get a response and do not affect the session", async (t) => {
+test("events and invocations without a handler get a response and do not affect the session", async (t) => {
   const gateway = await Gateway.start(t);
   const client = await Client.connect(t, gateway, NO_RETRIES);
   await assert.rejects(client.sdk.sendEvent("checkout", { cart: 7 }, "json"), refusedWith("InternalServerError"));
   await client.sdk.sendEvent("checkout", { cart: 7 }, "json", { fireAndForget: true });
   await assert.rejects(client.sdk.invokeEvent("quote", "MSFT", "text"), (error) => {
-    return error instanceof InvocationError && typeof error.errorDetail?.name === "string";
+    return error instanceof InvocationError && error.errorDetail?.name === "BadRequest";
   });
   await client.join("g");
   await client.send("g", "fine");
