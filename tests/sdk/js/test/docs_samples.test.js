@@ -11,13 +11,13 @@ import { promisify } from "node:util";
 import { WebPubSubServiceClient } from "@azure/web-pubsub";
 
 import { keysFetched } from "../support/bearer.js";
-import { clientUrl } from "../support/client.js";
-import { Gateway } from "../support/gateway.js";
+import { Client, clientUrl } from "../support/client.js";
+import { ACCESS_KEY, Gateway } from "../support/gateway.js";
 import { Issuer } from "../support/issuer.js";
 import { page, pages } from "../support/pages.js";
 import { repositoryFile } from "../support/processes.js";
-import { ProxyProcess, UP } from "../support/proxy.js";
-import { dev, Reader } from "../support/reader.js";
+import { CUTS, DOWN, ProxyProcess, UP } from "../support/proxy.js";
+import { dev, freePort, KEY_OF_DEV, Reader } from "../support/reader.js";
 import { serviceOf } from "../support/service.js";
 import { sleep, until, within } from "../support/waiting.js";
 
@@ -28,6 +28,7 @@ const JAVASCRIPT = page("docs/start/javascript.md");
 const PYTHON = page("docs/start/python.md");
 const PROTOCOLS = page("docs/clients.md");
 const REST = page("docs/rest.md");
+const EXACTLY_ONCE = page("docs/exactly-once.md");
 const HANDLERS = page("docs/event-handlers.md");
 const DEPLOY = page("docs/operations/deploy.md");
 const TLS = page("docs/operations/tls.md");
@@ -212,15 +213,69 @@ test("the sample frames get the documented responses", async (t) => {
   const reader = await Reader.start(t);
   await dev(reader);
   const client = reader.run(PROTOCOLS.block("sh", "--protocol"));
-  for (const frame of PROTOCOLS.block("json", "joinGroup").trim().split("\n")) {
-    const acks = () => client.lines.filter((line) => line.includes("ackId")).length;
+  const lines = (...words) => words.flatMap((word) => PROTOCOLS.block("json", word).trim().split("\n"));
+  const hasId = (line) => /ackId|invocationId/.test(line);
+  for (const frame of lines("joinGroup", "transaction")) {
+    const acks = () => client.lines.filter(hasId).length;
     const before = acks();
     client.child.stdin.write(`${frame}\n`);
-    if (frame.includes("ackId")) await until(`the ack of ${frame}`, () => acks() > before);
+    if (hasId(frame)) await until(`the ack of ${frame}`, () => acks() > before);
   }
   const shortened = (key, value) => (["connectionId", "reconnectionToken", "message"].includes(key) ? "…" : value);
   const answers = client.lines.map((line) => JSON.stringify(JSON.parse(line), shortened));
-  assert.deepEqual(answers, PROTOCOLS.block("json", "connected").trim().split("\n"));
+  assert.deepEqual(answers, lines("connected", "invokeResponse"));
+});
+
+test("with dev --retry-guard, a lost ack of the default client is published once", async (t) => {
+  const reader = await Reader.start(t);
+  await reader.run(EXACTLY_ONCE.block("sh", "--retry-guard")).printed(/^client URL: /);
+  const proxy = await ProxyProcess.start(t).open({ address: `127.0.0.1:${reader.port}` });
+  const client = await Client.connect(t, proxy, { token: { key: KEY_OF_DEV } });
+  await proxy.faultAfter(DOWN, 1, "cut_rst");
+  assert.deepEqual(await client.send("lobby", "hello"), { ackId: 2, isDuplicated: true });
+});
+
+test("the samples for exactly-once publishing do what the page says", async (t) => {
+  const reader = await Reader.start(t);
+  const ports = { 7080: reader.port, 8080: await freePort() };
+  const paste = (name, ...block) => reader.paste(name, EXACTLY_ONCE.block(...block).replace(/[78]080/g, (port) => ports[port]));
+  const start = async (name, word) => {
+    await paste(name, "js", word);
+    return reader.run(`node ${name}`);
+  };
+  const run = async (name, word) => (await start(name, word)).done();
+  await paste("oncewire.toml", "toml");
+  await paste("hub.mjs", "js", "SignJWT");
+  const serving = reader.run(EXACTLY_ONCE.block("sh", "oncewire serve"));
+  await serving.printed(/^ready: /);
+  const [, key] = /access_key = "(.*)"/.exec(EXACTLY_ONCE.block("toml"));
+  const subscriber = await Client.connect(t, { endpoint: `http://127.0.0.1:${reader.port}` }, { token: { key, groups: ["invoices", "mail"] } });
+
+  await (await start("worker.mjs", "transaction")).printed(/^waiting for orders$/);
+  for (const outcome of ["published", "duplicate"]) assert.deepEqual(await run("orders.mjs", "message-id"), Array(3).fill(outcome));
+  const outputs = [1, 2, 3].map((order) => `for order ${order}`);
+  assert.deepEqual(await subscriber.received("mail", 3), outputs);
+  assert.deepEqual(await run("checkout.mjs", "invokeEvent"), ["receipt 1", "receipt 1"]);
+  assert.deepEqual(await run("billing.mjs", ":fence"), ["Stale", "published"]);
+  assert.deepEqual(await subscriber.received("invoices", 4), [...outputs, "total: 12"]);
+  const audit = (await run("audit.mjs", '"audit"')).join("\n");
+  assert.match(audit, /balanced: true/);
+  for (const [count] of EXACTLY_ONCE.block("text", "owed").matchAll(/\w+/g)) assert.match(audit, new RegExp(`${count}: \\d`));
+});
+
+test("the sample worker publishes one output per input while its socket is cut", async (t) => {
+  const [reader, gateway] = [await Reader.start(t), await Gateway.start(t)];
+  const proxy = await ProxyProcess.start(t).open(gateway);
+  await reader.paste("hub.mjs", EXACTLY_ONCE.block("js", "SignJWT").replace(/"http:.*"/, `"${proxy.endpoint}", "${ACCESS_KEY}"`));
+  await reader.paste("worker.mjs", EXACTLY_ONCE.block("js", "transaction"));
+  await reader.run("npm install ws; node worker.mjs").printed(/^waiting for orders$/);
+  await proxy.random({ seed: 1, bytes_min: 1_000, bytes_max: 6_000, connections_max: 8, actions: CUTS });
+  await proxy.strike("cut_rst");
+  const client = await Client.connect(t, gateway, { token: { groups: ["mail"] } });
+  const orders = [...Array(200).keys()];
+  for (const order of orders) await client.sdk.sendToGroup("orders", { order }, "json");
+  assert.deepEqual(await client.received("mail", orders.length), orders.map((order) => `for order ${order}`));
+  assert.ok((await proxy.report()).faults >= 5, "too few cuts to mean anything");
 });
 
 test("a REST request without an SDK reaches a client", async (t) => {
