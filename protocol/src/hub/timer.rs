@@ -81,6 +81,11 @@ impl Timers {
         self.entries.len()
     }
 
+    #[cfg(test)]
+    pub fn count_of(&self, timer: Timer) -> usize {
+        self.entries.iter().filter(|(_, candidate)| *candidate == timer).count()
+    }
+
     pub fn next_deadline(&self) -> Option<Time> {
         self.entries.first().map(|(deadline, _)| *deadline)
     }

@@ -5,7 +5,7 @@ use std::task::{Wake, Waker};
 
 use bytes::{Bytes, BytesMut};
 
-use super::{AttachId, MemoryBudget, Outbox, SharedMessage, TransmitStatus};
+use super::{AttachId, MemoryBudget, Outbox, Ping, SharedMessage, TransmitStatus};
 use crate::log::{MessageRef, Time};
 use crate::wire::limits::FRAME_PAYLOAD_BYTES_MAX;
 use crate::wire::{
@@ -63,7 +63,8 @@ pub(crate) fn read_until_idle(outbox: &mut Outbox, attach_id: AttachId, now: Tim
 }
 
 /// Decodes complete frames into summaries: `7 hi` for a message with sequence id 7, `hi` for one without,
-/// `ack 3`, `ack 3 Forbidden`, `pong`, `connected`.
+/// `ack 3`, `ack 3 Forbidden`, `pong`, `connected`, `response id hi`, `replay id hi`, `response id NotKept`,
+/// and `ping <offset> <time>` for a WebSocket ping.
 pub(crate) fn read_frames(mut bytes: &[u8]) -> Vec<String> {
     let mut received = Vec::new();
     while !bytes.is_empty() {
@@ -71,6 +72,12 @@ pub(crate) fn read_frames(mut bytes: &[u8]) -> Vec<String> {
         let kind = match first & 0x7f {
             1 => FrameKind::Text,
             2 => FrameKind::Binary,
+            9 => {
+                let Ping { through, sent_at } = Ping::from_bytes(payload).unwrap();
+                received.push(format!("ping {} {}", through.0, sent_at.0));
+                bytes = rest;
+                continue;
+            }
             other => panic!("a message that begins with opcode {other}"),
         };
         let (mut message, mut is_last) = (payload.to_vec(), first & 0x80 != 0);
@@ -108,6 +115,14 @@ fn summarize(kind: FrameKind, payload: &[u8]) -> String {
         }
         ServerMessage::Control(Downstream::Ack { ack_id, error }) => {
             error.map_or(format!("ack {ack_id}"), |error| format!("ack {ack_id} {}", error.name.as_str()))
+        }
+        ServerMessage::Control(Downstream::InvokeResponse(response)) => {
+            let kind = if response.is_duplicate { "replay" } else { "response" };
+            let text = response.payload.as_ref().map_or("-".into(), |data| String::from_utf8_lossy(&data.bytes));
+            format!("{kind} {} {text}", response.invocation_id)
+        }
+        ServerMessage::Control(Downstream::InvokeFailed { invocation_id, error }) => {
+            format!("response {invocation_id} {}", error.name.as_str())
         }
         ServerMessage::Control(Downstream::Pong) => "pong".to_owned(),
         ServerMessage::Control(Downstream::Connected { .. }) => "connected".to_owned(),

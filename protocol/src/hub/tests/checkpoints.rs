@@ -9,11 +9,11 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::super::*;
-use super::harness::settings;
+use super::harness::{audit_of, settings};
 use super::random_log::{CommandKind, LogWriter, SESSIONS, SelectionSpec, Step, offset_of, step};
-use crate::hub::timer::Timer;
+use crate::hub::timer::{FeatureTimer, Timer};
 use crate::log::{
-    CHUNKS, CheckpointChange, Disconnected, HubCheckpoint, MessageCheckpoint, RememberedRequest, RequestKind,
+    CHUNKS, CheckpointChange, Disconnected, HubCheckpoint, MessageCheckpoint, RememberedRequest,
     SessionCheckpoint,
 };
 use crate::wire::SequenceId;
@@ -23,8 +23,12 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn r11_a_restored_hub_equals_one_that_folded_the_whole_log(actions in vec(action(), 1..400), shards in 1u16..4) {
+    fn r11_a_restored_hub_equals_one_that_folded_the_whole_log(actions in vec(action(), 1..400), shards in 1u16..4, starts_at_level_3 in any::<bool>()) {
         let mut world = World::new(shards);
+        if starts_at_level_3 {
+            world.perform(&Action::Log(Step::RaiseLevel));
+            world.starts_at_level_3 = true;
+        }
         for action in &actions {
             world.perform(action);
         }
@@ -104,6 +108,9 @@ struct World {
     acknowledged: BTreeMap<&'static str, u64>,
     /// The number of completed rounds.
     rounds: usize,
+    /// If false, the audit starts with the messages that wait when the level is raised. Their number depends on
+    /// acks that are not in the log.
+    starts_at_level_3: bool,
 }
 
 /// The checkpoint, queued messages and expiry time of each session.
@@ -135,6 +142,7 @@ impl World {
             writes: Vec::new(),
             acknowledged: BTreeMap::new(),
             rounds: 0,
+            starts_at_level_3: false,
         };
         world.writer.window_requests = 7;
         world.start(shards);
@@ -206,7 +214,7 @@ impl World {
             .iter()
             .flat_map(|hub| hub.sessions.values())
             .map(|session| {
-                (session.identity.connection_id.to_string(), unacked_ids(&session.to_checkpoint()))
+                (session.identity.connection_id.to_string(), unacked_ids(&session.to_checkpoint(None)))
             })
             .collect();
         self.start(shards);
@@ -279,6 +287,9 @@ impl World {
             pending_notifications(&self.shards),
             pending_notifications(std::slice::from_ref(&reference))
         );
+        let (counts, expected_counts) = (audit_of(&self.shards), audit_of([&reference]));
+        assert_eq!((counts.imbalance, expected_counts.imbalance), (0, 0));
+        assert!(counts.owed == expected_counts.owed || !self.starts_at_level_3, "{counts:?} {expected_counts:?}");
         let (mut restored, mut expected) = (state(&self.shards), state(&[reference]));
         for (id, (session, messages, _)) in &mut expected {
             // Unlogged acks may be lost, but only acknowledged messages may be missing.
@@ -295,6 +306,10 @@ impl World {
             }
             session.unacknowledged.drain(..acknowledged);
             messages.drain(..acknowledged);
+            session.counts.iter_mut().for_each(|counts| counts.acknowledged += acknowledged as u64);
+            if !self.starts_at_level_3 {
+                (session.counts, restored.counts) = (None, None);
+            }
             assert_eq!(restored_messages, messages);
         }
         assert_eq!(restored, expected);
@@ -307,10 +322,7 @@ fn unacked_ids(session: &SessionCheckpoint) -> Vec<SequenceId> {
 
 /// Returns the state outside of sessions: the applied offset, the hub checkpoint and the remembered requests.
 fn hub_part(shard: &Shard) -> (Option<Offset>, HubCheckpoint, Vec<RememberedRequest>) {
-    let requests = [RequestKind::Plain, RequestKind::Repeatable].map(|kind| {
-        let pages = shard.state.requests().pages(kind).iter();
-        pages.map(|(_, request)| *request).collect::<Vec<_>>()
-    });
+    let requests = shard.state.pages().map(|pages| pages.iter().map(|(_, request)| *request).collect::<Vec<_>>());
     (shard.applied_offset(), shard.state.to_checkpoint(), requests.concat())
 }
 
@@ -320,17 +332,20 @@ fn state(shards: &[Shard]) -> SessionStates {
         for key in hub.sessions.keys_where(|_| true) {
             let session = &hub.sessions[key];
             let outbox = session.outbox.lock();
-            let messages: Vec<_> =
-                outbox.unacknowledged().map(|(_, message)| message.to_checkpoint()).collect();
+            let responses = session.invocations.iter().flat_map(|invocations| invocations.bodies());
+            let messages = outbox.unacknowledged().map(|(_, message)| message).chain(responses);
+            let messages: Vec<_> = messages.map(|message| message.to_checkpoint()).collect();
             let bytes: usize = outbox.unacknowledged().map(|(_, message)| message.content_bytes()).sum();
             assert_eq!(outbox.content_bytes(), bytes);
             drop(outbox);
             assert!(session.expires_at.is_none_or(|at| hub.timers.contains(at, Timer::Expire(key))));
-            let entry = (session.to_checkpoint(), messages, session.expires_at);
+            let entry = (session.to_checkpoint(Some(hub.sessions.owed_to(session))), messages, session.expires_at);
             assert_eq!(state.insert(session.identity.connection_id.to_string(), entry), None);
         }
         // One timer per session, plus at most one that ends the allowance for restored state.
-        assert!((hub.sessions.len()..=hub.sessions.len() + 1).contains(&hub.timers.len()));
+        // At most one more removes expired message ids.
+        let sweeps = hub.timers.count_of(Timer::Feature(FeatureTimer::MessageIds)).min(1);
+        assert!((hub.sessions.len()..=hub.sessions.len() + 1).contains(&(hub.timers.len() - sweeps)));
         let in_chunks: usize = hub.sessions.by_chunk().values().map(BTreeSet::len).sum();
         assert_eq!(
             (in_chunks, hub.sessions.by_connection_id().len()),

@@ -4,8 +4,8 @@ use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 
 use super::harness::*;
-use crate::hub::{Attachment, Input, NewSession, OpenId, Shard, ShardConfig, ShardId};
-use crate::log::{NodeName, Offset, Record};
+use crate::hub::{Action, Attachment, CommandResult, Input, LEVEL_EXACTLY_ONCE, NewSession, OpenId, Shard, ShardConfig, ShardId};
+use crate::log::{NodeName, Offset, Record, Rules};
 use crate::wire::Subprotocol;
 
 pub const A: usize = 0;
@@ -48,6 +48,41 @@ impl Cluster {
         (0..nodes).for_each(|node| cluster.start(node));
         cluster.commit_all();
         cluster
+    }
+
+    /// Creates a single gateway with two shards, each of which is a node here. `alice` belongs to the first and
+    /// `bob` to the second.
+    pub fn with_two_shards() -> Self {
+        let node = |index| {
+            let mut world = World::before_first_start(settings(), usize::MAX);
+            world.shard_id = ShardId { index, count: 2 };
+            world.start();
+            world
+        };
+        let nodes = vec![node(0), node(1)];
+        let log = vec![Arc::new(Shard::booted_record(nodes[0].shard_boot(), START, false))];
+        let mut cluster = Self { nodes, log, boots: 1 };
+        cluster.commit_all();
+        cluster
+    }
+
+    /// Gives the hub feature level 3 and these rules.
+    pub fn with_rules(mut self, rules: Rules) -> Self {
+        self.execute(A, Action::RaiseLevel(LEVEL_EXACTLY_ONCE)).unwrap();
+        self.execute(A, Action::Configure { rules, previous: None }).unwrap();
+        self
+    }
+
+    /// Submits a command to a node, commits all appends and returns the command's result.
+    pub fn execute(&mut self, node: usize, action: Action) -> CommandResult {
+        let command = self[node].command(action);
+        self.commit_all();
+        self[node].command_results[&command]
+    }
+
+    /// Advances the clocks of all nodes.
+    pub fn wait_ms(&mut self, ms: u64) {
+        self.nodes.iter_mut().for_each(|node| node.wait_ms(ms));
     }
 
     /// Starts a new process on a node, which reads the log and joins the cluster.
@@ -102,7 +137,11 @@ impl Cluster {
             .nodes
             .iter()
             .filter(|node| !node.is_fenced)
-            .map(|node| node.shard.comparable_state(ShardId::UNSHARDED).unwrap())
+            .map(|node| {
+                let (hub, chunks) = node.shard.comparable_state(ShardId::UNSHARDED).unwrap();
+                // The shards of one gateway have different sessions.
+                (hub, (node.shard_id.count == 1).then_some(chunks))
+            })
             .collect();
         assert!(folds.windows(2).all(|pair| pair[0] == pair[1]), "folds differ: {folds:#?}");
     }

@@ -8,17 +8,19 @@ use proptest::prelude::*;
 use proptest::sample::Index;
 
 use super::super::*;
-use super::harness::{group, settings};
-use super::random_log::{GROUPS, Log, LogWriter, offset_of, step};
+use super::harness::{audit_of, group, settings};
+use super::random_log::{GROUPS, ID_WINDOW_SECONDS, Log, LogWriter, offset_of, step};
 use crate::log::{
-    AppendKey, Audience, Body, CHUNKS, HandlerState, Key, Permission, RequestDigest, Selection,
+    AppendKey, Audience, Body, CHUNKS, HandlerState, Key, Permission, Published, RequestDigest, Rules, Selection, Sent,
 };
+use crate::session::InvocationStatus;
 use crate::session::testing::read_until_idle;
-use crate::wire::GroupName;
+use crate::wire::{GroupName, Payload};
 
 /// For each session: its queued messages as `<sequence id> <payload>`, its groups, whether it may publish to
 /// the first of [`GROUPS`], and the state set by event handlers. For each ended session with a pending
-/// notification: the number of its last event, and that state.
+/// notification: the number of its last event, and that state. Further entries list each session's
+/// unconfirmed requests and invocations, and the counts of the audit.
 type Outcome = BTreeMap<String, (Vec<String>, BTreeSet<GroupName>, bool, String)>;
 
 proptest! {
@@ -76,6 +78,24 @@ fn outcome(shards: &[Shard]) -> Outcome {
         let state =
             (deliveries, session.groups.iter().cloned().collect::<BTreeSet<_>>(), may_publish, handler_state);
         assert_eq!(outcome.insert(session.identity.connection_id.to_string(), state), None);
+        let name = &session.identity.connection_id;
+        let unconfirmed = session.retry_guard.to_checkpoint().into_iter().map(|(offset, _)| offset.0);
+        outcome.insert(format!("unconfirmed {name}"), list(unconfirmed));
+        let invocations = session.invocations.iter().flat_map(|invocations| {
+            invocations.to_checkpoint().0.into_iter().map(|key| match invocations.look_up(key) {
+                InvocationStatus::Answered(body) => {
+                    format!("{} {}", key.ack_id, body.map(|body| text(&body.message().payload)).unwrap_or_default())
+                }
+                other => format!("{} {other:?}", key.ack_id),
+            })
+        });
+        outcome.insert(format!("invocations {name}"), list(invocations));
+    }
+    let (counts, hub_counts) = (audit_of(shards), shards.iter().map(Shard::audit_hub));
+    assert_eq!(counts.imbalance, 0);
+    if shards[0].state.rules().has_exactly_once_features() {
+        let (published, suppressed) = hub_counts.fold((0, 0), |sum, hub| (sum.0 + hub.published, sum.1 + hub.suppressed));
+        outcome.insert("audit".to_owned(), list([published, suppressed, counts.owed, counts.waiting]));
     }
     let notifications_of = |shard: &Shard| {
         (0..CHUNKS)
@@ -90,6 +110,14 @@ fn outcome(shards: &[Shard]) -> Outcome {
         assert_eq!(outcome.insert(name, notification), None);
     }
     outcome
+}
+
+fn list(items: impl IntoIterator<Item = impl ToString>) -> (Vec<String>, BTreeSet<GroupName>, bool, String) {
+    (items.into_iter().map(|item| item.to_string()).collect(), BTreeSet::new(), false, String::new())
+}
+
+fn text(payload: &Payload) -> String {
+    String::from_utf8_lossy(&payload.bytes).into_owned()
 }
 
 fn text_of(state: &HandlerState) -> String {
@@ -135,9 +163,64 @@ struct ModelSession {
     state: String,
     boots: u64,
     number: Offset,
+    /// The offsets of the requests that the retry guard remembers.
+    unconfirmed: Vec<u64>,
+    invocations: Vec<(u64, String)>,
+}
+
+/// The hub-wide state of feature level 3.
+#[derive(Default)]
+struct ModelHub {
+    has_level_3: bool,
+    time: Time,
+    rules: Rules,
+    configured_offset: Option<Offset>,
+    /// The id, payload and time of each remembered message.
+    ids: Vec<(String, String, Time)>,
+    epochs: BTreeMap<u64, u64>,
+    published: u64,
+    suppressed: u64,
+    owed: u64,
+}
+
+impl ModelHub {
+    /// Returns true if the record takes effect, judging by its message id and producer epoch.
+    fn admit(&mut self, record: &Record) -> bool {
+        let id = match (&record.body, self.rules.message_id_key()) {
+            (Body::Published(Published { metadata, payload, .. }) | Body::Sent(Sent { metadata, payload, .. }), Some("id")) => {
+                metadata.iter().next().map(|(_, id)| (id.to_owned(), text(payload), self.time))
+            }
+            _ => None,
+        };
+        self.ids.retain(|(.., time)| time.plus_seconds(ID_WINDOW_SECONDS.into()) > self.time);
+        if let Some((id, payload, _)) = &id
+            && let Some((_, known_payload, _)) = self.ids.iter().find(|(known_id, ..)| known_id == id)
+        {
+            self.suppressed += u64::from(known_payload == payload);
+            return false;
+        }
+        if record.producer.is_some_and(|epoch| self.epochs.get(&epoch.name_hash) != Some(&epoch.offset)) {
+            return false;
+        }
+        if let Some((id, rules)) = id.zip(self.rules.message_ids.as_ref()) {
+            self.ids.push(id);
+            self.ids.drain(..self.ids.len().saturating_sub(rules.messages_max as usize));
+        }
+        self.published += record.body.published().map_or(0, |(messages, _)| messages as u64);
+        true
+    }
 }
 
 impl ModelSession {
+    fn waiting(&self) -> u64 {
+        if self.is_reliable { (self.deliveries.len() - self.acknowledged) as u64 } else { 0 }
+    }
+
+    fn deliver(&mut self, payload: &Payload, owed: &mut u64) {
+        self.deliveries.push(format!("{} {}", sequence_id_at(self.deliveries.len() + 1), text(payload)));
+        *owed += 1;
+    }
+
     fn acknowledge(&mut self, id: u64) {
         let acknowledged =
             (1..=self.deliveries.len()).filter(|position| sequence_id_at(*position) <= id).count();
@@ -154,8 +237,10 @@ impl ModelSession {
 fn model_fold(log: &Log) -> Outcome {
     let mut seen: Vec<AppendKey> = Vec::new();
     let mut requests: BTreeSet<RequestDigest> = BTreeSet::new();
+    let mut refused = requests.clone();
     let mut sessions: BTreeMap<String, ModelSession> = BTreeMap::new();
     let mut notifications = Outcome::new();
+    let mut hub = ModelHub::default();
     for (index, record) in log.iter().enumerate() {
         let Record { key: Key { append: boot, request, .. }, sequence_ack, body, .. } = &**record;
         if seen.iter().any(|seen_key| {
@@ -164,10 +249,24 @@ fn model_fold(log: &Log) -> Outcome {
             continue;
         }
         seen.push(*boot);
-        if request.is_some_and(|request| !requests.insert(request.digest)) {
+        hub.time = hub.time.max(record.time);
+        if let Some(request) = request.filter(|request| requests.contains(&request.digest)) {
+            hub.suppressed += u64::from(!refused.contains(&request.digest));
             continue;
         }
+        if !hub.admit(record) {
+            continue;
+        }
+        requests.extend(request.map(|request| request.digest));
+        refused.extend(request.filter(|_| body.refusal().is_some()).map(|request| request.digest));
         let name = body.connection_id().map(ToString::to_string).unwrap_or_default();
+        let is_guarded = match body {
+            Body::Published(_) | Body::Transaction(_) | Body::Handled { .. } => hub.rules.retry_guard_seconds > 0,
+            _ => matches!(body, Body::RetrySuppressed { .. }),
+        };
+        if let Some(session) = sessions.get_mut(&name).filter(|session| is_guarded && session.is_reliable) {
+            session.unconfirmed.push(offset_of(index).0);
+        }
         match body {
             Body::Booted { notify_disconnected, ends_all_sessions: ends_all } => {
                 sessions.retain(|name, session| {
@@ -213,10 +312,7 @@ fn model_fold(log: &Log) -> Outcome {
                     for (member, session) in &mut sessions {
                         let is_no_echo_sender = published.no_echo && *member == name && !name.is_empty();
                         if session.groups.contains(group) && !is_no_echo_sender {
-                            let text = String::from_utf8_lossy(&published.payload.bytes);
-                            session
-                                .deliveries
-                                .push(format!("{} {text}", sequence_id_at(session.deliveries.len() + 1)));
+                            session.deliver(&published.payload, &mut hub.owed);
                         }
                     }
                 }
@@ -238,9 +334,7 @@ fn model_fold(log: &Log) -> Outcome {
                         session.state = text_of(state);
                     }
                     if let Some(reply) = reply {
-                        let text = String::from_utf8_lossy(&reply.payload.bytes);
-                        let id = sequence_id_at(session.deliveries.len() + 1);
-                        session.deliveries.push(format!("{id} {text}"));
+                        session.deliver(&reply.payload, &mut hub.owed);
                     }
                 });
             }
@@ -251,18 +345,55 @@ fn model_fold(log: &Log) -> Outcome {
             | Body::Attached { .. }
             | Body::Released { .. } => {}
             Body::Refused(_) => {}
+            Body::Level(_) if hub.has_level_3 => {}
+            Body::Level(_) => {
+                let owed = sessions.values().map(ModelSession::waiting).sum();
+                hub = ModelHub { has_level_3: true, time: hub.time, owed, ..ModelHub::default() };
+            }
+            Body::Configured { previous, .. } if *previous != hub.configured_offset => {}
+            Body::Configured { rules, .. } => {
+                hub.ids.retain(|_| rules.message_id_key() == hub.rules.message_id_key());
+                (hub.rules, hub.configured_offset) = (rules.clone(), Some(offset_of(index)));
+            }
+            Body::Producer(producer) if producer.is_removed => _ = hub.epochs.remove(&producer.name_hash),
+            Body::Producer(producer) => _ = hub.epochs.insert(producer.name_hash, offset_of(index).0),
+            Body::Report(report) => {
+                hub.suppressed += report.suppressed;
+                for range in &report.confirmations {
+                    for session in sessions.values_mut().filter(|session| session.number.0 == range.session) {
+                        session.unconfirmed.retain(|offset| *offset <= range.after || *offset > range.through);
+                    }
+                }
+            }
+            Body::RetrySuppressed { original, .. } => {
+                hub.suppressed += 1;
+                sessions.entry(name).and_modify(|session| session.unconfirmed.retain(|offset| *offset != original.0));
+            }
+            Body::Invoked(invoked) => {
+                let Some(session) = sessions.get_mut(&name) else { continue };
+                invoked.state.iter().for_each(|state| session.state = text_of(state));
+                let body = invoked.reply.as_ref().map(|reply| text(&reply.payload)).unwrap_or_default();
+                let response = if invoked.is_reply_dropped { "NotKept".to_owned() } else { body };
+                if session.invocations.iter().all(|(id, _)| *id != invoked.invocation.ack_id) {
+                    session.invocations.push((invoked.invocation.ack_id, response));
+                }
+            }
+            Body::Transaction(transaction) => {
+                for item in &transaction.items {
+                    let Sent { selection, payload, .. } = &item.message;
+                    let excluded = transaction.publisher.iter().filter(|_| item.no_echo).cloned().collect();
+                    let selection = Selection { excluded, ..selection.clone() };
+                    for_each_selected(&mut sessions, &selection, |session| session.deliver(payload, &mut hub.owed));
+                }
+                sessions.entry(name).and_modify(|session| session.acknowledge(transaction.sequence_id.unwrap_or(0)));
+            }
             Body::Notified { connection_ids } => {
                 for id in connection_ids {
                     notifications.remove(&format!("pending notification {id}"));
                 }
             }
             Body::Sent(sent) => {
-                let text = String::from_utf8_lossy(&sent.payload.bytes).into_owned();
-                for_each_selected(&mut sessions, &sent.selection, |session| {
-                    session
-                        .deliveries
-                        .push(format!("{} {text}", sequence_id_at(session.deliveries.len() + 1)));
-                });
+                for_each_selected(&mut sessions, &sent.selection, |session| session.deliver(&sent.payload, &mut hub.owed));
             }
             Body::Added { selection, groups } => {
                 for_each_selected(&mut sessions, selection, |session| {
@@ -283,6 +414,16 @@ fn model_fold(log: &Log) -> Outcome {
             }
         }
     }
+    let mut lists = Outcome::new();
+    for (name, session) in &sessions {
+        lists.insert(format!("unconfirmed {name}"), list(&session.unconfirmed));
+        let invocations = session.invocations.iter().map(|(id, response)| format!("{id} {response}"));
+        lists.insert(format!("invocations {name}"), list(invocations));
+    }
+    if hub.has_level_3 {
+        let waiting = sessions.values().map(ModelSession::waiting).sum();
+        lists.insert("audit".to_owned(), list([hub.published, hub.suppressed, hub.owed, waiting]));
+    }
     let outcome = sessions.into_iter().map(|(name, session)| {
         // An unreliable session ends only when its own holder restarts, and this shard has another boot id.
         let acknowledged = if session.is_reliable { session.acknowledged } else { session.deliveries.len() };
@@ -291,5 +432,5 @@ fn model_fold(log: &Log) -> Outcome {
             (session.deliveries[acknowledged..].to_vec(), session.groups, session.may_publish, session.state),
         )
     });
-    outcome.chain(notifications).collect()
+    outcome.chain(notifications).chain(lists).collect()
 }

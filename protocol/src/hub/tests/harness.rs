@@ -9,18 +9,34 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::super::*;
+use crate::hub::checkpoint::inventory::Inventory;
 use crate::log::{
-    Body, Disconnected, EndReason, FailureCertainty, IdempotencyKey, Permission, Record, Selection, Sent,
-    SessionIdentity,
+    Audience, Body, CheckpointChange, DeliveryCounts, Disconnected, EndReason, FailureCertainty, HandlerReply,
+    IdempotencyKey, MessageIdRules, Permission, ProducerEpoch, Record, RequestDigest, Rules, Selection, Sent, SessionIdentity,
 };
 use crate::session::testing::drain;
-use crate::session::{OutboxLimits, Request, TransmitStatus};
+use crate::session::{OutboxLimits, Ping, Request, TransmitStatus};
 use crate::wire::{
-    ConnectionId, GroupName, Metadata, Payload, PayloadKind, ReconnectionToken, Subprotocol, Upstream, UserId,
+    ConnectionId, EventName, GroupName, Metadata, Payload, PayloadKind, ReconnectionToken, Subprotocol, TransactionMessage, Upstream, UserId,
 };
 
 pub(super) const RETENTION_MS: u64 = 60_000;
 pub(super) const START: Time = Time(1_000_000);
+pub(super) const NOTHING: [&str; 0] = [];
+
+/// A round is always due.
+const CHECKPOINTS: CheckpointConfig = CheckpointConfig {
+    log_bytes_min: 0,
+    log_bytes_per_state_byte: 0,
+    idle_log_bytes_min: 0,
+    idle_delay_ms: 0,
+    retry_ms: 0,
+    shared_pause_ms: 0,
+    log_bytes_max: u64::MAX,
+    write_bytes: 1 << 20,
+    step_chunks: 1024,
+    step_bytes: 1 << 20,
+};
 
 pub(super) fn settings() -> ShardConfig {
     ShardConfig {
@@ -49,15 +65,23 @@ pub(super) struct World {
     pub command_results: BTreeMap<CommandId, Result<CommandOutcome, CommandError>>,
     /// Event handler calls that await a response, oldest first.
     pub calls: VecDeque<(CallId, UserEvent)>,
+    pub aborted_calls: Vec<CallId>,
     pub connected: Vec<ConnectedEvent>,
     pub disconnected: Vec<Disconnected>,
     pub ended: Vec<SessionEnded>,
     /// Set once the log has declared this boot gone.
     pub is_fenced: bool,
+    /// The hub's level, once the shard has reported that it can't read it.
+    pub too_old_for: Option<u8>,
     /// The number of times that the shard reported its start record as stale.
     pub stale_start_records: usize,
     /// True if the application has a handler for `disconnected` events.
     pub notify_disconnected: bool,
+    /// The shard that the next `start` creates.
+    pub shard_id: ShardId,
+    /// The stored parts of the checkpoint, each with the offset that it covers.
+    pub checkpoint: BTreeMap<String, (Offset, Bytes)>,
+    checkpointer: Option<Checkpointer>,
     settings: ShardConfig,
     applied: usize,
     boots: u128,
@@ -83,6 +107,14 @@ impl World {
         world
     }
 
+    /// Creates a world whose hub has feature level 3 and these rules.
+    pub fn with_rules(rules: Rules) -> Self {
+        let mut world = Self::new();
+        world.raise_level();
+        world.configure(rules);
+        world
+    }
+
     /// Creates a world with an empty log, in which no process has started yet.
     pub fn before_first_start(settings: ShardConfig, budget_bytes: usize) -> Self {
         let budget = Arc::new(MemoryBudget::new(budget_bytes));
@@ -95,6 +127,11 @@ impl World {
             open_results: BTreeMap::new(),
             command_results: BTreeMap::new(),
             calls: VecDeque::new(),
+            aborted_calls: Vec::new(),
+            too_old_for: None,
+            shard_id: ShardId::UNSHARDED,
+            checkpoint: BTreeMap::new(),
+            checkpointer: None,
             connected: Vec::new(),
             disconnected: Vec::new(),
             ended: Vec::new(),
@@ -114,6 +151,42 @@ impl World {
         self.boot();
     }
 
+    /// Writes checkpoints until the whole log may be trimmed.
+    pub fn write_checkpoint(&mut self) {
+        let new = || Checkpointer::new(1, CHECKPOINTS, None, Inventory::default());
+        let checkpointer = self.checkpointer.get_or_insert_with(new);
+        let mut trimmed_before = None;
+        while trimmed_before <= self.shard.applied_offset() {
+            let CheckpointStep::Write(changes) = checkpointer.step(self.now, &self.shard) else { continue };
+            for change in changes {
+                match change.with_string_key() {
+                    CheckpointChange::Save { key, covered_offset, bytes } => {
+                        self.checkpoint.insert(key, (covered_offset, bytes))
+                    }
+                    CheckpointChange::Delete { key } => self.checkpoint.remove(&key),
+                };
+            }
+            trimmed_before = checkpointer.on_write_done(self.now, 0, true);
+        }
+    }
+
+    /// Writes a checkpoint, and boots a new process from that alone, as if the whole log were trimmed.
+    pub fn restart_from_checkpoint(&mut self) {
+        self.write_checkpoint();
+        let (applied, checkpoint) = (self.applied, std::mem::take(&mut self.checkpoint));
+        self.start();
+        let mut loader = CheckpointLoader::default();
+        for (key, (covered_offset, bytes)) in &checkpoint {
+            loader.load(key, *covered_offset, bytes.clone()).unwrap();
+        }
+        let end = Offset(self.log.len() as u64);
+        let resolver = loader.into_resolver(&self.settings, 1, self.shard_boot(), &self.budget, end).unwrap();
+        let RestoredHub { mut shards, checkpointer, .. } = resolver.finish(CHECKPOINTS).unwrap();
+        (self.shard, self.checkpointer) = (shards.remove(0), Some(checkpointer));
+        (self.applied, self.checkpoint) = (applied, checkpoint);
+        self.boot();
+    }
+
     /// Replaces the shard with that of a new process, which has not applied any records.
     pub fn start(&mut self) {
         self.start_as(self.boots + 1);
@@ -128,7 +201,8 @@ impl World {
         self.ended.clear();
         self.applied = 0;
         let budget = Arc::clone(&self.budget);
-        self.shard = Shard::new(self.settings.clone(), ShardId::UNSHARDED, BootId(self.boots), budget);
+        self.shard = Shard::new(self.settings.clone(), self.shard_id, BootId(self.boots), budget);
+        (self.checkpoint, self.checkpointer) = Default::default();
     }
 
     /// Returns the boot id of the current process.
@@ -162,6 +236,8 @@ impl World {
                 Output::Disconnected(disconnected) => self.disconnected.push(*disconnected),
                 Output::Ended(ended) => self.ended.push(*ended),
                 Output::StartRecordStale => self.stale_start_records += 1,
+                Output::AbortCall(call) => self.aborted_calls.push(call),
+                Output::TooOld(level) => self.too_old_for = Some(level),
                 Output::Fenced => self.is_fenced = true,
             }
         }
@@ -358,6 +434,61 @@ impl World {
         read
     }
 
+    /// Answers the ping with this summary, as a client's WebSocket library does.
+    pub fn pong(&mut self, client: &Client, ping: &str) {
+        let numbers: Vec<u64> = ping.strip_prefix("ping ").unwrap().split(' ').map(|n| n.parse().unwrap()).collect();
+        let payload = Ping { through: Offset(numbers[0]), sent_at: Time(numbers[1]) }.to_bytes();
+        if let Some(ping) = client.attachment.receive_pong(&payload) {
+            self.handle(Input::Pong(client.attachment.session, ping));
+        }
+    }
+
+    /// Returns the payloads of a session's unacknowledged messages.
+    pub fn outbox_of(&self, id: &str) -> Vec<String> {
+        let outbox = self.shard.sessions[self.shard.sessions.by_connection_id()[id]].outbox.lock();
+        let payloads = outbox.unacknowledged().map(|(_, message)| &message.message().payload.bytes);
+        payloads.map(|bytes| String::from_utf8_lossy(bytes).into_owned()).collect()
+    }
+
+    /// Completes the oldest handler call with a text reply, without storing any append.
+    pub fn reply_to_call(&mut self, text: &str) {
+        let reply = Some(HandlerReply { payload: text_payload(text), metadata: Metadata::default() });
+        self.complete_call(Ok(HandlerResponse { reply, state: None }));
+    }
+
+    pub fn complete_call(&mut self, response: Result<HandlerResponse, EventError>) {
+        let (call, _) = self.calls.pop_front().expect("no call is pending");
+        self.handle(Input::CallDone { call, response });
+    }
+
+    // The application.
+
+    pub fn raise_level(&mut self) {
+        assert_eq!(self.execute(Action::RaiseLevel(LEVEL_EXACTLY_ONCE)), Ok(CommandOutcome::Executed));
+    }
+
+    pub fn configure(&mut self, rules: Rules) {
+        assert_eq!(self.execute(self.shard.rules_status().configure(rules)), Ok(CommandOutcome::Executed));
+    }
+
+    /// Submits a command, commits all appends and returns the command's result.
+    pub fn execute(&mut self, action: Action) -> CommandResult {
+        self.execute_with(action, None, None)
+    }
+
+    /// Like `execute`, with an optional idempotency key and producer epoch.
+    pub fn execute_with(
+        &mut self,
+        action: Action,
+        idempotency_key: Option<IdempotencyKey>,
+        producer: Option<ProducerEpoch>,
+    ) -> CommandResult {
+        let id = CommandId(self.next_id());
+        self.handle(Input::Command(Box::new(Command { id, idempotency_key, producer, action })));
+        self.commit_all();
+        self.command_results[&id]
+    }
+
     pub fn change_rule(&mut self, id: &str, permission: Permission, name: &str, allow: bool) -> CommandId {
         let connection_id = ConnectionId::new(id);
         self.command(Action::ChangeRule { connection_id, permission, group: group(name), allow })
@@ -446,6 +577,71 @@ pub(super) fn publish(ack_id: impl Into<Option<u64>>, name: &str, text: &str) ->
     }
 }
 
+pub(super) fn text_payload(text: &str) -> Payload {
+    Payload { kind: PayloadKind::Text, bytes: Bytes::copy_from_slice(text.as_bytes()) }
+}
+
+/// Returns a publish to the group `g` with a message id.
+pub(super) fn publish_with_id(ack_id: u64, id: &str, text: &str) -> Upstream {
+    let (payload, metadata) = (text_payload(text), Metadata::new([("id", id)]).unwrap());
+    Upstream::SendToGroup { group: group("g"), payload, metadata, ack_id: Some(ack_id), no_echo: false, ttl_seconds: 0 }
+}
+
+/// Returns a transaction that publishes each text to its group.
+pub(super) fn transaction(ack_id: u64, messages: &[(&str, &str)], sequence_id: Option<u64>) -> Upstream {
+    let messages = messages.iter().map(|(name, text)| TransactionMessage {
+        group: group(name),
+        payload: text_payload(text),
+        metadata: Metadata::default(),
+        no_echo: false,
+        ttl_seconds: 0,
+    });
+    Upstream::Transaction { messages: messages.collect(), sequence_id, settlements: 0, ack_id: Some(ack_id) }
+}
+
+pub(super) fn user_event(ack_id: u64, text: &str) -> Upstream {
+    let (event, payload) = (EventName::new("e").unwrap(), text_payload(text));
+    Upstream::Event { event, payload, metadata: Metadata::default(), ack_id: Some(ack_id) }
+}
+
+pub(super) fn invoke(id: &str, text: &str) -> Upstream {
+    let (event, payload) = (EventName::new("e").unwrap(), Some(text_payload(text)));
+    Upstream::Invoke { invocation_id: id.to_owned(), event, payload, metadata: Metadata::default() }
+}
+
+pub(super) fn to_group(name: &str) -> Selection {
+    Selection::unfiltered(Audience::Group(group(name)))
+}
+
+/// Returns the idempotency key of a plain application request.
+pub(super) fn request_key(id: u128) -> Option<IdempotencyKey> {
+    let digest = RequestDigest { id, fingerprint: 0 };
+    Some(IdempotencyKey { digest, window_seconds: 300, window_size: 100, is_strict: false, first_sent_at: None })
+}
+
+/// Returns rules that take message ids from the metadata key `id`.
+pub(super) fn id_rules(window_seconds: u32, messages_max: u32) -> Rules {
+    let message_ids = Some(MessageIdRules { metadata_key: "id".to_owned(), window_seconds, messages_max });
+    Rules { message_ids, retry_guard_seconds: 0 }
+}
+
+pub(super) fn guard_rules(retry_guard_seconds: u32) -> Rules {
+    Rules { retry_guard_seconds, message_ids: None }
+}
+
+/// Sums the audit's counts over all sessions of these shards.
+pub(super) fn audit_of<'a>(shards: impl IntoIterator<Item = &'a Shard>) -> DeliveryCounts {
+    let mut sum = DeliveryCounts::default();
+    for shard in shards {
+        let mut cursor = Some(0);
+        while let Some((counts, next)) = cursor.map(|cursor| shard.audit_sessions(cursor)) {
+            sum += counts;
+            cursor = next;
+        }
+    }
+    sum
+}
+
 pub(super) fn without_echo(mut request: Upstream) -> Upstream {
     if let Upstream::SendToGroup { no_echo, .. } = &mut request {
         *no_echo = true;
@@ -492,6 +688,13 @@ pub(super) fn record_summary(record: &Record) -> String {
         Body::Attached { .. } => "attached".to_owned(),
         Body::Released { releases } => format!("released {}", releases[0].connection_id),
         Body::Refused(refusal) => format!("refused {refusal:?}"),
+        Body::Level(level) => format!("level {level}"),
+        Body::Configured { .. } => "configured".to_owned(),
+        Body::Producer(_) => "producer".to_owned(),
+        Body::Report(_) => "report".to_owned(),
+        Body::RetrySuppressed { .. } => "suppressed".to_owned(),
+        Body::Invoked(_) => "invoked".to_owned(),
+        Body::Transaction(transaction) => format!("transaction {}", transaction.items.len()),
     };
     match record.body.connection_id() {
         Some(id) => format!("{id} {summary}"),

@@ -8,18 +8,22 @@ use proptest::prelude::*;
 use proptest::sample::{Index, select};
 
 use super::super::*;
-use super::harness::group;
+use super::harness::{group, id_rules, text_payload};
 use crate::filter::Filter;
 use crate::log::{
     AckFloor, AckKey, Audience, Body, EndReason, Fingerprint, HandlerReply, HandlerState, IdempotencyKey,
-    Key, Opened, Permission, Published, Refusal, RequestDigest, Selection, Sent, SessionIdentity,
+    Confirmation, Invoked, Key, Opened, Permission, Producer, ProducerEpoch, Published, Refusal, Report, RequestDigest, Rules, Selection, Sent, SessionIdentity, Transaction, TransactionItem,
 };
 use crate::wire::{ConnectionId, Metadata, Payload, PayloadKind, Subprotocol, Upstream, UserId};
 
 pub(super) const SESSIONS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 pub(super) const GROUPS: [&str; 3] = ["g", "h", "i"];
 
+pub(super) const ID_WINDOW_SECONDS: u32 = 2;
+
 const USER: &str = "u";
+/// The time between two steps, in milliseconds. Message ids expire within a log.
+const STEP_MS: u64 = 50;
 
 pub(super) type Log = Vec<Arc<Record>>;
 
@@ -44,6 +48,32 @@ pub(super) enum Step {
     DuplicateAppend(Index),
     /// A proposal whose outcome stays unknown for a long time.
     UnresolvedProposal,
+    /// Raises the feature level to 3.
+    RaiseLevel,
+    /// A record that needs feature level 3. It is skipped below that level.
+    Level3(Level3Step),
+}
+
+#[derive(Debug, Clone)]
+pub(super) enum Level3Step {
+    /// New rules. The flag is false if the record names a wrong predecessor.
+    Configure(Rules, bool),
+    /// A new epoch of one of two producers or, with the flag, its removal.
+    Producer(u64, bool),
+    /// A message with an id to the first group, from a session or in a request of the application.
+    PublishWithId { publisher: Result<&'static str, Option<u8>>, id: u8, content: u8, epoch: Option<Index> },
+    /// Each item has an audience and a flag for `no_echo`.
+    Transaction {
+        publisher: Option<&'static str>,
+        items: Vec<(usize, bool)>,
+        sequence_id: Option<u64>,
+        epoch: Option<Index>,
+    },
+    /// An invocation id. The flags say whether the response has a body, and whether it was dropped.
+    Invoked(&'static str, u64, bool, bool),
+    RetrySuppressed(&'static str, Index),
+    /// Confirms the session's requests in a range of the log.
+    Report(&'static str, Index, Index),
 }
 
 /// A compact description of a selection.
@@ -92,6 +122,35 @@ fn command_step() -> impl Strategy<Value = Step> {
         .prop_map(|(selection_spec, request, kind)| Step::Command(selection_spec, request, kind))
 }
 
+fn level_3_step() -> impl Strategy<Value = Level3Step> {
+    let session = || select(SESSIONS.to_vec());
+    let epoch = || option::weighted(0.3, any::<Index>());
+    let rules = (0u32..2, option::weighted(0.85, (prop::bool::weighted(0.9), 2u32..12))).prop_map(|(guard, ids)| {
+        let message_ids = ids.and_then(|(is_usual_key, messages_max)| {
+            let mut ids = id_rules(ID_WINDOW_SECONDS, messages_max).message_ids?;
+            ids.metadata_key += if is_usual_key { "" } else { "-2" };
+            Some(ids)
+        });
+        Rules { retry_guard_seconds: guard * 10, message_ids }
+    });
+    let publisher = prop_oneof![session().prop_map(Ok), option::of(0u8..24).prop_map(Err)];
+    let items = prop::collection::vec((0..5 + SESSIONS.len(), any::<bool>()), 0..5);
+    prop_oneof![
+        2 => (rules, prop::bool::weighted(0.9)).prop_map(|(rules, is_current)| Level3Step::Configure(rules, is_current)),
+        1 => (0u64..2, prop::bool::weighted(0.2)).prop_map(|(name, is_removed)| Level3Step::Producer(name, is_removed)),
+        8 => (publisher, 0u8..8, 0u8..2, epoch())
+            .prop_map(|(publisher, id, content, epoch)| Level3Step::PublishWithId { publisher, id, content, epoch }),
+        4 => (option::of(session()), items, option::of(0u64..30), epoch()).prop_map(
+            |(publisher, items, sequence_id, epoch)| Level3Step::Transaction { publisher, items, sequence_id, epoch }
+        ),
+        2 => (session(), 0u64..5, any::<bool>(), prop::bool::weighted(0.2))
+            .prop_map(|(name, id, has_body, is_dropped)| Level3Step::Invoked(name, id, has_body, is_dropped)),
+        1 => (session(), any::<Index>()).prop_map(|(name, original)| Level3Step::RetrySuppressed(name, original)),
+        1 => (session(), any::<Index>(), any::<Index>())
+            .prop_map(|(name, after, through)| Level3Step::Report(name, after, through)),
+    ]
+}
+
 pub(super) fn step() -> impl Strategy<Value = Step> {
     let session = || select(SESSIONS.to_vec());
     let groups = || prop::sample::subsequence(GROUPS.to_vec(), 1..=3);
@@ -115,6 +174,8 @@ pub(super) fn step() -> impl Strategy<Value = Step> {
         1 => Just(Step::Boot),
         4 => any::<Index>().prop_map(Step::DuplicateAppend),
         1 => Just(Step::UnresolvedProposal),
+        1 => Just(Step::RaiseLevel),
+        20 => level_3_step().prop_map(Step::Level3),
     ]
 }
 
@@ -135,6 +196,11 @@ pub(super) struct LogWriter {
     proposers: [Proposer; 2],
     /// The offset at which each session was opened.
     opened: BTreeMap<&'static str, Offset>,
+    has_level_3: bool,
+    /// The offset of the last `Configured` record that took effect.
+    configured_offset: Option<Offset>,
+    /// All epochs so far, whether current or not.
+    epochs: Vec<ProducerEpoch>,
     first_of_boot: usize,
     steps: u64,
 }
@@ -154,6 +220,9 @@ impl LogWriter {
             window_requests: 1000,
             proposers: [Proposer::new(BootId(1), 0), Proposer::new(BootId(1), 1)],
             opened: BTreeMap::new(),
+            has_level_3: false,
+            configured_offset: None,
+            epochs: vec![ProducerEpoch::FENCED],
             first_of_boot: 0,
             steps: 0,
         }
@@ -172,6 +241,7 @@ impl LogWriter {
         let groups = |names: &[&str]| names.iter().map(|name| group(name)).collect::<Vec<_>>();
         let mut sequence_ack = None;
         let mut request = None;
+        let mut producer = None;
         let (ack, body) = match step {
             // A connection id is never used again.
             Step::Open(name, ..) if self.opened.contains_key(name) => return,
@@ -218,13 +288,7 @@ impl LogWriter {
                 (false, if *allow { granted } else { Body::Revoked { connection_id, permission, group } })
             }
             Step::Command(selection_spec, id, kind) => {
-                request = id.map(|id| IdempotencyKey {
-                    digest: RequestDigest { id: u128::from(id), fingerprint: 0 },
-                    window_seconds: 3600,
-                    window_size: self.window_requests,
-                    is_strict: false,
-                    first_sent_at: id.is_multiple_of(2).then_some(n),
-                });
+                request = id.map(|id| self.request_key(id));
                 let selection = selection_spec.selection();
                 let body = match kind {
                     CommandKind::Send => Body::Sent(Sent {
@@ -285,7 +349,7 @@ impl LogWriter {
                 self.proposers = [Proposer::new(self.boot, 0), Proposer::new(self.boot, 1)];
                 let booted =
                     if n.is_multiple_of(7) { Shard::booted_from_backup_record } else { Shard::booted_record };
-                return self.log.push(Arc::new(booted(self.boot, Time(n), n.is_multiple_of(3))));
+                return self.log.push(Arc::new(booted(self.boot, Time(n * STEP_MS), n.is_multiple_of(3))));
             }
             // Appends of an earlier boot are never stored after a boot record.
             Step::DuplicateAppend(_) if self.log.len() == self.first_of_boot => return,
@@ -293,22 +357,109 @@ impl LogWriter {
                 let first = self.first_of_boot;
                 return self.log.push(Arc::clone(&self.log[first + pick.index(self.log.len() - first)]));
             }
+            Step::RaiseLevel => {
+                self.has_level_3 = true;
+                (false, Body::Level(LEVEL_EXACTLY_ONCE))
+            }
+            Step::Level3(_) if !self.has_level_3 => return,
+            Step::Level3(step) => {
+                if let Level3Step::PublishWithId { epoch, .. } | Level3Step::Transaction { epoch, .. } = step {
+                    // The latest epochs are the most likely to be current.
+                    producer = epoch.map(|pick| *pick.get(&self.epochs[self.epochs.len().saturating_sub(3)..]));
+                }
+                if let Level3Step::PublishWithId { publisher: Err(id), .. } = step {
+                    request = id.map(|id| self.request_key(id));
+                }
+                let body = self.level_3_body(step, n);
+                (body.connection_id().is_some() && !matches!(body, Body::Invoked(_)), body)
+            }
             Step::UnresolvedProposal => {
-                self.proposers[n as usize % 2].next_key(Time(n), None);
+                self.proposers[n as usize % 2].next_key(Time(n * STEP_MS), None);
                 return;
             }
         };
         let fingerprint = Fingerprint::of(&Upstream::JoinGroup { group: group("g"), ack_id: Some(n) });
         let ack = ack.then_some(AckKey { ack_id: n, fingerprint });
         let proposer = &mut self.proposers[n as usize % 2];
-        let (key, time) = proposer.next_key(Time(n), ack);
+        let (key, time) = proposer.next_key(Time(n * STEP_MS), ack);
         proposer.resolve(key.append.counter);
         self.log.push(Arc::new(Record {
             key: Key { request, ..key },
             time,
             sequence_ack,
-            body,
-            producer: None,
-        }));
+            body, producer }));
+    }
+
+    fn request_key(&self, id: u8) -> IdempotencyKey {
+        IdempotencyKey {
+            digest: RequestDigest { id: u128::from(id), fingerprint: 0 },
+            window_seconds: 3600,
+            window_size: self.window_requests,
+            is_strict: false,
+            first_sent_at: id.is_multiple_of(2).then_some(self.steps - 1),
+        }
+    }
+
+    /// Returns the body of the next record, which is that of step number `n`.
+    fn level_3_body(&mut self, step: &Level3Step, n: u64) -> Body {
+        let offset = offset_of(self.log.len());
+        let earlier_offset = |pick: &Index| offset_of(pick.index(self.log.len()));
+        let sent = |audience, text: &str, metadata| Sent {
+            selection: SelectionSpec { audience, ..SelectionSpec::everybody() }.selection(),
+            ttl_seconds: 0,
+            payload: text_payload(text),
+            metadata,
+        };
+        match step {
+            Level3Step::Configure(rules, is_current) => {
+                let previous = if *is_current { self.configured_offset.replace(offset) } else { Some(Offset(1)) };
+                Body::Configured { rules: rules.clone(), previous }
+            }
+            &Level3Step::Producer(name_hash, is_removed) => {
+                self.epochs.push(ProducerEpoch { name_hash, offset: offset.0 });
+                Body::Producer(Producer { name_hash, is_removed })
+            }
+            Level3Step::PublishWithId { publisher, id, content, .. } => {
+                let sent = sent(1, &format!("c{content}"), Metadata::new([("id", id.to_string())]).unwrap());
+                let Ok(publisher) = publisher else { return Body::Sent(sent) };
+                Body::Published(Published {
+                    publisher: Some(ConnectionId::new(publisher)),
+                    user_id: None,
+                    groups: vec![group(GROUPS[0])],
+                    no_echo: false,
+                    ttl_seconds: 0,
+                    payload: sent.payload,
+                    metadata: sent.metadata,
+                })
+            }
+            Level3Step::Transaction { publisher, items, sequence_id, .. } => {
+                let items = items.iter().enumerate().map(|(part, &(audience, no_echo))| {
+                    // Clients publish only to groups.
+                    let audience = if publisher.is_some() { 1 + audience % GROUPS.len() } else { audience };
+                    TransactionItem { message: sent(audience, &format!("m{n}.{part}"), Metadata::default()), no_echo }
+                });
+                let (publisher, sequence_id) = (publisher.map(ConnectionId::new), *sequence_id);
+                Body::Transaction(Transaction { publisher, user_id: None, items: items.collect(), sequence_id })
+            }
+            &Level3Step::Invoked(name, id, has_body, is_reply_dropped) => {
+                let reply = HandlerReply { payload: text_payload(&format!("r{n}")), metadata: Metadata::default() };
+                Body::Invoked(Invoked {
+                    connection_id: ConnectionId::new(name),
+                    invocation: AckKey { ack_id: id, fingerprint: Fingerprint::of(&Upstream::Ping) },
+                    reply: (has_body && !is_reply_dropped).then_some(reply),
+                    is_reply_dropped,
+                    state: n.is_multiple_of(3).then(|| HandlerState(format!("s{n}").into())),
+                })
+            }
+            Level3Step::RetrySuppressed(name, original) => {
+                Body::RetrySuppressed { connection_id: ConnectionId::new(name), original: earlier_offset(original) }
+            }
+            Level3Step::Report(name, after, through) => {
+                let (after, through) = (earlier_offset(after).0, earlier_offset(through).0);
+                let confirmation = |session: &Offset| Confirmation { session: session.0, after, through };
+                let confirmations = self.opened.get(name).map(confirmation).into_iter().collect();
+                Body::Report(Report { suppressed: n % 3, confirmations })
+            }
+        }
     }
 }

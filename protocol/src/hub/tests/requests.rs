@@ -67,10 +67,12 @@ fn unsupported_requests_get_an_error_and_do_not_end_the_session() {
     let stream = Upstream::Stream { stream_id: "s".to_owned(), group: Some(group("g")), ack_id: None };
     let cancel = Upstream::CancelInvocation { invocation_id: "i".to_owned() };
     let state = Upstream::GroupState { group: group("g"), ack_id: Some(2) };
-    world.send(&alice, [state, invoke, cancel, stream, Upstream::Ping]);
+    world.send(&alice, [state, cancel, stream, Upstream::Ping]);
+    // A hub below feature level 3 offers no invocations.
+    world.send(&alice, [invoke]);
     assert_eq!(world.pending_record_count(), 0);
     let answers = world.read_frames(&alice).join("\n");
-    let in_order = ["pong", "ack 2 BadRequest", "InvokeFailed", "StreamClosed"];
+    let in_order = ["pong", "ack 2 BadRequest", "StreamClosed", "response i BadRequest"];
     let mut positions = in_order.map(|answer| answers.find(answer).expect(answer));
     positions[0] = 0; // A pong may overtake.
     assert!(positions.is_sorted(), "{answers}");

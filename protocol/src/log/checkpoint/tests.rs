@@ -7,7 +7,7 @@ use super::chunk::BootTable;
 use super::*;
 use crate::log::{
     AckKey, BootId, Disconnected, EndReason, EventId, EventSubject, Fingerprint, HandlerState, NodeName,
-    Ownership, SessionIdentity, Time, generated as stored,
+    DeliveryCounts, HubCounts, MessageIdRules, ProducerEpoch, RequestDigest, Rules, RulesCheckpoint, Ownership, SessionIdentity, Time, generated as stored,
 };
 use crate::wire::{
     GroupName, Message, MetadataBuilder, Payload, PayloadKind, Sender, Subprotocol, Upstream, UserId,
@@ -393,6 +393,7 @@ fn inconsistent_checkpoints_are_rejected() {
             },
             "sequence id",
         ),
+        (stored::Session { unconfirmed_offsets: vec![1], ..base.clone() }, "list of unconfirmed requests"),
         (stored::Session { end_reason: 99, ..base.clone() }, "reason"),
         (stored::Session { groups: vec![String::new()], ..base }, "group"),
     ] {
@@ -493,6 +494,7 @@ fn keys_round_trip_and_their_strings_sort_numerically() {
         (CheckpointKey::Hub, "hub"),
         (message(12, 0), "message/00000000000000000012.0"),
         (message(u64::MAX, 11), "message/18446744073709551615.11"),
+        (CheckpointKey::Requests(RequestPage { kind: RequestKind::MessageId, number: 3 }), "requests/message-id/00000000000000000003"),
     ];
     assert!(keys.is_sorted_by_key(|(_, text)| *text));
     for (key, text) in keys {
@@ -577,4 +579,88 @@ fn message_encoding_is_stable() {
         &[0x30, 0],
     ];
     assert_eq!(MessageCheckpoint { message, expires_at: Some(Time(0)) }.encode(), expected.concat());
+}
+
+#[test]
+fn version_3_chunk_encoding_is_stable() {
+    let empty = stored::Session { subprotocol: 2, ..stored::Session::default() };
+    let key = |ack_id| AckKey { ack_id, fingerprint: Fingerprint::from_stored(9) };
+    let counts = DeliveryCounts { owed: 1, delivered: 2, acknowledged: 3, expired: 4, ..Default::default() };
+    let session = SessionCheckpoint {
+        counts: Some(counts),
+        producer: Some(ProducerEpoch { name_hash: 9, offset: 300 }),
+        unconfirmed: vec![(Offset(300), key(1)), (Offset(302), key(2))],
+        invocations: vec![key(3)],
+        responses: vec![(9, Some(MessageRef { offset: Offset(300), part: 0 })), (9, None)],
+        ..empty.into_checkpoint(&BootTable(vec![BootId(5)])).unwrap()
+    };
+    let nine = 9_u64.to_le_bytes();
+    let fields = [
+        &[0x18, 2][..],
+        &[0xd2, 0x01, 8, 0x08, 1, 0x10, 2, 0x18, 3, 0x20, 4],
+        &[0xda, 0x01, 12, 0x09],
+        &nine,
+        &[0x10, 0xac, 0x02],
+        &[0xe2, 0x01, 11, 0x08, 1, 0x11],
+        &nine,
+        &[0xe2, 0x01, 11, 0x08, 2, 0x11],
+        &nine,
+        &[0xea, 0x01, 3, 0xac, 0x02, 2],
+        &[0xf2, 0x01, 11, 0x08, 3, 0x11],
+        &nine,
+        &[0xfa, 0x01, 12, 0x09],
+        &nine,
+        &[0x10, 0xac, 0x02],
+        &[0xfa, 0x01, 9, 0x09],
+        &nine,
+    ]
+    .concat();
+    let expected = [
+        &[3, 0x0a, fields.len() as u8][..],
+        &fields,
+        &[0x1a, 16, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 5],
+        &[0x22, 4, 0x30, 6, 0x38, 7],
+    ];
+    let ended_counts = Some(DeliveryCounts { ended_unacknowledged: 6, imbalance: 7, ..Default::default() });
+    let chunk = ChunkCheckpoint { sessions: vec![session], pending_notifications: Vec::new(), ended_counts };
+    assert_eq!(chunk.encode(), expected.concat());
+    assert_eq!(ChunkCheckpoint::decode(chunk.encode()), Ok(chunk));
+}
+
+#[test]
+fn version_3_hub_encoding_is_stable_and_a_higher_level_is_refused() {
+    let message_ids = Some(MessageIdRules { metadata_key: "i".to_owned(), window_seconds: 60, messages_max: 7 });
+    let rules = Some(Rules { retry_guard_seconds: 5, message_ids });
+    let rules = RulesCheckpoint { level: 3, rules, configured_offset: Some(6), last_retry_guard_seconds: 10 };
+    let hub = HubCheckpoint {
+        requests: RequestsCheckpoint { message_ids: RequestRange { first: 1, next: 300 }, ..Default::default() },
+        chunk_offsets: vec![Offset(7); usize::from(CHUNKS)],
+        rules: Some(rules.clone()),
+        producers: vec![ProducerEpoch { name_hash: 9, offset: 4 }],
+        counts: HubCounts { published: 8, suppressed: 2 },
+        ..HubCheckpoint::default()
+    };
+    let expected = [
+        &[3, 0x1a, 0x80, 0x08][..],
+        &[0; CHUNKS as usize],
+        &[0x5a, 19, 0x08, 3],
+        &[0x12, 11, 0x08, 5, 0x12, 7, 0x0a, 1, b'i', 0x10, 60, 0x18, 7],
+        &[0x18, 6, 0x20, 10],
+        &[0x60, 1, 0x68, 0xac, 0x02],
+        &[0x72, 11, 0x09, 9, 0, 0, 0, 0, 0, 0, 0, 0x10, 4],
+        &[0x7a, 4, 0x08, 8, 0x10, 2],
+    ];
+    assert_eq!(hub.encode(Offset(7)), expected.concat());
+    assert_eq!(HubCheckpoint::decode(hub.encode(Offset(7)), Offset(7)), Ok(hub.clone()));
+    let newer = HubCheckpoint { rules: Some(RulesCheckpoint { level: 4, ..rules }), ..hub };
+    assert_eq!(HubCheckpoint::decode(newer.encode(Offset(7)), Offset(7)), Err(CheckpointError::UnknownVersion(4)));
+}
+
+#[test]
+fn the_encoding_of_a_page_with_offsets_is_stable() {
+    let digest = RequestDigest { id: 0, fingerprint: 0 };
+    let page = [300, 302].map(|offset| RememberedRequest { digest, time: Time(1), first_sent_at: None, refusal: None, offset: Offset(offset) });
+    let expected = [&[1, 0x0a, 64][..], &[0; 64], &[0x12, 2, 1, 0], &[0x2a, 3, 0xac, 0x02, 2]];
+    assert_eq!(encode_requests(&page), expected.concat());
+    assert_eq!(decode_requests(RequestKind::MessageId, encode_requests(&page)), Ok(page.to_vec()));
 }

@@ -177,7 +177,9 @@ impl Head {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::{EventName, GroupName};
+    use crate::filter::Filter;
+    use crate::log::{MessageIdRules, ProducerName, Rules, Sent};
+    use crate::wire::{ConnectionId, EventName, GroupName, TransactionMessage, UserId};
     use bytes::Bytes;
 
     fn send(group: &str, data: &'static [u8]) -> Upstream {
@@ -287,5 +289,47 @@ mod tests {
         ] {
             assert_eq!(Fingerprint::of(&request).to_stored(), expected, "{request:?}");
         }
+    }
+
+    /// Computed with the hash's reference implementation, like the values above.
+    #[test]
+    fn the_hashes_of_version_3_are_stable() {
+        let group = || GroupName::new("g").unwrap();
+        let metadata = || Metadata::new([("trace", "a1"), ("ID", "m-1")]).unwrap();
+        let payload = || Payload { kind: PayloadKind::Text, bytes: Bytes::from_static(b"hi") };
+        let message = TransactionMessage { group: group(), payload: payload(), metadata: metadata(), no_echo: true, ttl_seconds: 300 };
+        let transaction = |messages, sequence_id| Upstream::Transaction { messages, sequence_id, settlements: 0, ack_id: Some(1) };
+        let invoke = |payload| Upstream::Invoke {
+            invocation_id: "i".to_owned(),
+            event: EventName::new("e").unwrap(),
+            payload,
+            metadata: metadata(),
+        };
+        for (request, expected) in [
+            (transaction(vec![message; 2], None), 5_717_761_360_523_709_710),
+            (transaction(Vec::new(), Some(120)), 4_271_723_002_491_373_883),
+            (invoke(Some(payload())), 13_047_133_382_864_661_136),
+            (invoke(None), 967_423_948_546_607_672),
+        ] {
+            assert_eq!(Fingerprint::of(&request).to_stored(), expected, "{request:?}");
+        }
+        let filtered = Selection {
+            audience: Audience::All,
+            excluded: vec![ConnectionId::new("c")],
+            filter: Some(Filter::parse("true").unwrap()),
+        };
+        for (selection, fingerprint) in [
+            (Selection::unfiltered(Audience::Group(group())), 0x6ec1_f296_5168_3e77_ce92_f85f_3132_3e2f),
+            (Selection::unfiltered(Audience::User(UserId::new("g"))), 0x5d96_113c_39cb_8c10_8dc2_0241_a9fa_bca5),
+            (Selection::unfiltered(Audience::Connection(ConnectionId::new("g"))), 0x813c_abb4_ef5c_60f0_e470_970a_b901_4d24),
+            (filtered, 0x9124_e20b_fb5f_ece6_89b4_a904_6421_c511),
+        ] {
+            let sent = Body::Sent(Sent { selection, ttl_seconds: 9, payload: payload(), metadata: metadata() });
+            let id = 0xcbe1_3987_13e3_6947_1dc7_3f47_c014_0d66;
+            assert_eq!(RequestDigest::of_message(&sent, "id"), Some(RequestDigest { id, fingerprint }));
+        }
+        assert_eq!(ProducerName::new("feed").unwrap().to_hash(), 9_739_195_556_984_554_361);
+        let message_ids = Some(MessageIdRules { metadata_key: "id".to_owned(), window_seconds: 300, messages_max: 100_000 });
+        assert_eq!(Rules { retry_guard_seconds: 10, message_ids }.to_hash(), 3_866_997_289_508_625_213);
     }
 }

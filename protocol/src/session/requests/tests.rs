@@ -26,9 +26,9 @@ fn slots_are_resolved_in_order_up_to_the_first_pending_one() {
     let mut append = append_all();
     let BatchWork { records, .. } = requests.next_batch(
         |_| 0,
-        |message, batch_ack_ids| match message.ack_id() {
+        |message, _, batch_ack_ids| match message.ack_id() {
             Some(1 | 3) => Slot::Response(Some(Downstream::Pong)),
-            _ => append(message, batch_ack_ids),
+            _ => append(message, Time(0), batch_ack_ids),
         },
     );
     assert_eq!(resolve_all(&mut requests), ["pong"]);
@@ -60,9 +60,9 @@ fn classify_receives_the_ack_ids_already_in_the_batch() {
     let mut append = append_all();
     requests.next_batch(
         |_| 0,
-        |message, batch_ack_ids| {
+        |message, _, batch_ack_ids| {
             received.push(batch_ack_ids.iter().copied().collect::<Vec<_>>());
-            if message.ack_id() == Some(2) { Slot::Response(None) } else { append(message, batch_ack_ids) }
+            if message.ack_id() == Some(2) { Slot::Response(None) } else { append(message, Time(0), batch_ack_ids) }
         },
     );
     assert_eq!(received, [vec![], vec![1], vec![1], vec![1]]);
@@ -80,11 +80,11 @@ fn the_response_to_a_duplicate_depends_on_the_outcome_of_the_original() {
         let mut append = append_all();
         let BatchWork { records, .. } = requests.next_batch(
             |_| 0,
-            |message, batch_ack_ids| {
+            |message, _, batch_ack_ids| {
                 if batch_ack_ids.contains(&1) {
                     Slot::Duplicate(AckKey { ack_id: 1, fingerprint: duplicate_fingerprint })
                 } else {
-                    append(message, batch_ack_ids)
+                    append(message, Time(0), batch_ack_ids)
                 }
             },
         );
@@ -104,7 +104,7 @@ fn the_response_to_a_duplicate_depends_on_the_outcome_of_the_original() {
 fn every_request_releases_its_bytes_but_only_one_with_an_ack_id_gets_a_response() {
     let mut requests = RequestQueue::default();
     for (ack_id, bytes) in [(None, 5), (Some(1), 7)] {
-        requests.push(Request { message: join(ack_id), bytes });
+        requests.push(Arrival::default(), Request { message: join(ack_id), bytes });
     }
     for record in requests.next_batch(|_| 0, append_all()).records {
         requests.set_outcome(&record.key.append, AppendOutcome::Applied);
@@ -154,13 +154,13 @@ fn join(ack_id: Option<AckId>) -> Upstream {
 }
 
 fn push(requests: &mut RequestQueue, ack_ids: impl IntoIterator<Item = Option<AckId>>) {
-    ack_ids.into_iter().for_each(|ack_id| requests.push(Request { message: join(ack_id), bytes: 1 }));
+    ack_ids.into_iter().for_each(|ack_id| requests.push(Arrival::default(), Request { message: join(ack_id), bytes: 1 }));
 }
 
 /// Returns a validator that appends every request, each under a new key.
-fn append_all() -> impl FnMut(&Upstream, &BTreeSet<AckId>) -> Slot {
+fn append_all() -> impl FnMut(&Upstream, Time, &BTreeSet<AckId>) -> Slot {
     let mut counter = 0;
-    move |message, _| {
+    move |message, _, _| {
         counter += 1;
         let boot = AppendKey { boot: BootId(1), shard: 0, counter, resolved_below: 1 };
         let ack = message.ack_id().map(|ack_id| AckKey { ack_id, fingerprint: fingerprint(1) });

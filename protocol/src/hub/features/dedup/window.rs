@@ -254,7 +254,7 @@ mod tests {
                 Some(Refusal::TooManyRules),
             );
         }
-        let page = |page: RequestPage| window.pages(page.kind).page(page.number).cloned();
+        let page = |page: RequestPage| window.pages()[page.kind as usize].page(page.number).cloned();
         let restored = RequestWindow::restore(&window.to_checkpoint(), page).unwrap();
         assert_eq!(restored.to_checkpoint(), window.to_checkpoint());
         assert_eq!(restored.look_up(&key(2, 2), Time(9)), DUPLICATE);

@@ -7,7 +7,7 @@ use proptest::sample::select;
 
 use super::*;
 use crate::filter::Filter;
-use crate::log::BootId;
+use crate::log::{BootId, Confirmation, MessageIdRules};
 use crate::wire::{Metadata, Payload, PayloadKind, UserId};
 use fixtures::{fixture_dir, read_fixture};
 
@@ -62,7 +62,7 @@ proptest! {
         stored[at] ^= flipped;
         let read = Record::decode(&stored);
         if at == 0 {
-            let version = record.body.info().version ^ flipped;
+            let version = record.version() ^ flipped;
             if !(1..=RECORD_VERSION).contains(&version) {
                 prop_assert_eq!(read, Err(RecordError::UnknownVersion(version)));
             }
@@ -75,7 +75,7 @@ proptest! {
 #[test]
 fn fixtures_of_every_version_round_trip() {
     for (name, record) in fixtures::expected_records() {
-        let stored = read_fixture(record.body.info().version, name);
+        let stored = read_fixture(record.version(), name);
         assert_eq!(Record::decode(&stored), Ok(record.clone()), "{name}");
         assert_eq!(record.encode(), stored, "{name}");
     }
@@ -89,7 +89,7 @@ fn every_fixture_is_used() {
             .map(|file| file.unwrap().file_name().into_string().unwrap())
             .collect();
         let records = fixtures::expected_records();
-        let records_of_version = records.iter().filter(|(_, record)| record.body.info().version == version);
+        let records_of_version = records.iter().filter(|(_, record)| record.version() == version);
         assert_eq!(stored, records_of_version.map(|(name, _)| format!("{name}.hex")).collect());
     }
 }
@@ -145,7 +145,11 @@ fn a_full_log_accepts_only_the_listed_records() {
     };
     let essential = [
         "boots",
+        "changes of rules",
         "closes by the application",
+        "feature levels",
+        "producer epochs",
+        "reports",
         "disconnect notifications",
         "permissions revoked",
         "sequence acks",
@@ -192,6 +196,12 @@ fn the_error_names_the_missing_or_invalid_field() {
             Some(StoredBody::Booted(stored::Booted::default())),
         ),
         ("body", key(), None),
+        ("invocation", key(), Some(StoredBody::Invoked(stored::Invoked::default()))),
+        (
+            "message",
+            key(),
+            Some(StoredBody::Transaction(stored::Transaction { items: vec![Default::default()], ..Default::default() })),
+        ),
         ("list of ack floors", key(), Some(StoredBody::Acked(stored::Acked::default()))),
         ("subprotocol", key(), Some(StoredBody::Opened(stored::Opened::default()))),
         (
@@ -386,9 +396,39 @@ fn group_name(name: &str) -> GroupName {
 }
 
 fn record() -> impl Strategy<Value = Record> {
-    (key(), any::<u64>(), option::of(any::<u64>()), body()).prop_map(|(key, time, sequence_ack, body)| {
-        Record { key, time: Time(time), sequence_ack, body, producer: None }
-    })
+    let producer = any::<(u64, u64)>().prop_map(|(name_hash, offset)| ProducerEpoch { name_hash, offset });
+    let body = prop_oneof![3 => body(), 1 => version_3_body()];
+    (key(), any::<u64>(), option::of(any::<u64>()), option::weighted(0.1, producer), body).prop_map(
+        |(key, time, sequence_ack, producer, body)| Record { key, time: Time(time), sequence_ack, producer, body },
+    )
+}
+
+fn version_3_body() -> impl Strategy<Value = Body> {
+    let message_ids = ("[a-z-]{1,20}", any::<u32>(), any::<u32>())
+        .prop_map(|(metadata_key, window_seconds, messages_max)| MessageIdRules { metadata_key, window_seconds, messages_max });
+    let confirmation = any::<(u64, u64, u64)>().prop_map(|(session, after, through)| Confirmation { session, after, through });
+    let item = (selection(), published()).prop_map(|(selection, Published { ttl_seconds, payload, metadata, no_echo, .. })| {
+        let selection = Selection::unfiltered(selection.audience);
+        TransactionItem { message: Sent { selection, ttl_seconds, payload, metadata }, no_echo }
+    });
+    prop_oneof![
+        (1u8..).prop_map(Body::Level),
+        (any::<u32>(), option::of(message_ids), option::of(any::<u64>())).prop_map(|(retry_guard_seconds, message_ids, previous)| {
+            Body::Configured { rules: Rules { retry_guard_seconds, message_ids }, previous: previous.map(Offset) }
+        }),
+        any::<(u64, bool)>().prop_map(|(name_hash, is_removed)| Body::Producer(Producer { name_hash, is_removed })),
+        (any::<u64>(), vec(confirmation, 0..4)).prop_map(|(suppressed, confirmations)| Body::Report(Report { suppressed, confirmations })),
+        (connection_id(), any::<u64>()).prop_map(|(connection_id, original)| Body::RetrySuppressed { connection_id, original: Offset(original) }),
+        (connection_id(), any::<(u64, u64, bool)>(), option::of(reply()), option::of(state())).prop_map(
+            |(connection_id, (ack_id, fingerprint, is_reply_dropped), reply, state)| {
+                let invocation = AckKey { ack_id, fingerprint: Fingerprint::from_stored(fingerprint) };
+                Body::Invoked(Invoked { connection_id, invocation, reply, is_reply_dropped, state })
+            }
+        ),
+        (published(), vec(item, 0..3), option::of(any::<u64>())).prop_map(|(Published { publisher, user_id, .. }, items, sequence_id)| {
+            Body::Transaction(Transaction { publisher, user_id, items, sequence_id })
+        }),
+    ]
 }
 
 fn key() -> impl Strategy<Value = Key> {
@@ -470,7 +510,7 @@ fn body() -> impl Strategy<Value = Body> {
         (connection_id(), option::of(reply()), option::of(state()))
             .prop_map(|(connection_id, reply, state)| Body::Handled { connection_id, reply, state }),
         vec(connection_id(), 0..4).prop_map(|connection_ids| Body::Notified { connection_ids }),
-        vec(any::<(u64, u64)>(), 1..5)
+        vec((any::<u64>(), any::<u64>(), 0u64..2), 1..5)
             .prop_map(|ack_floors| Body::Acked { ack_floors: to_ack_floors(&ack_floors) }),
         refusal().prop_map(Body::Refused),
         (selection(), published()).prop_map(|(selection, published)| {
@@ -485,8 +525,8 @@ fn body() -> impl Strategy<Value = Body> {
     ]
 }
 
-fn to_ack_floors(ack_floors: &[(u64, u64)]) -> Vec<AckFloor> {
-    let ack_floor = |&(session, sequence_id)| AckFloor { session: Offset(session), sequence_id, expired: 0 };
+fn to_ack_floors(ack_floors: &[(u64, u64, u64)]) -> Vec<AckFloor> {
+    let ack_floor = |&(session, sequence_id, expired)| AckFloor { session: Offset(session), sequence_id, expired };
     ack_floors.iter().map(ack_floor).collect()
 }
 
