@@ -118,7 +118,8 @@ fn summarize(kind: FrameKind, payload: &[u8]) -> String {
         }
         ServerMessage::Control(Downstream::InvokeResponse(response)) => {
             let kind = if response.is_duplicate { "replay" } else { "response" };
-            let text = response.payload.as_ref().map_or("-".into(), |data| String::from_utf8_lossy(&data.bytes));
+            let text =
+                response.payload.as_ref().map_or("-".into(), |data| String::from_utf8_lossy(&data.bytes));
             format!("{kind} {} {text}", response.invocation_id)
         }
         ServerMessage::Control(Downstream::InvokeFailed { invocation_id, error }) => {

@@ -289,7 +289,10 @@ impl World {
         );
         let (counts, expected_counts) = (audit_of(&self.shards), audit_of([&reference]));
         assert_eq!((counts.imbalance, expected_counts.imbalance), (0, 0));
-        assert!(counts.owed == expected_counts.owed || !self.starts_at_level_3, "{counts:?} {expected_counts:?}");
+        assert!(
+            counts.owed == expected_counts.owed || !self.starts_at_level_3,
+            "{counts:?} {expected_counts:?}"
+        );
         let (mut restored, mut expected) = (state(&self.shards), state(&[reference]));
         for (id, (session, messages, _)) in &mut expected {
             // Unlogged acks may be lost, but only acknowledged messages may be missing.
@@ -322,7 +325,8 @@ fn unacked_ids(session: &SessionCheckpoint) -> Vec<SequenceId> {
 
 /// Returns the state outside of sessions: the applied offset, the hub checkpoint and the remembered requests.
 fn hub_part(shard: &Shard) -> (Option<Offset>, HubCheckpoint, Vec<RememberedRequest>) {
-    let requests = shard.state.pages().map(|pages| pages.iter().map(|(_, request)| *request).collect::<Vec<_>>());
+    let requests =
+        shard.state.pages().map(|pages| pages.iter().map(|(_, request)| *request).collect::<Vec<_>>());
     (shard.applied_offset(), shard.state.to_checkpoint(), requests.concat())
 }
 
@@ -339,7 +343,8 @@ fn state(shards: &[Shard]) -> SessionStates {
             assert_eq!(outbox.content_bytes(), bytes);
             drop(outbox);
             assert!(session.expires_at.is_none_or(|at| hub.timers.contains(at, Timer::Expire(key))));
-            let entry = (session.to_checkpoint(Some(hub.sessions.owed_to(session))), messages, session.expires_at);
+            let entry =
+                (session.to_checkpoint(Some(hub.sessions.owed_to(session))), messages, session.expires_at);
             assert_eq!(state.insert(session.identity.connection_id.to_string(), entry), None);
         }
         // One timer per session, plus at most one that ends the allowance for restored state.

@@ -4,7 +4,10 @@ use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 
 use super::harness::*;
-use crate::hub::{Action, Attachment, CommandResult, Input, LEVEL_EXACTLY_ONCE, NewSession, OpenId, Shard, ShardConfig, ShardId};
+use crate::hub::{
+    Action, Attachment, CommandResult, Input, LEVEL_EXACTLY_ONCE, NewSession, OpenId, Shard, ShardConfig,
+    ShardId,
+};
 use crate::log::{NodeName, Offset, Record, Rules};
 use crate::wire::Subprotocol;
 

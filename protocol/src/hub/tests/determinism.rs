@@ -11,7 +11,8 @@ use super::super::*;
 use super::harness::{audit_of, group, settings};
 use super::random_log::{GROUPS, ID_WINDOW_SECONDS, Log, LogWriter, offset_of, step};
 use crate::log::{
-    AppendKey, Audience, Body, CHUNKS, HandlerState, Key, Permission, Published, RequestDigest, Rules, Selection, Sent,
+    AppendKey, Audience, Body, CHUNKS, HandlerState, Key, Permission, Published, RequestDigest, Rules,
+    Selection, Sent,
 };
 use crate::session::InvocationStatus;
 use crate::session::testing::read_until_idle;
@@ -84,7 +85,11 @@ fn outcome(shards: &[Shard]) -> Outcome {
         let invocations = session.invocations.iter().flat_map(|invocations| {
             invocations.to_checkpoint().0.into_iter().map(|key| match invocations.look_up(key) {
                 InvocationStatus::Answered(body) => {
-                    format!("{} {}", key.ack_id, body.map(|body| text(&body.message().payload)).unwrap_or_default())
+                    format!(
+                        "{} {}",
+                        key.ack_id,
+                        body.map(|body| text(&body.message().payload)).unwrap_or_default()
+                    )
                 }
                 other => format!("{} {other:?}", key.ack_id),
             })
@@ -94,7 +99,8 @@ fn outcome(shards: &[Shard]) -> Outcome {
     let (counts, hub_counts) = (audit_of(shards), shards.iter().map(Shard::audit_hub));
     assert_eq!(counts.imbalance, 0);
     if shards[0].state.rules().has_exactly_once_features() {
-        let (published, suppressed) = hub_counts.fold((0, 0), |sum, hub| (sum.0 + hub.published, sum.1 + hub.suppressed));
+        let (published, suppressed) =
+            hub_counts.fold((0, 0), |sum, hub| (sum.0 + hub.published, sum.1 + hub.suppressed));
         outcome.insert("audit".to_owned(), list([published, suppressed, counts.owed, counts.waiting]));
     }
     let notifications_of = |shard: &Shard| {
@@ -187,9 +193,11 @@ impl ModelHub {
     /// Returns true if the record takes effect, judging by its message id and producer epoch.
     fn admit(&mut self, record: &Record) -> bool {
         let id = match (&record.body, self.rules.message_id_key()) {
-            (Body::Published(Published { metadata, payload, .. }) | Body::Sent(Sent { metadata, payload, .. }), Some("id")) => {
-                metadata.iter().next().map(|(_, id)| (id.to_owned(), text(payload), self.time))
-            }
+            (
+                Body::Published(Published { metadata, payload, .. })
+                | Body::Sent(Sent { metadata, payload, .. }),
+                Some("id"),
+            ) => metadata.iter().next().map(|(_, id)| (id.to_owned(), text(payload), self.time)),
             _ => None,
         };
         self.ids.retain(|(.., time)| time.plus_seconds(ID_WINDOW_SECONDS.into()) > self.time);
@@ -261,7 +269,9 @@ fn model_fold(log: &Log) -> Outcome {
         refused.extend(request.filter(|_| body.refusal().is_some()).map(|request| request.digest));
         let name = body.connection_id().map(ToString::to_string).unwrap_or_default();
         let is_guarded = match body {
-            Body::Published(_) | Body::Transaction(_) | Body::Handled { .. } => hub.rules.retry_guard_seconds > 0,
+            Body::Published(_) | Body::Transaction(_) | Body::Handled { .. } => {
+                hub.rules.retry_guard_seconds > 0
+            }
             _ => matches!(body, Body::RetrySuppressed { .. }),
         };
         if let Some(session) = sessions.get_mut(&name).filter(|session| is_guarded && session.is_reliable) {
@@ -361,13 +371,17 @@ fn model_fold(log: &Log) -> Outcome {
                 hub.suppressed += report.suppressed;
                 for range in &report.confirmations {
                     for session in sessions.values_mut().filter(|session| session.number.0 == range.session) {
-                        session.unconfirmed.retain(|offset| *offset <= range.after || *offset > range.through);
+                        session
+                            .unconfirmed
+                            .retain(|offset| *offset <= range.after || *offset > range.through);
                     }
                 }
             }
             Body::RetrySuppressed { original, .. } => {
                 hub.suppressed += 1;
-                sessions.entry(name).and_modify(|session| session.unconfirmed.retain(|offset| *offset != original.0));
+                sessions
+                    .entry(name)
+                    .and_modify(|session| session.unconfirmed.retain(|offset| *offset != original.0));
             }
             Body::Invoked(invoked) => {
                 let Some(session) = sessions.get_mut(&name) else { continue };
@@ -383,9 +397,13 @@ fn model_fold(log: &Log) -> Outcome {
                     let Sent { selection, payload, .. } = &item.message;
                     let excluded = transaction.publisher.iter().filter(|_| item.no_echo).cloned().collect();
                     let selection = Selection { excluded, ..selection.clone() };
-                    for_each_selected(&mut sessions, &selection, |session| session.deliver(payload, &mut hub.owed));
+                    for_each_selected(&mut sessions, &selection, |session| {
+                        session.deliver(payload, &mut hub.owed)
+                    });
                 }
-                sessions.entry(name).and_modify(|session| session.acknowledge(transaction.sequence_id.unwrap_or(0)));
+                sessions
+                    .entry(name)
+                    .and_modify(|session| session.acknowledge(transaction.sequence_id.unwrap_or(0)));
             }
             Body::Notified { connection_ids } => {
                 for id in connection_ids {
@@ -393,7 +411,9 @@ fn model_fold(log: &Log) -> Outcome {
                 }
             }
             Body::Sent(sent) => {
-                for_each_selected(&mut sessions, &sent.selection, |session| session.deliver(&sent.payload, &mut hub.owed));
+                for_each_selected(&mut sessions, &sent.selection, |session| {
+                    session.deliver(&sent.payload, &mut hub.owed)
+                });
             }
             Body::Added { selection, groups } => {
                 for_each_selected(&mut sessions, selection, |session| {

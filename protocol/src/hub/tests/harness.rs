@@ -11,13 +11,15 @@ use bytes::Bytes;
 use super::super::*;
 use crate::hub::checkpoint::inventory::Inventory;
 use crate::log::{
-    Audience, Body, CheckpointChange, DeliveryCounts, Disconnected, EndReason, FailureCertainty, HandlerReply,
-    IdempotencyKey, MessageIdRules, Permission, ProducerEpoch, Record, RequestDigest, Rules, Selection, Sent, SessionIdentity,
+    Audience, Body, CheckpointChange, DeliveryCounts, Disconnected, EndReason, FailureCertainty,
+    HandlerReply, IdempotencyKey, MessageIdRules, Permission, ProducerEpoch, Record, RequestDigest, Rules,
+    Selection, Sent, SessionIdentity,
 };
 use crate::session::testing::drain;
 use crate::session::{OutboxLimits, Ping, Request, TransmitStatus};
 use crate::wire::{
-    ConnectionId, EventName, GroupName, Metadata, Payload, PayloadKind, ReconnectionToken, Subprotocol, TransactionMessage, Upstream, UserId,
+    ConnectionId, EventName, GroupName, Metadata, Payload, PayloadKind, ReconnectionToken, Subprotocol,
+    TransactionMessage, Upstream, UserId,
 };
 
 pub(super) const RETENTION_MS: u64 = 60_000;
@@ -436,7 +438,8 @@ impl World {
 
     /// Answers the ping with this summary, as a client's WebSocket library does.
     pub fn pong(&mut self, client: &Client, ping: &str) {
-        let numbers: Vec<u64> = ping.strip_prefix("ping ").unwrap().split(' ').map(|n| n.parse().unwrap()).collect();
+        let numbers: Vec<u64> =
+            ping.strip_prefix("ping ").unwrap().split(' ').map(|n| n.parse().unwrap()).collect();
         let payload = Ping { through: Offset(numbers[0]), sent_at: Time(numbers[1]) }.to_bytes();
         if let Some(ping) = client.attachment.receive_pong(&payload) {
             self.handle(Input::Pong(client.attachment.session, ping));
@@ -584,7 +587,14 @@ pub(super) fn text_payload(text: &str) -> Payload {
 /// Returns a publish to the group `g` with a message id.
 pub(super) fn publish_with_id(ack_id: u64, id: &str, text: &str) -> Upstream {
     let (payload, metadata) = (text_payload(text), Metadata::new([("id", id)]).unwrap());
-    Upstream::SendToGroup { group: group("g"), payload, metadata, ack_id: Some(ack_id), no_echo: false, ttl_seconds: 0 }
+    Upstream::SendToGroup {
+        group: group("g"),
+        payload,
+        metadata,
+        ack_id: Some(ack_id),
+        no_echo: false,
+        ttl_seconds: 0,
+    }
 }
 
 /// Returns a transaction that publishes each text to its group.
@@ -616,7 +626,13 @@ pub(super) fn to_group(name: &str) -> Selection {
 /// Returns the idempotency key of a plain application request.
 pub(super) fn request_key(id: u128) -> Option<IdempotencyKey> {
     let digest = RequestDigest { id, fingerprint: 0 };
-    Some(IdempotencyKey { digest, window_seconds: 300, window_size: 100, is_strict: false, first_sent_at: None })
+    Some(IdempotencyKey {
+        digest,
+        window_seconds: 300,
+        window_size: 100,
+        is_strict: false,
+        first_sent_at: None,
+    })
 }
 
 /// Returns rules that take message ids from the metadata key `id`.

@@ -11,8 +11,9 @@ use super::super::*;
 use super::harness::{group, id_rules, text_payload};
 use crate::filter::Filter;
 use crate::log::{
-    AckFloor, AckKey, Audience, Body, EndReason, Fingerprint, HandlerReply, HandlerState, IdempotencyKey,
-    Confirmation, Invoked, Key, Opened, Permission, Producer, ProducerEpoch, Published, Refusal, Report, RequestDigest, Rules, Selection, Sent, SessionIdentity, Transaction, TransactionItem,
+    AckFloor, AckKey, Audience, Body, Confirmation, EndReason, Fingerprint, HandlerReply, HandlerState,
+    IdempotencyKey, Invoked, Key, Opened, Permission, Producer, ProducerEpoch, Published, Refusal, Report,
+    RequestDigest, Rules, Selection, Sent, SessionIdentity, Transaction, TransactionItem,
 };
 use crate::wire::{ConnectionId, Metadata, Payload, PayloadKind, Subprotocol, Upstream, UserId};
 
@@ -61,7 +62,12 @@ pub(super) enum Level3Step {
     /// A new epoch of one of two producers or, with the flag, its removal.
     Producer(u64, bool),
     /// A message with an id to the first group, from a session or in a request of the application.
-    PublishWithId { publisher: Result<&'static str, Option<u8>>, id: u8, content: u8, epoch: Option<Index> },
+    PublishWithId {
+        publisher: Result<&'static str, Option<u8>>,
+        id: u8,
+        content: u8,
+        epoch: Option<Index>,
+    },
     /// Each item has an audience and a flag for `no_echo`.
     Transaction {
         publisher: Option<&'static str>,
@@ -125,14 +131,15 @@ fn command_step() -> impl Strategy<Value = Step> {
 fn level_3_step() -> impl Strategy<Value = Level3Step> {
     let session = || select(SESSIONS.to_vec());
     let epoch = || option::weighted(0.3, any::<Index>());
-    let rules = (0u32..2, option::weighted(0.85, (prop::bool::weighted(0.9), 2u32..12))).prop_map(|(guard, ids)| {
-        let message_ids = ids.and_then(|(is_usual_key, messages_max)| {
-            let mut ids = id_rules(ID_WINDOW_SECONDS, messages_max).message_ids?;
-            ids.metadata_key += if is_usual_key { "" } else { "-2" };
-            Some(ids)
+    let rules =
+        (0u32..2, option::weighted(0.85, (prop::bool::weighted(0.9), 2u32..12))).prop_map(|(guard, ids)| {
+            let message_ids = ids.and_then(|(is_usual_key, messages_max)| {
+                let mut ids = id_rules(ID_WINDOW_SECONDS, messages_max).message_ids?;
+                ids.metadata_key += if is_usual_key { "" } else { "-2" };
+                Some(ids)
+            });
+            Rules { retry_guard_seconds: guard * 10, message_ids }
         });
-        Rules { retry_guard_seconds: guard * 10, message_ids }
-    });
     let publisher = prop_oneof![session().prop_map(Ok), option::of(0u8..24).prop_map(Err)];
     let items = prop::collection::vec((0..5 + SESSIONS.len(), any::<bool>()), 0..5);
     prop_oneof![
@@ -363,9 +370,11 @@ impl LogWriter {
             }
             Step::Level3(_) if !self.has_level_3 => return,
             Step::Level3(step) => {
-                if let Level3Step::PublishWithId { epoch, .. } | Level3Step::Transaction { epoch, .. } = step {
+                if let Level3Step::PublishWithId { epoch, .. } | Level3Step::Transaction { epoch, .. } = step
+                {
                     // The latest epochs are the most likely to be current.
-                    producer = epoch.map(|pick| *pick.get(&self.epochs[self.epochs.len().saturating_sub(3)..]));
+                    producer =
+                        epoch.map(|pick| *pick.get(&self.epochs[self.epochs.len().saturating_sub(3)..]));
                 }
                 if let Level3Step::PublishWithId { publisher: Err(id), .. } = step {
                     request = id.map(|id| self.request_key(id));
@@ -383,11 +392,7 @@ impl LogWriter {
         let proposer = &mut self.proposers[n as usize % 2];
         let (key, time) = proposer.next_key(Time(n * STEP_MS), ack);
         proposer.resolve(key.append.counter);
-        self.log.push(Arc::new(Record {
-            key: Key { request, ..key },
-            time,
-            sequence_ack,
-            body, producer }));
+        self.log.push(Arc::new(Record { key: Key { request, ..key }, time, sequence_ack, body, producer }));
     }
 
     fn request_key(&self, id: u8) -> IdempotencyKey {
@@ -412,7 +417,8 @@ impl LogWriter {
         };
         match step {
             Level3Step::Configure(rules, is_current) => {
-                let previous = if *is_current { self.configured_offset.replace(offset) } else { Some(Offset(1)) };
+                let previous =
+                    if *is_current { self.configured_offset.replace(offset) } else { Some(Offset(1)) };
                 Body::Configured { rules: rules.clone(), previous }
             }
             &Level3Step::Producer(name_hash, is_removed) => {
@@ -436,13 +442,22 @@ impl LogWriter {
                 let items = items.iter().enumerate().map(|(part, &(audience, no_echo))| {
                     // Clients publish only to groups.
                     let audience = if publisher.is_some() { 1 + audience % GROUPS.len() } else { audience };
-                    TransactionItem { message: sent(audience, &format!("m{n}.{part}"), Metadata::default()), no_echo }
+                    TransactionItem {
+                        message: sent(audience, &format!("m{n}.{part}"), Metadata::default()),
+                        no_echo,
+                    }
                 });
                 let (publisher, sequence_id) = (publisher.map(ConnectionId::new), *sequence_id);
-                Body::Transaction(Transaction { publisher, user_id: None, items: items.collect(), sequence_id })
+                Body::Transaction(Transaction {
+                    publisher,
+                    user_id: None,
+                    items: items.collect(),
+                    sequence_id,
+                })
             }
             &Level3Step::Invoked(name, id, has_body, is_reply_dropped) => {
-                let reply = HandlerReply { payload: text_payload(&format!("r{n}")), metadata: Metadata::default() };
+                let reply =
+                    HandlerReply { payload: text_payload(&format!("r{n}")), metadata: Metadata::default() };
                 Body::Invoked(Invoked {
                     connection_id: ConnectionId::new(name),
                     invocation: AckKey { ack_id: id, fingerprint: Fingerprint::of(&Upstream::Ping) },
@@ -451,9 +466,10 @@ impl LogWriter {
                     state: n.is_multiple_of(3).then(|| HandlerState(format!("s{n}").into())),
                 })
             }
-            Level3Step::RetrySuppressed(name, original) => {
-                Body::RetrySuppressed { connection_id: ConnectionId::new(name), original: earlier_offset(original) }
-            }
+            Level3Step::RetrySuppressed(name, original) => Body::RetrySuppressed {
+                connection_id: ConnectionId::new(name),
+                original: earlier_offset(original),
+            },
             Level3Step::Report(name, after, through) => {
                 let (after, through) = (earlier_offset(after).0, earlier_offset(through).0);
                 let confirmation = |session: &Offset| Confirmation { session: session.0, after, through };

@@ -6,8 +6,9 @@ use proptest::sample::select;
 use super::chunk::BootTable;
 use super::*;
 use crate::log::{
-    AckKey, BootId, Disconnected, EndReason, EventId, EventSubject, Fingerprint, HandlerState, NodeName,
-    DeliveryCounts, HubCounts, MessageIdRules, ProducerEpoch, RequestDigest, Rules, RulesCheckpoint, Ownership, SessionIdentity, Time, generated as stored,
+    AckKey, BootId, DeliveryCounts, Disconnected, EndReason, EventId, EventSubject, Fingerprint,
+    HandlerState, HubCounts, MessageIdRules, NodeName, Ownership, ProducerEpoch, RequestDigest, Rules,
+    RulesCheckpoint, SessionIdentity, Time, generated as stored,
 };
 use crate::wire::{
     GroupName, Message, MetadataBuilder, Payload, PayloadKind, Sender, Subprotocol, Upstream, UserId,
@@ -494,7 +495,10 @@ fn keys_round_trip_and_their_strings_sort_numerically() {
         (CheckpointKey::Hub, "hub"),
         (message(12, 0), "message/00000000000000000012.0"),
         (message(u64::MAX, 11), "message/18446744073709551615.11"),
-        (CheckpointKey::Requests(RequestPage { kind: RequestKind::MessageId, number: 3 }), "requests/message-id/00000000000000000003"),
+        (
+            CheckpointKey::Requests(RequestPage { kind: RequestKind::MessageId, number: 3 }),
+            "requests/message-id/00000000000000000003",
+        ),
     ];
     assert!(keys.is_sorted_by_key(|(_, text)| *text));
     for (key, text) in keys {
@@ -629,11 +633,15 @@ fn version_3_chunk_encoding_is_stable() {
 
 #[test]
 fn version_3_hub_encoding_is_stable_and_a_higher_level_is_refused() {
-    let message_ids = Some(MessageIdRules { metadata_key: "i".to_owned(), window_seconds: 60, messages_max: 7 });
+    let message_ids =
+        Some(MessageIdRules { metadata_key: "i".to_owned(), window_seconds: 60, messages_max: 7 });
     let rules = Some(Rules { retry_guard_seconds: 5, message_ids });
     let rules = RulesCheckpoint { level: 3, rules, configured_offset: Some(6), last_retry_guard_seconds: 10 };
     let hub = HubCheckpoint {
-        requests: RequestsCheckpoint { message_ids: RequestRange { first: 1, next: 300 }, ..Default::default() },
+        requests: RequestsCheckpoint {
+            message_ids: RequestRange { first: 1, next: 300 },
+            ..Default::default()
+        },
         chunk_offsets: vec![Offset(7); usize::from(CHUNKS)],
         rules: Some(rules.clone()),
         producers: vec![ProducerEpoch { name_hash: 9, offset: 4 }],
@@ -653,13 +661,22 @@ fn version_3_hub_encoding_is_stable_and_a_higher_level_is_refused() {
     assert_eq!(hub.encode(Offset(7)), expected.concat());
     assert_eq!(HubCheckpoint::decode(hub.encode(Offset(7)), Offset(7)), Ok(hub.clone()));
     let newer = HubCheckpoint { rules: Some(RulesCheckpoint { level: 4, ..rules }), ..hub };
-    assert_eq!(HubCheckpoint::decode(newer.encode(Offset(7)), Offset(7)), Err(CheckpointError::UnknownVersion(4)));
+    assert_eq!(
+        HubCheckpoint::decode(newer.encode(Offset(7)), Offset(7)),
+        Err(CheckpointError::UnknownVersion(4))
+    );
 }
 
 #[test]
 fn the_encoding_of_a_page_with_offsets_is_stable() {
     let digest = RequestDigest { id: 0, fingerprint: 0 };
-    let page = [300, 302].map(|offset| RememberedRequest { digest, time: Time(1), first_sent_at: None, refusal: None, offset: Offset(offset) });
+    let page = [300, 302].map(|offset| RememberedRequest {
+        digest,
+        time: Time(1),
+        first_sent_at: None,
+        refusal: None,
+        offset: Offset(offset),
+    });
     let expected = [&[1, 0x0a, 64][..], &[0; 64], &[0x12, 2, 1, 0], &[0x2a, 3, 0xac, 0x02, 2]];
     assert_eq!(encode_requests(&page), expected.concat());
     assert_eq!(decode_requests(RequestKind::MessageId, encode_requests(&page)), Ok(page.to_vec()));

@@ -297,8 +297,19 @@ mod tests {
         let group = || GroupName::new("g").unwrap();
         let metadata = || Metadata::new([("trace", "a1"), ("ID", "m-1")]).unwrap();
         let payload = || Payload { kind: PayloadKind::Text, bytes: Bytes::from_static(b"hi") };
-        let message = TransactionMessage { group: group(), payload: payload(), metadata: metadata(), no_echo: true, ttl_seconds: 300 };
-        let transaction = |messages, sequence_id| Upstream::Transaction { messages, sequence_id, settlements: 0, ack_id: Some(1) };
+        let message = TransactionMessage {
+            group: group(),
+            payload: payload(),
+            metadata: metadata(),
+            no_echo: true,
+            ttl_seconds: 300,
+        };
+        let transaction = |messages, sequence_id| Upstream::Transaction {
+            messages,
+            sequence_id,
+            settlements: 0,
+            ack_id: Some(1),
+        };
         let invoke = |payload| Upstream::Invoke {
             invocation_id: "i".to_owned(),
             event: EventName::new("e").unwrap(),
@@ -320,16 +331,27 @@ mod tests {
         };
         for (selection, fingerprint) in [
             (Selection::unfiltered(Audience::Group(group())), 0x6ec1_f296_5168_3e77_ce92_f85f_3132_3e2f),
-            (Selection::unfiltered(Audience::User(UserId::new("g"))), 0x5d96_113c_39cb_8c10_8dc2_0241_a9fa_bca5),
-            (Selection::unfiltered(Audience::Connection(ConnectionId::new("g"))), 0x813c_abb4_ef5c_60f0_e470_970a_b901_4d24),
+            (
+                Selection::unfiltered(Audience::User(UserId::new("g"))),
+                0x5d96_113c_39cb_8c10_8dc2_0241_a9fa_bca5,
+            ),
+            (
+                Selection::unfiltered(Audience::Connection(ConnectionId::new("g"))),
+                0x813c_abb4_ef5c_60f0_e470_970a_b901_4d24,
+            ),
             (filtered, 0x9124_e20b_fb5f_ece6_89b4_a904_6421_c511),
         ] {
-            let sent = Body::Sent(Sent { selection, ttl_seconds: 9, payload: payload(), metadata: metadata() });
+            let sent =
+                Body::Sent(Sent { selection, ttl_seconds: 9, payload: payload(), metadata: metadata() });
             let id = 0xcbe1_3987_13e3_6947_1dc7_3f47_c014_0d66;
             assert_eq!(RequestDigest::of_message(&sent, "id"), Some(RequestDigest { id, fingerprint }));
         }
         assert_eq!(ProducerName::new("feed").unwrap().to_hash(), 9_739_195_556_984_554_361);
-        let message_ids = Some(MessageIdRules { metadata_key: "id".to_owned(), window_seconds: 300, messages_max: 100_000 });
+        let message_ids = Some(MessageIdRules {
+            metadata_key: "id".to_owned(),
+            window_seconds: 300,
+            messages_max: 100_000,
+        });
         assert_eq!(Rules { retry_guard_seconds: 10, message_ids }.to_hash(), 3_866_997_289_508_625_213);
     }
 }

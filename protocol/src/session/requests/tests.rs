@@ -62,7 +62,11 @@ fn classify_receives_the_ack_ids_already_in_the_batch() {
         |_| 0,
         |message, _, batch_ack_ids| {
             received.push(batch_ack_ids.iter().copied().collect::<Vec<_>>());
-            if message.ack_id() == Some(2) { Slot::Response(None) } else { append(message, Time(0), batch_ack_ids) }
+            if message.ack_id() == Some(2) {
+                Slot::Response(None)
+            } else {
+                append(message, Time(0), batch_ack_ids)
+            }
         },
     );
     assert_eq!(received, [vec![], vec![1], vec![1], vec![1]]);
@@ -154,7 +158,9 @@ fn join(ack_id: Option<AckId>) -> Upstream {
 }
 
 fn push(requests: &mut RequestQueue, ack_ids: impl IntoIterator<Item = Option<AckId>>) {
-    ack_ids.into_iter().for_each(|ack_id| requests.push(Arrival::default(), Request { message: join(ack_id), bytes: 1 }));
+    ack_ids
+        .into_iter()
+        .for_each(|ack_id| requests.push(Arrival::default(), Request { message: join(ack_id), bytes: 1 }));
 }
 
 /// Returns a validator that appends every request, each under a new key.

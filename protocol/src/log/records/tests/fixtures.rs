@@ -18,8 +18,15 @@ pub(super) fn read_fixture(version: u8, name: &str) -> Bytes {
 
 /// Returns each fixture's name and the record that it encodes.
 pub(super) fn expected_records() -> Vec<(&'static str, Record)> {
-    [client_records(), application_records(), event_handler_records(), other_records(), node_records(), version_3_records()]
-        .concat()
+    [
+        client_records(),
+        application_records(),
+        event_handler_records(),
+        other_records(),
+        node_records(),
+        version_3_records(),
+    ]
+    .concat()
 }
 
 /// Client requests, and the start and end of sessions.
@@ -343,8 +350,14 @@ fn version_3_records() -> Vec<(&'static str, Record)> {
     let plain_record = |body| fixture_record(2, 1, None, None, body);
     let acked_record = |body| fixture_record(2, 1, None, Some((7, 0x1122_3344_5566_7788)), body);
     let text = || Payload { kind: PayloadKind::Text, bytes: Bytes::from_static(b"hi") };
-    let sent = |audience| Sent { selection: Selection::unfiltered(audience), ttl_seconds: 0, payload: text(), metadata: Metadata::default() };
-    let message_ids = Some(MessageIdRules { metadata_key: "id".to_owned(), window_seconds: 300, messages_max: 100_000 });
+    let sent = |audience| Sent {
+        selection: Selection::unfiltered(audience),
+        ttl_seconds: 0,
+        payload: text(),
+        metadata: Metadata::default(),
+    };
+    let message_ids =
+        Some(MessageIdRules { metadata_key: "id".to_owned(), window_seconds: 300, messages_max: 100_000 });
     let rules = Rules { retry_guard_seconds: 10, message_ids };
     let name_hash = 0x0102_0304_0506_0708;
     let confirmations = vec![Confirmation { session: 3, after: 300, through: 310 }];
@@ -360,7 +373,12 @@ fn version_3_records() -> Vec<(&'static str, Record)> {
         TransactionItem { message: sent(Audience::Group(group_name("lobby"))), no_echo: true },
         TransactionItem { message: sent(Audience::All), no_echo: false },
     ];
-    let transaction = Transaction { publisher: Some(c1()), user_id: Some(UserId::new("ada")), items, sequence_id: Some(120) };
+    let transaction = Transaction {
+        publisher: Some(c1()),
+        user_id: Some(UserId::new("ada")),
+        items,
+        sequence_id: Some(120),
+    };
     let producer = Some(ProducerEpoch { name_hash, offset: 300 });
     let ack_floor = |session, expired| AckFloor { session: Offset(session), sequence_id: 17, expired };
     vec![
@@ -370,7 +388,10 @@ fn version_3_records() -> Vec<(&'static str, Record)> {
         ("producer", plain_record(Body::Producer(Producer { name_hash, is_removed: false }))),
         ("producer-removed", plain_record(Body::Producer(Producer { name_hash, is_removed: true }))),
         ("report", plain_record(Body::Report(Report { suppressed: 2, confirmations }))),
-        ("retry-suppressed", acked_record(Body::RetrySuppressed { connection_id: c1(), original: Offset(300) })),
+        (
+            "retry-suppressed",
+            acked_record(Body::RetrySuppressed { connection_id: c1(), original: Offset(300) }),
+        ),
         ("invoked", plain_record(Body::Invoked(invoked))),
         ("invoked-not-kept", plain_record(Body::Invoked(not_kept))),
         ("transaction", acked_record(Body::Transaction(transaction))),

@@ -200,7 +200,10 @@ fn the_error_names_the_missing_or_invalid_field() {
         (
             "message",
             key(),
-            Some(StoredBody::Transaction(stored::Transaction { items: vec![Default::default()], ..Default::default() })),
+            Some(StoredBody::Transaction(stored::Transaction {
+                items: vec![Default::default()],
+                ..Default::default()
+            })),
         ),
         ("list of ack floors", key(), Some(StoredBody::Acked(stored::Acked::default()))),
         ("subprotocol", key(), Some(StoredBody::Opened(stored::Opened::default()))),
@@ -399,35 +402,64 @@ fn record() -> impl Strategy<Value = Record> {
     let producer = any::<(u64, u64)>().prop_map(|(name_hash, offset)| ProducerEpoch { name_hash, offset });
     let body = prop_oneof![3 => body(), 1 => version_3_body()];
     (key(), any::<u64>(), option::of(any::<u64>()), option::weighted(0.1, producer), body).prop_map(
-        |(key, time, sequence_ack, producer, body)| Record { key, time: Time(time), sequence_ack, producer, body },
+        |(key, time, sequence_ack, producer, body)| Record {
+            key,
+            time: Time(time),
+            sequence_ack,
+            producer,
+            body,
+        },
     )
 }
 
 fn version_3_body() -> impl Strategy<Value = Body> {
-    let message_ids = ("[a-z-]{1,20}", any::<u32>(), any::<u32>())
-        .prop_map(|(metadata_key, window_seconds, messages_max)| MessageIdRules { metadata_key, window_seconds, messages_max });
-    let confirmation = any::<(u64, u64, u64)>().prop_map(|(session, after, through)| Confirmation { session, after, through });
-    let item = (selection(), published()).prop_map(|(selection, Published { ttl_seconds, payload, metadata, no_echo, .. })| {
-        let selection = Selection::unfiltered(selection.audience);
-        TransactionItem { message: Sent { selection, ttl_seconds, payload, metadata }, no_echo }
+    let message_ids = ("[a-z-]{1,20}", any::<u32>(), any::<u32>()).prop_map(
+        |(metadata_key, window_seconds, messages_max)| MessageIdRules {
+            metadata_key,
+            window_seconds,
+            messages_max,
+        },
+    );
+    let confirmation = any::<(u64, u64, u64)>().prop_map(|(session, after, through)| Confirmation {
+        session,
+        after,
+        through,
     });
+    let item = (selection(), published()).prop_map(
+        |(selection, Published { ttl_seconds, payload, metadata, no_echo, .. })| {
+            let selection = Selection::unfiltered(selection.audience);
+            TransactionItem { message: Sent { selection, ttl_seconds, payload, metadata }, no_echo }
+        },
+    );
     prop_oneof![
         (1u8..).prop_map(Body::Level),
-        (any::<u32>(), option::of(message_ids), option::of(any::<u64>())).prop_map(|(retry_guard_seconds, message_ids, previous)| {
-            Body::Configured { rules: Rules { retry_guard_seconds, message_ids }, previous: previous.map(Offset) }
+        (any::<u32>(), option::of(message_ids), option::of(any::<u64>())).prop_map(
+            |(retry_guard_seconds, message_ids, previous)| {
+                Body::Configured {
+                    rules: Rules { retry_guard_seconds, message_ids },
+                    previous: previous.map(Offset),
+                }
+            }
+        ),
+        any::<(u64, bool)>()
+            .prop_map(|(name_hash, is_removed)| Body::Producer(Producer { name_hash, is_removed })),
+        (any::<u64>(), vec(confirmation, 0..4))
+            .prop_map(|(suppressed, confirmations)| Body::Report(Report { suppressed, confirmations })),
+        (connection_id(), any::<u64>()).prop_map(|(connection_id, original)| Body::RetrySuppressed {
+            connection_id,
+            original: Offset(original)
         }),
-        any::<(u64, bool)>().prop_map(|(name_hash, is_removed)| Body::Producer(Producer { name_hash, is_removed })),
-        (any::<u64>(), vec(confirmation, 0..4)).prop_map(|(suppressed, confirmations)| Body::Report(Report { suppressed, confirmations })),
-        (connection_id(), any::<u64>()).prop_map(|(connection_id, original)| Body::RetrySuppressed { connection_id, original: Offset(original) }),
         (connection_id(), any::<(u64, u64, bool)>(), option::of(reply()), option::of(state())).prop_map(
             |(connection_id, (ack_id, fingerprint, is_reply_dropped), reply, state)| {
                 let invocation = AckKey { ack_id, fingerprint: Fingerprint::from_stored(fingerprint) };
                 Body::Invoked(Invoked { connection_id, invocation, reply, is_reply_dropped, state })
             }
         ),
-        (published(), vec(item, 0..3), option::of(any::<u64>())).prop_map(|(Published { publisher, user_id, .. }, items, sequence_id)| {
-            Body::Transaction(Transaction { publisher, user_id, items, sequence_id })
-        }),
+        (published(), vec(item, 0..3), option::of(any::<u64>())).prop_map(
+            |(Published { publisher, user_id, .. }, items, sequence_id)| {
+                Body::Transaction(Transaction { publisher, user_id, items, sequence_id })
+            }
+        ),
     ]
 }
 
@@ -526,7 +558,8 @@ fn body() -> impl Strategy<Value = Body> {
 }
 
 fn to_ack_floors(ack_floors: &[(u64, u64, u64)]) -> Vec<AckFloor> {
-    let ack_floor = |&(session, sequence_id, expired)| AckFloor { session: Offset(session), sequence_id, expired };
+    let ack_floor =
+        |&(session, sequence_id, expired)| AckFloor { session: Offset(session), sequence_id, expired };
     ack_floors.iter().map(ack_floor).collect()
 }
 
