@@ -82,9 +82,9 @@ struct Unconfirmed {
 }
 
 impl RetryGuard {
-    /// Restores the list from a checkpoint.
+    /// Restores the list from a checkpoint, up to the limits for suspects and other requests together.
     pub fn restore(requests: Vec<(Offset, AckKey)>) -> Self {
-        let suspects: BTreeMap<_, _> = requests.into_iter().collect();
+        let suspects: BTreeMap<_, _> = requests.into_iter().rev().take(2 * UNCONFIRMED_MAX).collect();
         let list =
             (!suspects.is_empty()).then(|| Box::new(Unconfirmed { suspects, ..Unconfirmed::default() }));
         Self { list, ..Self::default() }
@@ -150,7 +150,8 @@ impl RetryGuard {
             while list.suspects.len() > UNCONFIRMED_MAX {
                 list.suspects.pop_first();
             }
-            list.release_claims();
+            let suspects = list.suspects.iter();
+            list.unclaimed = suspects.map(|(offset, ack)| ((ack.fingerprint, *offset), ack.ack_id)).collect();
         }
     }
 
@@ -192,9 +193,10 @@ impl RetryGuard {
 
     /// Releases the claims of a batch that could not be appended, and restarts the guard period, because the
     /// client will retry once more.
-    pub fn on_append_failed(&mut self, now: Time) {
+    pub fn on_append_failed(&mut self, now: Time, claimed: impl Iterator<Item = Offset>) {
         if let Some(list) = &mut self.list {
-            list.release_claims();
+            let suspects = claimed.filter_map(|offset| list.suspects.get_key_value(&offset));
+            list.unclaimed.extend(suspects.map(|(offset, ack)| ((ack.fingerprint, *offset), ack.ack_id)));
             self.on_resume(now);
         }
     }
@@ -232,18 +234,12 @@ impl RetryGuard {
         let is_over = ping.sent_at > period_end && oldest_pending.is_none_or(|time| time > period_end);
         let last_suspect = list.suspects.keys().next_back();
         let last = list.recent.back().map(|(offset, _)| offset).or(last_suspect)?;
-        let first = last_suspect.filter(|_| !is_over).map_or(1, |offset| offset.0 + 1);
+        let first = last_suspect.filter(|_| !is_over).map_or(1, |offset| offset.0.saturating_add(1));
         Some(Offset(first)..=ping.through.min(*last)).filter(|offsets| !offsets.is_empty())
     }
 }
 
 impl Unconfirmed {
-    /// Makes every suspect available to `claim`.
-    fn release_claims(&mut self) {
-        let suspects = self.suspects.iter();
-        self.unclaimed = suspects.map(|(offset, ack)| ((ack.fingerprint, *offset), ack.ack_id)).collect();
-    }
-
     /// Iterates over the entries of `unclaimed` with this fingerprint, oldest first.
     fn unclaimed_with(
         &self,

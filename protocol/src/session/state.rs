@@ -316,7 +316,11 @@ impl Session {
         let batch = self.requests.batch_number();
         let attempt = |record: &Arc<Record>| Attempt::new(record.key.ack?.ack_id, &record.body, batch);
         let attempts: Vec<_> = self.requests.unresolved_records().filter_map(attempt).collect();
-        self.retry_guard.on_append_failed(now);
+        let claimed = self.requests.unresolved_records().filter_map(|record| match record.body {
+            Body::RetrySuppressed { original, .. } => Some(original),
+            _ => None,
+        });
+        self.retry_guard.on_append_failed(now, claimed);
         if attempts.is_empty() {
             return;
         }

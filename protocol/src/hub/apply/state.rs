@@ -181,7 +181,7 @@ impl HubState {
                 reason,
                 IgnoreReason::DuplicateRequest(None) | IgnoreReason::Rejected(Rejection::DuplicateMessage)
             );
-            self.counts.suppressed += u64::from(is_duplicate && self.rules.has_exactly_once_features());
+            self.count(0, is_duplicate.into());
             return Verdict::Ignored(reason);
         }
         if let Some(ended_boot) = ended_boot {
@@ -199,7 +199,7 @@ impl HubState {
         self.dedup.validate(record, self.time, self.is_shared())?;
         if let Some((messages, _)) = record.body.published() {
             self.apply_publish(offset, record).map_err(IgnoreReason::Rejected)?;
-            self.counts.published += if self.rules.has_exactly_once_features() { messages as u64 } else { 0 };
+            self.count(messages as u64, 0);
         }
         match &record.body {
             Body::NodeGone(gone) if !self.nodes.end(offset, gone.boot) => {
@@ -213,9 +213,9 @@ impl HubState {
                 }
             }
             Body::Producer(producer) => self.producers.apply(offset, *producer)?,
-            Body::RetrySuppressed { .. } => self.counts.suppressed += 1,
+            Body::RetrySuppressed { .. } => self.count(0, 1),
             Body::Report(report) => {
-                self.counts.suppressed = self.counts.suppressed.saturating_add(report.suppressed);
+                self.count(0, report.suppressed);
                 self.rules
                     .message_ids()
                     .into_iter()
@@ -227,6 +227,13 @@ impl HubState {
         let stored_offset = if self.rules.has_exactly_once_features() { offset } else { Offset(0) };
         self.dedup.remember_request(record, stored_offset, self.time);
         Ok(())
+    }
+
+    fn count(&mut self, published: u64, suppressed: u64) {
+        if self.rules.has_exactly_once_features() {
+            self.counts.published = self.counts.published.saturating_add(published);
+            self.counts.suppressed = self.counts.suppressed.saturating_add(suppressed);
+        }
     }
 
     /// Checks the message id and the producer epoch of a record that publishes, and remembers the id.

@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 use std::ops::AddAssign;
 
-use crate::hub::{EndedSession, SessionTable};
+use crate::hub::{ApplyContext, EndedSession, SessionTable};
 use crate::log::DeliveryCounts;
 use crate::session::Session;
 
@@ -24,6 +24,15 @@ const AUDIT_STEPS_MAX: usize = 10_000;
 pub struct EndedCounts(BTreeMap<u16, DeliveryCounts>);
 
 impl EndedCounts {
+    /// Starts the audit with the messages that are waiting. Checkpoints of a lower feature level have no counts,
+    /// so earlier ones depend on where a gateway began to read the log.
+    pub fn start_audit(&mut self, ctx: &mut ApplyContext) {
+        self.0.retain(|chunk, _| !ctx.sessions.contains_chunk(*chunk));
+        for key in ctx.sessions.keys() {
+            ctx.sessions.get(key).iter_mut().for_each(|session| session.restart_counts());
+        }
+    }
+
     /// Adds the counts of a session that a record has ended.
     pub fn on_session_removed(&mut self, EndedSession { session, .. }: &EndedSession) {
         let mut counts = balance(session, session.owed);

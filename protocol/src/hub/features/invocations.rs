@@ -10,6 +10,8 @@
 //! session only when no `Invoked` record is in flight (R7), so the next owner sees every stored response. If a
 //! crash or a move comes between the call and the record, the handler is called again with the same event id.
 
+use std::collections::BTreeMap;
+
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::reports;
@@ -152,57 +154,84 @@ fn finish(ctx: &mut LiveContext, key: SessionKey, id: AckKey, outcome: Result<()
     requests::append_next_batch(ctx, key);
 }
 
-/// Cancels the invocations with this id, unless the handler has already answered. The first gets no response,
-/// and its duplicates get `Cancelled`. Nothing is stored, so the id may be used again.
-pub fn cancel(ctx: &mut LiveContext, key: SessionKey, invocation_id: &str) {
-    let session = &mut ctx.sessions[key];
-    let running = session.invocations.iter().flat_map(|invocations| &invocations.running);
-    if running.clone().any(|running| running.invocation_id == invocation_id && running.call.is_none()) {
+/// Carries out the cancels among the requests of one read, and removes them from `requests`.
+///
+/// A cancel applies to the earlier invocations with its id, unless the handler has already answered. The first
+/// gets no response, and its duplicates get `Cancelled`. Nothing is stored, so the id may be used again.
+/// Cancels bypass the rate limits, so all of a read share one pass over the pending requests (R15).
+pub fn apply_cancels(ctx: &mut LiveContext, key: SessionKey, requests: &mut Vec<Request>) {
+    // For each id, the number of other requests in this read that precede its last cancel.
+    let mut cancels = BTreeMap::new();
+    let mut position = 0;
+    requests.retain(|request| {
+        let Upstream::CancelInvocation { invocation_id } = &request.message else {
+            position += 1;
+            return true;
+        };
+        cancels.insert(invocation_id.clone(), position);
+        ctx.sessions[key].outbox.lock().resolve_requests(1, request.bytes);
+        false
+    });
+    if cancels.is_empty() {
         return;
     }
-    let waiting = &mut session.requests.invocations;
-    let mut cancelled: Vec<_> =
-        waiting.iter().filter(|r| r.is_invocation(invocation_id)).map(|r| r.bytes).collect();
-    waiting.retain(|request| !request.is_invocation(invocation_id));
-    let delayed = session.throttle.iter_mut().flat_map(|throttle| throttle.take_invocations(invocation_id));
-    cancelled.extend(delayed.map(|request| request.bytes));
-    let running = abort_calls(ctx, key, |running| running.invocation_id == invocation_id);
-    for (index, bytes) in running.into_iter().chain(cancelled).enumerate() {
-        match index {
-            0 => ctx.sessions[key].outbox.lock().resolve_requests(1, bytes),
-            _ => respond(
+    for running in ctx.sessions[key].invocations.iter().flat_map(|invocations| &invocations.running) {
+        if running.call.is_none() {
+            cancels.remove(&running.invocation_id);
+        }
+    }
+    let mut cancelled = abort_calls(ctx, key, |id| cancels.contains_key(id));
+    let mut keep = |request: &Request, position: Option<usize>| match &request.message {
+        Upstream::Invoke { invocation_id, .. } if position < cancels.get(invocation_id).copied() => {
+            cancelled.push((invocation_id.clone(), request.bytes));
+            false
+        }
+        _ => true,
+    };
+    let session = &mut ctx.sessions[key];
+    session.requests.invocations.retain(|request| keep(request, None));
+    session.throttle.iter_mut().for_each(|throttle| throttle.retain(|request| keep(request, None)));
+    let mut positions = 0..;
+    requests.retain(|request| keep(request, positions.next()));
+    for (id, bytes) in cancelled {
+        if cancels.remove(&id).is_some() {
+            ctx.sessions[key].outbox.lock().resolve_requests(1, bytes);
+        } else {
+            respond(
                 ctx,
                 key,
                 bytes,
-                failure(invocation_id, error(ErrorName::Cancelled, "The invocation was cancelled.")),
-            ),
+                failure(&id, error(ErrorName::Cancelled, "The invocation was cancelled.")),
+            );
         }
     }
 }
 
 /// Drops the handler calls of a session that has moved to another gateway. Its client will invoke again there.
 pub fn drop_calls(ctx: &mut LiveContext, key: SessionKey) {
-    for bytes in abort_calls(ctx, key, |_| true) {
+    for (_, bytes) in abort_calls(ctx, key, |_| true) {
         ctx.sessions[key].outbox.lock().resolve_requests(1, bytes);
     }
 }
 
-/// Aborts the selected invocations whose handler has not answered. Returns the sizes of their requests.
+/// Aborts the selected invocations whose handler has not answered. Returns the id and size of each of
+/// their requests.
 fn abort_calls(
     ctx: &mut LiveContext,
     key: SessionKey,
-    is_selected: impl Fn(&RunningInvocation) -> bool,
-) -> Vec<usize> {
+    is_selected: impl Fn(&str) -> bool,
+) -> Vec<(String, usize)> {
     let Some(invocations) = &mut ctx.sessions[key].invocations else { return Vec::new() };
-    let mut request_bytes = Vec::new();
-    for running in
-        invocations.running.extract_if(.., |running| running.call.is_some() && is_selected(running))
+    let mut requests = Vec::new();
+    for running in invocations
+        .running
+        .extract_if(.., |running| running.call.is_some() && is_selected(&running.invocation_id))
     {
         let call = running.call.map(|number| CallId { session: key, kind: CallKind::Invocation, number });
         ctx.outputs.extend(call.map(Output::AbortCall));
-        request_bytes.extend(running.request_bytes);
+        requests.extend(running.request_bytes.iter().map(|bytes| (running.invocation_id.clone(), *bytes)));
     }
-    request_bytes
+    requests
 }
 
 /// Answers a request for an invocation id that has been used.

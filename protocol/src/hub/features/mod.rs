@@ -160,6 +160,7 @@ impl Features {
             Body::Notified { connection_ids } => self.notifications.apply(ctx, connection_ids),
             Body::Invoked(invoked) => invocations::apply(ctx, invoked),
             Body::Report(report) => retry_guard::apply_confirmations(ctx, &report.confirmations),
+            Body::Level(rules::LEVEL_EXACTLY_ONCE) => self.ended_counts.start_audit(ctx),
             // This has no effect apart from its ack id: see `apply::finish_record`.
             Body::RetrySuppressed { .. } => {}
             // These are applied in batches: see `BulkApply`.

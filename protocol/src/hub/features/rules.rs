@@ -152,7 +152,8 @@ impl RulesStatus {
             return None;
         }
         if level > self.level {
-            return Some(Action::RaiseLevel(level));
+            // Reaching a level may change sessions, so none is skipped.
+            return Some(Action::RaiseLevel(self.level + 1));
         }
         // The other gateways of a shared log wait for its first rules, even if those are the defaults.
         let is_first = self.configured_offset.is_none() && self.readable_max.is_some();

@@ -63,7 +63,7 @@ impl Shard {
     pub fn audit_hub(&self) -> HubCounts {
         let logged = if self.id().index == 0 { self.state.counts() } else { HubCounts::default() };
         HubCounts {
-            suppressed: logged.suppressed + self.reports.unlogged_duplicates(&self.proposals),
+            suppressed: logged.suppressed.saturating_add(self.reports.unlogged_duplicates(&self.proposals)),
             ..logged
         }
     }

@@ -144,6 +144,7 @@ pub fn process_ownership_changes(ctx: &mut LiveContext) {
                 expiry::start_retention(ctx, key, ctx.now);
             }
         }
+        invocations::start_waiting(ctx, key);
         requests::respond_to_resolved(ctx, key);
         expiry::report_lost_socket(ctx, key);
     }

@@ -13,7 +13,7 @@ use crate::session::{
     AppendOutcome, Arrival, CloseRequest, EventCall, HubChecks, JoinLimits, NextBatch, Phase, Request,
     Session,
 };
-use crate::wire::{Close, Downstream, Encoding, ErrorName, Upstream};
+use crate::wire::{Close, Downstream, Encoding, ErrorName};
 
 /// Queues the requests from one read of a socket, and starts the next batch if possible. If requests remain
 /// queued, checks the memory budget. The requests are dropped if the socket is no longer attached, or the
@@ -35,15 +35,7 @@ pub fn receive(
         session.retry_guard.set_reading_stopped(ctx.now, is_stopped, ctx.state.rules().guard_period_ms());
     }
     let arrival = Arrival { time: ctx.now, socket: handle.attach_id };
-    // A cancel never waits, and applies only to the invocations before it.
-    let is_cancel = |request: &Request| matches!(request.message, Upstream::CancelInvocation { .. });
-    while let Some(position) = requests.iter().position(is_cancel) {
-        rate_limit::queue_requests(ctx, handle.key, arrival, requests.drain(..position).collect());
-        if let Request { message: Upstream::CancelInvocation { invocation_id }, bytes } = requests.remove(0) {
-            ctx.sessions[handle.key].outbox.lock().resolve_requests(1, bytes);
-            invocations::cancel(ctx, handle.key, &invocation_id);
-        }
-    }
+    invocations::apply_cancels(ctx, handle.key, &mut requests);
     rate_limit::queue_requests(ctx, handle.key, arrival, requests);
     append_next_batch(ctx, handle.key);
     let has_backlog = |session: &Session| {
@@ -62,9 +54,10 @@ pub fn receive(
 /// requests that need no record. The batch may also call an event handler, pause the session if validation
 /// was expensive, or close the socket to refuse a request.
 ///
-/// Starts the waiting invocations first, since they do not wait for a batch. Does nothing else while a batch is in flight, the socket is unconfirmed or the session is ending. Appends no
-/// requests while the session is paused or moves between gateways. Instead, a session that has moved away is
-/// released, and a finishing session without requests is ended.
+/// Starts the waiting invocations first, since they do not wait for a batch. Does nothing else while a batch is
+/// in flight, the socket is unconfirmed or the session is ending. Appends no requests while the session is
+/// paused or moves between gateways. Instead, a session that has moved away is released, and a finishing
+/// session without requests is ended.
 pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
     if ctx.is_unconfirmed(key) {
         return;

@@ -421,6 +421,13 @@ impl SessionMut<'_> {
         }
     }
 
+    /// Restarts the audit's counts with the messages that are waiting.
+    pub fn restart_counts(&mut self) {
+        self.outbox.lock().restart_counts();
+        let (waiting, owed) = (self.outbox.lock().message_count() as u64, self.table.owed_to(self));
+        self.owed = self.owed.wrapping_sub(owed).wrapping_add(waiting);
+    }
+
     /// Changes the session's ownership. All changes must go through here to keep the counts correct.
     pub fn update_ownership<T>(&mut self, update: impl FnOnce(&mut Ownership) -> T) -> T {
         let before = self.ownership;

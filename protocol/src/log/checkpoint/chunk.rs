@@ -184,6 +184,12 @@ impl stored::Session {
         if self.unconfirmed.len() != self.unconfirmed_offsets.len() {
             return Err(CheckpointError::Invalid("list of unconfirmed requests"));
         }
+        // A session has fewer than 2^53 messages (R2). Larger counts could overflow.
+        let DeliveryCounts { delivered, acknowledged, expired, ended_unacknowledged, .. } =
+            self.counts.unwrap_or_default();
+        if (delivered | acknowledged | expired | ended_unacknowledged) >> 53 > 0 {
+            return Err(CheckpointError::Invalid("count of messages"));
+        }
         let unconfirmed_offsets = delta_decode(&self.unconfirmed_offsets).map(Offset);
         let body_at = |offset| MessageRef { offset: Offset(offset), part: 0 };
         Ok(SessionCheckpoint {

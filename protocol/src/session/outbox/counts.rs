@@ -13,6 +13,8 @@ pub(super) struct Departures {
     pub expired: u64,
     /// Messages that a freed outbox has dropped.
     pub discarded: u64,
+    /// Messages that had left before the audit started.
+    uncounted: u64,
     /// True if `expired` has grown since the last ack floor update that carried it.
     pub has_unlogged_expiry: bool,
     /// True if another boot sends this unreliable session's messages.
@@ -22,17 +24,23 @@ pub(super) struct Departures {
 impl Outbox {
     /// Returns the audit's counts, except `owed` and `imbalance`, which are 0.
     pub fn counts(&self) -> DeliveryCounts {
-        let Departures { removed, expired, discarded, is_foreign, .. } = self.departures;
+        let Departures { removed, expired, discarded, uncounted, is_foreign, .. } = self.departures;
         let expired = expired.min(removed);
         let sent_elsewhere = if is_foreign { discarded } else { 0 };
         DeliveryCounts {
-            delivered: self.delivery_count,
+            delivered: self.delivery_count - uncounted,
             acknowledged: removed - expired + sent_elsewhere,
             expired,
             waiting: self.entries.len() as u64,
             ended_unacknowledged: discarded - sent_elsewhere,
             ..DeliveryCounts::default()
         }
+    }
+
+    /// Forgets the messages that have left, so that only those that are waiting count as delivered.
+    pub fn restart_counts(&mut self) {
+        let (uncounted, is_foreign) = (self.base_position(), self.departures.is_foreign);
+        self.departures = Departures { uncounted, is_foreign, ..Departures::default() };
     }
 
     /// Continues from the counts in a checkpoint. Call it after [`Outbox::restore`].
@@ -45,7 +53,7 @@ impl Outbox {
 
     /// Raises the number of expired messages to the total that the session's holder has logged.
     pub fn on_expiry_logged(&mut self, total: u64) {
-        self.departures.expired = self.departures.expired.max(total);
+        self.departures.expired = self.departures.expired.max(total.min(self.departures.removed));
     }
 
     /// Frees the outbox of an unreliable session that another boot serves. That boot does not log what it has

@@ -102,17 +102,19 @@ impl Throttle {
         self.delayed.front().map(|(arrival, _)| arrival.time)
     }
 
-    /// Removes and returns the delayed invocations with this id.
-    pub fn take_invocations(&mut self, id: &str) -> Vec<Request> {
-        if self.delayed.front().is_some_and(|(_, request)| request.is_invocation(id)) {
-            self.ready_at = None;
-        }
-        let delayed = std::mem::take(&mut self.delayed).into_iter();
-        let (taken, kept): (VecDeque<_>, _) = delayed.partition(|(_, request)| request.is_invocation(id));
-        self.delayed = kept;
-        self.delayed_bytes -= taken.iter().map(|(_, request)| request.bytes).sum::<usize>();
+    /// Removes the delayed requests for which `keep` returns false.
+    pub fn retain(&mut self, mut keep: impl FnMut(&Request) -> bool) {
+        let mut is_first = true;
+        self.delayed.retain(|(_, request)| {
+            let is_kept = keep(request);
+            if !is_kept {
+                self.delayed_bytes -= request.bytes;
+                self.ready_at.take_if(|_| is_first);
+            }
+            is_first = false;
+            is_kept
+        });
         self.was_overfull &= !self.delayed.is_empty();
-        taken.into_iter().map(|(_, request)| request).collect()
     }
 
     /// Moves the requests that the rate limits now allow to `requests`, in order. `retention_ms` limits the

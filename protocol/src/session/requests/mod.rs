@@ -59,13 +59,6 @@ pub struct Request {
     pub bytes: usize,
 }
 
-impl Request {
-    /// Returns true if this is an invocation with this id.
-    pub fn is_invocation(&self, id: &str) -> bool {
-        matches!(&self.message, Upstream::Invoke { invocation_id, .. } if invocation_id == id)
-    }
-}
-
 /// The time at which a request reached the shard, and the socket that it came from.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Arrival {
