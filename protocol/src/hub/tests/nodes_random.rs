@@ -2,7 +2,8 @@
 //! lag, are declared gone and restart.
 //!
 //! Clients keep retrying. In the end, all clients have each published message once, in the same order and
-//! under its original sequence id (R1), and all gateways have the same state (R11).
+//! under its original sequence id (R1), and all gateways have the same state (R11). At feature level 3, the
+//! clients also invoke, and each invocation has one response.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,9 +16,31 @@ use super::harness::*;
 use crate::hub::{HubState, Verdict};
 use crate::hub::{Input, OpenId, SocketEnd};
 use crate::log::{Body, FailureCertainty, Offset, Record};
+use crate::wire::Upstream;
 
 const NODES: usize = 3;
 const CLIENTS: usize = 3;
+
+/// The mechanism that keeps a resent publish from being executed again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Protection {
+    /// Clients keep their ack ids. The hub stays at feature level 2.
+    AckIds,
+    /// Clients resend under new ack ids, as the official ones do.
+    RetryGuard,
+    /// Clients resend under new ack ids, and each message has an id.
+    MessageIds,
+}
+
+impl Protection {
+    fn publish(self, ack_id: u64, text: &str) -> Upstream {
+        if self == Self::MessageIds {
+            publish_with_id(ack_id, text, text)
+        } else {
+            publish(ack_id, "g", text)
+        }
+    }
+}
 
 /// A client that reconnects until its session resumes, and resends each request until it is acknowledged.
 struct Actor {
@@ -29,9 +52,13 @@ struct Actor {
     next_ack_id: u64,
     /// Received messages, by sequence id.
     received: BTreeMap<u64, String>,
+    /// The first response to each invocation id. All ids are invoked again after each resume.
+    responses: BTreeMap<String, Option<String>>,
 }
 
 struct Run {
+    protection: Protection,
+    answered_calls: usize,
     cluster: Cluster,
     actors: Vec<Actor>,
     /// Stored or failed appends, of which a delayed copy may still reach the log.
@@ -40,8 +67,12 @@ struct Run {
 }
 
 impl Run {
-    fn new() -> Self {
-        let mut cluster = Cluster::new(NODES);
+    fn new(protection: Protection) -> Self {
+        let mut cluster = match protection {
+            Protection::AckIds => Cluster::new(NODES),
+            Protection::RetryGuard => Cluster::new(NODES).with_rules(guard_rules(60)),
+            Protection::MessageIds => Cluster::new(NODES).with_rules(id_rules(60, 1_000)),
+        };
         let actors = (0..CLIENTS).map(|n| {
             let id = format!("c{n}");
             let client = cluster.open(n % NODES, &id);
@@ -52,14 +83,23 @@ impl Run {
                 unacknowledged: BTreeMap::new(),
                 next_ack_id: 1,
                 received: BTreeMap::new(),
+                responses: BTreeMap::new(),
             }
         });
         let actors = actors.collect();
-        Self { cluster, actors, past_appends: Vec::new(), published: BTreeSet::new() }
+        Self {
+            protection,
+            answered_calls: 0,
+            cluster,
+            actors,
+            past_appends: Vec::new(),
+            published: BTreeSet::new(),
+        }
     }
 
     fn step(&mut self, draw: u32) {
-        let (action, node, pick) = (draw % 20, (draw >> 8) as usize % NODES, (draw >> 16) as usize);
+        let actions = if self.protection == Protection::AckIds { 20 } else { 24 };
+        let (action, node, pick) = (draw % actions, (draw >> 8) as usize % NODES, (draw >> 16) as usize);
         let actor = pick % CLIENTS;
         match action {
             0..=3 => self.publish(actor),
@@ -71,7 +111,10 @@ impl Run {
             16 => self.fail(node, FailureCertainty::Indefinite),
             17 => self.store_duplicate(pick),
             18 => self.cluster.declare_gone(node, pick % NODES),
-            _ => self.restart(node),
+            19 => self.restart(node),
+            20 => self.cluster.wait_ms(1_000),
+            21 => self.invoke(actor, &format!("i{}", pick % 7)),
+            _ => self.answer_call(node),
         }
         self.poll_clients();
     }
@@ -81,10 +124,26 @@ impl Run {
         let text = format!("{}-{}", actor.id, actor.next_ack_id);
         actor.unacknowledged.insert(actor.next_ack_id, text.clone());
         if let Some((node, client)) = &actor.socket {
-            self.cluster.nodes[*node].send(client, [publish(actor.next_ack_id, "g", &text)]);
+            self.cluster.nodes[*node].send(client, [self.protection.publish(actor.next_ack_id, &text)]);
         }
         actor.next_ack_id += 1;
         self.published.insert(text);
+    }
+
+    fn invoke(&mut self, actor: usize, id: &str) {
+        let actor = &mut self.actors[actor];
+        actor.responses.entry(id.to_owned()).or_default();
+        if let Some((node, client)) = &actor.socket {
+            self.cluster.nodes[*node].send(client, [invoke(id, "a")]);
+        }
+    }
+
+    /// Answers the node's oldest handler call, if any, with a text that no other call gets.
+    fn answer_call(&mut self, node: usize) {
+        if !self.cluster[node].calls.is_empty() {
+            self.answered_calls += 1;
+            self.cluster[node].reply_to_call(&format!("r{}", self.answered_calls));
+        }
     }
 
     /// Drops the client's socket without notifying its gateway, and requests a resume on `node`.
@@ -157,9 +216,15 @@ impl Run {
                 actor.pending_resume = None;
                 if let Ok(attachment) = outcome {
                     let client = Client { id: crate::wire::ConnectionId::new(&actor.id), attachment };
-                    let resends: Vec<_> =
-                        actor.unacknowledged.iter().map(|(id, text)| publish(*id, "g", text)).collect();
-                    self.cluster.nodes[node].send(&client, resends);
+                    if self.protection != Protection::AckIds {
+                        let texts = std::mem::take(&mut actor.unacknowledged).into_values();
+                        actor.unacknowledged = (actor.next_ack_id..).zip(texts).collect();
+                        actor.next_ack_id += actor.unacknowledged.len() as u64;
+                    }
+                    let resends =
+                        actor.unacknowledged.iter().map(|(id, text)| self.protection.publish(*id, text));
+                    let invocations = actor.responses.keys().map(|id| invoke(id, "a"));
+                    self.cluster.nodes[node].send(&client, resends.chain(invocations));
                     actor.socket = Some((node, client));
                 }
             }
@@ -171,7 +236,16 @@ impl Run {
                     ["ack", id] | ["ack", id, "Duplicate"] => {
                         actor.unacknowledged.remove(&id.parse().unwrap());
                     }
-                    ["ack", _, "InternalServerError"] => {}
+                    ["ack" | "response", _, "InternalServerError"] => {}
+                    ["response" | "replay", id, text] => {
+                        let first = actor.responses.get_mut(id).unwrap().get_or_insert(text.to_owned());
+                        assert!(
+                            first == text && text.starts_with('r'),
+                            "{} reads {read} after {first}",
+                            actor.id
+                        );
+                    }
+                    ["ping", ..] => self.cluster.nodes[*node].pong(client, &read),
                     ["cut"] => has_ended = true,
                     [id, text] if id != "close" => {
                         let before = actor.received.insert(id.parse().unwrap(), text.to_owned());
@@ -210,6 +284,10 @@ impl Run {
         self.cluster.commit_all();
         self.poll_clients();
         self.cluster.commit_all();
+        while let Some(node) = (0..NODES).find(|node| !self.cluster[*node].calls.is_empty()) {
+            self.answer_call(node);
+            self.cluster.commit_all();
+        }
         self.poll_clients();
     }
 
@@ -232,6 +310,13 @@ impl Run {
 
     fn check(&self) {
         self.cluster.expect_equal_folds();
+        assert!(self.actors.iter().flat_map(|actor| actor.responses.values()).all(Option::is_some));
+        for node in &self.cluster.nodes {
+            assert_eq!(audit_of([&node.shard]).imbalance, 0);
+            assert!(
+                node.shard.sessions.values().all(|session| session.outbox.lock().pending_requests() == 0)
+            );
+        }
         for (text, times) in self.execution_counts() {
             assert_eq!(times, 1, "{text} must be executed once");
         }
@@ -248,7 +333,20 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
     #[test]
     fn r8_each_message_is_delivered_once_under_any_gateway_faults(draws in vec(any::<u32>(), 0..300)) {
-        let mut run = Run::new();
+        let mut run = Run::new(Protection::AckIds);
+        for draw in draws {
+            run.step(draw);
+        }
+        run.heal();
+        run.check();
+    }
+
+    #[test]
+    fn retries_under_new_ack_ids_and_invocations_take_effect_once_under_any_gateway_faults(
+        protection in prop::sample::select(vec![Protection::RetryGuard, Protection::MessageIds]),
+        draws in vec(any::<u32>(), 0..300),
+    ) {
+        let mut run = Run::new(protection);
         for draw in draws {
             run.step(draw);
         }
