@@ -1,13 +1,14 @@
-//! The simulated clients: honest, malicious and raw. An actor interacts with the gateway only through its
-//! sockets.
+//! The simulated clients: honest, malicious and raw ones, and those that run a workload.
 
 use oncewire_protocol::client::ClientSettings;
 use oncewire_protocol::wire::{GroupName, Subprotocol};
 
+use crate::fault_profile::Fault;
 use crate::honest::{HonestClient, Role};
 use crate::malicious::MaliciousClient;
 use crate::pipe::RawFrame;
 use crate::raw::RawClient;
+use crate::workloads::WorkloadClient;
 use crate::world::{Event, World};
 
 /// The number of groups per hub. Both hubs use the same names, so that a message that crosses hubs is
@@ -22,6 +23,8 @@ pub enum Actor {
     Malicious(Box<MaliciousClient>),
     /// A client without a subprotocol.
     Raw(Box<RawClient>),
+    /// A client that uses a feature of level 3.
+    Workload(Box<WorkloadClient>),
 }
 
 impl Actor {
@@ -31,6 +34,7 @@ impl Actor {
             Self::Honest(client) => client.on_opened(world, conn),
             Self::Malicious(client) => client.on_opened(world, conn),
             Self::Raw(client) => client.on_opened(world, conn),
+            Self::Workload(client) => client.on_opened(conn),
         }
     }
 
@@ -40,6 +44,7 @@ impl Actor {
             Self::Honest(client) => client.on_failed(world, conn),
             Self::Malicious(client) => client.on_failed(world, conn),
             Self::Raw(client) => client.on_failed(world, conn),
+            Self::Workload(client) => client.on_ended(world, conn, None),
         }
     }
 
@@ -49,6 +54,7 @@ impl Actor {
             Self::Honest(client) => client.frame(world, conn, frame),
             Self::Malicious(client) => client.frame(world, conn, frame),
             Self::Raw(client) => client.frame(world, conn, frame),
+            Self::Workload(client) => client.frame(world, conn, frame),
         }
     }
 
@@ -58,6 +64,7 @@ impl Actor {
             Self::Honest(client) => client.on_ended(world, conn, code),
             Self::Malicious(client) => client.on_ended(world, conn, code),
             Self::Raw(client) => client.on_ended(world, conn, code),
+            Self::Workload(client) => client.on_ended(world, conn, code),
         }
     }
 
@@ -65,7 +72,7 @@ impl Actor {
     pub fn session_in(&self, hub: usize) -> Option<String> {
         match self {
             Self::Honest(client) if client.hub == hub => client.session().map(str::to_owned),
-            Self::Honest(_) | Self::Malicious(_) | Self::Raw(_) => None,
+            Self::Honest(_) | Self::Malicious(_) | Self::Raw(_) | Self::Workload(_) => None,
         }
     }
 
@@ -82,6 +89,7 @@ impl Actor {
             Self::Honest(client) => client.act(world),
             Self::Malicious(client) => client.act(world),
             Self::Raw(client) => client.act(world),
+            Self::Workload(client) => client.act(world),
         }
     }
 }
@@ -133,6 +141,10 @@ impl World {
                 self.actors.push(Some(Actor::Raw(Box::new(RawClient::new(actor, hub, group)))));
                 self.schedule_in((0, 500), Event::Act { actor });
             }
+        }
+        // After a loss of history, the oracle no longer knows the messages that are still on their way.
+        if self.rollout.is_some() && !self.profile.is_fast && !self.profile.has(Fault::HistoryLoss) {
+            self.add_workloads();
         }
     }
 

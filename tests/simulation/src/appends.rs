@@ -165,6 +165,7 @@ impl World {
 
     pub(crate) fn on_sync_done(&mut self, hub: usize) {
         self.hubs[hub].log.sync();
+        self.update_oracle(hub);
         (0..self.nodes.len()).for_each(|node| self.schedule_tails(HubLocation { node, hub }));
     }
 

@@ -14,13 +14,14 @@
 use oncewire_checker::{Event as Seen, Membership};
 use oncewire_protocol::filter::Filter;
 use oncewire_protocol::hub::{Action, Command, CommandError, CommandId, CommandOutcome, Input};
-use oncewire_protocol::log::{Audience, IdempotencyKey, Permission, Selection, Sent};
+use oncewire_protocol::log::{Audience, IdempotencyKey, Permission, ProducerEpoch, Selection, Sent};
 use oncewire_protocol::wire::{
     ConnectionId, GroupName, Message, Metadata, Payload, PayloadKind, Sender, Upstream,
 };
 use oncewire_recorder::{acked, opened};
 
 use crate::Failure;
+use crate::actor::Actor;
 use crate::coverage::Path;
 use crate::honest::payload;
 use crate::node::HubLocation;
@@ -185,7 +186,7 @@ impl World {
             Action::ChangeRule { connection_id, .. } => self.nodes[at].shard_of(connection_id),
             _ => number as usize % self.nodes[at].shards.len(),
         };
-        self.send_command(at, shard, Some(number), Some(key), action);
+        self.send_command(at, shard, Some(number), Some(key), action, None);
     }
 
     /// Grants or revokes a permission of a random session.
@@ -202,7 +203,7 @@ impl World {
         let shard = self.nodes[at].shard_of(&connection_id);
         let action = Action::ChangeRule { connection_id, permission, group, allow };
         if self.random.permille(500) {
-            return self.send_command(at, shard, None, None, action);
+            return self.send_command(at, shard, None, None, action, None);
         }
         self.next_request += 1;
         let number = self.next_request;
@@ -223,18 +224,19 @@ impl World {
         self.hubs[hub].opened_sessions.get(known.checked_sub(1 + back)?).cloned()
     }
 
-    fn send_command(
+    pub(crate) fn send_command(
         &mut self,
         at: HubLocation,
         shard: usize,
         pending: Option<u64>,
         request: Option<IdempotencyKey>,
         action: Action,
+        producer: Option<ProducerEpoch>,
     ) {
         self.next_command += 1;
         self.commands.insert(self.next_command, (at.node, pending));
         let command =
-            Command { id: CommandId(self.next_command), idempotency_key: request, action, producer: None };
+            Command { id: CommandId(self.next_command), idempotency_key: request, action, producer };
         self.send(at, shard, Input::Command(Box::new(command)), None);
     }
 
@@ -246,6 +248,13 @@ impl World {
         command: u64,
         outcome: Result<CommandOutcome, CommandError>,
     ) {
+        if let Some(actor) = self.workload_commands.remove(&command) {
+            self.with_actor(actor, |actor, world| {
+                if let Actor::Workload(client) = actor {
+                    client.on_command_done(world, command, outcome);
+                }
+            });
+        }
         let Some((_, Some(number))) = self.commands.remove(&command) else { return };
         let Some(pending) = self.application_requests.get_mut(&number) else { return };
         let answer = outcome.map(|_| ());

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use oncewire_protocol::hub::{Input, Shard};
-use oncewire_protocol::log::{BootId, NodeName, Offset, Record};
+use oncewire_protocol::log::{Body, BootId, LEVEL_MIN, NodeName, Offset, Record};
 
 use crate::Failure;
 use crate::coverage::Path;
@@ -36,7 +36,10 @@ impl World {
         let Ok(name) = NodeName::new(&format!("n{}", self.nodes[at.node].name)) else { return };
         let seen = self.nodes[at].shards[0].shard().applied_offset().map_or(0, |applied| applied.0 + 1);
         let (boot, takes) = (self.nodes[at].boot(), self.profile.wants_disconnected[at.hub]);
-        let started = Shard::node_started_record(boot, name, Offset(seen), self.hub_time(at), takes);
+        let mut started = Shard::node_started_record(boot, name, Offset(seen), self.hub_time(at), takes);
+        if let (Body::NodeStarted(started), true) = (&mut started.body, self.nodes[at.node].is_old) {
+            started.record_version = LEVEL_MIN;
+        }
         self.nodes[at].boot_record = Some(Arc::new(started));
         self.append_booted(at);
     }

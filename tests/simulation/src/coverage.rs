@@ -172,6 +172,44 @@ paths! {
     FormerLeaderWrote = "checkpoints written by a leader that is gone",
     BehindTrim = "gateway ended: the log was trimmed before it had read it",
     FoldsCompared = "folds compared",
+    // The feature level and rules.
+    LevelRaised = "level raised before any message",
+    LevelRaisedLate = "level raised in a busy hub",
+    LevelOvertaken = "level ignored: an old gateway joined first",
+    OldStartIgnored = "start of an old gateway ignored",
+    TooOld = "gateway exited as too old",
+    GatewayUpgraded = "gateway restarted for its upgrade",
+    BelowLevel = "command refused below its level",
+    RulesChanged = "rules changed",
+    RulesOvertaken = "rules ignored: others were configured first",
+    // The retry guard.
+    RetrySuppressed = "retry under a new ack id suppressed",
+    RequestsConfirmed = "requests confirmed by a pong",
+    RetryUnguarded = "retry executed again: the guard was off",
+    RetryTooLate = "retry executed again: the guard period was over",
+    // Message ids.
+    PublisherRestarted = "publisher restarted",
+    MessageIdDuplicate = "message id: duplicate",
+    MessageIdConflict = "message id: other content",
+    MessageIdRace = "record ignored: its message id landed first",
+    // Invocations.
+    InvocationAnswered = "invocation answered",
+    InvocationReplayed = "invocation's response replayed",
+    InvocationNotKept = "invocation's response not kept",
+    InvocationMismatch = "invocation id reused for another payload",
+    InvocationFailed = "invocation failed",
+    InvocationCancelled = "duplicate of an invocation cancelled",
+    InvocationAborted = "invocation's call aborted",
+    InvocationCalledAgain = "handler called again with an invocation",
+    // Transactions and producers.
+    JobCommitted = "worker's transaction committed",
+    JobCommittedBefore = "worker's transaction was committed before its crash",
+    ApplicationTransaction = "transaction of the application",
+    FencedRecordIgnored = "record of a fenced producer ignored",
+    ZombieRefused = "ack: stale producer",
+    ZombieCommandRefused = "command of a fenced producer refused",
+    // The delivery audit.
+    AuditCompared = "audit equal to the oracle's exact count",
     // The end of a run.
     Healed = "world healed and quiescent",
 }

@@ -60,7 +60,7 @@ impl World {
         let (at, open, upgrade) = (state.at, OpenId(conn), state.upgrade.clone());
         let epoch = self.hubs[at.hub].log.epoch;
         match upgrade {
-            Upgrade::Open { subprotocol, roles, groups, publishes_to: _ } => {
+            Upgrade::Open { subprotocol, roles, groups, publishes_to: _, producer } => {
                 let connection_id = ConnectionId::new(&session_name(self.hubs[at.hub].name, conn));
                 self.hubs[at.hub].opened_sessions.push(connection_id.clone());
                 let reconnection_token =
@@ -78,7 +78,7 @@ impl World {
                     groups,
                     reconnection_token,
                     state,
-                    producer: None,
+                    producer,
                 };
                 self.send(at, shard, OpenRequest { open_id: open, session }.into(), None);
             }

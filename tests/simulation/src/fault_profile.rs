@@ -355,6 +355,8 @@ fn settings(random: &mut Random) -> ShardConfig {
         session_retention_seconds: draw(random, &[8, 3], RETENTION_SECONDS) as u32,
         groups_per_session_max: random.pick(&[100, 100, 3]),
         closes_on_event_failure: random.permille(200),
+        // Some of the handler's replies are larger.
+        response_bytes_max: 1_000,
         ..ShardConfig::default()
     }
 }

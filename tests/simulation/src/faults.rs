@@ -75,10 +75,11 @@ impl World {
         }
     }
 
-    /// Picks a random socket of an honest client.
+    /// Picks a random socket of an honest client or a workload.
     fn random_socket(&mut self) -> Option<u64> {
         let used = self.actors.iter().flatten().filter_map(|actor| match actor {
             Actor::Honest(client) => client.conn(),
+            Actor::Workload(client) => client.conn(),
             Actor::Malicious(_) | Actor::Raw(_) => None,
         });
         let used: Vec<u64> = used.filter(|conn| self.conns.contains_key(conn)).collect();

@@ -146,7 +146,7 @@ impl World {
         self.send(at, shard, Input::CallDone { call, response: answer }, None);
     }
 
-    fn draw_response(&mut self) -> Result<HandlerResponse, EventError> {
+    pub(crate) fn draw_response(&mut self) -> Result<HandlerResponse, EventError> {
         if self.random.permille(self.profile.handler_failed) {
             let errors = [EventError::Failed, EventError::Failed, EventError::Busy, EventError::NoHandler];
             return Err(self.random.pick(&errors));

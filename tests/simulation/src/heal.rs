@@ -116,6 +116,7 @@ impl World {
         let clients = || {
             self.actors.iter().flatten().find_map(|actor| match actor {
                 Actor::Honest(client) => client.pending_work(),
+                Actor::Workload(client) => client.pending_work(self),
                 Actor::Malicious(_) | Actor::Raw(_) => None,
             })
         };
@@ -139,6 +140,7 @@ impl World {
             .or_else(commands)
             .or_else(handlers)
             .or_else(|| self.pending_cluster_work())
+            .or_else(|| self.pending_rollout_work())
     }
 
     fn finish(&mut self) {
@@ -160,6 +162,14 @@ impl World {
         if let Some(what) = self.find_expired_request() {
             self.fail(Failure::Clock(what));
         }
+        self.audit_all();
+        for actor in 0..self.actors.len() {
+            self.with_actor(actor, |actor, world| {
+                if let Actor::Workload(client) = actor {
+                    client.finish(world);
+                }
+            });
+        }
         if let Some(what) = self.find_leak() {
             self.fail(Failure::Leak(what));
         }
@@ -170,7 +180,11 @@ impl World {
         for at in HubLocation::all(self.nodes.len()) {
             (0..self.nodes[at].shards.len()).for_each(|shard| self.compare_fold(at, shard));
             let hub = &self.nodes[at];
-            let is_its = |actor: &&Actor| matches!(actor, Actor::Honest(client) if client.hub == at.hub);
+            let is_its = |actor: &&Actor| match actor {
+                Actor::Honest(client) => client.hub == at.hub,
+                Actor::Workload(client) => client.hub() == at.hub,
+                Actor::Malicious(_) | Actor::Raw(_) => false,
+            };
             let clients = self.actors.iter().flatten().filter(is_its).count();
             let sessions = hub.sum(Shard::session_count);
             if sessions != clients {

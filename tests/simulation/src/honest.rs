@@ -207,7 +207,10 @@ impl HonestClient {
             }
             Ok(ServerMessage::Control(Downstream::Ack { ack_id, error })) => {
                 world.cover(match error.as_ref().map(|error| error.name) {
-                    Some(ErrorName::Stale | ErrorName::NotKept | ErrorName::Cancelled) => Path::Forbidden,
+                    Some(name @ (ErrorName::Stale | ErrorName::NotKept | ErrorName::Cancelled)) => {
+                        return world
+                            .fail(Failure::Driver(format!("{session}: {ack_id} was answered {name:?}")));
+                    }
                     None => Path::Success,
                     Some(ErrorName::Duplicate) => Path::Duplicate,
                     Some(ErrorName::PayloadMismatch) => Path::Mismatch,
@@ -411,6 +414,7 @@ impl HonestClient {
                         roles: self.roles.clone(),
                         groups: self.groups.clone(),
                         publishes_to: None,
+                        producer: None,
                     },
                 };
                 let conn = world.connect(self.index, self.hub, upgrade);

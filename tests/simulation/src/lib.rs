@@ -15,7 +15,12 @@
 //! - the healed world settles, stays idle and leaks nothing,
 //! - the application is notified of the end of each session,
 //! - a restart does not redeliver messages that were acknowledged long before,
-//! - nothing is kept or sent after it expires.
+//! - nothing is kept or sent after it expires,
+//! - every gateway's delivery audit balances, and agrees with the *oracle*, a naive fold of the log.
+//!
+//! Four worlds in five are upgraded to feature level 3, some in the middle of the run. Most of those also have
+//! *workloads*: clients that use the retry guard, message ids, invocations, transactions and producers, and that
+//! are checked against the oracle.
 //!
 //! The patches in `mutations/` are deliberate bugs in the core and its driver. `oncewire-mutate` applies them
 //! to a copy of the sources, and checks that each is caught.
@@ -23,6 +28,7 @@
 mod actor;
 mod appends;
 mod application;
+mod audit;
 mod checkpoints;
 mod clocks;
 mod cluster;
@@ -34,18 +40,22 @@ mod handlers;
 mod heal;
 mod honest;
 mod input_coverage;
+mod invocations;
 mod log;
 mod malicious;
 mod network;
 mod node;
 mod observer;
+mod oracle;
 mod pipe;
 mod process;
 mod random;
 mod raw;
 mod recorder;
+mod rules;
 mod socket;
 mod trace;
+mod workloads;
 mod world;
 
 pub use cluster::CLUSTER_SEEDS_FROM;
@@ -91,6 +101,10 @@ pub enum Failure {
     Log(String),
     /// The contract between the driver and the core was violated.
     Driver(String),
+    /// A gateway's delivery audit does not balance.
+    Imbalance(String),
+    /// A gateway's counts, or a workload's messages or responses, contradict the oracle.
+    Oracle(String),
 }
 
 impl fmt::Display for Failure {
@@ -109,6 +123,8 @@ impl fmt::Display for Failure {
             Self::Clock(what) => write!(f, "a time limit was violated: {what}"),
             Self::FoldsDiffer(what) => write!(f, "folds differ: {what}"),
             Self::Log(what) => write!(f, "the log violates an invariant: {what}"),
+            Self::Imbalance(what) => write!(f, "the audit does not balance: {what}"),
+            Self::Oracle(what) => write!(f, "the oracle disagrees: {what}"),
             Self::Driver(what) => write!(f, "driver and core disagree: {what}"),
         }
     }
@@ -150,7 +166,9 @@ fn run_to_completion(seed: u64, trace: Trace) -> Outcome {
     let verdict = check(world.recorder.history());
     let statistics = verdict.statistics.clone();
     let failure = world.failure.take();
-    let failure = if verdict.is_ok() { failure } else { Some(Failure::Verdict(Box::new(verdict))) };
+    let is_imbalance = matches!(failure, Some(Failure::Imbalance(_)));
+    let failure =
+        if verdict.is_ok() || is_imbalance { failure } else { Some(Failure::Verdict(Box::new(verdict))) };
     Outcome { seed, trace_hash: world.trace.finish(), coverage: world.coverage, statistics, failure }
 }
 

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use clap::Parser;
-use oncewire_simulation::{CLUSTER_SEEDS_FROM, Coverage, Trace, reproduce_command, run};
+use oncewire_simulation::{CLUSTER_SEEDS_FROM, Coverage, Failure, Trace, reproduce_command, run};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -29,6 +29,9 @@ struct Arguments {
     /// Stop after this many failures.
     #[arg(long, default_value_t = 1)]
     failures: usize,
+    /// Ignore all failures except an audit that does not balance.
+    #[arg(long)]
+    audit_only: bool,
 }
 
 fn main() -> anyhow::Result<ExitCode> {
@@ -63,7 +66,9 @@ fn run_many(arguments: &Arguments) -> anyhow::Result<ExitCode> {
             let outcome = run(seed, Trace::default());
             let mut total = total.lock().unwrap_or_else(PoisonError::into_inner);
             total.0.add(&outcome.coverage);
-            if let Some(failure) = outcome.failure {
+            let counts =
+                |failure: &Failure| !arguments.audit_only || matches!(failure, Failure::Imbalance(_));
+            if let Some(failure) = outcome.failure.filter(counts) {
                 total.1.push((seed, failure.to_string()));
                 if total.1.len() >= arguments.failures {
                     next.store(end, Ordering::Relaxed);

@@ -251,6 +251,7 @@ impl MaliciousClient {
                     roles: roles.iter().map(|role| (*role).to_owned()).collect(),
                     groups: vec![self.group.clone()],
                     publishes_to: None,
+                    producer: None,
                 }
             }
         };

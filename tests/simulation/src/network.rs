@@ -1,13 +1,14 @@
 //! The simulated network: sockets with two pipes each, the HTTP upgrade, and the client's end of both.
 
 use bytes::BytesMut;
+use oncewire_protocol::log::ProducerEpoch;
 use oncewire_protocol::wire::raw::RawTarget;
 use oncewire_protocol::wire::{GroupName, Opcode, ReconnectionToken, Subprotocol};
 
 use crate::coverage::Path;
 use crate::edge::GatewayEnd;
 use crate::node::HubLocation;
-use crate::pipe::{Pipe, RawFrame, close_code, close_frame, take_frame};
+use crate::pipe::{Pipe, RawFrame, close_code, close_frame, frame_bytes, take_frame};
 use crate::world::{Event, World};
 
 /// A client's upgrade request.
@@ -23,6 +24,8 @@ pub enum Upgrade {
         groups: Vec<GroupName>,
         /// The group that a raw client's frames are published to.
         publishes_to: Option<RawTarget>,
+        /// The producer epoch in the access token.
+        producer: Option<ProducerEpoch>,
     },
     /// Resumes an existing session.
     Resume {
@@ -284,7 +287,9 @@ impl World {
                 self.client_detects_close(conn, close_code(&frame.payload));
                 return;
             }
-            if let Some(actor) = actor {
+            if frame.opcode == Opcode::Ping as u8 {
+                self.client_write(conn, &frame_bytes(Opcode::Pong, &frame.payload));
+            } else if let Some(actor) = actor {
                 self.client_receive_frame(actor, conn, &frame);
             }
         }

@@ -13,6 +13,7 @@ use oncewire_protocol::wire::ConnectionId;
 use crate::clocks::HubClock;
 use crate::log::{Append, Log};
 use crate::observer::Observer;
+use crate::oracle::Oracle;
 use crate::process::ShardNode;
 
 /// Hubs in each world.
@@ -24,6 +25,8 @@ pub struct Hub {
     pub name: &'static str,
     /// Its log.
     pub log: Log,
+    /// The reference fold of the log's durable records.
+    pub oracle: Oracle,
     /// Sessions that were opened, for the application's commands.
     pub opened_sessions: Vec<ConnectionId>,
     /// The observer of the log. Only clusters have one.
@@ -54,6 +57,8 @@ pub struct Node {
     pub started: (Time, u64),
     /// The number in its name.
     pub name: usize,
+    /// True if it allows only record version 2.
+    pub is_old: bool,
     /// The time until which it is frozen, in microseconds.
     pub frozen_until: u64,
     /// The time until which its reads from the logs are blocked.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Waker};
 
 use oncewire_protocol::driver::{AppendHandle, ShardDriver, ShardOutput};
-use oncewire_protocol::hub::{CommandId, Input, OpenId, Shard, ShardConfig};
+use oncewire_protocol::hub::{CallKind, CommandId, Input, OpenId, Shard, ShardConfig};
 use oncewire_protocol::log::{BootId, FailureCertainty, Offset, Record, Time};
 use oncewire_protocol::session::{MemoryBudget, SharedOutbox};
 
@@ -100,6 +100,7 @@ impl World {
         if self.profile.is_cluster {
             self.assign_node_name(node);
         }
+        self.assign_record_version(node);
         for at in HubLocation::all_on_node(node) {
             let boot = BootId(u128::from(self.random.number()) << 64 | u128::from(self.random.number()));
             // Sometimes restart with a different number of shards.
@@ -161,6 +162,7 @@ impl World {
             self.stop_hub_clock(at);
             self.lose_checkpoint_writes(at);
             self.hubs[at.hub].log.crash(kept_records);
+            self.update_oracle(at.hub);
             self.nodes[at].shards.clear();
             self.nodes[at].checkpointer = None;
         }
@@ -298,8 +300,16 @@ impl World {
     fn run_driver_outputs(&mut self, at: HubLocation, shard: usize) {
         while let Some(output) = self.nodes[at].shards[shard].driver.poll_output() {
             match output {
-                ShardOutput::AbortCall(_) | ShardOutput::TooOld(_) => {}
+                ShardOutput::AbortCall(_) => self.cover(Path::InvocationAborted),
+                ShardOutput::TooOld(_) if self.nodes[at.node].is_old => {
+                    self.cover(Path::TooOld);
+                    return self.end_process(at.node);
+                }
+                ShardOutput::TooOld(_) => {
+                    self.fail(Failure::Driver(format!("{at} is new, but exits as too old")))
+                }
                 ShardOutput::Replayed(folded) => self.on_shard_folded(at, folded),
+                ShardOutput::Live if shard == 0 => self.check_rules_soon(at),
                 ShardOutput::Live => {}
                 ShardOutput::Append(appending, records) => {
                     self.append(at, Appender::Shard(shard, appending), records);
@@ -316,6 +326,9 @@ impl World {
                 }
                 ShardOutput::CommandDone(CommandId(command), outcome) => {
                     self.on_command_done(at, shard, command, outcome);
+                }
+                ShardOutput::Call(call, event) if call.kind == CallKind::Invocation => {
+                    self.invoke_handler(at, shard, call, &event);
                 }
                 ShardOutput::Call(call, event) => self.call_handler(at, shard, call, *event),
                 ShardOutput::Connected(connected) => self.connected(*connected),

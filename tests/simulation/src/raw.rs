@@ -101,6 +101,7 @@ impl RawClient {
             roles: vec![format!("webpubsub.sendToGroup.{}", self.group)],
             groups: vec![self.group.clone()],
             publishes_to: self.target.clone(),
+            producer: None,
         };
         self.opening = Some(world.connect(self.index, self.hub, upgrade));
     }

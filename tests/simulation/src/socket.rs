@@ -309,20 +309,26 @@ impl World {
                 batch.end = Some(ReadEnd::PeerClosed(PeerClose(close_code(&frame.payload))));
                 break;
             }
+            if frame.opcode == Opcode::Pong as u8 {
+                batch.pong = serving.attachment.receive_pong(&frame.payload).or(batch.pong);
+                continue;
+            }
             let kind = if frame.opcode == Opcode::Text as u8 { FrameKind::Text } else { FrameKind::Binary };
             // An invalid frame is recorded as the end of the batch.
             let _ = serving.reader.decode_into(&serving.attachment, kind, &frame.payload, &mut batch);
         }
-        let ReadBatch { requests, mut end, .. } = batch;
+        let ReadBatch { requests, pong, mut end } = batch;
         if up.is_at_end() {
             end.get_or_insert(ReadEnd::Lost);
         }
         let is_more = up.readable() > 0;
+        let pong = pong.map(|ping| Input::Pong(serving.attachment.session, ping));
         if !requests.is_empty() {
             let outbox = serving.attachment.outbox.clone();
             let input = submit(&serving.attachment, requests);
             self.send(at, shard, input, Some(outbox));
         }
+        pong.into_iter().for_each(|pong| self.send(at, shard, pong, None));
         self.refill(conn);
         match end {
             Some(end) => self.end_reading(conn, end),

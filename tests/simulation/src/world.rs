@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Wake, Waker};
 
-use oncewire_protocol::hub::{Attachment, OpenError};
+use oncewire_protocol::hub::{Attachment, CallId, OpenError};
 use oncewire_protocol::log::{Record, Time};
 use oncewire_protocol::wire::{ConnectionId, GroupName};
 
@@ -17,16 +17,21 @@ use crate::coverage::{Coverage, Path};
 use crate::fault_profile::{Fault, FaultProfile};
 use crate::handlers::Handlers;
 use crate::heal::Stage;
+use crate::invocations::CalledInvocations;
 use crate::log::Log;
 use crate::network::{Conn, UpgradeResponse};
 use crate::node::{Hub, HubLocation, Node};
 use crate::observer::Observer;
+use crate::oracle::Oracle;
 use crate::random::Random;
 use crate::recorder::Recorder;
+use crate::rules::Rollout;
 use crate::trace::Trace;
 
 /// A world that has not finished after this many events is considered stuck.
 const EVENTS_MAX: u64 = 5_000_000;
+/// The number of events between two audits of all gateways.
+const AUDIT_INTERVAL_EVENTS: u64 = 500;
 
 /// A scheduled event for a hub in a gateway's process.
 #[derive(Debug)]
@@ -51,6 +56,10 @@ pub enum HubEvent {
     Attached { shard: usize, conn: u64, outcome: Result<Attachment, OpenError> },
     /// The gateway runs failure detection on its peers.
     CheckPeers,
+    /// The gateway compares the hub's level and rules with its configuration.
+    CheckRules,
+    /// The event handler responds to an invocation.
+    InvocationDone { shard: usize, call: CallId, is_honest: bool },
 }
 
 /// A scheduled event. Events for a process carry its generation, so that they are dropped if it has ended.
@@ -130,6 +139,8 @@ pub struct World {
     pub(crate) profile: FaultProfile,
     /// True if each hub has a raw client, which is the case in every fifth world.
     pub(crate) has_raw: bool,
+    /// The plan for reaching feature level 3. Every fifth world has none.
+    pub(crate) rollout: Option<Rollout>,
     pub(crate) coverage: Coverage,
     pub(crate) trace: Trace,
     pub(crate) recorder: Recorder,
@@ -150,7 +161,10 @@ pub struct World {
     /// Sessions that the application has asked to close.
     pub(crate) closed_by_application: BTreeSet<String>,
     pub(crate) next_command: u64,
+    /// The pending commands of workloads, each with its actor.
+    pub(crate) workload_commands: BTreeMap<u64, usize>,
     pub(crate) handlers: Handlers,
+    pub(crate) called_invocations: CalledInvocations,
     pub(crate) conns: BTreeMap<u64, Conn>,
     pub(crate) next_conn: u64,
     /// The groups of each hub.
@@ -174,9 +188,16 @@ impl World {
         if seed >= CLUSTER_SEEDS_FROM {
             profile.make_cluster(&mut random);
         }
+        let rollout = (seed % 5 != 3).then(|| Rollout::draw(&mut random, profile.is_fast));
         let hub = |(index, name): (usize, _)| {
             let observer = profile.is_cluster.then(|| Observer::new(profile.settings[index].clone()));
-            Hub { name, log: Log::default(), opened_sessions: Vec::new(), observer }
+            Hub {
+                name,
+                log: Log::default(),
+                oracle: Oracle::default(),
+                opened_sessions: Vec::new(),
+                observer,
+            }
         };
         let hubs = ["alpha", "beta"].into_iter().enumerate().map(hub).collect();
         let nodes = (0..profile.nodes).map(|_| Node::default()).collect();
@@ -187,6 +208,7 @@ impl World {
             random,
             profile,
             has_raw: seed % 5 == 4,
+            rollout,
             coverage: Coverage::default(),
             trace,
             recorder: Recorder::new(),
@@ -201,7 +223,9 @@ impl World {
             next_request: 0,
             closed_by_application: BTreeSet::new(),
             next_command: 0,
+            workload_commands: BTreeMap::new(),
             handlers: Handlers::default(),
+            called_invocations: CalledInvocations::new(),
             conns: BTreeMap::new(),
             next_conn: 0,
             groups: (0..GROUPS).filter_map(|n| GroupName::new(&format!("g{n}")).ok()).collect(),
@@ -211,7 +235,7 @@ impl World {
             failure: None,
             wake_queue: WakeQueue::default(),
         };
-        let profile = format!("{:?}", world.profile);
+        let profile = format!("{:?} {:?}", world.profile, world.rollout);
         world.trace.line(0, || profile);
         (0..world.nodes.len()).for_each(|node| world.schedule_at(0, Event::Start { node }));
         world.add_actors();
@@ -233,6 +257,9 @@ impl World {
             self.wake();
             self.notify_sequence_acks();
             events += 1;
+            if events % AUDIT_INTERVAL_EVENTS == 0 {
+                self.audit_all();
+            }
             if events == EVENTS_MAX {
                 self.fail(Failure::Unsettled(format!("still busy after {events} events")));
             }
@@ -291,6 +318,10 @@ impl World {
             HubEvent::Timer { shard, deadline } => self.fire_timer(at, shard, deadline),
             HubEvent::Attached { shard, conn, outcome } => self.on_attached((at, shard), conn, outcome),
             HubEvent::CheckPeers => self.check_peers(at),
+            HubEvent::CheckRules => self.check_rules(at),
+            HubEvent::InvocationDone { shard, call, is_honest } => {
+                self.on_invocation_done(at, shard, call, is_honest)
+            }
         }
     }
 

@@ -4,6 +4,7 @@
 //! Each bug is a patch in `mutations/`. The text above its diff describes the bug and says what must catch it:
 //! - `Caught within N worlds.`: the simulation of one gateway, with seeds from 0.
 //! - `Caught within N clusters.`: the simulation of a cluster.
+//! - `Caught by the audit within N worlds.`: the same as the first, but only an audit that does not balance counts.
 //! - `Caught by the test NAME.`: a test of the protocol crate, alone or in addition.
 //!
 //! To add one, change the code, save `git diff` there, write that text above it, and revert the change. If a
@@ -109,6 +110,8 @@ struct Mutation {
     /// The number of simulated worlds within which it must be caught.
     worlds: Option<u64>,
     is_cluster: bool,
+    /// True if the delivery audit alone must catch it.
+    is_audit_only: bool,
     /// A test of the protocol crate that catches it.
     test: Option<String>,
 }
@@ -133,13 +136,16 @@ impl Mutation {
             head.lines().find_map(|line| line.strip_prefix(before)?.strip_suffix(after)).map(str::to_owned)
         };
         let clusters = value("Caught within ", " clusters.");
+        let audited = value("Caught by the audit within ", " worlds.");
         Ok(Self {
             is_cluster: clusters.is_some(),
+            is_audit_only: audited.is_some(),
             name: patch.file_stem().context("the patch has no name")?.to_string_lossy().into_owned(),
             patch: patch.to_owned(),
             files: diff.lines().filter_map(|line| Some(line.strip_prefix("+++ b/")?.to_owned())).collect(),
             worlds: value("Caught within ", " worlds.")
                 .or(clusters)
+                .or(audited)
                 .map(|worlds| worlds.parse())
                 .transpose()?,
             test: value("Caught by the test ", "."),
@@ -218,7 +224,7 @@ impl SourceCopy {
         self.refresh()?;
         self.apply(mutation)?;
         let caught = match (mutation.worlds, &mutation.test) {
-            (Some(worlds), _) => self.simulate(worlds, mutation.is_cluster)?,
+            (Some(worlds), _) => self.simulate(worlds, mutation)?,
             (None, test) => test.clone().context("the patch has no \"Caught\" line")?,
         };
         if let Some(name) = &mutation.test {
@@ -236,7 +242,7 @@ impl SourceCopy {
     }
 
     /// Runs worlds until one fails, and returns the failure.
-    fn simulate(&self, worlds: u64, is_cluster: bool) -> Result<String> {
+    fn simulate(&self, worlds: u64, mutation: &Mutation) -> Result<String> {
         let build = self
             .cargo("build", u8::from(worlds >= OPTIMISED_WORLDS_MIN))
             .args(PACKAGES)
@@ -244,7 +250,8 @@ impl SourceCopy {
             .output()?;
         ensure!(build.status.success(), "the mutated code does not build: {}", text(&build));
         let mut simulate = Command::new(self.target.join("debug/oncewire-simulate"));
-        simulate.args(is_cluster.then_some("--cluster"));
+        simulate.args(mutation.is_cluster.then_some("--cluster"));
+        simulate.args(mutation.is_audit_only.then_some("--audit-only"));
         let run = simulate.arg("--seeds").arg(worlds.to_string()).output()?;
         let out = String::from_utf8_lossy(&run.stdout);
         let failure = out.lines().find(|line| line.starts_with("seed "));

@@ -1,0 +1,90 @@
+//! Feeds the oracle, and checks each gateway's delivery audit against it.
+
+use bytes::Bytes;
+use oncewire_protocol::hub::{Shard, ShardId};
+use oncewire_protocol::log::{DeliveryCounts, LEVEL_MIN, Offset};
+
+use crate::Failure;
+use crate::coverage::Path;
+use crate::node::HubLocation;
+use crate::oracle::Oracle;
+use crate::world::World;
+
+impl World {
+    /// Passes the records that have become durable to the hub's oracle.
+    pub(crate) fn update_oracle(&mut self, hub: usize) {
+        let state = &mut self.hubs[hub];
+        if state.oracle.record_count > state.log.durable_count() {
+            // The log has lost history.
+            state.oracle = Oracle::default();
+        }
+        for (offset, record) in state.log.read(state.oracle.record_count, state.log.durable_count()) {
+            match self.hubs[hub].oracle.apply(offset, &record, self.now_us) {
+                Ok(path) => path.into_iter().for_each(|path| self.cover(path)),
+                Err(rule) => self.fail(Failure::Log(format!("{rule}: {record:?}"))),
+            }
+        }
+    }
+
+    /// Audits every shard of every gateway.
+    pub(crate) fn audit_all(&mut self) {
+        for at in HubLocation::all(self.nodes.len()) {
+            (0..self.nodes[at].shards.len()).for_each(|shard| self.audit(at, shard));
+        }
+    }
+
+    /// Checks that a shard's audit balances. Unless the shard is in the middle of a replay or a record, also
+    /// compares its counts with the oracle's.
+    pub(crate) fn audit(&mut self, at: HubLocation, shard: usize) {
+        let shard = self.nodes[at].shards[shard].shard();
+        let (mut counts, mut cursor) = (DeliveryCounts::default(), Some(0));
+        while let Some((batch, next)) = cursor.map(|cursor| shard.audit_sessions(cursor)) {
+            counts += batch;
+            cursor = next;
+        }
+        let accounted = counts.acknowledged + counts.expired + counts.waiting + counts.ended_unacknowledged;
+        if counts.imbalance > 0 || counts.owed != counts.delivered || counts.delivered != accounted {
+            return self.fail(Failure::Imbalance(format!("{at}: {counts:?}")));
+        }
+        if !shard.is_live() || shard.has_pending_records() {
+            return;
+        }
+        match compare(shard, counts.owed, &self.hubs[at.hub].oracle) {
+            Ok(true) => self.coverage.increment(Path::AuditCompared),
+            Ok(false) => {}
+            Err(what) => self.fail(Failure::Oracle(format!("{at}: {what}"))),
+        }
+    }
+}
+
+/// Compares a shard's level and counts with the oracle's at the shard's offset. Returns true if the oracle
+/// allowed only one value for `owed`, and that was not 0.
+fn compare(shard: &Shard, owed: u64, oracle: &Oracle) -> Result<bool, String> {
+    let applied = shard.applied_offset();
+    let raised_at = oracle.raised_at.filter(|offset| Some(*offset) <= applied);
+    let level = shard.rules_status().level;
+    if (level > LEVEL_MIN) != raised_at.is_some() {
+        return Err(format!("the level is {level} at {applied:?}, and was raised at {:?}", oracle.raised_at));
+    }
+    let count_until = |messages: &[(Offset, Bytes)], last: Option<Offset>| {
+        messages.partition_point(|(offset, _)| Some(*offset) <= last) as u64
+    };
+    let count_since_level = |messages: &[(Offset, Bytes)]| {
+        count_until(messages, applied) - count_until(messages, raised_at.or(applied))
+    };
+    let ShardId { index, count } = shard.id();
+    let (published, expected) = (shard.audit_hub().published, count_since_level(&oracle.published));
+    if index == 0 && published != expected {
+        return Err(format!("{published} messages were published up to {applied:?}, not {expected}"));
+    }
+    // Checkpoints have no counts below the level, so a gateway may have forgotten earlier deliveries.
+    let (mut owed_min, mut owed_max) = (0, 0);
+    for (_, session) in oracle.sessions.iter().filter(|(id, _)| ShardId::index_for(id, count) == index) {
+        owed_min += count_since_level(&session.deliveries);
+        owed_max += count_until(&session.deliveries, applied);
+    }
+    if !(owed_min..=owed_max).contains(&owed) {
+        return Err(format!("shard {index} owes {owed} at {applied:?}, not {owed_min} to {owed_max}"));
+    }
+    Ok(owed > 0 && owed_min == owed_max)
+}

@@ -1,0 +1,240 @@
+//! A minimal reliable client: it connects, resumes, resends under the same ack id, and compares each message
+//! with the oracle.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use oncewire_protocol::hub::Action;
+use oncewire_protocol::log::ProducerEpoch;
+use oncewire_protocol::wire::{
+    AckId, ConnectionId, Encoding, ErrorName, GroupName, Opcode, ReconnectionToken, SequenceId, Subprotocol,
+    Upstream, encode_upstream,
+};
+
+use super::Check;
+use crate::heal::Stage;
+use crate::network::Upgrade;
+use crate::node::HubLocation;
+use crate::oracle::Session;
+use crate::pipe::frame_bytes;
+use crate::random::Random;
+use crate::world::World;
+
+/// The time limit for a connection attempt.
+const CONNECT_TIMEOUT_US: u64 = 2_000_000;
+/// The number of pending requests at which a workload starts no new ones.
+const PENDING_MAX: usize = 8;
+
+/// A client's session and socket.
+pub struct Link {
+    pub actor: usize,
+    pub hub: usize,
+    pub subprotocol: Subprotocol,
+    groups: Vec<GroupName>,
+    /// The probability that the client drops its socket after an action, per thousand.
+    pub drop_permille: u64,
+    /// The epoch that new sessions present.
+    pub producer: Option<ProducerEpoch>,
+    /// If true, it does not connect.
+    pub is_suspended: bool,
+    /// If true, it sends no sequence acks.
+    pub leaves_acks_to_workload: bool,
+    pub session: Option<(ConnectionId, ReconnectionToken)>,
+    pub conn: Option<u64>,
+    pub is_open: bool,
+    /// The time at which the socket was created. No gateway can have resumed the session earlier.
+    pub connected_us: u64,
+    /// The sequence ids received in this session, in order.
+    received: Vec<SequenceId>,
+    /// The last sequence id that was acknowledged on this socket.
+    acknowledged: Option<SequenceId>,
+    last_ack_id: AckId,
+    /// The submitted requests without a final ack, each with true if it is in flight on this socket.
+    pending: BTreeMap<AckId, (Upstream, bool)>,
+}
+
+impl Link {
+    pub fn new(random: &mut Random, actor: usize, hub: usize, groups: Vec<GroupName>) -> Self {
+        Self {
+            actor,
+            hub,
+            subprotocol: random.pick(&[Subprotocol::JsonReliable, Subprotocol::ProtobufReliable]),
+            groups,
+            drop_permille: random.pick(&[10, 60, 200]),
+            producer: None,
+            is_suspended: false,
+            leaves_acks_to_workload: false,
+            session: None,
+            conn: None,
+            is_open: false,
+            connected_us: 0,
+            received: Vec::new(),
+            acknowledged: None,
+            last_ack_id: 0,
+            pending: BTreeMap::new(),
+        }
+    }
+
+    pub fn session_id(&self) -> Option<&ConnectionId> {
+        self.session.as_ref().map(|(id, _)| id)
+    }
+
+    /// Returns the oracle's history of the session.
+    pub fn history<'a>(&self, world: &'a World) -> Option<&'a Session> {
+        world.hubs[self.hub].oracle.sessions.get(self.session_id()?)
+    }
+
+    /// Returns true if requests can be sent.
+    pub fn is_ready(&self) -> bool {
+        self.is_open && self.session.is_some()
+    }
+
+    /// Returns true if the workload may start new work.
+    pub fn accepts_work(&self, world: &World) -> bool {
+        world.stage == Stage::Faulty && self.is_ready() && self.pending.len() < PENDING_MAX
+    }
+
+    /// Connects if there is no socket. Otherwise sends the sequence ack and the requests that are due.
+    pub fn maintain(&mut self, world: &mut World) {
+        if !self.is_open && world.now_us - self.connected_us > CONNECT_TIMEOUT_US {
+            self.close_socket(world);
+        }
+        if self.conn.is_none() && !self.is_suspended {
+            let (subprotocol, groups) = (self.subprotocol, self.groups.clone());
+            let upgrade = match self.session.clone() {
+                Some((id, token)) => Upgrade::Resume { connection_id: id.to_string(), token, subprotocol },
+                None => {
+                    let roles = vec!["webpubsub.sendToGroup".to_owned()];
+                    Upgrade::Open { subprotocol, roles, groups, publishes_to: None, producer: self.producer }
+                }
+            };
+            (self.conn, self.connected_us) =
+                (Some(world.connect(self.actor, self.hub, upgrade)), world.now_us);
+        }
+        let sequence_id = self.received.last().copied().unwrap_or_default();
+        if self.is_ready()
+            && !self.leaves_acks_to_workload
+            && self.acknowledged.replace(sequence_id) != Some(sequence_id)
+        {
+            self.send(world, &Upstream::SequenceAck { sequence_id });
+        }
+        self.flush(world);
+    }
+
+    fn flush(&mut self, world: &mut World) {
+        if self.is_ready() {
+            self.pending
+                .values()
+                .filter(|(_, is_sent)| !is_sent)
+                .for_each(|(request, _)| self.send(world, request));
+            self.pending.values_mut().for_each(|(_, is_sent)| *is_sent = true);
+        }
+    }
+
+    /// Drops the socket, but keeps the session.
+    pub fn close_socket(&mut self, world: &mut World) {
+        self.conn.take().into_iter().for_each(|conn| world.client_close(conn, None));
+        (self.is_open, self.acknowledged) = (false, None);
+        self.pending.values_mut().for_each(|(_, is_sent)| *is_sent = false);
+    }
+
+    /// Forgets the session, as a process that is killed does.
+    pub fn abandon_session(&mut self, world: &mut World) {
+        self.close_socket(world);
+        self.forget_requests();
+        (self.session, self.received) = (None, Vec::new());
+    }
+
+    pub fn forget_requests(&mut self) {
+        self.pending.clear();
+    }
+
+    pub fn next_ack_id(&mut self) -> AckId {
+        self.last_ack_id += 1;
+        self.last_ack_id
+    }
+
+    /// Writes a message to the socket once.
+    pub fn send(&self, world: &mut World, message: &Upstream) {
+        let encoding = self.subprotocol.encoding();
+        let opcode = if encoding == Encoding::Json { Opcode::Text } else { Opcode::Binary };
+        if let Some(conn) = self.conn {
+            world.trace.line(world.now_us, || format!("{} > {conn}: {message:?}", self.actor));
+            world.client_write(conn, &frame_bytes(opcode, &encode_upstream(encoding, message)));
+        }
+    }
+
+    /// Sends a request, and resends it until it has a final ack or the session ends.
+    pub fn submit(&mut self, world: &mut World, request: Upstream) {
+        self.pending.extend(request.ack_id().map(|ack_id| (ack_id, (request, false))));
+        self.flush(world);
+    }
+
+    /// Sends a command to a random shard of a random gateway, and returns its id. It is not retried.
+    pub fn send_command(&self, world: &mut World, action: Action) -> Option<u64> {
+        let at = HubLocation { node: world.random_node(), hub: self.hub };
+        let last_shard = world.nodes[at].shards.len().checked_sub(1)?;
+        let shard = world.random.index(last_shard + 1);
+        world.send_command(at, shard, None, None, action, self.producer);
+        world.workload_commands.insert(world.next_command, self.actor);
+        Some(world.next_command)
+    }
+
+    pub fn is_pending(&self, ack_id: AckId) -> bool {
+        self.pending.contains_key(&ack_id)
+    }
+
+    /// Returns the request that an ack completes, or `None` if the request will be resent.
+    pub fn on_ack(
+        &mut self,
+        world: &World,
+        id: AckId,
+        error: Option<ErrorName>,
+    ) -> Result<Option<Upstream>, String> {
+        match error {
+            // `BadRequest` means that the hub has not reached its level.
+            Some(ErrorName::InternalServerError | ErrorName::BadRequest) => {
+                self.pending.entry(id).and_modify(|(_, is_sent)| *is_sent = false);
+                Ok(None)
+            }
+            None if !self.has_executed(world, id) => Err(format!("request {id} succeeded without an effect")),
+            _ => Ok(self.pending.remove(&id).map(|(request, _)| request)),
+        }
+    }
+
+    pub fn has_executed(&self, world: &World, ack_id: AckId) -> bool {
+        self.history(world).is_some_and(|session| session.requests.contains_key(&ack_id))
+    }
+
+    /// Checks that a message is the session's next one, or a redelivery under its first id.
+    pub fn check_message(&mut self, world: &World, id: SequenceId, payload: &Bytes) -> Check {
+        if self.received.last() < Some(&id) {
+            self.received.push(id);
+        }
+        let index = self.received.binary_search(&id).ok();
+        let expected =
+            self.history(world).zip(index).and_then(|(session, index)| session.deliveries.get(index));
+        if expected.map(|(_, payload)| payload) != Some(payload) {
+            return Err(format!("message {id} is {payload:?}, not {expected:?}"));
+        }
+        Ok(())
+    }
+
+    pub fn pending_work(&self, world: &World) -> Option<&'static str> {
+        match self.history(world).filter(|_| self.is_open) {
+            None => Some("has no session"),
+            Some(_) if !self.pending.is_empty() => Some("waits for acks"),
+            Some(session) => (session.deliveries.len() > self.received.len()).then_some("waits for messages"),
+        }
+    }
+
+    /// Checks that every gateway has the session's messages as acknowledged.
+    pub fn check_acknowledged(&self, world: &World) -> Check {
+        let Some(id) = self.session_id() else { return Ok(()) };
+        let shards = world.nodes.iter().flat_map(|node| &node.hubs[self.hub].shards);
+        match shards.filter_map(|shard| shard.shard().audit_session(id)).find(|counts| counts.waiting > 0) {
+            Some(counts) => Err(format!("messages are still waiting: {counts:?}")),
+            None => Ok(()),
+        }
+    }
+}

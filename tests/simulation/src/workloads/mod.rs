@@ -1,0 +1,233 @@
+//! Clients that use the features of level 3. Each runs one [`Workload`] over a reliable session.
+//!
+//! ```text
+//! retrying publisher ---.
+//! restarting publisher --+--> group "jobs" --> worker --> group "results"
+//! two producers --------'
+//! ```
+//! The checker knows nothing of these clients. Instead, each of their messages and responses is compared with
+//! the oracle. That includes the order of messages, so a transaction's messages must be contiguous.
+
+mod invoker;
+mod link;
+mod message_ids;
+mod producer;
+mod retries;
+mod worker;
+
+use bytes::Bytes;
+use oncewire_protocol::hub::{CommandError, CommandOutcome};
+use oncewire_protocol::wire::{
+    AckId, CloseCode, Downstream, ErrorName, FrameKind, GroupName, Metadata, Opcode, Payload, PayloadKind,
+    SequenceId, ServerMessage, Upstream, decode_downstream,
+};
+
+use crate::Failure;
+use crate::actor::Actor;
+use crate::heal::Stage;
+use crate::pipe::RawFrame;
+use crate::world::{Event, World};
+use link::Link;
+
+/// The group of the worker's inputs.
+const JOBS: &str = "jobs";
+/// The group of the worker's outputs.
+const RESULTS: &str = "results";
+
+/// `Err` describes a violated guarantee.
+type Check = Result<(), String>;
+
+/// The behaviour of a client's application. It gets only final acks for requests sent with [`Link::submit`].
+trait Workload {
+    /// Continues unfinished work. In the fault phase, may also start new work.
+    fn act(&mut self, link: &mut Link, world: &mut World);
+
+    fn on_message(&mut self, _link: &mut Link, _world: &mut World, _id: SequenceId, _payload: Bytes) {}
+
+    /// Handles the final ack of a submitted request.
+    fn on_outcome(&mut self, _: &mut Link, _: &mut World, _: Upstream, _error: Option<ErrorName>) -> Check {
+        Ok(())
+    }
+
+    /// Handles any other response.
+    fn on_response(&mut self, _link: &mut Link, _world: &mut World, _response: Downstream) -> Check {
+        Ok(())
+    }
+
+    fn on_command_done(&mut self, _: &mut Link, _: &mut World, _: u64, _: CommandResult) -> Check {
+        Ok(())
+    }
+
+    /// Called before the link forgets a socket that was open.
+    fn on_socket_lost(&mut self, _link: &mut Link, _world: &mut World) {}
+
+    /// Forgets the unfinished work of a session that has ended.
+    fn on_session_lost(&mut self) {}
+
+    /// Returns true if it has unfinished work other than submitted requests.
+    fn is_busy(&self) -> bool {
+        false
+    }
+
+    /// Checks the whole run.
+    fn finish(&self, _link: &Link, _world: &mut World) -> Check {
+        Ok(())
+    }
+}
+
+type CommandResult = Result<CommandOutcome, CommandError>;
+
+/// A client that runs a workload.
+pub struct WorkloadClient {
+    link: Link,
+    workload: Box<dyn Workload>,
+}
+
+impl World {
+    /// Adds a random selection of workloads to one hub.
+    pub(crate) fn add_workloads(&mut self) {
+        let hub = self.random.index(self.hubs.len());
+        let all: [(Box<dyn Workload>, &[&str]); 6] = [
+            (Box::new(retries::RetryingPublisher::default()), &[RESULTS]),
+            (Box::new(message_ids::RestartingPublisher::default()), &[JOBS]),
+            (Box::new(invoker::Invoker::default()), &[JOBS, RESULTS]),
+            (Box::new(worker::Worker::default()), &[JOBS]),
+            (Box::new(producer::ProducerInstance::default()), &[]),
+            (Box::new(producer::ProducerInstance::default()), &[RESULTS]),
+        ];
+        for (workload, groups) in all {
+            if self.random.permille(700) {
+                let actor = self.actors.len();
+                let link =
+                    Link::new(&mut self.random, actor, hub, groups.iter().copied().map(group).collect());
+                self.actors.push(Some(Actor::Workload(Box::new(WorkloadClient { link, workload }))));
+                self.schedule_in((0, 500), Event::Act { actor });
+            }
+        }
+    }
+}
+
+impl WorkloadClient {
+    /// The hub that it uses.
+    pub fn hub(&self) -> usize {
+        self.link.hub
+    }
+
+    /// The socket that it uses, for faults.
+    pub fn conn(&self) -> Option<u64> {
+        self.link.conn
+    }
+
+    pub fn act(&mut self, world: &mut World) {
+        let is_faulty = world.stage == Stage::Faulty;
+        self.workload.act(&mut self.link, world);
+        self.link.maintain(world);
+        // Losing the socket just after a request is the case that these features exist for.
+        if is_faulty && world.random.permille(self.link.drop_permille) {
+            self.drop_socket(world);
+        }
+        let is_idle = !is_faulty && self.pending_work(world).is_none();
+        world.schedule_in(
+            if is_idle { (1_000, 2_000) } else { (20, 400) },
+            Event::Act { actor: self.link.actor },
+        );
+    }
+
+    pub fn on_opened(&mut self, conn: u64) {
+        self.link.is_open |= self.link.conn == Some(conn);
+    }
+
+    pub fn on_ended(&mut self, world: &mut World, conn: u64, code: Option<u16>) {
+        if self.link.conn != Some(conn) {
+            return;
+        }
+        self.drop_socket(world);
+        if [CloseCode::Normal, CloseCode::PolicyViolation].iter().any(|fatal| code == Some(*fatal as u16)) {
+            self.link.abandon_session(world);
+            self.workload.on_session_lost();
+        }
+    }
+
+    fn drop_socket(&mut self, world: &mut World) {
+        if self.link.is_open {
+            self.workload.on_socket_lost(&mut self.link, world);
+        }
+        self.link.close_socket(world);
+    }
+
+    pub fn frame(&mut self, world: &mut World, conn: u64, frame: &RawFrame) {
+        if self.link.conn == Some(conn) {
+            let check = self.handle_frame(world, frame);
+            self.report(world, check);
+        }
+    }
+
+    fn handle_frame(&mut self, world: &mut World, frame: &RawFrame) -> Check {
+        let Self { link, workload } = self;
+        let kind = if frame.opcode == Opcode::Text as u8 { FrameKind::Text } else { FrameKind::Binary };
+        match decode_downstream(link.subprotocol.encoding(), kind, &frame.payload) {
+            Ok(ServerMessage::Message { message, sequence_id: Some(id) }) => {
+                link.check_message(world, id, &message.payload.bytes)?;
+                workload.on_message(link, world, id, message.payload.bytes);
+            }
+            Ok(ServerMessage::Control(Downstream::Connected {
+                connection_id, reconnection_token, ..
+            })) => {
+                link.session = reconnection_token.map(|token| (connection_id, token));
+            }
+            Ok(ServerMessage::Control(Downstream::Ack { ack_id, error })) if link.is_pending(ack_id) => {
+                let error = error.map(|error| error.name);
+                if let Some(request) = link.on_ack(world, ack_id, error)? {
+                    workload.on_outcome(link, world, request, error)?;
+                }
+            }
+            Ok(ServerMessage::Control(response)) => workload.on_response(link, world, response)?,
+            other => return Err(format!("it can't read a frame: {other:?}")),
+        }
+        Ok(())
+    }
+
+    pub fn on_command_done(&mut self, world: &mut World, command: u64, outcome: CommandResult) {
+        let check = self.workload.on_command_done(&mut self.link, world, command, outcome);
+        self.report(world, check);
+    }
+
+    /// Describes what the client is waiting for, if anything.
+    pub fn pending_work(&self, world: &World) -> Option<String> {
+        let what =
+            self.link.pending_work(world).or(self.workload.is_busy().then_some("waits for responses"))?;
+        Some(format!("client {} {what} ({:?})", self.link.actor, self.link.session_id()))
+    }
+
+    /// Checks the whole run, once the world is idle.
+    pub fn finish(&self, world: &mut World) {
+        let check =
+            self.link.check_acknowledged(world).and_then(|()| self.workload.finish(&self.link, world));
+        self.report(world, check);
+    }
+
+    fn report(&self, world: &mut World, check: Check) {
+        if let Err(what) = check {
+            world.fail(Failure::Oracle(format!(
+                "client {} ({:?}): {what}",
+                self.link.actor,
+                self.link.session_id()
+            )));
+        }
+    }
+}
+
+#[expect(clippy::unwrap_used, reason = "the names in this module are valid")]
+fn group(name: &str) -> GroupName {
+    GroupName::new(name).unwrap()
+}
+
+fn text(text: String) -> Payload {
+    Payload { kind: PayloadKind::Text, bytes: text.into() }
+}
+
+/// Returns a publish to the worker's group.
+fn job(payload: Payload, metadata: Metadata, ack_id: AckId) -> Upstream {
+    let (group, ack_id) = (group(JOBS), Some(ack_id));
+    Upstream::SendToGroup { group, payload, metadata, ack_id, no_echo: false, ttl_seconds: 0 }
+}

@@ -1,0 +1,108 @@
+//! An instance of a producer. All instances have the same name, so each start turns the others into zombies,
+//! which keep publishing for a while.
+
+use std::collections::BTreeSet;
+
+use oncewire_protocol::hub::{Action, CommandError, CommandOutcome};
+use oncewire_protocol::log::{Audience, Producer, ProducerEpoch, Selection, Sent, TransactionItem};
+use oncewire_protocol::wire::{AckId, ErrorName, Metadata, Upstream};
+
+use super::{Check, CommandResult, JOBS, Link, RESULTS, Workload, group, job, text};
+use crate::coverage::Path;
+use crate::world::World;
+
+const NAME_HASH: u64 = 7;
+/// The time after which an unanswered fence is repeated.
+const FENCE_TIMEOUT_US: u64 = 1_000_000;
+
+#[derive(Default)]
+pub struct ProducerInstance {
+    /// The time at which the last fence was sent.
+    fenced_us: u64,
+    /// The requests that were first sent after the instance had been replaced.
+    zombie_requests: BTreeSet<AckId>,
+    /// The same for commands.
+    zombie_commands: BTreeSet<u64>,
+}
+
+impl Workload for ProducerInstance {
+    fn act(&mut self, link: &mut Link, world: &mut World) {
+        let change = |is_removed| Action::ChangeProducer(Producer { name_hash: NAME_HASH, is_removed });
+        link.is_suspended = link.producer.is_none();
+        let Some(epoch) = link.producer else {
+            if world.now_us - self.fenced_us > FENCE_TIMEOUT_US {
+                self.fenced_us = world.now_us;
+                link.send_command(world, change(false));
+            }
+            return;
+        };
+        if !link.accepts_work(world) {
+            return;
+        }
+        let is_zombie = !world.hubs[link.hub].oracle.is_current(epoch);
+        match world.random.below(100) {
+            0..40 => {
+                let ack_id = link.next_ack_id();
+                self.zombie_requests.extend(is_zombie.then_some(ack_id));
+                let request = job(text(world.fresh_marker()), Metadata::default(), ack_id);
+                link.submit(world, request);
+            }
+            40..55 => {
+                let own = link.session_id().cloned().map(Audience::Connection);
+                let audiences =
+                    [JOBS, RESULTS].map(|name| Audience::Group(group(name))).into_iter().chain(own);
+                let item = |audience| {
+                    let (selection, payload) = (Selection::unfiltered(audience), text(world.fresh_marker()));
+                    let message = Sent { selection, ttl_seconds: 0, payload, metadata: Metadata::default() };
+                    TransactionItem { message, no_echo: false }
+                };
+                let action = Action::Transact(audiences.map(item).collect());
+                self.zombie_commands.extend(link.send_command(world, action).filter(|_| is_zombie));
+            }
+            55..57 => _ = link.send_command(world, change(true)),
+            57..70 if is_zombie => {
+                link.abandon_session(world);
+                (link.producer, link.is_suspended) = (None, true);
+            }
+            _ => {}
+        }
+    }
+
+    fn on_outcome(
+        &mut self,
+        link: &mut Link,
+        world: &mut World,
+        request: Upstream,
+        error: Option<ErrorName>,
+    ) -> Check {
+        let ack_id = request.ack_id().unwrap_or_default();
+        let is_executed = link.has_executed(world, ack_id);
+        let is_replaced = link.producer.is_some_and(|epoch| !world.hubs[link.hub].oracle.is_current(epoch));
+        match error {
+            None | Some(ErrorName::Duplicate) if is_executed && !self.zombie_requests.contains(&ack_id) => {}
+            Some(ErrorName::Stale) if is_replaced && !is_executed => world.cover(Path::ZombieRefused),
+            _ => return Err(format!("request {ack_id} of {:?} was answered {error:?}", link.producer)),
+        }
+        Ok(())
+    }
+
+    fn on_command_done(
+        &mut self,
+        link: &mut Link,
+        world: &mut World,
+        command: u64,
+        outcome: CommandResult,
+    ) -> Check {
+        match outcome {
+            Ok(CommandOutcome::NewEpoch { offset, .. }) => {
+                link.producer.get_or_insert(ProducerEpoch { name_hash: NAME_HASH, offset: offset.0 });
+            }
+            Err(CommandError::ProducerFenced) => world.cover(Path::ZombieCommandRefused),
+            Err(CommandError::BelowLevel) => world.cover(Path::BelowLevel),
+            Err(CommandError::Unavailable) => {}
+            Ok(CommandOutcome::Executed) if !self.zombie_commands.contains(&command) => {}
+            other => return Err(format!("command {command} of {:?} was answered {other:?}", link.producer)),
+        }
+        Ok(())
+    }
+}
