@@ -21,9 +21,9 @@ fn main() {
     write(&dir.join("protobuf_downstream"), received(&golden("protobuf-downstream.txt"), bytes));
     write(&dir.join("raw"), [&b"\0text"[..], b"\x01\xff", b"\x02\xff"].map(<[u8]>::to_vec));
 
-    let versions =
-        ["v1", "v2"].map(|version| fs::read_dir(tests.join("fixtures/records").join(version)).unwrap());
-    let mut paths: Vec<PathBuf> = versions.into_iter().flatten().map(|entry| entry.unwrap().path()).collect();
+    let versions = fs::read_dir(tests.join("fixtures/records")).unwrap();
+    let fixtures = versions.flat_map(|version| fs::read_dir(version.unwrap().path()).unwrap());
+    let mut paths: Vec<PathBuf> = fixtures.map(|entry| entry.unwrap().path()).collect();
     paths.sort();
     let records: Vec<Vec<u8>> = paths.iter().map(|path| bytes(&fs::read_to_string(path).unwrap())).collect();
     let entry = |record: &Vec<u8>| [&(record.len() as u16).to_be_bytes()[..], record].concat();
@@ -32,7 +32,7 @@ fn main() {
         |record: &Vec<u8>| (0..3).map(|kind| [&[kind, 0], &record[..]].concat()).collect::<Vec<_>>();
     write(&dir.join("checkpoint"), records.iter().flat_map(of_each_kind));
     write(&dir.join("record"), records);
-    write(&dir.join("hub"), [Vec::new()]);
+    write(&dir.join("hub"), [Vec::new(), vec![u8::MAX; 6]]);
     write(&dir.join("filter"), [&b"userId in ('a',null) or not ('g' in groups)"[..]].map(<[u8]>::to_vec));
 }
 

@@ -4,9 +4,9 @@
 use bytes::{Buf, Bytes, BytesMut};
 use oncewire_protocol::log::Fingerprint;
 use oncewire_protocol::wire::{
-    Encoding, FrameKind, GroupName, Message, Payload, PayloadKind, Sender, SequenceId, ServerMessage,
-    Upstream, UserId, decode_downstream, decode_upstream, encode_downstream, encode_message, encode_upstream,
-    raw as raw_frames,
+    Downstream, Encoding, FrameKind, GroupName, Message, Payload, PayloadKind, Sender, SequenceId,
+    ServerMessage, TransactionMessage, Upstream, UserId, decode_downstream, decode_upstream,
+    encode_downstream, encode_message, encode_upstream, raw as raw_frames,
 };
 
 use crate::frames::{Frame, frames};
@@ -79,8 +79,8 @@ fn downstream(encoding: Encoding, data: &[u8]) {
             for encoding in ENVELOPE_ENCODINGS {
                 let mut sent = BytesMut::new();
                 encode_downstream(encoding, &control, &mut sent);
-                let received = decode_frame(encoding, &sent);
-                assert_eq!(received, ServerMessage::Control(control.clone()));
+                let received = normalize_response(decode_frame(encoding, &sent));
+                assert_eq!(received, normalize_response(ServerMessage::Control(control.clone())));
             }
         }
         Ok(ServerMessage::Unknown) | Err(_) => {}
@@ -89,6 +89,12 @@ fn downstream(encoding: Encoding, data: &[u8]) {
 
 /// Checks that a publish reaches receivers of all encodings, with and without sequence ids.
 fn check_all_encodings(request: &Upstream) {
+    if let Upstream::Transaction { messages, .. } = request {
+        for TransactionMessage { group, payload, metadata, .. } in messages.iter().cloned() {
+            let sender = Sender::Group { group, user_id: None };
+            check_delivery(&Message { sender, payload, metadata }, &[Some(1)]);
+        }
+    }
     let (Upstream::SendToGroup { payload, metadata, .. } | Upstream::Event { payload, metadata, .. }) =
         request
     else {
@@ -167,11 +173,23 @@ fn normalize_request(mut request: Upstream) -> Upstream {
         Upstream::SendToGroup { payload, .. }
         | Upstream::Event { payload, .. }
         | Upstream::Invoke { payload: Some(payload), .. } => normalize_payload(payload),
+        Upstream::Transaction { messages, .. } => {
+            messages.iter_mut().for_each(|message| normalize_payload(&mut message.payload));
+        }
         // JSON distinguishes only the start of a stream to a group from other stream requests.
         Upstream::Stream { group: None, ack_id, .. } => *ack_id = None,
         _ => {}
     }
     request
+}
+
+/// Normalizes the payload of an invocation's response. JSON `null` is sent as no payload.
+fn normalize_response(mut message: ServerMessage) -> ServerMessage {
+    if let ServerMessage::Control(Downstream::InvokeResponse(response)) = &mut message {
+        response.payload.iter_mut().for_each(normalize_payload);
+        response.payload.take_if(|payload| payload.kind == PayloadKind::Json && payload.bytes == "null");
+    }
+    message
 }
 
 fn normalize_message(encoding: Encoding, mut message: Message) -> Message {

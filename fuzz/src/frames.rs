@@ -15,6 +15,32 @@ pub struct Frame {
     pub payload: Bytes,
 }
 
+/// Removes the pings from the bytes that were sent to a client. Returns the other frames, and the payload of the
+/// last ping.
+pub fn split_off_pings(mut sent: &[u8]) -> (Vec<u8>, Option<Vec<u8>>) {
+    const PING: u8 = 0x89;
+    let (mut others, mut last_ping) = (Vec::new(), None);
+    while !sent.is_empty() {
+        let (header_bytes, payload_bytes) = frame_lengths(sent);
+        let (frame, rest) = sent.split_at(header_bytes + payload_bytes);
+        match frame[0] {
+            PING => last_ping = Some(frame[header_bytes..].to_vec()),
+            _ => others.extend(frame),
+        }
+        sent = rest;
+    }
+    (others, last_ping)
+}
+
+/// Returns the header and payload lengths of the first frame.
+fn frame_lengths(sent: &[u8]) -> (usize, usize) {
+    match sent[1] {
+        126 => (4, number(&sent[2..4])),
+        127 => (10, number(&sent[2..10])),
+        length => (2, usize::from(length)),
+    }
+}
+
 /// Parses complete messages. Panics if a frame is masked, is too large, or does not encode its length in the
 /// shortest form.
 pub fn frames(mut sent: &[u8]) -> Vec<Frame> {
@@ -23,11 +49,7 @@ pub fn frames(mut sent: &[u8]) -> Vec<Frame> {
     while !sent.is_empty() {
         let opcodes: &[u8] = if is_complete { &[1, 2] } else { &[0] };
         assert!(opcodes.contains(&(sent[0] & 0x7f)), "no data frame: {:#x}", sent[0]);
-        let (header_bytes, payload_bytes) = match sent[1] {
-            126 => (4, number(&sent[2..4])),
-            127 => (10, number(&sent[2..10])),
-            length => (2, usize::from(length)),
-        };
+        let (header_bytes, payload_bytes) = frame_lengths(sent);
         assert_eq!(
             header_bytes,
             2 + 2 * usize::from(payload_bytes > 125) + 6 * usize::from(payload_bytes > 0xFFFF)

@@ -6,9 +6,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use oncewire_protocol::filter::{Filter, Subject};
 use oncewire_protocol::hub::{Input, Shard, ShardId};
-use oncewire_protocol::log::{Body, ChunkCheckpoint, HubCheckpoint, MessageCheckpoint, Offset, Record, Time};
+use oncewire_protocol::log::{
+    Body, ChunkCheckpoint, HubCheckpoint, MessageCheckpoint, Offset, Record, Time, TransactionItem,
+};
 use oncewire_protocol::session::MemoryBudget;
-use oncewire_protocol::wire::{Encoding, EventName, FrameKind, Upstream, decode_upstream, encode_upstream};
+use oncewire_protocol::wire::{
+    Encoding, EventName, FrameKind, Metadata, Payload, Upstream, decode_upstream, encode_upstream,
+};
 
 use crate::hub::{BOOT, outcome, settings};
 
@@ -117,17 +121,26 @@ pub fn log(data: &[u8]) {
     let mut in_portions = fold(&[front, back], Time(1 << 40));
     assert_eq!(at_once.session_count(), in_portions.session_count());
     assert_eq!(at_once.applied_offset(), in_portions.applied_offset());
+    assert_eq!(at_once.rules_status(), in_portions.rules_status());
+    assert_eq!(at_once.audit_sessions(0), in_portions.audit_sessions(0));
+    assert_eq!(at_once.audit_sessions(0).0.imbalance, 0, "no log may unbalance the audit");
     assert_eq!(outcome(&mut at_once, &names), outcome(&mut in_portions, &names));
 }
 
 /// Returns true if a client could have published the record's payload. Decoding a record does not validate it
 /// again.
 fn is_publishable(record: &Record) -> bool {
-    let (payload, metadata) = match &record.body {
-        Body::Published(published) => (&published.payload, &published.metadata),
-        Body::Sent(sent) => (&sent.payload, &sent.metadata),
-        _ => return true,
-    };
+    let is_valid_item = |item: &TransactionItem| is_valid(&item.message.payload, &item.message.metadata);
+    match &record.body {
+        Body::Published(published) => is_valid(&published.payload, &published.metadata),
+        Body::Sent(sent) => is_valid(&sent.payload, &sent.metadata),
+        Body::Handled { reply: Some(reply), .. } => is_valid(&reply.payload, &reply.metadata),
+        Body::Transaction(transaction) => transaction.items.iter().all(is_valid_item),
+        _ => true,
+    }
+}
+
+fn is_valid(payload: &Payload, metadata: &Metadata) -> bool {
     let event = Upstream::Event {
         event: EventName::raw(),
         payload: payload.clone(),

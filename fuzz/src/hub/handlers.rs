@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use oncewire_protocol::hub::{CallId, ConnectedEvent, EventError, HandlerResponse, Input, UserEvent};
+use oncewire_protocol::hub::{
+    CallId, CallKind, ConnectedEvent, EventError, HandlerResponse, Input, UserEvent,
+};
 use oncewire_protocol::log::{Disconnected, EventId, HandlerReply, HandlerState};
 use oncewire_protocol::wire::{ConnectionId, Metadata, Payload, PayloadKind};
 
@@ -48,13 +50,19 @@ impl Handlers {
     /// Checks and records a handler call.
     pub fn call(&mut self, model: &Model, call: CallId, event: &UserEvent) {
         let name = event.subject.identity.connection_id.as_str();
-        assert!(self.calls.iter().all(|(_, other)| other != name), "{name} has two calls at a time");
+        let is_event = call.kind == CallKind::Event;
+        let overlaps = self.calls.iter().any(|(other, of)| of == name && other.kind == CallKind::Event);
+        assert!(!(is_event && overlaps), "{name} has two calls at a time");
         self.calls.push_back((call, name.to_owned()));
         // The log may know that the session is over before the shard does.
         let session = model.sessions.get(name);
-        assert!(session.is_none_or(|session| session.state == event.subject.state), "the state of {name}");
+        let has_state = session.is_none_or(|session| session.state == event.subject.state);
+        assert!(has_state || !is_event, "the state of {name}");
         match event.id {
-            EventId::FromInvocation(_) => {}
+            EventId::FromInvocation(hash) => {
+                let is_stored = session.is_some_and(|session| session.invocations.contains(&hash));
+                assert!(!is_stored, "{name}: an invocation is called after its response was stored");
+            }
             EventId::FromCounter(_) => self.count(name, event.id),
             EventId::FromAckId(ack_id) => {
                 let is_executed = session.is_some_and(|session| session.has_in_window(ack_id));
@@ -106,7 +114,7 @@ impl World {
             HandlerReply { payload, metadata: Metadata::default() }
         };
         let state = |is_empty| HandlerState(if is_empty { Bytes::new() } else { text.clone().into() });
-        let answer = match form % 8 {
+        let mut answer = match form % 8 {
             0 => Ok(HandlerResponse::default()),
             1 | 2 => Ok(HandlerResponse { reply: Some(reply()), state: None }),
             3 => Ok(HandlerResponse { reply: None, state: Some(state(form % 16 == 3)) }),
@@ -115,6 +123,10 @@ impl World {
             6 => Err(EventError::NoHandler),
             _ => Err(EventError::Failed),
         };
+        if let Ok(answer) = &mut answer {
+            // Invocations run beside events, so the state that the next event must have would be uncertain.
+            answer.state.take_if(|_| call.kind == CallKind::Invocation);
+        }
         self.handle(Input::CallDone { call, response: answer });
     }
 

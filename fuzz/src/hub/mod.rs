@@ -8,7 +8,8 @@
 //! - A replaced socket has no effect (R6).
 //! - No request is executed or handled twice (R8).
 //! - Limits hold (R9).
-//! - The events sent to handlers match the log.
+//! - The events sent to handlers match the log, and no invocation is called again once its response is stored.
+//! - The delivery audit balances after every step, and ends with the model's counts.
 //!
 //! At the end all appends are stored, and each session is resumed and must receive exactly its outstanding
 //! messages. Replaying the log with different batches and shard counts must give the same state (R11).
@@ -34,6 +35,7 @@ pub fn hub(data: &[u8]) {
     let mut world = World::new(&case.limits);
     for step in case.steps {
         world.run_step(step);
+        world.check_balance();
     }
     world.heal();
     replay::check(&world.model, case.cut);

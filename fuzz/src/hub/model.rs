@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use oncewire_protocol::filter::Filter;
-use oncewire_protocol::log::{Audience, Body, EventId, HandlerState, Offset, Record, Selection, Time};
-use oncewire_protocol::wire::{AckId, SequenceId, Subprotocol};
+use oncewire_protocol::log::{
+    Audience, Body, EventId, HandlerState, Offset, Record, Rules, Selection, Time, TransactionItem,
+};
+use oncewire_protocol::wire::{AckId, GroupName, Payload, SequenceId, Subprotocol};
 
 use super::steps::{FILTER, FILTERED_GROUP};
 
@@ -37,6 +39,8 @@ pub struct Session {
     number: Offset,
     /// The connection state that event handlers have set.
     pub state: Option<HandlerState>,
+    /// The hashes of the invocation ids whose responses are stored.
+    pub invocations: BTreeSet<u64>,
     /// The number of boots since the one that opened it.
     boots: u32,
     window: VecDeque<AckId>,
@@ -82,6 +86,16 @@ pub struct Model {
     resolved_below: BTreeMap<(u128, u16), u64>,
     ended: BTreeSet<String>,
     groups_max: usize,
+    /// The number of deliveries to sessions that have ended.
+    ended_deliveries: usize,
+    /// The number of messages published since the level was raised, or `None` until then.
+    pub published: Option<usize>,
+    rules: Rules,
+    configured_at: Option<Offset>,
+    /// The remembered message ids and their times, oldest first.
+    message_ids: VecDeque<(String, Time)>,
+    /// The epoch of the only producer.
+    producer_epoch: Option<u64>,
 }
 
 /// Returns the sequence id of the delivery at a position, from 1. Valid only while the total payload is
@@ -118,8 +132,45 @@ impl Model {
             let is_of_marks = matches!(record.body, Body::Acked { .. });
             let is_over = name.is_some_and(|name| self.ended.contains(name));
             assert!(is_of_marks || is_over, "an abandoned append belongs to a live session");
-        } else if is_first {
+        } else if is_first && self.admit(record) {
             self.fold(record);
+        }
+    }
+
+    /// Returns the number of deliveries to all sessions so far.
+    pub fn owed(&self) -> usize {
+        self.ended_deliveries + self.sessions.values().map(|session| session.deliveries.len()).sum::<usize>()
+    }
+
+    /// Returns false if the record's message id is remembered, or its producer is fenced. Otherwise remembers
+    /// the id.
+    fn admit(&mut self, record: &Record) -> bool {
+        let is_fenced = record.producer.is_some_and(|epoch| Some(epoch.offset) != self.producer_epoch);
+        let (Body::Published(published), Some(rules), false) =
+            (&record.body, &self.rules.message_ids, is_fenced)
+        else {
+            return !is_fenced || matches!(record.body, Body::Opened(_));
+        };
+        let Some(id) = published.metadata.get_ignoring_case(&rules.metadata_key) else { return true };
+        let now = self.last_time();
+        let last_use = self.message_ids.iter().rfind(|(known, _)| known == id);
+        if last_use.is_some_and(|(_, time)| time.plus_seconds(rules.window_seconds.into()) > now) {
+            return false;
+        }
+        self.message_ids.push_back((id.to_owned(), now));
+        self.message_ids.drain(..self.message_ids.len().saturating_sub(rules.messages_max as usize));
+        true
+    }
+
+    /// Delivers a message of the last record to the members of a group, except `excluded`.
+    fn publish(&mut self, group: &GroupName, payload: &Payload, ttl_seconds: u16, excluded: Option<&str>) {
+        let index = self.log.len() - 1;
+        let expires_at = (ttl_seconds > 0).then(|| self.log[index].1.time.plus_seconds(ttl_seconds.into()));
+        self.published.iter_mut().for_each(|count| *count += 1);
+        for (member, session) in &mut self.sessions {
+            if session.groups.contains(group.as_str()) && Some(member.as_str()) != excluded {
+                session.add_delivery(String::from_utf8_lossy(&payload.bytes).into_owned(), index, expires_at);
+            }
         }
     }
 
@@ -139,13 +190,33 @@ impl Model {
             session.raise_ack_floor(id);
         }
         match &record.body {
-            Body::Level(_)
-            | Body::Configured { .. }
-            | Body::Producer(_)
-            | Body::Report(_)
-            | Body::RetrySuppressed { .. }
-            | Body::Invoked(_)
-            | Body::Transaction(_) => {}
+            Body::Level(_) => _ = self.published.get_or_insert(0),
+            Body::Configured { rules, previous } if *previous == self.configured_at => {
+                (self.rules, self.configured_at) = (rules.clone(), Some(self.log[index].0));
+                self.message_ids.retain(|_| rules.message_ids.is_some());
+            }
+            Body::Producer(producer) => {
+                self.producer_epoch = (!producer.is_removed).then_some(self.log[index].0.0)
+            }
+            Body::Configured { .. } | Body::Report(_) | Body::RetrySuppressed { .. } => {}
+            Body::Invoked(invoked) => {
+                let stored = self.sessions.get_mut(&name).map(|session| &mut session.invocations);
+                assert!(
+                    stored.is_none_or(|stored| stored.insert(invoked.invocation.ack_id)),
+                    "a second response"
+                );
+            }
+            Body::Transaction(transaction) => {
+                for TransactionItem { message, no_echo } in &transaction.items {
+                    let Audience::Group(group) = &message.selection.audience else {
+                        unreachable!("this target never produces this record")
+                    };
+                    self.publish(group, &message.payload, message.ttl_seconds, no_echo.then_some(&name));
+                }
+                if let Some((session, id)) = self.sessions.get_mut(&name).zip(transaction.sequence_id) {
+                    session.raise_ack_floor(id);
+                }
+            }
             Body::Acked { ack_floors: marks } => {
                 for mark in marks {
                     let named = self.sessions.values_mut().find(|session| session.number == mark.session);
@@ -173,6 +244,7 @@ impl Model {
                     ack_floor: 0,
                     number: self.log[index].0,
                     state: opened.state.clone(),
+                    invocations: BTreeSet::new(),
                     boots: 0,
                     window: VecDeque::new(),
                     window_ids: opened.ack_window_size as usize,
@@ -190,16 +262,9 @@ impl Model {
                 }
             }
             Body::Published(published) => {
-                let text = String::from_utf8_lossy(&published.payload.bytes);
-                let ttl = u64::from(published.ttl_seconds);
-                let expires_at = (ttl > 0).then(|| Time(record.time.0 + 1000 * ttl));
+                let excluded = published.no_echo.then_some(name.as_str());
                 for group in &published.groups {
-                    for (member, session) in &mut self.sessions {
-                        if session.groups.contains(group.as_str()) && !(published.no_echo && *member == name)
-                        {
-                            session.add_delivery(text.clone().into_owned(), index, expires_at);
-                        }
-                    }
+                    self.publish(group, &published.payload, published.ttl_seconds, excluded);
                 }
             }
             Body::Granted { .. } | Body::Revoked { .. } => {}
@@ -264,11 +329,12 @@ impl Model {
     /// Ends the sessions that match `is_over`. `number` returns the number of the `disconnected` event, if
     /// one is sent.
     fn end(&mut self, is_over: impl Fn(&str, &Session) -> bool, number: impl Fn(&Session) -> Option<u64>) {
-        let Self { sessions, pending_notifications, ended, .. } = self;
+        let Self { sessions, pending_notifications, ended, ended_deliveries, .. } = self;
         sessions.retain(|name, session| {
             let is_over = is_over(name, session);
             if is_over {
                 ended.insert(name.clone());
+                *ended_deliveries += session.deliveries.len();
                 pending_notifications
                     .extend(number(session).map(|number| (name.clone(), (number, session.state.clone()))));
             }

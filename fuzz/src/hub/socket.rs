@@ -7,6 +7,7 @@ use oncewire_protocol::log::Time;
 use oncewire_protocol::wire::{AckId, ErrorName, SequenceId, Subprotocol};
 
 use super::model::Model;
+use super::world::MESSAGE_ID_ACK_IDS_FROM;
 use crate::frames::ClientFrame;
 
 /// A socket and the requests and frames that have passed through it.
@@ -21,6 +22,8 @@ pub struct Socket {
     pub deliveries_read: usize,
     pub requested: Vec<AckId>,
     pub acked: Vec<AckId>,
+    /// The payload of the last ping that it has read and not answered.
+    pub ping: Option<Vec<u8>>,
 }
 
 impl Socket {
@@ -67,8 +70,8 @@ impl Socket {
             }
             ClientFrame::Ack { ack_id, error } => {
                 self.acked.push(ack_id);
-                let says_executed =
-                    matches!(error, None | Some(ErrorName::Duplicate | ErrorName::PayloadMismatch));
+                let is_reused = matches!(error, Some(ErrorName::Duplicate | ErrorName::PayloadMismatch));
+                let says_executed = error.is_none() || (is_reused && ack_id < MESSAGE_ID_ACK_IDS_FROM);
                 assert!(
                     !says_executed || model.has_executed(name, ack_id),
                     "{name}: {ack_id} is not in the log"

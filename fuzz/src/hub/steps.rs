@@ -14,6 +14,9 @@ pub const FILTER: &str = "'h' in groups";
 /// The group that `FILTER` selects.
 pub const FILTERED_GROUP: &str = "h";
 
+/// An input whose first byte is at least this may use the features of level 3.
+const FEATURES_FROM: u8 = 248;
+
 /// A whole run.
 #[derive(Debug)]
 pub struct Case {
@@ -134,6 +137,20 @@ pub enum Step {
     },
     /// The process dies, and a new one replays the log.
     Restart,
+    /// The hub moves one step closer to feature level 3 and these rules.
+    Configure {
+        has_guard: bool,
+        /// The limit on remembered message ids, or 0 to turn them off.
+        message_ids_max: u8,
+    },
+    /// The only producer starts a new epoch, which later sessions present, or is removed.
+    ChangeProducer {
+        is_removed: bool,
+    },
+    /// A client answers the last ping that it has read.
+    Pong {
+        socket: u8,
+    },
 }
 
 /// The sessions that an application request selects.
@@ -194,7 +211,28 @@ pub enum ClientRequest {
     Event {
         ack_id: Option<u8>,
     },
-    Invoke,
+    /// Sends the last publish or event with this ack id again, under a new one.
+    Retry {
+        ack_id: u8,
+    },
+    PublishWithId {
+        id: u8,
+        content: u8,
+    },
+    Transaction {
+        /// The groups to publish to, as bits.
+        groups: u8,
+        ack_id: Option<u8>,
+        /// If true, it acknowledges the last received message.
+        has_sequence_id: bool,
+    },
+    Invoke {
+        id: u8,
+        has_payload: bool,
+    },
+    Cancel {
+        id: u8,
+    },
     Stream {
         ack_id: Option<u8>,
     },
@@ -230,10 +268,29 @@ impl<'a> Arbitrary<'a> for Case {
         let cut = u.arbitrary()?;
         let mut steps = Vec::new();
         while !u.is_empty() {
-            steps.push(u.arbitrary()?);
+            let is_feature = messages >= FEATURES_FROM && u8::arbitrary(u)? % 3 == 0;
+            steps.push(if is_feature { feature_step(u)? } else { u.arbitrary()? });
         }
         Ok(Self { limits, cut, steps })
     }
+}
+
+/// Decodes a step that uses a feature of level 3.
+fn feature_step(u: &mut Unstructured<'_>) -> Result<Step> {
+    let [kind, socket, number]: [u8; 3] = u.arbitrary()?;
+    let request = match kind % 16 {
+        0 | 1 => return Ok(Step::Configure { has_guard: socket % 8 > 0, message_ids_max: number % 4 }),
+        2 => return Ok(Step::ChangeProducer { is_removed: number % 4 == 0 }),
+        3 => return Ok(Step::Pong { socket }),
+        4..=6 => ClientRequest::Retry { ack_id: number % ACK_IDS },
+        7..=9 => ClientRequest::PublishWithId { id: number % 4, content: number / 192 },
+        10 | 11 => {
+            ClientRequest::Transaction { groups: number, ack_id: ack_id(u)?, has_sequence_id: number >= 128 }
+        }
+        12..=14 => ClientRequest::Invoke { id: number % 4, has_payload: number >= 192 },
+        _ => ClientRequest::Cancel { id: number % 4 },
+    };
+    Ok(Step::Requests { socket, client_requests: vec![request] })
 }
 
 impl<'a> Arbitrary<'a> for Step {
@@ -338,7 +395,7 @@ impl<'a> Arbitrary<'a> for ClientRequest {
             7 | 8 => Self::Resend { ack_id: u8::arbitrary(u)? % ACK_IDS },
             9 => Self::Event { ack_id: ack_id(u)? },
             10 => match u8::arbitrary(u)? % 4 {
-                0 => Self::Invoke,
+                0 => Self::Invoke { id: 1, has_payload: false },
                 1 => Self::Stream { ack_id: ack_id(u)? },
                 _ => Self::GroupState { ack_id: ack_id(u)? },
             },

@@ -6,27 +6,34 @@ use std::task::{Context, Waker};
 
 use bytes::{Bytes, BytesMut};
 use oncewire_protocol::hub::{
-    Action, AppendId, Attachment, Command, CommandId, Input, NewSession, OpenError, OpenId, OpenRequest,
-    Output, ResumeRequest, Shard, ShardConfig, ShardId, SocketEnd,
+    Action, AppendId, Attachment, Command, CommandId, CommandOutcome, Input, NewSession, OpenError, OpenId,
+    OpenRequest, Output, ResumeRequest, Shard, ShardConfig, ShardId, SocketEnd, WantedRules,
 };
 use oncewire_protocol::log::{
-    Audience, Body, BootId, EndReason, FailureCertainty, HandlerState, Permission, Record, Selection,
-    SessionIdentity, Time,
+    Audience, Body, BootId, EndReason, FailureCertainty, HandlerState, MessageIdRules, Permission, Producer,
+    ProducerEpoch, RECORD_VERSION, Record, Rules, Selection, SessionIdentity, Time,
 };
 use oncewire_protocol::session::{MemoryBudget, OutboxLimits, Request, RequestLimits, TransmitStatus};
 use oncewire_protocol::wire::{
     AckId, ConnectionId, EventName, GroupName, Metadata, Payload, PayloadKind, ReconnectionToken,
-    Subprotocol, Upstream, UserId,
+    Subprotocol, TransactionMessage, Upstream, UserId,
 };
 
 use super::handlers::Handlers;
 use super::model::Model;
 use super::socket::Socket;
 use super::steps::{ClientRequest, Limits, Step, USER};
-use crate::frames::decode_frames;
+use crate::frames::{decode_frames, split_off_pings};
 
 /// The names of all groups.
 pub const GROUPS: [&str; 3] = ["g", "h", "i"];
+/// Publishes with a message id have ack ids from here on. Their errors say nothing about the ack id.
+pub const MESSAGE_ID_ACK_IDS_FROM: AckId = 1 << 40;
+/// Retries have ack ids from here on.
+const RETRY_ACK_IDS_FROM: AckId = 1 << 20;
+const MESSAGE_ID_KEY: &str = "id";
+/// The hash of the only producer's name.
+const PRODUCER: u64 = 1;
 /// The maximum number of sessions in a run, which bounds the cost of the final checks.
 const SESSIONS_MAX: usize = 12;
 const RETENTION_SECONDS: u32 = 60;
@@ -61,6 +68,8 @@ pub struct World {
     /// The name and subprotocol of each session, including those that are not opened yet.
     names: Vec<(String, Subprotocol)>,
     published: BTreeMap<AckId, Upstream>,
+    /// The producer epoch that the next session presents.
+    producer: Option<ProducerEpoch>,
     text_count: u64,
     next_id: u64,
 }
@@ -100,6 +109,7 @@ impl World {
             sockets: Vec::new(),
             names: Vec::new(),
             published: BTreeMap::new(),
+            producer: None,
             text_count: 0,
             next_id: 0,
         };
@@ -197,7 +207,33 @@ impl World {
             Step::Wait { ms } => self.wait(u64::from(ms)),
             Step::ClockBack { ms } => self.clock_back_ms += u64::from(ms),
             Step::Restart => self.restart(),
+            Step::Configure { has_guard, message_ids_max } => {
+                let (metadata_key, messages_max) = (MESSAGE_ID_KEY.to_owned(), message_ids_max.into());
+                let ids = MessageIdRules { metadata_key, window_seconds: 60, messages_max };
+                let rules = Rules {
+                    retry_guard_seconds: 3 * u32::from(has_guard),
+                    message_ids: (messages_max > 0).then_some(ids),
+                };
+                let wanted = WantedRules { level: RECORD_VERSION, rules, is_agreed: true, may_delete: true };
+                self.shard
+                    .rules_status()
+                    .next_action(&wanted)
+                    .into_iter()
+                    .for_each(|action| self.command(action));
+            }
+            Step::ChangeProducer { is_removed } => {
+                self.command(Action::ChangeProducer(Producer { name_hash: PRODUCER, is_removed }));
+            }
+            Step::Pong { socket } => {
+                index(&self.sockets, socket).into_iter().for_each(|socket| self.pong(socket))
+            }
         }
+    }
+
+    /// Checks that the delivery audit balances.
+    pub fn check_balance(&self) {
+        let (counts, _) = self.shard.audit_sessions(0);
+        assert_eq!(counts.imbalance, 0, "{counts:?}");
     }
 
     fn command(&mut self, action: Action) {
@@ -219,6 +255,13 @@ impl World {
         }
         for _ in 0..HEALING_ROUNDS_MAX {
             self.heal_handlers();
+            // The retry guard pings until it gets a pong.
+            for socket in
+                (0..self.sockets.len()).filter(|_| self.model.published.is_some()).collect::<Vec<_>>()
+            {
+                self.read_all(socket);
+                self.pong(socket);
+            }
             while !self.appends.is_empty() {
                 self.land();
             }
@@ -237,6 +280,9 @@ impl World {
             "an attach or command never completed"
         );
         assert_eq!(self.shard.session_count(), self.model.sessions.len());
+        self.check_balance();
+        assert_eq!(self.shard.audit_sessions(0).0.owed, self.model.owed() as u64);
+        assert_eq!(self.shard.audit_hub().published, self.model.published.unwrap_or(0) as u64);
         assert_eq!(
             (self.shard.pending_notifications(), self.model.pending_notifications.len()),
             (0, 0),
@@ -330,14 +376,19 @@ impl World {
         }
         while let Some(output) = self.shard.poll_output() {
             match output {
-                Output::AbortCall(_) | Output::TooOld(_) => {}
+                // An aborted call may still respond.
+                Output::AbortCall(_) => {}
+                Output::TooOld(_) => unreachable!("the level never exceeds this build's"),
                 Output::Append { append, records } => {
                     assert!(!records.is_empty());
                     records.iter().for_each(|record| self.check_end(record));
                     self.appends.push_back((append, records));
                 }
                 Output::Opened { open_id: open, outcome } => self.on_opened(open, outcome),
-                Output::CommandDone { command, .. } => {
+                Output::CommandDone { command, outcome } => {
+                    if let Ok(CommandOutcome::NewEpoch { offset, .. }) = outcome {
+                        self.producer = Some(ProducerEpoch { name_hash: PRODUCER, offset: offset.0 });
+                    }
                     let waits = self.commands.iter().position(|waits| *waits == command);
                     assert!(waits.map(|at| self.commands.swap_remove(at)).is_some(), "answered twice");
                 }
@@ -380,7 +431,7 @@ impl World {
             groups: select_by_bits(&GROUPS, groups).filter_map(|name| GroupName::new(name).ok()).collect(),
             reconnection_token: subprotocol.is_reliable().then(|| ReconnectionToken("token".to_owned())),
             state: (roles_left_out % 4 == 3).then(|| HandlerState(Bytes::copy_from_slice(name.as_bytes()))),
-            producer: None,
+            producer: self.producer.take(),
         };
         let open = OpenId(self.id());
         self.pending_attaches.insert(open, PendingAttach::Open { name, subprotocol });
@@ -425,7 +476,16 @@ impl World {
             deliveries_read: 0,
             requested: Vec::new(),
             acked: Vec::new(),
+            ping: None,
         });
+    }
+
+    fn pong(&mut self, socket: usize) {
+        let Socket { attachment, ping, .. } = &mut self.sockets[socket];
+        if let Some(ping) = ping.take().and_then(|payload| attachment.receive_pong(&payload)) {
+            let session = attachment.session;
+            self.handle(Input::Pong(session, ping));
+        }
     }
 
     fn close(&mut self, socket: usize, end: SocketEnd) {
@@ -488,7 +548,7 @@ impl World {
                 let text = self.fresh_text(usize::from(padding));
                 let message = Upstream::SendToGroup {
                     group: group_of(group),
-                    payload: Payload { kind: PayloadKind::Text, bytes: text.into() },
+                    payload: text_payload(text),
                     metadata: Metadata::default(),
                     ack_id: ack_id(id),
                     no_echo,
@@ -510,12 +570,40 @@ impl World {
                 self.published.extend(message.ack_id().map(|id| (id, message.clone())));
                 message
             }
-            ClientRequest::Invoke => Upstream::Invoke {
-                invocation_id: "1".to_owned(),
+            ClientRequest::Retry { ack_id } => {
+                let mut retry = self.published.get(&AckId::from(ack_id)).filter(|_| !is_raw)?.clone();
+                if let Upstream::SendToGroup { ack_id, .. } | Upstream::Event { ack_id, .. } = &mut retry {
+                    *ack_id = Some(RETRY_ACK_IDS_FROM + self.id());
+                }
+                retry
+            }
+            ClientRequest::PublishWithId { id, content } => Upstream::SendToGroup {
+                group: group_of(0),
+                payload: text_payload(format!("message {id} with content {content}")),
+                metadata: Metadata::new([(MESSAGE_ID_KEY, id.to_string())]).ok()?,
+                ack_id: Some(MESSAGE_ID_ACK_IDS_FROM + self.id()).filter(|_| !is_raw),
+                no_echo: false,
+                ttl_seconds: 0,
+            },
+            ClientRequest::Transaction { groups, ack_id: id, has_sequence_id } => {
+                let message = |group: u8| TransactionMessage {
+                    group: group_of(group),
+                    payload: text_payload(self.fresh_text(0)),
+                    metadata: Metadata::default(),
+                    no_echo: group == 3,
+                    ttl_seconds: 0,
+                };
+                let messages = (0..4).filter(|bit| groups >> bit & 1 == 1).map(message).collect();
+                let sequence_id = has_sequence_id.then_some(self.sockets[socket].last_id);
+                Upstream::Transaction { messages, sequence_id, settlements: 0, ack_id: ack_id(id) }
+            }
+            ClientRequest::Invoke { id, has_payload } => Upstream::Invoke {
+                invocation_id: id.to_string(),
                 event: EventName::raw(),
-                payload: None,
+                payload: has_payload.then(|| text_payload("argument".to_owned())),
                 metadata: Metadata::default(),
             },
+            ClientRequest::Cancel { id } => Upstream::CancelInvocation { invocation_id: id.to_string() },
             ClientRequest::Stream { ack_id: id } => {
                 Upstream::Stream { stream_id: "1".to_owned(), group: None, ack_id: ack_id(id) }
             }
@@ -565,7 +653,9 @@ impl World {
         if matches!(progress, TransmitStatus::Abort | TransmitStatus::Close(_)) {
             socket.is_closed = true;
         }
-        for heard in decode_frames(socket.subprotocol.encoding(), &out[..end]) {
+        let (frames, ping) = split_off_pings(&out[..end]);
+        socket.ping = ping.or(socket.ping.take());
+        for heard in decode_frames(socket.subprotocol.encoding(), &frames) {
             socket.on_frame(heard, model, *latest);
         }
         progress
@@ -584,6 +674,10 @@ impl World {
         self.next_id += 1;
         self.next_id
     }
+}
+
+fn text_payload(text: String) -> Payload {
+    Payload { kind: PayloadKind::Text, bytes: text.into() }
 }
 
 fn pick<T>(items: &[T], number: u8) -> Option<&T> {

@@ -4,7 +4,9 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use oncewire_protocol::wire::{AckId, ErrorName, Metadata, SequenceId, TransactionMessage, Upstream};
+use oncewire_protocol::wire::{
+    AckId, Downstream, ErrorName, Metadata, SequenceId, TransactionMessage, Upstream,
+};
 
 use super::{Check, Link, RESULTS, Workload, group, text};
 use crate::coverage::Path;
@@ -68,6 +70,16 @@ impl Workload for Worker {
         });
         self.jobs.pop_front();
         self.commit_first(link, world);
+        Ok(())
+    }
+
+    fn on_response(&mut self, _link: &mut Link, world: &mut World, response: Downstream) -> Check {
+        // The ack of the attempt before the crash has already completed the job.
+        if let Downstream::Ack { error: Some(error), .. } = response
+            && matches!(error.name, ErrorName::Duplicate | ErrorName::PayloadMismatch)
+        {
+            world.cover(Path::JobCommittedBefore);
+        }
         Ok(())
     }
 
