@@ -133,9 +133,13 @@ pub async fn bind(config: &Config) -> Result<Listeners, GatewayError> {
     Ok(Listeners { http: http?, https: https?, admin: admin? })
 }
 
-/// Opens the control socket for backup requests. A failure is logged, and the gateway runs without it.
-fn bind_control_socket(config: &Config, store: &Arc<EmbeddedStore>) -> Option<ControlSocket> {
-    ControlSocket::listen(&config.data_dir, Arc::clone(store))
+/// Opens the control socket for backups and changes of rules. A failure is logged, and the gateway runs without it.
+fn bind_control_socket(
+    config: &Config,
+    store: &Arc<EmbeddedStore>,
+    engine: &Engine,
+) -> Option<ControlSocket> {
+    ControlSocket::listen(&config.data_dir, Arc::clone(store), engine.clone())
         .inspect_err(
             |error| tracing::warn!(%error, "can't open the control socket; online backups are disabled"),
         )
@@ -298,7 +302,8 @@ impl Gateway {
         let _rules_task = spawn(engine.clone().run_rules_task());
         let _audit_task = spawn(engine.clone().run_delivery_audit());
         let _storage_task = spawn(engine.clone().monitor_storage());
-        let control = storage.disk_store.as_ref().and_then(|store| bind_control_socket(&config, store));
+        let control =
+            storage.disk_store.as_ref().and_then(|store| bind_control_socket(&config, store, &engine));
         let control_task = control.map(|control| spawn(control.serve()));
         let _reload_task = self.reloader.map(|reloader| spawn(Watcher::new(reloader, None).run()));
 

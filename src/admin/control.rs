@@ -1,4 +1,5 @@
-//! The control socket: a Unix socket in the data directory for requesting a backup from a running gateway.
+//! The control socket: a Unix socket in the data directory for requesting a backup or a change of rules from
+//! a running gateway.
 //!
 //! The socket's file mode admits only the user that runs the gateway. Each connection carries one request and
 //! its response, as JSON lines:
@@ -8,6 +9,9 @@
 //! < {"hub":"chat","records":1204}
 //! < {"hub":"old","skipped":"... is damaged"}
 //! < {"done":true}                              or {"error":"..."}
+//!
+//! > {"apply_rules":{"hub":null,"dry_run":false}}
+//! < {"rules":[{"hub":"chat","changes":"...","deletes":null,"error":null}]}
 //! ```
 //! The backup is cancelled if the client disconnects.
 
@@ -21,6 +25,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use oncewire_protocol::wire::HubName;
 use serde::{Deserialize, Serialize};
 use socket2::{Domain, SockAddr, Type};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -30,6 +35,8 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use super::rules::{RulesOutcome, RulesRequest};
+use crate::engine::Engine;
 use crate::store::{CONTROL_SOCKET, EmbeddedStore, HubBackupOutcome, StoreError};
 use crate::telemetry::{AuditEntry, LogThrottle};
 
@@ -45,11 +52,11 @@ const QUEUED_RESPONSES_MAX: usize = 64;
 /// through `/proc/self/fd`.
 const ADDRESS_BYTES_MAX: usize = 100;
 
-/// An error from requesting a backup from a running gateway.
+/// An error from a request to a running gateway.
 #[derive(Debug, thiserror::Error)]
 pub enum ControlError {
     /// Connecting to the control socket or sending the request failed.
-    #[error("could not request a backup from the gateway that uses {directory}: {source}")]
+    #[error("could not reach the gateway that uses {directory}: {source}")]
     Unreachable {
         /// The data directory.
         directory: String,
@@ -59,19 +66,20 @@ pub enum ControlError {
     /// The destination path is not valid UTF-8.
     #[error("the backup path is not valid UTF-8")]
     PathNotUtf8,
-    /// The connection ended before the backup finished.
-    #[error("the gateway closed the connection before the backup was finished")]
+    /// The connection ended before the response was complete.
+    #[error("the gateway closed the connection before it had finished")]
     Disconnected,
     /// The gateway refused the request, failed to write the backup, or sent an unknown response.
     #[error("{0}")]
     Refused(String),
 }
 
-/// A backup request.
+/// A request.
 #[derive(Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct BackupRequest {
-    backup_to: String,
+#[serde(deny_unknown_fields, rename_all = "snake_case")]
+enum Request {
+    BackupTo(String),
+    ApplyRules { hub: Option<String>, dry_run: bool },
 }
 
 /// One line of the response.
@@ -81,6 +89,7 @@ enum ResponseLine {
     BackedUp { hub: String, records: u64 },
     Skipped { hub: String, skipped: String },
     Done { done: bool },
+    Rules { rules: Vec<RulesOutcome> },
     Error { error: String },
 }
 
@@ -98,6 +107,7 @@ pub struct ControlSocket {
     listener: UnixListener,
     path: PathBuf,
     store: Arc<EmbeddedStore>,
+    engine: Engine,
 }
 
 impl ControlSocket {
@@ -107,7 +117,7 @@ impl ControlSocket {
     ///
     /// # Errors
     /// Fails if the file system does not support sockets, or permission is denied.
-    pub fn listen(directory: &Path, store: Arc<EmbeddedStore>) -> io::Result<Self> {
+    pub fn listen(directory: &Path, store: Arc<EmbeddedStore>, engine: Engine) -> io::Result<Self> {
         let path = directory.join(CONTROL_SOCKET);
         match fs::remove_file(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -119,7 +129,7 @@ impl ControlSocket {
         fs::set_permissions(&path, Permissions::from_mode(0o600))?;
         socket.listen(CONNECTIONS_MAX as i32)?;
         socket.set_nonblocking(true)?;
-        Ok(Self { listener: UnixListener::from_std(OwnedFd::from(socket).into())?, path, store })
+        Ok(Self { listener: UnixListener::from_std(OwnedFd::from(socket).into())?, path, store, engine })
     }
 
     /// Serves connections forever. Dropping the future cancels any backups in progress.
@@ -129,7 +139,9 @@ impl ControlSocket {
         loop {
             tokio::select! {
                 accepted = self.listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
-                    Ok((stream, _)) => drop(connections.spawn(serve_connection(stream, Arc::clone(&self.store)))),
+                    Ok((stream, _)) => {
+                        connections.spawn(serve_connection(stream, Arc::clone(&self.store), self.engine.clone()));
+                    }
                     Err(error) => {
                         if failure_throttle.should_log(Instant::now()) {
                             tracing::warn!(%error, "accepting on the control socket failed; retrying");
@@ -150,15 +162,15 @@ impl Drop for ControlSocket {
     }
 }
 
-/// Reads one backup request, runs the backup, records it in the audit log, and writes the response. A client
+/// Reads one request, executes it, records it in the audit log, and writes the response. A client
 /// that sends no request within `REQUEST_TIMEOUT` is disconnected without a response.
-async fn serve_connection(stream: UnixStream, store: Arc<EmbeddedStore>) {
+async fn serve_connection(stream: UnixStream, store: Arc<EmbeddedStore>, engine: Engine) {
     let caller =
         stream.peer_cred().map_or_else(|_| "uid:unknown".to_owned(), |peer| format!("uid:{}", peer.uid()));
     let (reader, mut writer) = stream.into_split();
     let mut reader = BufReader::new(reader);
     let response = match timeout(REQUEST_TIMEOUT, read_request(&mut reader)).await {
-        Ok(Ok(BackupRequest { backup_to })) => {
+        Ok(Ok(Request::BackupTo(backup_to))) => {
             let audit = AuditEntry::start(caller, None, "backup", &backup_to);
             let response = run_backup(&backup_to, store, &mut reader, &mut writer).await;
             match &response {
@@ -167,6 +179,15 @@ async fn serve_connection(stream: UnixStream, store: Arc<EmbeddedStore>) {
                 None => {}
             }
             response
+        }
+        Ok(Ok(Request::ApplyRules { hub, dry_run })) => {
+            Some(match hub.as_deref().map(HubName::new).transpose() {
+                Ok(hub) => {
+                    let request = RulesRequest { caller, address: None, hub, is_dry_run: dry_run };
+                    ResponseLine::Rules { rules: request.run(&engine).await }
+                }
+                Err(error) => ResponseLine::Error { error: format!("invalid hub name: {error}") },
+            })
         }
         Ok(Err(error)) => Some(ResponseLine::Error { error }),
         Err(_) => None,
@@ -177,7 +198,7 @@ async fn serve_connection(stream: UnixStream, store: Arc<EmbeddedStore>) {
     }
 }
 
-async fn read_request(reader: &mut BufReader<OwnedReadHalf>) -> Result<BackupRequest, String> {
+async fn read_request(reader: &mut BufReader<OwnedReadHalf>) -> Result<Request, String> {
     let mut line = Vec::new();
     let mut reader = reader.take(REQUEST_BYTES_MAX);
     reader.read_until(b'\n', &mut line).await.map_err(|error| error.to_string())?;
@@ -264,26 +285,55 @@ pub fn request_backup(
     mut on_hub: impl FnMut(&str, HubBackupResult),
 ) -> Result<(), ControlError> {
     let backup_to = destination.to_str().ok_or(ControlError::PathNotUtf8)?.to_owned();
+    for response in exchange(directory, &Request::BackupTo(backup_to))? {
+        match response? {
+            ResponseLine::BackedUp { hub, records } => on_hub(&hub, HubBackupResult::BackedUp(records)),
+            ResponseLine::Skipped { hub, skipped } => on_hub(&hub, HubBackupResult::Skipped(skipped)),
+            ResponseLine::Done { .. } => return Ok(()),
+            _ => break,
+        }
+    }
+    Err(ControlError::Disconnected)
+}
+
+/// Asks the gateway that uses `directory` to give `hub`, or all hubs, the rules of its configuration. Blocks
+/// until it has responded. With `dry_run`, the changes are only listed.
+///
+/// # Errors
+/// Fails if the gateway is unreachable or refuses the request.
+pub fn request_rules(
+    directory: &Path,
+    hub: Option<&HubName>,
+    dry_run: bool,
+) -> Result<Vec<RulesOutcome>, ControlError> {
+    let request = Request::ApplyRules { hub: hub.map(HubName::to_string), dry_run };
+    match exchange(directory, &request)?.next().transpose()? {
+        Some(ResponseLine::Rules { rules }) => Ok(rules),
+        _ => Err(ControlError::Disconnected),
+    }
+}
+
+/// Sends a request, and returns the lines of the response. An error line becomes `ControlError::Refused`.
+fn exchange(
+    directory: &Path,
+    request: &Request,
+) -> Result<impl Iterator<Item = Result<ResponseLine, ControlError>> + use<>, ControlError> {
     let send_request = || -> io::Result<ClientStream> {
         let socket = socket2::Socket::new(Domain::UNIX, Type::STREAM, None)?;
         with_address(directory, |address| socket.connect(address))?;
         let mut stream = ClientStream::from(OwnedFd::from(socket));
-        writeln!(stream, "{}", serde_json::to_string(&BackupRequest { backup_to })?)?;
+        writeln!(stream, "{}", serde_json::to_string(request)?)?;
         Ok(stream)
     };
     let stream = send_request()
         .map_err(|source| ControlError::Unreachable { directory: directory.display().to_string(), source })?;
-    for line in io::BufReader::new(stream).lines() {
+    Ok(io::BufReader::new(stream).lines().map(|line| {
         let line = line.map_err(|_| ControlError::Disconnected)?;
-        let response = serde_json::from_str(&line);
-        match response.map_err(|_| ControlError::Refused(format!("unexpected response: {line}")))? {
-            ResponseLine::BackedUp { hub, records } => on_hub(&hub, HubBackupResult::BackedUp(records)),
-            ResponseLine::Skipped { hub, skipped } => on_hub(&hub, HubBackupResult::Skipped(skipped)),
-            ResponseLine::Done { .. } => return Ok(()),
-            ResponseLine::Error { error } => return Err(ControlError::Refused(error)),
+        match serde_json::from_str(&line) {
+            Ok(ResponseLine::Error { error }) => Err(ControlError::Refused(error)),
+            response => response.map_err(|_| ControlError::Refused(format!("unexpected response: {line}"))),
         }
-    }
-    Err(ControlError::Disconnected)
+    }))
 }
 
 /// Calls `operation` with the address of the control socket in `directory`. If the path is too long for a
@@ -327,7 +377,8 @@ mod tests {
             directory.push("x".repeat(50));
         }
         let store = Arc::new(EmbeddedStore::open(&directory, |_| Durability::Sync).unwrap());
-        let control = ControlSocket::listen(&directory, store).unwrap();
+        let engine = Engine::new(Arc::default(), store.clone(), oncewire_protocol::log::BootId(1));
+        let control = ControlSocket::listen(&directory, store, engine).unwrap();
         TestServer { directory, temp_dir, task: tokio::spawn(control.serve()) }
     }
 
@@ -372,6 +423,7 @@ mod tests {
             (&b"{\"backup_to\":\"relative\"}\n"[..], "is not an absolute path"),
             (b"{\"backup_to\":\"/x\",\"more\":1}\n", "invalid request"),
             (b"nonsense\n", "invalid request"),
+            (b"{\"apply_rules\":{\"hub\":\"1 2\",\"dry_run\":false}}\n", "invalid hub name"),
         ] {
             let response = send_request(&server, line.to_vec()).await;
             assert!(response.starts_with("{\"error\":") && response.contains(expected), "{response}");

@@ -1,11 +1,12 @@
 //! Health checks, metrics, backups and the admin API.
 //!
 //! Health checks and metrics need no authentication. The [`api`] needs the admin key. Backups are requested
-//! over a Unix socket in the data directory.
+//! over a Unix socket in the data directory. A change of [`rules`] can be confirmed in both ways.
 
 pub mod api;
 pub mod control;
 pub mod metrics;
+pub mod rules;
 
 use std::sync::Arc;
 

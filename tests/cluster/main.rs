@@ -19,6 +19,8 @@ mod log;
 mod lost_history;
 mod nodes;
 mod rest;
+mod rules;
 mod startup;
 mod status;
 mod telemetry;
+mod upgrade;

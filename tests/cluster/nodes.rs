@@ -54,6 +54,11 @@ impl Cluster {
         Self { nats, config }
     }
 
+    /// Returns the text of the gateways' configuration file.
+    pub fn settings(&self) -> String {
+        fs::read_to_string(self.config.path()).unwrap()
+    }
+
     /// Loads the gateways' configuration file.
     pub fn config(&self) -> Config {
         Config::load(Some(self.config.path()), Overrides::default()).unwrap()

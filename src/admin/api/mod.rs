@@ -1,5 +1,5 @@
 //! The admin API and the admin page, served on the admin listener. Operators use them to inspect and close
-//! sessions.
+//! sessions, and to confirm changes of rules.
 //!
 //! This module checks the admin key and limits the cost of each request. It never sees message payloads.
 
@@ -10,6 +10,7 @@ mod lists;
 mod overview;
 mod page;
 pub mod responses;
+mod rules;
 #[cfg(test)]
 mod tests;
 
@@ -32,6 +33,7 @@ pub fn router(health: Health) -> (Router, impl Future<Output = ()>) {
     let access = Arc::new(Access::new(engine.current_config().clone()));
     let lists = Arc::new(Lists::new(engine.clone()));
     let sampler = Arc::new(Sampler::new(health));
+    let rules_route = get(rules::changes).post(rules::changes).with_state(engine.clone());
     let connection_route = get(connection::show).delete(connection::close).with_state(engine);
     let api = Router::new()
         .route("/admin/api/overview", get(overview::show).with_state(Arc::clone(&sampler)))
@@ -40,6 +42,7 @@ pub fn router(health: Health) -> (Router, impl Future<Output = ()>) {
         .route("/admin/api/audits", get(lists::audits))
         .route("/admin/api/ended-sessions", get(lists::ended_sessions))
         .route("/admin/api/hubs/{hub}/connections/{id}", connection_route)
+        .route("/admin/api/rule-changes", rules_route)
         .route("/admin/api/{*other}", any(async || AdminError::NoSuchOperation))
         .method_not_allowed_fallback(async || AdminError::NoSuchOperation)
         .route_layer(from_fn_with_state(access, access::authorize))

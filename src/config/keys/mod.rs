@@ -78,7 +78,8 @@ config_tables! {
         /// The key for the admin page and its API, at `/admin/` on `admin_listen`. They are off if it is unset. It
         /// must have at least 32 bytes and differ from the access keys.
         ///
-        /// Danger: it reveals user and group names and allows closing connections, and it travels over plain HTTP.
+        /// Danger: it reveals user and group names, allows closing connections and confirming changes of rules, and
+        /// it travels over plain HTTP.
         admin_key: Option<Secret> = None, example: "{file:/etc/oncewire/admin-key}", reloadable: true;
 
         /// PEM file with the TLS certificate, followed by its intermediate certificates. Setting it turns TLS on.

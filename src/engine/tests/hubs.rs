@@ -13,10 +13,10 @@ use crate::store::EmbeddedStore;
 /// Long enough for any step on a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Closes an idle hub at the first sweep and removes it at the next.
-const REMOVE_IMMEDIATELY: HubRetention =
+pub(super) const REMOVE_IMMEDIATELY: HubRetention =
     HubRetention { close_after: Duration::ZERO, remove_after: Duration::ZERO };
 /// Closes an idle hub at the first sweep and keeps its data.
-const CLOSE_IMMEDIATELY: HubRetention =
+pub(super) const CLOSE_IMMEDIATELY: HubRetention =
     HubRetention { close_after: Duration::ZERO, remove_after: Duration::from_secs(24 * 60 * 60) };
 
 /// Disables the idempotency window, so that only the retention times keep an empty hub.
@@ -36,7 +36,7 @@ async fn engine(directory: &TempDir, boot: u128, config: Config, retention: HubR
 }
 
 /// Counts the files in the `hubs` directory that this process has open.
-fn open_files(directory: &TempDir) -> usize {
+pub(super) fn open_files(directory: &TempDir) -> usize {
     let hubs_dir = std::fs::canonicalize(directory.path()).unwrap().join("hubs");
     let open = std::fs::read_dir("/proc/self/fd").unwrap();
     let targets = open.filter_map(|entry| std::fs::read_link(entry.unwrap().path()).ok());
@@ -44,7 +44,7 @@ fn open_files(directory: &TempDir) -> usize {
 }
 
 /// Sweeps the hubs until `condition` holds.
-async fn sweep_until(engine: &Engine, condition: impl Fn() -> bool) {
+pub(super) async fn sweep_until(engine: &Engine, condition: impl Fn() -> bool) {
     let sweeps = async {
         while !condition() {
             engine.sweep_hubs().await;

@@ -25,6 +25,7 @@ mod commands;
 mod handler_calls;
 mod hubs;
 mod restart;
+mod rules;
 mod stored_hubs;
 
 /// A store whose appends wait for permits and fail on demand.

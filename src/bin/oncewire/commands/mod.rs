@@ -5,12 +5,14 @@
 //! the argument types are the `--help` texts.
 
 mod about;
+mod admin_client;
 mod client;
 mod cluster;
 mod config;
 mod dev;
 mod health;
 mod log;
+mod rules;
 mod serve;
 mod token;
 mod top;
@@ -41,6 +43,7 @@ pub fn run() -> Result<(), Failure> {
         Command::Token(args) => token::run(&args),
         Command::Top(args) => top::run(&args),
         Command::Config(command) => config::run(&command),
+        Command::Rules(command) => rules::run(&command),
         Command::Health(args) => health::run(&args),
         Command::Log(command) => log::run(&command),
         Command::Audit(args) => log::audit(&args),
@@ -85,6 +88,9 @@ enum Command {
     /// Check or show the configuration, or print a sample.
     #[command(subcommand)]
     Config(config::ConfigCommand),
+    /// Confirm a change of the hubs' rules.
+    #[command(subcommand)]
+    Rules(Box<rules::RulesCommand>),
     /// Check whether a gateway is ready. The exit code is 0 if it is, and 1 if not.
     Health(health::HealthArgs),
     /// Inspect, verify, back up or remove stored hubs.

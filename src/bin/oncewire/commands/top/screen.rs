@@ -4,7 +4,7 @@ use console::{Style, style};
 use indicatif::{HumanBytes, HumanCount};
 use oncewire::admin::api::responses::{Connection, List, Overview, Sample};
 
-use super::admin_client::Snapshot;
+use super::snapshot::Snapshot;
 use super::table::{Cell, Table, count_cell, number_cell, text_cell};
 use crate::commands::client::escape_controls;
 

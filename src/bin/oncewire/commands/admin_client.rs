@@ -1,33 +1,61 @@
-//! Fetches the data for `top` from the admin API.
+//! A client for a gateway's admin API.
 
 use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::anyhow;
-use axum::http::Request;
 use axum::http::header::AUTHORIZATION;
+use axum::http::{Method, Request};
 use bytes::Bytes;
-use oncewire::admin::api::responses::{Connection, EndedSession, ErrorBody, Group, List, Overview};
-use oncewire::config::{Config, DEVELOPMENT_ADMIN_PORT, Overrides, Secret};
+use clap::Args;
+use oncewire::admin::api::responses::ErrorBody;
+use oncewire::config::{Config, DEVELOPMENT_ADMIN_PORT, Overrides, Secret, parse_public_url};
 use oncewire::http::{HttpClient, Limits};
-use oncewire_protocol::wire::HubName;
 use serde::de::DeserializeOwned;
 use url::Url;
 
-use super::TopArgs;
+use crate::args::parse_secret;
 use crate::commands::client::escape_controls;
 use crate::failure::{Failure, usage_failure};
 
 /// The timeout and the maximum response size of each admin request.
 const LIMITS: Limits = Limits { timeout: Duration::from_secs(15), body_bytes_max: 4 << 20 };
 
-/// The data for one screen.
-pub struct Snapshot {
-    pub overview: Overview,
-    /// The sessions, ordered by the size of their outboxes.
-    pub connections: List<Connection>,
-    pub groups: List<Group>,
-    pub ended_sessions: List<EndedSession>,
+/// The flags with which a command finds a gateway's admin API.
+#[derive(Debug, Args)]
+pub struct AdminArgs {
+    /// URL of the admin listener. In a cluster, any gateway will do [default: admin_listen from the
+    /// configuration file, else http://127.0.0.1:7081]
+    #[arg(long, value_name = "URL", env = "ONCEWIRE_ADMIN_URL", value_parser = parse_public_url)]
+    pub url: Option<Url>,
+
+    /// Admin key of the gateway; not needed for oncewire dev. Prefer the variable, because other users can
+    /// see the command line
+    #[arg(long, value_name = "KEY", env = "ONCEWIRE_ADMIN_KEY", hide_env_values = true, value_parser = parse_secret)]
+    admin_key: Option<Secret>,
+
+    /// Configuration file of the gateway, to read admin_listen and admin_key from
+    #[arg(long, value_name = "FILE", env = "ONCEWIRE_CONFIG")]
+    config: Option<PathBuf>,
+
+    /// The gateway's admin address. Reading its variable lets the command run without flags in the gateway's
+    /// container
+    #[arg(long, value_name = "ADDRESS:PORT", env = "ONCEWIRE_ADMIN_LISTEN", hide = true)]
+    admin_listen: Option<SocketAddr>,
+
+    /// Certificates to trust, in PEM, if a proxy serves the admin listener over HTTPS
+    #[arg(long, value_name = "FILE")]
+    tls_ca: Option<PathBuf>,
+}
+
+impl AdminArgs {
+    /// Loads the gateway's configuration, as far as it is needed to reach the gateway.
+    pub fn load_config(&self) -> Result<Config, Failure> {
+        let (admin_key, admin_listen) = (self.admin_key.clone(), self.admin_listen);
+        let overrides = Overrides { admin_key, admin_listen, ..Overrides::default() };
+        Config::load_for_admin(self.config.as_deref(), overrides).map_err(usage_failure)
+    }
 }
 
 /// A client for the admin API of one gateway.
@@ -35,16 +63,12 @@ pub struct AdminClient {
     client: HttpClient,
     url: Url,
     admin_key: Option<Secret>,
-    /// Limits the lists to this hub.
-    hub: Option<HubName>,
 }
 
 impl AdminClient {
     /// Creates a client from the flags and the configuration file. Does not connect yet.
-    pub fn new(args: &TopArgs) -> Result<Self, Failure> {
-        let (admin_key, admin_listen) = (args.admin_key.clone(), args.admin_listen);
-        let overrides = Overrides { admin_key, admin_listen, ..Overrides::default() };
-        let config = Config::load_for_admin(args.config.as_deref(), overrides).map_err(usage_failure)?;
+    pub fn new(args: &AdminArgs) -> Result<Self, Failure> {
+        let config = args.load_config()?;
         let url = match &args.url {
             Some(url) => url.clone(),
             None => {
@@ -53,30 +77,23 @@ impl AdminClient {
         };
         let client =
             HttpClient::new(url.scheme() == "https", args.tls_ca.as_deref()).map_err(usage_failure)?;
-        Ok(Self { client, url, admin_key: config.admin_key, hub: args.hub.clone() })
-    }
-
-    /// Fetches the overview, and up to 100 rows of each list.
-    pub async fn fetch_snapshot(&self) -> Result<Snapshot, Failure> {
-        let hub = self.hub.as_ref().map(|hub| ("hub", hub.as_str()));
-        let list_query: Vec<_> = hub.into_iter().chain([("limit", "100")]).collect();
-        Ok(Snapshot {
-            overview: self.get("overview", &[]).await?,
-            connections: self.get("connections", &[&list_query[..], &[("order", "outbox")]].concat()).await?,
-            groups: self.get("groups", &list_query).await?,
-            ended_sessions: self.get("ended-sessions", &list_query).await?,
-        })
+        Ok(Self { client, url, admin_key: config.admin_key })
     }
 
     /// Requests `/admin/api/{operation}` and parses the JSON response.
-    async fn get<T: DeserializeOwned>(&self, operation: &str, query: &[(&str, &str)]) -> Result<T, Failure> {
+    pub async fn call<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        operation: &str,
+        query: &[(&str, &str)],
+    ) -> Result<T, Failure> {
         // The user may have given the URL of the admin page, so strip a trailing `/admin`.
         let prefix = self.url.path().trim_end_matches('/');
         let prefix = prefix.strip_suffix("/admin").unwrap_or(prefix);
         let origin = self.url.origin().ascii_serialization();
         let url = Url::parse_with_params(&format!("{origin}{prefix}/admin/api/{operation}"), query)
             .map_err(usage_failure)?;
-        let mut request = Request::get(url.as_str());
+        let mut request = Request::builder().method(method).uri(url.as_str());
         if let Some(admin_key) = &self.admin_key {
             request = request.header(AUTHORIZATION, format!("Bearer {}", admin_key.expose()));
         }

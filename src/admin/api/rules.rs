@@ -1,0 +1,33 @@
+//! The admin API's handler for `oncewire rules apply`.
+
+use std::net::SocketAddr;
+
+use axum::Json;
+use axum::extract::{ConnectInfo, State};
+use axum::http::{Method, Uri};
+
+use super::connection::parse_hub_name;
+use super::error::AdminError;
+use crate::admin::rules::{RulesOutcome, RulesRequest};
+use crate::engine::Engine;
+use crate::query::{Parameter, parameters};
+
+/// Handles `/admin/api/rule-changes`. `POST` makes the changes, and `GET` only lists them.
+pub(super) async fn changes(
+    State(engine): State<Engine>,
+    ConnectInfo(peer): ConnectInfo<SocketAddr>,
+    method: Method,
+    uri: Uri,
+) -> Result<Json<Vec<RulesOutcome>>, AdminError> {
+    let mut hub = None;
+    for Parameter { name, value, .. } in parameters(uri.query().unwrap_or_default()) {
+        if name != "hub" || hub.replace(parse_hub_name(&value)?).is_some() {
+            return Err(AdminError::BadRequest("The only parameter is hub, at most once.".to_owned()));
+        }
+    }
+    if engine.is_isolated() {
+        return Err(AdminError::Unavailable);
+    }
+    let (caller, is_dry_run) = ("key:admin".to_owned(), method != Method::POST);
+    Ok(Json(RulesRequest { caller, address: Some(peer.ip()), hub, is_dry_run }.run(&engine).await))
+}

@@ -1,0 +1,71 @@
+//! Gives hubs the rules of this gateway's configuration, for `oncewire rules apply`. The request comes from the
+//! admin API or the control socket.
+
+use std::net::IpAddr;
+
+use futures_util::stream::{self, StreamExt};
+use oncewire_protocol::wire::HubName;
+use serde::{Deserialize, Serialize};
+
+use crate::engine::{CommandError, Engine, RulesChange};
+use crate::telemetry::AuditEntry;
+
+/// The maximum number of hubs that are changed at the same time. Closed hubs have to be started for it.
+const CONCURRENT_HUBS_MAX: usize = 4;
+
+/// The outcome for a hub whose rules differ from the configuration, or that could not be checked.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct RulesOutcome {
+    /// The hub's name.
+    pub hub: String,
+    /// The keys that change, with their old and new values. Empty if the hub could not be checked.
+    pub changes: String,
+    /// A description of the data that the change deletes, if any.
+    pub deletes: Option<String>,
+    /// The reason why the hub could not be checked or changed, if any.
+    pub error: Option<String>,
+}
+
+/// An authenticated request to change rules.
+pub(super) struct RulesRequest {
+    /// The caller's name in the audit log.
+    pub caller: String,
+    pub address: Option<IpAddr>,
+    /// The only hub to change. `None` means all, including closed ones.
+    pub hub: Option<HubName>,
+    /// If true, the changes are only listed.
+    pub is_dry_run: bool,
+}
+
+impl RulesRequest {
+    /// Makes the changes, with one audit line each. Returns their outcomes, sorted by hub.
+    pub(super) async fn run(&self, engine: &Engine) -> Vec<RulesOutcome> {
+        let hubs = self.hub.clone().map_or_else(|| engine.hub_names(), |hub| vec![hub]);
+        let outcomes = stream::iter(hubs).map(|hub| self.run_on(engine, hub)).buffered(CONCURRENT_HUBS_MAX);
+        outcomes.filter_map(std::future::ready).collect().await
+    }
+
+    async fn run_on(&self, engine: &Engine, name: HubName) -> Option<RulesOutcome> {
+        let mut outcome = RulesOutcome { hub: name.to_string(), ..RulesOutcome::default() };
+        let result = match engine.plan_rules_change(&name).await.transpose()? {
+            Ok(change) => {
+                (outcome.changes, outcome.deletes) = (change.changes.clone(), change.deletes.clone());
+                if self.is_dry_run { Ok(()) } else { self.apply(engine, &name, &change).await }
+            }
+            Err(error) => Err(error),
+        };
+        Some(RulesOutcome { error: result.err().map(|error| error.to_string()), ..outcome })
+    }
+
+    async fn apply(&self, engine: &Engine, name: &HubName, change: &RulesChange) -> Result<(), CommandError> {
+        let mut audit = AuditEntry::start(&self.caller, self.address, "apply_rules", name);
+        let deletes = change.deletes.as_deref().unwrap_or("nothing");
+        audit.set_details(format_args!("{}; deletes {deletes}", change.changes));
+        let result = engine.apply_rules_change(name, change).await;
+        match &result {
+            Ok(()) => audit.succeeded(),
+            Err(error) => audit.failed(error),
+        }
+        result
+    }
+}

@@ -1,0 +1,84 @@
+//! `oncewire rules apply`: asks a running gateway to give its hubs the rules of its configuration.
+
+use std::path::PathBuf;
+
+use anyhow::anyhow;
+use axum::http::Method;
+use clap::{Args, Subcommand};
+use oncewire::admin::control::request_rules;
+use oncewire::admin::rules::RulesOutcome;
+use oncewire::store::CONTROL_SOCKET;
+use oncewire_protocol::wire::HubName;
+
+use super::admin_client::{AdminArgs, AdminClient};
+use super::client::escape_controls;
+use crate::failure::{Failure, print};
+use crate::process::block_on;
+
+/// The subcommands of `rules`.
+#[derive(Debug, Subcommand)]
+pub enum RulesCommand {
+    /// Give hubs the rules that a running gateway is configured with, even if that deletes message ids.
+    #[command(
+        after_help = "The command uses the gateway's admin listener. Without one, it uses the data directory of a\n\
+                            disk store, and must run as the gateway's user. The exit code is 1 if a hub was not changed."
+    )]
+    Apply(ApplyArgs),
+}
+
+/// Arguments of `rules apply`.
+#[derive(Debug, Args)]
+pub struct ApplyArgs {
+    #[command(flatten)]
+    admin: AdminArgs,
+
+    /// Data directory of the gateway, if it has no admin listener [default: data_dir from the configuration
+    /// file, else ./data]
+    #[arg(long, value_name = "DIR", env = "ONCEWIRE_DATA_DIR")]
+    data_dir: Option<PathBuf>,
+
+    /// Change only this hub [default: all hubs]
+    #[arg(long, value_name = "HUB", value_parser = HubName::new)]
+    hub: Option<HubName>,
+
+    /// List the changes and the data that they delete, but make none
+    #[arg(long)]
+    dry_run: bool,
+}
+
+/// Makes or lists the changes, and prints them. Fails if a hub could not be checked or changed.
+pub fn run(RulesCommand::Apply(args): &RulesCommand) -> Result<(), Failure> {
+    let outcomes = request(args)?;
+    if outcomes.is_empty() {
+        return print("nothing to change: no hub's rules differ from the gateway's configuration");
+    }
+    for RulesOutcome { hub, changes, deletes, error } in &outcomes {
+        let state = match error {
+            Some(error) => &format!("failed: {error}"),
+            None if args.dry_run => "would change",
+            None => "changed",
+        };
+        print(&escape_controls(&format!("hub {hub}: {state}")))?;
+        let deletes = deletes.iter().map(|data| format!("deletes {data}"));
+        for line in changes.split_terminator(", ").map(str::to_owned).chain(deletes) {
+            print(&format!("  {}", escape_controls(&line)))?;
+        }
+    }
+    match outcomes.iter().filter(|outcome| outcome.error.is_some()).count() {
+        0 => Ok(()),
+        count => Err(anyhow!("hubs that failed: {count}").into()),
+    }
+}
+
+fn request(args: &ApplyArgs) -> Result<Vec<RulesOutcome>, Failure> {
+    let config = args.admin.load_config()?;
+    let has_admin_api =
+        args.admin.url.is_some() || config.admin_listen.is_some() && config.admin_key.is_some();
+    let data_dir = args.data_dir.as_ref().unwrap_or(&config.data_dir);
+    if !has_admin_api && (args.data_dir.is_some() || data_dir.join(CONTROL_SOCKET).exists()) {
+        return Ok(request_rules(data_dir, args.hub.as_ref(), args.dry_run)?);
+    }
+    let method = if args.dry_run { Method::GET } else { Method::POST };
+    let query = Vec::from_iter(args.hub.as_ref().map(|hub| ("hub", hub.as_str())));
+    block_on(async { AdminClient::new(&args.admin)?.call(method, "rule-changes", &query).await })
+}

@@ -1,0 +1,33 @@
+//! Fetches the data for `top` from the admin API.
+
+use axum::http::Method;
+use oncewire::admin::api::responses::{Connection, EndedSession, Group, List, Overview};
+use oncewire_protocol::wire::HubName;
+
+use crate::commands::admin_client::AdminClient;
+use crate::failure::Failure;
+
+/// The data for one screen.
+pub struct Snapshot {
+    pub overview: Overview,
+    /// The sessions, ordered by the size of their outboxes.
+    pub connections: List<Connection>,
+    pub groups: List<Group>,
+    pub ended_sessions: List<EndedSession>,
+}
+
+impl Snapshot {
+    /// Fetches the overview, and up to 100 rows of each list. `hub` limits the lists to that hub.
+    pub async fn fetch(client: &AdminClient, hub: Option<&HubName>) -> Result<Self, Failure> {
+        let hub = hub.map(|hub| ("hub", hub.as_str()));
+        let list_query: Vec<_> = hub.into_iter().chain([("limit", "100")]).collect();
+        Ok(Self {
+            overview: client.call(Method::GET, "overview", &[]).await?,
+            connections: client
+                .call(Method::GET, "connections", &[&list_query[..], &[("order", "outbox")]].concat())
+                .await?,
+            groups: client.call(Method::GET, "groups", &list_query).await?,
+            ended_sessions: client.call(Method::GET, "ended-sessions", &list_query).await?,
+        })
+    }
+}

@@ -1,0 +1,242 @@
+//! The feature level and rules of a single gateway's hubs, and hubs with lasting state.
+
+use oncewire_protocol::log::{Audience, Producer, RECORD_VERSION, Selection, Sent};
+use tempfile::TempDir;
+
+use super::hubs::{CLOSE_IMMEDIATELY, REMOVE_IMMEDIATELY, open_files, sweep_until};
+use super::restart::store;
+use super::*;
+
+const FENCE: Action = Action::ChangeProducer(Producer { name_hash: 1, is_removed: false });
+const REMOVE_PRODUCER: Action = Action::ChangeProducer(Producer { name_hash: 1, is_removed: true });
+
+fn without_ids() -> Config {
+    Config { idempotency_window_seconds: 0, hub_shards: 2, ..Config::default() }
+}
+
+fn with_ids() -> Config {
+    Config { message_id_metadata: Some("id".to_owned()), ..without_ids() }
+}
+
+/// Starts an engine and its stored hubs, with a clock that is `seconds_later` ahead.
+async fn start(store: impl Store, config: Config, hub_retention: HubRetention, seconds_later: u64) -> Engine {
+    let options = EngineOptions {
+        checkpoint_config: CheckpointConfig { idle_delay_ms: 0, ..CheckpointConfig::default() },
+        hub_retention,
+        start_time: wall_clock().plus_seconds(seconds_later),
+        ..EngineOptions::default()
+    };
+    let engine = Engine::with_options(Arc::new(config), Arc::new(store), BootId(rand::random()), options);
+    engine.start_stored_hubs().await.unwrap().wait().await;
+    engine
+}
+
+fn send_with(key: &str, id: &str) -> Action {
+    Action::Send(Sent {
+        selection: Selection::unfiltered(Audience::All),
+        ttl_seconds: 0,
+        payload: Payload { kind: PayloadKind::Text, bytes: Bytes::from_static(b"hi") },
+        metadata: Metadata::new([(key, id)]).unwrap(),
+    })
+}
+
+async fn execute(engine: &Engine, action: Action) -> CommandOutcome {
+    engine.get_or_create_hub(&hub_name()).await.unwrap().execute(action, None).await.unwrap()
+}
+
+async fn is_duplicate(engine: &Engine) -> bool {
+    execute(engine, send_with("id", "1")).await == CommandOutcome::Duplicate
+}
+
+async fn sweep_often(engine: &Engine) {
+    for _ in 0..20 {
+        engine.sweep_hubs().await;
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+}
+
+async fn reload(engine: &Engine, config: Config) {
+    engine.current_config().set(config);
+    engine.check_all_rules().await;
+}
+
+fn difference(engine: &Engine) -> Option<String> {
+    engine.hub_rules().remove(0).1.difference.map(|difference| difference.to_string())
+}
+
+#[tokio::test]
+async fn only_actions_that_leave_state_create_a_hub() {
+    let engine = start(MemoryStore::default(), with_ids(), REMOVE_IMMEDIATELY, 0).await;
+    let actions =
+        [FENCE, send_with("ID", "1"), send_with("id", ""), send_with("other", "1"), REMOVE_PRODUCER];
+    let creates_hub = || actions.each_ref().map(|action| engine.creates_hub(&hub_name(), action));
+    assert_eq!(creates_hub(), [true, true, false, false, false]);
+    reload(&engine, without_ids()).await;
+    assert_eq!(creates_hub(), [true, false, false, false, false]);
+}
+
+#[tokio::test]
+async fn a_hub_on_disk_is_kept_until_its_ids_expire_whatever_the_configuration() {
+    let directory = TempDir::new().unwrap();
+    let engine = start(store(directory.path()).await, with_ids(), REMOVE_IMMEDIATELY, 0).await;
+    assert!(!is_duplicate(&engine).await);
+    sweep_until(&engine, || open_files(&directory) == 0).await;
+    sweep_often(&engine).await;
+    assert!(is_duplicate(&engine).await);
+    engine.close().await.unwrap();
+    drop(engine);
+
+    let engine = start(store(directory.path()).await, without_ids(), REMOVE_IMMEDIATELY, 0).await;
+    sweep_often(&engine).await;
+    assert!(is_duplicate(&engine).await);
+    engine.close().await.unwrap();
+    drop(engine);
+
+    let engine = start(store(directory.path()).await, with_ids(), REMOVE_IMMEDIATELY, 301).await;
+    sweep_until(&engine, || !directory.path().join("hubs/chat").exists()).await;
+}
+
+#[tokio::test]
+async fn a_hub_is_kept_until_its_last_producer_is_removed() {
+    let directory = TempDir::new().unwrap();
+    for engine in [
+        start(MemoryStore::default(), without_ids(), REMOVE_IMMEDIATELY, 0).await,
+        start(store(directory.path()).await, without_ids(), REMOVE_IMMEDIATELY, 0).await,
+    ] {
+        execute(&engine, FENCE).await;
+        sweep_often(&engine).await;
+        assert_eq!(engine.hub_names(), [hub_name()]);
+        execute(&engine, REMOVE_PRODUCER).await;
+        sweep_until(&engine, || engine.hub_names().is_empty()).await;
+    }
+}
+
+#[tokio::test]
+async fn a_hub_in_memory_with_ids_is_not_evicted() {
+    let config =
+        Config { store: crate::config::Store::Memory, message_memory_bytes_max: 1 << 20, ..with_ids() };
+    let engine = start(MemoryStore::default(), config, CLOSE_IMMEDIATELY, 0).await;
+    assert!(!is_duplicate(&engine).await);
+    for number in 0..300 {
+        let name = format!("other{number}");
+        let principal = Principal::new(Some(&oncewire_protocol::wire::UserId::new(&name)), None);
+        let name = HubName::new(&name).unwrap();
+        engine.open_hub_for(&name, principal, |_| Ok::<_, HubUnavailable>(())).await.unwrap();
+    }
+    assert_eq!(engine.hub_names().len(), 256, "other hubs were evicted");
+    assert!(is_duplicate(&engine).await);
+}
+
+#[tokio::test]
+async fn each_destructive_change_waits_for_a_confirmation_also_in_a_closed_hub() {
+    for (destructive, deletes_all) in [
+        (without_ids(), true),
+        (Config { message_id_metadata: Some("other".to_owned()), ..with_ids() }, true),
+        (Config { message_id_window_seconds: 299, ..with_ids() }, false),
+        (Config { message_id_messages_max: 99_999, ..with_ids() }, false),
+    ] {
+        let directory = TempDir::new().unwrap();
+        let engine = start(store(directory.path()).await, with_ids(), CLOSE_IMMEDIATELY, 0).await;
+        assert!(!is_duplicate(&engine).await);
+        let destructive = Config { retry_guard_seconds: 10, ..destructive };
+        sweep_until(&engine, || open_files(&directory) == 0).await;
+        reload(&engine, destructive.clone()).await;
+        assert!(difference(&engine).unwrap().contains("oncewire rules apply"));
+        assert!(is_duplicate(&engine).await);
+        assert_eq!(engine.hub_rules()[0].1.rules, with_ids().rules("chat"), "no part of the change is made");
+
+        sweep_until(&engine, || open_files(&directory) == 0).await;
+        let change = engine.plan_rules_change(&hub_name()).await.unwrap().unwrap();
+        assert_eq!(change.deletes.as_ref().unwrap().starts_with("all"), deletes_all);
+        engine.apply_rules_change(&hub_name(), &change).await.unwrap();
+        assert_eq!((difference(&engine), &engine.hub_rules()[0].1.rules), (None, &destructive.rules("chat")));
+        assert_eq!(is_duplicate(&engine).await, !deletes_all);
+        assert_eq!(engine.apply_rules_change(&hub_name(), &change).await, Err(CommandError::Outdated));
+    }
+}
+
+#[tokio::test]
+async fn a_development_gateway_confirms_a_destructive_change_by_itself() {
+    let engine = start(MemoryStore::default(), with_ids(), CLOSE_IMMEDIATELY, 0).await;
+    assert!(!is_duplicate(&engine).await);
+    reload(&engine, Config { confirms_rule_changes: true, ..without_ids() }).await;
+    assert!(!is_duplicate(&engine).await);
+}
+
+/// A store whose log refuses version 3 records while the flag is set, as if even its reserve were used up.
+#[derive(Clone, Default)]
+struct FullStore(Arc<(MemoryStore, AtomicBool)>);
+
+impl Interceptor for FullStore {
+    fn append(
+        &self,
+        log: &Arc<dyn Log>,
+        records: Vec<Arc<Record>>,
+    ) -> BoxFuture<'static, Result<(), StoreError>> {
+        assert!(records.iter().all(|record| record.body.is_essential()));
+        if !self.0.1.load(Ordering::Relaxed) || records[0].version() < 3 {
+            return log.append(records);
+        }
+        let cause = StoreErrorCause::Full("a test".to_owned());
+        std::future::ready(Err(StoreError { certainty: FailureCertainty::Definite, cause })).boxed()
+    }
+}
+
+impl Store for FullStore {
+    fn open(&self, hub: &HubName) -> BoxFuture<'_, Result<Arc<dyn Log>, StoreError>> {
+        self.0.0.open(hub).map(|log| Ok(intercept(log?, self.clone()))).boxed()
+    }
+
+    fn exists(&self, hub: &HubName) -> BoxFuture<'_, Result<bool, StoreError>> {
+        self.0.0.exists(hub)
+    }
+
+    fn secret(&self) -> BoxFuture<'_, Result<[u8; 32], StoreError>> {
+        self.0.0.secret()
+    }
+
+    fn remove(&self, hub: &HubName) -> BoxFuture<'_, Result<(), StoreError>> {
+        self.0.0.remove(hub)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_hub_starts_on_a_full_store_and_gets_its_rules_from_the_first_free_space() {
+    let store = FullStore::default();
+    store.0.1.store(true, Ordering::Relaxed);
+    let engine = start(store.clone(), with_ids(), CLOSE_IMMEDIATELY, 0).await;
+    tokio::spawn(engine.clone().run_rules_task());
+    engine.get_or_create_hub(&hub_name()).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    assert_eq!(engine.hub_rules()[0].1.level, 2);
+    store.0.1.store(false, Ordering::Relaxed);
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!(engine.hub_rules()[0].1.rules, with_ids().rules("chat"));
+}
+
+#[tokio::test]
+async fn a_single_gateway_exits_at_a_level_above_its_version() {
+    let directory = TempDir::new().unwrap();
+    let (store, booted) =
+        (store(directory.path()).await, Shard::booted_record(BootId(1), wall_clock(), false));
+    let mut level = Record { body: Body::Level(RECORD_VERSION + 1), ..booted.clone() };
+    level.key.append.counter += 1;
+    store.open(&hub_name()).await.unwrap().append(vec![Arc::new(booted), Arc::new(level)]).await.unwrap();
+    let engine = Engine::new(Arc::default(), Arc::new(store), BootId(2));
+    engine.start_stored_hubs().await.unwrap();
+    assert!(matches!(engine.wait_for_fatal_error().await, FatalError::VersionTooOld(..)));
+}
+
+#[test]
+fn a_stored_response_is_no_larger_than_what_nats_is_known_to_accept() {
+    let bytes_max = |store, bytes| {
+        let config =
+            Config { store, websocket_message_bytes_max: bytes, http_body_bytes_max: 0, ..without_ids() };
+        shard_config(&config, &hub_name()).response_bytes_max
+    };
+    let (disk, nats) = (crate::config::Store::Disk, crate::config::Store::Nats);
+    assert_eq!(
+        [bytes_max(disk, 1000), bytes_max(nats, 1000), bytes_max(nats, 2 << 20)],
+        [1 << 20, 1000, 1 << 20]
+    );
+}
