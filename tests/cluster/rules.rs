@@ -13,7 +13,7 @@ use crate::support::*;
 pub const IDS: &str = "message_id_metadata = 'Message-Id'\n";
 const GUARD: &str = "retry_guard_seconds = 10\n";
 const ADMIN: &str =
-    "admin_listen = '127.0.0.1:0'\nadmin_key = 'an admin key for tests, which is long enough'\n";
+    "admin_listen = '127.0.0.1:0'\nadmin_key = 'an-admin-key-for-tests-which-is-long-enough'\n";
 
 /// A gateway's own configuration file.
 pub struct ConfigFile {
