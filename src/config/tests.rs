@@ -239,6 +239,7 @@ fn overrides_win_over_the_file_and_the_file_over_the_defaults() {
         durability: Some(Durability::Os),
         demo: Some(true),
         start_with_damaged_hubs: Some(true),
+        retry_guard_seconds: Some(10),
         cluster: ClusterOverrides::default(),
         log: None,
     };
@@ -255,6 +256,7 @@ fn overrides_win_over_the_file_and_the_file_over_the_defaults() {
     assert_eq!(config.data_dir.to_str(), Some("/flag"));
     assert_eq!(config.durability, Some(Durability::Os));
     assert!(config.demo && !read(file).unwrap().demo);
+    assert_eq!(config.rules("any").retry_guard_seconds, 10);
     let from_file = read(file).unwrap();
     assert_eq!(from_file.http_address(), Some("127.0.0.1:1".parse().unwrap()));
     assert_eq!(from_file.https_address(), Some("127.0.0.1:4".parse().unwrap()));

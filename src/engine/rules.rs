@@ -11,7 +11,7 @@ use futures_util::stream::{self, StreamExt};
 use oncewire_protocol::hub::{LEVEL_EXACTLY_ONCE, RulesStatus, Shard, WantedRules};
 use oncewire_protocol::log::Rules;
 use oncewire_protocol::wire::HubName;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{Action, CommandError, CommandTarget, Engine, HubHandle};
 use crate::config::{Config, describe_rule_changes};
@@ -20,6 +20,9 @@ use crate::config::{Config, describe_rule_changes};
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval at which a starting hub checks for its rules.
 const START_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The time for which a starting hub waits for its leader while storage is full. It can't see the leader's
+/// appends fail. A failed leader has been replaced by then.
+const FULL_STORAGE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The time after which a check goes on without a hub whose log does not respond.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of hubs that are checked at the same time.
@@ -115,10 +118,12 @@ impl Engine {
     /// Waits until all shards of a starting hub have the rules that it must be served with. Returns its level.
     ///
     /// If the leader fails meanwhile, this gateway or another takes over. The wait ends early if storage is
-    /// full, because only a running hub can free space, and publishes are refused until then.
+    /// too full even for these records, because only a running hub can free space.
     pub(super) async fn wait_for_rules(&self, name: &HubName, hub: &HubHandle) -> Option<u8> {
-        while self.update_rules(name, hub).await != Ok(true) {
-            if self.is_storage_full() || self.is_shutting_down() || hub.0.shards[0].is_closed() {
+        let deadline = Instant::now() + FULL_STORAGE_TIMEOUT;
+        while let outcome @ (Ok(false) | Err(_)) = self.update_rules(name, hub).await {
+            let is_stuck = outcome == Err(CommandError::Unavailable) || Instant::now() >= deadline;
+            if is_stuck && self.is_storage_full() || self.is_shutting_down() || hub.0.shards[0].is_closed() {
                 self.0.rules_need_retry.store(true, Ordering::Relaxed);
                 break;
             }

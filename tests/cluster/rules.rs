@@ -70,7 +70,8 @@ impl ConfigFile {
 
 /// Sends the message with this id over REST, and returns true if it was a duplicate.
 async fn is_duplicate(node: &Node, id: &str) -> bool {
-    let request = node.rest_request("POST", "groups/nobody/:send").header("x-webpubsub-metadata-message-id", id);
+    let request =
+        node.rest_request("POST", "groups/nobody/:send").header("x-webpubsub-metadata-message-id", id);
     let response = request.header("content-type", "text/plain").body("hi").send().await;
     assert_eq!(response.status, 202);
     response.has_header("x-oncewire-duplicate")
