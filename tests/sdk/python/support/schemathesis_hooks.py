@@ -23,9 +23,11 @@ def before_call(context, case, kwargs):
     if any(name.startswith("Repeatability") and value for name, value in case.headers.items()):
         case.headers["Repeatability-Request-ID"] = str(next(request_numbers))
         case.headers["Repeatability-First-Sent"] = formatdate(usegmt=True)
-    # Only the gateway can make one.
+    # Only the gateway can make a continuation token or a producer epoch.
     if case.meta.generation.mode.is_positive:
         case.query.pop("continuationToken", None)
+        if "x-oncewire-producer" in case.headers:
+            case.headers["x-oncewire-producer"] = "p@0123456789abcdef.1"
         if case.path.endswith(":transaction"):
             case.body["messages"] = [consistent(message) for message in case.body["messages"]]
 
