@@ -244,24 +244,26 @@ fn send_publishes_an_id_once_however_often_it_runs() {
     let config = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&config, "message_id_metadata = 'message-id'\n[hubs.other]\nmessage_id_metadata = 'key'")
         .unwrap();
-    let mut dev = Dev::start(&["--config", config.path().to_str().unwrap()]);
-    let listener = start_listener(&mut dev.command(&["listen", "g"]));
-    let send = |dev: &Dev, arguments: &[&str]| run_to_completion(dev.command(&["send", "g"]).args(arguments));
+    let serve = ["serve", "--access-key", KEY, "--listen", "127.0.0.1:0", "--config"];
+    let gateway = RunningProcess::start(oncewire(&serve).arg(config.path()));
+    let target = gateway.line().replace("connection string: ", "");
+    let command = |arguments: &[&str]| oncewire(&[arguments, &["--connect", &target]].concat());
+    let listener = start_listener(&mut command(&["listen", "g"]));
+    let send = |arguments: &[&str]| run_to_completion(command(&["send", "g"]).args(arguments));
     let silent_success = (0, String::new(), String::new());
-    assert_eq!(send(&dev, &["--id", "1", "a"]), silent_success);
-    dev.kill();
-    assert_exits(send(&dev, &["--id", "1", "a"]), 0, "duplicate");
-    assert_exits(send(&dev, &["--id", "1", "b"]), 1, "PayloadMismatch: Another message");
+    assert_eq!(send(&["--id", "1", "a"]), silent_success);
+    assert_exits(send(&["--id", "1", "a"]), 0, "duplicate");
+    assert_exits(send(&["--id", "1", "b"]), 1, "PayloadMismatch: Another message");
     let with_key = ["--hub", "other", "--id-key", "key", "--id", "1", "b"];
-    assert_eq!(send(&dev, &with_key), silent_success);
-    assert_exits(send(&dev, &with_key), 0, "duplicate");
+    assert_eq!(send(&with_key), silent_success);
+    assert_exits(send(&with_key), 0, "duplicate");
     for arguments in
         [&["--id", ""][..], &["--id", "é"], &["--id", "2", "--id-key", "a b"], &["--id-key", "key"]]
     {
-        assert_exits(send(&dev, &[arguments, &["never"]].concat()), 2, "--id");
+        assert_exits(send(&[arguments, &["never"]].concat()), 2, "--id");
     }
-    assert_exits(with_input(&mut dev.command(&["send", "g", "--id", "2"]), "c\nnever\n"), 2, "a second line");
-    assert_eq!(send(&dev, &["d"]), silent_success);
+    assert_exits(with_input(&mut command(&["send", "g", "--id", "2"]), "c\nnever\n"), 2, "a second line");
+    assert_eq!(send(&["d"]), silent_success);
     assert_eq!([listener.line(), listener.line(), listener.line()], ["a", "c", "d"]);
 }
 

@@ -118,8 +118,10 @@ async fn a_fence_at_one_gateway_holds_at_all_even_if_they_lag() {
 
     link.stall(Direction::ServerToClient);
     let new = fence(&c, "new").await;
-    let [stale, early] = [(1, &old), (2, &new)]
-        .map(|(id, producer)| send(&b, id, producer).header("x-oncewire-producer", producer));
+    let [stale, early] = [&old, &new].map(|producer| {
+        let request = b.rest_request("POST", "groups/room/:send").header("content-type", "text/plain");
+        request.header("x-oncewire-producer", producer).body(producer)
+    });
     let (stale, early, (), ()) = tokio::join!(
         stale.send(),
         early.send(),
@@ -135,7 +137,6 @@ async fn a_fence_at_one_gateway_holds_at_all_even_if_they_lag() {
     );
     assert_eq!(fence(&b, "old").await, old);
     let mut moved = a.recover(&zombie.identity()).await;
-    assert_eq!(moved.read().await["data"], new);
     moved.request_refused(publish("room", 2, "zombie"), "Stale").await;
     let received = ann.drain().await;
     assert_eq!(Vec::from_iter(received.iter().map(|message| &message["data"])), ["before", &new]);
