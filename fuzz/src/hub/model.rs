@@ -90,6 +90,8 @@ pub struct Model {
     ended_deliveries: usize,
     /// The number of messages published since the level was raised, or `None` until then.
     pub published: Option<usize>,
+    /// The number of deliveries before the level was raised, or 0 until then.
+    pub owed_before_level: usize,
     rules: Rules,
     configured_at: Option<Offset>,
     /// The remembered message ids and their times, oldest first.
@@ -190,7 +192,9 @@ impl Model {
             session.raise_ack_floor(id);
         }
         match &record.body {
-            Body::Level(_) => _ = self.published.get_or_insert(0),
+            Body::Level(_) if self.published.is_none() => {
+                (self.published, self.owed_before_level) = (Some(0), self.owed())
+            }
             Body::Configured { rules, previous } if *previous == self.configured_at => {
                 (self.rules, self.configured_at) = (rules.clone(), Some(self.log[index].0));
                 self.message_ids.retain(|_| rules.message_ids.is_some());
@@ -198,7 +202,7 @@ impl Model {
             Body::Producer(producer) => {
                 self.producer_epoch = (!producer.is_removed).then_some(self.log[index].0.0)
             }
-            Body::Configured { .. } | Body::Report(_) | Body::RetrySuppressed { .. } => {}
+            Body::Level(_) | Body::Configured { .. } | Body::Report(_) | Body::RetrySuppressed { .. } => {}
             Body::Invoked(invoked) => {
                 let stored = self.sessions.get_mut(&name).map(|session| &mut session.invocations);
                 assert!(

@@ -281,7 +281,9 @@ impl World {
         );
         assert_eq!(self.shard.session_count(), self.model.sessions.len());
         self.check_balance();
-        assert_eq!(self.shard.audit_sessions(0).0.owed, self.model.owed() as u64);
+        // Of the deliveries before the level, the audit keeps only those that were still waiting then.
+        let (owed, all) = (self.shard.audit_sessions(0).0.owed as usize, self.model.owed());
+        assert!((all - self.model.owed_before_level..=all).contains(&owed), "{owed} of {all} are owed");
         assert_eq!(self.shard.audit_hub().published, self.model.published.unwrap_or(0) as u64);
         assert_eq!(
             (self.shard.pending_notifications(), self.model.pending_notifications.len()),

@@ -77,7 +77,7 @@ fn compare(shard: &Shard, owed: u64, oracle: &Oracle) -> Result<bool, String> {
     if index == 0 && published != expected {
         return Err(format!("{published} messages were published up to {applied:?}, not {expected}"));
     }
-    // Checkpoints have no counts below the level, so a gateway may have forgotten earlier deliveries.
+    // Of the deliveries before the level, a gateway counts those that it had not seen acknowledged by then.
     let (mut owed_min, mut owed_max) = (0, 0);
     for (_, session) in oracle.sessions.iter().filter(|(id, _)| ShardId::index_for(id, count) == index) {
         owed_min += count_since_level(&session.deliveries);
