@@ -22,6 +22,7 @@ mod demo;
 #[cfg(target_os = "linux")]
 mod dev;
 mod diagnostics;
+mod exactly_once;
 #[cfg(target_os = "linux")]
 mod fair_share;
 mod fairness;

@@ -1,0 +1,145 @@
+//! Gateway processes on one of the stores, with an event handler.
+
+use std::cell::Cell;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use oncewire_soak::{Gateway, GatewayCommand};
+use oncewire_test_nats::Nats;
+use serde_json::Value;
+
+use super::client::{Client, Encoding};
+use super::handler::Handler;
+use crate::rest::signed_at;
+use crate::support::*;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Store {
+    Memory,
+    Disk,
+    /// Three gateways. Each connection goes to the next one, so every resume is a takeover.
+    Nats,
+}
+
+pub struct Deployment {
+    pub store: Store,
+    /// The encoding of the current run, which has a hub of its own.
+    pub encoding: Encoding,
+    pub handler: Handler,
+    gateways: Vec<Gateway>,
+    connections: Cell<usize>,
+}
+
+impl Deployment {
+    /// Runs `scenario` once in each encoding, with message ids on, and checks the audit afterwards.
+    pub async fn run(store: Store, scenario: impl AsyncFn(&mut Self)) {
+        Self::run_with(store, "", scenario).await;
+    }
+
+    /// Like `run`, with additional settings.
+    pub async fn run_with(store: Store, settings: &str, scenario: impl AsyncFn(&mut Self)) {
+        let directory = tempfile::tempdir().unwrap();
+        let nats = (store == Store::Nats).then(|| Nats::start(1).unwrap());
+        let handler = Handler::start().await;
+        let storage = match &nats {
+            Some(nats) => format!(
+                "store = 'nats'\nnats_urls = {:?}\nnats_monitor_urls = {:?}\nnats_replicas = 1\n\
+                 allow_single_replica = true\nhub_log_bytes_max = 268435456",
+                nats.urls(),
+                nats.monitor_urls()
+            ),
+            None if store == Store::Disk => format!("data_dir = {:?}", directory.path().join("data")),
+            None => "store = 'memory'".to_owned(),
+        };
+        let handlers = Encoding::ALL.map(|encoding| handler.configuration(encoding.hub())).concat();
+        let file = directory.path().join("oncewire.toml");
+        let common = "session_retention_seconds = 600\nwebsocket_ping_seconds = 120\nmessage_id_metadata = 'message-id'";
+        std::fs::write(&file, format!("{storage}\n{common}\n{settings}\n{handlers}")).unwrap();
+
+        let start = async |number| {
+            let mut arguments =
+                vec![format!("--config={}", file.display()), format!("--access-key={ACCESS_KEY}")];
+            arguments.extend(nats.is_some().then(|| format!("--node-name=gw-{number}")));
+            let binary = env!("CARGO_BIN_EXE_oncewire").into();
+            Gateway::start(GatewayCommand { binary, arguments }).await.unwrap()
+        };
+        let gateways = join_all((0..if nats.is_some() { 3 } else { 1 }).map(start)).await;
+        let mut this = Self { store, encoding: Encoding::Json, handler, gateways, connections: Cell::new(0) };
+        for encoding in Encoding::ALL {
+            this.encoding = encoding;
+            this.handler.reset();
+            scenario(&mut this).await;
+            for audit in this.audits().await {
+                assert_eq!(audit["balanced"], true, "{audit}");
+            }
+        }
+    }
+
+    /// Kills all gateways with SIGKILL and restarts them. Does nothing with the memory store.
+    pub async fn crash(&mut self) {
+        if self.store != Store::Memory {
+            join_all(self.gateways.iter_mut().map(async |gateway| gateway.kill().await.unwrap())).await;
+            join_all(self.gateways.iter_mut().map(async |gateway| gateway.restart().await.unwrap())).await;
+        }
+    }
+
+    /// Opens a reliable session.
+    pub async fn open(&self, token: &Token) -> Client {
+        self.open_as(self.encoding.reliable(), token).await
+    }
+
+    pub async fn open_as(&self, subprotocol: &str, token: &Token) -> Client {
+        let socket = self.connect(|connector| connector.token(token).offer(subprotocol)).await;
+        Client::open(socket, self.encoding).await
+    }
+
+    /// Opens a reliable session in `group` and cuts its socket. Its messages wait for [`Self::texts`].
+    pub async fn absent_member(&self, group: &str) -> Identity {
+        self.open(&Token::user("member").group(group)).await.cut()
+    }
+
+    pub async fn resume(&self, identity: &Identity) -> Client {
+        let socket =
+            self.connect(|connector| connector.recover(identity).offer(self.encoding.reliable())).await;
+        Client::resumed(socket, self.encoding, identity.clone())
+    }
+
+    /// Resumes a session and returns the texts of its unacknowledged messages.
+    pub async fn texts(&self, identity: &Identity) -> Vec<String> {
+        self.resume(identity).await.texts().await
+    }
+
+    /// Returns the hub's audit as each gateway reports it.
+    pub async fn audits(&self) -> Vec<Value> {
+        let target = format!("/api/hubs/{}/audit", self.encoding.hub());
+        let audit = async |gateway: &Gateway| loop {
+            let response = signed_at(gateway.address(), "GET", &target).send().await;
+            if response.status != 503 {
+                return response.json();
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        };
+        with_timeout(join_all(self.gateways.iter().map(audit))).await
+    }
+
+    /// Connects to the next gateway, and retries while the hub is starting there.
+    async fn connect(&self, configure: impl Fn(Connector) -> Connector) -> Socket {
+        let connector = configure(Connector::new(self.next_address()).hub(self.encoding.hub()));
+        with_timeout(async {
+            loop {
+                match connector.clone().open().await {
+                    Ok(socket) => return socket,
+                    Err(refused) => assert_eq!(refused, Refused(503)),
+                }
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        })
+        .await
+    }
+
+    fn next_address(&self) -> SocketAddr {
+        let number = self.connections.replace(self.connections.get() + 1);
+        self.gateways[number % self.gateways.len()].address()
+    }
+}

@@ -1,0 +1,171 @@
+//! Translates between the JSON and the protobuf form of the messages that these tests use. It shares no code with
+//! the gateway, so it also checks the field numbers. Payloads are text.
+
+use prost::Message;
+use serde_json::{Value, json};
+
+use crate::support::protobuf::{field, integer};
+
+/// Encodes a request.
+pub fn encode(request: &Value) -> Vec<u8> {
+    let (case, fields): (u32, &[(u8, &str)]) = match request["type"].as_str().unwrap() {
+        "sendToGroup" => {
+            (1, &[(1, "group"), (2, "ackId"), (3, "data"), (4, "noEcho"), (5, "ttlSeconds"), (6, "metadata")])
+        }
+        "event" => (5, &[(1, "event"), (2, "data"), (3, "ackId")]),
+        "leaveGroup" => (7, &[(1, "group"), (2, "ackId")]),
+        "ping" => (9, &[]),
+        "invoke" => (10, &[(1, "event"), (2, "invocationId"), (3, "data"), (4, "metadata")]),
+        "cancelInvocation" => (11, &[(1, "invocationId")]),
+        "transaction" => (1001, &[(1, "ackId"), (2, "messages"), (3, "sequenceId"), (4, "settle")]),
+        other => panic!("cannot encode {other}"),
+    };
+    let mut bytes = Vec::new();
+    prost::encoding::bytes::encode(case, &encode_object(request, fields), &mut bytes);
+    bytes
+}
+
+fn encode_object(object: &Value, fields: &[(u8, &str)]) -> Vec<u8> {
+    fields.iter().flat_map(|(number, name)| encode_field(*number, name, &object[name])).collect()
+}
+
+fn encode_field(number: u8, name: &str, value: &Value) -> Vec<u8> {
+    const ITEM: &[(u8, &str)] =
+        &[(1, "group"), (2, "data"), (3, "metadata"), (4, "noEcho"), (5, "ttlSeconds")];
+    const SETTLE: &[(u8, &str)] = &[(1, "subscription"), (2, "delivery"), (3, "outcome")];
+    match (name, value) {
+        (_, Value::Null) => Vec::new(),
+        (_, Value::Bool(flag)) => integer(number, u64::from(*flag)),
+        (_, Value::Number(value)) => integer(number, value.as_u64().unwrap()),
+        ("outcome", outcome) => integer(number, u64::from(outcome == "complete")),
+        ("data", Value::String(text)) => field(number, &field(1, text.as_bytes())),
+        (_, Value::String(text)) => field(number, text.as_bytes()),
+        (_, Value::Array(items)) => {
+            let fields = if name == "settle" { SETTLE } else { ITEM };
+            items.iter().flat_map(|item| field(number, &encode_object(item, fields))).collect()
+        }
+        (_, Value::Object(entries)) => {
+            let entries = entries.iter().map(|(key, value)| json!({"key": key, "value": value}));
+            entries
+                .flat_map(|entry| field(number, &encode_object(&entry, &[(1, "key"), (2, "value")])))
+                .collect()
+        }
+    }
+}
+
+/// Decodes a message from the gateway.
+pub fn decode(bytes: &[u8]) -> Value {
+    let error =
+        |error: Option<Error>| error.map(|Error { name, message }| json!({"name": name, "message": message}));
+    let metadata = |entries: Vec<Entry>| {
+        (!entries.is_empty())
+            .then(|| entries.into_iter().map(|entry| (entry.key, entry.value)).collect::<Value>())
+    };
+    match Downstream::decode(bytes).unwrap() {
+        Downstream { ack: Some(ack), .. } => {
+            json!({"type": "ack", "ackId": ack.ack_id, "success": ack.success, "error": error(ack.error)})
+        }
+        Downstream { message: Some(message), .. } => json!({
+            "type": "message", "group": message.group, "sequenceId": message.sequence_id,
+            "data": message.data.map(|data| data.text), "metadata": metadata(message.metadata),
+        }),
+        Downstream { system: Some(System { connected: Some(connected) }), .. } => {
+            json!({"connectionId": connected.connection_id, "reconnectionToken": connected.reconnection_token})
+        }
+        Downstream { pong: Some(()), .. } => json!({"type": "pong"}),
+        Downstream { response: Some(response), .. } => json!({
+            "type": "invokeResponse", "invocationId": response.invocation_id, "success": response.success,
+            "data": response.data.map(|data| data.text), "error": error(response.error),
+            "metadata": metadata(response.metadata), "duplicate": response.duplicate.then_some(true),
+        }),
+        _ => panic!("cannot decode {bytes:02x?}"),
+    }
+}
+
+#[derive(Message)]
+struct Downstream {
+    #[prost(message, optional, tag = "1")]
+    ack: Option<Ack>,
+    #[prost(message, optional, tag = "2")]
+    message: Option<DataMessage>,
+    #[prost(message, optional, tag = "3")]
+    system: Option<System>,
+    #[prost(message, optional, tag = "4")]
+    pong: Option<()>,
+    #[prost(message, optional, tag = "5")]
+    response: Option<InvokeResponse>,
+}
+
+#[derive(Message)]
+struct Ack {
+    #[prost(uint64, tag = "1")]
+    ack_id: u64,
+    #[prost(bool, tag = "2")]
+    success: bool,
+    #[prost(message, optional, tag = "3")]
+    error: Option<Error>,
+}
+
+#[derive(Message)]
+struct DataMessage {
+    #[prost(string, optional, tag = "2")]
+    group: Option<String>,
+    #[prost(message, optional, tag = "3")]
+    data: Option<Data>,
+    #[prost(uint64, optional, tag = "4")]
+    sequence_id: Option<u64>,
+    #[prost(message, repeated, tag = "5")]
+    metadata: Vec<Entry>,
+}
+
+#[derive(Message)]
+struct System {
+    #[prost(message, optional, tag = "1")]
+    connected: Option<Connected>,
+}
+
+#[derive(Message)]
+struct Connected {
+    #[prost(string, tag = "1")]
+    connection_id: String,
+    #[prost(string, tag = "3")]
+    reconnection_token: String,
+}
+
+#[derive(Message)]
+struct InvokeResponse {
+    #[prost(string, tag = "1")]
+    invocation_id: String,
+    #[prost(bool, tag = "2")]
+    success: bool,
+    #[prost(message, optional, tag = "3")]
+    data: Option<Data>,
+    #[prost(message, optional, tag = "4")]
+    error: Option<Error>,
+    #[prost(message, repeated, tag = "5")]
+    metadata: Vec<Entry>,
+    #[prost(bool, tag = "1001")]
+    duplicate: bool,
+}
+
+#[derive(Message)]
+struct Error {
+    #[prost(string, tag = "1")]
+    name: String,
+    #[prost(string, tag = "2")]
+    message: String,
+}
+
+#[derive(Message)]
+struct Data {
+    #[prost(string, tag = "1")]
+    text: String,
+}
+
+#[derive(Message)]
+struct Entry {
+    #[prost(string, tag = "1")]
+    key: String,
+    #[prost(string, tag = "2")]
+    value: String,
+}
