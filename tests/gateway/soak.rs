@@ -4,7 +4,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use oncewire_soak::storage::{self, Outcome, Target};
-use oncewire_soak::{FastLoad, Gateway, GatewayCommand, Round, SlowAckScenario, check_report, run};
+use oncewire_soak::{
+    FastLoad, FeatureLoad, Gateway, GatewayCommand, Round, SlowAckScenario, check_report, run,
+};
 
 fn in_memory() -> GatewayCommand {
     GatewayCommand {
@@ -37,7 +39,8 @@ async fn gateways_that_are_killed_lose_duplicate_and_reorder_nothing() {
     let binary = PathBuf::from(env!("CARGO_BIN_EXE_oncewire"));
     let fast = FastLoad { subscribers: 3, publishes_per_second: 500, ack_speedup: 5 };
     let configuration = directory.path().join("oncewire.toml");
-    std::fs::write(&configuration, fast.configuration()).unwrap();
+    let features = FeatureLoad::start().await.unwrap();
+    std::fs::write(&configuration, fast.configuration() + &features.configuration()).unwrap();
     let mut command = GatewayCommand::on_disk(&binary, &directory.path().join("data"), "sync");
     command.arguments.extend(["--config".to_owned(), configuration.display().to_string()]);
     let mut gateway = Gateway::start(command).await.unwrap();
@@ -48,6 +51,7 @@ async fn gateways_that_are_killed_lose_duplicate_and_reorder_nothing() {
         run_jitter: Duration::from_millis(1_800),
         pause_ms_max: 50,
         fast: Some(fast),
+        features: Some(features),
         seed: 3,
         ..Round::default()
     };

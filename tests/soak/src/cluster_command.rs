@@ -9,7 +9,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result, ensure};
 use oncewire_checker::History;
 use oncewire_soak::cluster::{Cluster, Fault, Round, Setup, Stats};
-use oncewire_soak::{ACCESS_KEY, GatewayCommand};
+use oncewire_soak::{ACCESS_KEY, FeatureLoad, GatewayCommand};
 use tempfile::TempDir;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -18,7 +18,7 @@ use tokio::signal::unix::{SignalKind, signal};
 #[command(next_help_heading = "Cluster")]
 pub struct ClusterArguments {
     /// Inject faults into a cluster of three gateways and three NATS servers instead. --clients,
-    /// --pause-ms-max, --gateway, --gateway-arg and --seed also apply
+    /// --pause-ms-max, --no-features, --gateway, --gateway-arg and --seed also apply
     #[arg(long, conflicts_with_all = [
         "kills", "stops_permille", "min_seconds", "max_seconds", "kills_per_round", "outcomes_min",
         "fast_subscribers", "fast_rate", "durability", "history", "data_dir",
@@ -52,6 +52,7 @@ impl ClusterArguments {
     pub async fn run(
         &self,
         command: GatewayCommand,
+        features: Option<FeatureLoad>,
         clients: usize,
         pause_ms_max: Option<u64>,
         seed: u64,
@@ -69,8 +70,13 @@ impl ClusterArguments {
             None => TempDir::with_prefix("oncewire-chaos-")?.keep(),
         };
         writeln!(stdout(), "seed {seed}; logs in {}", logs.display())?;
-        let cluster =
-            Cluster::start(Setup { has_namespaces: self.namespaces, ..Setup::new(command, &logs) }).await?;
+        let configuration = features.as_ref().map(FeatureLoad::configuration).unwrap_or_default();
+        let cluster = Cluster::start(Setup {
+            configuration,
+            has_namespaces: self.namespaces,
+            ..Setup::new(command, &logs)
+        })
+        .await?;
         let faults = match &self.only[..] {
             [] => Fault::draw(self.faults, seed),
             only => only.iter().copied().cycle().take(self.faults).collect(),
@@ -82,6 +88,7 @@ impl ClusterArguments {
                 clients,
                 pause_ms_max: pause_ms_max.unwrap_or(1_000),
                 has_official_clients: self.official_clients,
+                features: features.clone(),
                 seed: seed ^ (number << 32),
             };
             let (history, outcome) = round.run(&cluster, &mut total).await;

@@ -9,10 +9,13 @@ pub mod storage;
 
 mod connection;
 mod fast_load;
+mod features;
 mod gateway;
 mod ledger;
 mod peer;
+mod rest;
 mod slow_ack;
+mod token;
 
 use std::cell::RefCell;
 use std::fmt;
@@ -34,6 +37,8 @@ pub use connection::Counts;
 use connection::{COMMON_GROUP, ClientSpec, RunContext, Stage};
 use fast_load::FAST_HUB;
 pub use fast_load::FastLoad;
+use features::FeatureRun;
+pub use features::{FeatureCounts, FeatureLoad};
 pub use gateway::{ACCESS_KEY, Gateway, GatewayCommand, Grant, send_signal};
 use ledger::{Ledger, Termination};
 pub use ledger::{RedeliveryCounts, RedeliveryStats};
@@ -69,6 +74,9 @@ pub struct Round {
     pub outcomes_min: u64,
     /// The high-rate load, if any. The gateway must be started with its [`FastLoad::configuration`].
     pub fast: Option<FastLoad>,
+    /// The load of REST calls, events and exactly-once features, if any. The gateway must be started with its
+    /// [`FeatureLoad::configuration`].
+    pub features: Option<FeatureLoad>,
     /// The seed for faults, pauses and the clients' actions. Process scheduling keeps runs from being
     /// reproducible.
     pub seed: u64,
@@ -85,6 +93,7 @@ impl Default for Round {
             pause_ms_max: 12,
             outcomes_min: 30,
             fast: None,
+            features: None,
             seed: 0,
         }
     }
@@ -108,6 +117,8 @@ pub struct Report {
     pub redelivered: Option<RedeliveryStats>,
     /// The outbox limit of the high-rate subscribers, in messages.
     pub fast_outbox_limit: u64,
+    /// The counts of the feature load, whose oracle has passed.
+    pub features: FeatureCounts,
 }
 
 impl fmt::Display for Report {
@@ -119,7 +130,8 @@ impl fmt::Display for Report {
         write!(
             f,
             "{kills} kills, {stops} stops, {cuts} cuts, {published} requests, {delivered} deliveries, {resumed} resumes, \
-             {duplicates} duplicates; {lost} lost, {duplicated} duplicated"
+             {duplicates} duplicates; {lost} lost, {duplicated} duplicated\n{}",
+            self.features
         )?;
         match &self.redelivered {
             Some(redelivered) => write!(f, "\noutboxes of {}: {redelivered}", self.fast_outbox_limit),
@@ -131,8 +143,9 @@ impl fmt::Display for Report {
 /// Runs one round on a running gateway, and leaves it running.
 ///
 /// # Errors
-/// Fails if a client fails, for example by losing its session, or if the gateway does not start or stop
-/// properly. Other violations are in the report's verdict.
+/// Fails if a client fails, for example by losing its session, if the feature load finds a violation, if the
+/// delivery audit does not balance, or if the gateway does not start or stop properly.
+/// Other violations are in the report's verdict.
 pub async fn run(gateway: &mut Gateway, round: &Round) -> Result<Report> {
     LocalSet::new().run_until(run_local(gateway, round)).await
 }
@@ -176,6 +189,17 @@ async fn run_local(gateway: &mut Gateway, round: &Round) -> Result<Report> {
             clients.spawn_local(fast_load::run(client, fast, place, shared, ledger, random.random()));
         }
     }
+    let feature_counts: Rc<RefCell<FeatureCounts>> = Rc::default();
+    if let Some(features) = round.features.clone() {
+        let run = FeatureRun {
+            address: gateway.address(),
+            gateways: vec![gateway.address()],
+            pause_ms_max: round.pause_ms_max,
+            seed: round.seed,
+            stage: shared.stage.clone(),
+        };
+        clients.spawn_local(features.run(run, Rc::clone(&feature_counts)));
+    }
     let (kills, stops) = tokio::select! {
         ended = inject_faults(gateway, round, &mut random, &shared.counts, &ledger) => ended?,
         ended = clients.join_next() => return Err(early_exit_error(ended)),
@@ -192,6 +216,9 @@ async fn run_local(gateway: &mut Gateway, round: &Round) -> Result<Report> {
     })
     .await
     .context("timed out waiting for the clients to finish")??;
+    for hub in [HUB].into_iter().chain(round.fast.map(|_| FAST_HUB)) {
+        rest::check_audit(gateway.address(), hub).await?;
+    }
     let mut history = shared.history.take();
     history.push(recorder, quiesced(None));
     Ok(Report {
@@ -203,6 +230,7 @@ async fn run_local(gateway: &mut Gateway, round: &Round) -> Result<Report> {
         cuts,
         redelivered: round.fast.map(|_| ledger.take().close()),
         fast_outbox_limit: round.fast.map_or(0, |fast| fast.outbox_limit()),
+        features: feature_counts.take(),
     })
 }
 

@@ -11,8 +11,8 @@ use clap::{Parser, Subcommand};
 use indicatif::{ProgressBar, ProgressStyle};
 use oncewire_soak::storage::{self, Target};
 use oncewire_soak::{
-    Counts, FastLoad, Gateway, GatewayCommand, RedeliveryStats, Report, Round, SlowAckScenario, check_report,
-    run,
+    Counts, FastLoad, FeatureCounts, FeatureLoad, Gateway, GatewayCommand, RedeliveryStats, Report, Round,
+    SlowAckScenario, check_report, run,
 };
 
 /// The factor by which the publishes of `run_slow_ack` may exceed their planned duration.
@@ -61,6 +61,9 @@ struct Arguments {
     /// Publishes per second to the high-rate subscribers. The Java-like ones get a fifth of it
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(50..=100_000))]
     fast_rate: u32,
+    /// Leave out the load of REST calls, events, guarded retries, message ids, invocations, transactions and producers
+    #[arg(long)]
+    no_features: bool,
     #[command(flatten)]
     program: ProgramArguments,
     /// Seed for faults, pauses and client behaviour [default: random]
@@ -167,7 +170,8 @@ async fn main() -> Result<()> {
             let command =
                 GatewayCommand { binary: binary(gateway.as_deref())?, arguments: gateway_arguments.clone() };
             let seed = arguments.seed.unwrap_or_else(rand::random);
-            arguments.chaos.run(command, arguments.clients, arguments.pause_ms_max, seed).await
+            let features = arguments.features().await?;
+            arguments.chaos.run(command, features, arguments.clients, arguments.pause_ms_max, seed).await
         }
         None => soak(&arguments).await,
     }
@@ -213,6 +217,13 @@ async fn run_slow_ack(program: &ProgramArguments) -> Result<()> {
     Ok(())
 }
 
+impl Arguments {
+    /// Starts the feature load's event handler, unless that load is left out.
+    async fn features(&self) -> Result<Option<FeatureLoad>> {
+        Ok(if self.no_features { None } else { Some(FeatureLoad::start().await?) })
+    }
+}
+
 impl ProgramArguments {
     /// Returns the command for a gateway with this data directory.
     fn command(&self, data_dir: &Path) -> Result<GatewayCommand> {
@@ -237,7 +248,9 @@ async fn soak(arguments: &Arguments) -> Result<()> {
         ack_speedup: 1,
     };
     let configuration = temporary.path().join("oncewire.toml");
-    std::fs::write(&configuration, fast.configuration())?;
+    let features = arguments.features().await?;
+    let feature_hubs = features.as_ref().map(FeatureLoad::configuration).unwrap_or_default();
+    std::fs::write(&configuration, fast.configuration() + &feature_hubs)?;
     let mut command = arguments.program.command(&data_dir)?;
     command.arguments.extend(["--config".to_owned(), configuration.display().to_string()]);
     let mut gateway = Gateway::start(command).await?;
@@ -260,6 +273,7 @@ async fn soak(arguments: &Arguments) -> Result<()> {
             pause_ms_max,
             outcomes_min: arguments.outcomes_min,
             fast: (fast.subscribers > 0).then_some(fast),
+            features: features.clone(),
             seed: seed.wrapping_add(number),
         };
         let report = run(&mut gateway, &round).await.with_context(|| format!("seed {}", round.seed))?;
@@ -293,6 +307,7 @@ struct Total {
     stops: u32,
     counts: Counts,
     redelivered: RedeliveryStats,
+    features: FeatureCounts,
 }
 
 impl Total {
@@ -300,6 +315,7 @@ impl Total {
         self.kills += report.kills;
         self.stops += report.stops;
         self.counts.add(&report.counts);
+        self.features.add(&report.features);
         if let Some(redelivered) = &report.redelivered {
             self.redelivered.add(redelivered);
         }
@@ -307,11 +323,11 @@ impl Total {
 
     /// Prints the totals. The violation counts are always 0, because any violation ends the run earlier.
     fn print(&self, outbox_limit: u64) -> Result<()> {
-        let Self { kills, stops, counts, redelivered } = self;
+        let Self { kills, stops, counts, redelivered, features } = self;
         writeln!(
             std::io::stdout(),
             "{kills} kills, {stops} stops, {} requests, {} deliveries; 0 sessions refused, 0 lost, 0 duplicated, 0 reordered\n\
-             outboxes of {outbox_limit}: {redelivered}",
+             outboxes of {outbox_limit}: {redelivered}\n{features}",
             counts.published,
             counts.delivered
         )?;

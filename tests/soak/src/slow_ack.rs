@@ -23,6 +23,7 @@ use tokio::time::Instant;
 use crate::client_spec;
 use crate::connection::{COMMON_GROUP, ClientEvent, Connection, Counts, RunContext, Stage};
 use crate::gateway::Gateway;
+use crate::rest::check_audit;
 
 /// The group that is published to.
 const GROUP: &str = "feed";
@@ -154,7 +155,8 @@ impl SlowAckScenario {
         let wait = Duration::from_secs(self.seconds.into()) * 2 + HEAL_TIMEOUT;
         let ended =
             tokio::time::timeout(wait, all).await.context("timed out waiting for the clients to finish");
-        let failure = ended.and_then(|ended| ended).err().map(|error| format!("{error:#}"));
+        let audit = check_audit(gateway.address(), self.hub).await;
+        let failure = ended.and_then(|ended| ended).and(audit).err().map(|error| format!("{error:#}"));
         let mut history = run.history.take();
         history.push(recorder, quiesced(None));
         let stats = stats.into_inner();

@@ -25,8 +25,10 @@ use super::processes::{Cluster, SIZE};
 use super::progress::{POLL_INTERVAL, log_progress, wait_until};
 use super::stats::Stats;
 use crate::connection::{COMMON_GROUP, ClientEvent, ClientSpec, RunContext, SessionLost, Stage};
+use crate::features::{FeatureCounts, FeatureLoad, FeatureRun};
 use crate::gateway::Grant;
 use crate::peer::{Peer, PeerConfig};
+use crate::rest::check_audit;
 
 /// With 8 clients that pause up to a second, the log grows by 1.6 MB a minute: enough for checkpoints and
 /// trims.
@@ -49,6 +51,9 @@ pub struct Round<'a> {
     pub pause_ms_max: u64,
     /// Adds the JavaScript client and both Python clients.
     pub has_official_clients: bool,
+    /// The load of REST calls, events and exactly-once features, if any. The cluster must be started with its
+    /// [`FeatureLoad::configuration`].
+    pub features: Option<FeatureLoad>,
     /// The seed for the faults' victims and the clients' actions.
     pub seed: u64,
 }
@@ -65,12 +70,14 @@ struct RoundRunner<'a> {
     official_clients: RunContext,
     stage: watch::Sender<Stage>,
     event_logs: Vec<EventLog>,
+    feature_counts: Rc<RefCell<FeatureCounts>>,
     random: SmallRng,
 }
 
 impl Round<'_> {
     /// Runs the round and adds its results to `stats`. Returns its history and its outcome. The outcome is an
-    /// error if the checker finds a violation, a session is lost, a gateway exits unexpectedly, or the
+    /// error if the checker, the feature load or the audit finds a violation, a session is lost,
+    /// a gateway exits unexpectedly, or the
     /// cluster does not recover.
     pub async fn run(&self, cluster: &Cluster, stats: &mut Stats) -> (History, Result<()>) {
         let (stage, watched) = watch::channel(Stage::Faulty);
@@ -92,6 +99,7 @@ impl Round<'_> {
             official_clients: official,
             stage,
             event_logs: Vec::new(),
+            feature_counts: Rc::default(),
             random,
         };
         let outcome = LocalSet::new().run_until(play.play()).await;
@@ -130,11 +138,15 @@ impl RoundRunner<'_> {
             outcome = clients_end => outcome,
             () = gateway_fails => Err(anyhow!("a gateway has failed")),
         }?;
+        self.record_quiescence();
+        try_join_all(cluster.nodes.iter().map(|node| check_audit(node.address, HUB))).await.map(drop)
+    }
+
+    fn record_quiescence(&self) {
         let mut history = self.own_clients.history.borrow_mut();
         for recorder in history.recorders().map(|(recorder, _)| recorder).collect::<Vec<_>>() {
             history.push(recorder, quiesced(None));
         }
-        Ok(())
     }
 
     async fn start_clients(&mut self, roaming: &Proxy) -> Result<JoinSet<Result<()>>> {
@@ -163,6 +175,16 @@ impl RoundRunner<'_> {
             tasks.spawn_local(
                 peer.run(move |client_event| event_logs.borrow_mut().push((Instant::now(), client_event))),
             );
+        }
+        if let Some(features) = round.features.clone() {
+            let run = FeatureRun {
+                address: cluster.unchecked_balancer_address,
+                gateways: cluster.nodes.iter().map(|node| node.address).collect(),
+                pause_ms_max: round.pause_ms_max,
+                seed: round.seed,
+                stage: self.stage.subscribe(),
+            };
+            tasks.spawn_local(features.run(run, Rc::clone(&self.feature_counts)));
         }
         self.wait_for_acks().await?;
         self.record(Event::Signal(Signal { name: ALL_JOINED.to_owned() }));
@@ -245,6 +267,7 @@ impl RoundRunner<'_> {
         let (stats, verdict) = (self.stats, check(history));
         stats.counts.add(&self.own_clients.counts.take());
         stats.official.add(&self.official_clients.counts.take());
+        stats.features.add(&self.feature_counts.take());
         stats.required_deliveries += verdict.statistics.must_arrive;
         for (kind, count) in &verdict.violation_counts {
             *stats.violations.entry(*kind).or_default() += count;

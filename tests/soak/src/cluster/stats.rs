@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use super::faults::Fault;
 use crate::connection::{ClientEvent, Counts};
+use crate::features::FeatureCounts;
 
 /// The totals over all rounds.
 #[derive(Debug, Default)]
@@ -20,6 +21,8 @@ pub struct Stats {
     pub counts: Counts,
     /// The counters of the official clients: only requests and deliveries.
     pub official: Counts,
+    /// The counts of the feature load, in the rounds that its oracle has passed.
+    pub features: FeatureCounts,
     /// Deliveries that the checker required.
     pub required_deliveries: u64,
     /// The number of violations that the checker found, by kind.
@@ -133,6 +136,7 @@ impl fmt::Display for Stats {
              {duplicates} answers \"Duplicate\", {refused} upgrades refused"
         )?;
         writeln!(f, "official clients: {} requests, {} deliveries", official.published, official.delivered)?;
+        writeln!(f, "{}", self.features)?;
         writeln!(
             f,
             "{declared_gone} gateways ended as gone, {behind_trim} as behind; {failed_starts} starts failed; {trims} trims"

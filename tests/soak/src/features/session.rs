@@ -1,0 +1,162 @@
+//! A reliable JSON session that leaves all retries to its user.
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use futures_util::{SinkExt as _, StreamExt as _};
+use rand::rngs::SmallRng;
+use rand::{Rng as _, SeedableRng as _};
+use serde_json::{Value, json};
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::Message;
+use tokio_tungstenite::tungstenite::client::IntoClientRequest as _;
+
+use crate::connection::SessionLost;
+use crate::rest::{RETRY_PAUSE, SILENCE_TIMEOUT};
+use crate::token::{self, HOST};
+
+/// The probability that the socket is dropped after a request, without waiting for the response.
+const DROP_PROBABILITY: f64 = 0.1;
+/// The number of messages per sequence ack.
+const MESSAGES_PER_ACK: u64 = 10;
+
+pub struct Session {
+    address: SocketAddr,
+    url: String,
+    /// The connection id and the reconnection token.
+    identity: Option<(String, String)>,
+    socket: Option<WebSocketStream<TcpStream>>,
+    /// The highest sequence id received. Messages up to it are dropped as redeliveries.
+    last_sequence_id: u64,
+    /// The unread messages, as sequence id and text.
+    inbox: VecDeque<(u64, String)>,
+    random: SmallRng,
+}
+
+impl Session {
+    /// Creates a session that connects when it is first used.
+    pub fn new(address: SocketAddr, hub: &str, claims: Value, seed: u64) -> Self {
+        let path = format!("/client/hubs/{hub}");
+        let url = format!("ws://{HOST}{path}?access_token={}", token::sign(&path, claims));
+        let (inbox, random) = (VecDeque::new(), SmallRng::seed_from_u64(seed));
+        Self { address, url, identity: None, socket: None, last_sequence_id: 0, inbox, random }
+    }
+
+    /// Opens or resumes the session, unless it has a socket. Retries indefinitely.
+    pub async fn connect(&mut self) -> Result<()> {
+        while self.socket.is_none() {
+            self.socket = timeout(SILENCE_TIMEOUT, self.dial()).await.ok().and_then(Result::ok);
+            if self.socket.is_none() {
+                sleep(RETRY_PAUSE).await;
+            } else if self.identity.is_none()
+                && let Some(connected) = self.read().await?
+            {
+                let text = |name| connected[name].as_str().map(str::to_owned);
+                self.identity = text("connectionId").zip(text("reconnectionToken"));
+                self.socket.take_if(|_| self.identity.is_none());
+            }
+        }
+        Ok(())
+    }
+
+    /// Drops the socket and everything received, as a restart of the process would. The session continues.
+    pub fn restart(&mut self) {
+        (self.socket, self.last_sequence_id) = (None, 0);
+        self.inbox.clear();
+    }
+
+    /// Sends requests on one socket, and sometimes drops it shortly afterwards.
+    pub async fn send(&mut self, requests: &[Value]) -> Result<()> {
+        self.connect().await?;
+        for request in requests {
+            self.write(request).await;
+        }
+        if self.random.random_bool(DROP_PROBABILITY) {
+            sleep(Duration::from_millis(self.random.random_range(0..10))).await;
+            self.socket = None;
+        }
+        Ok(())
+    }
+
+    /// Returns the next ack or invocation response, or `None` if the socket is gone.
+    pub async fn response(&mut self) -> Result<Option<Value>> {
+        loop {
+            match self.read().await? {
+                Some(frame) if frame["type"] != "ack" && frame["type"] != "invokeResponse" => {}
+                response => return Ok(response),
+            }
+        }
+    }
+
+    /// Returns the next message without acknowledging it.
+    pub async fn next_message(&mut self) -> Result<(u64, String)> {
+        loop {
+            if let Some(message) = self.inbox.pop_front() {
+                return Ok(message);
+            }
+            self.connect().await?;
+            self.read().await?;
+        }
+    }
+
+    /// Returns the text of the next message, and acknowledges now and then.
+    pub async fn next_text(&mut self) -> Result<String> {
+        let (sequence_id, text) = self.next_message().await?;
+        if sequence_id % MESSAGES_PER_ACK == 0 {
+            self.write(&json!({"type": "sequenceAck", "sequenceId": sequence_id})).await;
+        }
+        Ok(text)
+    }
+
+    async fn dial(&self) -> Result<WebSocketStream<TcpStream>> {
+        let recovery =
+            |(id, token): &(_, _)| format!("&awps_connection_id={id}&awps_reconnection_token={token}");
+        let url = self.url.clone() + &self.identity.as_ref().map(recovery).unwrap_or_default();
+        let mut request = url.into_client_request()?;
+        request.headers_mut().insert("Sec-WebSocket-Protocol", "json.reliable.webpubsub.azure.v1".parse()?);
+        let tcp = TcpStream::connect(self.address).await?;
+        tcp.set_nodelay(true)?;
+        Ok(tokio_tungstenite::client_async(request, tcp).await?.0)
+    }
+
+    async fn write(&mut self, frame: &Value) {
+        if let Some(socket) = &mut self.socket
+            && socket.send(Message::text(frame.to_string())).await.is_err()
+        {
+            self.socket = None;
+        }
+    }
+
+    /// Returns the next frame, or `None` if the socket is gone or silent. A new message also goes into the inbox.
+    async fn read(&mut self) -> Result<Option<Value>> {
+        let Some(socket) = &mut self.socket else { return Ok(None) };
+        let next = async {
+            loop {
+                match socket.next().await {
+                    Some(Ok(Message::Ping(_) | Message::Pong(_))) => {}
+                    other => return other,
+                }
+            }
+        };
+        let frame: Value = match (timeout(SILENCE_TIMEOUT, next).await, &self.identity) {
+            (Ok(Some(Ok(Message::Text(text)))), _) => serde_json::from_str(&text)?,
+            (Ok(Some(Ok(Message::Close(Some(close))))), Some((id, _))) if u16::from(close.code) == 1008 => {
+                bail!(SessionLost(id.clone()))
+            }
+            _ => {
+                self.socket = None;
+                return Ok(None);
+            }
+        };
+        if let Some(sequence_id) = frame["sequenceId"].as_u64().filter(|id| *id > self.last_sequence_id) {
+            self.last_sequence_id = sequence_id;
+            let text = frame["data"].as_str().with_context(|| format!("no text in {frame}"))?;
+            self.inbox.push_back((sequence_id, text.to_owned()));
+        }
+        Ok(Some(frame))
+    }
+}

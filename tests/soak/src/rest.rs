@@ -1,0 +1,85 @@
+//! A REST client that retries until it gets a definite answer, and the check of the delivery audit.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+
+use crate::token::{self, HOST};
+
+/// The time after which a client gives up on a silent gateway, and tries again.
+pub const SILENCE_TIMEOUT: Duration = Duration::from_secs(6);
+/// The pause before a retry.
+pub const RETRY_PAUSE: Duration = Duration::from_millis(50);
+const AUDIT_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// A signed request.
+pub struct Request {
+    head: String,
+    body: String,
+}
+
+impl Request {
+    /// Creates a request for a path below `/api/hubs/{hub}/`.
+    pub fn new(method: &str, hub: &str, path: &str) -> Self {
+        let target = format!("/api/hubs/{hub}/{path}");
+        let token = token::sign(&target, json!({}));
+        let head = format!("{method} {target} HTTP/1.1\r\nhost: {HOST}\r\nconnection: close\r\n");
+        Self { head, body: String::new() }.header("authorization", &format!("Bearer {token}"))
+    }
+
+    pub fn header(mut self, name: &str, value: &str) -> Self {
+        self.head.push_str(&format!("{name}: {value}\r\n"));
+        self
+    }
+
+    pub fn body(self, content_type: &str, body: String) -> Self {
+        Self { body, ..self.header("content-type", content_type) }
+    }
+
+    /// Sends the request until the status is below 500. Returns that status, and the body if it is JSON.
+    pub async fn send(&self, address: SocketAddr) -> (u16, Value) {
+        loop {
+            match timeout(SILENCE_TIMEOUT, self.attempt(address)).await {
+                Ok(Some(response)) if response.0 < 500 => return response,
+                _ => sleep(RETRY_PAUSE).await,
+            }
+        }
+    }
+
+    /// Sends the request once. Returns `None` if there is no complete response.
+    pub async fn attempt(&self, address: SocketAddr) -> Option<(u16, Value)> {
+        let Self { head, body } = self;
+        let mut socket = TcpStream::connect(address).await.ok()?;
+        let request = format!("{head}content-length: {}\r\n\r\n{body}", body.len());
+        socket.write_all(request.as_bytes()).await.ok()?;
+        let mut response = String::new();
+        socket.read_to_string(&mut response).await.ok()?;
+        let (head, body) = response.split_once("\r\n\r\n")?;
+        let body =
+            if head.contains("application/json") { serde_json::from_str(body).ok()? } else { Value::Null };
+        Some((head.split(' ').nth(1)?.parse().ok()?, body))
+    }
+}
+
+/// Returns a hub's delivery audit.
+///
+/// # Errors
+/// Fails if the gateway does not answer, or if the sums do not balance.
+pub async fn check_audit(address: SocketAddr, hub: &str) -> Result<Value> {
+    let response = timeout(AUDIT_TIMEOUT, Request::new("GET", hub, "audit").send(address)).await;
+    let (status, audit) = response.with_context(|| format!("no audit of {hub} from {address}"))?;
+    let sum = |names: &[&str]| names.iter().map(|name| audit[name].as_u64()).sum::<Option<u64>>();
+    let accounted = sum(&["acknowledged", "expired", "waiting", "endedUnacknowledged"]);
+    ensure!(
+        audit["balanced"] == true
+            && [sum(&["owed"]), sum(&["delivered"])] == [accounted; 2]
+            && accounted.is_some(),
+        "the audit of {hub} at {address} does not balance: {status} {audit}"
+    );
+    Ok(audit)
+}
