@@ -17,6 +17,14 @@ pub const GROUP: &str = "bench";
 /// The user event of all benchmarks.
 pub const EVENT: &str = "echo";
 
+/// The metadata key of message ids.
+pub const MESSAGE_ID_KEY: &str = "message-id";
+/// The number of messages in a transaction.
+pub const TRANSACTION_MESSAGES: u32 = 10;
+
+/// A function such as [`write_publish`].
+pub type WriteRequest = fn(u64, Stamp, usize, &mut Vec<u8>);
+
 /// The length of the [`Stamp`] at the start of a payload, and so the minimum payload size.
 pub const STAMP_BYTES: usize = 16;
 
@@ -35,6 +43,7 @@ pub enum Downstream {
     Connected,
     Ack { ack_id: u64 },
     Delivery { sequence_id: u64, stamp: Stamp },
+    Response { stamp: Stamp },
     Other,
 }
 
@@ -46,6 +55,34 @@ pub fn write_publish(ack_id: u64, stamp: Stamp, payload_bytes: usize, out: &mut 
 /// Writes a user event of `payload_bytes` (at least [`STAMP_BYTES`]) into `out`, replacing what it held.
 pub fn write_event(ack_id: u64, stamp: Stamp, payload_bytes: usize, out: &mut Vec<u8>) {
     write_request(("event", "event", EVENT), ack_id, stamp, payload_bytes, out);
+}
+
+/// Like [`write_publish`], with a message id that is unique to the stamp.
+pub fn write_publish_with_id(ack_id: u64, stamp: Stamp, payload_bytes: usize, out: &mut Vec<u8>) {
+    write_publish(ack_id, stamp, payload_bytes, out);
+    let Stamp { publisher, number } = stamp;
+    extend_object(&format!(r#""metadata":{{"{MESSAGE_ID_KEY}":"{publisher}-{number}"}}"#), out);
+}
+
+/// Like [`write_event`], but writes an invocation whose id is `id`.
+pub fn write_invocation(id: u64, stamp: Stamp, payload_bytes: usize, out: &mut Vec<u8>) {
+    let data = stamp.to_payload(payload_bytes);
+    let head = format!(r#""type":"invoke","invocationId":"{id}","target":"event","event":"{EVENT}""#);
+    *out = format!(r#"{{{head},"dataType":"text","data":"{data}"}}"#).into_bytes();
+}
+
+/// Like [`write_publish`], but writes a transaction of [`TRANSACTION_MESSAGES`] such publishes.
+pub fn write_transaction(ack_id: u64, stamp: Stamp, payload_bytes: usize, out: &mut Vec<u8>) {
+    let item =
+        format!(r#"{{"group":"{GROUP}","dataType":"text","data":"{}"}}"#, stamp.to_payload(payload_bytes));
+    let items = [item.as_str(); TRANSACTION_MESSAGES as usize].join(",");
+    *out = format!(r#"{{"type":"transaction","ackId":{ack_id},"messages":[{items}]}}"#).into_bytes();
+}
+
+/// Adds a property to the JSON object in `out`.
+fn extend_object(property: &str, out: &mut Vec<u8>) {
+    out.pop();
+    out.extend_from_slice(format!(",{property}}}").as_bytes());
 }
 
 fn write_request(
@@ -111,9 +148,14 @@ impl Downstream {
             }
             "message" => {
                 let sequence_id = fields.sequence_id.context("a delivery without a sequenceId")?;
-                let data = fields.data.and_then(|data| data.get().as_bytes().strip_prefix(b"\""));
-                let stamp = data.and_then(Stamp::parse).context("a delivery that was not published here")?;
+                let stamp = fields.stamp().context("a delivery that was not published here")?;
                 Ok(Self::Delivery { sequence_id, stamp })
+            }
+            "invokeResponse" => {
+                let error = fields.error.map_or("no error", RawValue::get);
+                Ok(Self::Response {
+                    stamp: fields.stamp().with_context(|| format!("an invocation failed: {error}"))?,
+                })
             }
             "system" => match fields.event {
                 Some("connected") => Ok(Self::Connected),
@@ -125,6 +167,10 @@ impl Downstream {
 }
 
 impl Stamp {
+    fn to_payload(self, bytes: usize) -> String {
+        format!("{:04x}{:012x}{}", self.publisher, self.number, "x".repeat(bytes.saturating_sub(STAMP_BYTES)))
+    }
+
     fn parse(payload: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(payload.get(..STAMP_BYTES)?).ok()?;
         let publisher = u16::from_str_radix(text.get(..4)?, 16).ok()?;
@@ -146,6 +192,12 @@ struct Fields<'a> {
     error: Option<&'a RawValue>,
     #[serde(borrow)]
     data: Option<&'a RawValue>,
+}
+
+impl Fields<'_> {
+    fn stamp(&self) -> Option<Stamp> {
+        Stamp::parse(self.data?.get().as_bytes().strip_prefix(b"\"")?)
+    }
 }
 
 #[cfg(test)]

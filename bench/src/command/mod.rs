@@ -4,6 +4,7 @@ pub mod accept;
 pub mod background_load;
 pub mod cluster;
 pub mod events;
+pub mod exactly_once;
 pub mod fanout;
 pub mod floods;
 pub mod generator;

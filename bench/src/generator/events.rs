@@ -14,7 +14,7 @@ use super::clients::{Clients, STALL_TIMEOUT};
 use super::{Measurement, Meter, Subject, Window};
 use crate::endpoint::ClientRole;
 use crate::frame::{self, Opcode};
-use crate::message::{self, Downstream, RELIABLE_JSON, Stamp};
+use crate::message::{self, Downstream, RELIABLE_JSON, Stamp, WriteRequest};
 
 const HEADERS_MAX: usize = 64;
 const REQUEST_BYTES_MAX: usize = 1 << 20;
@@ -33,7 +33,15 @@ pub struct EventPlan {
 /// Fails if the server refuses, closes or stalls, or if an event is not followed by its echo and then its
 /// ack.
 pub fn run(subject: &Subject, plan: &EventPlan) -> Result<Measurement> {
-    let mut sessions = Sessions::open(subject, plan.sessions, plan.payload_bytes)?;
+    run_with(subject, plan, message::write_event)
+}
+
+/// Like [`run`], with events or invocations. An invocation is complete with its response.
+///
+/// # Errors
+/// See [`run`].
+pub fn run_with(subject: &Subject, plan: &EventPlan, write: WriteRequest) -> Result<Measurement> {
+    let mut sessions = Sessions { write, ..Sessions::open(subject, plan.sessions, plan.payload_bytes)? };
     let mut meter = Meter::new(subject, plan.window);
     (0..plan.sessions).try_for_each(|session| sessions.send(session))?;
     let mut progress = Instant::now();
@@ -86,6 +94,7 @@ pub fn latencies(
 /// Sessions with keys from 0, each with at most one event in flight.
 struct Sessions {
     clients: Clients,
+    write: WriteRequest,
     payload_bytes: usize,
     /// The number of events sent, by session.
     sent: Vec<u64>,
@@ -102,14 +111,24 @@ impl Sessions {
         let target = subject.endpoint.client_target(ClientRole::Publish)?;
         clients.open_all(usize::from(count), &subject.endpoint, &target, RELIABLE_JSON)?;
         let (sent, has_reply) = (vec![0; usize::from(count)], vec![false; usize::from(count)]);
-        Ok(Self { clients, payload_bytes, sent, has_reply, handled: 0, text: Vec::new(), frames: Vec::new() })
+        let write = message::write_event;
+        Ok(Self {
+            clients,
+            write,
+            payload_bytes,
+            sent,
+            has_reply,
+            handled: 0,
+            text: Vec::new(),
+            frames: Vec::new(),
+        })
     }
 
     fn send(&mut self, session: u16) -> Result<()> {
         let sent = &mut self.sent[usize::from(session)];
         let stamp = Stamp { publisher: session, number: *sent };
         *sent += 1;
-        message::write_event(*sent, stamp, self.payload_bytes, &mut self.text);
+        (self.write)(*sent, stamp, self.payload_bytes, &mut self.text);
         self.frames.clear();
         frame::push_client_frame(Opcode::Text, &self.text, &mut self.frames);
         self.clients.send(usize::from(session), &self.frames)
@@ -135,6 +154,12 @@ impl Sessions {
                     has_reply[key] = false;
                     *handled += 1;
                     done.push(u16::try_from(key)?);
+                }
+                Downstream::Response { stamp } => {
+                    let expected = Stamp { publisher: u16::try_from(key)?, number: sent[key] - 1 };
+                    ensure!(stamp == expected, "client {key} got an unexpected response: {stamp:?}");
+                    *handled += 1;
+                    done.push(expected.publisher);
                 }
                 other => bail!("client {key} got {other:?}"),
             }

@@ -128,7 +128,7 @@ impl Ledger {
             Downstream::Delivery { sequence_id, stamp } => self.deliver(key, sequence_id, stamp),
             Downstream::Ack { ack_id } => self.acknowledge(key, ack_id),
             Downstream::Connected => bail!("client {key} was connected again"),
-            Downstream::Other => Ok(()),
+            Downstream::Response { .. } | Downstream::Other => Ok(()),
         }
     }
 

@@ -8,7 +8,7 @@ use super::clients::{Clients, STALL_TIMEOUT};
 use super::{Measurement, Meter, Subject, Window};
 use crate::endpoint::ClientRole;
 use crate::frame::{self, Opcode};
-use crate::message::{self, Downstream, RELIABLE_JSON, Stamp};
+use crate::message::{self, Downstream, RELIABLE_JSON, Stamp, WriteRequest};
 
 /// The parameters of the publish load.
 #[derive(Clone, Copy, Debug)]
@@ -25,6 +25,14 @@ pub struct InboundPlan {
 /// # Errors
 /// The server refuses, closes, stalls, or acknowledges anything but each publish once and in order.
 pub fn run(subject: &Subject, plan: &InboundPlan) -> Result<Measurement> {
+    run_with(subject, plan, message::write_publish)
+}
+
+/// Like [`run`], with another kind of request.
+///
+/// # Errors
+/// See [`run`].
+pub fn run_with(subject: &Subject, plan: &InboundPlan, write: WriteRequest) -> Result<Measurement> {
     let mut clients = Clients::new()?;
     let target = subject.endpoint.client_target(ClientRole::Publish)?;
     clients.open_all(usize::from(plan.publishers), &subject.endpoint, &target, RELIABLE_JSON)?;
@@ -41,7 +49,7 @@ pub fn run(subject: &Subject, plan: &InboundPlan) -> Result<Measurement> {
             let first = acknowledged[usize::from(publisher)];
             for number in first..first + u64::from(plan.burst) {
                 let stamp = Stamp { publisher, number };
-                message::write_publish(number + 1, stamp, plan.payload_bytes, &mut text);
+                write(number + 1, stamp, plan.payload_bytes, &mut text);
                 frame::push_client_frame(Opcode::Text, &text, &mut frames);
             }
             clients.send(usize::from(publisher), &frames)?;
