@@ -23,7 +23,7 @@ async fn transform(worker: &mut Client, process: u64) -> Value {
     with(transaction((1 << 52) + sequence_id, &outputs), "sequenceId", sequence_id)
 }
 
-/// Sends a transaction and waits until it is done. Returns the sequence id of its input.
+/// Sends a transaction and waits until it is done. Returns its input.
 async fn commit(worker: &mut Client, transaction: Value) -> u64 {
     worker.send(transaction.clone()).await;
     loop {
@@ -31,7 +31,7 @@ async fn commit(worker: &mut Client, transaction: Value) -> u64 {
         let ack = worker.response().await;
         assert!(matches!(outcome(&ack), "ok" | "Duplicate" | "PayloadMismatch"), "{ack}");
         if ack["ackId"] == transaction["ackId"] {
-            return transaction["sequenceId"].as_u64().unwrap();
+            return transaction["messages"][0]["data"].as_str().unwrap().parse().unwrap();
         }
     }
 }
