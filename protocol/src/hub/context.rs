@@ -279,10 +279,12 @@ impl LiveContext<'_> {
 
     /// Returns true if the session is held here or has a socket here, and the log has yet to confirm that
     /// socket as the newest.
+    #[inline]
     pub fn is_unconfirmed(&self, key: SessionKey) -> bool {
-        self.sessions.get(key).is_some_and(|session| {
-            self.handoffs.is_attaching(session)
-                && (session.ownership.is_held_by(self.boot) || session.outbox.lock().is_attached())
-        })
+        self.state.is_shared()
+            && self.sessions.get(key).is_some_and(|session| {
+                self.handoffs.is_attaching(session)
+                    && (session.ownership.is_held_by(self.boot) || session.outbox.lock().is_attached())
+            })
     }
 }

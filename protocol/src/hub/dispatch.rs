@@ -29,7 +29,9 @@ impl Dispatcher<'_> {
     /// sessions that have moved to another gateway. Called after every input.
     pub fn after_input(&mut self) {
         self.eviction.serve_round(&mut self.ctx);
-        handoff::propose_releases(&mut self.ctx);
+        if self.ctx.state.is_shared() {
+            handoff::propose_releases(&mut self.ctx);
+        }
     }
 
     /// Runs the reactions to a record that need to see the sessions as they were before it: detaches a socket
@@ -75,6 +77,9 @@ impl Dispatcher<'_> {
     /// Reacts to the changes that the apply side has reported, in order.
     pub fn react_to_changes(&mut self) {
         let Self { ctx, features, expiry, changes, .. } = self;
+        if changes.is_empty() {
+            return;
+        }
         for change in changes.drain(..) {
             features.on_change(ctx, &change);
             match change {

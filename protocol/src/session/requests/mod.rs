@@ -218,7 +218,8 @@ impl RequestQueue {
             }
             let Some((_, Request { message, bytes })) = self.queue.pop_front() else { break };
             if let Slot::Append { record, .. } = &slot {
-                ack_ids.extend(record.key.ack.map(|ack| ack.ack_id));
+                // Most batches have one request, and then need no set.
+                ack_ids.extend(record.key.ack.filter(|_| !self.queue.is_empty()).map(|ack| ack.ack_id));
                 records.push(Arc::clone(record));
             }
             self.batch.push_back((slot, bytes));
