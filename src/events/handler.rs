@@ -19,6 +19,7 @@ use super::request::{Event, SenderContext};
 use super::retry::{is_retryable, send_with_retries};
 use super::validation::{ValidationRequest, Validator};
 use crate::config::{EventHandler, EventUrl, Secret, SystemEvent};
+use crate::engine::EventError;
 use crate::http::{ClientCache, HttpClient};
 use crate::telemetry::{EventFailure, LogThrottle};
 use crate::traces::SpanIds;
@@ -198,11 +199,18 @@ impl Handler {
         None
     }
 
-    /// Sends an event that a client waits for, with the configured retries. Reports a failure and returns
-    /// `None` if there is no usable response. An error status is left to the caller.
-    pub(super) async fn send(&self, event: &Event<'_>) -> Option<HttpResponse> {
-        let outcome = self.deliver(event, &self.retry_delays).await;
-        outcome.inspect_err(|failure| self.report_failure(event.kind.name(), failure.label(), failure)).ok()
+    /// Sends an event that a client waits for, with the configured retries. Reports a failure if there is no
+    /// usable response: `UnusableResponse` if the status was 2xx, and otherwise `Failed`. An error status is left
+    /// to the caller.
+    pub(super) async fn send(&self, event: &Event<'_>) -> Result<HttpResponse, EventError> {
+        self.deliver(event, &self.retry_delays).await.map_err(|failure| {
+            self.report_failure(event.kind.name(), failure.label(), &failure);
+            match failure.label() {
+                // Only the body of a 2xx response is kept, so only that can be too large or invalid.
+                EventFailure::Busy | EventFailure::InvalidResponse => EventError::UnusableResponse,
+                _ => EventError::Failed,
+            }
+        })
     }
 
     /// Sends a `connected` notification with the configured retries, after waiting for a concurrency permit.

@@ -273,7 +273,7 @@ async fn send_connect(handler: &Handler, request: ConnectRequest) -> Result<Conn
         body: connect::request_body(&request)
             .map_err(|error| report(EventFailure::InvalidRequest, &error))?,
     };
-    let response = handler.send(&event).await.ok_or(ConnectError::Failed)?;
+    let response = handler.send(&event).await.map_err(|_| ConnectError::Failed)?;
     let status = response.status;
     if status.is_success() {
         let accepted = connect::parse_response(request, &response);
@@ -303,19 +303,21 @@ async fn send_user_event(
     event: UserEvent,
 ) -> Result<HandlerResponse, EventError> {
     let UserEvent { subject, id, time, event: name, payload, metadata } = &event;
-    let report = |cause, failure: &dyn fmt::Display| {
-        handler.report_failure(name.as_str(), cause, failure);
-        EventError::Failed
-    };
     let body = (request::content_type(payload.kind), payload.bytes.clone());
     let mut event = Event::for_session(EventKind::User(name), hub, subject, (*id, *time), body);
     event.metadata = Some(metadata);
-    let response = handler.send(&event).await.ok_or(EventError::Failed)?;
-    if !response.status.is_success() {
-        return Err(report(EventFailure::Status, &response.status));
-    }
-    response::parse_user_event_response(response)
-        .map_err(|error| report(EventFailure::InvalidResponse, &error))
+    let outcome = handler.send(&event).await.and_then(|response| {
+        if !response.status.is_success() {
+            handler.report_failure(name.as_str(), EventFailure::Status, &response.status);
+            return Err(EventError::Failed);
+        }
+        response::parse_user_event_response(response).map_err(|error| {
+            handler.report_failure(name.as_str(), EventFailure::InvalidResponse, &error);
+            EventError::UnusableResponse
+        })
+    });
+    // Only an invocation can be recorded as executed without its response.
+    outcome.map_err(|error| if matches!(id, EventId::FromInvocation(_)) { error } else { EventError::Failed })
 }
 
 /// Makes one attempt to send a `disconnected` notification. Returns false if it must be retried.

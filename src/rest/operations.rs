@@ -76,6 +76,12 @@ async fn send(api: &RestApi, request: &Request, body: Body) -> Result<Response, 
 }
 
 async fn transact(api: &RestApi, request: &Request, body: Body) -> Result<Response, RestError> {
+    // Ignoring these options of a send would deliver messages that the caller meant to withhold.
+    let query = Query::parse(request.head.uri.query().unwrap_or_default())?;
+    let is_given = |name: &&str| query.get_all(name).next().is_some();
+    if let Some(name) = ["excluded", "filter", "messageTtlSeconds"].into_iter().find(is_given) {
+        return Err(RestError::bad_request(name, format!("A transaction has no parameter `{name}`.")));
+    }
     let media = json_media_type(request)?;
     let mut body = read_body(api, request, body).await?;
     let items = transaction::parse(&body.json(media, 1)?)?;

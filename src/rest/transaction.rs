@@ -13,7 +13,7 @@ use super::error::RestError;
 use crate::identity::Right;
 
 #[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct TransactionBody<'a> {
     #[serde(borrow)]
     messages: CappedList<&'a RawValue, TRANSACTION_MESSAGES_MAX>,
@@ -41,8 +41,9 @@ struct MessageProperties {
 /// Returns the messages of a transaction. None of them keeps `json` alive.
 pub(super) fn parse(json: &[u8]) -> Result<Vec<TransactionItem>, RestError> {
     let invalid = |message: String| RestError::bad_request("messages", message);
-    let TransactionBody { messages, settle, sequence_id } = parse_object(json)
-        .ok_or_else(|| invalid("The request body must be an object with a list `messages`.".to_owned()))?;
+    let TransactionBody { messages, settle, sequence_id } = parse_object(json).ok_or_else(|| {
+        invalid("The request body must be an object with only a list `messages`.".to_owned())
+    })?;
     if sequence_id.is_some() {
         return Err(RestError::bad_request("sequenceId", "Only a client has messages to acknowledge."));
     }

@@ -274,7 +274,7 @@ pub struct HandlerResponse {
     pub state: Option<HandlerState>,
 }
 
-/// The reason why a user event was not handled. The client may resend the event.
+/// The reason why an event or invocation has no usable response from its handler.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum EventError {
     /// None of the hub's handlers accepts the event.
@@ -283,7 +283,10 @@ pub enum EventError {
     /// The handler has reached its limit of calls in flight.
     #[error("the event handler is busy")]
     Busy,
-    /// The handler refused the event, returned an invalid response or timed out.
+    /// The handler refused the event or timed out, or its response to an `event` was invalid.
     #[error("the event handler failed")]
     Failed,
+    /// The handler executed an invocation, but its response is invalid or too large.
+    #[error("the event handler's response can't be used")]
+    UnusableResponse,
 }

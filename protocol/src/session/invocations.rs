@@ -92,6 +92,13 @@ impl Invocations {
         self.response_bytes
     }
 
+    /// Returns true if the handler has answered the invocation whose id has this hash, even if its record is
+    /// still in flight.
+    pub fn is_answered(&self, id: u64) -> bool {
+        self.executed.contains(id)
+            || self.running.iter().any(|running| running.key.ack_id == id && running.call.is_none())
+    }
+
     /// Looks up an invocation among those that have been executed.
     pub fn look_up(&self, key: AckKey) -> InvocationStatus {
         match self.executed.lookup(key.ack_id, key.fingerprint) {

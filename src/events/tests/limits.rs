@@ -148,3 +148,13 @@ async fn a_lost_connection_is_retried() {
         webhooks(&handler_config(address, "abuse_protection = false\nretry_after_seconds = [0, 0]"));
     assert_eq!(handlers.user_event(&hub(), user_event("c", "hi")).await, Ok(HandlerResponse::default()));
 }
+
+#[tokio::test]
+async fn an_invalid_body_of_a_2xx_shows_that_an_invocation_was_executed() {
+    let html = || axum::response::IntoResponse::into_response(axum::response::Html("ok"));
+    let application = FakeApplication::start(move |_| html()).await;
+    let handlers = application.handlers("");
+    let invocation = UserEvent { id: EventId::FromInvocation(1), ..user_event("c", "hi") };
+    assert_eq!(handlers.user_event(&hub(), invocation).await, Err(EventError::UnusableResponse));
+    assert_eq!(handlers.user_event(&hub(), user_event("c", "hi")).await, Err(EventError::Failed));
+}

@@ -84,6 +84,7 @@ async fn bad_input_is_refused_and_nothing_is_published() {
         json!({"messages": good}),
         json!({"messages": vec![&good; 101]}),
         json!({"messages": [good], "sequenceId": 1}),
+        json!({"messages": [good], "filter": "false"}),
         json!({"messages": [good], "settle": [{"subscription": "s", "delivery": "d", "outcome": "complete"}]}),
     ];
     for body in bad_messages.map(|bad| json!({"messages": [good, bad]})).iter().chain(&bad_bodies) {

@@ -128,7 +128,7 @@ impl World {
                 Ok(HandlerResponse { reply: Some(_), state: None }) => Path::HandledWithReply,
                 Ok(HandlerResponse { reply: None, state: Some(_) }) => Path::HandledWithState,
                 Ok(HandlerResponse { reply: Some(_), state: Some(_) }) => Path::HandledWithBoth,
-                Err(EventError::Failed) => Path::EventFailed,
+                Err(EventError::Failed | EventError::UnusableResponse) => Path::EventFailed,
                 Err(EventError::Busy) => Path::HandlerBusy,
                 Err(EventError::NoHandler) => Path::NoHandler,
             });

@@ -112,8 +112,10 @@ pub fn on_call_done(ctx: &mut LiveContext, call: CallId, response: Result<Handle
     let Some(running) = running.find(|running| running.call == Some(call.number)) else { return };
     running.call = None;
     let invocation = running.key;
+    let is_unusable = response == Err(EventError::UnusableResponse);
     let HandlerResponse { mut reply, state } = match response {
         Ok(response) => response,
+        Err(EventError::UnusableResponse) => HandlerResponse::default(),
         Err(error) => return finish(ctx, call.session, invocation, Err(handler_error(error))),
     };
     // The handler has acted, so the id must be stored even if the body can't be.
@@ -121,7 +123,7 @@ pub fn on_call_done(ctx: &mut LiveContext, call: CallId, response: Result<Handle
         let bytes = reply.payload.bytes.len();
         bytes > ctx.config.response_bytes_max || !ctx.budget.has_capacity_for_response(bytes)
     };
-    let is_reply_dropped = reply.take_if(is_too_large).is_some();
+    let is_reply_dropped = is_unusable || reply.take_if(is_too_large).is_some();
     let connection_id = session.identity.connection_id.clone();
     let invoked = Invoked { connection_id, invocation, reply, is_reply_dropped, state };
     ctx.propose(Body::Invoked(invoked), Purpose::Invoke(call.session, invocation));
@@ -175,10 +177,8 @@ pub fn apply_cancels(ctx: &mut LiveContext, key: SessionKey, requests: &mut Vec<
     if cancels.is_empty() {
         return;
     }
-    for running in ctx.sessions[key].invocations.iter().flat_map(|invocations| &invocations.running) {
-        if running.call.is_none() {
-            cancels.remove(&running.invocation_id);
-        }
+    if let Some(invocations) = &ctx.sessions[key].invocations {
+        cancels.retain(|id, _| !invocations.is_answered(xxh3_64(id.as_bytes())));
     }
     let mut cancelled = abort_calls(ctx, key, |id| cancels.contains_key(id));
     let mut keep = |request: &Request, position: Option<usize>| match &request.message {
@@ -284,7 +284,7 @@ fn handler_error(cause: EventError) -> AckError {
             ErrorName::InternalServerError,
             "The event handler is busy. The invocation may be repeated with the same id.",
         ),
-        EventError::Failed => (
+        EventError::Failed | EventError::UnusableResponse => (
             ErrorName::InternalServerError,
             "The event handler failed. The invocation may be repeated with the same id.",
         ),

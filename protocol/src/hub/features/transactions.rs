@@ -26,7 +26,7 @@ pub fn advance(ctx: &mut ApplyContext, next_part: &mut u32, steps: &mut usize) -
         *steps = steps.saturating_sub(1 + ctx.sessions.take_steps());
     }
     if let Some(id) = transaction.sequence_id {
-        ctx.update_session(|session| session.outbox.lock().acknowledge(id));
+        ctx.update_session(|session| session.outbox.lock().acknowledge_input(id));
     }
     true
 }

@@ -232,7 +232,9 @@ impl EventError {
         let message = match self {
             Self::NoHandler => "No event handler is configured for this event.",
             Self::Busy => "The event handler is busy. The event may be sent again with the same ack id.",
-            Self::Failed => "The event handler failed. The event may be sent again with the same ack id.",
+            Self::Failed | Self::UnusableResponse => {
+                "The event handler failed. The event may be sent again with the same ack id."
+            }
         };
         AckError { name: ErrorName::InternalServerError, message: message.to_owned() }
     }
@@ -242,7 +244,7 @@ impl EventError {
         match self {
             Self::NoHandler => Close::NO_EVENT_HANDLER,
             Self::Busy => Close::EVENT_HANDLER_BUSY,
-            Self::Failed => Close::EVENT_FAILED,
+            Self::Failed | Self::UnusableResponse => Close::EVENT_FAILED,
         }
     }
 }

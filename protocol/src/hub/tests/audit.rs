@@ -233,3 +233,18 @@ fn damaged_counts_do_not_overflow() {
     world.commit_all();
     assert_eq!(world.shard.audit_hub().suppressed, u64::MAX);
 }
+
+#[test]
+fn an_expired_message_that_a_transaction_passes_is_logged_as_expired() {
+    let mut world = World::with_rules(Rules::default());
+    let alice = world.open_in("alice", &["g"]);
+    world.send(&alice, [publish(None, "g", "a"), short_lived("b"), publish(None, "g", "c")]);
+    world.commit_all();
+    world.wait_ms(1_000);
+    assert_eq!(world.read_frames(&alice), ["1 a", "3 c"]);
+    world.round_trip(&alice, transaction(1, &[], Some(3)));
+    log_ack_floors(&mut world);
+    world.commit_all();
+    let last = &world.log.last().unwrap().body;
+    assert!(matches!(last, crate::log::Body::Acked { ack_floors } if ack_floors[0].expired == 1), "{last:?}");
+}

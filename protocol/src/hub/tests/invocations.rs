@@ -343,3 +343,32 @@ fn the_end_of_a_session_frees_its_responses_and_ignores_its_calls() {
     assert!(world.appends.is_empty() && world.shard.is_idle());
     assert_eq!(world.budget.used_bytes(), 0);
 }
+
+#[test]
+fn an_unusable_response_is_not_kept_but_its_id_is() {
+    let (mut world, alice) = world();
+    world.send(&alice, [invoke("i", "a")]);
+    world.complete_call(Err(EventError::UnusableResponse));
+    world.commit_all();
+    world.send(&alice, [invoke("i", "a")]);
+    assert_eq!(world.read_frames(&alice), ["response i NotKept"; 2]);
+    assert!(world.calls.is_empty());
+}
+
+#[test]
+fn a_cancel_does_not_withhold_a_stored_response() {
+    let (mut world, alice) = world();
+    call(&mut world, &alice, "i", "r");
+    world.send(&alice, [invoke("i", "a"), cancel("i")]);
+    assert_eq!(world.read_frames(&alice), ["replay i r"]);
+}
+
+#[test]
+fn unread_replays_do_not_use_up_the_memory_for_other_responses() {
+    let mut world = World::with_config(settings(), 8 << 20);
+    world.raise_level();
+    let (alice, bob, large) = (world.open("alice"), world.open("bob"), "x".repeat(500_000));
+    call(&mut world, &alice, "i", &large);
+    world.send(&alice, (0..14).map(|_| invoke("i", "a")));
+    assert!(call(&mut world, &bob, "j", &large) == [format!("response j {large}")]);
+}

@@ -225,3 +225,11 @@ fn a_hundred_thousand_ids_fit_in_10_mib_of_memory_and_4_mib_of_checkpoint() {
     assert_eq!(entries.len(), 100_000);
     assert!(entries.chunks(1_024).map(|page| encode_requests(page).len()).sum::<usize>() <= 4 << 20);
 }
+
+#[test]
+fn the_case_of_other_metadata_keys_does_not_make_another_message() {
+    let (mut world, _) = world_with(60, 1_000);
+    let send = |metadata| send_with(to_group("g"), "a", metadata);
+    assert_eq!(world.execute(send(&[("id", "m"), ("Z", "1"), ("a", "2")])), Ok(CommandOutcome::Executed));
+    assert_eq!(world.execute(send(&[("id", "m"), ("z", "1"), ("a", "2")])), Ok(CommandOutcome::Duplicate));
+}

@@ -102,8 +102,12 @@ impl RequestDigest {
             return None;
         };
         let id = metadata.get_ignoring_case(id_key).filter(|id| !id.is_empty())?;
-        for (key, value) in metadata.iter().filter(|(key, _)| !key.eq_ignore_ascii_case(id_key)) {
-            head.tag(7).text(key).text(value);
+        // HTTP headers lose the case of their names, so a REST send can't preserve that of metadata keys.
+        let others = metadata.iter().filter(|(key, _)| !key.eq_ignore_ascii_case(id_key));
+        let mut others: Vec<_> = others.map(|(key, value)| (key.to_ascii_lowercase(), value)).collect();
+        others.sort_unstable();
+        for (key, value) in others {
+            head.tag(7).text(&key).text(value);
         }
         let seed = xxh3_64(&head.payload_kind(payload).0);
         Some(Self { id: xxh3_128(id.as_bytes()), fingerprint: xxh3_128_with_seed(&payload.bytes, seed) })

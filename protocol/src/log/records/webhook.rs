@@ -115,7 +115,7 @@ pub struct Invoked {
     pub invocation: AckKey,
     /// The body of the response, if it has one and that was stored.
     pub reply: Option<HandlerReply>,
-    /// True if the response had a body that was too large to store.
+    /// True if the response had a body that was invalid or too large to store.
     pub is_reply_dropped: bool,
     /// The session's new connection state. `None` leaves it unchanged.
     pub state: Option<HandlerState>,

@@ -47,6 +47,8 @@ const NOTIFICATION_BYTES_MIN: usize = 4 * 1024 * 1024;
 const HUB_STATE_DIVISOR: usize = 4;
 /// The minimum size of the share for hub-wide state, in bytes.
 const HUB_STATE_BYTES_MIN: usize = 32 * 1024 * 1024;
+/// The size up to which the response to an invocation is stored however short memory is, in bytes.
+const SMALL_RESPONSE_BYTES: usize = 4096;
 /// The minimum reservation of a new session, in bytes, unless the budget is tiny. It exceeds the memory of
 /// any one group membership, so that an account that is refused a join can't open a session instead.
 const SESSION_RESERVATION_BYTES_MIN: usize = 4096;
@@ -184,11 +186,13 @@ impl MemoryBudget {
         self.process.hub_state_bytes.fetch_add(delta as usize, Ordering::Relaxed);
     }
 
-    /// Returns true if a response of this size may be stored. Responses stay for a long time, so they leave
-    /// the last quarter of the budget to messages.
+    /// Returns true if a response of this size may be stored. Responses stay for a long time, so large
+    /// ones leave the last quarter of the budget to messages. A small one is always stored: its loss would be
+    /// permanent, while a shortage of memory is soon ended by eviction.
     pub fn has_capacity_for_response(&self, bytes: usize) -> bool {
         let root = self.root();
-        root.used_bytes() + root.state_bytes() + bytes <= root.limit_bytes() / 4 * 3
+        bytes <= SMALL_RESPONSE_BYTES
+            || root.used_bytes() + root.state_bytes() + bytes <= root.limit_bytes() / 4 * 3
     }
 
     /// Adjusts the bytes held for ended sessions whose notification is pending.

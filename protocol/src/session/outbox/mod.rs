@@ -92,6 +92,8 @@ impl Reply {
     fn memory_bytes(&self) -> usize {
         let ReplyContent::Message(message) = &self.content else { return size_of::<Self>() };
         let text_bytes = match message {
+            // A replay shares its body with the stored response.
+            Downstream::InvokeResponse(response) if response.is_duplicate => response.invocation_id.len(),
             Downstream::InvokeResponse(response) => {
                 let payload_bytes = response.payload.as_ref().map_or(0, |payload| payload.bytes.len());
                 response.invocation_id.len() + payload_bytes + response.metadata.bytes()
@@ -478,6 +480,15 @@ impl Outbox {
         self.shrink_if_empty();
         if self.observers.is_some() {
             self.notify_acknowledged();
+        }
+    }
+
+    /// Like `acknowledge`, for a transaction. Its record can't carry the number of expired messages that this
+    /// frees, so an ack floor update is requested if there are any.
+    pub fn acknowledge_input(&mut self, id: SequenceId) {
+        self.acknowledge(id);
+        if self.departures.has_unlogged_expiry {
+            self.on_ack_floor_lost();
         }
     }
 
