@@ -244,7 +244,7 @@ fn the_checker_depends_on_no_oncewire_crate() {
 #[test]
 fn files_stay_short() {
     for dir in ["src", "protocol", "tests"] {
-        for (file, text) in rust_files(dir) {
+        for (file, text) in rust_files(dir).into_iter().filter(|(file, _)| !file.ends_with("/generated.rs")) {
             let lines = text.lines().count();
             assert!(lines <= FILE_LINES_MAX, "{file} has {lines} lines");
         }

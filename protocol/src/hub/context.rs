@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::task::Waker;
 
 use super::apply::messages::MessageSource;
-use super::features::reports::Reports;
+use super::features::reports::pending::Reports;
 use super::features::rules::HubRules;
 use super::proposals::Proposal;
 use super::sessions::table::{SessionMut, UncoveredSessions};

@@ -163,7 +163,10 @@ impl Dispatcher<'_> {
                 let outcome = Err(CommandError::Unavailable);
                 commands::on_resolved(ctx, &mut features.pending_requests, command, &record, outcome);
             }
-            Purpose::Invoke(key, invocation) => invocations::on_resolved(ctx, key, invocation, false),
+            Purpose::Invoke(key, invocation) => {
+                invocations::on_resolved(ctx, key, invocation, false);
+                requests::append_next_batch(ctx, key);
+            }
             Purpose::End(_) | Purpose::Background => {}
         }
         true
@@ -200,7 +203,10 @@ impl Dispatcher<'_> {
                 end::on_end_cancelled(ctx, key);
             }
             Purpose::End(_) | Purpose::Background => {}
-            Purpose::Invoke(key, invocation) => invocations::on_resolved(ctx, key, invocation, takes_effect),
+            Purpose::Invoke(key, invocation) => {
+                invocations::on_resolved(ctx, key, invocation, takes_effect);
+                requests::append_next_batch(ctx, key);
+            }
             Purpose::Command { command, .. } => {
                 let outcome = commands::outcome_of(ctx, validated);
                 commands::on_resolved(ctx, &mut features.pending_requests, command, record, outcome);

@@ -47,7 +47,7 @@ pub use checkpoint::restore::{CheckpointLoader, MessageResolver, RestoredHub};
 pub use config::{ShardConfig, ShardId};
 pub use features::ack_floor::{ACK_FLOOR_DELAY_MS, ACK_FLOORS_PER_RECORD_MAX};
 pub use features::invocations::RUNNING_INVOCATIONS_MAX;
-pub use features::message_ids::MESSAGE_ID_BYTES;
+pub use features::message_ids::window::MESSAGE_ID_BYTES;
 pub use features::producers::PRODUCERS_MAX;
 pub use features::reports::REPORT_DELAY_MS;
 pub use features::retry_guard::GUARD_PING_INTERVAL_MS;
@@ -72,13 +72,13 @@ use std::task::{Context, Poll, Waker};
 use crate::log::{Body, BootId, NodeName, NodeStarted, Offset, Proposer, RECORD_VERSION, Record, Time};
 use crate::session::{CloseRequest, MemoryBudget, RateLimits};
 use crate::wire::Close;
-use apply::bulk::{BulkApply, Progress};
+use apply::progress::{BulkApply, Progress};
 use apply::scheduler::{RECORD_STEPS, Scheduler};
 use apply::state::HubState;
 use apply::verdict::{IgnoreReason, ValidatedRecord, Verdict};
 use context::{ApplyContext, Change, Effects, EndCause, EndedSession, LiveContext};
 use dispatch::Dispatcher;
-use features::reports::{self, Reports};
+use features::reports::{self, pending::Reports};
 use features::{Features, RecordClass, classify, invocations, retry_guard, webhooks};
 use output::CommandResult;
 use ownership::pending::PendingHandoffs;
@@ -208,7 +208,10 @@ impl Shard {
             Input::Continue => self.fold(now),
             Input::CallDone { call, response } => match call.kind {
                 CallKind::Event => webhooks::on_call_done(ctx, call, response),
-                CallKind::Invocation => invocations::on_call_done(ctx, call, response),
+                CallKind::Invocation => {
+                    invocations::on_call_done(ctx, call, response);
+                    requests::append_next_batch(ctx, call.session);
+                }
             },
             Input::Evict(connection_id) => sessions::expiry::expire_early(ctx, &connection_id),
             Input::Notified(connection_ids) => webhooks::propose_notified(ctx, connection_ids),

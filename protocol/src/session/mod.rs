@@ -40,8 +40,8 @@ pub use memory::{
     PartialCharge, Principal, Reservation, SessionCharge, Usage, UsageReport, tagged_connection_id,
 };
 pub use outbox::{
-    AttachId, CloseRequest, DeliveryObserver, FIRST_ACK_WAIT_MS, OBSERVED_DELIVERIES_MAX, Outbox, SentItem,
-    SequenceIdGenerator, SharedMessage, SharedOutbox, TransmitStatus,
+    AttachId, CloseRequest, DeliveryObserver, FIRST_ACK_WAIT_MS, OBSERVED_DELIVERIES_MAX, Outbox, Ping,
+    SentItem, SequenceIdGenerator, SharedMessage, SharedOutbox, TransmitStatus,
 };
 pub use permissions::{PermissionError, Permissions, rule_bytes};
 pub use rates::{Backlog, RATE_WAIT_MS_MAX, RateLimits, RatesPerSecond, Throttle, UserRates};
@@ -50,6 +50,6 @@ pub use requests::{
     AckIdStatus, AckWindow, AppendOutcome, Arrival, BatchWork, HubChecks, JoinLimits, RETRIES_MAX,
     RETRY_WAIT_MS, Rejection, Request, RequestQueue, ResolvedRequest, Slot, ack_for_applied,
 };
-pub use retry_guard::{Ping, RetryGuard, UNCONFIRMED_MAX};
+pub use retry_guard::{RetryGuard, UNCONFIRMED_MAX};
 pub use state::{NextBatch, Phase, Session};
 pub use user_sessions::{SessionLimits, UserPermit, UserSessions};

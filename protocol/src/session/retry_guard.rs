@@ -22,7 +22,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
 
-use super::AttachId;
+use super::{AttachId, Ping};
 use crate::log::{AckKey, Fingerprint, Offset, Time};
 use crate::wire::{AckId, Upstream};
 
@@ -32,29 +32,6 @@ pub const UNCONFIRMED_MAX: usize = 10_000;
 
 /// The approximate memory of a suspect and its index entry, in bytes.
 const SUSPECT_BYTES: usize = 96;
-
-/// The payload of a ping that confirms requests. The client returns it in its pong. A forged pong can only
-/// make the client's own session forget requests.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Ping {
-    /// The acks of the current socket's requests up to this offset precede the ping.
-    pub through: Offset,
-    /// The time at which the ping was queued.
-    pub sent_at: Time,
-}
-
-impl Ping {
-    /// Encodes the payload.
-    pub fn to_bytes(self) -> [u8; 16] {
-        (u128::from(self.through.0) << 64 | u128::from(self.sent_at.0)).to_be_bytes()
-    }
-
-    /// Decodes a pong's payload. Returns `None` if it has another length, as the pong for a keepalive does.
-    pub fn from_bytes(payload: &[u8]) -> Option<Self> {
-        let number = u128::from_be_bytes(payload.try_into().ok()?);
-        Some(Self { through: Offset((number >> 64) as u64), sent_at: Time(number as u64) })
-    }
-}
 
 /// The retry guard of one session.
 #[derive(Debug, Default)]

@@ -95,6 +95,12 @@ async fn bad_input_is_refused_and_nothing_is_published() {
         );
     }
     let request = || transaction_request(gateway.address(), &json!({"messages": [good]}));
+    for option in ["excluded=c", "filter=false", "messageTtlSeconds=1"] {
+        let request = request_at(gateway.address(), "POST", &format!(":transaction?{option}"));
+        let request =
+            request.header("content-type", "application/json").body(json!({"messages": [good]}).to_string());
+        assert_eq!(outcome(&request).await, "400 Error.BadRequest", "{option}");
+    }
     assert_eq!(request().body("{").send().await.status, 400);
     assert_eq!(request().body("").send().await.status, 400);
     assert_eq!(request().header("content-type", "text/plain").send().await.status, 415);

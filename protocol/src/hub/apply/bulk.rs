@@ -7,11 +7,8 @@
 
 use std::collections::BTreeSet;
 
-use super::messages::MessageSource;
-use crate::hub::features::transactions;
 use crate::hub::sessions::table::INDEXING_STEPS;
-use crate::hub::{ApplyContext, EndCause, RecordClass, SessionKey, ValidatedRecord};
-use crate::log::Offset;
+use crate::hub::{ApplyContext, EndCause, SessionKey};
 use crate::session::Memberships;
 use crate::wire::GroupName;
 
@@ -27,44 +24,6 @@ pub enum BulkChange<'a> {
     Leave(&'a [GroupName]),
     /// The session leaves all of its groups and ends. If `notify` is true, the application is notified.
     Close { reason: &'a str, notify: bool },
-}
-
-/// A partially applied bulk record.
-#[derive(Debug)]
-pub struct BulkApply {
-    /// The record, with the sessions that it selects.
-    pub validated: ValidatedRecord,
-    /// The offset of the last record applied before this one.
-    pub previous_offset: Option<Offset>,
-    pub progress: Progress,
-}
-
-/// The part of a bulk record that has yet to be applied.
-#[derive(Debug)]
-pub enum Progress {
-    /// The record makes one change to each selected session.
-    Selection(BulkProgress),
-    /// The record is a transaction, and this is the number of its next message.
-    Transaction(u32),
-}
-
-impl Progress {
-    /// Returns the initial progress of a record, or `None` if it is not a bulk record.
-    pub fn start(class: RecordClass<'_>) -> Option<Self> {
-        match class {
-            RecordClass::Bulk(_, change) => Some(Self::Selection(change.start())),
-            RecordClass::Delivery(MessageSource::Transaction(_)) => Some(Self::Transaction(0)),
-            _ => None,
-        }
-    }
-
-    /// Continues applying the record until `steps` runs out. Returns true when it is complete.
-    pub fn advance(&mut self, ctx: &mut ApplyContext, steps: &mut usize) -> bool {
-        match self {
-            Self::Selection(progress) => progress.advance(ctx, steps),
-            Self::Transaction(next_part) => transactions::advance(ctx, next_part, steps),
-        }
-    }
 }
 
 /// A bulk record's change, and the sessions and groups to which it has yet to be applied.

@@ -6,6 +6,7 @@
 
 pub mod bulk;
 pub mod messages;
+pub mod progress;
 pub mod recipients;
 pub mod scheduler;
 pub mod sessions;

@@ -156,16 +156,10 @@ pub fn selected_where(
 /// Returns the sessions in the selection's audience, without duplicates and in a deterministic order. For
 /// `Audience::All`, leaves out sessions that can't match the filter if the session table's indexes can tell.
 pub fn candidates(sessions: &SessionTable, selection: &Selection) -> Vec<SessionKey> {
-    match &selection.audience {
-        Audience::All => {
-            let lookups = selection.filter.as_ref().and_then(Filter::index_lookups);
-            let narrowed = lookups.and_then(|lookups| candidates_from_indexes(sessions, &lookups));
-            narrowed.unwrap_or_else(|| sessions.by_connection_id().values().copied().collect())
-        }
-        Audience::Group(group) => sessions.keys_in_group(group.as_str()).collect(),
-        Audience::User(user_id) => sessions.keys_of_user(user_id.as_str()).collect(),
-        Audience::Connection(id) => sessions.key_of(id).into_iter().collect(),
-    }
+    let filter = selection.filter.as_ref().filter(|_| selection.audience == Audience::All);
+    let lookups = filter.and_then(Filter::index_lookups);
+    let narrowed = lookups.and_then(|lookups| candidates_from_indexes(sessions, &lookups));
+    narrowed.unwrap_or_else(|| sessions.keys_in(&selection.audience))
 }
 
 /// Returns the union of the index lookups, or `None` if together they yield more keys than the shard has

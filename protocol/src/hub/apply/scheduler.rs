@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::bulk::BulkApply;
+use super::progress::BulkApply;
 use super::recipients::RecipientSearch;
 use crate::hub::{HubState, SessionKey, SessionTable, classify};
 use crate::log::{Offset, Record};

@@ -7,7 +7,7 @@ use super::verdict::{IgnoreReason, Verdict};
 use crate::hub::features::dedup::pages::RequestPages;
 use crate::hub::features::dedup::window::RequestWindow;
 use crate::hub::features::dedup::{Dedup, StoredPages};
-use crate::hub::features::message_ids::MessageIds;
+use crate::hub::features::message_ids::window::MessageIds;
 use crate::hub::features::producers::Producers;
 use crate::hub::features::rules::HubRules;
 use crate::hub::ownership::nodes::Nodes;

@@ -9,6 +9,9 @@
 //! Only the gateway that both holds and owns a session looks up ids and calls the handler. It releases the
 //! session only when no `Invoked` record is in flight (R7), so the next owner sees every stored response. If a
 //! crash or a move comes between the call and the record, the handler is called again with the same event id.
+//!
+//! After `on_call_done` and `on_resolved`, the caller must call `append_next_batch`. That starts the next
+//! invocation, or releases a session that has moved away.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +19,6 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::reports;
 use crate::hub::apply::messages::MessageSource;
-use crate::hub::sessions::requests;
 use crate::hub::{
     ApplyContext, CallId, CallKind, EventError, HandlerResponse, LiveContext, Output, Purpose, SessionKey,
     UserEvent,
@@ -137,7 +139,7 @@ pub fn on_resolved(ctx: &mut LiveContext, key: SessionKey, invocation: AckKey, i
     finish(ctx, key, invocation, outcome);
 }
 
-/// Answers a running invocation and its duplicates, and continues with the session's other work.
+/// Answers a running invocation and its duplicates.
 fn finish(ctx: &mut LiveContext, key: SessionKey, id: AckKey, outcome: Result<(), AckError>) {
     let Some(invocations) = ctx.sessions.get_mut(key).and_then(|session| session.invocations.as_mut()) else {
         return;
@@ -152,8 +154,6 @@ fn finish(ctx: &mut LiveContext, key: SessionKey, id: AckKey, outcome: Result<()
             Err(error) => respond(ctx, key, bytes, failure(&running.invocation_id, error.clone())),
         }
     }
-    // This starts the next invocation, or releases a session that has moved away.
-    requests::append_next_batch(ctx, key);
 }
 
 /// Carries out the cancels among the requests of one read, and removes them from `requests`.

@@ -20,7 +20,7 @@ pub fn advance(ctx: &mut ApplyContext, next_part: &mut u32, steps: &mut usize) -
             Audience::Group(group) => {
                 ctx.fan_out(source, *next_part, group, ctx.session.filter(|_| item.no_echo))
             }
-            _ => ctx.deliver(source, *next_part, &ctx.sessions.candidates(&item.message.selection)),
+            audience => ctx.deliver(source, *next_part, &ctx.sessions.keys_in(audience)),
         }
         *next_part += 1;
         *steps = steps.saturating_sub(1 + ctx.sessions.take_steps());

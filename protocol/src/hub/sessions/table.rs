@@ -12,11 +12,10 @@ use std::sync::Arc;
 use indexmap::IndexMap;
 use slotmap::SlotMap;
 
-use crate::hub::apply::recipients::candidates;
 use crate::hub::ownership::counts::OwnershipTracker;
 use crate::hub::{SessionKey, ShardConfig, ShardId};
 use crate::log::{
-    BootId, CHUNKS, MessageRef, Offset, Opened, Ownership, Selection, SessionCheckpoint, chunk_of,
+    Audience, BootId, CHUNKS, MessageRef, Offset, Opened, Ownership, SessionCheckpoint, chunk_of,
 };
 use crate::session::{
     MemoryBudget, OutboxLimits, Phase, RequestLimits, Session, SharedMessage, SharedOutbox,
@@ -132,6 +131,16 @@ impl SessionTable {
 
     pub fn keys_of_user(&self, user_id: &str) -> impl Iterator<Item = SessionKey> {
         self.indexes.by_user.get(user_id).into_iter().flatten().copied()
+    }
+
+    /// Returns the keys of the sessions in an audience, in a deterministic order.
+    pub fn keys_in(&self, audience: &Audience) -> Vec<SessionKey> {
+        match audience {
+            Audience::All => self.indexes.by_connection_id.values().copied().collect(),
+            Audience::Group(group) => self.keys_in_group(group.as_str()).collect(),
+            Audience::User(user_id) => self.keys_of_user(user_id.as_str()).collect(),
+            Audience::Connection(id) => self.key_of(id).into_iter().collect(),
+        }
     }
 
     /// Returns the session with this id, unless it is finishing or ending.
@@ -329,9 +338,9 @@ impl UncoveredSessions<'_> {
         Some(SessionMut { key: self.table.insert(session), table: self.table })
     }
 
-    /// Returns the sessions in a selection's audience, including covered ones.
-    pub fn candidates(&self, selection: &Selection) -> Vec<SessionKey> {
-        candidates(self.table, selection)
+    /// Returns the keys of the sessions in an audience, including covered ones.
+    pub fn keys_in(&self, audience: &Audience) -> Vec<SessionKey> {
+        self.table.keys_in(audience)
     }
 
     /// Returns the outboxes of the uncovered sessions among `keys`, in order to deliver one message to each.

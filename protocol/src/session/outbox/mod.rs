@@ -11,6 +11,7 @@
 
 mod counts;
 mod observer;
+mod ping;
 mod resume_check;
 mod sequence_ids;
 mod shared_message;
@@ -25,13 +26,14 @@ use std::task::Waker;
 use parking_lot::Mutex;
 
 use super::limits::shrink_if_empty;
-use super::{AckFloorTracker, MemoryBudget, MemoryCharge, OutboxLimits, Ping, RequestLimits, Usage};
+use super::{AckFloorTracker, MemoryBudget, MemoryCharge, OutboxLimits, RequestLimits, Usage};
 use crate::log::SequenceIdsCheckpoint;
 use crate::wire::{Close, Downstream, Encoding, SequenceId, Subprotocol};
 use counts::Departures;
 use resume_check::ResumeCheck;
 
 pub use observer::{DeliveryObserver, OBSERVED_DELIVERIES_MAX};
+pub use ping::Ping;
 pub use resume_check::FIRST_ACK_WAIT_MS;
 pub use sequence_ids::SequenceIdGenerator;
 pub use shared_message::SharedMessage;

@@ -2,33 +2,17 @@
 //! may forget, and duplicates that were answered without a record. No request waits for a report, so the facts
 //! are collected for a while first.
 
+pub mod pending;
+
 use crate::hub::timer::FeatureTimer;
-use crate::hub::{LiveContext, Proposals, Purpose, Timer};
-use crate::log::{Body, Confirmation, Report};
+use crate::hub::{LiveContext, Purpose, Timer};
+use crate::log::{Body, Confirmation};
+use pending::in_flight;
 
 /// The time for which facts are collected, in milliseconds. A crash forgets them.
 pub const REPORT_DELAY_MS: u64 = 500;
 /// The maximum number of confirmations in one report.
 const CONFIRMATIONS_MAX: usize = 4096;
-
-/// The facts for a shard's next report.
-#[derive(Debug, Default)]
-pub struct Reports {
-    next: Report,
-    has_timer: bool,
-}
-
-impl Reports {
-    /// Returns true if there is nothing to report.
-    pub fn is_empty(&self) -> bool {
-        self.next == Report::default()
-    }
-
-    /// Returns the number of suppressed duplicates that the fold has yet to count.
-    pub fn unlogged_duplicates(&self, proposals: &Proposals) -> u64 {
-        self.next.suppressed + in_flight(proposals).map(|report| report.suppressed).sum::<u64>()
-    }
-}
 
 /// Counts a duplicate request that was answered without a record.
 pub fn count_duplicate(ctx: &mut LiveContext) {
@@ -83,11 +67,4 @@ fn set_timer(ctx: &mut LiveContext) {
     if !std::mem::replace(&mut ctx.reports.has_timer, true) {
         ctx.timers.set(ctx.now.plus_ms(REPORT_DELAY_MS), Timer::Feature(FeatureTimer::Report));
     }
-}
-
-fn in_flight(proposals: &Proposals) -> impl Iterator<Item = &Report> {
-    proposals.values().filter_map(|proposal| match &proposal.record.body {
-        Body::Report(report) => Some(report),
-        _ => None,
-    })
 }

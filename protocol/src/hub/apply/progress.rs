@@ -1,0 +1,45 @@
+//! Tracks a bulk record between the batches in which it is applied (R15).
+
+use super::bulk::BulkProgress;
+use super::messages::MessageSource;
+use crate::hub::features::transactions;
+use crate::hub::{ApplyContext, RecordClass, ValidatedRecord};
+use crate::log::Offset;
+
+/// A partially applied bulk record.
+#[derive(Debug)]
+pub struct BulkApply {
+    /// The record, with the sessions that it selects.
+    pub validated: ValidatedRecord,
+    /// The offset of the last record applied before this one.
+    pub previous_offset: Option<Offset>,
+    pub progress: Progress,
+}
+
+/// The part of a bulk record that has yet to be applied.
+#[derive(Debug)]
+pub enum Progress {
+    /// The record makes one change to each selected session.
+    Selection(BulkProgress),
+    /// The record is a transaction, and this is the number of its next message.
+    Transaction(u32),
+}
+
+impl Progress {
+    /// Returns the initial progress of a record, or `None` if it is not a bulk record.
+    pub fn start(class: RecordClass<'_>) -> Option<Self> {
+        match class {
+            RecordClass::Bulk(_, change) => Some(Self::Selection(change.start())),
+            RecordClass::Delivery(MessageSource::Transaction(_)) => Some(Self::Transaction(0)),
+            _ => None,
+        }
+    }
+
+    /// Continues applying the record until `steps` runs out. Returns true when it is complete.
+    pub fn advance(&mut self, ctx: &mut ApplyContext, steps: &mut usize) -> bool {
+        match self {
+            Self::Selection(progress) => progress.advance(ctx, steps),
+            Self::Transaction(next_part) => transactions::advance(ctx, next_part, steps),
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! Deduplicates messages by an id in their metadata, across sessions, restarts and gateways.
+//!
+//! A record does not mark its id. The hub's rules name the metadata key, and since they are in the log, every
+//! fold finds the same id in the same record.
+
+pub mod window;
+
+use std::sync::Arc;
+
+use crate::hub::timer::FeatureTimer;
+use crate::hub::{LiveContext, Timer};
+use crate::log::Time;
+use crate::session::MemoryBudget;
+use window::MESSAGE_ID_BYTES;
+
+/// The time after which the leader appends a record only to remove an expired id, in milliseconds. In a busy
+/// hub, new ids have removed it by then.
+const SWEEP_DELAY_MS: u64 = 5_000;
+/// The minimum interval between such records, in milliseconds.
+const SWEEP_INTERVAL_MS: u64 = 1_000;
+
+/// Charges a shard's hub-wide state to the memory budget, and has expired ids removed from an idle hub. The
+/// hub's time advances only with records, so such a hub would otherwise hold their memory forever.
+#[derive(Debug)]
+pub struct MessageIdUpkeep {
+    budget: Arc<MemoryBudget>,
+    charged_bytes: usize,
+    /// The value of `MessageIds::evicted_early` that the statistics include.
+    reported_evictions: u64,
+    has_timer: bool,
+}
+
+impl MessageIdUpkeep {
+    pub fn new(budget: &Arc<MemoryBudget>) -> Self {
+        Self { budget: Arc::clone(budget), charged_bytes: 0, reported_evictions: 0, has_timer: false }
+    }
+
+    /// Updates the charge, the statistics and the timer after records have been applied. `was_live` is false
+    /// if those records were replayed.
+    #[inline]
+    pub fn after_batch(&mut self, ctx: &mut LiveContext, was_live: bool) {
+        let ids = ctx.state.message_ids();
+        let bytes = ids.len() * MESSAGE_ID_BYTES + ctx.state.producers().memory_bytes();
+        if bytes == 0 && self.charged_bytes == 0 {
+            return;
+        }
+        self.set_charge(bytes);
+        if ctx.sessions.shard_id().index == 0 {
+            let evictions =
+                ids.evicted_early - std::mem::replace(&mut self.reported_evictions, ids.evicted_early);
+            ctx.stats.message_ids_evicted_early += if was_live { evictions } else { 0 };
+            self.set_timer(ctx);
+        }
+    }
+
+    /// Appends an empty report if this gateway leads the hub and an id is overdue for removal.
+    pub fn on_timer(&mut self, ctx: &mut LiveContext) {
+        self.has_timer = false;
+        if ctx.role.leads(ctx.state) && sweep_time(ctx).is_some_and(|time| time <= ctx.now) {
+            super::reports::propose_unless_in_flight(ctx);
+        }
+        self.set_timer(ctx);
+    }
+
+    fn set_timer(&mut self, ctx: &mut LiveContext) {
+        if !self.has_timer
+            && ctx.role.is_live()
+            && let Some(time) = sweep_time(ctx)
+        {
+            self.has_timer = true;
+            ctx.timers
+                .set(time.max(ctx.now.plus_ms(SWEEP_INTERVAL_MS)), Timer::Feature(FeatureTimer::MessageIds));
+        }
+    }
+
+    fn set_charge(&mut self, bytes: usize) {
+        self.budget.adjust_hub_state_bytes(bytes as isize - self.charged_bytes as isize);
+        self.charged_bytes = bytes;
+    }
+}
+
+impl Drop for MessageIdUpkeep {
+    fn drop(&mut self) {
+        self.set_charge(0);
+    }
+}
+
+/// Returns the time at which the oldest id is overdue for removal.
+fn sweep_time(ctx: &LiveContext) -> Option<Time> {
+    Some(ctx.state.message_ids().first_expiry(ctx.state.rules().message_ids()?)?.plus_ms(SWEEP_DELAY_MS))
+}

@@ -1,0 +1,31 @@
+//! The facts that a shard has not logged yet.
+
+use crate::hub::Proposals;
+use crate::log::{Body, Report};
+
+/// The facts for a shard's next report.
+#[derive(Debug, Default)]
+pub struct Reports {
+    pub(super) next: Report,
+    pub(super) has_timer: bool,
+}
+
+impl Reports {
+    /// Returns true if there is nothing to report.
+    pub fn is_empty(&self) -> bool {
+        self.next == Report::default()
+    }
+
+    /// Returns the number of suppressed duplicates that the fold has yet to count.
+    pub fn unlogged_duplicates(&self, proposals: &Proposals) -> u64 {
+        self.next.suppressed + in_flight(proposals).map(|report| report.suppressed).sum::<u64>()
+    }
+}
+
+/// Iterates over the reports that are being appended.
+pub(super) fn in_flight(proposals: &Proposals) -> impl Iterator<Item = &Report> {
+    proposals.values().filter_map(|proposal| match &proposal.record.body {
+        Body::Report(report) => Some(report),
+        _ => None,
+    })
+}
