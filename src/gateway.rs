@@ -133,7 +133,8 @@ pub async fn bind(config: &Config) -> Result<Listeners, GatewayError> {
     Ok(Listeners { http: http?, https: https?, admin: admin? })
 }
 
-/// Opens the control socket for backups and changes of rules. A failure is logged, and the gateway runs without it.
+/// Opens the control socket for backups and changes of rules. A failure is logged, and the gateway runs
+/// without it.
 fn bind_control_socket(
     config: &Config,
     store: &Arc<EmbeddedStore>,

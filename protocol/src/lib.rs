@@ -64,8 +64,8 @@
 //!
 //! ## R4: Refuse requests before the append
 //!
-//! Every refusal for format, permission, publish order or limits happens before the append. The check uses the
-//! applied state plus the session's own pending records. A record that is in the log always takes effect,
+//! Every refusal for format, permission, publish order or limits happens before the append. The check uses
+//! the applied state plus the session's own pending records. A record that is in the log always takes effect,
 //! except that the fold ignores it in these cases:
 //!
 //! * Its key or its message id is a duplicate (R8).
@@ -75,9 +75,9 @@
 //! * It carries a condition that no longer holds.
 //!
 //! A record's condition may depend only on hub-wide state or on the record's own session, and its effect on
-//! other sessions only on hub-wide state, so that all shards and gateways reach the same result. Hub-wide state
-//! never depends on a session, the number of shards or local configuration. An ignored record leaves no request
-//! id, message id or ack id behind.
+//! other sessions only on hub-wide state, so that all shards and gateways reach the same result. Hub-wide
+//! state never depends on a session, the number of shards or local configuration. An ignored record leaves no
+//! request id, message id or ack id behind.
 //!
 //! A gateway's fold may lag behind the log. It refuses a request for good only if later records can't change
 //! the answer. Otherwise it appends the request, and answers with the fold's verdict.
@@ -104,16 +104,17 @@
 //! Later publishes are refused until the failed publishes have been retried or have timed out. A duplicate
 //! request waits for the outcome of the original. The set of pending requests outlives the socket.
 //!
-//! At any offset, a session has only one owner. The owner releases the session only when its batch and
-//! the records of its invocations are resolved. The next gateway becomes the owner only after that release, or once the previous owner is gone.
+//! At any offset, a session has only one owner. The owner releases the session only when its batch and the
+//! records of its invocations are resolved. The next gateway becomes the owner only after that release, or
+//! once the previous owner is gone.
 //!
 //! ## R8: Every record has a key and a version
 //!
 //! If it is unknown whether an append succeeded, the append is retried with the same key. The fold ignores
 //! the second copy.
 //!
-//! A record is written only if the hub's *feature level* allows its version. The level is in the log, and rises
-//! only when every gateway can read that version.
+//! A record is written only if the hub's *feature level* allows its version. The level is in the log, and
+//! rises only when every gateway can read that version.
 //!
 //! ## R9: Memory is bounded
 //!

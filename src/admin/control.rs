@@ -369,7 +369,8 @@ mod tests {
         }
     }
 
-    /// Serves the control socket of a new data directory whose path is lengthened by about `extra_chars` characters.
+    /// Serves the control socket of a new data directory whose path is lengthened by about `extra_chars`
+    /// characters.
     fn serve(extra_chars: usize) -> TestServer {
         let temp_dir = TempDir::new().unwrap();
         let mut directory = temp_dir.path().join("data");

@@ -1,7 +1,8 @@
 //! Health checks, metrics, backups and the admin API.
 //!
 //! Health checks and metrics need no authentication. The [`api`] needs the admin key. Backups are requested
-//! over a Unix socket in the data directory. A change of [`rules`] can be confirmed in both ways.
+//! over a Unix socket in the data directory. A change of [`rules`] can be confirmed through either the admin
+//! API or that socket.
 
 pub mod api;
 pub mod control;

@@ -1,5 +1,5 @@
-//! Gives hubs the rules of this gateway's configuration, for `oncewire rules apply`. The request comes from the
-//! admin API or the control socket.
+//! Gives hubs the rules of this gateway's configuration, for `oncewire rules apply`. The request comes from
+//! the admin API or the control socket.
 
 use std::net::IpAddr;
 
@@ -38,7 +38,7 @@ pub(super) struct RulesRequest {
 }
 
 impl RulesRequest {
-    /// Makes the changes, with one audit line each. Returns their outcomes, sorted by hub.
+    /// Makes the changes, and records each in the audit log. Returns their outcomes, sorted by hub.
     pub(super) async fn run(&self, engine: &Engine) -> Vec<RulesOutcome> {
         let hubs = self.hub.clone().map_or_else(|| engine.hub_names(), |hub| vec![hub]);
         let outcomes = stream::iter(hubs).map(|hub| self.run_on(engine, hub)).buffered(CONCURRENT_HUBS_MAX);

@@ -23,7 +23,7 @@ use crate::config::{Config, DEMO_GUARD_HUBS};
 use crate::edge::FaultInjector;
 use site::Site;
 
-/// The hub of the lab and the chat.
+/// The hub for the page's chat and its fault injection experiments.
 pub const HUB: &str = "demo";
 
 /// All hubs that the page uses.

@@ -99,7 +99,8 @@ impl HubHandle {
     /// Fails if the hub is unavailable or its feature level is too low, or if the session does not exist.
     pub async fn audit(&self, session: Option<ConnectionId>) -> Result<DeliveryAudit, CommandError> {
         self.catch_up().await?;
-        // A client's ack comes from one shard, which may be ahead of the others.
+        // Make all shards catch up with the one that is furthest ahead, which may already have acknowledged a
+        // client's request that the others have not applied.
         for Offset(applied) in self.query_all_shards(Shard::applied_offset).await?.into_iter().flatten() {
             self.0.acked_offset.fetch_max(applied, Ordering::AcqRel);
         }
@@ -109,8 +110,8 @@ impl HubHandle {
         Ok(DeliveryAudit { sessions: sessions.ok_or(CommandError::UnknownConnection)?, ..audit })
     }
 
-    /// Audits the hub as far as this gateway has folded it, and updates the hub's statistics. It does not wait
-    /// for a shared log, so it also works on an isolated gateway.
+    /// Audits the hub as far as this gateway has folded it, and updates the hub's statistics. It does not
+    /// wait for a shared log, so it also works on an isolated gateway.
     ///
     /// # Errors
     /// Fails if the hub is unavailable or its feature level is too low.

@@ -1,7 +1,7 @@
 //! Brings each hub's feature level and rules in line with the configuration, and reports why they differ.
 //!
-//! [`RulesStatus::next_action`] decides which change may be made. This module issues those commands when a hub
-//! starts, after a reload and, in a cluster, once a second, because leaders and heartbeats change.
+//! [`RulesStatus::next_action`] decides which change may be made. This module issues those commands when a
+//! hub starts, after a reload and, in a cluster, once a second, because leaders and heartbeats change.
 
 use std::fmt;
 use std::sync::atomic::Ordering;
@@ -20,10 +20,11 @@ use crate::config::{Config, describe_rule_changes};
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval at which a starting hub checks for its rules.
 const START_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// The time for which a starting hub waits for its leader while storage is full. It can't see the leader's
-/// appends fail. A failed leader has been replaced by then.
+/// The time for which a starting hub waits for its leader to append the rules while storage is full. A
+/// timeout is needed because this gateway can't see the leader's appends fail. It is long enough for a failed
+/// leader to be replaced.
 const FULL_STORAGE_TIMEOUT: Duration = Duration::from_secs(15);
-/// The time after which a check goes on without a hub whose log does not respond.
+/// The timeout for checking one hub, so that a log that does not respond can't block the other hubs.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of hubs that are checked at the same time.
 const CONCURRENT_HUBS_MAX: usize = 64;
@@ -43,7 +44,7 @@ pub struct HubRules {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RulesDifference {
     changes: String,
-    /// The reason, with its remedy.
+    /// The reason why the change is not made, and the remedy.
     obstacle: &'static str,
 }
 
@@ -115,7 +116,8 @@ impl Engine {
         stream::iter(self.hub_names()).for_each_concurrent(CONCURRENT_HUBS_MAX, |name| check(name)).await;
     }
 
-    /// Waits until all shards of a starting hub have the rules that it must be served with. Returns its level.
+    /// Waits until all shards of a starting hub have the rules that it must be served with. Returns its
+    /// level.
     ///
     /// If the leader fails meanwhile, this gateway or another takes over. The wait ends early if storage is
     /// too full even for these records, because only a running hub can free space.
@@ -139,7 +141,8 @@ impl Engine {
             let config = self.0.current_config.get();
             let known = self.wanted_rules(&config, name);
             self.report_rules(name, status.level, &status.rules, known.as_ref());
-            // Until this gateway has heard from all others, it can only tell that nothing is due.
+            // Until this gateway has heard from all others, it issues no command. If its own configuration
+            // asks for no change, the hub can still be served.
             let wanted = known.clone().unwrap_or_else(|| own_rules(&config, name));
             match status.next_action(&wanted) {
                 None => return Ok(!awaits_first_rules(&status, wanted.level)),
@@ -182,8 +185,8 @@ impl Engine {
         }
     }
 
-    /// Returns the change that would give a hub the rules of this gateway's configuration, or `None` if it has
-    /// them or does not exist. Opens the hub if it is closed and needs a change.
+    /// Returns the change that would give a hub the rules of this gateway's configuration, or `None` if it
+    /// has them or does not exist. Opens the hub if it is closed and needs a change.
     ///
     /// # Errors
     /// Fails if the hub is unavailable.
@@ -217,7 +220,7 @@ impl Engine {
     /// Fails if the hub is unavailable, its level is too low, or its rules have changed since the plan.
     pub async fn apply_rules_change(&self, name: &HubName, change: &RulesChange) -> Result<(), CommandError> {
         change.hub.execute(change.action.clone(), None).await?;
-        // This logs the change. The periodic check makes up for a failure.
+        // `update_rules` writes the change to the gateway's log output. If it fails, the periodic check does.
         let is_reported = self.update_rules(name, &change.hub).await.is_ok();
         self.0.rules_need_retry.fetch_or(!is_reported, Ordering::Relaxed);
         Ok(())

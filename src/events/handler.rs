@@ -101,8 +101,8 @@ impl DeliveryError {
 }
 
 impl Handler {
-    /// Creates a handler client without contacting the handler. `config_key` names its configuration section in
-    /// errors.
+    /// Creates a handler client without contacting the handler. `config_key` names its configuration section
+    /// in errors.
     pub(super) fn new(
         settings: &EventHandler,
         hub: &HubName,
@@ -200,8 +200,8 @@ impl Handler {
     }
 
     /// Sends an event that a client waits for, with the configured retries. Reports a failure if there is no
-    /// usable response: `UnusableResponse` if the status was 2xx, and otherwise `Failed`. An error status is left
-    /// to the caller.
+    /// usable response: `UnusableResponse` if the status was 2xx, and otherwise `Failed`. An error status is
+    /// left to the caller.
     pub(super) async fn send(&self, event: &Event<'_>) -> Result<HttpResponse, EventError> {
         self.deliver(event, &self.retry_delays).await.map_err(|failure| {
             self.report_failure(event.kind.name(), failure.label(), &failure);
@@ -218,11 +218,11 @@ impl Handler {
         self.notify(event, &self.connected_permits, &self.retry_delays).await;
     }
 
-    /// Makes one attempt to send a `disconnected` notification, after waiting for a concurrency permit. Returns
-    /// false if it must be retried.
+    /// Makes one attempt to send a `disconnected` notification, after waiting for a concurrency permit.
+    /// Returns false if it must be retried.
     ///
-    /// Unlike other events it reserves no memory. The hub limits its pending notifications, and a flood of other
-    /// events must not keep them from being delivered.
+    /// Unlike other events it reserves no memory. The hub limits its pending notifications, and a flood of
+    /// other events must not keep them from being delivered.
     pub(super) async fn notify_disconnected(&self, event: &Event<'_>) -> bool {
         self.notify(event, &self.disconnected_permits, &[]).await
     }

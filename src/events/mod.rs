@@ -289,8 +289,8 @@ async fn send_connect(handler: &Handler, request: ConnectRequest) -> Result<Conn
     })
 }
 
-/// Returns true if the status of a `connect` response means that the application refuses the client. Any other
-/// error status means that the handler failed, or that there is none at its URL.
+/// Returns true if the status of a `connect` response means that the application refuses the client. Any
+/// other error status means that the handler failed, or that there is none at its URL.
 fn is_deliberate_refusal(status: StatusCode) -> bool {
     let faults = [StatusCode::NOT_FOUND, StatusCode::METHOD_NOT_ALLOWED, StatusCode::REQUEST_TIMEOUT];
     status.is_client_error() && !faults.contains(&status)
@@ -316,7 +316,8 @@ async fn send_user_event(
             EventError::UnusableResponse
         })
     });
-    // Only an invocation can be recorded as executed without its response.
+    // An invocation with an unusable response still counts as executed. For any other event, that is an
+    // ordinary failure.
     outcome.map_err(|error| if matches!(id, EventId::FromInvocation(_)) { error } else { EventError::Failed })
 }
 

@@ -194,7 +194,8 @@ impl MemoryCharge {
 }
 
 /// Extracts message metadata from headers. The last header for a key wins, and so does the last item of a
-/// comma-separated value. The value of `id_key` is kept whole, or different message ids could become equal.
+/// comma-separated value. The value of `id_key`, the key that holds the message id, is not split, or
+/// different message ids could become equal.
 pub(super) fn metadata(headers: &HeaderMap, id_key: Option<&str>) -> Result<Metadata, RestError> {
     let invalid =
         |reason: &str| RestError::bad_request("Request", format!("Invalid message metadata: {reason}."));

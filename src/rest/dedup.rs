@@ -144,7 +144,8 @@ pub(super) fn idempotency_key(
         }));
     }
     let is_deduplicated = match settings.idempotency {
-        // A late retry of a fence would otherwise fence the producer's successor.
+        // Deduplicate `:fence` too. A late retry would otherwise start another epoch, and so fence the
+        // producer's newer instance.
         Idempotency::Sends | Idempotency::Strict => {
             call.kind.publishes() || call.kind == OperationKind::FenceProducer
         }
@@ -164,7 +165,8 @@ pub(super) fn idempotency_key(
 /// Returns the headers that identify a request together with its method, target and body. They are sorted by
 /// name, and values of the same name keep their order.
 ///
-/// The producer epoch is not among them, so a producer's successor can safely repeat its requests.
+/// The producer epoch is not among them, so a producer's new instance can repeat the old one's requests, and
+/// they are recognized as duplicates.
 fn identifying_headers(headers: &HeaderMap) -> Vec<(&str, &[u8])> {
     let is_identifying = |name: &str| {
         name == CONTENT_TYPE.as_str() || name == FIRST_SENT_HEADER || name.starts_with(METADATA_PREFIX)

@@ -49,8 +49,9 @@ use metrics::RequestMetrics;
 use query::Query;
 use route::Call;
 
-/// Response header set to `true` if the request is a duplicate of one that succeeded, or repeats a
-/// message with its id. A retry of a repeatable request gets the original response instead.
+/// Response header set to `true` if the request is a duplicate of one that succeeded, or its message was
+/// already published under the same message id. A retry of a repeatable request gets the original response
+/// instead.
 const DUPLICATE_HEADER: HeaderName = HeaderName::from_static("x-oncewire-duplicate");
 /// Request header with the application's id for the request.
 const CLIENT_REQUEST_ID_HEADER: &str = "x-ms-client-request-id";

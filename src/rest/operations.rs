@@ -76,7 +76,8 @@ async fn send(api: &RestApi, request: &Request, body: Body) -> Result<Response, 
 }
 
 async fn transact(api: &RestApi, request: &Request, body: Body) -> Result<Response, RestError> {
-    // Ignoring these options of a send would deliver messages that the caller meant to withhold.
+    // Refuse the query parameters of `:send`. Ignoring them would deliver messages that the caller meant to
+    // withhold.
     let query = Query::parse(request.head.uri.query().unwrap_or_default())?;
     let is_given = |name: &&str| query.get_all(name).next().is_some();
     if let Some(name) = ["excluded", "filter", "messageTtlSeconds"].into_iter().find(is_given) {
@@ -96,7 +97,7 @@ async fn delivery_audit(api: &RestApi, call: &Call, query: &Query) -> Result<Res
     if session.is_some_and(|id| id.trim().is_empty()) {
         return Err(RestError::bad_request("connectionId", "Invalid connection id."));
     }
-    // A closed hub has no sessions, but its log has the sums.
+    // Start the hub if it is closed. It has no sessions then, but its log has the sums of ended ones.
     let audit = match api.engine.command_target(&call.hub).await? {
         CommandTarget::Hub(hub) => hub.audit(session.map(ConnectionId::new)).await?,
         CommandTarget::NoHub if session.is_some() => return Err(CommandError::UnknownConnection.into()),
@@ -202,8 +203,8 @@ struct Done {
 }
 
 /// Executes an action that changes state. `body` is part of the request's identity for deduplication. Creates
-/// the hub if it must remember something. The outer error means that the action was not submitted, and the
-/// inner result is the hub's response.
+/// the hub if it must store the outcome of a repeatable request, a message id or a producer. The outer error
+/// means that the action was not submitted, and the inner result is the hub's response.
 async fn execute(
     api: &RestApi,
     request: &Request,
@@ -231,8 +232,9 @@ async fn execute(
     let mut new_epoch = None;
     if let CommandTarget::Hub(hub) = &target {
         new_epoch = offset.map(|offset| Position::new(hub.epoch(), offset));
-        // A retry of a repeatable request must get exactly the original response. A duplicate that the hub
-        // does not remember as a request has repeated a message id instead.
+        // A retry of a repeatable request must get exactly the original response, without the duplicate
+        // header. Keep the header only if the hub does not know this request, which means that its message id
+        // was the duplicate.
         if let Some(key) = key.filter(|key| is_duplicate && key.is_repeatable()) {
             is_duplicate = !hub.remembers_request(key).await?;
         }

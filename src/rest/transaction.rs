@@ -38,7 +38,7 @@ struct MessageProperties {
     no_echo: Option<bool>,
 }
 
-/// Returns the messages of a transaction. None of them keeps `json` alive.
+/// Returns the messages of a transaction. They share no memory with `json`.
 pub(super) fn parse(json: &[u8]) -> Result<Vec<TransactionItem>, RestError> {
     let invalid = |message: String| RestError::bad_request("messages", message);
     let TransactionBody { messages, settle, sequence_id } = parse_object(json).ok_or_else(|| {

@@ -97,7 +97,7 @@ macro_rules! label_values {
 label_values! {
     /// An outcome of the deduplication by message id.
     MessageIdEvent by "result" {
-        /// A publish repeated a message with its id, and was not executed.
+        /// A publish was not executed, because the same message had been published under its id.
         Duplicate = "duplicate",
         /// A publish was refused, because a different message had its id.
         PayloadMismatch = "payload_mismatch",
@@ -254,7 +254,8 @@ label_values! {
 
     /// The reason why a connection or its request was rejected before authentication.
     ConnectionRejection {
-        /// The connection was waiting for its client, and was evicted to admit a new one at the connection limit.
+        /// The connection was waiting for its client, and was evicted to admit a new one at the connection
+        /// limit.
         IdleAtConnectionLimit = "idle_at_connection_limit",
         /// The connection was waiting for its client, and was evicted because file descriptors ran low.
         IdleAtDescriptorLimit = "idle_at_descriptor_limit",

@@ -92,8 +92,9 @@ impl Client {
     /// Submits a request. A request with an ack id is queued until it can be sent, and results in an
     /// [`Output::Outcome`]. A request without one is sent immediately and is not tracked.
     ///
-    /// The client acknowledges messages on receipt, so the `sequence_id` of an [`Upstream::Transaction`] does
-    /// not make the processing of an input atomic here.
+    /// This client acknowledges each message on receipt, whatever the application does with it. The
+    /// `sequence_id` of an [`Upstream::Transaction`] therefore can't tie a message's acknowledgement to the
+    /// transaction's success.
     ///
     /// # Errors
     /// Fails if a limit is reached, the ack id is already pending, or a request without an ack id cannot be

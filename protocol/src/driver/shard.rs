@@ -192,9 +192,9 @@ impl ShardDriver {
         }
     }
 
-    /// Starts a graceful shutdown. If the log is persistent, the shard appends its ack floors. Otherwise it
-    /// ends all its sessions. Checkpointing stops, because writes to a closed store fail immediately and
-    /// would be retried in a busy loop.
+    /// Starts a graceful shutdown. If the log is persistent, the shard appends its ack floors and its pending
+    /// report. Otherwise it ends all its sessions. Checkpointing stops, because writes to a closed store fail
+    /// immediately and would be retried in a busy loop.
     pub fn drain(&mut self, now: Time) {
         self.is_draining = true;
         let input = if self.is_log_persistent { Input::FlushAckFloors } else { Input::EndAllSessions };
@@ -252,8 +252,8 @@ impl ShardDriver {
     /// A single gateway merges consecutive appends of a turn, but keeps essential records apart, because a
     /// full disk accepts only essential records. A shared log refuses some records and accepts others: when
     /// it is full it still accepts `Released` records, and a handler's reply may be too large for it. In a
-    /// shared log, therefore, only clients' publishes, joins and leaves are merged. A transaction may be too
-    /// large as well.
+    /// shared log, therefore, only clients' publishes, joins and leaves are merged. Transactions are not,
+    /// because they too may exceed the log's limit on a record's size.
     fn merge_append(&mut self, append: AppendId, records: Vec<Arc<Record>>) {
         let is_request = |record: &Arc<Record>| {
             matches!(record.body, Body::Published(_) | Body::Joined { .. } | Body::Left { .. })

@@ -90,8 +90,8 @@ pub fn outcome_of(ctx: &LiveContext, validated: &ValidatedRecord) -> CommandResu
     refusal.map_or(Ok(success), |refusal| Err(refusal.into()))
 }
 
-/// Returns the outcome for a repeated request that started a producer's epoch. It must name that epoch and not
-/// the current one, which may belong to the producer's successor.
+/// Returns the outcome for a retry of a request that started a producer's epoch. The outcome names that epoch
+/// and not the current one, which may belong to a newer instance of the producer.
 fn original_epoch(ctx: &LiveContext, key: &IdempotencyKey) -> Option<CommandOutcome> {
     Some(CommandOutcome::NewEpoch { offset: ctx.state.requests().offset_of(key)?, is_duplicate: true })
 }
@@ -108,7 +108,8 @@ pub fn on_resolved(
     respond(ctx, command, outcome);
     for (duplicate, producer) in record.key.request.iter().flat_map(|key| pending.remove(key)) {
         let outcome = match outcome {
-            // A successor may repeat the request of the producer that it has fenced. It must try again.
+            // The original was refused for its producer epoch, but this duplicate presents another one, which
+            // may be current. Tell its sender to retry.
             Err(CommandError::ProducerFenced) if producer != record.producer => {
                 Err(CommandError::Unavailable)
             }
@@ -118,7 +119,8 @@ pub fn on_resolved(
     }
 }
 
-/// Answers a command that needed no record. The fold can't count such a duplicate, so it is reported.
+/// Answers a command that needed no record. If it succeeded, it is a duplicate that the fold never sees, so
+/// it is counted for the delivery audit in the next `Report` record.
 fn respond_without_record(ctx: &mut LiveContext, command: CommandId, outcome: CommandResult) {
     if outcome.is_ok() {
         reports::count_duplicate(ctx);
@@ -179,7 +181,7 @@ fn validate(ctx: &LiveContext, action: &Action) -> Result<(), Refusal> {
         }
         Action::Refuse(refusal) => Err(*refusal),
         Action::Send(_) | Action::Transact(_) | Action::Remove { .. } | Action::Close { .. } => Ok(()),
-        // The fold checks the conditions of these.
+        // These actions depend on hub-wide state, which the fold checks when it reads their records.
         Action::ChangeProducer(_) | Action::RaiseLevel(_) | Action::Configure { .. } => Ok(()),
     }
 }

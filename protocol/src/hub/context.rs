@@ -221,7 +221,7 @@ pub struct LiveContext<'a> {
     pub timers: &'a mut Timers,
     /// The pending attachments, releases and ownership changes.
     pub handoffs: &'a mut PendingHandoffs,
-    /// The facts for the shard's next `Report` record.
+    /// The contents of the shard's next `Report` record.
     pub reports: &'a mut Reports,
     /// The actions for the driver to carry out.
     pub outputs: &'a mut VecDeque<Output>,

@@ -57,7 +57,8 @@ impl Dispatcher<'_> {
     }
 
     /// Called after a batch of records from the log has been applied. Ends overflowed and expired sessions,
-    /// and starts an eviction round if the process is over its memory budget.
+    /// starts an eviction round if the process is over its memory budget, and updates the memory charge for
+    /// message ids.
     ///
     /// `was_live` is true if the shard already accepted sockets before those records. A shard that has only
     /// now begun to accept sockets first joins the eviction rounds, raises the memory budget by the size of

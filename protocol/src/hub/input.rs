@@ -200,7 +200,7 @@ pub enum Action {
     ChangeProducer(Producer),
     /// Raise the hub's feature level. See [`RulesStatus::next_action`](super::RulesStatus::next_action).
     RaiseLevel(u8),
-    /// Replace the hub's rules.
+    /// Replace the hub's rules, unless they have changed since `previous`.
     Configure {
         /// The new rules.
         rules: Rules,
@@ -286,7 +286,8 @@ pub enum EventError {
     /// The handler refused the event or timed out, or its response to an `event` was invalid.
     #[error("the event handler failed")]
     Failed,
-    /// The handler executed an invocation, but its response is invalid or too large.
+    /// The handler executed an invocation, but its response is invalid, or too large for the limit or the
+    /// free memory.
     #[error("the event handler's response can't be used")]
     UnusableResponse,
 }

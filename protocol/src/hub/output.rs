@@ -91,8 +91,8 @@ impl Attachment {
         }
     }
 
-    /// Handles a WebSocket pong. Returns the ping that it answers, for [`Input::Pong`](super::Input::Pong), if
-    /// that was a ping of the retry guard.
+    /// Handles a WebSocket pong. Returns the ping that it answers, for [`Input::Pong`](super::Input::Pong),
+    /// if that was a ping of the retry guard.
     pub fn receive_pong(&self, payload: &[u8]) -> Option<Ping> {
         Ping::from_bytes(payload).filter(|_| self.outbox.lock().on_pong(self.session.attach_id))
     }
@@ -188,7 +188,7 @@ pub enum CommandError {
     /// The command presents a producer epoch that is not the current one.
     #[error("the producer has been replaced or removed")]
     ProducerFenced,
-    /// The hub has `PRODUCERS_MAX` producers.
+    /// The hub already has `PRODUCERS_MAX` producers.
     #[error("the hub already has {PRODUCERS_MAX} producers")]
     TooManyProducers,
     /// The hub's feature level is too low for the command. It may be retried after the upgrade.

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use super::{AckIdStatus, AckWindow, SharedMessage};
 use crate::log::{AckKey, MessageRef};
 
-/// The number of executed invocation ids that a session remembers. The fold depends on this limit and on the
-/// two for responses, so they never change within a record version.
+/// The number of executed invocation ids that a session remembers. The fold depends on this limit,
+/// `RESPONSES_MAX` and `RESPONSES_BYTES_MAX`, so they never change within a record version.
 pub const INVOCATION_IDS_MAX: usize = 10_000;
 /// The number of responses that a session stores.
 pub const RESPONSES_MAX: usize = 256;
-/// The total payload and metadata of a session's stored responses, in bytes.
+/// The maximum total size of the payloads and metadata of a session's stored responses, in bytes.
 pub const RESPONSES_BYTES_MAX: usize = 4 << 20;
 
 /// The body of a response, or `None` if the handler sent none.
@@ -43,8 +43,8 @@ pub struct RunningInvocation {
     pub request_bytes: Vec<usize>,
 }
 
-/// The invocations of one session. They are identified by an [`AckKey`] that has the hash of the invocation id
-/// in place of an ack id.
+/// The invocations of one session. They are identified by an [`AckKey`] that has the hash of the invocation
+/// id in place of an ack id.
 #[derive(Debug)]
 pub struct Invocations {
     executed: AckWindow,
@@ -82,12 +82,13 @@ impl Invocations {
         self.responses.iter().filter_map(|(_, body)| body.as_ref())
     }
 
-    /// Returns the approximate size in memory, in bytes. The bodies charge their own memory, and are left out.
+    /// Returns the approximate size in memory, in bytes. The bodies charge their own memory, and are left
+    /// out.
     pub fn memory_bytes(&self) -> usize {
         self.executed.memory_bytes() + self.responses.capacity() * size_of::<(u64, ResponseBody)>()
     }
 
-    /// Returns the payload and metadata of the stored responses, in bytes.
+    /// Returns the size of the payloads and metadata of the stored responses, in bytes.
     pub fn response_bytes(&self) -> usize {
         self.response_bytes
     }
@@ -120,7 +121,8 @@ impl Invocations {
         self.executed.insert(key.ack_id, key.fingerprint);
         self.response_bytes += response.as_ref().map_or(0, content_bytes);
         self.responses.extend(response.map(|body| (key.ack_id, body)));
-        // A response goes with its id, or it would be replayed after that id has run again.
+        // Drop a response when its id is evicted. If the id is used again, the old response could otherwise
+        // be replayed for the new invocation.
         while let Some((oldest, body)) = self.responses.front()
             && (self.responses.len() > RESPONSES_MAX
                 || self.response_bytes > RESPONSES_BYTES_MAX

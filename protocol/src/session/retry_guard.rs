@@ -1,10 +1,11 @@
 //! A session's state for the retry guard, which recognises a request that is retried under a new ack id.
 //!
-//! After a socket drops, the official clients repeat each request whose ack they missed, and give it a new ack
-//! id. The guard therefore lists the executed requests whose ack may not have arrived. Such a request is
+//! After a socket drops, the official clients repeat each request whose ack they missed, and give it a new
+//! ack id. The guard therefore lists the executed requests whose ack may not have arrived. Such a request is
 //! *unconfirmed* until a pong answers a ping that followed its ack. When the session gets a new socket, its
-//! unconfirmed requests become *suspects*. During the *guard period* after the resume, each suspect absorbs one
-//! request with the same fingerprint.
+//! unconfirmed requests become *suspects*. During the *guard period* after the resume, each suspect can be
+//! *claimed* by one request with the same fingerprint (a hash of its content). That request counts as a
+//! retry, and is not executed.
 //!
 //! ```text
 //! executed --> unconfirmed --pong--> forgotten
@@ -13,8 +14,8 @@
 //!               suspect --retry--> replaced by the retry, which is unconfirmed in turn
 //!                  '--pong after the guard period--> forgotten
 //! ```
-//! A suspect leaves only on a pong, never by time alone: the retry may have gone into a dead socket, and will
-//! then follow the next resume.
+//! A suspect is forgotten only on a pong, never by time alone: the retry may have gone into a dead socket,
+//! and will then follow the next resume.
 //!
 //! The list is part of the fold, so it survives a restart or a move. The split into suspects and other
 //! requests is known only to the session's holder.
@@ -38,7 +39,7 @@ const SUSPECT_BYTES: usize = 96;
 pub struct RetryGuard {
     /// The socket whose requests are being executed.
     socket: AttachId,
-    /// The start of the guard period. It moves forward while reading is stopped.
+    /// The start of the guard period. It is moved forward by the time for which the socket was not read.
     period_start: Time,
     /// `None` while no request is unconfirmed, which is always the case if the guard is off.
     list: Option<Box<Unconfirmed>>,
@@ -50,7 +51,7 @@ pub struct RetryGuard {
 struct Unconfirmed {
     /// The requests of earlier sockets, by the offset of their record.
     suspects: BTreeMap<Offset, AckKey>,
-    /// The ack ids of the suspects that no request has matched yet.
+    /// The ack ids of the suspects that no request has claimed yet.
     unclaimed: BTreeMap<(Fingerprint, Offset), AckId>,
     /// The requests of the current socket, oldest first.
     recent: VecDeque<(Offset, AckKey)>,
@@ -59,7 +60,8 @@ struct Unconfirmed {
 }
 
 impl RetryGuard {
-    /// Restores the list from a checkpoint, up to the limits for suspects and other requests together.
+    /// Restores the unconfirmed requests from a checkpoint, all as suspects. Keeps the newest
+    /// `2 * UNCONFIRMED_MAX`.
     pub fn restore(requests: Vec<(Offset, AckKey)>) -> Self {
         let suspects: BTreeMap<_, _> = requests.into_iter().rev().take(2 * UNCONFIRMED_MAX).collect();
         let list =
@@ -117,8 +119,9 @@ impl RetryGuard {
         self.socket == socket
     }
 
-    /// Turns all unconfirmed requests into suspects, unless `socket` is already being served. Call it only
-    /// when every request of earlier sockets is resolved, on this gateway and on any previous owner.
+    /// Makes `socket` the one whose requests are being executed. If that is a change, turns all unconfirmed
+    /// requests into suspects. Call it only when every request of earlier sockets is resolved, on this
+    /// gateway and on any previous owner.
     pub fn serve(&mut self, socket: AttachId) {
         if std::mem::replace(&mut self.socket, socket) != socket
             && let Some(list) = &mut self.list
@@ -157,8 +160,8 @@ impl RetryGuard {
         list.unclaimed.remove(&key).map(|_| key.1)
     }
 
-    /// Handles a request that was resent with its original ack id. No retry under a new id will follow, so its
-    /// suspect must not absorb a later message that happens to be equal.
+    /// Handles a request that was resent with its original ack id. No retry under a new id will follow, so
+    /// its suspect must not be claimed by a later message that happens to be equal.
     pub fn on_resent(&mut self, ack: AckKey) {
         let Some(list) = &mut self.list else { return };
         // Clients resend in order, so the suspect is the oldest with its fingerprint.
@@ -178,8 +181,8 @@ impl RetryGuard {
         }
     }
 
-    /// Stops or continues the clock of the guard period. While the gateway does not read the socket, a retry
-    /// may be waiting in it.
+    /// Pauses or continues the guard period. While the gateway does not read the socket, a retry may be
+    /// waiting in it.
     pub fn set_reading_stopped(&mut self, now: Time, is_stopped: bool, period_ms: u64) {
         let Some(list) = &mut self.list else { return };
         if let Some(stopped_at) = list.stopped_at.take() {
@@ -197,9 +200,9 @@ impl RetryGuard {
         Some(Ping { through: *through, sent_at: now })
     }
 
-    /// Returns the offsets of the requests that a pong confirms. They include the suspects if the ping was sent
-    /// after the guard period, and no request that arrived within that period is pending. `oldest_pending` is
-    /// the arrival time of the session's oldest pending request.
+    /// Returns the offsets of the requests that a pong confirms. They include the suspects if the ping was
+    /// sent after the guard period, and no request that arrived within that period is pending.
+    /// `oldest_pending` is the arrival time of the session's oldest pending request.
     pub fn confirmed_by(
         &self,
         ping: Ping,

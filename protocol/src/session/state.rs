@@ -61,8 +61,9 @@ pub struct Session {
     pub retry_guard: RetryGuard,
     /// The producer epoch that the session's publishes carry, if its roles name one.
     pub producer: Option<ProducerEpoch>,
-    /// The number of messages that were addressed to the session, for the delivery audit. While the session is
-    /// in a shard's table, the publish counts of its groups must be added to this, with wrapping.
+    /// The number of messages that were addressed to the session, for the delivery audit. While the session
+    /// is in a shard's table, this is only a partial value, which may have wrapped around: use
+    /// `SessionTable::owed_to`, which adds the publishes to the session's groups.
     pub owed: u64,
     /// The detector for reconnect loops.
     pub reconnect_loop: ReconnectLoopDetector,
@@ -244,7 +245,7 @@ impl Session {
             stored.sequence_ids,
             stored.unacknowledged.iter().filter_map(|(id, message_ref)| Some((*id, find(*message_ref)?))),
         );
-        // Without stored counts, the audit starts with the messages that are waiting.
+        // A checkpoint below feature level 3 has no counts. Only the messages in the outbox count then.
         let owed = stored.counts.map_or(outbox.message_count() as u64, |counts| counts.owed);
         outbox.restore_counts(&stored.counts.unwrap_or_default());
         outbox.charge_to(budget);
@@ -406,9 +407,9 @@ impl Session {
                     return Slot::Response(None);
                 }
                 if let Upstream::SequenceAck { sequence_id } = message {
-                    // A sequence ack is queued as a request only if it seemed to name an id that the log never
-                    // assigned (R12). This gateway may just have been behind in reading the log, so check again
-                    // now that it owns the session.
+                    // A sequence ack is queued as a request only if it seemed to name an id that the log
+                    // never assigned (R12). This gateway may just have been behind in reading the log, so
+                    // check again now that it owns the session.
                     close = outbox
                         .lock()
                         .rejects_sequence_ack(*sequence_id)

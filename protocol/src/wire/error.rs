@@ -6,14 +6,15 @@ use super::{Close, Encoding, MetadataError, NameError};
 /// error's message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum ErrorName {
-    /// This ack id was already executed on this session.
+    /// The request was already executed, as its ack id, its message id or the retry guard shows.
     Duplicate,
     /// The session lacks the required permission.
     Forbidden,
     /// A temporary failure. The request may be retried with the same ack id.
     InternalServerError,
-    /// The ack id was already used for a different request, so this request was not executed. An Oncewire
-    /// extension: `Duplicate` would make the client believe that this request had succeeded.
+    /// The ack id, message id or invocation id was already used for a different request, so this request was
+    /// not executed. An Oncewire extension: `Duplicate` would make the client believe that this request had
+    /// succeeded.
     PayloadMismatch,
     /// The request is not supported, or exceeds a limit.
     BadRequest,
@@ -25,7 +26,7 @@ pub enum ErrorName {
     Stale,
     /// The invocation was executed, but its response is not stored. An Oncewire extension.
     NotKept,
-    /// The invocation that this duplicate waited for was cancelled. An Oncewire extension.
+    /// The request duplicated an invocation in flight, which was then cancelled. An Oncewire extension.
     Cancelled,
 }
 

@@ -42,7 +42,8 @@ pub enum Upstream {
         /// With the default of 0 the message does not expire.
         ttl_seconds: u16,
     },
-    /// Publishes several messages and acknowledges their input, all or nothing. An Oncewire extension.
+    /// Publishes several messages and acknowledges the received messages that led to them, all or nothing. An
+    /// Oncewire extension.
     Transaction {
         /// The messages, in order. Decoding keeps at most one more than
         /// [`TRANSACTION_MESSAGES_MAX`](super::limits::TRANSACTION_MESSAGES_MAX), which is enough to refuse

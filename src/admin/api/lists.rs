@@ -82,8 +82,8 @@ pub(super) async fn groups(State(lists): State<Arc<Lists>>, query: ListQuery) ->
     }))
 }
 
-/// Handles `GET /admin/api/audits`, for the open hubs. The largest imbalance comes first, and then the hub that
-/// has delivered the most.
+/// Handles `GET /admin/api/audits`, for the open hubs. The largest imbalance comes first, and then the hub
+/// that has delivered the most.
 pub(super) async fn audits(State(lists): State<Arc<Lists>>, query: ListQuery) -> Json<List<HubAudit>> {
     let (_throttle, mut top_rows) = (lists.throttle.lock().await, TopRows::new(query.limit));
     let is_complete = scan_with_timeout(async {

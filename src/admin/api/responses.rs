@@ -150,7 +150,7 @@ pub struct Group {
 pub struct HubAudit {
     /// The hub's name.
     pub hub: String,
-    /// The sums and `balanced`, as in the REST API.
+    /// The audit's result, with the same JSON properties as in the REST API.
     #[serde(flatten)]
     pub audit: DeliveryAudit,
 }

@@ -47,7 +47,8 @@ const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset
 const CACHE_TTL: Duration = Duration::from_secs(1);
 
 /// Maximum number of hubs with their own series in a metric. The hubs with the most sessions are chosen,
-/// except that `hub_damaged` has the first damaged hubs, and `audit_imbalance` prefers those that don't balance.
+/// except that `hub_damaged` has the first damaged hubs, and `audit_imbalance` prefers those that don't
+/// balance.
 const LABELLED_HUBS_MAX: usize = 1000;
 
 /// Returns the router for `GET` [`METRICS_PATH`].

@@ -43,8 +43,8 @@ impl StorageArgs {
 /// The flags that set the rules of all hubs.
 #[derive(Debug, Args)]
 pub struct RuleArgs {
-    /// Publish a message only once if an SDK sends it again after a lost ack. An identical message that is sent
-    /// on purpose right after a reconnect can be dropped. Sets retry_guard_seconds to 10
+    /// Publish a message only once if an SDK sends it again after a lost ack. An identical message that is
+    /// sent on purpose right after a reconnect can be dropped. Sets retry_guard_seconds to 10
     #[arg(long, env = "ONCEWIRE_RETRY_GUARD", value_parser = BoolishValueParser::new())]
     retry_guard: bool,
 }

@@ -1,4 +1,5 @@
-//! The enums for keys that have a fixed set of values. The variants' doc comments appear in the user's reference.
+//! The enums for keys that have a fixed set of values. The variants' doc comments appear in the user's
+//! reference.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -21,7 +22,8 @@ pub enum Store {
 pub enum Durability {
     /// Synced to disk. Survives a power failure.
     Sync,
-    /// Written to the operating system. Survives a process crash, but after a power failure the hub starts empty.
+    /// Written to the operating system. Survives a process crash, but after a power failure the hub starts
+    /// empty.
     Os,
     /// Kept in memory only. Lost on restart. Any earlier data of the hub is removed from the disk.
     Memory,
@@ -53,8 +55,8 @@ pub enum ClientAddressFrom {
     XForwardedFor,
     /// The `Forwarded` header of RFC 7239.
     Forwarded,
-    /// The PROXY protocol, version 1 or 2. Trusted proxies must send it on every connection, except to the admin
-    /// listener.
+    /// The PROXY protocol, version 1 or 2. Trusted proxies must send it on every connection, except to the
+    /// admin listener.
     ProxyProtocol,
 }
 
@@ -74,8 +76,8 @@ pub enum ClientCertificates {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum EventFailure {
-    /// The session continues, and the ack reports the failure. A client without a subprotocol gets no acks, so it
-    /// is closed with code 1011.
+    /// The session continues, and the ack reports the failure. A client without a subprotocol gets no acks,
+    /// so it is closed with code 1011.
     #[default]
     Ack,
     /// The client is closed with code 1011.

@@ -15,12 +15,13 @@ use crate::config::{Secret, UrlTemplate};
 #[serde(deny_unknown_fields)]
 #[schemars(extend("x-order" = ["url_template", "user_event_pattern", "system_events"]))]
 pub struct EventHandler {
-    /// The handler's absolute `http` or `https` URL. Its path and query may contain placeholders: `{hub}` for the
-    /// hub, `{event}` for the event name, and `{file:PATH}`, `{env:NAME}` or `{credential:NAME}` for a secret. The
-    /// event name is `validate` for the request of `abuse_protection`. Values are percent-encoded. Write any other
-    /// brace as `%7B` or `%7D`.
+    /// The handler's absolute `http` or `https` URL. Its path and query may contain placeholders: `{hub}` for
+    /// the hub, `{event}` for the event name, and `{file:PATH}`, `{env:NAME}` or `{credential:NAME}` for a
+    /// secret. The event name is `validate` for the request of `abuse_protection`. Values are
+    /// percent-encoded. Write any other brace as `%7B` or `%7D`.
     ///
-    /// The gateway uses HTTP/2 if the handler offers it over TLS, and otherwise HTTP/1.1. It follows no redirects.
+    /// The gateway uses HTTP/2 if the handler offers it over TLS, and otherwise HTTP/1.1. It follows no
+    /// redirects.
     ///
     /// Danger: with plain `http`, everything that clients send travels unencrypted.
     #[schemars(example = &"https://app.example.com/hooks/{hub}/{event}")]
@@ -38,8 +39,8 @@ pub struct EventHandler {
     #[serde(default)]
     pub system_events: Vec<SystemEvent>,
 
-    /// Checks that the handler accepts events from this gateway (`WebHook-Allowed-Origin`), before the first event
-    /// and then once a minute.
+    /// Checks that the handler accepts events from this gateway (`WebHook-Allowed-Origin`), before the first
+    /// event and then once a minute.
     ///
     /// Danger: without the check, a wrong URL sends events to a server that does not expect them.
     #[serde(default = "default_abuse_protection")]
@@ -55,16 +56,17 @@ pub struct EventHandler {
     #[schemars(range(min = 1, max = 600))]
     pub timeout_seconds: u64,
 
-    /// The delay before each retry, in seconds, or `[]` for no retries. An event is retried after a network error,
-    /// status 408, or a status of 500 or above. A retry has the same `ce-id`, so the handler can detect duplicates.
+    /// The delay before each retry, in seconds, or `[]` for no retries. An event is retried after a network
+    /// error, status 408, or a status of 500 or above. A retry has the same `ce-id`, so the handler can
+    /// detect duplicates.
     ///
     /// Cost: while the handler is down, each event waits through all delays before it fails.
     #[serde(default = "default_retry_after_seconds")]
     #[schemars(length(max = 10), inner(range(min = 0, max = 60)))]
     pub retry_after_seconds: Vec<u64>,
 
-    /// Maximum number of events in flight to this handler. At the limit, `connect` is refused with 503, and a user
-    /// event fails as if the handler had failed.
+    /// Maximum number of events in flight to this handler. At the limit, `connect` is refused with 503, and a
+    /// user event fails as if the handler had failed.
     ///
     /// Cost: with HTTP/1.1, each event uses a connection, and so a file descriptor on both sides.
     #[serde(default = "default_requests_max")]
@@ -76,8 +78,8 @@ pub struct EventHandler {
     #[schemars(required, example = &"{file:/etc/oncewire/bearer-token}")]
     pub bearer_token: Option<Secret>,
 
-    /// PEM file with the certificate authorities for an HTTPS handler. Defaults to the system's authorities. The
-    /// file is read at startup, and when this handler's settings change.
+    /// PEM file with the certificate authorities for an HTTPS handler. Defaults to the system's authorities.
+    /// The file is read at startup, and when this handler's settings change.
     #[serde(default)]
     #[schemars(required, example = &"/etc/oncewire/handler-ca.pem")]
     pub tls_ca: Option<PathBuf>,

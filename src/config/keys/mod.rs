@@ -13,12 +13,13 @@
 //! - `example` is for a key without a fixed default. The schema and the sample file show it instead.
 //! - `reloadable` lets the key change without a restart. Code must then read it from `ActiveConfig`.
 //!
-//! A key in the `overridable` block can be set both at the top level and under `[hubs."name"]`. It takes only a
-//! `range` and `reloadable`. Read it with [`Config::hub`]. If the protocol crate needs it, map it in
+//! A key in the `overridable` block can be set both at the top level and under `[hubs."name"]`. It takes only
+//! a `range` and `reloadable`. Read it with [`Config::hub`]. If the protocol crate needs it, map it in
 //! `engine::shard_config`, or in [`Config::rules`] if all gateways must apply the same value.
 //!
-//! The doc comment gives the unit, and any cost or danger. It does not repeat the default, the range or an enum's
-//! values, which the reference adds. After a change, run `cargo build && node docs/reference/generate.mjs`.
+//! The doc comment gives the unit, and any cost or danger. It does not repeat the default, the range or an
+//! enum's values, which the reference adds. After a change, run `cargo build && node
+//! docs/reference/generate.mjs`.
 
 mod choices;
 mod event_handlers;
@@ -59,7 +60,8 @@ config_tables! {
         /// Address and port for plain HTTP. The address may be a name such as `localhost`, and port 0 picks a
         /// free port. If unset, `default_listen` is used without TLS, and plain HTTP is off with TLS.
         ///
-        /// Danger: on an address that others can reach, tokens travel unencrypted unless a proxy terminates TLS.
+        /// Danger: on an address that others can reach, tokens travel unencrypted unless a proxy terminates
+        /// TLS.
         #[serde(deserialize_with = "address::deserialize_optional_listen")]
         listen: Option<SocketAddr> = None, example: "127.0.0.1:7080";
 
@@ -68,22 +70,22 @@ config_tables! {
         #[serde(deserialize_with = "address::deserialize_listen")]
         default_listen: SocketAddr = (Ipv4Addr::LOCALHOST, 7080).into();
 
-        /// Address and port of a separate plain HTTP listener for `/api/health`, `/livez` and `/metrics`. It keeps
-        /// responding when the other listeners are overloaded. They still serve the two health checks, but not the
-        /// metrics. Port 0 picks a free port. Off if unset.
+        /// Address and port of a separate plain HTTP listener for `/api/health`, `/livez` and `/metrics`. It
+        /// keeps responding when the other listeners are overloaded. They still serve the two health checks,
+        /// but not the metrics. Port 0 picks a free port. Off if unset.
         ///
         /// Danger: these three paths are open to anyone who can reach the address.
         admin_listen: Option<SocketAddr> = None, example: "127.0.0.1:7081";
 
-        /// The key for the admin page and its API, at `/admin/` on `admin_listen`. They are off if it is unset. It
-        /// must have at least 32 bytes and differ from the access keys.
+        /// The key for the admin page and its API, at `/admin/` on `admin_listen`. They are off if it is
+        /// unset. It must have at least 32 bytes and differ from the access keys.
         ///
-        /// Danger: it reveals user and group names, allows closing connections and confirming changes of rules, and
-        /// it travels over plain HTTP.
+        /// Danger: it reveals user and group names, allows closing connections and confirming changes of
+        /// rules, and it travels over plain HTTP.
         admin_key: Option<Secret> = None, example: "{file:/etc/oncewire/admin-key}", reloadable: true;
 
-        /// PEM file with the TLS certificate, followed by its intermediate certificates. Setting it turns TLS on.
-        /// This file and `tls_key` are reloaded when their contents change.
+        /// PEM file with the TLS certificate, followed by its intermediate certificates. Setting it turns TLS
+        /// on. This file and `tls_key` are reloaded when their contents change.
         tls_cert: Option<PathBuf> = None, example: "/etc/oncewire/tls-cert.pem";
 
         /// PEM file with the certificate's unencrypted private key.
@@ -91,10 +93,11 @@ config_tables! {
         /// Danger: anyone who can read it can impersonate this gateway.
         tls_key: Option<PathBuf> = None, example: "/etc/oncewire/tls-key.pem";
 
-        /// Turns TLS on with a self-signed certificate for `localhost`, the loopback addresses and the hosts of
-        /// `public_urls`. The certificate is valid for a year. It is stored in `data_dir`: with its key in
-        /// `self-signed.pem`, and for clients to trust in `self-signed-certificate.pem`. The gateway replaces it at
-        /// startup if it expires within a month or the names have changed, and always with the memory store.
+        /// Turns TLS on with a self-signed certificate for `localhost`, the loopback addresses and the hosts
+        /// of `public_urls`. The certificate is valid for a year. It is stored in `data_dir`: with its key in
+        /// `self-signed.pem`, and for clients to trust in `self-signed-certificate.pem`. The gateway replaces
+        /// it at startup if it expires within a month or the names have changed, and always with the memory
+        /// store.
         ///
         /// Danger: clients that skip certificate checks can be intercepted.
         tls_self_signed: bool = false;
@@ -103,14 +106,14 @@ config_tables! {
         #[serde(deserialize_with = "address::deserialize_listen")]
         tls_listen: SocketAddr = (Ipv4Addr::LOCALHOST, 8443).into();
 
-        /// The client certificate policy for HTTPS. The certificate is passed to the `connect` handler. It does not
-        /// replace the access token.
+        /// The client certificate policy for HTTPS. The certificate is passed to the `connect` handler. It
+        /// does not replace the access token.
         ///
         /// Cost: unless this is `off`, TLS sessions are not resumed.
         tls_client_certificates: ClientCertificates = ClientCertificates::Off;
 
-        /// PEM file with the certificate authorities for client certificates. It is reloaded when its contents
-        /// change. It must be set if `tls_client_certificates` is `required`.
+        /// PEM file with the certificate authorities for client certificates. It is reloaded when its
+        /// contents change. It must be set if `tls_client_certificates` is `required`.
         ///
         /// Danger: if it is unset, any certificate is accepted, and the `connect` handler must verify it.
         tls_client_ca: Option<PathBuf> = None, example: "clients-ca.pem";
@@ -118,19 +121,21 @@ config_tables! {
         /// Accepts tokens that are signed with an access key. Turning it off requires an `[[oidc]]` section.
         local_auth: bool = true;
 
-        /// The key that signs and verifies access tokens, at least 32 bytes. The gateway does not start without it.
+        /// The key that signs and verifies access tokens, at least 32 bytes. The gateway does not start
+        /// without it.
         ///
-        /// Danger: it grants every operation. Keep it in a file, because all local users can see a command line.
+        /// Danger: it grants every operation. Keep it in a file, because all local users can see a command
+        /// line.
         access_key: Option<Secret> = None, example: "{file:/etc/oncewire/access-key}", reloadable: true;
 
         /// A second access key for key rotation. It verifies tokens but does not sign them.
         secondary_access_key: Option<Secret> = None,
             example: "{file:/etc/oncewire/secondary-access-key}", reloadable: true;
 
-        /// The `http` or `https` base URLs at which clients reach this gateway. A URL may have a path prefix, which
-        /// then applies to routing, token audiences and the printed connection string. A token must be for one of
-        /// these URLs, and the gateway creates tokens for the first. If the list is empty, a token must be for the
-        /// host in the request's `Host` header.
+        /// The `http` or `https` base URLs at which clients reach this gateway. A URL may have a path prefix,
+        /// which then applies to routing, token audiences and the printed connection string. A token must be
+        /// for one of these URLs, and the gateway creates tokens for the first. If the list is empty, a token
+        /// must be for the host in the request's `Host` header.
         ///
         /// Danger: behind a proxy that rewrites the `Host` header, every token is refused unless this is set.
         #[serde(deserialize_with = "address::deserialize_public_urls")]
@@ -138,15 +143,15 @@ config_tables! {
         public_urls: Vec<Url> = Vec::new();
 
         /// The origins whose web pages may use the gateway, such as `https://app.example.com` or
-        /// `capacitor://localhost`. `https://*.example.com` matches all subdomains, `null` matches pages without an
-        /// origin, such as local files, and `*` matches everything. All other origins get 403, including the
-        /// gateway's own. Clients other than browsers send no origin and are not affected.
+        /// `capacitor://localhost`. `https://*.example.com` matches all subdomains, `null` matches pages
+        /// without an origin, such as local files, and `*` matches everything. All other origins get 403,
+        /// including the gateway's own. Clients other than browsers send no origin and are not affected.
         ///
-        /// If the list is empty, any page may connect with an access token, only the gateway's own pages may connect
-        /// without one, and pages of other origins cannot read HTTP responses.
+        /// If the list is empty, any page may connect with an access token, only the gateway's own pages may
+        /// connect without one, and pages of other origins cannot read HTTP responses.
         ///
-        /// Danger: with `*` and an anonymous hub, any page that a user visits can connect to that hub from inside
-        /// the user's network.
+        /// Danger: with `*` and an anonymous hub, any page that a user visits can connect to that hub from
+        /// inside the user's network.
         allowed_origins: Vec<AllowedOrigin> = Vec::new(), reloadable: true;
 
         /// The log filter: a level, or a list such as `info,oncewire::edge=debug`.
@@ -158,27 +163,27 @@ config_tables! {
         /// The directory of the disk store, which is created if needed. A relative path starts at the working
         /// directory. Only one process can use it at a time. The other stores ignore it.
         ///
-        /// Danger: it contains the messages and the secret for reconnection tokens. After restoring a backup that
-        /// was not made by `oncewire log backup`, you must run `oncewire log new-epoch`.
+        /// Danger: it contains the messages and the secret for reconnection tokens. After restoring a backup
+        /// that was not made by `oncewire log backup`, you must run `oncewire log new-epoch`.
         data_dir: PathBuf = "data".into();
 
-        /// The point at which a message is acknowledged. The disk store defaults to `sync`. The memory store always
-        /// uses `memory`, and the NATS store refuses this key.
+        /// The point at which a message is acknowledged. The disk store defaults to `sync`. The memory store
+        /// always uses `memory`, and the NATS store refuses this key.
         ///
         /// Cost: with `sync`, each ack waits for a disk sync.
         ///
-        /// Danger: with `os`, a power failure ends all sessions and loses acknowledged messages. With `memory`, so
-        /// does the end of the process.
+        /// Danger: with `os`, a power failure ends all sessions and loses acknowledged messages. With
+        /// `memory`, so does the end of the process.
         #[schemars(extend("x-hub-override" = true))]
         durability: Option<Durability> = None, example: "sync";
 
-        /// This gateway's unique name in its cluster: 1 to 128 letters, digits, hyphens, underscores and dots.
-        /// Defaults to the host name. If the name stays the same across a restart, the new process replaces the old
-        /// one in the cluster immediately.
+        /// This gateway's unique name in its cluster: 1 to 128 letters, digits, hyphens, underscores and
+        /// dots. Defaults to the host name. If the name stays the same across a restart, the new process
+        /// replaces the old one in the cluster immediately.
         node_name: Option<String> = None, example: "gateway-1";
 
-        /// The NATS servers, such as `nats://n1:4222` or `tls://n1:4222`. The NATS store needs at least one, and
-        /// the other stores refuse this key.
+        /// The NATS servers, such as `nats://n1:4222` or `tls://n1:4222`. The NATS store needs at least one,
+        /// and the other stores refuse this key.
         ///
         /// Danger: the gateway never uses a server that is not listed here.
         nats_urls: Vec<String> = Vec::new();
@@ -197,8 +202,8 @@ config_tables! {
         /// PEM file with the certificate authority of the NATS servers. Defaults to the system's authorities.
         nats_tls_ca: Option<PathBuf> = None, example: "/etc/oncewire/nats-tls-ca.pem";
 
-        /// The number of NATS servers that store each new stream: 3 or 5, or 1 with `allow_single_replica`. The
-        /// cluster works while more than half of them are up.
+        /// The number of NATS servers that store each new stream: 3 or 5, or 1 with `allow_single_replica`.
+        /// The cluster works while more than half of them are up.
         #[schemars(extend("enum" = [1, 3, 5]))]
         nats_replicas: u8 = 3;
 
@@ -207,23 +212,23 @@ config_tables! {
         /// Danger: if that server's disk fails, all sessions and messages are lost.
         allow_single_replica: bool = false;
 
-        /// The prefix of the cluster's NATS subjects and streams: 1 to 32 lowercase letters and digits. Gateways
-        /// with different prefixes form separate clusters.
+        /// The prefix of the cluster's NATS subjects and streams: 1 to 32 lowercase letters and digits.
+        /// Gateways with different prefixes form separate clusters.
         nats_prefix: String = "ow".into();
 
-        /// The monitoring URLs of the NATS servers, such as `http://n1:8222`. The gateway uses them to check at
-        /// startup that the servers run with `sync_interval: always`, and then to watch their free storage. List one
-        /// for each entry of `nats_urls`, unless `allow_unchecked_sync` is set.
+        /// The monitoring URLs of the NATS servers, such as `http://n1:8222`. The gateway uses them to check
+        /// at startup that the servers run with `sync_interval: always`, and then to watch their free
+        /// storage. List one for each entry of `nats_urls`, unless `allow_unchecked_sync` is set.
         nats_monitor_urls: Vec<String> = Vec::new();
 
         /// Allows the gateway to start without `nats_monitor_urls`.
         ///
-        /// Danger: NATS servers without `sync_interval: always` lose acknowledged messages in a power failure, and
-        /// servers that reach their `max_file_store` stall until it is raised.
+        /// Danger: NATS servers without `sync_interval: always` lose acknowledged messages in a power
+        /// failure, and servers that reach their `max_file_store` stall until it is raised.
         allow_unchecked_sync: bool = false;
 
-        /// Maximum size of a hub's NATS stream, in bytes. At the limit, publishes are refused until a checkpoint
-        /// frees space.
+        /// Maximum size of a hub's NATS stream, in bytes. At the limit, publishes are refused until a
+        /// checkpoint frees space.
         ///
         /// Cost: each hub may use this much disk space on each replica.
         hub_log_bytes_max: u64 = 8 * GIB, range: MIB..=1024 * GIB;
@@ -234,25 +239,27 @@ config_tables! {
         /// Danger: if it exceeds the retention, sessions expire before their clients move.
         isolation_close_seconds: Option<u64> = None, range: ISOLATION_CLOSE_SECONDS_MIN..=WEEK_SECONDS, example: 40;
 
-        /// The secret that signs reconnection and continuation tokens, at least 32 bytes. Defaults to a random
-        /// secret that is kept in the store.
+        /// The secret that signs reconnection and continuation tokens, at least 32 bytes. Defaults to a
+        /// random secret that is kept in the store.
         ///
-        /// Danger: all gateways of a cluster need the same secret. One with a different secret resumes no session.
+        /// Danger: all gateways of a cluster need the same secret. One with a different secret resumes no
+        /// session.
         reconnection_secret: Option<Secret> = None, example: "{file:/etc/oncewire/reconnection-secret}";
 
         /// Time over which a gateway closes its sockets at shutdown, in seconds. Meanwhile, health checks and
-        /// upgrades get 503, and the REST API keeps working. Defaults to 20 with the NATS store, and otherwise to 0.
+        /// upgrades get 503, and the REST API keeps working. Defaults to 20 with the NATS store, and
+        /// otherwise to 0.
         ///
         /// Danger: the process supervisor must wait longer than this before it kills the gateway.
         drain_seconds: Option<u64> = None, range: 0..=3600, example: 20;
 
         /// Time at the start of a shutdown, in seconds, during which the gateway fails its health check but
-        /// otherwise serves as usual. `drain_seconds` starts afterwards. Set it to the time that your load balancer
-        /// needs to notice, so that no client is refused.
+        /// otherwise serves as usual. `drain_seconds` starts afterwards. Set it to the time that your load
+        /// balancer needs to notice, so that no client is refused.
         drain_delay_seconds: u64 = 0, range: 0..=300;
 
-        /// Maximum size of a message from a client, in bytes, after its frames are reassembled. A larger message
-        /// closes the socket with code 1009 and ends the session.
+        /// Maximum size of a message from a client, in bytes, after its frames are reassembled. A larger
+        /// message closes the socket with code 1009 and ends the session.
         ///
         /// Cost: each socket may buffer this much while it reads.
         websocket_message_bytes_max: usize = MIB as usize, range: 1..=64 * MIB;
@@ -262,46 +269,48 @@ config_tables! {
         /// Cost: this much memory for each idle socket. With a smaller buffer, busy sockets copy more.
         websocket_read_buffer_bytes: usize = 512, range: 64..=MIB;
 
-        /// Maximum number of connections per listener that have not finished their request headers or their upgrade.
-        /// A refused resume counts until its connection closes. At the limit, the gateway finds the address with the
-        /// most connections that are waiting for their client, and closes its oldest. If all connections are waiting
-        /// for the gateway, the new one waits.
+        /// Maximum number of connections per listener that have not finished their request headers or their
+        /// upgrade. A refused resume counts until its connection closes. At the limit, the gateway finds the
+        /// address with the most connections that are waiting for their client, and closes its oldest. If all
+        /// connections are waiting for the gateway, the new one waits.
         ///
         /// Cost: a read buffer of up to 64 KiB each.
         ///
         /// Danger: if it is too low, slow clients are dropped when many reconnect after a restart.
         handshakes_pending_max: usize = 4096, range: 1..=1_000_000;
 
-        /// Maximum number of HTTP connections per listener, including idle ones but not WebSockets. At the limit,
-        /// the address with the most idle connections loses its oldest. If all are busy, the new one gets 503 with
-        /// `Retry-After`.
+        /// Maximum number of HTTP connections per listener, including idle ones but not WebSockets. At the
+        /// limit, the address with the most idle connections loses its oldest. If all are busy, the new one
+        /// gets 503 with `Retry-After`.
         ///
-        /// Cost: a read buffer of up to 64 KiB each, and 128 KiB of kernel memory for each client that does not read
-        /// its response.
+        /// Cost: a read buffer of up to 64 KiB each, and 128 KiB of kernel memory for each client that does
+        /// not read its response.
         http_connections_max: usize = 2048, range: 1..=1_000_000;
 
         /// Time for which an idle HTTP connection stays open, in seconds.
         ///
-        /// Danger: if a proxy keeps idle connections for longer, it sometimes uses a closed one and responds with 502.
+        /// Danger: if a proxy keeps idle connections for longer, it sometimes uses a closed one and responds
+        /// with 502.
         http_keep_alive_seconds: u64 = 75, range: 1..=3600;
 
-        /// Time after which an HTTP connection is closed if its client reads none of the response, in seconds. It
-        /// does not apply to WebSockets.
+        /// Time after which an HTTP connection is closed if its client reads none of the response, in
+        /// seconds. It does not apply to WebSockets.
         http_write_timeout_seconds: u64 = 30, range: 1..=300;
 
-        /// Maximum number of connections from one IPv4 address or one IPv6 /64 network, including WebSockets. Further
-        /// connections are closed immediately. Unlimited if unset.
+        /// Maximum number of connections from one IPv4 address or one IPv6 /64 network, including WebSockets.
+        /// Further connections are closed immediately. Unlimited if unset.
         ///
-        /// Danger: clients share one address if they are behind the same NAT router, or behind a proxy that is not in
-        /// `trusted_proxies`.
+        /// Danger: clients share one address if they are behind the same NAT router, or behind a proxy that
+        /// is not in `trusted_proxies`.
         connections_per_address_max: Option<usize> = None, range: 1..=10_000_000, example: 1000;
 
-        /// The addresses or networks of the proxies in front of this gateway, such as `10.0.0.0/8`. They may report
-        /// their clients' addresses (see `client_address_from`), and are exempt from `connections_per_address_max`.
+        /// The addresses or networks of the proxies in front of this gateway, such as `10.0.0.0/8`. They may
+        /// report their clients' addresses (see `client_address_from`), and are exempt from
+        /// `connections_per_address_max`.
         trusted_proxies: Vec<AddressRange> = Vec::new();
 
-        /// The source of a client's address on connections from `trusted_proxies`. The address is used for limits
-        /// and in logs.
+        /// The source of a client's address on connections from `trusted_proxies`. The address is used for
+        /// limits and in logs.
         ///
         /// Danger: if the proxy does not set the chosen header, clients can claim any address.
         client_address_from: ClientAddressFrom = ClientAddressFrom::Connection;
@@ -314,145 +323,154 @@ config_tables! {
         /// Danger: the official clients give up after 30 seconds.
         handshake_timeout_seconds: u64 = 30, range: 1..=300;
 
-        /// Time limit for an HTTP request other than an upgrade, in seconds. A request that takes longer gets 503.
+        /// Time limit for an HTTP request other than an upgrade, in seconds. A request that takes longer gets
+        /// 503.
         request_timeout_seconds: u64 = 30, range: 1..=300;
 
         /// Maximum size of an HTTP request body, in bytes. A larger request gets 413.
         http_body_bytes_max: usize = MIB as usize, range: 0..=64 * MIB;
 
-        /// Maximum number of WebSocket connections. If unset, only the limit on open files applies. At the limit, a
-        /// new client replaces a socket of the user or address that has the most. If that is its own user or
-        /// address, it gets 503, unless it is resuming a session.
+        /// Maximum number of WebSocket connections. If unset, only the limit on open files applies. At the
+        /// limit, a new client replaces a socket of the user or address that has the most. If that is its own
+        /// user or address, it gets 503, unless it is resuming a session.
         connections_max: Option<usize> = None, range: 1..=10_000_000, example: 50_000;
 
-        /// Maximum number of sessions, including those without a socket. Unlimited if unset. At the limit, new
-        /// sessions get 503, and existing ones can still be resumed.
+        /// Maximum number of sessions, including those without a socket. Unlimited if unset. At the limit,
+        /// new sessions get 503, and existing ones can still be resumed.
         ///
         /// Cost: about 5 KB of memory for each idle session, and more for its groups and ack ids.
         sessions_max: Option<usize> = None, range: 1..=100_000_000, example: 100_000;
 
-        /// Maximum number of sessions per user in each hub, including those without a socket. Unlimited if unset. At
-        /// the limit, a new session ends the user's oldest session without a socket. If all have a socket, the new
-        /// one gets 503.
+        /// Maximum number of sessions per user in each hub, including those without a socket. Unlimited if
+        /// unset. At the limit, a new session ends the user's oldest session without a socket. If all have a
+        /// socket, the new one gets 503.
         sessions_per_user_max: Option<usize> = None, range: 1..=1_000_000, example: 20;
 
-        /// Maximum number of hubs, including stored hubs without sessions. A hub is created by its first session. At
-        /// the limit, that session gets 503, and existing hubs keep working. One user or address can create at most
-        /// eight ninths of the hubs. With the NATS store, the limit covers the whole cluster and defaults to 256.
-        /// Otherwise there is no default limit.
+        /// Maximum number of hubs, including stored hubs without sessions. A hub is created by its first
+        /// session. At the limit, that session gets 503, and existing hubs keep working. One user or address
+        /// can create at most eight ninths of the hubs. With the NATS store, the limit covers the whole
+        /// cluster and defaults to 256. Otherwise there is no default limit.
         ///
-        /// The number of open hubs is also limited by the limit on open files and, if this key is unset, by memory.
+        /// The number of open hubs is also limited by the limit on open files and, if this key is unset, by
+        /// memory.
         ///
-        /// Cost: an open hub uses about 0.3 MiB and up to six file descriptors, and 0.45 MiB and two threads while
-        /// it is being written to. `message_memory_bytes_max` does not count this. In NATS, each hub is a stream.
+        /// Cost: an open hub uses about 0.3 MiB and up to six file descriptors, and 0.45 MiB and two threads
+        /// while it is being written to. `message_memory_bytes_max` does not count this. In NATS, each hub is
+        /// a stream.
         ///
-        /// Danger: without a limit, a client that can choose hub names can slowly fill the disk with empty hubs.
+        /// Danger: without a limit, a client that can choose hub names can slowly fill the disk with empty
+        /// hubs.
         hubs_max: Option<usize> = None, range: 1..=1_000_000, example: 100;
 
-        /// Maximum memory for all sessions together, in bytes. Defaults to a quarter of the cgroup's memory limit or
-        /// of the physical memory, whichever is less, and to 512 MiB on systems other than Linux.
+        /// Maximum memory for all sessions together, in bytes. Defaults to a quarter of the cgroup's memory
+        /// limit or of the physical memory, whichever is less, and to 512 MiB on systems other than Linux.
         ///
-        /// It counts messages (a shared message once per shard), outbox entries, pending requests, partial messages,
-        /// and session state: groups, permissions and executed ack ids. Session state may exceed the limit by a
-        /// quarter.
+        /// It counts messages (a shared message once per shard), outbox entries, pending requests, partial
+        /// messages, and session state: groups, permissions and executed ack ids. Session state may exceed
+        /// the limit by a quarter.
         ///
-        /// Cost: in addition, events for handlers may use an eighth of this amount (at least 4 MiB), their responses
-        /// a quarter (at least 64 MiB), undelivered `disconnected` events a quarter (at least 4 MiB), and message ids
-        /// and producers a quarter (at least 32 MiB).
+        /// Cost: in addition, events for handlers may use an eighth of this amount (at least 4 MiB), their
+        /// responses a quarter (at least 64 MiB), undelivered `disconnected` events a quarter (at least 4
+        /// MiB), and message ids and producers a quarter (at least 32 MiB).
         ///
-        /// Danger: at the limit, the user, address or hub that uses the most is refused, and its sessions are ended.
+        /// Danger: at the limit, the user, address or hub that uses the most is refused, and its sessions are
+        /// ended.
         message_memory_bytes_max: u64 = memory::default_budget_bytes(),
             range: MIB..=1024 * GIB, example: 536_870_912;
 
-        /// Maximum number of requests per socket that are waiting for the log. At the limit, the gateway stops
-        /// reading from the socket.
+        /// Maximum number of requests per socket that are waiting for the log. At the limit, the gateway
+        /// stops reading from the socket.
         ///
         /// Cost: the requests are held in memory.
         pending_requests_max: usize = 1024, range: 1..=10_000;
 
-        /// Maximum total size of a socket's requests that are waiting for the log, in bytes. At the limit, the
-        /// gateway stops reading from the socket.
+        /// Maximum total size of a socket's requests that are waiting for the log, in bytes. At the limit,
+        /// the gateway stops reading from the socket.
         pending_request_bytes_max: usize = 4 * MIB as usize, range: 1..=GIB;
 
-        /// Maximum total size of the replies that are waiting to be written to a socket, in bytes. At the limit, the
-        /// gateway stops reading from the socket.
+        /// Maximum total size of the replies that are waiting to be written to a socket, in bytes. At the
+        /// limit, the gateway stops reading from the socket.
         pending_reply_bytes_max: usize = 64 * 1024, range: 1..=64 * MIB;
 
-        /// Maximum number of groups per session. Further joins are refused, as are joins that would take the group
-        /// names above 1 MiB in total. The application may add a session to twice as many groups.
+        /// Maximum number of groups per session. Further joins are refused, as are joins that would take the
+        /// group names above 1 MiB in total. The application may add a session to twice as many groups.
         ///
         /// Cost: each membership uses memory and is part of the session's checkpoint.
         groups_per_session_max: usize = 10_000, range: 1..=1_000_000;
 
-        /// The number of shards that each hub's sessions are divided into. A shard runs on one core at a time.
+        /// The number of shards that each hub's sessions are divided into. A shard runs on one core at a
+        /// time.
         ///
-        /// Cost: every shard reads and applies the hub's whole log. On two cores, more than one shard gains nothing.
+        /// Cost: every shard reads and applies the hub's whole log. On two cores, more than one shard gains
+        /// nothing.
         hub_shards: u16 = 1, range: 1..=64;
 
-        /// Serves the demo page at `/` and its API under `/demo/`, but only for loopback hosts and the hosts of
-        /// `public_urls`. `oncewire dev` turns it on.
+        /// Serves the demo page at `/` and its API under `/demo/`, but only for loopback hosts and the hosts
+        /// of `public_urls`. `oncewire dev` turns it on.
         ///
         /// Danger: anyone who can reach it gets access tokens for the hubs `demo`, `demo_guard_off` and
         /// `demo_guard_on`, and can disrupt their sockets.
         demo: bool = false;
 
-        /// Serves `GET /metrics` on the client listeners, in the OpenMetrics text format. If `admin_listen` is set,
-        /// this key is ignored and metrics are served only there.
+        /// Serves `GET /metrics` on the client listeners, in the OpenMetrics text format. If `admin_listen`
+        /// is set, this key is ignored and metrics are served only there.
         ///
         /// Cost: a few lines per hub, built at most once a second.
         ///
-        /// Danger: anyone who can reach the gateway can read the metrics, including hub names. A proxy can restrict
-        /// the path.
+        /// Danger: anyone who can reach the gateway can read the metrics, including hub names. A proxy can
+        /// restrict the path.
         metrics: bool = false;
 
-        /// The collector that receives traces, by OTLP over HTTP. A URL without a path gets `/v1/traces`. If unset,
-        /// `OTEL_EXPORTER_OTLP_TRACES_ENDPOINT` or `OTEL_EXPORTER_OTLP_ENDPOINT` is used. Without any, tracing is off.
+        /// The collector that receives traces, by OTLP over HTTP. A URL without a path gets `/v1/traces`. If
+        /// unset, `OTEL_EXPORTER_OTLP_TRACES_ENDPOINT` or `OTEL_EXPORTER_OTLP_ENDPOINT` is used. Without any,
+        /// tracing is off.
         #[schemars(with = "Option<String>")]
         traces_url: Option<Url> = None, example: "http://127.0.0.1:4318";
 
-        /// The sampling rate: one in this many publishes, REST requests and handler calls is traced, or none if it
-        /// is 0. A REST request with a `traceparent` header follows that header instead. Use the same value on all
-        /// gateways of a cluster.
+        /// The sampling rate: one in this many publishes, REST requests and handler calls is traced, or none
+        /// if it is 0. A REST request with a `traceparent` header follows that header instead. Use the same
+        /// value on all gateways of a cluster.
         traces_sample_one_in: u64 = 1000;
 
         /// The `Authorization` header for the collector.
         traces_authorization: Option<Secret> = None, example: "{env:TRACES_AUTHORIZATION}";
 
-        /// PEM file with the certificate authorities for an HTTPS collector. Defaults to the system's authorities.
+        /// PEM file with the certificate authorities for an HTTPS collector. Defaults to the system's
+        /// authorities.
         traces_tls_ca: Option<PathBuf> = None, example: "/etc/oncewire/collector-ca.pem";
 
-        /// Reports the gateway as healthy even if some hubs cannot start because their stored data is damaged.
-        /// Otherwise the health check returns 503 while there are such hubs. In both cases, the other hubs are
-        /// served. Requests for a damaged hub get 503, its files stay untouched, and its name appears in the log, the
-        /// health check's response and the metrics.
+        /// Reports the gateway as healthy even if some hubs cannot start because their stored data is
+        /// damaged. Otherwise the health check returns 503 while there are such hubs. In both cases, the
+        /// other hubs are served. Requests for a damaged hub get 503, its files stay untouched, and its name
+        /// appears in the log, the health check's response and the metrics.
         ///
         /// Danger: missing sessions and messages may go unnoticed.
         start_with_damaged_hubs: bool = false;
 
         /// True if the access key is publicly known, as with the `dev` command. Not a key of the TOML file.
         ///
-        /// Requests must then be addressed to a loopback host or a host in [`Config::public_urls`], and browser
-        /// requests must come from such a host or from [`Config::allowed_origins`]. Otherwise any web page that
-        /// the user visits could read and publish messages.
+        /// Requests must then be addressed to a loopback host or a host in [`Config::public_urls`], and
+        /// browser requests must come from such a host or from [`Config::allowed_origins`]. Otherwise any web
+        /// page that the user visits could read and publish messages.
         #[serde(skip)]
         is_key_public: bool = false;
 
-        /// True if a change of rules may delete data without `oncewire rules apply`, as with the `dev` command.
-        /// Not a key of the TOML file.
+        /// True if a change of rules may delete data without `oncewire rules apply`, as with the `dev`
+        /// command. Not a key of the TOML file.
         #[serde(skip)]
         confirms_rule_changes: bool = false;
 
         /// The highest feature level that hubs may rise to. Set it to the previous release's level during an
-        /// upgrade, so that you can still roll back. One gateway's setting holds back the whole cluster. It does
-        /// not lower the level of a hub. Unlimited if unset.
+        /// upgrade, so that you can still roll back. One gateway's setting holds back the whole cluster. It
+        /// does not lower the level of a hub. Unlimited if unset.
         ///
-        /// Danger: at level 2, the retry guard, message ids, invocations, transactions, producers and the delivery
-        /// audit are off.
+        /// Danger: at level 2, the retry guard, message ids, invocations, transactions, producers and the
+        /// delivery audit are off.
         feature_level_max: Option<u8> = None, range: 2..=255, example: 3, reloadable: true;
 
-        /// The metadata key whose value is a message's id, in any case. A hub publishes a message only once under
-        /// its id, and refuses other content under that id. Off if unset or empty. This is a hub rule: removing or
-        /// changing it needs `oncewire rules apply`.
+        /// The metadata key whose value is a message's id, in any case. A hub publishes a message only once
+        /// under its id, and refuses other content under that id. Off if unset or empty. This is a hub rule:
+        /// removing or changing it needs `oncewire rules apply`.
         #[schemars(extend("x-hub-override" = true))]
         message_id_metadata: Option<String> = None, example: "message-id", reloadable: true;
 
@@ -473,19 +491,19 @@ config_tables! {
     }
 
     overridable {
-        /// Time for which a session without a socket waits for its client, in seconds. The official clients try to
-        /// resume for 30 seconds, so a lower value causes a warning.
+        /// Time for which a session without a socket waits for its client, in seconds. The official clients
+        /// try to resume for 30 seconds, so a lower value causes a warning.
         ///
         /// Cost: the session and its outbox stay in memory, even if the client never returns.
         session_retention_seconds: u64 = 60, range: 1..=WEEK_SECONDS;
 
-        /// Maximum number of unacknowledged messages per session. After a restart, the limit is doubled until the
-        /// client has caught up.
+        /// Maximum number of unacknowledged messages per session. After a restart, the limit is doubled until
+        /// the client has caught up.
         ///
         /// Cost: 16 bytes of memory each, plus one copy of the message for all sessions.
         ///
-        /// Danger: exceeding it ends the session with close code 1008. The official clients acknowledge only once a
-        /// second, and the Java client every 5 seconds.
+        /// Danger: exceeding it ends the session with close code 1008. The official clients acknowledge only
+        /// once a second, and the Java client every 5 seconds.
         outbox_messages_max: usize = 30_000, range: 1..=1_000_000;
 
         /// Maximum total size of a session's unacknowledged messages, in bytes.
@@ -493,9 +511,9 @@ config_tables! {
         /// Danger: a single message that is larger than this ends every session that it is sent to.
         outbox_bytes_max: usize = 32 * MIB as usize, range: 1..=GIB;
 
-        /// The number of executed ack ids that each session remembers, so that a retried request is not executed
-        /// again. It must be at least `pending_requests_max`. Azure Web PubSub remembers 1,000, so a lower value
-        /// causes a warning.
+        /// The number of executed ack ids that each session remembers, so that a retried request is not
+        /// executed again. It must be at least `pending_requests_max`. Azure Web PubSub remembers 1,000, so a
+        /// lower value causes a warning.
         ///
         /// Cost: up to about 50 bytes of memory each.
         ///
@@ -506,46 +524,46 @@ config_tables! {
         ///
         /// Cost: one small write per socket and interval.
         ///
-        /// Danger: proxies close idle connections, often after 60 seconds. A longer interval also detects dead
-        /// clients later.
+        /// Danger: proxies close idle connections, often after 60 seconds. A longer interval also detects
+        /// dead clients later.
         websocket_ping_seconds: u64 = 20, range: 1..=120;
 
         /// The REST requests that are executed only once when they are retried with the same
-        /// `x-ms-client-request-id`. A retry gets the original response. Requests with `Repeatability-Request-ID` are
-        /// not affected by this key.
+        /// `x-ms-client-request-id`. A retry gets the original response. Requests with
+        /// `Repeatability-Request-ID` are not affected by this key.
         ///
-        /// Danger: with `all`, different requests must not share an id. In the sequence "add to a group, remove,
-        /// add", the second add would be skipped.
+        /// Danger: with `all`, different requests must not share an id. In the sequence "add to a group,
+        /// remove, add", the second add would be skipped.
         idempotency: Idempotency = Idempotency::Sends;
 
-        /// Time for which REST request ids are remembered, in seconds. It is also the maximum age of a request's
-        /// `Repeatability-First-Sent`.
+        /// Time for which REST request ids are remembered, in seconds. It is also the maximum age of a
+        /// request's `Repeatability-First-Sent`.
         ///
         /// Cost: up to about 150 bytes of memory per shard for each remembered request. Requests with
         /// `Repeatability-Request-ID` are remembered for five minutes longer.
         idempotency_window_seconds: u64 = 300, range: 60..=WEEK_SECONDS;
 
-        /// Maximum number of remembered REST request ids. `x-ms-client-request-id` and `Repeatability-Request-ID` are
-        /// counted separately. At the limit, the oldest id is dropped.
+        /// Maximum number of remembered REST request ids. `x-ms-client-request-id` and
+        /// `Repeatability-Request-ID` are counted separately. At the limit, the oldest id is dropped.
         ///
         /// Cost: 40 bytes per id in each checkpoint.
         ///
-        /// Danger: if the application makes more requests than this before it retries one, that request may be
-        /// executed twice. With `Repeatability-Request-ID`, it gets 412 instead.
+        /// Danger: if the application makes more requests than this before it retries one, that request may
+        /// be executed twice. With `Repeatability-Request-ID`, it gets 412 instead.
         idempotency_requests_max: usize = 100_000, range: 1..=1_000_000;
 
-        /// Time after a resume, in seconds, during which the gateway recognizes a request that an SDK sends again
-        /// under a new ack id, and does not execute it twice. Off if 0. The official SDKs need 10. This is a hub
-        /// rule.
+        /// Time after a resume, in seconds, during which the gateway recognizes a request that an SDK sends
+        /// again under a new ack id, and does not execute it twice. Off if 0. The official SDKs need 10. This
+        /// is a hub rule.
         ///
         /// Cost: up to one WebSocket ping a second for each socket that publishes.
         ///
-        /// Danger: after a lost connection, a message that is meant to equal one from the last second or two before
-        /// the loss can be mistaken for a retry, and dropped.
+        /// Danger: after a lost connection, a message that is meant to equal one from the last second or two
+        /// before the loss can be mistaken for a retry, and dropped.
         retry_guard_seconds: u32 = 0, range: 0..=3600, reloadable: true;
 
-        /// Time for which a message id is remembered, in seconds. See `message_id_metadata`. This is a hub rule:
-        /// lowering it needs `oncewire rules apply`.
+        /// Time for which a message id is remembered, in seconds. See `message_id_metadata`. This is a hub
+        /// rule: lowering it needs `oncewire rules apply`.
         message_id_window_seconds: u32 = 300, range: 60..=WEEK_SECONDS, reloadable: true;
 
         /// Maximum number of remembered message ids per hub. At the limit, the oldest id is dropped, with a
@@ -560,19 +578,21 @@ config_tables! {
 
     /// The settings of one hub. An unset key inherits the general key of the same name, if there is one.
     pub struct HubOverrides {
-        /// Allows clients to connect without an access token. They have no user, roles or groups. An invalid token
-        /// is still refused.
+        /// Allows clients to connect without an access token. They have no user, roles or groups. An invalid
+        /// token is still refused.
         ///
         /// Danger: anyone who can reach the gateway can connect to this hub.
         anonymous: bool = false, reloadable: true;
 
         /// The effect on a session when its user event is not handled.
         ///
-        /// Danger: with `close`, an event handler that is down ends the session of every client that sends an event.
+        /// Danger: with `close`, an event handler that is down ends the session of every client that sends an
+        /// event.
         on_event_failure: EventFailure = EventFailure::Ack;
 
-        /// The application's event handlers, one `[[hubs."name".event_handlers]]` section each. An event goes to the
-        /// first handler that matches it. When the handlers are reloaded, events in flight stay with the old ones.
+        /// The application's event handlers, one `[[hubs."name".event_handlers]]` section each. An event goes
+        /// to the first handler that matches it. When the handlers are reloaded, events in flight stay with
+        /// the old ones.
         event_handlers: Vec<EventHandler> = Vec::new(), reloadable: true;
 
         /// Rate limits for this hub's clients. Each key overrides the same key of `[rates]`.

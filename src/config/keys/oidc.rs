@@ -13,13 +13,15 @@ table! {
     /// An OpenID Connect provider whose tokens are accepted.
     #[schemars(extend("required" = ["issuer"]))]
     pub struct Oidc {
-        /// The provider's URL, exactly as in the `iss` claim of its tokens. It must use `https`, except on loopback.
+        /// The provider's URL, exactly as in the `iss` claim of its tokens. It must use `https`, except on
+        /// loopback.
         issuer: String = String::new(), example: "https://login.example.com/realms/main";
 
-        /// The accepted values of a token's `aud` claim. A trailing slash is ignored. The default is the audience that
-        /// the server SDKs request.
+        /// The accepted values of a token's `aud` claim. A trailing slash is ignored. The default is the
+        /// audience that the server SDKs request.
         ///
-        /// Danger: another service with the same audience can take the tokens that it receives and use them here.
+        /// Danger: another service with the same audience can take the tokens that it receives and use them
+        /// here.
         audiences: Vec<String> = vec!["https://webpubsub.azure.com".into()];
 
         /// The endpoints that accept this provider's tokens.
@@ -27,8 +29,8 @@ table! {
         /// Danger: with `clients`, anyone who can get a token for one of the audiences can connect.
         r#for: Vec<TokenUse> = vec![TokenUse::Rest];
 
-        /// The claim that lists a REST caller's rights: `owner`, `reader` or individual rights. In this and all other
-        /// claim names, dots select nested claims.
+        /// The claim that lists a REST caller's rights: `owner`, `reader` or individual rights. In this and
+        /// all other claim names, dots select nested claims.
         rights_claim: String = "roles".into();
 
         /// The hubs that this provider's tokens are valid for. `*` matches all hubs.
@@ -36,12 +38,12 @@ table! {
         /// Danger: with `*`, a client can create hubs, up to its share of `hubs_max`.
         hubs: Vec<String> = vec!["*".into()];
 
-        /// The claim that restricts a token to some of `hubs`. `*` in the claim matches all of them, and a token without
-        /// the claim is valid for none. If unset, every token is valid for all of `hubs`.
+        /// The claim that restricts a token to some of `hubs`. `*` in the claim matches all of them, and a
+        /// token without the claim is valid for none. If unset, every token is valid for all of `hubs`.
         hubs_claim: Option<String> = None, example: "hubs";
 
-        /// The claim with a client's user id, and with the caller's name for the audit log. A token without it is
-        /// refused.
+        /// The claim with a client's user id, and with the caller's name for the audit log. A token without
+        /// it is refused.
         ///
         /// Danger: users who can edit this claim can impersonate others.
         user_claim: String = "sub".into();

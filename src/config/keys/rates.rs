@@ -15,9 +15,11 @@ table! {
         /// Maximum number of messages and events that a session may send per second. Unlimited if 0 or unset.
         session_messages_per_second: Option<u64> = None, range: 0..=1_000_000, example: 0;
 
-        /// Maximum size of the requests that a session may send per second, in bytes. Unlimited if 0 or unset.
+        /// Maximum size of the requests that a session may send per second, in bytes. Unlimited if 0 or
+        /// unset.
         ///
-        /// Danger: if one message uses up much more than 10 seconds of this rate, the next one ends the session.
+        /// Danger: if one message uses up much more than 10 seconds of this rate, the next one ends the
+        /// session.
         session_bytes_per_second: Option<u64> = None, range: 0..=GIB, example: 0;
 
         /// Maximum number of groups that a session may join or leave per second. Unlimited if 0 or unset.
@@ -25,7 +27,8 @@ table! {
         /// Danger: the official clients join all their groups at once when they start a new session.
         session_joins_per_second: Option<u64> = None, range: 0..=1_000_000, example: 0;
 
-        /// Like `session_messages_per_second`, but shared by all of a user's sessions in one hub on one gateway.
+        /// Like `session_messages_per_second`, but shared by all of a user's sessions in one hub on one
+        /// gateway.
         user_messages_per_second: Option<u64> = None, range: 0..=1_000_000, example: 0;
 
         /// Like `session_bytes_per_second`, but shared by all of a user's sessions in one hub on one gateway.
@@ -34,8 +37,8 @@ table! {
         /// Like `session_joins_per_second`, but shared by all of a user's sessions in one hub on one gateway.
         user_joins_per_second: Option<u64> = None, range: 0..=1_000_000, example: 0;
 
-        /// The burst size: an idle client may save up this many seconds of each rate and use them at once. Defaults
-        /// to 5.
+        /// The burst size: an idle client may save up this many seconds of each rate and use them at once.
+        /// Defaults to 5.
         burst_seconds: Option<u64> = None, range: 1..=60, example: 5;
     }
 }

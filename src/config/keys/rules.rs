@@ -1,15 +1,18 @@
-//! The hub rules that the configuration asks for. The rules in force are those in each hub's log.
+//! Derives each hub's *rules*, the settings that all gateways must apply alike, from the configuration. They
+//! take effect only once they are written to the hub's log. The *general* rules are those of a hub without a
+//! section of its own.
 
 use oncewire_protocol::log::{MessageIdRules, RECORD_VERSION, Rules};
 use sha2::{Digest, Sha256};
 
 use super::Config;
 
-/// The `retry_guard_seconds` that `--retry-guard` sets. It covers all retries of the official SDKs.
+/// The `retry_guard_seconds` that `--retry-guard` sets. The official SDKs finish their retries within this
+/// time.
 pub const RETRY_GUARD_FLAG_SECONDS: u32 = 10;
 
-/// The hubs in which the demo page compares a lost ack without and with the retry guard. While the demo is on,
-/// they ignore `retry_guard_seconds`.
+/// The hubs in which the demo page compares a lost ack without and with the retry guard. While the demo is
+/// on, they ignore `retry_guard_seconds`.
 pub const DEMO_GUARD_HUBS: [&str; 2] = ["demo_guard_off", "demo_guard_on"];
 
 impl Config {
@@ -32,7 +35,8 @@ impl Config {
         Rules { retry_guard_seconds, message_ids }
     }
 
-    /// Returns the general rules under the empty name, followed by the hubs whose rules differ from them.
+    /// Returns pairs of a hub name and its rules: first the general rules, with an empty name, and then each
+    /// hub whose rules differ from them.
     pub(in crate::config) fn distinct_rules(&self) -> Vec<(&str, Rules)> {
         let general = self.rules("");
         let hubs = self.hubs.keys().map(|hub| (hub.as_str(), self.rules(hub)));
@@ -55,7 +59,7 @@ impl Config {
     }
 }
 
-/// Describes the keys that differ between two rules, as in `retry_guard_seconds: 0 -> 10`.
+/// Describes the keys that differ between two sets of rules, as in `retry_guard_seconds: 0 -> 10`.
 pub fn describe_rule_changes(old: &Rules, new: &Rules) -> String {
     let values = |rules: &Rules| {
         let ids = rules.message_ids.as_ref();

@@ -131,7 +131,8 @@ impl PendingSession {
         let chosen = subprotocol.filter(|name| !name.is_empty()).map(|name| select_subprotocol(&name, offer));
         let is_unoffered = matches!(chosen, Some(None));
         self.selection = chosen.flatten().unwrap_or(self.selection);
-        // A producer role restricts its session. A handler that only sets permissions must not lift that.
+        // Keep the token's producer role unless the handler names another. Otherwise a handler that only sets
+        // permissions would exempt the session from fencing.
         let is_producer_role = |role: &String| role.starts_with(ProducerEpoch::ROLE_PREFIX);
         if !roles.iter().any(is_producer_role) {
             roles.extend(self.params.roles.iter().filter(|role| is_producer_role(role)).cloned());

@@ -13,8 +13,9 @@ const SILENT_AFTER_MS: u64 = 4 * HEARTBEAT_INTERVAL_MS;
 /// The fingerprint of a gateway's reconnection secret is compared with the others' for this many milliseconds
 /// after its last heartbeat, as measured by `Roster::listened_ms`.
 const FINGERPRINT_TTL_MS: u64 = 15 * HEARTBEAT_INTERVAL_MS;
-/// A gateway holds back the feature level and changes of rules for this many milliseconds after its last
-/// heartbeat, as measured by `Roster::listened_ms`. A silent gateway is declared gone after as long.
+/// A gateway's feature level and rules count in `Roster::common_level_and_rules` for this many milliseconds
+/// after its last heartbeat, as measured by `Roster::listened_ms`. That is also the time after which a silent
+/// gateway is declared gone.
 const VOTE_TTL_MS: u64 = 10 * HEARTBEAT_INTERVAL_MS;
 /// A gateway is removed from the roster after this many milliseconds without a heartbeat, as measured by
 /// `Roster::listened_ms`.

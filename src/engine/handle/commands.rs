@@ -49,7 +49,7 @@ impl CommandTarget {
                 let parse = |text| ProducerEpoch::parse(text, hub.epoch()).unwrap_or(ProducerEpoch::FENCED);
                 hub.execute_as(producer.map(parse), action, idempotency_key).await
             }
-            // The hub has no producers, and an unknown one is fenced.
+            // A hub that does not exist has no producers, and an unknown producer counts as fenced.
             Self::NoHub if producer.is_some() => Err(CommandError::ProducerFenced),
             Self::NoHub => result_without_sessions(&action),
         }

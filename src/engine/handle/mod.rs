@@ -108,7 +108,8 @@ impl HubHandle {
     /// verified the reconnection token.
     ///
     /// # Errors
-    /// [`OpenError::Refused`] if the session can never be resumed. After other errors the client may retry (R10).
+    /// [`OpenError::Refused`] if the session can never be resumed. After other errors the client may retry
+    /// (R10).
     pub async fn resume(
         &self,
         connection_id: ConnectionId,
@@ -117,7 +118,8 @@ impl HubHandle {
         self.resume_with(connection_id, subprotocol, false).await
     }
 
-    /// Like [`HubHandle::resume`], for a client that has waited for the delay given in [`OpenError::TooEarly`].
+    /// Like [`HubHandle::resume`], for a client that has waited for the delay given in
+    /// [`OpenError::TooEarly`].
     pub async fn resume_after_wait(
         &self,
         connection_id: ConnectionId,

@@ -189,8 +189,8 @@ impl Engine {
     }
 
     /// Ends the sessions of a hub that has no other handle, and closes it without the usual idle period. A
-    /// hub with an in-memory log is removed instead. The hub stays open if it does not become empty in time, or
-    /// if lasting state would be lost.
+    /// hub with an in-memory log is removed instead. The hub stays open if it does not become empty in time,
+    /// or if its log is in memory and has producers or unexpired message ids.
     async fn evict_hub(
         self,
         name: HubName,

@@ -23,7 +23,8 @@ pub struct HubRetention {
     /// until it is removed.
     pub close_after: Duration,
     /// The idle time after which a hub without sessions is removed. If the hub's idempotency window is
-    /// longer, the hub is kept for that window, so that duplicate requests are still recognized.
+    /// longer, the hub is kept for that window, so that duplicate requests are still recognized. A hub with
+    /// producers or unexpired message ids is not removed.
     pub remove_after: Duration,
 }
 
@@ -57,7 +58,8 @@ impl Engine {
                     break;
                 }
                 let idle_time = entry.last_used_at.elapsed();
-                // Ids expire, so the next eviction must look again.
+                // Message ids expire, so clear the flag of a running hub. The next attempt to evict or close
+                // the hub checks again.
                 entry.has_lasting_state &= entry.live_handle().is_none();
                 match &entry.phase {
                     // An in-memory log is dropped with its shards, so its hub stays open until it is due for
@@ -68,7 +70,8 @@ impl Engine {
                         closes.push(self.close_if_idle(name.clone(), handle.clone(), entry.last_used_at));
                     }
                     Phase::Closed if idle_time < self.removal_delay(name) => {}
-                    // Only its shards can tell if the state has expired. A later sweep closes or removes it.
+                    // Reopen the hub, because only its shards can tell if it still has producers or unexpired
+                    // message ids. A later sweep closes or removes it.
                     Phase::Closed if entry.has_lasting_state => {
                         removals.push(
                             self.spawn_transition(name, entry, |engine, name| engine.reopen_hub(name, false)),
@@ -128,7 +131,8 @@ impl Engine {
         self.close_empty_hub(name, handle, should_remove).await
     }
 
-    /// Finds out and records whether a hub has lasting state. Assumes so if its shards have ended.
+    /// Finds out and records whether a hub has *lasting state*: producers or unexpired message ids. Assumes
+    /// so if its shards have ended.
     pub(super) async fn check_lasting_state(&self, name: &HubName, handle: &HubHandle) -> bool {
         let now = handle.0.clock.now();
         let query = handle.query_shard(&handle.0.shards[0], move |shard| shard.has_lasting_state(now));

@@ -206,8 +206,8 @@ impl Engine {
     }
 }
 
-/// Returns true if the error may come from reading checkpoints that were replaced meanwhile, or from a replica
-/// that lags.
+/// Returns true if the error may come from reading checkpoints that were replaced meanwhile, or from a
+/// replica that lags.
 fn may_be_stale_read(error: &HubUnavailable) -> bool {
     match error {
         HubUnavailable::Log(error) => {

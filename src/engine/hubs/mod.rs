@@ -14,8 +14,8 @@
 //! handle to it and its shards then report no sessions and nothing in flight. Everything acknowledged is
 //! therefore in its log, and a session that arrives meanwhile starts after the close.
 //!
-//! A hub with *lasting state*, that is, producers or unexpired message ids, is never removed. If its log is in
-//! memory, it is not closed or evicted either.
+//! A hub with *lasting state*, that is, producers or unexpired message ids, is never removed. If its log is
+//! in memory, it is not closed or evicted either.
 //!
 //! A closed hub has no sessions: a resume is definitely refused, and queries treat the hub as nonexistent.
 //!
@@ -120,8 +120,8 @@ impl HubRegistry {
         })
     }
 
-    /// Returns the transition of any open hub that is busy. When it completes, there may be capacity, or a hub
-    /// that can be closed.
+    /// Returns the transition of any open hub that is busy. When it completes, there may be capacity, or a
+    /// hub that can be closed.
     fn any_transition(&self) -> Option<Transition> {
         self.open.names().find_map(|name| self.entries.get(name)?.transition())
     }

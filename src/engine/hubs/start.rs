@@ -51,7 +51,8 @@ impl Engine {
         let engine = self.clone();
         let (started_tx, started_rx) = oneshot::channel();
         tokio::spawn(async move {
-            // This lookup waits for the start, retries one that failed, and does not reset the hub's idle time.
+            // This lookup waits for the start, retries one that failed, and does not reset the hub's idle
+            // time.
             let mut outcome = engine.hub_with_sessions(&hub).await.map(drop);
             drop(started_tx);
             while outcome.is_err_and(|error| error.is_transient()) {
@@ -107,7 +108,8 @@ impl Engine {
         self.spawn_transition(name, entry, |engine, name| engine.start_hub(name, is_used))
     }
 
-    /// Starts a closed hub within the limit on open hubs. If `is_used` is true, the start resets its idle time.
+    /// Starts a closed hub within the limit on open hubs. If `is_used` is true, the start resets its idle
+    /// time.
     pub(super) async fn reopen_hub(self, name: HubName, is_used: bool) -> Result<(), HubUnavailable> {
         self.wait_for_capacity(&name, false).await.inspect_err(|_| self.set_phase(&name, Phase::Closed))?;
         self.start_hub(name, is_used).await

@@ -134,7 +134,7 @@ fn ack_result(error: ErrorName) -> AckResult {
         ErrorName::TooManyRequests => AckResult::TooManyRequests,
         ErrorName::BadRequest => AckResult::BadRequest,
         ErrorName::Stale => AckResult::Stale,
-        // The last two answer only invocations.
+        // `NotKept` and `Cancelled` never occur in an ack, only in responses to invocations.
         ErrorName::InternalServerError | ErrorName::NotKept | ErrorName::Cancelled => {
             AckResult::InternalServerError
         }

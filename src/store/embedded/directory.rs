@@ -32,7 +32,8 @@ const HIGH_WATER_DIRECTORY: &str = "high-water";
 const HIGH_WATER_SUFFIX: &str = ".mark";
 /// Marker file that exists while a backup is being written to the directory.
 const BACKUP_MARKER_FILE: &str = "copying";
-/// The name of the Unix socket in the data directory on which a running gateway accepts backup requests.
+/// The name of the Unix socket in the data directory on which a running gateway accepts requests for backups
+/// and for changes of rules.
 pub const CONTROL_SOCKET: &str = "control";
 /// The name that `meta.redb`, a hub's checkpoint file, gets while the hub is being removed. A hub that has
 /// this file counts as removed.

@@ -24,7 +24,8 @@ pub enum MessageSource<'a> {
 
 impl MessageSource<'_> {
     /// Builds a message of the record with timestamp `time`. `message_ref.part` selects the message: the
-    /// index of the group for a publish, of the item for a transaction, and otherwise 0. Returns `None` if there is no such message.
+    /// index of the group for a publish, of the item for a transaction, and otherwise 0. Returns `None` if
+    /// there is no such message.
     pub fn build(
         self,
         message_ref: MessageRef,

@@ -79,8 +79,9 @@ pub fn apply_ack_floor(ctx: &mut ApplyContext) {
     }
 }
 
-/// Remembers the ack id of a record whose body has been applied. Also updates the memory charge of the record's
-/// session and, if there is an ack id, the time of its last activity.
+/// Remembers the ack id of a record whose body has been applied, and passes its request to the retry guard.
+/// Also updates the memory charge of the record's session and, if there is an ack id, the time of its last
+/// activity.
 pub fn finish_record(ctx: &mut ApplyContext) {
     retry_guard::apply_request(ctx);
     let record = ctx.record;

@@ -21,7 +21,7 @@ pub struct BulkApply {
 pub enum Progress {
     /// The record makes one change to each selected session.
     Selection(BulkProgress),
-    /// The record is a transaction, and this is the number of its next message.
+    /// The record is a transaction, and this is the index of the next message to deliver.
     Transaction(u32),
 }
 

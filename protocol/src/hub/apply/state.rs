@@ -35,8 +35,8 @@ pub struct HubState {
 
 impl HubState {
     /// Restores the state from the hub part of a checkpoint taken at `applied`. `pages` holds the remembered
-    /// application requests, which a checkpoint stores separately. Returns `None` if a page is missing or too
-    /// short.
+    /// application requests and message ids, which a checkpoint stores separately. Returns `None` if a page
+    /// is missing or too short.
     pub fn restore(applied: Offset, stored: &HubCheckpoint, pages: &StoredPages) -> Option<Self> {
         let id_page = |number| pages.get(&RequestPage { kind: RequestKind::MessageId, number }).cloned();
         Some(Self {
@@ -194,7 +194,8 @@ impl HubState {
     }
 
     /// Checks the conditions of a live boot's record, and applies it if all hold. Duplicates are recognised
-    /// first, so that the retry of a publish that succeeded is not refused because of a later fence.
+    /// first, so that the retry of a successful publish is reported as a duplicate even if its producer has
+    /// been fenced since.
     fn apply(&mut self, offset: Offset, record: &Record) -> Result<(), IgnoreReason> {
         self.dedup.validate(record, self.time, self.is_shared())?;
         if let Some((messages, _)) = record.body.published() {
@@ -223,7 +224,8 @@ impl HubState {
             }
             _ => {}
         }
-        // Older builds don't remember a request's offset, and all folds must agree.
+        // Below feature level 3, store 0: the hub may have gateways of an older release, which don't remember
+        // a request's offset, and all gateways must compute the same state.
         let stored_offset = if self.rules.has_exactly_once_features() { offset } else { Offset(0) };
         self.dedup.remember_request(record, stored_offset, self.time);
         Ok(())

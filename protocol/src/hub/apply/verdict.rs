@@ -65,7 +65,7 @@ pub enum IgnoreReason {
     ConditionFailed,
     /// The record's message id has been used, or its producer epoch is not current.
     Rejected(Rejection),
-    /// The gateway that wants to join can't read records of the hub's feature level.
+    /// The record is a `NodeStarted` from a gateway that can't read records of the hub's feature level.
     TooOld,
 }
 

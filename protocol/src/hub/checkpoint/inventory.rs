@@ -1,6 +1,6 @@
-//! Tracks which parts of a hub's checkpoint are in the store: chunks of sessions, copies of unacknowledged
-//! messages, and pages of remembered application requests. The *hub part* holds the state that belongs to no
-//! session, and refers to the pages.
+//! Tracks which parts of a hub's checkpoint are in the store: chunks of sessions, copies of messages that
+//! sessions still need, and pages of remembered application requests and message ids. The *hub part* holds
+//! the state that belongs to no session, and refers to the pages.
 
 use std::collections::BTreeMap;
 
@@ -18,8 +18,8 @@ pub struct Inventory {
     pub messages: BTreeMap<MessageRef, bool>,
     /// The number of requests in each stored page, or `None` if unknown.
     pub pages: BTreeMap<RequestPage, Option<usize>>,
-    /// For each `RequestKind` in the order of `RequestKind::ALL`, the number of the first page that the stored hub part
-    /// needs.
+    /// For each `RequestKind` in the order of `RequestKind::ALL`, the number of the first page that the
+    /// stored hub part needs.
     pub first_needed_pages: [u64; 3],
 }
 

@@ -54,7 +54,8 @@ impl Shard {
     }
 
     /// Returns the messages up to offset `up_to` that a chunk's checkpoint refers to: those that its reliable
-    /// sessions have not acknowledged, and their stored responses. A shared message appears once per session.
+    /// sessions have not acknowledged, and their stored responses to invocations. A shared message appears
+    /// once per session.
     fn needed_messages(&self, chunk: u16, up_to: Option<Offset>) -> Vec<Arc<SharedMessage>> {
         let mut needed = Vec::new();
         for session in self.sessions_of(chunk).filter(|session| session.identity.subprotocol.is_reliable()) {

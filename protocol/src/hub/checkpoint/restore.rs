@@ -1,7 +1,8 @@
 //! Restores a hub's shards from a checkpoint and the log.
 //!
 //! 1. `CheckpointLoader` loads every part of the checkpoint, in any order.
-//! 2. `MessageResolver` reads records until it has every message that a session's outbox refers to.
+//! 2. `MessageResolver` reads records until it has every message that a session needs: its unacknowledged
+//!    messages, and its stored responses to invocations.
 //! 3. `RestoredHub` contains the shards, ready to fold the rest of the log.
 //!
 //! The number of shards may differ from when the checkpoint was written. Each part of a checkpoint *covers*
@@ -34,15 +35,15 @@ pub struct CheckpointLoader {
     hub: Option<(Offset, HubCheckpoint)>,
     /// The chunks by number, each with the offset of the last record that it includes.
     chunks: BTreeMap<u16, (Offset, ChunkCheckpoint)>,
-    /// The encoded copies of unacknowledged messages.
+    /// The encoded messages that the checkpoint has copied from the log.
     messages: BTreeMap<MessageRef, Bytes>,
-    /// The pages of application requests that are remembered for deduplication.
+    /// The pages of application requests and message ids that are remembered for deduplication.
     requests: StoredPages,
     /// The list of the loaded parts, which tells the checkpointer what is already stored.
     stored: Inventory,
 }
 
-/// The second stage of a restore: rebuilds the sessions' unacknowledged messages from the log.
+/// The second stage of a restore: rebuilds the messages that the sessions need from the log.
 #[derive(Debug)]
 pub struct MessageResolver {
     shards: Vec<(Shard, NeededMessages)>,
@@ -210,7 +211,7 @@ fn restore_chunk(shard: &mut Shard, chunk: u16, mut checkpoint: ChunkCheckpoint,
     shard.dispatcher(Time(0)).react_to_changes();
 }
 
-/// The messages that a shard's outboxes refer to.
+/// The messages that a shard's sessions refer to.
 #[derive(Debug)]
 struct NeededMessages {
     /// Sorted, without duplicates.

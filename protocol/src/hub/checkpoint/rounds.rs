@@ -3,8 +3,8 @@
 //! A *round* writes one checkpoint: the shards *visit* each of their chunks to store its changes, and the hub
 //! part is written last. See [`checkpointer`](super::checkpointer) for the algorithm. The *hub part* of a
 //! checkpoint is the state that belongs to no session. A *message copy* is a message stored in the checkpoint
-//! so that the log can be trimmed. A *request page* stores application requests that are remembered for
-//! deduplication. A *step* is the checkpoint work that a shard does between two turns.
+//! so that the log can be trimmed. A *request page* stores application requests or message ids that are
+//! remembered for deduplication. A *step* is the checkpoint work that a shard does between two turns.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;

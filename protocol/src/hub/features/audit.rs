@@ -6,8 +6,10 @@
 //! owed      = delivered
 //! delivered = acknowledged + expired + waiting + ended unacknowledged
 //! ```
-//! The sides of each equation come from different code. The session table counts what is owed, mostly with one
-//! counter per group. The outbox counts what enters and leaves it, and `waiting` is its actual length.
+//! A message is *owed* to each session that it is addressed to, and *delivered* once it enters that session's
+//! outbox. The two sides of each equation come from different code. The session table counts the owed
+//! messages, mostly with one counter per group. The outbox counts the messages that enter and leave it, and
+//! `waiting` is its actual length.
 
 use std::collections::BTreeMap;
 use std::ops::AddAssign;
@@ -16,16 +18,18 @@ use crate::hub::{ApplyContext, EndedSession, SessionTable};
 use crate::log::DeliveryCounts;
 use crate::session::Session;
 
-/// The work limit for one batch of an audit, about 2 ms (R15). A session and a membership each cost one step.
+/// The maximum number of sessions plus group memberships that one batch of an audit visits. That takes about
+/// 2 ms (R15).
 const AUDIT_STEPS_MAX: usize = 10_000;
 
-/// The sums over ended sessions. They are per-chunk state.
+/// The sums of the ended sessions' counts, by chunk.
 #[derive(Debug, Default)]
 pub struct EndedCounts(BTreeMap<u16, DeliveryCounts>);
 
 impl EndedCounts {
-    /// Starts the audit with the messages that are waiting. Checkpoints of a lower feature level have no counts,
-    /// so earlier ones depend on where a gateway began to read the log.
+    /// Resets all counts when the hub reaches feature level 3, so that only the messages now in outboxes
+    /// count. Earlier counts differ between gateways: checkpoints of a lower level don't store them, so each
+    /// gateway has counted from the checkpoint that it restored.
     pub fn start_audit(&mut self, ctx: &mut ApplyContext) {
         self.0.retain(|chunk, _| !ctx.sessions.contains_chunk(*chunk));
         for key in ctx.sessions.keys() {
@@ -51,8 +55,8 @@ impl EndedCounts {
     }
 
     /// Sums the live and ended sessions of the chunks from `first_chunk` on, up to a work limit. Also returns
-    /// the chunk to continue with, if any. A session that ends between two batches stays in its chunk, so it is
-    /// counted once.
+    /// the chunk to continue with, if any. A session that ends between two batches stays in its chunk, so it
+    /// is counted once.
     pub fn audit(&self, sessions: &SessionTable, first_chunk: u16) -> (DeliveryCounts, Option<u16>) {
         let (mut sum, mut steps, mut next_chunk) = (DeliveryCounts::default(), 0, None);
         for (chunk, keys) in sessions.by_chunk().range(first_chunk..) {
@@ -70,8 +74,8 @@ impl EndedCounts {
     }
 }
 
-/// Returns a session's counts with their imbalance. That is computed per session, so that one session's lost
-/// message can't hide another's duplicate.
+/// Returns a session's counts with their *imbalance*: the number of messages by which the two equations fail.
+/// It is computed per session, so that one session's lost message can't hide another's duplicate.
 pub fn balance(session: &Session, owed: u64) -> DeliveryCounts {
     let counts = session.outbox.lock().counts();
     let accounted = counts.acknowledged + counts.expired + counts.waiting + counts.ended_unacknowledged;

@@ -7,10 +7,11 @@
 //!         Output::Call --> handler --> Input::CallDone --> `Invoked` record --> response
 //! ```
 //! Only the gateway that both holds and owns a session looks up ids and calls the handler. It releases the
-//! session only when no `Invoked` record is in flight (R7), so the next owner sees every stored response. If a
-//! crash or a move comes between the call and the record, the handler is called again with the same event id.
+//! session only when no `Invoked` record is in flight (R7), so the next owner sees every stored response. If
+//! a crash or a move comes between the call and the record, the client's retry calls the handler again with
+//! the same event id.
 //!
-//! After `on_call_done` and `on_resolved`, the caller must call `append_next_batch`. That starts the next
+//! After `on_call_done` and `on_resolved`, the caller must call `append_next_batch`. It starts the next
 //! invocation, or releases a session that has moved away.
 
 use std::collections::BTreeMap;
@@ -43,8 +44,8 @@ pub fn apply(ctx: &mut ApplyContext, invoked: &Invoked) {
     });
 }
 
-/// Answers or starts the session's waiting invocations in order, up to the limit in flight. Does nothing unless
-/// this gateway holds and owns the session, and the log has confirmed its socket.
+/// Answers or starts the session's waiting invocations in order, up to the limit in flight. Does nothing
+/// unless this gateway holds and owns the session, and the log has confirmed its socket.
 pub fn start_waiting(ctx: &mut LiveContext, key: SessionKey) {
     if !ctx.sessions.get(key).is_some_and(|session| session.ownership.is_held_and_owned_by(ctx.boot))
         || ctx.is_unconfirmed(key)
@@ -58,8 +59,9 @@ pub fn start_waiting(ctx: &mut LiveContext, key: SessionKey) {
     }
 }
 
-/// Answers an invocation, makes it wait for its running original, or calls the handler. Returns the request if
-/// it must wait because of `RUNNING_INVOCATIONS_MAX`.
+/// Calls the handler for an invocation with a new id. Otherwise answers it at once or, if it duplicates an
+/// invocation in flight, makes it share that one's response. Returns the request if it must wait because of
+/// `RUNNING_INVOCATIONS_MAX`.
 fn start(ctx: &mut LiveContext, key: SessionKey, request: Request) -> Option<Request> {
     let Upstream::Invoke { invocation_id, event, payload, metadata } = &request.message else { return None };
     if !ctx.state.rules().has_exactly_once_features() {
@@ -120,7 +122,8 @@ pub fn on_call_done(ctx: &mut LiveContext, call: CallId, response: Result<Handle
         Err(EventError::UnusableResponse) => HandlerResponse::default(),
         Err(error) => return finish(ctx, call.session, invocation, Err(handler_error(error))),
     };
-    // The handler has acted, so the id must be stored even if the body can't be.
+    // The handler has acted, so the id must be stored even if the reply can't be. Otherwise a retry would
+    // call the handler again.
     let is_too_large = |reply: &mut HandlerReply| {
         let bytes = reply.payload.bytes.len();
         bytes > ctx.config.response_bytes_max || !ctx.budget.has_capacity_for_response(bytes)
@@ -156,11 +159,12 @@ fn finish(ctx: &mut LiveContext, key: SessionKey, id: AckKey, outcome: Result<()
     }
 }
 
-/// Carries out the cancels among the requests of one read, and removes them from `requests`.
+/// Carries out the `cancelInvocation` requests from one read of a socket, and removes them from `requests`.
 ///
-/// A cancel applies to the earlier invocations with its id, unless the handler has already answered. The first
-/// gets no response, and its duplicates get `Cancelled`. Nothing is stored, so the id may be used again.
-/// Cancels bypass the rate limits, so all of a read share one pass over the pending requests (R15).
+/// A cancel applies to the earlier invocations with its id, unless the handler has already answered. The
+/// first of those invocations gets no response, and its duplicates get `Cancelled`. Nothing is stored, so the
+/// id may be used again. Cancels bypass the rate limits, so their cost must be low: all cancels in `requests`
+/// share one pass over the pending requests (R15).
 pub fn apply_cancels(ctx: &mut LiveContext, key: SessionKey, requests: &mut Vec<Request>) {
     // For each id, the number of other requests in this read that precede its last cancel.
     let mut cancels = BTreeMap::new();
@@ -207,15 +211,16 @@ pub fn apply_cancels(ctx: &mut LiveContext, key: SessionKey, requests: &mut Vec<
     }
 }
 
-/// Drops the handler calls of a session that has moved to another gateway. Its client will invoke again there.
+/// Drops the handler calls of a session that has moved to another gateway. Its client can repeat the
+/// invocations there.
 pub fn drop_calls(ctx: &mut LiveContext, key: SessionKey) {
     for (_, bytes) in abort_calls(ctx, key, |_| true) {
         ctx.sessions[key].outbox.lock().resolve_requests(1, bytes);
     }
 }
 
-/// Aborts the selected invocations whose handler has not answered. Returns the id and size of each of
-/// their requests.
+/// Aborts the selected invocations whose handler has not answered. Returns the invocation id and the size in
+/// bytes of each request that waited for them.
 fn abort_calls(
     ctx: &mut LiveContext,
     key: SessionKey,
@@ -234,7 +239,8 @@ fn abort_calls(
     requests
 }
 
-/// Answers a request for an invocation id that has been used.
+/// Answers an invocation whose id has been used, by itself or by an earlier request: with the stored
+/// response, or with the error that `status` calls for.
 fn answer(
     ctx: &mut LiveContext,
     key: SessionKey,

@@ -161,7 +161,8 @@ impl Features {
             Body::Invoked(invoked) => invocations::apply(ctx, invoked),
             Body::Report(report) => retry_guard::apply_confirmations(ctx, &report.confirmations),
             Body::Level(rules::LEVEL_EXACTLY_ONCE) => self.ended_counts.start_audit(ctx),
-            // This has no effect apart from its ack id: see `apply::finish_record`.
+            // The only effects are on the session's executed ack ids and retry guard: see
+            // `apply::finish_record`.
             Body::RetrySuppressed { .. } => {}
             // These are applied in batches: see `BulkApply`.
             Body::Added { .. } | Body::Removed { .. } | Body::Closed { .. } | Body::Transaction(_) => {}

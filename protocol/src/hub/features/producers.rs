@@ -42,7 +42,8 @@ impl Producers {
         self.0.get(&epoch.name_hash) == Some(&epoch.offset)
     }
 
-    /// Applies the `Producer` record at `offset`. Fails for a new name if the hub has `PRODUCERS_MAX`.
+    /// Applies the `Producer` record at `offset`. Fails for a new name if the hub already has `PRODUCERS_MAX`
+    /// producers.
     pub fn apply(&mut self, offset: Offset, producer: Producer) -> Result<(), IgnoreReason> {
         if producer.is_removed {
             self.0.remove(&producer.name_hash);

@@ -1,5 +1,6 @@
-//! The shard's side of the retry guard: lists executed requests, sends the pings that confirm them, and logs
-//! the confirmations. [`RetryGuard`](crate::session::RetryGuard) explains the mechanism.
+//! The shard's side of the retry guard: tracks executed requests, sends the pings whose pongs confirm that
+//! their acks have arrived, and writes those confirmations to the log.
+//! [`RetryGuard`](crate::session::RetryGuard) explains the mechanism.
 
 use super::reports;
 use crate::hub::timer::FeatureTimer;
@@ -65,7 +66,8 @@ pub fn on_timer(ctx: &mut LiveContext, key: SessionKey) {
     session.retry_guard.set_reading_stopped(ctx.now, !outbox.is_within_request_limits(), period_ms);
     if session.ownership.is_held_and_owned_by(ctx.boot) && !is_unconfirmed {
         if is_idle {
-            // Otherwise the socket's first batch does this. The client may never send one.
+            // Turn the requests of earlier sockets into suspects. This normally happens with the new socket's
+            // first request, but the client may never send one.
             session.retry_guard.serve(socket);
         }
         let ping = session.retry_guard.next_ping(ctx.now, period_ms);
@@ -81,7 +83,8 @@ pub fn on_timer(ctx: &mut LiveContext, key: SessionKey) {
 pub fn on_pong(ctx: &mut LiveContext, handle: SessionHandle, ping: Ping) {
     let period_ms = ctx.state.rules().guard_period_ms();
     let Some(session) = ctx.sessions.get_mut(handle.key) else { return };
-    // After a move, the list may have requests whose acks went to another gateway's socket.
+    // A pong proves nothing about acks that went to another socket, here or on another gateway. Ignore it
+    // unless the guard tracks this socket, and this gateway holds and owns the session.
     if !session.retry_guard.is_serving(handle.attach_id) || !session.ownership.is_held_and_owned_by(ctx.boot)
     {
         return;

@@ -1,7 +1,7 @@
 //! The hub's feature level and rules. Both are in the log, so all gateways apply the same ones.
 //!
-//! The *feature level* is the highest record version that may be written. It rises only when every gateway can
-//! read that version, which makes a rolling upgrade safe, and it never falls.
+//! The *feature level* is the highest record version that may be written. It rises only when every gateway
+//! can read that version, which makes a rolling upgrade safe, and it never falls.
 //!
 //! The *rules* are the settings that decide the effect of records. A gateway's configuration only says which
 //! rules it would like. [`RulesStatus::next_action`] decides when those may replace the rules in the log.
@@ -20,7 +20,8 @@ pub struct HubRules {
     level: u8,
     rules: Rules,
     configured_offset: Option<Offset>,
-    /// The last guard period other than 0. Suspects expire under it after the guard is turned off.
+    /// The last guard period other than 0. After the guard is turned off, it still applies to the requests
+    /// that the guard was tracking.
     last_retry_guard_seconds: u32,
 }
 
@@ -45,8 +46,8 @@ impl HubRules {
         }
     }
 
-    /// Returns the state in checkpoint form, or `None` at the lowest level, which older builds must be able to
-    /// restore.
+    /// Returns the state in checkpoint form, or `None` at the lowest level, which older builds must be able
+    /// to restore.
     pub fn to_checkpoint(&self) -> Option<RulesCheckpoint> {
         (self.level > LEVEL_MIN).then(|| RulesCheckpoint {
             level: self.level.into(),
@@ -79,7 +80,7 @@ impl HubRules {
     }
 
     /// Applies a `Level` record. `readable_max` is the lowest record version among the live gateways of a
-    /// shared log.
+    /// shared log. Fails if `level` is above that, or is not above the current level.
     pub fn raise_level(&mut self, level: u8, readable_max: Option<u8>) -> Result<(), IgnoreReason> {
         if level <= self.level || readable_max.is_some_and(|version| level > version) {
             return Err(IgnoreReason::ConditionFailed);
@@ -88,7 +89,8 @@ impl HubRules {
         Ok(())
     }
 
-    /// Applies the `Configured` record at `offset`. Returns the rules that it replaces.
+    /// Applies the `Configured` record at `offset`, and returns the rules that it replaces. Fails unless
+    /// `previous` is the offset of the last such record that took effect.
     pub fn configure(
         &mut self,
         offset: Offset,
@@ -105,7 +107,7 @@ impl HubRules {
         Ok(std::mem::replace(&mut self.rules, rules.clone()))
     }
 
-    /// Returns the status. `readable_max` is as for `raise_level`.
+    /// Returns a snapshot of the level and rules. `readable_max` is as for `raise_level`.
     pub fn status(&self, readable_max: Option<u8>, is_leader: bool) -> RulesStatus {
         let Self { level, ref rules, configured_offset, .. } = *self;
         RulesStatus { level, rules: rules.clone(), configured_offset, readable_max, is_leader }
@@ -144,15 +146,16 @@ impl RulesStatus {
     /// Returns the command that brings the hub a step closer to `wanted`, if this gateway may issue one. Ask
     /// again with a new status after the command.
     ///
-    /// Only the leader acts. A hub's first rules need no agreement. A later change needs it, so that it starts
-    /// at the end of a rolling restart, and a change of leader alone changes nothing.
+    /// Only the leader acts. A hub gets its first rules at once. A later change waits until all gateways are
+    /// configured alike, so that it takes effect at the end of a rolling restart, and a change of leader
+    /// alone changes nothing.
     pub fn next_action(&self, wanted: &WantedRules) -> Option<Action> {
         let level = wanted.level.min(self.readable_max.unwrap_or(RECORD_VERSION));
         if !self.is_leader {
             return None;
         }
         if level > self.level {
-            // Reaching a level may change sessions, so none is skipped.
+            // Rise one level at a time, because each `Level` record may have to convert the sessions' state.
             return Some(Action::RaiseLevel(self.level + 1));
         }
         // The other gateways of a shared log wait for its first rules, even if those are the defaults.

@@ -1,7 +1,8 @@
-//! Applies transactions: their messages in order, and then the acknowledgement of their input.
+//! Applies transactions: their messages in order, and then the acknowledgement of their *input*, the received
+//! messages that the publisher has processed.
 //!
-//! A transaction to large groups is a hundred times the work of a publish, so it is applied in batches (R15).
-//! No other record is applied in between, which keeps each receiver's messages contiguous.
+//! A transaction can be a hundred times the work of a publish, so it is applied in batches (R15). No other
+//! record is applied in between, which keeps each receiver's messages contiguous.
 
 use crate::hub::ApplyContext;
 use crate::hub::apply::messages::MessageSource;

@@ -28,8 +28,8 @@ use crate::wire::{AckError, Close, ConnectionId, Encoding, ErrorName, allocation
 /// shutdown does, can exceed the limit.
 pub const PENDING_NOTIFICATIONS_MAX: usize = 100_000;
 
-/// Handles the result of a user event's call: appends the response to the log or acks the client's event, and may
-/// end the session after a failure. The result is ignored if the session has ended or is ending.
+/// Handles the result of a user event's call: appends the response to the log or acks the client's event, and
+/// may end the session after a failure. The result is ignored if the session has ended or is ending.
 pub fn on_call_done(ctx: &mut LiveContext, call: CallId, response: Result<HandlerResponse, EventError>) {
     let CallId { session: key, number: batch, .. } = call;
     let Some(session) = ctx.sessions.get_mut(key) else { return };
@@ -249,7 +249,8 @@ impl EventError {
     }
 }
 
-/// Builds an ended session's `disconnected` event, or returns `None` if the application is not to be notified.
+/// Builds an ended session's `disconnected` event, or returns `None` if the application is not to be
+/// notified.
 fn disconnected_event(ended: &EndedSession) -> Option<Disconnected> {
     // An `Ended` record carries the event's number. For other records it can't be computed, because only the
     // holder counts the session's events. Each boot numbers those events in a range of its own, so use the

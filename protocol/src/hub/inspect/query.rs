@@ -58,8 +58,8 @@ impl Shard {
         self.state.producers().len()
     }
 
-    /// Returns this shard's share of the audit's hub-wide counts. The first shard gives the counts in the log,
-    /// and every shard adds the duplicates that it has not logged yet.
+    /// Returns this shard's share of the audit's hub-wide counts. Only shard 0 includes the counts from the
+    /// log, which are equal in all shards. Every shard adds the duplicates that it has not logged yet.
     pub fn audit_hub(&self) -> HubCounts {
         let logged = if self.id().index == 0 { self.state.counts() } else { HubCounts::default() };
         HubCounts {

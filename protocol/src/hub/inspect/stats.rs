@@ -48,12 +48,12 @@ pub struct Stats {
     pub acks_failed: Vec<(ErrorName, u64)>,
     /// Retries that the retry guard has kept from being executed again.
     pub retries_guarded: u64,
-    /// Publishes that repeated a message with its id.
+    /// Publishes that were not executed, because the same message had been published under their id.
     pub message_id_duplicates: u64,
     /// Publishes that were refused because another message had their id.
     pub message_id_conflicts: u64,
-    /// Message ids that were forgotten before their time because of the limit on their number. Every gateway
-    /// counts these.
+    /// Message ids that were forgotten before they expired, because of the limit on their number. Every
+    /// gateway counts these.
     pub message_ids_evicted_early: u64,
     /// Publishes and transactions that were refused for their producer epoch.
     pub publishes_fenced: u64,
@@ -61,7 +61,7 @@ pub struct Stats {
     pub transactions: u64,
     /// Invocations that were answered with the response of their own handler call.
     pub invocations_executed: u64,
-    /// Invocations that were answered with the response of an earlier one.
+    /// Invocations that were answered with the response to an earlier one that had the same id.
     pub invocations_replayed: u64,
     /// Invocations that were answered with an error.
     pub invocations_failed: u64,
@@ -82,7 +82,7 @@ impl Stats {
         }
     }
 
-    /// Counts a request that the hub-wide state has kept from being executed.
+    /// Counts a request that was not executed because of its message id or its producer epoch.
     pub(in crate::hub) fn record_rejection(&mut self, rejection: Rejection) {
         match rejection {
             Rejection::DuplicateMessage => self.message_id_duplicates += 1,

@@ -156,7 +156,8 @@ pub fn propose_releases(ctx: &mut LiveContext) {
     if queued.is_empty() {
         return;
     }
-    // The next owner would otherwise suspect requests that the client has confirmed.
+    // Log the retry guard's confirmations first. The next owner could otherwise mistake a new request for a
+    // retry of one whose ack the client has received.
     reports::flush(ctx);
     let releases = queued.into_iter().filter_map(|(key, attach_offset)| {
         Some(Release { connection_id: ctx.sessions.get(key)?.identity.connection_id.clone(), attach_offset })

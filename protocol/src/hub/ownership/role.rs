@@ -72,9 +72,10 @@ impl Role {
     }
 
     /// Updates the role for a record that has been validated, but not yet applied to the sessions. Outputs
-    /// `StartRecordStale` if this boot's start record was ignored, `Fenced` if the record declares this
-    /// boot gone, and `TooOld` if this boot can't read the records of the hub's level. When this boot becomes the leader, it becomes responsible for the orphans, and queues them
-    /// to have that ownership change processed.
+    /// `StartRecordStale` if this boot's start record was ignored, `Fenced` if the record declares this boot
+    /// gone, and `TooOld` if this boot can't read the records of the hub's level. When this boot becomes the
+    /// leader, it becomes responsible for the orphans, and queues them to have that ownership change
+    /// processed.
     pub fn update(
         &mut self,
         validated: &ValidatedRecord,

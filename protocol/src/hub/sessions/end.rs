@@ -72,7 +72,8 @@ pub fn propose_end(
         || if is_holder { events.next_number() } else { EventId::last_number(events.boot_count) };
     let disconnected_number = ctx.notify_disconnected.then(event_number);
     let connection_id = identity.connection_id.clone();
-    // Without the floor, the audit of a replay would count the last acknowledged messages as unacknowledged.
+    // Include the ack floor. Without it, a delivery audit that replays the log would count the last
+    // acknowledged messages as unacknowledged.
     let sequence_ack = outbox.lock().ack_floor().filter(|_| ctx.state.rules().has_exactly_once_features());
     let body = Body::Ended { connection_id, reason, disconnected_number, attach_offset };
     ctx.propose_with(body, RecordOptions { sequence_ack, ..RecordOptions::default() }, purpose);

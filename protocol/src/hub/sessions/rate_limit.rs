@@ -47,7 +47,8 @@ pub fn serve_throttled(ctx: &mut LiveContext, key: SessionKey) -> bool {
     invocations::start_waiting(ctx, key);
     let Session { throttle, ack_window, requests, outbox, .. } = &mut ctx.sessions[key];
     if !requests.is_empty() || backlog != Backlog::TooLong {
-        // Invocations leave the backlog without entering `requests`.
+        // The backlog may have emptied although `requests` is empty, because invocations have a queue of
+        // their own.
         return !requests.is_empty() || backlog == Backlog::Empty;
     }
     while let Some(request) = throttle.as_mut().and_then(|throttle| throttle.pop()) {

@@ -54,8 +54,8 @@ pub fn receive(
 /// requests that need no record. The batch may also call an event handler, pause the session if validation
 /// was expensive, or close the socket to refuse a request.
 ///
-/// Starts the waiting invocations first, since they do not wait for a batch. Does nothing else while a batch is
-/// in flight, the socket is unconfirmed or the session is ending. Appends no requests while the session is
+/// Starts the waiting invocations first, since they do not wait for a batch. Does nothing else while a batch
+/// is in flight, the socket is unconfirmed or the session is ending. Appends no requests while the session is
 /// paused or moves between gateways. Instead, a session that has moved away is released, and a finishing
 /// session without requests is ended.
 pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
@@ -128,8 +128,9 @@ pub fn end_pause(ctx: &mut LiveContext, key: SessionKey) {
     append_next_batch(ctx, key);
 }
 
-/// Resolves the request whose record has been read back. It fails if the fold rejected the record. It succeeds
-/// if the fold ignored the record for its ack id, because a request with that id has then been executed.
+/// Resolves the request whose record has been read back. The request fails if the fold rejected the record
+/// for its message id or producer epoch. It succeeds if the fold ignored the record for its ack id, because a
+/// request with that id has then been executed.
 pub fn on_record_resolved(ctx: &mut LiveContext, validated: &ValidatedRecord) {
     let Some((key, session)) = validated.session.and_then(|key| Some((key, ctx.sessions.get_mut(key)?)))
     else {

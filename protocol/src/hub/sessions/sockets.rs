@@ -16,7 +16,8 @@ use crate::session::{CloseRequest, Phase, Session, SessionCharge, is_within_grou
 use crate::wire::{ConnectionId, Downstream, GroupName, ReconnectionToken};
 
 /// Reserves capacity for a new session and proposes its `Opened` record. Refuses the socket if the shard does
-/// not accept sockets now, or a limit on groups, sessions or memory is reached.
+/// not accept sockets now, the session has a producer role that the hub's feature level does not allow yet,
+/// or a limit on groups, sessions or memory is reached.
 pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
     let OpenRequest { open_id, session } = request;
     let NewSession { identity, roles, groups, reconnection_token: token, state, producer } = session;

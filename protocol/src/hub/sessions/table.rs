@@ -37,8 +37,9 @@ pub type Members = IndexMap<SessionKey, SharedOutbox, BuildHasherDefault<Default
 #[derive(Debug, Default)]
 pub struct Group {
     members: Members,
-    /// The number of publishes to the group, for the delivery audit. A session subtracts it from its `owed`
-    /// when it joins, and adds it when it leaves, so a publish need not count each member.
+    /// The number of publishes to the group, for the delivery audit. A session subtracts it from its
+    /// `Session::owed` when it joins, and adds it when it leaves. The difference is the number of publishes
+    /// during its membership, so a publish need not update each member.
     published: u64,
 }
 
@@ -430,7 +431,7 @@ impl SessionMut<'_> {
         }
     }
 
-    /// Restarts the audit's counts with the messages that are waiting.
+    /// Resets the delivery audit's counts, so that only the messages now in the outbox count.
     pub fn restart_counts(&mut self) {
         self.outbox.lock().restart_counts();
         let (waiting, owed) = (self.outbox.lock().message_count() as u64, self.table.owed_to(self));

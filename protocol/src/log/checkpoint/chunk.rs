@@ -56,11 +56,12 @@ pub struct SessionCheckpoint {
     /// The session's holder and owner.
     pub ownership: Ownership,
     /// The delivery audit's counts. `waiting` is 0, since `unacknowledged` lists those messages. `None` below
-    /// feature level 3, where the following fields are empty too.
+    /// feature level 3, where all later fields of this struct are empty too.
     pub counts: Option<DeliveryCounts>,
     /// The producer epoch that the session's publishes carry.
     pub producer: Option<ProducerEpoch>,
-    /// The requests that the client may retry under a new ack id, each with its record's offset, oldest first.
+    /// The requests that the client may retry under a new ack id, each with its record's offset, oldest
+    /// first.
     pub unconfirmed: Vec<(Offset, AckKey)>,
     /// The executed invocations, oldest first. Each has the hash of its id in place of an ack id.
     pub invocations: Vec<AckKey>,

@@ -58,7 +58,7 @@ pub struct MessageRef {
     /// The record's offset.
     pub offset: Offset,
     /// The index within the record, starting at 0; unrelated to checkpoint parts. A publish to several groups
-    /// has one message per group.
+    /// has one message per group, and a transaction one per item.
     pub part: u32,
 }
 
@@ -103,7 +103,7 @@ pub enum CheckpointKey {
     Hub,
     /// A chunk of sessions.
     Chunk(u16),
-    /// A page of the application requests that the hub remembers in order to detect retries.
+    /// A page of the application requests or message ids that the hub remembers in order to detect retries.
     Requests(RequestPage),
     /// A copy of a message.
     Message(MessageRef),
@@ -165,7 +165,7 @@ pub enum CheckpointError {
     /// lost its newest records.
     #[error("the checkpoint covers records that are not in the log")]
     AheadOfLog,
-    /// An unacknowledged message is neither in the log nor copied into the checkpoint.
+    /// A message that a session needs is neither in the log nor copied into the checkpoint.
     #[error("a message that the checkpoint refers to is missing")]
     MissingMessage,
     /// A chunk is missing, or covers a lower offset than the hub part lists for it.

@@ -43,7 +43,7 @@ impl RequestRange {
     }
 }
 
-/// The kind of an application request. Each kind has its own deduplication window.
+/// The kind of a remembered request. Each kind has its own deduplication window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RequestKind {
     /// A request that is not repeatable.

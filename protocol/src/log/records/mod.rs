@@ -9,10 +9,9 @@
 //! sequence ids depend on every record.
 //!
 //! Each family of records has one file with its types, conversions and size estimates: `session`, `message`,
-//! `transaction`, `ack_floor`, `webhook` and `cluster`. Records that need no validation use the generated
-//! types. To add a record, add it to `log.proto`, to its family and to
-//! [`Body`]. The compiler then reports every match that must handle it. A new record also raises
-//! [`RECORD_VERSION`].
+//! `transaction`, `ack_floor`, `webhook` and `cluster`. Records whose fields need no validation use the
+//! generated types. To add a record, add it to `log.proto`, to its family and to [`Body`]. The compiler then
+//! reports every match that must handle it. A new record also raises [`RECORD_VERSION`].
 
 #![deny(clippy::wildcard_enum_match_arm, reason = "a new record must not get a default by accident")]
 
@@ -80,8 +79,8 @@ pub struct Record {
     pub time: Time,
     /// An ack floor for the record's session: its client needs no message up to this sequence id (R14).
     pub sequence_ack: Option<SequenceId>,
-    /// The epoch that the publisher presents. A record that publishes is ignored unless the epoch is current.
-    /// On `Opened`, it is the epoch for all of the session's publishes.
+    /// The producer epoch that the publisher presents. A record that publishes is ignored unless the epoch is
+    /// current. On `Opened`, it is the epoch for all of the session's publishes.
     pub producer: Option<ProducerEpoch>,
     /// The change itself.
     pub body: Body,
@@ -294,7 +293,8 @@ pub enum Body {
     },
     /// A producer starts a new epoch, which is this record's offset, or is removed.
     Producer(Producer),
-    /// A gateway logs facts that only it has seen.
+    /// A gateway logs facts that only it has seen: requests whose acks have reached their clients, and the
+    /// number of duplicates that it answered without a record.
     Report(Report),
     /// A request was a retry under a new ack id, and is not executed.
     RetrySuppressed {
@@ -326,7 +326,7 @@ pub enum ReserveClass {
     /// Refused when the log is full.
     Ordinary,
     /// Accepted until the log exceeds its size limit by a fixed reserve. Such a record starts a gateway, ends
-    /// or moves sessions, revokes a permission, changes the hub's rules or frees messages.
+    /// or moves sessions, revokes a permission, changes the hub's level, rules or producers, or frees memory.
     Essential,
     /// Exempt from the log's size limit. Such a record changes which gateways share the log. Without it, the
     /// hub might never again get a leader to trim the log.

@@ -8,7 +8,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::log::{LogEpoch, Position, ProducerEpoch};
 use crate::wire::{EventName, NameError};
 
-/// The name of a producer. It is spelled like an event name.
+/// The name of a producer. The same length and characters are allowed as in an event name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProducerName(EventName);
 
@@ -37,7 +37,7 @@ impl ProducerEpoch {
     /// An epoch that is never current, because a log does not start with a `Producer` record.
     pub const FENCED: Self = Self { name_hash: 0, offset: 0 };
 
-    /// The prefix of the role with which a session presents a producer's epoch.
+    /// The prefix of the role that ties a session's publishes to a producer's epoch.
     pub const ROLE_PREFIX: &str = "oncewire.producer.";
 
     /// Returns true if `text` has the form `NAME@POSITION`.

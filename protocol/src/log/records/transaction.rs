@@ -1,4 +1,5 @@
-//! The record that publishes several messages, and acknowledges their input, all or nothing.
+//! The record that publishes several messages, and acknowledges the received messages that led to them, all
+//! or nothing.
 
 use super::size::{ENCODED_NUMBERS_BYTES, Size};
 use super::{RecordError, Sent};
@@ -15,7 +16,8 @@ pub struct Transaction {
     /// The messages, in order.
     pub items: Vec<TransactionItem>,
     /// Acknowledges the publisher's messages up to this sequence id. Unlike
-    /// [`Record::sequence_ack`](super::Record::sequence_ack), it must be forgotten if the record has no effect.
+    /// [`Record::sequence_ack`](super::Record::sequence_ack), it does not repeat an earlier ack, but counts
+    /// only if the transaction takes effect.
     pub sequence_id: Option<SequenceId>,
 }
 

@@ -24,8 +24,8 @@ impl fmt::Debug for HandlerState {
 }
 
 /// The id of an event within its session (`ce-id`), the same for every delivery attempt. `Display` gives the
-/// decimal integer that handlers see, which is unique within the session for up to about a million boots and a
-/// billion events per boot.
+/// decimal integer that handlers see, which is unique within the session for up to about a million boots and
+/// a billion events per boot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EventId {
     /// An id from the session's counter, below [`EventId::ACK_ID_BASE`]. 0 is the `connect` event.
@@ -44,7 +44,8 @@ impl EventId {
     /// It is far below 2^53, so the event id is exact as a floating-point number unless the ack id is very
     /// large.
     pub const ACK_ID_BASE: u64 = 1_000_000_000_000_000;
-    /// The number that is added to the hash of an invocation id. It is above every id from an ack id.
+    /// The number that is added to the hash of an invocation id. The resulting event ids are above all those
+    /// that are derived from ack ids.
     pub const INVOCATION_BASE: u128 = 100_000_000_000_000_000_000;
     /// The cap on a session's `boot_count` (see `number`). Later boots share the last range of ids.
     pub const BOOTS_MAX: u32 = 999_999;

@@ -1,10 +1,11 @@
 //! The process-wide limit on memory used on behalf of clients.
 //!
-//! Three kinds are counted: messages (each body once, plus outbox entries, replies and pending requests),
-//! session state (groups, permissions, executed ack ids) and partial messages (those still being received).
-//! Memory is charged to an *account*: a principal, or the application, in one hub. One account may use the
-//! whole budget. Once the budget is exceeded, the largest account is limited first: its joins and new
-//! sessions are refused, its partial messages are aborted, and its sessions are evicted.
+//! Three kinds count against the budget: messages (each body once, plus outbox entries, replies and pending
+//! requests), session state (groups, permissions, executed ack ids) and partial messages (those still being
+//! received). Memory is charged to an *account*: a principal, or the application, in one hub. One account may
+//! use the whole budget. Once the budget is exceeded, the largest account is limited first: its joins and new
+//! sessions are refused, its partial messages are aborted, and its sessions are evicted. Pending
+//! notifications and hub-wide state have separate limits, on top of the budget.
 //!
 //! Applying a record can't fail for lack of memory (R4), so a [`Reservation`] precedes proposing a record
 //! that adds session state. Otherwise, while the log is slow, many requests would count on the same free
@@ -42,10 +43,10 @@ const NOTIFICATIONS_DIVISOR: usize = 4;
 /// The minimum size of the share for pending notifications, in bytes.
 const NOTIFICATION_BYTES_MIN: usize = 4 * 1024 * 1024;
 
-/// The size of the share for hub-wide state, as a divisor of the budget. The share comes on top of the budget,
-/// so that such state never causes the eviction of a session.
+/// The memory for hub-wide state (message ids and producers) is the budget divided by this number. It comes
+/// on top of the budget, so that such state never causes the eviction of a session.
 const HUB_STATE_DIVISOR: usize = 4;
-/// The minimum size of the share for hub-wide state, in bytes.
+/// The minimum memory for hub-wide state, in bytes.
 const HUB_STATE_BYTES_MIN: usize = 32 * 1024 * 1024;
 /// The size up to which the response to an invocation is stored however short memory is, in bytes.
 const SMALL_RESPONSE_BYTES: usize = 4096;
@@ -175,8 +176,8 @@ impl MemoryBudget {
         self.process.hub_state_bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns the size of hub-wide state at which new message ids are refused, in bytes. It is three quarters
-    /// of the share, so that ids can't crowd out other state.
+    /// Returns the size of hub-wide state at which new message ids are refused, in bytes. It is three
+    /// quarters of the memory for hub-wide state, so that ids leave space for producers.
     pub fn message_id_bytes_max(&self) -> usize {
         (self.bytes_max / HUB_STATE_DIVISOR).max(HUB_STATE_BYTES_MIN) / 4 * 3
     }
@@ -186,9 +187,9 @@ impl MemoryBudget {
         self.process.hub_state_bytes.fetch_add(delta as usize, Ordering::Relaxed);
     }
 
-    /// Returns true if a response of this size may be stored. Responses stay for a long time, so large
-    /// ones leave the last quarter of the budget to messages. A small one is always stored: its loss would be
-    /// permanent, while a shortage of memory is soon ended by eviction.
+    /// Returns true if an invocation's response of this many bytes may be stored. Responses stay for a long
+    /// time, so large ones leave the last quarter of the budget to messages. A small one is always stored:
+    /// its loss would be permanent, while a shortage of memory is soon ended by eviction.
     pub fn has_capacity_for_response(&self, bytes: usize) -> bool {
         let root = self.root();
         bytes <= SMALL_RESPONSE_BYTES

@@ -8,12 +8,12 @@ use crate::log::DeliveryCounts;
 pub(super) struct Departures {
     /// Messages that were acknowledged or had expired.
     pub removed: u64,
-    /// The expired messages among `removed`. Only the holder sees a message expire. To other gateways it looks
-    /// acknowledged until an ack floor brings them this number.
+    /// The expired messages among `removed`. Only the holder sees a message expire. To other gateways it
+    /// looks acknowledged until they read this number in an `Acked` record.
     pub expired: u64,
-    /// Messages that a freed outbox has dropped.
+    /// Messages that were dropped by [`Outbox::free`], or were delivered after it.
     pub discarded: u64,
-    /// Messages that had left before the audit started.
+    /// Messages that had left before the last call of [`Outbox::restart_counts`].
     uncounted: u64,
     /// True if `expired` has grown since the last ack floor update that carried it.
     pub has_unlogged_expiry: bool,
@@ -22,7 +22,8 @@ pub(super) struct Departures {
 }
 
 impl Outbox {
-    /// Returns the audit's counts, except `owed` and `imbalance`, which are 0.
+    /// Returns the audit's counts. `owed` and `imbalance` are left at 0, because the outbox does not know
+    /// which messages were addressed to its session.
     pub fn counts(&self) -> DeliveryCounts {
         let Departures { removed, expired, discarded, uncounted, is_foreign, .. } = self.departures;
         let expired = expired.min(removed);

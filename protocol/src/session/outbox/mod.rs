@@ -94,7 +94,7 @@ impl Reply {
     fn memory_bytes(&self) -> usize {
         let ReplyContent::Message(message) = &self.content else { return size_of::<Self>() };
         let text_bytes = match message {
-            // A replay shares its body with the stored response.
+            // A replayed response shares its payload with the stored one, which is already charged.
             Downstream::InvokeResponse(response) if response.is_duplicate => response.invocation_id.len(),
             Downstream::InvokeResponse(response) => {
                 let payload_bytes = response.payload.as_ref().map_or(0, |payload| payload.bytes.len());
@@ -136,7 +136,7 @@ pub struct Outbox {
     request_limits: RequestLimits,
     ack_floor_tracker: AckFloorTracker,
     departures: Departures,
-    /// The number of pings with a payload on this socket that have not been answered.
+    /// The number of the retry guard's pings on this socket that have not been answered.
     unanswered_pings: u32,
     /// Index of the next entry to transmit.
     cursor: usize,
@@ -234,8 +234,8 @@ impl Outbox {
         self.ack_floor_tracker = ack_floor_tracker;
     }
 
-    /// Returns the ack floor: the id before the first unacknowledged message. Returns `None` for an unreliable
-    /// session or a freed outbox.
+    /// Returns the ack floor: the id before the first unacknowledged message. Returns `None` for an
+    /// unreliable session or a freed outbox.
     pub fn ack_floor(&self) -> Option<SequenceId> {
         let first = self.entries.iter().find(|entry| entry.message.is_some());
         let has_floor = self.subprotocol.is_reliable() && !self.is_freed;
@@ -485,8 +485,8 @@ impl Outbox {
         }
     }
 
-    /// Like `acknowledge`, for a transaction. Its record can't carry the number of expired messages that this
-    /// frees, so an ack floor update is requested if there are any.
+    /// Like `acknowledge`, for the sequence id in a transaction. If this frees expired messages, it also
+    /// requests an ack floor update, because only an `Acked` record can log their number.
     pub fn acknowledge_input(&mut self, id: SequenceId) {
         self.acknowledge(id);
         if self.departures.has_unlogged_expiry {
@@ -541,8 +541,8 @@ impl Outbox {
         self.insert_reply(index, 0, ReplyContent::Message(Downstream::Pong))
     }
 
-    /// Counts a pong with a payload. Returns false if this socket has no unanswered ping, so that a client
-    /// can't make work for the shard with unsolicited pongs.
+    /// Counts a pong that answers a ping of the retry guard. Returns false if this socket has no unanswered
+    /// ping, so that a client can't make work for the shard with unsolicited pongs.
     pub fn on_pong(&mut self, attach_id: AttachId) -> bool {
         let is_expected = self.is_current(attach_id) && self.unanswered_pings > 0;
         self.unanswered_pings -= u32::from(is_expected);
@@ -605,7 +605,8 @@ impl Outbox {
         self.content_bytes -= message.content_bytes();
     }
 
-    /// Returns false while the limits on pending requests and replies stop the reading of the socket.
+    /// Returns true if the pending requests and replies are below their limits, so that the socket may be
+    /// read.
     pub fn is_within_request_limits(&self) -> bool {
         self.requests < self.request_limits.requests_max
             && self.request_bytes < self.request_limits.request_bytes_max

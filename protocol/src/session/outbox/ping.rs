@@ -6,7 +6,8 @@ use crate::log::{Offset, Time};
 /// make the client's own session forget requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ping {
-    /// The acks of the current socket's requests up to this offset precede the ping.
+    /// A log offset. The current socket's requests whose records are at or before it were acknowledged before
+    /// the ping was sent.
     pub through: Offset,
     /// The time at which the ping was queued.
     pub sent_at: Time,

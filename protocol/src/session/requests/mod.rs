@@ -12,8 +12,8 @@
 //! ```
 //!
 //! A user event forms a batch of its own: earlier requests are executed before its handler is called, and
-//! later requests wait for the handler's response. Invocations have no order against other requests, so they
-//! wait in a queue of their own and never enter a batch.
+//! later requests wait for the handler's response. Invocations are not ordered relative to other requests, so
+//! they wait in a queue of their own and never enter a batch.
 
 mod ack_window;
 pub(super) mod retry_order;
@@ -150,7 +150,8 @@ impl RequestQueue {
         }
     }
 
-    /// Removes and returns all requests that are not in a batch yet, and the invocations that have not started.
+    /// Removes and returns all requests that are not in a batch yet, and the invocations that have not
+    /// started.
     pub fn take_queued(&mut self) -> impl Iterator<Item = Request> + use<> {
         let queued = std::mem::take(&mut self.queue).into_iter().map(|(_, request)| request);
         queued.chain(std::mem::take(&mut self.invocations))

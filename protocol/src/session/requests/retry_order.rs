@@ -48,8 +48,8 @@ pub struct RetryOrder {
 #[derive(Debug, Clone, Copy)]
 pub struct Attempt {
     ack_id: AckId,
-    /// A hash of group and payload. The request's `Fingerprint` can't be used, because it covers `noEcho`,
-    /// which the Python client drops from a retry.
+    /// A hash of the groups and payloads, and of a transaction's sequence id. The request's `Fingerprint`
+    /// can't be used, because it covers `noEcho`, which the Python client drops from a retry.
     content_hash: u64,
     /// The number of the batch that contained the publish.
     batch_number: u64,

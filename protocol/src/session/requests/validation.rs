@@ -16,7 +16,8 @@ use crate::wire::{
     AckError, AckId, Close, Downstream, ErrorName, GroupName, SequenceId, TransactionMessage, Upstream,
 };
 
-/// The reason why the hub-wide state keeps a request from being executed.
+/// The reason why a request is not executed, found by checking it against the hub's message ids, producers
+/// and feature level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rejection {
     /// The same message was already published under its id.
@@ -25,9 +26,9 @@ pub enum Rejection {
     MessageIdConflict,
     /// The publisher's producer epoch is not the current one.
     Fenced,
-    /// There is no memory for another message id. Never the verdict on a record.
+    /// There is no memory for another message id. This is checked only before the append.
     NoMemory,
-    /// The hub's feature level is too low for the request's record. Never the verdict on a record.
+    /// The hub's feature level is too low for the request's record. This is checked only before the append.
     BelowLevel,
 }
 
@@ -57,11 +58,11 @@ impl Rejection {
     }
 }
 
-/// The hub's part in validating a session's requests.
+/// The hub-wide inputs to the validation of a session's requests.
 pub struct HubChecks<'a> {
     /// Checks a record against the hub-wide state before it is appended.
     pub check: &'a mut dyn FnMut(&Body) -> Result<(), Rejection>,
-    /// The length of the retry guard's period, in milliseconds.
+    /// The time after a resume in which the retry guard recognises retries, in milliseconds.
     pub guard_period_ms: u64,
 }
 
@@ -209,7 +210,8 @@ impl RequestValidator<'_> {
         }
     }
 
-    /// Checks the parts of a transaction. Returns the message for its `BadRequest` ack.
+    /// Checks a transaction's number of messages, sequence id and number of `settle` entries. The error is
+    /// the text for a `BadRequest` ack.
     fn check_transaction(
         &self,
         messages: usize,

@@ -96,8 +96,9 @@ impl<'a> Object<'a> {
         serde_json::from_str(text).ok()
     }
 
-    /// Parses a transaction that exceeds the depth limit only by the array and the item around a payload.
-    /// Receivers don't get those two levels, so its payloads may be as deep as any other.
+    /// Parses a message that exceeds the depth limit by at most two levels, if it is a transaction. Its
+    /// payloads are nested two levels deeper than those of `sendToGroup`, in the `messages` array and its
+    /// item. Receivers don't see those levels, so they don't count.
     #[cold]
     fn parse_deep_transaction(text: &'a str) -> Option<Self> {
         if exceeds_depth(text.as_bytes(), JSON_DEPTH_MAX + 2) {

@@ -34,7 +34,8 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
         }
         let mut body = Bytes::new();
         encoding::bytes::merge(wire_type, &mut body, &mut fields, context).map_err(malformed)?;
-        // As in any oneof, a repeated case is merged, and another case is replaced.
+        // Follow protobuf's rule for a oneof: a second `transaction` field is merged into the first, but
+        // replaces any other member.
         let mut transaction = if let Some(Request::Transaction(earlier)) = decoded.message.take() {
             earlier
         } else {
@@ -101,7 +102,7 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
 }
 
 /// The validated content of a transaction's repeated fields. The generated decoder would collect all items
-/// first, at about 100 bytes of memory for 2 on the wire.
+/// first, and an item of 2 bytes on the wire would take about 100 bytes of memory.
 #[derive(Default)]
 struct TransactionItems {
     messages: Vec<TransactionMessage>,
@@ -146,7 +147,7 @@ fn transaction_message(
 }
 
 fn check_settlement(entry: schema::Settle) -> Result<(), DecodeError> {
-    // The getter also returns `None` for a number that the schema lacks.
+    // `outcome()` also returns `Outcome::None` for an unknown enum value.
     if entry.outcome() == schema::settle::Outcome::None {
         return Err(DecodeError::Property("outcome"));
     }

@@ -53,7 +53,8 @@ pub fn run() -> Result<(), Failure> {
     }
 }
 
-/// A self-hosted publish/subscribe gateway that speaks the Azure Web PubSub protocols, with exactly-once sessions.
+/// A self-hosted publish/subscribe gateway that speaks the Azure Web PubSub protocols, with exactly-once
+/// sessions.
 #[derive(Debug, Parser)]
 #[command(name = "oncewire", version, long_version = about::LONG_VERSION.as_str(), after_help = about::EXAMPLES)]
 struct Cli {

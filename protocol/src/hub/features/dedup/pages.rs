@@ -1,5 +1,5 @@
-//! Paged storage for the remembered application requests, in insertion order. Repeatable requests have one
-//! `RequestPages`, and all other requests have another.
+//! Paged storage for the remembered application requests, in insertion order. Each `RequestKind` (plain
+//! requests, repeatable requests and message ids) has its own `RequestPages`.
 //!
 //! Requests are numbered consecutively, and the number determines the page. A full page never changes. A
 //! checkpoint round can therefore share the pages without copying, and store only the new ones. The last page

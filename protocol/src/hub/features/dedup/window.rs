@@ -66,7 +66,8 @@ impl RequestWindow {
         [&self.plain.pages, &self.repeatable.pages]
     }
 
-    /// Returns the offset of the record that executed this request, if the request is remembered.
+    /// Returns the offset of the record that executed this request, if the request is remembered. The offset
+    /// is 0 for a request from before feature level 3.
     pub fn offset_of(&self, key: &IdempotencyKey) -> Option<Offset> {
         let set = if key.is_repeatable() { &self.repeatable } else { &self.plain };
         Some(set.pages.get(*set.by_digest.get(&key.digest)?)?.offset)

@@ -1,7 +1,7 @@
 //! Deduplicates messages by an id in their metadata, across sessions, restarts and gateways.
 //!
-//! A record does not mark its id. The hub's rules name the metadata key, and since they are in the log, every
-//! fold finds the same id in the same record.
+//! A record has no field for the id. The hub's rules name the metadata key, and since they are in the log,
+//! every fold finds the same id in the same record.
 
 pub mod window;
 
@@ -13,19 +13,20 @@ use crate::log::Time;
 use crate::session::MemoryBudget;
 use window::MESSAGE_ID_BYTES;
 
-/// The time after which the leader appends a record only to remove an expired id, in milliseconds. In a busy
-/// hub, new ids have removed it by then.
+/// The time from an id's expiry until the leader appends an empty `Report` record to remove it, in
+/// milliseconds. In a busy hub, the insertion of new ids has removed it by then.
 const SWEEP_DELAY_MS: u64 = 5_000;
 /// The minimum interval between such records, in milliseconds.
 const SWEEP_INTERVAL_MS: u64 = 1_000;
 
-/// Charges a shard's hub-wide state to the memory budget, and has expired ids removed from an idle hub. The
-/// hub's time advances only with records, so such a hub would otherwise hold their memory forever.
+/// Charges a shard's message ids and producers to the memory budget, and frees the expired ids of an idle hub
+/// by appending empty `Report` records. The hub's time advances only with records, so an idle hub would
+/// otherwise keep those ids forever.
 #[derive(Debug)]
 pub struct MessageIdUpkeep {
     budget: Arc<MemoryBudget>,
     charged_bytes: usize,
-    /// The value of `MessageIds::evicted_early` that the statistics include.
+    /// The value of `MessageIds::evicted_early` when the statistics were last updated.
     reported_evictions: u64,
     has_timer: bool,
 }

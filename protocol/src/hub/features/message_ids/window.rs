@@ -1,4 +1,5 @@
-//! The window of remembered message ids.
+//! The message ids that a hub remembers. An id *expires* `MessageIdRules::window_seconds` after its message
+//! was published.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +9,7 @@ use crate::session::Rejection;
 
 /// The approximate memory of a remembered id, in bytes, in each shard.
 pub const MESSAGE_ID_BYTES: usize = 100;
-/// The maximum number of expired ids that a new id removes.
+/// The maximum number of expired ids that are removed when a new id is inserted.
 const EXPIRED_PER_INSERT_MAX: usize = 4;
 /// The maximum number of expired ids that a `Report` record removes. That takes a few milliseconds (R15).
 const EXPIRED_PER_REPORT_MAX: usize = 16_384;
@@ -18,10 +19,11 @@ const EXPIRED_PER_REPORT_MAX: usize = 16_384;
 pub struct MessageIds {
     /// The ids in order of publication.
     pages: RequestPages,
-    /// Maps the low 64 bits of an id to the low 32 bits of its number in `pages`. Full values would double the
-    /// size of the index.
+    /// Maps the low 64 bits of an id's hash to the low 32 bits of its entry's number in `pages`. Full values
+    /// would double the size of the index.
     index: BTreeMap<u64, u32>,
-    /// The number of ids that `messages_max` has evicted before they expired. Not stored in checkpoints.
+    /// The number of ids that were evicted before they expired, to stay within
+    /// `MessageIdRules::messages_max`. Not stored in checkpoints.
     pub(super) evicted_early: u64,
 }
 
@@ -46,7 +48,8 @@ impl MessageIds {
         Some(expiry(self.pages.get(self.pages.numbers().first + last)?, rules))
     }
 
-    /// Fails if a message with this id was published within the window before `time`.
+    /// Fails if the id in `digest` is remembered and has not expired by `time`. The error says whether the
+    /// earlier message had the same content.
     pub fn check(&self, digest: RequestDigest, rules: &MessageIdRules, time: Time) -> Result<(), Rejection> {
         let first = self.pages.numbers().first;
         let number =
@@ -76,7 +79,8 @@ impl MessageIds {
         self.remove_expired(rules, time, EXPIRED_PER_REPORT_MAX);
     }
 
-    /// Forgets all ids. The numbering continues, because stored pages never change their content.
+    /// Forgets all ids. Later entries do not reuse their numbers, because an entry in a stored checkpoint
+    /// page must never change.
     pub fn clear(&mut self) {
         self.index.clear();
         while self.pages.pop_first().is_some() {}

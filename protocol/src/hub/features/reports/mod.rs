@@ -1,6 +1,7 @@
-//! Writes `Report` records, which log the facts that only this shard has seen: requests that the retry guard
-//! may forget, and duplicates that were answered without a record. No request waits for a report, so the facts
-//! are collected for a while first.
+//! Writes `Report` records, which log the facts that only this shard has seen: *confirmations* (ranges of
+//! requests whose acks have reached the client, so that the retry guard may forget them), and the number of
+//! duplicates that were answered without a record. No request waits for a report, so the facts are collected
+//! for a while first.
 
 pub mod pending;
 
@@ -38,8 +39,8 @@ pub fn flush(ctx: &mut LiveContext) {
     }
 }
 
-/// Proposes the next report, even if it is empty, unless one is in flight. While the store fails, reports
-/// would otherwise pile up. Returns true if it was proposed.
+/// Proposes the next report, even if it is empty, unless another is in flight: reports would otherwise pile
+/// up during a store outage. Returns true if it was proposed.
 pub fn propose_unless_in_flight(ctx: &mut LiveContext) -> bool {
     let is_free = in_flight(ctx.proposals).next().is_none();
     if is_free {

@@ -1,9 +1,9 @@
-//! The facts that a shard has not logged yet.
+//! The confirmations and counts of duplicates that a shard has yet to write to the log.
 
 use crate::hub::Proposals;
 use crate::log::{Body, Report};
 
-/// The facts for a shard's next report.
+/// The contents of a shard's next `Report` record, and the state of its timer.
 #[derive(Debug, Default)]
 pub struct Reports {
     pub(super) next: Report,

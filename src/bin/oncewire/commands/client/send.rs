@@ -37,8 +37,8 @@ pub struct SendArgs {
     #[arg(long = "type", value_enum, value_name = "TYPE", default_value = "text")]
     data_type: DataType,
 
-    /// The id of a single message. If the hub has message_id_metadata set, it publishes the message only once,
-    /// however often the command runs, and refuses other content with this id
+    /// The id of a single message. If the hub has message_id_metadata set, it publishes the message only
+    /// once, however often the command runs, and refuses other content with this id
     #[arg(long, value_name = "ID", value_parser = NonEmptyStringValueParser::new())]
     id: Option<String>,
 

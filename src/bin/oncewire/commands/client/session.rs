@@ -54,7 +54,7 @@ pub enum SessionError {
 pub struct Session {
     /// If true, each frame is reported as a notice.
     pub shows_frames: bool,
-    /// If true, a request that was not executed again is reported with a notice before its outcome.
+    /// If true, a notice precedes the outcome of each request that the gateway has answered with `Duplicate`.
     pub shows_duplicates: bool,
     client: Client,
     /// The gateway's address and credentials.
