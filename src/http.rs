@@ -32,7 +32,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Time after which a connection to an unresponsive peer is closed, so that its requests can be retried.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The hosts that are never reached through a proxy, in the syntax of `NO_PROXY`. A name includes its subdomains.
+/// The hosts that are never reached through a proxy, in the syntax of `NO_PROXY`. A name includes its
+/// subdomains.
 const LOOPBACK_HOSTS: &str = "localhost, localhost., 0.0.0.0, 127.0.0.0/8, ::1, ::ffff:127.0.0.0/104";
 
 /// An error creating an HTTP client.
@@ -268,8 +269,8 @@ fn tls_config_with_roots(roots: RootCertStore) -> Result<ClientConfig, ClientErr
         .with_no_client_auth())
 }
 
-/// Translates an entry of `NO_PROXY` for reqwest, which silently ignores ports and wildcards, and whose `*` matches
-/// only names. An entry with a port applies to all ports of its host.
+/// Translates an entry of `NO_PROXY` for reqwest, which silently ignores ports and wildcards, and whose `*`
+/// matches only names. An entry with a port applies to all ports of its host.
 fn no_proxy_host(entry: &str) -> &str {
     let host = match entry.rsplit_once(':') {
         Some((host, _)) if host.ends_with(']') || !host.contains(':') => host,

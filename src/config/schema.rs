@@ -10,7 +10,8 @@ use serde_json::Value;
 use super::Config;
 
 impl Config {
-    /// Returns the JSON Schema (draft 7) of the configuration file. It has no `$ref`, and adds these keywords:
+    /// Returns the JSON Schema (draft 7) of the configuration file. It has no `$ref`, and adds these
+    /// keywords:
     ///
     /// - `x-reloadable`: a change of this key needs no restart.
     /// - `x-hub-override`: this gateway-wide key can also be set in a hub's section.

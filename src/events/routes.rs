@@ -16,8 +16,8 @@ use crate::http::ClientCache;
 pub(super) struct Routes(HashMap<HubName, Vec<Arc<Handler>>>);
 
 impl Routes {
-    /// Builds the routes for `config`. A handler whose settings are unchanged is reused from `previous`, so it
-    /// keeps its in-flight requests and its validation result.
+    /// Builds the routes for `config`. A handler whose settings are unchanged is reused from `previous`, so
+    /// it keeps its in-flight requests and its validation result.
     pub(super) fn build(
         config: &Config,
         context: &Arc<SenderContext>,

@@ -61,8 +61,8 @@ pub(super) struct ValidationRequest {
 }
 
 impl ValidationRequest {
-    /// Creates a validator that sends this request and logs the outcome. `handler` is the handler's URL with its
-    /// secrets masked.
+    /// Creates a validator that sends this request and logs the outcome. `handler` is the handler's URL with
+    /// its secrets masked.
     pub(super) fn into_validator(self, hub: HubName, handler: String) -> Validator {
         let throttle = LogThrottle::new(VALIDATION_FAILED, format!("hub {hub}, handler {handler}"));
         let shared = Arc::new((self, hub, handler, throttle));

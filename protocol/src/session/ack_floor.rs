@@ -101,8 +101,8 @@ impl AckFloorQueue {
 /// Counts the messages that one session has freed since its last ack floor update.
 #[derive(Debug, Default)]
 pub struct AckFloorTracker {
-    /// The offset of the session's `Opened` record, and its shard's queue. `None` if the session's acks need not
-    /// be in the log.
+    /// The offset of the session's `Opened` record, and its shard's queue. `None` if the session's acks need
+    /// not be in the log.
     queue: Option<(Offset, Arc<AckFloorQueue>)>,
     /// True while the session is in the shard's queue.
     is_queued: bool,

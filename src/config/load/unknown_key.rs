@@ -38,8 +38,8 @@ const VARIABLE_PREFIX: &str = "ONCEWIRE_";
 /// The minimum similarity for a suggestion: one minus the edit distance divided by the longer name's length.
 const SIMILARITY_MIN: f64 = 0.6;
 
-/// Returns advice for the key `unknown_name`, if there is any. `message` is the deserializer's error, which lists
-/// the keys that are valid in that table.
+/// Returns advice for the key `unknown_name`, if there is any. `message` is the deserializer's error, which
+/// lists the keys that are valid in that table.
 pub(super) fn advice(unknown_name: &str, message: &str) -> Option<String> {
     // The first quoted name is the unknown key itself.
     let known_names: Vec<&str> = message.split('`').skip(1).step_by(2).skip(1).collect();
@@ -79,8 +79,8 @@ pub(super) fn advice(unknown_name: &str, message: &str) -> Option<String> {
 /// inherit it, and must not report it as a misspelling.
 const NATS_SERVER_VARIABLE: &str = "ONCEWIRE_NATS_SERVER";
 
-/// Returns the known variable that `unknown_name` is probably a misspelling of. Only unknown names that start with
-/// `ONCEWIRE_` get a suggestion.
+/// Returns the known variable that `unknown_name` is probably a misspelling of. Only unknown names that start
+/// with `ONCEWIRE_` get a suggestion.
 pub fn variable_advice<'a>(unknown_name: &str, known_names: &[&'a str]) -> Option<&'a str> {
     if known_names.contains(&unknown_name)
         || unknown_name == NATS_SERVER_VARIABLE

@@ -41,8 +41,8 @@ pub enum Rejection {
     /// The request has a transfer encoding other than just `chunked`.
     #[error("the only supported transfer encoding is chunked")]
     BadTransferEncoding,
-    /// The development key, which is public, is in use, and the request's `Origin` is not allowed, or its `Host`
-    /// is neither loopback nor a public URL's host (possible DNS rebinding).
+    /// The development key, which is public, is in use, and the request's `Origin` is not allowed, or its
+    /// `Host` is neither loopback nor a public URL's host (possible DNS rebinding).
     #[error(
         "the development key allows only local pages (localhost, 127.0.0.1, [::1]); set your own access key to allow others"
     )]

@@ -156,8 +156,8 @@ impl OpenHubs {
             let shares = principals.iter().flatten().map(|principal| self.hub_count_of(Some(*principal)));
             let smallest_share = shares.min().unwrap_or(0);
             let holders_have_more_hubs = principal.is_some() && smallest_share > own_hubs + 1;
-            // A principal with many hubs must not get new hubs by closing its own, or it could fill the disk with
-            // them.
+            // A principal with many hubs must not get new hubs by closing its own, or it could fill the disk
+            // with them.
             let candidate = candidate(hub)
                 .filter(|hub| holders_have_more_hubs || hub.is_empty && own_hubs < HUBS_PER_FREE_SLOT)?;
             Some(((candidate.is_empty, smallest_share, Reverse(candidate.last_used_at)), hub, candidate))

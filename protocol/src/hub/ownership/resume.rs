@@ -1,5 +1,5 @@
-//! Resumes sessions on new sockets. A single gateway decides at once. In a shared log, the order of `Attached`
-//! records determines which socket is the newest (R6):
+//! Resumes sessions on new sockets. A single gateway decides at once. In a shared log, the order of
+//! `Attached` records determines which socket is the newest (R6):
 //!
 //! ```text
 //! the session's holder   the new socket gets messages    its requests are executed

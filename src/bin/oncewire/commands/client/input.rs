@@ -23,7 +23,8 @@ pub fn stdin_lines() -> Lines {
 /// Starts a line editor. Returns the entries typed at the prompt and a printer that writes above the prompt,
 /// or `None` if the terminal does not support line editing.
 ///
-/// A pasted entry may have several lines. Reading stops after an entry with a line that satisfies `is_last_line`.
+/// A pasted entry may have several lines. Reading stops after an entry with a line that satisfies
+/// `is_last_line`.
 pub fn start_editor(is_last_line: fn(&str) -> bool) -> Option<(Lines, Box<dyn ExternalPrinter>)> {
     let mut editor =
         DefaultEditor::with_config(rustyline::Config::builder().auto_add_history(true).build()).ok()?;
@@ -52,7 +53,8 @@ pub fn spawn_reader(mut lines: impl Iterator<Item = io::Result<String>> + Send +
     receiver
 }
 
-/// Reads one line without its ending, or `None` at the end of the input. Fails if it is too long or not UTF-8.
+/// Reads one line without its ending, or `None` at the end of the input. Fails if it is too long or not
+/// UTF-8.
 fn read_line(input: &mut impl BufRead) -> io::Result<Option<String>> {
     let mut line = Vec::new();
     if input.take((LINE_BYTES_MAX + "\r\n".len()) as u64).read_until(b'\n', &mut line)? == 0 {
