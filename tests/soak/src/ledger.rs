@@ -171,8 +171,11 @@ struct Subscriber {
     required_floor: SequenceId,
     /// Messages up to this id should not be redelivered, unless the machine was overloaded.
     expected_floor: SequenceId,
-    /// The number of redeliveries since the last termination.
+    /// The number of redeliveries on the current socket since the last termination.
     redelivery_count: u64,
+    /// The highest such number of an earlier socket. They are not added up, because each socket gets the same
+    /// replay, and a client that lags still reads the previous one after a termination.
+    earlier_redelivery_count: u64,
     termination: Option<Termination>,
 }
 
@@ -199,6 +202,7 @@ impl Ledger {
             required_floor: 0,
             expected_floor: 0,
             redelivery_count: 0,
+            earlier_redelivery_count: 0,
             termination: None,
         });
         SubscriberId(self.subscribers.len() - 1)
@@ -247,6 +251,8 @@ impl Ledger {
     /// Records the loss of the socket.
     pub fn disconnected(&mut self, SubscriberId(index): SubscriberId) {
         self.subscribers[index].clear_pending();
+        let Subscriber { redelivery_count, earlier_redelivery_count, .. } = &mut self.subscribers[index];
+        *earlier_redelivery_count = std::mem::take(redelivery_count).max(*earlier_redelivery_count);
     }
 
     /// Records an acknowledged publish to the hub, which advances the acks' stages.
@@ -321,7 +327,8 @@ impl Subscriber {
     }
 
     fn count_redeliveries(&mut self, redelivered: &mut RedeliveryStats) {
-        let count = std::mem::take(&mut self.redelivery_count);
+        let count = std::mem::take(&mut self.redelivery_count)
+            .max(std::mem::take(&mut self.earlier_redelivery_count));
         match (self.termination, self.ack_style) {
             (None, _) => {}
             (Some(Termination::Stopped), _) => redelivered.stopped.record(count),
@@ -407,6 +414,17 @@ mod tests {
             (redelivered.after_durable_ack, redelivered.after_old_ack, redelivered.terminations_checked),
             (2, 2, 1)
         );
+    }
+
+    #[test]
+    fn the_replays_of_two_sockets_do_not_add_up() {
+        let started_at = Instant::now();
+        let (mut ledger, account) = reached(started_at);
+        restart(&mut ledger, account, Termination::Killed, later(started_at, 2));
+        (1..=5).for_each(|id| ledger.received(account, id));
+        ledger.disconnected(account);
+        (2..=5).for_each(|id| ledger.received(account, id));
+        assert_eq!(ledger.close().eager, RedeliveryCounts { count: 1, total: 5, max: 5 });
     }
 
     #[test]
