@@ -26,6 +26,17 @@ pub fn poll_now() -> usize {
     POLL_REQUESTS.receiver_count()
 }
 
+/// Counts the polls that watchers have completed in response to `poll_now`.
+static POLLS_DONE: LazyLock<watch::Sender<usize>> = LazyLock::new(|| watch::Sender::new(0));
+
+/// Like [`poll_now`], and waits until the watchers have applied their files, or for two polling intervals.
+pub async fn poll_and_wait() {
+    let mut done = POLLS_DONE.subscribe();
+    let before = *done.borrow();
+    let expected = before + poll_now();
+    let _ = tokio::time::timeout(2 * POLL_INTERVAL, done.wait_for(|done| *done >= expected)).await;
+}
+
 /// A value that is loaded from files and can be reloaded.
 pub trait Reloadable: Send + 'static {
     /// The contents of the files.
@@ -139,6 +150,7 @@ impl<R: Reloadable> Watcher<R> {
             // The task fails only if it panics or the runtime shuts down.
             let Ok(watcher) = poll_task.await else { return };
             self = watcher;
+            POLLS_DONE.send_modify(|done| *done += usize::from(is_requested));
         }
     }
 

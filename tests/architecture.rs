@@ -14,7 +14,7 @@ const FILE_LINES_MAX: usize = 1000;
 
 /// For each top-level module of the gateway, the other modules that it may import.
 const GATEWAY_IMPORTS: &[(&str, &[&str])] = &[
-    ("admin", &["auth", "config", "engine", "query", "store", "telemetry"]),
+    ("admin", &["auth", "config", "engine", "query", "reload", "store", "telemetry"]),
     ("auth", &["telemetry"]),
     ("config", &[]),
     ("demo", &["auth", "config", "edge", "engine", "telemetry"]),

@@ -40,6 +40,8 @@ pub(super) struct RulesRequest {
 impl RulesRequest {
     /// Makes the changes, and records each in the audit log. Returns their outcomes, sorted by hub.
     pub(super) async fn run(&self, engine: &Engine) -> Vec<RulesOutcome> {
+        // The operator confirms the file as it is now, which may have been edited since the last poll.
+        crate::reload::poll_and_wait().await;
         let hubs = self.hub.clone().map_or_else(|| engine.hub_names(), |hub| vec![hub]);
         let outcomes = stream::iter(hubs).map(|hub| self.run_on(engine, hub)).buffered(CONCURRENT_HUBS_MAX);
         outcomes.filter_map(std::future::ready).collect().await

@@ -229,7 +229,7 @@ fn overrides_win_over_the_file_and_the_file_over_the_defaults() {
         tls_cert: None,
         tls_key: Some("/flag/key.pem".into()),
         tls_self_signed: None,
-        retry_guard_seconds: None,
+        message_id_metadata: None,
         tls_listen: Some("127.0.0.1:3".parse().unwrap()),
         access_key: Some(Secret::new("the flag's key")),
         secondary_access_key: None,

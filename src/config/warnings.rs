@@ -67,7 +67,7 @@ pub enum ConfigWarning {
     },
     /// The demo is on, and it needs no authentication.
     #[error(
-        "demo is on: anyone who can reach this gateway gets access tokens for the hub demo and two more, and can disrupt their sockets"
+        "demo is on: anyone who can reach this gateway gets access tokens for the demo's three hubs, and can disrupt their sockets"
     )]
     DemoEnabled,
     /// Disk durability is set, which has no effect with the memory store.

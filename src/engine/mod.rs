@@ -45,7 +45,7 @@ pub use oncewire_protocol::hub::{
     MEMBERSHIPS_PER_REQUEST_MAX, Member, NewSession, UserEvent,
 };
 pub use principal::{Principal, client_network};
-pub use rules::{HubRules, RulesChange, RulesDifference};
+pub use rules::{ObservedRules, RulesChange, RulesDifference};
 pub use stats::{
     EndedSession, HubClusterCounts, HubCounts, ReplayProgress, Throughput, ThroughputMeter,
     USER_BYTES_SHOWN_MAX,

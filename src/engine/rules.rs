@@ -31,7 +31,7 @@ const CONCURRENT_HUBS_MAX: usize = 64;
 
 /// A hub's feature level and rules, as this gateway last saw them.
 #[derive(Debug, Clone)]
-pub struct HubRules {
+pub struct ObservedRules {
     /// The feature level.
     pub level: u8,
     /// The rules in force.
@@ -57,7 +57,7 @@ impl RulesDifference {
         } else if rules.loses_data_to(&wanted.rules) && !wanted.may_delete {
             "the change deletes message ids: correct the configuration, or confirm it with `oncewire rules apply`"
         } else if !wanted.is_agreed {
-            "the gateways have different rules: give them the same, or choose one's with `oncewire rules apply`"
+            "the gateways have different rules: configure them alike, or run `oncewire rules apply` on the one that is right"
         } else {
             return None;
         };
@@ -104,7 +104,7 @@ impl Engine {
                     matches!(timeout(CHECK_TIMEOUT, self.update_rules(&name, &hub)).await, Ok(Ok(_)))
                 }
                 Ok(None) => {
-                    if let Some(HubRules { level, rules, .. }) = self.last_rules(&name) {
+                    if let Some(ObservedRules { level, rules, .. }) = self.last_rules(&name) {
                         self.report_rules(&name, level, &rules, self.wanted_rules(&config, &name).as_ref());
                     }
                     true
@@ -113,7 +113,7 @@ impl Engine {
             };
             self.0.rules_need_retry.fetch_or(!is_done, Ordering::Relaxed);
         };
-        stream::iter(self.hub_names()).for_each_concurrent(CONCURRENT_HUBS_MAX, |name| check(name)).await;
+        stream::iter(self.hub_names()).for_each_concurrent(CONCURRENT_HUBS_MAX, check).await;
     }
 
     /// Waits until all shards of a starting hub have the rules that it must be served with. Returns its
@@ -170,8 +170,10 @@ impl Engine {
     /// Records a hub's level and rules, and logs the changes since the last call.
     fn report_rules(&self, name: &HubName, level: u8, rules: &Rules, wanted: Option<&WantedRules>) {
         let difference = wanted.and_then(|wanted| RulesDifference::find(level, rules, wanted));
-        let last = self
-            .set_last_rules(name, HubRules { level, rules: rules.clone(), difference: difference.clone() });
+        let last = self.set_last_rules(
+            name,
+            ObservedRules { level, rules: rules.clone(), difference: difference.clone() },
+        );
         if last.as_ref().is_some_and(|last| last.level < level) {
             tracing::info!(hub = %name, feature_level = level, "feature level raised");
         }

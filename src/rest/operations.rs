@@ -83,6 +83,11 @@ async fn transact(api: &RestApi, request: &Request, body: Body) -> Result<Respon
     if let Some(name) = ["excluded", "filter", "messageTtlSeconds"].into_iter().find(is_given) {
         return Err(RestError::bad_request(name, format!("A transaction has no parameter `{name}`.")));
     }
+    if request.head.headers.keys().any(|name| name.as_str().starts_with(body::METADATA_PREFIX)) {
+        let message =
+            "A transaction has no metadata or message id of its own. Make it idempotent with a request id.";
+        return Err(RestError::bad_request("metadata", message));
+    }
     let media = json_media_type(request)?;
     let mut body = read_body(api, request, body).await?;
     let items = transaction::parse(&body.json(media, 1)?)?;

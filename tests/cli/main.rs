@@ -442,7 +442,11 @@ fn serve_enables_the_demo_only_on_request_and_warns_about_it() {
         }
         running.signal("TERM");
         let (_, log) = running.end();
-        assert_eq!(log.contains("WARN") && log.contains("tokens for the hub demo"), status == "200", "{log}");
+        assert_eq!(
+            log.contains("WARN") && log.contains("tokens for the demo's three hubs"),
+            status == "200",
+            "{log}"
+        );
     }
 }
 

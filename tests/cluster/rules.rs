@@ -116,6 +116,19 @@ async fn a_single_gateway_with_a_stale_file_keeps_its_ids_until_an_operator_conf
 }
 
 #[tokio::test]
+async fn an_operator_confirms_the_file_as_it_is_now_and_not_as_it_was_last_loaded() {
+    let directory = TempDir::new().unwrap();
+    let file = ConfigFile::on_disk(&directory);
+    let node = file.start(IDS).await;
+    assert!(!is_duplicate(&node, "1").await);
+    file.reload(&node, "");
+    wait_for_log(&node, "confirm it with `oncewire rules apply`").await;
+    file.write(IDS);
+    expect_output(&mut file.rules_apply(&[]), 0, &["nothing to change"]).await;
+    assert!(is_duplicate(&node, "1").await);
+}
+
+#[tokio::test]
 async fn feature_level_max_holds_back_a_single_gateway_but_never_lowers_a_level() {
     let directory = TempDir::new().unwrap();
     let (file, held_back) = (ConfigFile::on_disk(&directory), format!("{IDS}feature_level_max = 2"));

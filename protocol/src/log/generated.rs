@@ -601,7 +601,7 @@ pub struct HubPart {
     #[prost(message, repeated, tag = "14")]
     pub producers: ::prost::alloc::vec::Vec<ProducerEpoch>,
     #[prost(message, optional, tag = "15")]
-    pub counts: ::core::option::Option<HubCounts>,
+    pub counts: ::core::option::Option<PublishCounts>,
 }
 /// A hub's feature level and rules.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -621,7 +621,7 @@ pub struct RulesCheckpoint {
 }
 /// The hub-wide counts of the delivery audit.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct HubCounts {
+pub struct PublishCounts {
     /// The number of messages that clients and the application have published.
     #[prost(uint64, tag = "1")]
     pub published: u64,

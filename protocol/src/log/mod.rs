@@ -22,7 +22,7 @@ pub use checkpoint::{
 };
 pub(crate) use counter_set::CounterSet;
 pub use generated::{
-    Confirmation, DeliveryCounts, HubCounts, MessageIdRules, NodeStatus, Producer, ProducerEpoch, Report,
+    Confirmation, DeliveryCounts, MessageIdRules, NodeStatus, Producer, ProducerEpoch, PublishCounts, Report,
     Rules, RulesCheckpoint,
 };
 pub use hub_time::HubTime;

@@ -122,7 +122,7 @@ impl RetryGuard {
     /// Makes `socket` the one whose requests are being executed. If that is a change, turns all unconfirmed
     /// requests into suspects. Call it only when every request of earlier sockets is resolved, on this
     /// gateway and on any previous owner.
-    pub fn serve(&mut self, socket: AttachId) {
+    pub fn switch_socket(&mut self, socket: AttachId) {
         if std::mem::replace(&mut self.socket, socket) != socket
             && let Some(list) = &mut self.list
         {

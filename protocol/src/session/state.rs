@@ -386,7 +386,7 @@ impl Session {
             producer,
             ..
         } = self;
-        requests.oldest_arrival().iter().for_each(|arrival| retry_guard.serve(arrival.socket));
+        requests.oldest_arrival().iter().for_each(|arrival| retry_guard.switch_socket(arrival.socket));
         let batch = requests.batch_number() + 1;
         let outbox = &*outbox;
         // Only the first record of a batch carries the ack floor.

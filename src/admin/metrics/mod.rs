@@ -31,7 +31,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use crate::config::Config;
-use crate::engine::{Engine, HubClusterCounts, HubCounts, HubRules, LocalNodeStatus, MembershipState};
+use crate::engine::{Engine, HubClusterCounts, HubCounts, LocalNodeStatus, MembershipState, ObservedRules};
 use crate::store;
 use crate::telemetry;
 use cached::CachedMetric;
@@ -176,7 +176,7 @@ fn register_hubs(registry: &mut Registry, mut hubs: Vec<HubCounts>, damaged: &[H
 }
 
 /// Registers the hubs' levels and rules. Hubs that need attention are the first to get a series.
-fn register_rules(registry: &mut Registry, mut hubs: Vec<(HubName, HubRules)>) {
+fn register_rules(registry: &mut Registry, mut hubs: Vec<(HubName, ObservedRules)>) {
     hubs.sort_by_key(|(_, rules)| (rules.difference.is_none(), rules.level));
     hubs.truncate(LABELLED_HUBS_MAX);
     let levels = gauge_per_hub(hubs.iter().map(|(hub, rules)| (hub, rules.level.into())));

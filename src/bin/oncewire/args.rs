@@ -47,6 +47,9 @@ pub struct RuleArgs {
     /// sent on purpose right after a reconnect can be dropped. Sets retry_guard_seconds to 10
     #[arg(long, env = "ONCEWIRE_RETRY_GUARD", value_parser = BoolishValueParser::new())]
     retry_guard: bool,
+    /// Publish a message only once for each value of this metadata key, such as message-id
+    #[arg(long, env = "ONCEWIRE_MESSAGE_ID_METADATA", value_name = "KEY")]
+    pub message_id_metadata: Option<String>,
 }
 
 impl RuleArgs {

@@ -48,6 +48,8 @@ pub struct Overrides {
     pub start_with_damaged_hubs: Option<bool>,
     /// See [`Config::retry_guard_seconds`].
     pub retry_guard_seconds: Option<u32>,
+    /// See [`Config::message_id_metadata`].
+    pub message_id_metadata: Option<String>,
     /// The cluster settings.
     pub cluster: ClusterOverrides,
 }
@@ -119,6 +121,7 @@ impl Overrides {
         replace(&mut config.demo, self.demo);
         replace(&mut config.start_with_damaged_hubs, self.start_with_damaged_hubs);
         replace(&mut config.retry_guard_seconds, self.retry_guard_seconds);
+        replace(&mut config.message_id_metadata, self.message_id_metadata.map(Some));
         replace(&mut config.node_name, self.cluster.node_name);
         replace_list(&mut config.nats_urls, self.cluster.nats_urls);
         replace(&mut config.nats_credentials, self.cluster.nats_credentials);

@@ -16,7 +16,7 @@ const FINGERPRINT_TTL_MS: u64 = 15 * HEARTBEAT_INTERVAL_MS;
 /// A gateway's feature level and rules count in `Roster::common_level_and_rules` for this many milliseconds
 /// after its last heartbeat, as measured by `Roster::listened_ms`. That is also the time after which a silent
 /// gateway is declared gone.
-const VOTE_TTL_MS: u64 = 10 * HEARTBEAT_INTERVAL_MS;
+const REPORT_VALID_MS: u64 = 10 * HEARTBEAT_INTERVAL_MS;
 /// A gateway is removed from the roster after this many milliseconds without a heartbeat, as measured by
 /// `Roster::listened_ms`.
 const REMOVE_AFTER_MS: u64 = 5 * 60 * 1000;
@@ -87,7 +87,8 @@ impl Roster {
     /// Returns the highest feature level that all running gateways allow, and the hash of their rules if all
     /// report the same. Returns `None` if no gateway is known.
     pub(super) fn common_level_and_rules(&self) -> Option<(u8, Option<u64>)> {
-        let running = self.nodes.values().filter(|entry| self.listened_ms < entry.listened_ms + VOTE_TTL_MS);
+        let running =
+            self.nodes.values().filter(|entry| self.listened_ms < entry.listened_ms + REPORT_VALID_MS);
         running
             .map(|entry| (entry.level, entry.status.rules_hash))
             .reduce(|a, b| (a.0.min(b.0), a.1.filter(|_| a.1 == b.1)))

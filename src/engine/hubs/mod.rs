@@ -50,7 +50,7 @@ use oncewire_protocol::log::BootId;
 use oncewire_protocol::wire::HubName;
 
 use super::stats::{HubTotals, LiveCounts};
-use super::{Engine, HubCounts, HubHandle, HubRules, HubUnavailable, Principal};
+use super::{Engine, HubCounts, HubHandle, HubUnavailable, ObservedRules, Principal};
 use crate::config::Config;
 use crate::telemetry::LogThrottle;
 use open_hubs::OpenHubs;
@@ -148,7 +148,7 @@ struct Entry {
     /// The error that keeps the hub out of service, if any. Any sessions that it has are then unavailable.
     failure: Option<HubUnavailable>,
     /// The hub's level and rules, once it has been started.
-    rules: Option<HubRules>,
+    rules: Option<ObservedRules>,
     /// True if the hub had lasting state at the last attempt to close it.
     has_lasting_state: bool,
 }
@@ -246,17 +246,17 @@ impl Engine {
     }
 
     /// Returns the level and rules of all hubs that have been started, sorted by name.
-    pub fn hub_rules(&self) -> Vec<(HubName, HubRules)> {
+    pub fn hub_rules(&self) -> Vec<(HubName, ObservedRules)> {
         let with_rules = |name| self.last_rules(&name).map(|rules| (name, rules));
         self.hub_names().into_iter().filter_map(with_rules).collect()
     }
 
-    pub(super) fn last_rules(&self, name: &HubName) -> Option<HubRules> {
+    pub(super) fn last_rules(&self, name: &HubName) -> Option<ObservedRules> {
         self.0.hubs.lock().entries.get(name)?.rules.clone()
     }
 
     /// Stores a hub's level and rules, and returns the previous ones.
-    pub(super) fn set_last_rules(&self, name: &HubName, rules: HubRules) -> Option<HubRules> {
+    pub(super) fn set_last_rules(&self, name: &HubName, rules: ObservedRules) -> Option<ObservedRules> {
         self.0.hubs.lock().entries.get_mut(name)?.rules.replace(rules)
     }
 

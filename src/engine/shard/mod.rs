@@ -308,7 +308,7 @@ impl ShardTask {
             {
                 tracing::warn!(
                     hub = %self.hub.name,
-                    "message ids are forgotten before their time, so a late retry is published again: raise \
+                    "message ids are evicted before they expire, so a late retry is published again: raise \
                      message_id_messages_max"
                 );
             }

@@ -101,6 +101,7 @@ async fn bad_input_is_refused_and_nothing_is_published() {
             request.header("content-type", "application/json").body(json!({"messages": [good]}).to_string());
         assert_eq!(outcome(&request).await, "400 Error.BadRequest", "{option}");
     }
+    assert_eq!(request().header("x-webpubsub-metadata-message-id", "m").send().await.status, 400);
     assert_eq!(request().body("{").send().await.status, 400);
     assert_eq!(request().body("").send().await.status, 400);
     assert_eq!(request().header("content-type", "text/plain").send().await.status, 415);

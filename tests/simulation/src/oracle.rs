@@ -201,7 +201,8 @@ impl Oracle {
                 session.groups.retain(|group| !groups.contains(group))
             }
             (Body::Attached { subprotocol, .. }, Some(session)) => {
-                if subprotocol.is_reliable() && *subprotocol == session.subprotocol {
+                let can_resume = subprotocol.is_reliable() && *subprotocol == session.subprotocol;
+                if can_resume {
                     session.attached_at = offset;
                 }
             }
@@ -213,7 +214,8 @@ impl Oracle {
                 session.deliveries.push((offset, reply.payload.bytes.clone()));
             }
             (Body::Invoked(invoked), Some(session)) => {
-                if session.invocations.insert(invoked.invocation.ack_id, invoked.clone()).is_some() {
+                let earlier = session.invocations.insert(invoked.invocation.ack_id, invoked.clone());
+                if earlier.is_some() {
                     return Err("an invocation id has a second response");
                 }
             }

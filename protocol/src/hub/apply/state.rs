@@ -12,7 +12,7 @@ use crate::hub::features::producers::Producers;
 use crate::hub::features::rules::HubRules;
 use crate::hub::ownership::nodes::Nodes;
 use crate::log::{
-    Body, BootId, HubCheckpoint, HubCounts, Offset, Record, RequestDigest, RequestKind, RequestPage, Time,
+    Body, BootId, HubCheckpoint, Offset, PublishCounts, Record, RequestDigest, RequestKind, RequestPage, Time,
 };
 use crate::session::{MemoryBudget, Rejection};
 
@@ -30,7 +30,7 @@ pub struct HubState {
     message_ids: MessageIds,
     producers: Producers,
     /// The hub-wide counts of the delivery audit. They start at feature level 3.
-    counts: HubCounts,
+    counts: PublishCounts,
 }
 
 impl HubState {
@@ -113,7 +113,7 @@ impl HubState {
         &self.producers
     }
 
-    pub fn counts(&self) -> HubCounts {
+    pub fn counts(&self) -> PublishCounts {
         self.counts
     }
 
@@ -208,8 +208,8 @@ impl HubState {
             }
             Body::Level(level) => self.rules.raise_level(*level, self.nodes.lowest_record_version())?,
             Body::Configured { rules, previous } => {
-                if self.rules.configure(offset, rules, *previous)?.message_id_key() != rules.message_id_key()
-                {
+                let old_rules = self.rules.configure(offset, rules, *previous)?;
+                if old_rules.message_id_key() != rules.message_id_key() {
                     self.message_ids.clear();
                 }
             }
@@ -217,10 +217,9 @@ impl HubState {
             Body::RetrySuppressed { .. } => self.count(0, 1),
             Body::Report(report) => {
                 self.count(0, report.suppressed);
-                self.rules
-                    .message_ids()
-                    .into_iter()
-                    .for_each(|rules| self.message_ids.sweep(rules, self.time));
+                if let Some(rules) = self.rules.message_ids() {
+                    self.message_ids.sweep(rules, self.time);
+                }
             }
             _ => {}
         }

@@ -68,7 +68,7 @@ pub fn on_timer(ctx: &mut LiveContext, key: SessionKey) {
         if is_idle {
             // Turn the requests of earlier sockets into suspects. This normally happens with the new socket's
             // first request, but the client may never send one.
-            session.retry_guard.serve(socket);
+            session.retry_guard.switch_socket(socket);
         }
         let ping = session.retry_guard.next_ping(ctx.now, period_ms);
         ctx.wakers.extend(

@@ -7,8 +7,8 @@ use crate::hub::{
     CommandError, CommandId, HolderCounts, Purpose, RulesStatus, SessionHandle, Shard, ShardId, commands,
 };
 use crate::log::{
-    AppendKey, Audience, BootId, DeliveryCounts, HubCounts, IdempotencyKey, NodeCheckpoint, Offset,
-    Permission, Refusal, Selection, Time,
+    AppendKey, Audience, BootId, DeliveryCounts, IdempotencyKey, NodeCheckpoint, Offset, Permission,
+    PublishCounts, Refusal, Selection, Time,
 };
 use crate::session::Phase;
 use crate::wire::{ConnectionId, GroupName, UserId};
@@ -60,9 +60,9 @@ impl Shard {
 
     /// Returns this shard's share of the audit's hub-wide counts. Only shard 0 includes the counts from the
     /// log, which are equal in all shards. Every shard adds the duplicates that it has not logged yet.
-    pub fn audit_hub(&self) -> HubCounts {
-        let logged = if self.id().index == 0 { self.state.counts() } else { HubCounts::default() };
-        HubCounts {
+    pub fn audit_hub(&self) -> PublishCounts {
+        let logged = if self.id().index == 0 { self.state.counts() } else { PublishCounts::default() };
+        PublishCounts {
             suppressed: logged.suppressed.saturating_add(self.reports.unlogged_duplicates(&self.proposals)),
             ..logged
         }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::cluster::*;
 use super::harness::*;
 use crate::hub::{ACK_FLOOR_DELAY_MS, Input, NewSession, REPORT_DELAY_MS, ShardId};
-use crate::log::{Body, ChunkCheckpoint, DeliveryCounts, HubCounts, Record, Report, Rules};
+use crate::log::{Body, ChunkCheckpoint, DeliveryCounts, PublishCounts, Record, Report, Rules};
 use crate::session::testing::shared_message;
 use crate::wire::{Subprotocol, Upstream};
 
@@ -55,7 +55,7 @@ fn a_session_is_owed_what_is_addressed_to_it_while_it_is_a_member() {
     world.send_from_app(to_group("g"), "4");
     assert_eq!(world.shard.audit_session(&bob.id), Some(balanced([0, 0, 4, 0])));
     assert_eq!(world.shard.audit_session(&alice.id), Some(balanced([0, 0, 6, 0])));
-    assert_eq!(world.shard.audit_hub(), HubCounts { published: 7, suppressed: 0 });
+    assert_eq!(world.shard.audit_hub(), PublishCounts { published: 7, suppressed: 0 });
 }
 
 #[test]
@@ -99,7 +99,7 @@ fn every_kind_of_duplicate_is_counted_once_before_and_after_it_is_logged() {
     let alice = world.resume(&alice);
     world.send(&alice, [publish(4, "g", "a"), invoke("i", "a"), publish_with_id(5, "m", "conflict")]);
     world.commit_all();
-    let expected = HubCounts { published: 3, suppressed: 7 };
+    let expected = PublishCounts { published: 3, suppressed: 7 };
     assert_eq!(world.shard.audit_hub(), expected);
     world.wait_ms(REPORT_DELAY_MS);
     assert_eq!((world.shard.audit_hub(), world.pending_record_count()), (expected, 1));
@@ -171,8 +171,8 @@ fn the_shares_of_two_shards_add_up_to_the_hub() {
     cluster[B].send(&bob, [publish(1, "g", "a"), publish(1, "g", "a")]);
     cluster.commit_all();
     assert_eq!(audit_of(cluster.nodes.iter().map(|node| &node.shard)), balanced([0, 0, 2, 0]));
-    assert_eq!(cluster[A].shard.audit_hub(), HubCounts { published: 1, suppressed: 0 });
-    assert_eq!(cluster[B].shard.audit_hub(), HubCounts { published: 0, suppressed: 1 });
+    assert_eq!(cluster[A].shard.audit_hub(), PublishCounts { published: 1, suppressed: 0 });
+    assert_eq!(cluster[B].shard.audit_hub(), PublishCounts { published: 0, suppressed: 1 });
 }
 
 #[test]

@@ -6,7 +6,7 @@ use super::{CHUNKS, CheckpointError, RequestRange, RequestsCheckpoint, decode_pa
 use crate::log::records::fields::{delta_decode, delta_encode, join_u128, split_u128};
 use crate::log::records::{decode_node_name, decode_record_version};
 use crate::log::{
-    BootId, HubCounts, NodeName, Offset, ProducerEpoch, RECORD_VERSION, RulesCheckpoint, Time,
+    BootId, NodeName, Offset, ProducerEpoch, PublishCounts, RECORD_VERSION, RulesCheckpoint, Time,
     generated as stored,
 };
 
@@ -31,7 +31,7 @@ pub struct HubCheckpoint {
     /// The current epoch of each producer, sorted by the hash of its name.
     pub producers: Vec<ProducerEpoch>,
     /// The hub-wide counts of the delivery audit.
-    pub counts: HubCounts,
+    pub counts: PublishCounts,
 }
 
 impl HubCheckpoint {
@@ -55,7 +55,7 @@ impl HubCheckpoint {
             message_id_first: message_ids.first,
             message_id_next: message_ids.next,
             producers: self.producers.clone(),
-            counts: Some(self.counts).filter(|counts| *counts != HubCounts::default()),
+            counts: Some(self.counts).filter(|counts| *counts != PublishCounts::default()),
         };
         let version_at_level_2 = if self.nodes.is_empty() { 1 } else { 2 };
         encode_part(if self.rules.is_some() { 3 } else { version_at_level_2 }, &hub)

@@ -7,7 +7,7 @@ use super::chunk::BootTable;
 use super::*;
 use crate::log::{
     AckKey, BootId, DeliveryCounts, Disconnected, EndReason, EventId, EventSubject, Fingerprint,
-    HandlerState, HubCounts, MessageIdRules, NodeName, Ownership, ProducerEpoch, RequestDigest, Rules,
+    HandlerState, MessageIdRules, NodeName, Ownership, ProducerEpoch, PublishCounts, RequestDigest, Rules,
     RulesCheckpoint, SessionIdentity, Time, generated as stored,
 };
 use crate::wire::{
@@ -645,7 +645,7 @@ fn version_3_hub_encoding_is_stable_and_a_higher_level_is_refused() {
         chunk_offsets: vec![Offset(7); usize::from(CHUNKS)],
         rules: Some(rules.clone()),
         producers: vec![ProducerEpoch { name_hash: 9, offset: 4 }],
-        counts: HubCounts { published: 8, suppressed: 2 },
+        counts: PublishCounts { published: 8, suppressed: 2 },
         ..HubCheckpoint::default()
     };
     let expected = [

@@ -99,7 +99,7 @@ enum Command {
     Log(Box<log::LogCommand>),
     /// Check the delivery audit of stored hubs. The exit code is 0 if all sums balance, and 1 if not.
     #[command(
-        after_help = "A data directory must not be in use. While its gateway runs, ask that for the sums:\n\
+        after_help = "A data directory must not be in use. While its gateway runs, get the sums from the gateway:\n\
                             GET /api/hubs/HUB/audit, or the admin page. A cluster can be audited while it runs."
     )]
     Audit(Box<log::HubsArgs>),

@@ -146,6 +146,7 @@ impl ServeArgs {
             demo: self.demo.then_some(true),
             start_with_damaged_hubs: self.start_with_damaged_hubs.then_some(true),
             retry_guard_seconds: self.rules.retry_guard_seconds(),
+            message_id_metadata: self.rules.message_id_metadata.clone(),
             cluster: self.node.overrides(),
             ..self.storage.overrides()
         }

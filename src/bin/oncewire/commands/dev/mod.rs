@@ -103,6 +103,7 @@ fn build_config(args: &DevArgs) -> Result<Config, Failure> {
         admin_key: Some(Secret::new(DEVELOPMENT_ADMIN_KEY)),
         demo: Some(true),
         retry_guard_seconds: args.rules.retry_guard_seconds(),
+        message_id_metadata: args.rules.message_id_metadata.clone(),
         ..args.storage.overrides()
     };
     if overrides.store == Some(Store::Nats) {
