@@ -133,8 +133,8 @@ pub async fn bind(config: &Config) -> Result<Listeners, GatewayError> {
     Ok(Listeners { http: http?, https: https?, admin: admin? })
 }
 
-/// Opens the control socket for backups and changes of rules. A failure is logged, and the gateway runs
-/// without it.
+/// Opens the *control socket*, a Unix socket through which the command-line tool asks for backups and changes
+/// of rules. A failure is logged, and the gateway runs without it.
 fn bind_control_socket(
     config: &Config,
     store: &Arc<EmbeddedStore>,
@@ -229,7 +229,7 @@ impl Gateway {
         })
     }
 
-    /// Tells the demo whether a supervisor restarts this process when it is killed.
+    /// Tells the built-in demo page whether a supervisor process restarts this one when it is killed.
     pub fn with_supervisor(self, is_supervised: bool) -> Self {
         Self { is_supervised, ..self }
     }

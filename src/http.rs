@@ -24,7 +24,8 @@ const HEADERS_BYTES_MAX: u32 = 32 * 1024;
 /// Maximum number of headers in an HTTP/1 response.
 const HEADERS_MAX: usize = 200;
 
-/// Timeout for connecting, including the TLS handshake. It is shared among all addresses of the host.
+/// Timeout for connecting, including the TLS handshake. If the host has several addresses, the time is
+/// divided among them.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for which an idle connection stays in the pool. Node.js closes idle connections after 5 seconds, and
 /// a request sent at that moment is lost and must be retried.
@@ -214,7 +215,8 @@ impl HttpClient {
     }
 }
 
-/// A cache of clients, one per set of trusted CAs, so that their users share connections.
+/// A cache of clients, keyed by `is_https` and the CA file. Callers that get the same client share its
+/// connections.
 #[derive(Default)]
 pub struct ClientCache(HashMap<(bool, Option<PathBuf>), HttpClient>);
 

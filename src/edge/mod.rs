@@ -18,13 +18,15 @@
 //! ```
 //!
 //! A session's outbox is the only queue of outgoing messages. The writer pulls from it whenever the socket
-//! accepts more data, so a slow socket only makes its own outbox grow, up to the limit.
+//! accepts more data, so a slow socket only makes its own outbox grow, up to the outbox's size limit.
 //!
 //! # Terms
 //!
 //! A *connection* is a TCP connection, and a *socket* is a connection that has been upgraded to WebSocket.
-//! Admission control and the listeners *reject* connections before authentication. The client endpoint
-//! *refuses* upgrades.
+//! The *engine* is the module that runs the hubs and their sessions. *Admission control* limits the
+//! connections per client address, and keeps the process from running out of file descriptors. Admission
+//! control and the listeners *reject* connections before authentication. The client endpoint *refuses*
+//! upgrades.
 
 mod admission;
 mod listener;
@@ -68,8 +70,8 @@ use listener::{Listener, ListenerKind};
 use socket::PartialMessages;
 use upgrade::{DISCONNECT_EVENTS_MAX, RefusalReporter};
 
-/// The time that clients get to disconnect at shutdown. Sessions whose sockets are still open after that are
-/// detached as if the sockets had been lost.
+/// The time that clients get to disconnect at shutdown. Sockets that are still open after that are treated as
+/// lost connections.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// The dependencies of client sockets on the rest of the gateway.
@@ -103,8 +105,8 @@ const ADMIN_CONNECTIONS_MAX: usize = 64;
 struct Shared {
     edge: Edge,
     admission: Arc<Admission>,
-    /// Limits concurrent `disconnected` events for sessions that a `connect` handler accepted but that never
-    /// opened.
+    /// Limits the `disconnected` events in flight for sessions that failed to open. The application gets such
+    /// an event if its `connect` handler had already accepted the session.
     disconnect_event_permits: Arc<Semaphore>,
     /// The open sockets, so that they can be counted, limited and closed.
     sockets: Arc<SocketRegistry>,

@@ -35,8 +35,8 @@ pub(super) fn is_listed(origin: &str, config: &Config) -> bool {
     config.allowed_origins.iter().any(|allowed| allowed.matches(origin))
 }
 
-/// Returns true if a request passes the stricter check that applies when the access key is publicly known.
-/// Any web page could sign tokens with such a key.
+/// Returns true if a request passes the stricter check that applies when the access key is publicly known,
+/// like the default key of `oncewire dev`. Any web page could sign access tokens with such a key.
 ///
 /// `Host` must be loopback or the host of a public URL, which prevents DNS rebinding. Any `Origin` must have
 /// such a host too, or be in `allowed_origins`.
@@ -53,7 +53,8 @@ pub(super) fn is_local_request(headers: &HeaderMap, config: &Config) -> bool {
         && origins.all(|origin| origin.to_str().is_ok_and(is_allowed_origin))
 }
 
-/// Returns true if `origin` is that of a public URL, or is the requested host and safe from DNS rebinding.
+/// Returns true if `origin` is that of a public URL, or if it matches the `Host` header and is an IP address
+/// or `localhost`.
 fn is_own_origin(origin: &str, headers: &HeaderMap, public_urls: &[Url]) -> bool {
     if public_urls.iter().any(|url| url.origin().ascii_serialization() == origin) {
         return true;

@@ -25,7 +25,8 @@ pub(super) struct Query<'a> {
     mode: Option<Cow<'a, str>>,
     /// The group to publish to in `sendToGroup` mode.
     group: Option<Cow<'a, str>>,
-    /// `true` if, in `sendToGroup` mode, the client does not want its own messages.
+    /// The `noEcho` parameter. The text `true` means that a client in `sendToGroup` mode does not want its
+    /// own messages back.
     no_echo: Option<Cow<'a, str>>,
 }
 
@@ -67,9 +68,9 @@ impl<'a> Query<'a> {
         })
     }
 
-    /// Returns the group that a raw client's frames are published to, or `None` if they are sent as events. A
-    /// raw client is one without a Web PubSub subprotocol. `group` and `noEcho` are validated only in
-    /// `sendToGroup` mode.
+    /// Returns the group that a raw client's frames are published to, or `None` if they go to the
+    /// application's event handler. A raw client is one without a Web PubSub subprotocol. `group` and
+    /// `noEcho` are validated only in `sendToGroup` mode.
     pub(super) fn raw_target(&self) -> Result<Option<RawTarget>, InvalidMode> {
         let equals = |text: &str, expected: &str| text.eq_ignore_ascii_case(expected);
         match self.mode.as_deref() {

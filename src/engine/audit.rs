@@ -17,7 +17,8 @@ use super::{CommandError, Engine, HubHandle};
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// The minimum interval between warnings about one hub.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60 * 60);
-/// The pause between two batches of sessions, in which the shard serves its clients.
+/// A shard's sessions are audited in batches. This pause between two batches lets the shard serve its
+/// clients.
 const BATCH_PAUSE: Duration = Duration::from_millis(1);
 
 /// The result of a delivery audit. It is serialized as its [sums](Self::sums) and `balanced`.
@@ -33,7 +34,7 @@ pub struct DeliveryAudit {
 
 impl DeliveryAudit {
     /// Audits the shards of a hub that is not being served, without pausing. Returns `None` if the hub's
-    /// feature level is too low.
+    /// feature level is too low for an audit, that is, below `LEVEL_EXACTLY_ONCE`.
     pub fn of_shards(shards: &[Shard]) -> Option<Self> {
         let mut audit = Self::sum(shards.iter().map(Self::of_hub_state))?;
         for shard in shards {
@@ -53,6 +54,7 @@ impl DeliveryAudit {
         (shard.rules_status().level >= LEVEL_EXACTLY_ONCE).then_some((counts.published, counts.suppressed))
     }
 
+    /// Adds up the shards' results of `of_hub_state`. Returns `None` if any of them is `None`.
     fn sum(shares: impl IntoIterator<Item = Option<(u64, u64)>>) -> Option<Self> {
         let (published, suppressed): (Vec<_>, Vec<_>) = shares.into_iter().collect::<Option<_>>()?;
         Some(Self {
@@ -99,8 +101,8 @@ impl HubHandle {
     /// Fails if the hub is unavailable or its feature level is too low, or if the session does not exist.
     pub async fn audit(&self, session: Option<ConnectionId>) -> Result<DeliveryAudit, CommandError> {
         self.catch_up().await?;
-        // Make all shards catch up with the one that is furthest ahead, which may already have acknowledged a
-        // client's request that the others have not applied.
+        // One shard may have acknowledged a client's request that the others have not applied yet. Raise
+        // `acked_offset`, which later queries wait for, to the offset of the shard that is furthest ahead.
         for Offset(applied) in self.query_all_shards(Shard::applied_offset).await?.into_iter().flatten() {
             self.0.acked_offset.fetch_max(applied, Ordering::AcqRel);
         }
@@ -132,6 +134,7 @@ impl HubHandle {
         Ok(audit)
     }
 
+    /// Returns an audit with only the hub-wide counts, `published` and `suppressed`.
     async fn audit_hub_state(&self) -> Result<DeliveryAudit, CommandError> {
         let shares = self.query_all_shards(DeliveryAudit::of_hub_state).await?;
         DeliveryAudit::sum(shares).ok_or(CommandError::BelowLevel)

@@ -25,7 +25,7 @@ use tokio::time::Instant;
 
 /// A warning is logged if a log is ahead of the boot clock by more than this many milliseconds.
 const LOG_AHEAD_WARNING_MS: u64 = 300_000;
-/// The lag behind a shared log's timestamps that hub time tolerates before it jumps forward, in milliseconds.
+/// Hub time jumps forward only if it is more than this many milliseconds behind a shared log's timestamps.
 /// Without this slack, rounding would make gateways push each other's clocks forward.
 const FOLLOW_SLACK_MS: u64 = 100;
 
@@ -65,8 +65,8 @@ impl BootClock {
         self.0.start_time.plus_ms(u64::try_from(self.0.started_at.elapsed().as_millis()).unwrap_or(u64::MAX))
     }
 
-    /// Returns the lead over this clock for a hub that is being opened. It is never less than at an earlier
-    /// opening.
+    /// Returns the lead over this clock for a hub that is being opened. `last_log_time` is the latest
+    /// timestamp in its log. The lead is never less than when the hub was last opened.
     fn hub_time(&self, hub: &HubName, last_log_time: Time) -> HubTime {
         let mut hub_times = self.0.hub_times.lock();
         let previous = hub_times.get(hub).copied().unwrap_or_default();
@@ -85,8 +85,8 @@ impl BootClock {
     }
 }
 
-/// A hub's clock. Once started, it never goes backwards, and jumps forward only to follow another gateway.
-/// Cheap to clone.
+/// A hub's clock. Once started, it never goes backwards, and jumps forward only to catch up with the
+/// timestamps of another gateway. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct HubClock(Arc<HubClockState>);
 

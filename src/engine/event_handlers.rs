@@ -24,7 +24,7 @@ pub trait EventHandlers: Send + Sync + 'static {
     /// Sends a best-effort notification that a session has started. Returns immediately.
     fn connected(&self, hub: &HubName, connected: ConnectedEvent);
 
-    /// Sends a user event to its handler and returns the result.
+    /// Sends a user event, which is one that a client has sent, to its handler and returns the result.
     fn user_event(
         &self,
         hub: &HubName,
@@ -43,7 +43,7 @@ pub struct ConnectRequest {
     pub hub: HubName,
     /// The connection id that the session will have.
     pub connection_id: ConnectionId,
-    /// The token's user.
+    /// The user that the access token names.
     pub user_id: Option<UserId>,
     /// The token's roles.
     pub roles: Vec<String>,

@@ -97,13 +97,15 @@ pub(crate) struct EngineState {
     /// This gateway's membership in its cluster. `None` on a standalone gateway.
     node: Option<Node>,
     clock: BootClock,
+    /// The limit on memory that is held for clients, shared by all hubs.
     budget: Arc<MemoryBudget>,
     checkpoint_config: CheckpointConfig,
     hub_retention: HubRetention,
     hubs: Mutex<HubRegistry>,
-    /// Set if some hub's level or rules could not be brought up to date.
+    /// Set if some hub's feature level or rules could not be brought up to date.
     rules_need_retry: AtomicBool,
     replay_progress: Arc<ReplayProgress>,
+    /// Tracks whether the store is full.
     storage: Arc<StorageMonitor>,
     fatal_errors: FatalErrors,
     event_handlers: Arc<dyn EventHandlers>,
@@ -249,7 +251,8 @@ pub fn shard_config(config: &Config, name: &HubName) -> ShardConfig {
     let saturating_u32 = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
     let mut response_bytes_max = ShardConfig::default().response_bytes_max;
     if config.store == crate::config::Store::Nats {
-        // Only messages of this size are known to fit the `max_payload` of all servers.
+        // An event handler's response may be stored in the log, so it must fit the `max_payload` of the NATS
+        // servers. That is only known to hold up to the maximum size of a message.
         response_bytes_max = response_bytes_max.min(config.message_bytes_max());
     }
     ShardConfig {

@@ -9,8 +9,8 @@ use oncewire_protocol::wire::UserId;
 /// A user, or the address of a client without one. A user is the same principal in all hubs.
 ///
 /// It is a hash with a random key, so it is small and nobody can choose a name that collides with another.
-/// The key differs between processes, so memory is charged to [`oncewire_protocol::session::Principal`]
-/// instead, which must be the same on every gateway and after a restart.
+/// The key differs between processes. Memory accounting needs a value that is the same on every gateway and
+/// after a restart, so it uses another type, [`oncewire_protocol::session::Principal`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Principal(u64);
 

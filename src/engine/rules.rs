@@ -1,7 +1,8 @@
 //! Brings each hub's feature level and rules in line with the configuration, and reports why they differ.
 //!
-//! [`RulesStatus::next_action`] decides which change may be made. This module issues those commands when a
-//! hub starts, after a reload and, in a cluster, once a second, because leaders and heartbeats change.
+//! [`RulesStatus::next_action`] decides which change may be made. This module issues the command for that
+//! change. It checks a hub when the hub starts and after a configuration reload. In a cluster it also checks
+//! once a second, because the hub's leader and the other gateways' configurations can change at any time.
 
 use std::fmt;
 use std::sync::atomic::Ordering;
@@ -40,15 +41,18 @@ pub struct ObservedRules {
     pub difference: Option<RulesDifference>,
 }
 
-/// A change of rules that the configuration asks for, and that does not happen by itself.
+/// A change of rules that the configuration asks for, but that the gateway will not make without an operator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RulesDifference {
+    /// The keys that would change, with their old and new values.
     changes: String,
     /// The reason why the change is not made, and the remedy.
     obstacle: &'static str,
 }
 
 impl RulesDifference {
+    /// Compares a hub's `rules` with the `wanted` ones. Returns `None` if they are equal, or if nothing
+    /// prevents the change.
     fn find(level: u8, rules: &Rules, wanted: &WantedRules) -> Option<Self> {
         let obstacle = if *rules == wanted.rules {
             return None;
@@ -78,6 +82,7 @@ pub struct RulesChange {
     /// A description of the data that the change deletes, if it is destructive.
     pub deletes: Option<String>,
     hub: HubHandle,
+    /// The command that makes the change.
     action: Action,
 }
 
@@ -95,7 +100,8 @@ impl Engine {
         }
     }
 
-    /// Updates the running hubs. A closed hub is updated when it opens, but its difference is reported now.
+    /// Updates the level and rules of the running hubs. A closed hub is updated when it opens, but a change
+    /// that would need an operator is logged now.
     pub(super) async fn check_all_rules(&self) {
         let config = self.0.current_config.get();
         let check = async |name: HubName| {
@@ -120,7 +126,7 @@ impl Engine {
     /// level.
     ///
     /// If the leader fails meanwhile, this gateway or another takes over. The wait ends early if storage is
-    /// too full even for these records, because only a running hub can free space.
+    /// too full even for the records that set the level and rules, because only a running hub can free space.
     pub(super) async fn wait_for_rules(&self, name: &HubName, hub: &HubHandle) -> Option<u8> {
         let deadline = Instant::now() + FULL_STORAGE_TIMEOUT;
         while let outcome @ (Ok(false) | Err(_)) = self.update_rules(name, hub).await {
@@ -134,7 +140,8 @@ impl Engine {
         self.last_rules(name).map(|rules| rules.level)
     }
 
-    /// Issues the commands that are due. Returns false if the hub can't be served yet.
+    /// Raises a hub's level and changes its rules, as far as this gateway may. Returns false if the hub can't
+    /// be served yet, because it still waits for its level or rules.
     async fn update_rules(&self, name: &HubName, hub: &HubHandle) -> Result<bool, CommandError> {
         loop {
             let status = hub.rules_status().await?;
@@ -270,7 +277,8 @@ fn own_rules(config: &Config, name: &HubName) -> WantedRules {
     WantedRules { level, rules, is_agreed: true, may_delete: config.confirms_rule_changes }
 }
 
-/// Returns true if the leader of a shared log is about to append its first rules.
+/// Returns true if a shared log has no rules yet, but has or will get a level that supports them. The hub's
+/// leader is then about to append them.
 fn awaits_first_rules(status: &RulesStatus, wanted_level: u8) -> bool {
     let next_level = status.readable_max.map(|readable| status.level.max(wanted_level.min(readable)));
     status.configured_offset.is_none() && next_level >= Some(LEVEL_EXACTLY_ONCE)

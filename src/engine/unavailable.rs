@@ -14,11 +14,12 @@ pub enum HubUnavailable {
     /// The hub's checkpoints can't be used.
     #[error("the hub cannot be restored: {0}")]
     Checkpoint(#[from] CheckpointError),
-    /// The hub can't be created or opened, because this limit on hubs has been reached.
+    /// The hub can't be created or opened, because a limit on the number of hubs has been reached. The value
+    /// is that limit.
     #[error("the limit of {0} hubs is reached")]
     TooMany(usize),
     /// The hub is being started, closed or removed, or can't be started now: the gateway is shutting down, or
-    /// too many of the principal's clients are waiting to start hubs.
+    /// too many clients of the same principal are waiting to start hubs.
     #[error("the hub is starting")]
     Starting,
     /// The gateway is cut off from its cluster.

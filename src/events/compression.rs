@@ -1,4 +1,5 @@
-//! Decompresses handler responses. The gateway does not ask for compression, but some handlers always use it.
+//! Decompresses the responses of event handlers. The gateway does not ask for compression, but some handlers
+//! always use it.
 
 use std::io::Read as _;
 

@@ -13,7 +13,8 @@ use super::exchange::HttpResponse;
 use super::response::{self, InvalidResponse};
 use crate::engine::{ConnectRequest, ConnectResponse};
 
-/// The request body. All fields are always present, and single values are also sent as arrays.
+/// The request body. All fields are always present. Each claim, query parameter and header maps to an array,
+/// even if it has only one value.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct ConnectRequestBody<'a> {
@@ -70,7 +71,7 @@ pub(super) fn request_body(request: &ConnectRequest) -> Result<Bytes, serde_json
     serde_json::to_vec(&body).map(Bytes::from)
 }
 
-/// The maximum size of a user id, in bytes. It matches the most that a token can carry.
+/// The maximum size of a user id, in bytes. A user id in an access token can't be longer either.
 const USER_ID_BYTES_MAX: usize = 64 << 10;
 
 /// Returns the session's initial settings, given the handler's 2xx response. Values in the response override
@@ -85,7 +86,7 @@ pub(super) fn parse_response(
     let user_id = match overrides.user_id {
         None => request.user_id,
         Some(user_id) if user_id.is_empty() => None,
-        // The user id must fit in a header, because every later event sends it in one.
+        // Every later event sends the user id in an HTTP header, so it must be a valid header value.
         Some(user_id) if user_id.contains(char::is_control) || user_id.len() > USER_ID_BYTES_MAX => {
             return Err(InvalidResponse::UserId);
         }

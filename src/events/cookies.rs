@@ -22,7 +22,7 @@ const COOKIE_BYTES_MAX: usize = 4096;
 /// The maximum size of one session's cookies, including attributes and overhead, in bytes. Above it, all of
 /// that session's cookies are dropped.
 const JAR_BYTES_MAX: usize = 8 * 1024;
-/// The approximate overhead of a cookie, in bytes. Its attributes are stored separately, some of them twice.
+/// The approximate memory that a parsed cookie takes in addition to its text, in bytes.
 const COOKIE_OVERHEAD_BYTES: usize = 512;
 /// The maximum total size of all cookies, in bytes. Above it, the least recently used jars are evicted.
 const TOTAL_BYTES_MAX: usize = 32 * 1024 * 1024;

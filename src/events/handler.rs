@@ -27,8 +27,8 @@ use crate::traces::SpanIds;
 /// The event name in the URL of the validation request, which asks a handler for permission to send events.
 const VALIDATION_EVENT: &str = "validate";
 /// The maximum number of `connected` notifications in flight per handler, and likewise of `disconnected`
-/// ones, unless `requests_max` is lower. Notifications have their own limits so that they don't delay events
-/// that clients wait for.
+/// ones, unless the handler's `requests_max` setting is lower. Notifications have their own limits so that
+/// they don't delay events that clients wait for.
 const NOTIFICATIONS_IN_FLIGHT_MAX: usize = 128;
 /// The maximum number of pending `connected` notifications. Further ones are dropped.
 const CONNECTED_PENDING_MAX: usize = 10_000;
@@ -46,7 +46,7 @@ pub(super) struct Handler {
     client: HttpClient,
     context: Arc<SenderContext>,
     authorization: Option<HeaderValue>,
-    /// Asks the handler for permission to send events. `None` if `abuse_protection` is off.
+    /// Asks the handler for permission to send events. `None` if its `abuse_protection` setting is off.
     validator: Option<Validator>,
     retry_delays: Vec<Duration>,
     timeout: Duration,
@@ -199,14 +199,16 @@ impl Handler {
         None
     }
 
-    /// Sends an event that a client waits for, with the configured retries. Reports a failure if there is no
-    /// usable response: `UnusableResponse` if the status was 2xx, and otherwise `Failed`. An error status is
-    /// left to the caller.
+    /// Sends an event that a client waits for, with the configured retries. A response with an error status
+    /// is returned as `Ok`.
+    ///
+    /// If there is no usable response, logs and counts the failure. The error is `UnusableResponse` if the
+    /// handler responded with 2xx but the body can't be used, and otherwise `Failed`.
     pub(super) async fn send(&self, event: &Event<'_>) -> Result<HttpResponse, EventError> {
         self.deliver(event, &self.retry_delays).await.map_err(|failure| {
             self.report_failure(event.kind.name(), failure.label(), &failure);
             match failure.label() {
-                // Only the body of a 2xx response is kept, so only that can be too large or invalid.
+                // These failures come from reading the body, and only the body of a 2xx response is kept.
                 EventFailure::Busy | EventFailure::InvalidResponse => EventError::UnusableResponse,
                 _ => EventError::Failed,
             }
@@ -221,8 +223,8 @@ impl Handler {
     /// Makes one attempt to send a `disconnected` notification, after waiting for a concurrency permit.
     /// Returns false if it must be retried.
     ///
-    /// Unlike other events it reserves no memory. The hub limits its pending notifications, and a flood of
-    /// other events must not keep them from being delivered.
+    /// Unlike other events it reserves no memory. A flood of other events could otherwise use up the memory
+    /// and block it. The hub already limits the number of pending `disconnected` notifications.
     pub(super) async fn notify_disconnected(&self, event: &Event<'_>) -> bool {
         self.notify(event, &self.disconnected_permits, &[]).await
     }

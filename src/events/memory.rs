@@ -1,4 +1,5 @@
-//! Process-wide memory budgets for in-flight events and for their responses.
+//! Process-wide memory budgets for the events that are being sent to event handlers, and for the responses.
+//! Both are derived from the `message_memory_bytes_max` setting.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The metrics and the span of one call of a handler, with all its attempts.
+//! The metrics and the trace span of one call of an event handler, with all its attempts.
 
 use std::time::Instant;
 
@@ -10,7 +10,8 @@ use crate::traces::{self, Span, SpanIds, SpanKind};
 
 /// The start time and span of a handler call in flight.
 pub(super) struct CallMetrics {
-    /// The metric label. All user events share one, because clients choose their names.
+    /// The metric label. All events sent by clients share the label `user`, because clients could choose any
+    /// number of names.
     event_label: &'static str,
     started_at: Instant,
     span: Option<Box<Span>>,
@@ -34,7 +35,8 @@ impl CallMetrics {
         Self { event_label: label, started_at: Instant::now(), span }
     }
 
-    /// Returns the call's span as a parent, or `None` if the call is not sampled.
+    /// Returns the ids of the call's span, which the handler receives as the parent of its own spans. Returns
+    /// `None` if the call is not traced.
     pub(super) fn as_parent(&self) -> Option<SpanIds> {
         self.span.as_deref().map(Span::as_parent)
     }

@@ -5,7 +5,7 @@
 //! and abuse protection (asking a handler for permission before sending it events). It has no access to
 //! shards, sockets or records: each event carries all its data, and the result is returned to the caller. The
 //! protocol crate ensures that a result takes effect only once. A handler may receive an event more than
-//! once, always with the same `ce-id`.
+//! once, always with the same id in the `ce-id` header.
 //!
 //! Logs and errors from this module never contain the query of a handler's URL, a token, a payload, a cookie
 //! or a connection state (the opaque value that a handler can attach to a session).
@@ -86,6 +86,7 @@ pub enum WebhookConfigError {
 pub struct Webhooks(Arc<WebhooksState>);
 
 struct WebhooksState {
+    /// The gateway's identity, memory budgets and cookies, which all handlers share.
     context: Arc<SenderContext>,
     /// The handlers of each hub. A reload replaces them as a whole.
     routes: RwLock<Arc<Routes>>,
@@ -316,8 +317,8 @@ async fn send_user_event(
             EventError::UnusableResponse
         })
     });
-    // An invocation with an unusable response still counts as executed. For any other event, that is an
-    // ordinary failure.
+    // Only an invocation needs the distinction between the errors: if its response is unusable, the handler
+    // has still executed it. For any other event, every error is a plain failure.
     outcome.map_err(|error| if matches!(id, EventId::FromInvocation(_)) { error } else { EventError::Failed })
 }
 

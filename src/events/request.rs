@@ -45,7 +45,9 @@ const PROTOBUF: &str = "application/x-protobuf";
 /// The kind and name of an event.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum EventKind<'a> {
+    /// An event that the gateway raises: `connect`, `connected` or `disconnected`.
     System(SystemEvent),
+    /// An event that a client has sent.
     User(&'a EventName),
 }
 
@@ -73,7 +75,7 @@ pub(super) struct Event<'a> {
 pub(super) struct SenderContext {
     /// The gateway's public host.
     pub origin: HeaderValue,
-    /// The keys with which `ce-signature` is computed.
+    /// The keys that sign the `ce-signature` header, by which a handler authenticates the gateway.
     pub access_keys: AccessKeys,
     /// The metric counters.
     pub counters: Arc<Counters>,
@@ -181,8 +183,8 @@ impl<'a> Event<'a> {
         Ok(headers)
     }
 
-    /// Derives the request id from the event's identity, so that it is the same for every attempt, even after
-    /// a restart.
+    /// Derives the value of `x-ms-client-request-id` from the hub, the connection id and the event id, so
+    /// that it is the same for every attempt, even after a restart.
     fn request_id(&self) -> String {
         let mut hash = Xxh3::new();
         for part in [self.hub.as_str(), self.connection_id.as_str()] {

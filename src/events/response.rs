@@ -1,4 +1,5 @@
-//! Parses a handler's response to a user event, and the connection state that a response sets.
+//! Parses an event handler's response to a *user event* (one that a client has sent), and the connection
+//! state that a response sets.
 
 use axum::http::HeaderMap;
 use axum::http::header::CONTENT_TYPE;

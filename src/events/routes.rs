@@ -17,7 +17,8 @@ pub(super) struct Routes(HashMap<HubName, Vec<Arc<Handler>>>);
 
 impl Routes {
     /// Builds the routes for `config`. A handler whose settings are unchanged is reused from `previous`, so
-    /// it keeps its in-flight requests and its validation result.
+    /// that its requests in flight still count against its limits, and it need not be asked again for
+    /// permission to send events.
     pub(super) fn build(
         config: &Config,
         context: &Arc<SenderContext>,

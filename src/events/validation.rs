@@ -1,5 +1,6 @@
 //! Webhook validation: checks that a handler accepts events from this gateway before any are sent. It follows
-//! CloudEvents' "HTTP 1.1 Web Hooks for Event Delivery", without rate negotiation and callbacks.
+//! CloudEvents' "HTTP 1.1 Web Hooks for Event Delivery", without that specification's optional rate
+//! negotiation and callbacks.
 //!
 //! Events trigger validation; there is no timer. The first event starts it, and events that arrive meanwhile
 //! wait for the same result.
@@ -56,7 +57,7 @@ pub(super) struct ValidationRequest {
     pub uri: Uri,
     /// The delay before each retry of the request.
     pub retry_delays: Vec<Duration>,
-    /// Provides this gateway's origin, and the memory budget for the response.
+    /// Provides this gateway's *origin* (its public host name), and the memory budget for the response.
     pub context: Arc<SenderContext>,
 }
 

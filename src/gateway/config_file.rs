@@ -18,6 +18,7 @@ const DEBOUNCE: Duration = Duration::from_millis(200);
 /// Reloads a running gateway from its configuration file, if it has one, and its secret files.
 pub struct ConfigReloader {
     path: Option<PathBuf>,
+    /// The settings from the command line and the environment, which take precedence over the file.
     overrides: Overrides,
     /// The secret files that the last loaded configuration names. They are watched along with `path`.
     secret_files: BTreeSet<PathBuf>,
@@ -50,7 +51,8 @@ pub enum ReloadError {
     /// The access key was removed.
     #[error("access_key is missing")]
     NoAccessKey,
-    /// An access key was changed to the public development key, whose safeguards are set up only at startup.
+    /// An access key was changed to the publicly known key of `oncewire dev`. That key needs extra checks of
+    /// requests, which can be enabled only at startup.
     #[error("the key of oncewire dev is public: use your own key")]
     DevelopmentKey,
     /// The file was emptied, probably by a program that failed to write it.
@@ -92,8 +94,8 @@ impl ConfigReloader {
         Config::from_toml(text, self.overrides.clone().with_reloaded_secrets())
     }
 
-    /// Puts `config` into effect, including its event handlers, access keys and log filter. Audits the
-    /// change, and logs new warnings. On error, nothing changes.
+    /// Puts `config` into effect, including its event handlers, access keys and log filter. Writes the change
+    /// to the audit log, and logs the configuration's new warnings. On error, nothing changes.
     fn activate(&self, config: Config, applied_keys: &[String]) -> Result<(), ReloadError> {
         let primary = config.access_key.as_ref().ok_or(ReloadError::NoAccessKey)?.expose();
         let secondary = config.secondary_access_key.as_ref().map(Secret::expose);

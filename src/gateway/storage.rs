@@ -25,8 +25,8 @@ pub struct Storage {
 }
 
 impl Storage {
-    /// Wraps `store` with a random reconnection secret. Sessions can be resumed only on gateways that use
-    /// this value or a clone of it.
+    /// Wraps `store` with a random reconnection secret. Sessions can be resumed only on gateways that use the
+    /// returned `Storage` or a clone of it.
     pub fn new(store: Arc<dyn Store>) -> Self {
         Self { store, reconnection_secret: rand::random(), directory: None, disk_store: None }
     }
@@ -40,8 +40,8 @@ impl Storage {
                 let hub_config = Arc::clone(config);
                 let durability = move |hub: &HubName| hub_config.hub(hub.as_str()).durability;
                 let store = Arc::new(EmbeddedStore::open(&config.data_dir, durability)?);
-                // No hub can have the empty name, so adding that name also checks the durability of hubs
-                // without their own settings.
+                // Also check the default durability. The empty name selects it, because no hub can have that
+                // name.
                 for hub in config.hubs.keys().map(String::as_str).chain([""]) {
                     store.check_durability(config.hub(hub).durability)?;
                 }

@@ -8,7 +8,8 @@ use crate::config::Oidc;
 /// The prefix of Azure's names for rights. It is optional in tokens.
 const AZURE_PREFIX: &str = "Microsoft.SignalRService/WebPubSub/";
 
-/// The right that a REST operation requires. Most correspond to the data actions of Azure Web PubSub.
+/// The right that a REST operation requires. Most correspond to the permissions (*data actions*) in Azure's
+/// roles for Web PubSub.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Right {
     /// Send to all connections of a hub.
@@ -35,7 +36,8 @@ pub enum Right {
     HubRead,
     /// Fence and remove producers.
     ProducerWrite,
-    /// Any of the four rights to send. A transaction needs it before its messages are read and checked.
+    /// Any of the four rights to send. A transaction is checked for this first. Once its body has been read,
+    /// each message is checked for its own right.
     AnySend,
 }
 
@@ -127,10 +129,10 @@ impl Caller {
         }
     }
 
-    /// Combines a request's idempotency id with this caller's identity, so that another caller's request with
-    /// the same id is not taken for a retry. The result must survive a token renewal or key rotation, so it
-    /// depends only on the issuer and user, and everyone with an access key counts as one caller. `id` must
-    /// not contain a line feed, which is the separator.
+    /// Combines `id`, by which retries of a request are recognized, with this caller's identity, so that
+    /// another caller's request with the same id is not taken for a retry. The result must survive a token
+    /// renewal or key rotation, so it depends only on the issuer and user, and everyone with an access key
+    /// counts as one caller. `id` must not contain a line feed, which is the separator.
     pub fn scoped_request_id(&self, id: &str) -> String {
         match &self.0 {
             Credential::AccessKey(_) => id.to_owned(),
@@ -162,13 +164,13 @@ impl fmt::Display for Caller {
     }
 }
 
-/// The hubs that a token is valid for: those configured for its issuer, narrowed by the hubs claim if one is
-/// configured.
+/// The hubs that a token is valid for: those configured for its issuer. If the `hubs_claim` setting names a
+/// claim, the token must also list the hub in that claim.
 #[derive(Debug)]
 pub(super) struct AllowedHubs {
     /// The hubs configured for the issuer. `*` matches every hub.
     configured: Vec<String>,
-    /// The hubs that the token lists, or `None` if no hubs claim is configured.
+    /// The hubs that the token lists, or `None` if `hubs_claim` is not set.
     claimed: Option<Vec<String>>,
 }
 

@@ -1,5 +1,5 @@
-//! Fetches an issuer's keys through OpenID Connect discovery: first the discovery document, then the key set
-//! at its `jwks_uri`.
+//! Fetches the public keys of a token issuer (an identity provider) through OpenID Connect discovery: first
+//! the discovery document, then the key set at its `jwks_uri`.
 
 use std::time::Duration;
 

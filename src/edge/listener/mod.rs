@@ -1,4 +1,5 @@
-//! Accepts TCP connections, subject to admission control, and serves HTTP on each of them.
+//! Accepts TCP connections, and serves HTTP on each of them. *Admission control* limits the connections per
+//! client address, and keeps the process from running out of file descriptors.
 
 mod connection;
 mod timeouts;
@@ -30,9 +31,9 @@ pub(super) use watched_body::watch_body;
 const LISTEN_BACKLOG: i32 = 4096;
 /// The delay before accepting again when the process or the machine has run out of a resource.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// The number of connections to accept before yielding, so that the runtime polls for I/O. A connection is
-/// evictable until its request has been read, so accepting many without yielding would evict clients whose
-/// requests have arrived but are still unread.
+/// The number of connections to accept before yielding, so that the runtime polls for I/O. Until its request
+/// has been read, a connection may be closed (*evicted*) to make room for a new one. Without yielding, that
+/// would hit clients whose requests have already arrived.
 const ACCEPT_BATCH: usize = 8;
 
 /// Binds a listener with a backlog large enough for a burst of reconnecting clients.
@@ -67,8 +68,8 @@ pub(super) struct Listener {
     pub config: Arc<Config>,
     pub router: Router,
     pub admission: Arc<Admission>,
-    /// The connections that are not WebSockets yet. The pool limits their number, and evicts those that wait
-    /// for their client.
+    /// The connections that are not WebSockets yet. The pool limits their number. At the limit it evicts
+    /// connections that are waiting for their client.
     pub pool: Arc<Pool>,
     /// Tracks the tasks of the connections.
     pub tasks: TaskTracker,
@@ -143,8 +144,8 @@ impl Listener {
                 Capacity::Exhausted => {
                     log_failure(&"nearly all descriptors are in use");
                     self.admission.free_capacity();
-                    // Retry as soon as a connection ends, which an evicted one does within microseconds.
-                    // During a fixed pause, a flood could fill the kernel's listen backlog.
+                    // Retry as soon as a connection ends, which takes microseconds after an eviction. A fixed
+                    // pause would let a flood of clients fill the kernel's listen backlog.
                     let _ = timeout(ACCEPT_RETRY_DELAY, self.admission.wait_for_connection_end()).await;
                 }
                 Capacity::ResumesOnly if self.admission.free_capacity() => break Capacity::Available,
@@ -162,7 +163,8 @@ impl Listener {
 }
 
 /// Returns true if an accept error affects only that one connection. Other errors, above all running out of
-/// descriptors, are treated as temporary: the loop waits while existing connections continue.
+/// descriptors, are treated as temporary: the accept loop pauses and tries again, and existing connections
+/// are unaffected.
 fn is_connection_error(error: &io::Error) -> bool {
     matches!(
         error.kind(),

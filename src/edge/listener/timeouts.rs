@@ -1,4 +1,8 @@
 //! Header, idle and write timeouts for a connection before its WebSocket upgrade.
+//!
+//! The timeout that applies depends on the connection's *stage*, such as reading a request head or being
+//! idle. The stage is kept in the listener's *pool*, which tracks all connections that are not WebSockets
+//! yet.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -16,8 +20,8 @@ use crate::edge::admission::{PoolHandle, Rejection, Stage, StageVisit};
 use crate::edge::tls;
 
 /// The kernel send buffer size for HTTP responses, in bytes, which limits the memory held for a client that
-/// does not read. The kernel doubles this value. It is not applied to a connection that upgrades on its first
-/// request.
+/// does not read. The kernel doubles this value. The limit is not applied to a connection that upgrades on
+/// its first request.
 const SEND_BUFFER_BYTES: usize = 64 * 1024;
 
 /// The timeouts of an HTTP connection.
@@ -73,10 +77,11 @@ impl AsTcpStream for tls::Stream {
 /// A stream wrapper that enforces the timeouts. An expired timeout yields a `TimedOut` error with the reason.
 pub struct TimeoutStream<S> {
     stream: S,
+    /// The connection's entry in the pool, which holds its stage.
     pool_handle: Arc<PoolHandle>,
     timeouts: Timeouts,
-    /// The read deadline, and the `StageVisit` that it applies to: one stay of the connection in a stage such
-    /// as reading the request head. Entering a stage again restarts the deadline.
+    /// The read timer, and the `StageVisit` for which it was started. The `StageVisit` changes each time the
+    /// connection enters a stage, even the same one again, and the timer then restarts.
     read_timer: Option<(StageVisit, Pin<Box<Sleep>>)>,
     /// The deadline of the write that is currently blocked.
     write_timer: Option<Pin<Box<Sleep>>>,

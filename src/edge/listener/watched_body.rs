@@ -1,5 +1,5 @@
-//! Detects when a request is waiting for its body, so that its connection can be treated as waiting for the
-//! client, and evicted when a connection limit is reached.
+//! Detects when a request is waiting for the client to send its body. At a connection limit, the listener may
+//! close such a connection to make room for another.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -8,8 +8,8 @@ use axum::body::Body;
 use bytes::Bytes;
 use hyper::body::{Body as _, Frame, SizeHint};
 
-/// Wraps `body`. `on_wait` is called when its reader first has to wait. The guard that `on_wait` returns is
-/// dropped when the body has ended or is dropped.
+/// Wraps `body`. `on_wait` is called the first time that a read of the body has to wait for data. The guard
+/// that `on_wait` returns is dropped when the body has ended or is dropped.
 pub fn watch_body<F, G>(body: Body, on_wait: F) -> Body
 where
     F: FnOnce() -> G + Send + Unpin + 'static,
@@ -24,7 +24,9 @@ where
 /// The body that [`watch_body`] returns.
 struct WatchedBody<F, G> {
     body: Body,
+    /// The callback, until it has been called.
     on_wait: Option<F>,
+    /// The value that `on_wait` returned, kept until the body ends.
     guard: Option<G>,
 }
 

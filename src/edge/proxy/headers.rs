@@ -12,7 +12,8 @@ use crate::config::{ClientAddressFrom, Config};
 /// The maximum number of list entries to read.
 const HOPS_MAX: usize = 16;
 
-/// Returns the client address that `peer` forwarded, with port 0 if the header has no port.
+/// Returns the client address that `peer`, the other end of the TCP connection, reports in `headers`. The
+/// port is 0 if the header has none.
 ///
 /// Returns `None` if `peer` is not a trusted proxy or forwarded no address. An entry without a valid address
 /// ends the search, and the proxy that wrote it counts as the client.

@@ -1,8 +1,8 @@
 //! Finds the real address of a client behind a trusted proxy, from the PROXY protocol, `Forwarded` or
 //! `X-Forwarded-For`.
 //!
-//! Only the source that `client_address_from` names is read, because a proxy passes the other headers on as
-//! the client wrote them.
+//! The `client_address_from` setting selects one of these three sources. The other two are ignored: the proxy
+//! passes them on unchanged, so a client could forge them.
 
 mod headers;
 mod proxy_protocol;

@@ -14,8 +14,8 @@ const TEXT_BYTES_MAX: usize = 107;
 /// The maximum size of a binary header. The extensions of cloud load balancers take a few hundred bytes.
 const BINARY_BYTES_MAX: usize = 4096;
 
-/// Returns true if a connection from `peer` must start with a PROXY header. Auto-detection would let a client
-/// behind a plain TCP proxy forge the header.
+/// Returns true if a connection from `peer` must start with a PROXY header. The configuration decides this.
+/// If the header were optional, a client could send a forged one through a proxy that adds none.
 pub fn is_header_required(config: &Config, peer: SocketAddr) -> bool {
     config.client_address_from == ClientAddressFrom::ProxyProtocol && config.is_trusted_proxy(peer.ip())
 }

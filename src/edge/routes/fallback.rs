@@ -21,8 +21,8 @@ pub(super) async fn not_found(request: Request) -> Response {
     (StatusCode::NOT_FOUND, reason).into_response()
 }
 
-/// Returns the 404 text for `path`. Matches substrings, because the path may start with a public URL's
-/// prefix.
+/// Returns the 404 text for `path`. Matches substrings, because a proxy may serve the gateway under a path
+/// prefix (see the `public_urls` setting).
 fn not_found_text(path: &str) -> &'static str {
     let path = path.to_ascii_lowercase();
     match () {

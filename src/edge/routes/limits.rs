@@ -22,6 +22,7 @@ pub fn with_limits(
     router: Router,
     requests_max: usize,
     timeout: Duration,
+    /// Identifies this group of routes in metrics and logs.
     label: RequestAbort,
     counters: &Arc<Counters>,
 ) -> Router {
@@ -61,9 +62,9 @@ async fn enforce_limits(
     if usize::try_from(previous).is_ok_and(|previous| previous >= limiter.requests_max) {
         return Err(limiter.reject_overloaded());
     }
-    // The API reads a body only after it has checked the token. While a request waits for its body, it does
-    // not count against `requests_max`. The listener's connection pool limits such requests instead, and can
-    // evict their connections.
+    // Don't count an API request while it waits for its body, so that slow uploads can't use up
+    // `requests_max`. Such requests are still bounded: the API checks the access token before it reads a
+    // body, and the listener closes waiting connections at its connection limit.
     if matches!(limiter.label, RequestAbort::Api) {
         request = request.map(|body| watch_body(body, move || CounterGuard::add(in_flight, -1).0));
     }

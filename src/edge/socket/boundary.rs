@@ -7,7 +7,9 @@ const LENGTH_IN_8_BYTES: u8 = 127;
 /// The size of a frame's masking key.
 const MASK_BYTES: u64 = 4;
 
+/// The bit in a frame's first byte that marks the last frame of a message.
 const FIN_BIT: u8 = 0x80;
+/// The bit in a frame's second byte that says that a masking key follows the length.
 const MASK_BIT: u8 = 0x80;
 /// The lowest opcode of a control frame. Control frames may appear between the fragments of a message.
 const CONTROL_OPCODE_MIN: u8 = 0x8;
@@ -36,8 +38,8 @@ pub(super) struct BoundaryTracker {
     has_read_large_message: bool,
 }
 
-/// The frame reader keeps the buffer of its largest frame. After a message above this size, the reader is
-/// recreated as soon as it is empty, so that an idle socket uses little memory again.
+/// After a message above this size, the frame reader is recreated at the next message boundary. The reader
+/// never shrinks its buffer, so this is how an idle socket gives the memory back.
 const SMALL_MESSAGE_BYTES_MAX: usize = 16 * 1024;
 
 /// The growth factor of the buffer in which the frame reader reassembles fragments.

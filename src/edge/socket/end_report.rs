@@ -34,6 +34,7 @@ struct EndReport<'a> {
     text: Option<&'a str>,
 }
 
+/// Returns the log fields for a socket's end. The arguments are those of [`report`].
 fn classify(end: ReadEnd, gateway_close_cause: Option<&GatewayCloseCause>) -> EndReport<'_> {
     let without_frame = |end, closed_by| EndReport { end, closed_by, code: None, text: None };
     let with_frame = |end, Close { code, reason }: Close| {

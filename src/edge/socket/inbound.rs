@@ -18,8 +18,9 @@ thread_local! {
     static SCRATCH: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
-/// The bytes of one read, which the frame reader consumes through `io::Read`. Between reads this buffer is
-/// empty, and the frame reader holds only incomplete data.
+/// The bytes of one read, which the frame reader consumes through `io::Read`. The connection is read again
+/// only once the frame reader has consumed them all. The frame reader itself keeps the start of an incomplete
+/// message.
 ///
 /// Writes are discarded: the frame reader would reply to pings and close frames itself, but the writer task
 /// does that.

@@ -49,7 +49,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(CLOSE_WAIT_MS);
 pub(super) struct Settings {
     /// The encoding of the socket's messages.
     pub encoding: Encoding,
-    /// The group that the client's frames are published to, for a raw client in `sendToGroup` mode.
+    /// The group that the client's frames are published to, if it is a raw client that connected with
+    /// `webpubsub_mode=sendToGroup`.
     pub raw_target: Option<RawTarget>,
     /// The interval between pings, in seconds.
     pub ping_seconds: u64,
@@ -154,9 +155,11 @@ impl SocketSetup<'_> {
     }
 }
 
-/// Notifies a client on a new connection that its session can't be resumed. The client is not authenticated,
-/// so the gateway stops waiting for it to disconnect as soon as the listener's connection pool needs this
-/// connection's slot for another client.
+/// Sends the close frame that tells a client that its session can't be resumed, and waits up to
+/// `CLOSE_TIMEOUT` for the client to disconnect.
+///
+/// The client is not authenticated, so it must not keep others out. The wait ends early if the listener needs
+/// room for another connection, which it signals through `pool_handle`.
 pub(super) async fn refuse_resume(stream: Stream, pool_handle: &PoolHandle) {
     match stream {
         Stream::Plain(stream) => refuse_resume_on(stream, pool_handle).await,
@@ -184,7 +187,8 @@ async fn refuse_resume_on(mut stream: impl AsyncRead + AsyncWrite + Unpin, pool_
     }
 }
 
-/// Awaits `future`, or returns `None` as soon as the writer task ends or the memory budget aborts the socket.
+/// Awaits `future`, or returns `None` as soon as the writer task ends or the socket is aborted. A socket is
+/// *aborted* when memory is short and its partly received message must be dropped.
 ///
 /// This is not an `async fn`, which would store its arguments twice in every task.
 fn unless_aborted<T>(

@@ -1,4 +1,5 @@
-//! Charges *partial messages*, which have only partly arrived from a client, to the memory budget.
+//! Charges *partial messages*, which have only partly arrived from a client, to the memory budget, the
+//! process-wide limit on memory held for clients.
 //!
 //! When memory is short, the budget aborts the partial messages of the principal or hub that uses the most
 //! memory for them. The socket of an aborted message is closed with code 1013 (try again later), and a
@@ -30,7 +31,8 @@ impl PartialMessages {
         Arc::new(Self { budget, abort_throttle })
     }
 
-    /// Returns an empty charge for a socket's partial message. The budget aborts the socket through `link`.
+    /// Returns the guard that charges a socket's partial message to the budget, starting at 0 bytes. To abort
+    /// the message, the budget signals the socket's tasks through `link`.
     pub fn new_charge(&self, info: &SocketInfo, user_id: Option<&UserId>, link: &Link) -> PartialCharge {
         let account =
             Account { hub: HubId::of(&info.hub), principal: Principal::of(user_id, &info.connection_id) };

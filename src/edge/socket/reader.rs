@@ -1,5 +1,8 @@
 //! The reader task of a socket. It turns frames into requests with the protocol crate's `SocketReader`, and
 //! submits them to the engine.
+//!
+//! A *partial message* is one that has only partly arrived. Its memory is charged to the process-wide memory
+//! budget. When memory is short, the budget may *abort* the message, which closes the socket.
 
 use std::future::poll_fn;
 use std::io::ErrorKind;
@@ -26,7 +29,7 @@ use crate::engine;
 /// The maximum number of messages to take from a socket before yielding to other tasks.
 const MESSAGES_PER_YIELD_MAX: usize = 64;
 
-/// Reads frames, has the driver decode them into requests, and submits those to the engine in batches.
+/// Reads frames, has a `SocketReader` decode them into requests, and submits those to the engine in batches.
 pub(super) struct Reader<R> {
     io: R,
     /// The frame reader. It does no I/O itself, and only parses the bytes in its `InboundBuffer`.
@@ -182,8 +185,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         }
     }
 
-    /// Waits until the limits on pending requests and replies allow another read. Returns false if the writer
-    /// ends or the partial message is aborted first.
+    /// Waits until the socket's unfinished requests and unsent replies are below their limits, so that it may
+    /// read more. Returns false if the writer ends or the partial message is aborted first.
     async fn wait_until_readable(&self) -> bool {
         let mut ready = pin!(self.socket.ready_to_read());
         if ready.as_mut().now_or_never().is_some() {
@@ -234,8 +237,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     }
 
     /// Logs and counts the socket's end, frees its buffers, starts the close handshake and notifies the
-    /// engine. If the close handshake requires it, also reads and discards the client's remaining input,
-    /// before or after notifying the engine (see `NotifyOrder`).
+    /// engine. It may also read and discard the client's remaining input, because closing with unread bytes
+    /// would reset the connection.
     async fn finish(mut self, end: ReadEnd) {
         let user = self.socket.user_id().map(|user| user.as_str());
         end_report::report(&self.info, user, end, self.link.gateway_close_cause());

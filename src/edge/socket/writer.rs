@@ -25,10 +25,11 @@ pub(super) struct Writer<W> {
     io: Io<W>,
     /// The protocol crate's state machine, which decides what to write and when to close.
     driver: SocketWriter,
+    /// The hub's clock, against which a message's time-to-live is checked.
     clock: HubClock,
     ping_interval: Duration,
     /// Wakes the task at the deadline that `driver.poll_timeout` returns. Boxed, since few sockets ever have
-    /// one.
+    /// such a deadline.
     timer: Option<Pin<Box<Sleep>>>,
 }
 

@@ -25,7 +25,8 @@ const ALPN_HTTP_1_1: &[u8] = b"http/1.1";
 /// that a stalled socket holds.
 const UNSENT_BYTES_MAX: usize = 16 * 1024;
 
-/// Performs TLS handshakes. Clones share the certificate, the ticket keys and the client CAs.
+/// Performs TLS handshakes. Clones share the server certificate, the keys for TLS session tickets, and the
+/// CAs for client certificates.
 #[derive(Clone)]
 pub struct Acceptor(Arc<RwLock<Arc<ServerConfig>>>);
 
@@ -105,10 +106,11 @@ fn build_server_config(
     Ok(Arc::new(config))
 }
 
-/// The reloadable CA file that `tls_client_ca` names.
+/// The reloadable CA file that the `tls_client_ca` setting names.
 pub(super) struct ClientCaFile {
     acceptor: Acceptor,
     file: PathBuf,
+    /// True if a client without a certificate is rejected.
     is_required: bool,
 }
 

@@ -97,7 +97,8 @@ struct AttachedClient {
     hub: HubName,
     connection_id: ConnectionId,
     selection: SubprotocolSelection,
-    /// The group that the client's frames are published to, for a raw client in `sendToGroup` mode.
+    /// The group that the client's frames are published to, if it is a raw client that connected with
+    /// `webpubsub_mode=sendToGroup`.
     raw_target: Option<RawTarget>,
     socket: AttachedSocket,
     /// Counts the socket against the gateway's socket limit.
@@ -112,10 +113,11 @@ struct Handshake {
     request_info: RequestInfo,
     /// The time at which the handshake times out.
     deadline: Instant,
-    /// Counts the TCP connection against the limit on pending handshakes. `without_limits` clears it.
+    /// Counts the TCP connection against the listener's limit on *pending handshakes*, the connections that
+    /// have yet to complete their upgrade. `without_limits` clears it.
     pool_slot: Option<Arc<UpgradingGuard>>,
-    /// Keeps the TCP connection counted against the limits in `edge::admission`. It is handed on to the
-    /// socket.
+    /// Keeps the TCP connection counted against the limits on file descriptors and on connections per
+    /// address. It is handed on to the socket.
     permit: Option<Permit>,
 }
 
@@ -160,9 +162,9 @@ impl Handshake {
         if session.has_connect_handler() {
             session = self.without_limits(session.call_connect_handler(head)).await?;
         }
-        // A configuration reload may have disabled anonymous access meanwhile, and removed the `connect`
-        // handler that vetted anonymous clients. Refuse, so that the client retries under the new
-        // configuration.
+        // A reload may have disabled anonymous access since the request was validated. It may also have
+        // removed the `connect` handler, so that nothing has checked this client. Refuse, so that the client
+        // retries under the new configuration.
         let is_anonymous = |config: &Config| config.hub(hub.as_str()).anonymous;
         if is_anonymous(&self.config) && !is_anonymous(&self.shared.edge.engine.current_config().get()) {
             return Err(Refusal::Unavailable);

@@ -4,7 +4,10 @@
 //! reserve a socket slot, check the hub --(connect handler)--> initial session state --> open in the hub
 //! ```
 //! A client that waits for the handler does not block others. The handler has its own concurrency limit and
-//! timeout, so the wait counts against neither the limit on pending handshakes nor the handshake timeout.
+//! timeout, which replace the listener's limit and timeout for unfinished upgrades during the wait.
+//!
+//! If the handler accepts a session that then fails to open, the handler gets a `disconnected` event, so that
+//! the application can clean up.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -38,8 +41,8 @@ const ABANDONED_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const DISCONNECT_EVENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The delay between attempts to deliver the `disconnected` event of a session that never opened.
 const DISCONNECT_EVENT_RETRY_DELAY: Duration = Duration::from_secs(3);
-/// The number of the `disconnected` event of a session that never opened. It directly follows `connect`,
-/// which is number 0.
+/// A session's events are numbered, starting with 0 for `connect`. If the session never opens, its
+/// `disconnected` event is the next one.
 const DISCONNECT_EVENT_NUMBER: u64 = 1;
 
 /// A client that has a socket slot (a place within the gateway's socket limit) and a connection id, but whose
@@ -48,6 +51,7 @@ pub(super) struct PendingSession {
     shared: Arc<Shared>,
     params: NewSessionParams,
     connection_id: ConnectionId,
+    /// The subprotocol selected for the socket.
     selection: SubprotocolSelection,
     peer: Option<SocketAddr>,
     slot: SocketSlot,
@@ -59,8 +63,8 @@ pub(super) struct PendingSession {
 struct Acceptance {
     /// The connection state that the handler set, which later events send back to it.
     state: Option<HandlerState>,
-    /// True if the handler changed the token's groups. Too many groups are then the handler's failure, not
-    /// the client's.
+    /// True if the handler changed the token's groups. If the groups then exceed the limit per session, the
+    /// error blames the handler instead of the client.
     has_handler_groups: bool,
     disconnect_guard: DisconnectGuard,
 }
@@ -131,8 +135,9 @@ impl PendingSession {
         let chosen = subprotocol.filter(|name| !name.is_empty()).map(|name| select_subprotocol(&name, offer));
         let is_unoffered = matches!(chosen, Some(None));
         self.selection = chosen.flatten().unwrap_or(self.selection);
-        // Keep the token's producer role unless the handler names another. Otherwise a handler that only sets
-        // permissions would exempt the session from fencing.
+        // A *producer role* names the producer and the producer epoch that the session publishes as. Keep the
+        // one in the access token unless the handler names another. Without it, the session could still
+        // publish after a newer instance of the producer has started.
         let is_producer_role = |role: &String| role.starts_with(ProducerEpoch::ROLE_PREFIX);
         if !roles.iter().any(is_producer_role) {
             roles.extend(self.params.roles.iter().filter(|role| is_producer_role(role)).cloned());
@@ -159,8 +164,8 @@ impl PendingSession {
     }
 
     /// Opens the session, and its hub if necessary. First checks the group limit and charges the socket slot
-    /// to the final principal. A reliable session gets a reconnection token. Returns once the session is
-    /// recorded in the log.
+    /// to the session's principal, which the handler may have changed. A reliable session gets a reconnection
+    /// token. Returns once the session is recorded in the log.
     pub(super) async fn open(self) -> Result<AttachedClient, Refusal> {
         let identity = self.identity();
         let Self { shared, params, connection_id, selection, peer, mut slot, acceptance } = self;

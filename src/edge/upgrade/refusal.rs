@@ -148,11 +148,12 @@ impl RequestInfo {
 }
 
 /// Reports refused upgrades. Each gets a debug line and is counted. Refusals caused by a limit on sockets,
-/// sessions, memory or hubs also log a throttled warning, and those caused by a token go to
-/// `TokenRefusalReporter`. Also reports delayed resumes, dropped `disconnected` events, and `connect`
-/// handlers that choose a subprotocol that the client did not offer.
+/// sessions, memory or hubs also log a throttled warning, and so do those caused by a missing or invalid
+/// access token. Also reports delayed resumes, dropped `disconnected` events, and `connect` handlers that
+/// choose a subprotocol that the client did not offer.
 pub struct RefusalReporter {
     counters: Arc<Counters>,
+    /// Reports the refusals that are caused by a missing or invalid access token.
     tokens: TokenRefusalReporter,
     connections_max_throttle: LogThrottle,
     hubs_max_throttle: LogThrottle,

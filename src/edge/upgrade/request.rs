@@ -1,8 +1,8 @@
 //! Parses, validates and authenticates a WebSocket upgrade request. The only I/O that this may wait for is
 //! fetching a token issuer's keys.
 //!
-//! The checks run in the same order as in the Web PubSub emulator, because clients distinguish failures by
-//! their status.
+//! The checks run in the same order as in Azure's emulator of Web PubSub, so that a request with several
+//! faults gets the status that clients expect.
 
 use axum::http::header::{
     CONNECTION, CONTENT_LENGTH, HOST, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION,
@@ -65,9 +65,8 @@ pub(super) struct NewSessionParams {
     pub user_id: Option<UserId>,
     pub roles: Vec<String>,
     pub groups: Vec<GroupName>,
-    /// The group that the client's frames are published to. Used only if the client is a raw client (one
-    /// without a Web PubSub subprotocol), which is not final until the `connect` handler has chosen the
-    /// subprotocol.
+    /// The group that the client's frames are published to. It applies only to a raw client. It is parsed for
+    /// every client, because the `connect` handler may still change the subprotocol.
     pub raw_target: Option<RawTarget>,
 }
 
@@ -163,9 +162,9 @@ fn parse_resume(hub: &str, query: &Query<'_>, subprotocol: Subprotocol) -> Upgra
     })
 }
 
-/// Authenticates a client that starts a new session, and validates its hub name, groups and raw mode
-/// parameters. A client without a token needs a hub that allows anonymous access, and an allowed origin.
-/// `hub_as_given` is the hub name in its original case.
+/// Authenticates a client that starts a new session, and validates its hub name, its groups, and the query
+/// parameters for raw clients (`webpubsub_mode`, `group` and `noEcho`). A client without a token needs a hub
+/// that allows anonymous access, and an allowed origin. `hub_as_given` is the hub name in its original case.
 async fn authenticate(
     request: &request::Parts,
     hub_as_given: &str,

@@ -55,9 +55,9 @@ enum Attempt {
     TooEarly(Duration),
 }
 
-/// Makes one attempt to resume a session: verifies the reconnection token, reserves a socket slot and
-/// attaches to the session. `has_waited` is true if the client has already waited out a `TooEarly` delay.
-/// Fails if the outcome can't be decided now, or the socket limit is reached.
+/// Makes one attempt to resume a session: verifies the reconnection token, reserves a place under the socket
+/// limit and attaches to the session. `has_waited` is true if the client has already waited out a `TooEarly`
+/// delay. Fails if the outcome can't be decided now, or the socket limit is reached.
 async fn try_resume(
     Handshake { shared, request_info, .. }: &Handshake,
     ResumeParams { hub, connection_id: id, reconnection_token: token }: &ResumeParams,
@@ -74,7 +74,8 @@ async fn try_resume(
     let now = engine::wall_clock().unix_seconds();
     match edge.reconnection_tokens.verify(token, hub.as_str(), id.as_str(), handle.epoch().0, now) {
         Ok(()) => {}
-        // The token may be valid on a gateway of the cluster that has a different secret.
+        // The token may be valid on another gateway of the cluster, which signs tokens with a different
+        // secret.
         Err(ReconnectionError::Mismatch) if edge.engine.has_secret_mismatch() => {
             return Err(Refusal::Unavailable);
         }

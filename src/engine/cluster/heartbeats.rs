@@ -1,5 +1,7 @@
 //! The cluster task: writes and reads heartbeats, probes other gateways, tracks this gateway's membership
 //! state, discovers new hubs, and restarts hubs that lost history once an operator has removed their logs.
+//!
+//! A *probe* is a request, sent through NATS, that a running gateway answers.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -25,7 +27,7 @@ const HUB_DISCOVERY_INTERVAL_MAX: Duration = Duration::from_secs(30);
 const HUB_DISCOVERY_INTERVAL_MIN: Duration = Duration::from_secs(2);
 /// The interval between checks of the hubs whose logs have lost history.
 const LOST_HUB_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// The maximum number of hubs whose differing rules a heartbeat describes.
+/// A heartbeat lists the hubs whose rules differ from this gateway's configuration, up to this many.
 const RULES_DIFFERENCES_MAX: usize = 3;
 
 impl Engine {
@@ -33,7 +35,8 @@ impl Engine {
     /// reported to [`Engine::wait_for_fatal_error`]. Returns immediately on a standalone gateway.
     ///
     /// In a cluster no hub can start unless this is running. `health` returns the health check's status, and
-    /// `secret_fingerprint` identifies the reconnection secret. Both are sent in heartbeats.
+    /// `secret_fingerprint` identifies the *reconnection secret*, the key that signs reconnection tokens.
+    /// Both are sent in heartbeats.
     pub async fn run_cluster_task(self, secret_fingerprint: u64, health: impl Fn() -> &'static str) {
         let Some(node) = &self.0.node else { return };
         let _guard = self.0.fatal_errors.panic_guard();
@@ -113,9 +116,8 @@ impl ClusterTask<'_> {
         Ok(())
     }
 
-    /// Passes a heartbeat of `boot` to `Liveness`, and requests hub discovery if the sender has more hubs
-    /// than this gateway. Fails if the heartbeat shows that this gateway must exit because another gateway
-    /// has the same name.
+    /// Records that `boot` is alive. If it has more hubs than this gateway, triggers a search for new hubs.
+    /// Fails if the heartbeat shows that this gateway must exit because another gateway has the same name.
     async fn handle_heartbeat(self, boot: BootId, heartbeat: &Heartbeat) -> Result<(), FatalError> {
         let Self { engine, node, .. } = self;
         node.liveness.lock().apply_heartbeat(engine.0.clock.now(), boot, heartbeat.number);
@@ -135,7 +137,7 @@ impl ClusterTask<'_> {
     }
 
     /// Periodically probes other gateways through the store, and records which of them have no connection to
-    /// the store. A *probe* is a request that a running gateway answers.
+    /// the store.
     async fn probe_peers(self) -> Infallible {
         let Node { cluster, liveness, probe_rounds, .. } = self.node;
         loop {
@@ -151,9 +153,9 @@ impl ClusterTask<'_> {
         }
     }
 
-    /// Keeps the membership state up to date, and orders sockets to be closed while the gateway is isolated.
-    /// Also warns about clock skew and differing reconnection secrets. Fails if the clock skew is too large
-    /// when the gateway joins.
+    /// Keeps the membership state (member, isolated or clock skewed) up to date, and orders sockets to be
+    /// closed while the gateway is isolated. Also warns about clock skew and differing reconnection secrets.
+    /// Fails if the clock skew is too large when the gateway joins.
     async fn monitor_membership(self) -> Result<Infallible, FatalError> {
         let Self { engine, node, .. } = self;
         let (close_seconds, retention_seconds) = engine.0.config.evacuation_seconds();
@@ -227,8 +229,8 @@ impl ClusterTask<'_> {
         }
     }
 
-    /// Starts hubs that other gateways have created. A hub must already run here when those gateways fail, so
-    /// that its sessions can resume immediately, and so that sessions left without a holder expire.
+    /// Starts hubs that other gateways have created. If those gateways fail, the hub is then already running
+    /// here. Its clients can resume at once, and this gateway can expire the sessions of those that don't.
     async fn discover_hubs(self) -> Infallible {
         loop {
             sleep(HUB_DISCOVERY_INTERVAL_MIN).await;

@@ -1,6 +1,7 @@
-//! Cluster membership. [`oncewire_protocol::cluster`] makes the decisions, and the tasks here provide
-//! heartbeats, probes and timers. A *probe* is a request, sent through the store, that a running gateway
-//! answers. The *cluster log* holds the heartbeats of all gateways and belongs to no hub.
+//! Cluster membership. The *store* is NATS, which holds the logs of all gateways.
+//! [`oncewire_protocol::cluster`] makes the decisions, and the tasks here provide heartbeats, probes and
+//! timers. A *probe* is a request, sent through the store, that a running gateway answers. The *cluster log*
+//! holds the heartbeats of all gateways and belongs to no hub.
 //!
 //! - `heartbeats.rs` writes and reads heartbeats, and passes them to `Liveness`, which decides which
 //!   gateways are running. It also sets this gateway's `MembershipState`, on which the health check,
@@ -30,9 +31,9 @@ use roster::Roster;
 pub const CLOCK_SKEW_MS_WARNING: u64 = 2_000;
 /// The clock skew from the store above which a gateway does not start or is not ready, in milliseconds.
 const CLOCK_SKEW_MS_MAX: u64 = 10_000;
-/// The maximum number of resumes waiting to learn whether their hub exists. Further ones get 503. Anybody can
-/// request a resume without a valid token, and each waiting resume occupies one of the slots for pending
-/// handshakes.
+/// The maximum number of resumes waiting to learn whether their hub exists. Further ones get 503. The limit
+/// is needed because the token is checked only afterwards. Anybody could otherwise fill the listener's limit
+/// on unfinished upgrades with such resumes.
 const UNKNOWN_HUB_LOOKUPS_MAX: usize = 64;
 
 /// After this many of its own heartbeats, a gateway assumes that it has received one from every other running
@@ -63,7 +64,7 @@ pub struct LocalNodeStatus {
     pub membership: MembershipState,
     /// The number of its own heartbeats that the gateway has read back.
     pub heartbeats: u64,
-    /// The lead of the gateway's clock over the store's, in milliseconds.
+    /// The milliseconds by which the gateway's clock is ahead of the store's. Negative if it is behind.
     pub clock_skew_ms: i64,
 }
 
@@ -102,9 +103,9 @@ impl Node {
         }
     }
 
-    /// Fails if a boot among a hub's `nodes` is not gone, has this gateway's name and still responds to a
-    /// probe. A boot of that name that does not respond is replaced by the current boot when it joins the
-    /// hub.
+    /// Fails if another running gateway has this gateway's name. `nodes` are the boots that a hub's log has
+    /// recorded. A boot of the same name counts as running if it is not gone and responds to a probe. One
+    /// that does not respond is replaced when the current boot joins the hub.
     pub(super) async fn check_name(&self, nodes: &[NodeCheckpoint]) -> Result<(), FatalError> {
         match nodes.iter().find(|node| node.is_live && node.name == self.name) {
             Some(same_name_node) => self.check_name_conflict(same_name_node.boot).await,
@@ -164,8 +165,8 @@ impl Engine {
         self.is_isolated() && self.0.node.as_ref().is_some_and(|node| node.cluster.is_out_of_space())
     }
 
-    /// Returns true if a running gateway has a different reconnection secret. A token that is refused here
-    /// may then be valid there.
+    /// Returns true if a running gateway has a different secret for signing reconnection tokens. A token that
+    /// is refused here may then be valid there.
     pub fn has_secret_mismatch(&self) -> bool {
         self.0.node.as_ref().is_some_and(|node| node.roster.lock().has_secret_mismatch())
     }

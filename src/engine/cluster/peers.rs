@@ -1,6 +1,7 @@
 //! Per-hub cluster tasks: detecting failed peers, notifying shards of isolation, and leaving the hub.
 //!
-//! A *peer* is another gateway of the hub. It is *absent* if the store has no connection from it.
+//! A *peer* is another gateway of the hub. It is *absent* if NATS has no connection from it. A *probe* is a
+//! request, sent through NATS, that a running gateway answers.
 
 use std::time::Duration;
 
@@ -31,7 +32,7 @@ struct Peers {
     /// For each shard that waits for another gateway to release a session (R7): the gateway that it has
     /// waited for longest, and the offset at which that wait started.
     awaited_releases: Vec<(BootId, Offset)>,
-    /// The hub's session counts by holder.
+    /// The numbers of sessions that are held by this gateway, by others and by nobody.
     ownership: HolderCounts,
 }
 
@@ -73,9 +74,10 @@ impl Engine {
     /// Waits while other gateways hold sessions of a hub, and some peer is absent but not declared gone yet.
     /// Gives up after `ABSENT_PEERS_TIMEOUT`.
     ///
-    /// The log may have lost its newest records since that peer ran. Such a loss is detected when a client
-    /// acknowledges a sequence id above those assigned by the time its gateway was declared gone (R12).
-    /// Messages published before that declaration would reuse the lost ids, and so hide the loss.
+    /// This keeps a rollback detectable (R12). When a peer is declared gone, the log shows the last sequence
+    /// id of each of its sessions. A client that later acknowledges a higher id proves that records were
+    /// lost. If this gateway accepted publishes before the declaration, they would reuse the lost ids and
+    /// hide the loss.
     pub(in crate::engine) async fn wait_for_absent_peers(&self, hub: &HubHandle) {
         let Some(node) = &self.0.node else { return };
         let wait = async {
@@ -114,7 +116,7 @@ impl Engine {
 
 impl HubHandle {
     /// Appends the record that declares this boot gone, and waits for the shards to end, which they do on
-    /// reading it back. The shards must be drained first.
+    /// reading it back. The shards must have finished their pending requests first.
     pub(in crate::engine) async fn leave(&self, boot: BootId) {
         self.declare_gone(boot).await;
         join_all(self.0.shards.iter().map(|shard| shard.closed())).await;

@@ -10,8 +10,8 @@ use crate::engine::{Throughput, ThroughputMeter};
 
 /// A gateway is reported as silent after this many milliseconds without a heartbeat.
 const SILENT_AFTER_MS: u64 = 4 * HEARTBEAT_INTERVAL_MS;
-/// The fingerprint of a gateway's reconnection secret is compared with the others' for this many milliseconds
-/// after its last heartbeat, as measured by `Roster::listened_ms`.
+/// A gateway counts in `Roster::has_secret_mismatch` for this many milliseconds after its last heartbeat, as
+/// measured by `Roster::listened_ms`.
 const FINGERPRINT_TTL_MS: u64 = 15 * HEARTBEAT_INTERVAL_MS;
 /// A gateway's feature level and rules count in `Roster::common_level_and_rules` for this many milliseconds
 /// after its last heartbeat, as measured by `Roster::listened_ms`. That is also the time after which a silent
@@ -53,6 +53,7 @@ struct RosterEntry {
     /// The highest feature level that the gateway allows.
     level: u8,
     status: NodeStatus,
+    /// Computes `throughput` from the message totals in successive heartbeats.
     meter: ThroughputMeter,
     throughput: Throughput,
 }
@@ -76,7 +77,8 @@ impl Roster {
         entry.throughput = entry.meter.update(sent_at, entry.status.messages_in, entry.status.messages_out);
     }
 
-    /// Returns true if recent heartbeats show more than one reconnection secret.
+    /// Returns true if the gateways sign reconnection tokens with different secrets. Each heartbeat carries a
+    /// fingerprint of its sender's secret.
     pub(super) fn has_secret_mismatch(&self) -> bool {
         let recent =
             self.nodes.values().filter(|entry| self.listened_ms < entry.listened_ms + FINGERPRINT_TTL_MS);

@@ -1,5 +1,5 @@
-//! Log compaction: writes checkpoints, and trims a hub's log as far as its sessions allow. In a checkpoint
-//! *round*, every shard saves its changes, and the hub-wide state is saved last.
+//! Log compaction: writes checkpoints, and trims a hub's log up to the oldest record that is still needed. In
+//! a checkpoint *round*, every shard saves its changes, and the hub-wide state is saved last.
 //!
 //! An in-memory log needs no checkpoints. Everything that all shards have read can be trimmed, because
 //! sessions hold the messages that they still need.
@@ -38,6 +38,7 @@ pub(super) struct Compactor {
     write_failure_throttle: LogThrottle,
     trim_failure_throttle: LogThrottle,
     counters: Arc<Counters>,
+    /// Tracks whether the gateway's storage is full.
     storage: Arc<StorageMonitor>,
 }
 
@@ -56,8 +57,8 @@ struct TrimState {
     pending: Option<Offset>,
     /// The highest trim offset requested so far.
     highest_requested: Option<Offset>,
-    /// The term in which the last checkpoint was completed. The next trim deletes the checkpoints of earlier
-    /// terms.
+    /// The term (the offset from which a gateway leads the hub) in which the last checkpoint was completed.
+    /// The next trim deletes the checkpoints of earlier terms.
     term: Offset,
 }
 
@@ -93,7 +94,8 @@ impl Compactor {
         compactor
     }
 
-    /// Sets the storage pressure, which decides how early the log is trimmed.
+    /// Sets the storage pressure, which says how short of space the store is. Under pressure, checkpoint
+    /// rounds start sooner, so that the log is trimmed sooner.
     fn set_pressure(&self, pressure: StoragePressure) {
         if let Strategy::Checkpointed(checkpointer) = &self.strategy
             && checkpointer.set_pressure(pressure)
@@ -117,8 +119,8 @@ impl Compactor {
     /// iteration of the shard task's loop.
     pub(super) fn step(self: &Arc<Self>, shard: &Shard) -> CheckpointStep {
         match &self.strategy {
-            // Write no checkpoints before this boot's start record has taken effect, when the hub's clock may
-            // not have started yet, or after the boot is gone.
+            // A shard is live from when this boot's start record takes effect until the boot is gone. Before
+            // that, the hub's clock may not have started. Afterwards, the boot must not write.
             Strategy::Checkpointed(_) if !shard.is_live() => CheckpointStep::Idle,
             Strategy::Checkpointed(checkpointer) => {
                 let was_in_round = checkpointer.is_in_round();
@@ -141,9 +143,9 @@ impl Compactor {
         }
     }
 
-    /// Writes the checkpoint changes of a step, and trims the log if that is now possible. A failure is
-    /// logged. A lack of space is also reported to the storage monitor, and a fatal store error ends the
-    /// process.
+    /// Writes the checkpoint changes that `step` produced for the shard with index `shard`, and trims the log
+    /// if that is now possible. A failure is logged. A lack of space also triggers early trims, and a fatal
+    /// store error ends the process.
     pub(super) async fn write_checkpoint(
         self: Arc<Self>,
         shard: u16,

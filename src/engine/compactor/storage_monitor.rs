@@ -1,7 +1,9 @@
 //! Detects that storage is full, reports it, and makes the hubs trim their logs early.
 //!
 //! Full storage is detected from writes that were refused for lack of space, and from
-//! [`Store::check_space`](crate::store::Store::check_space).
+//! [`Store::check_space`](crate::store::Store::check_space). The hubs are told the *storage pressure*:
+//! normal, low on space, or full. Under pressure, a hub's compactor writes checkpoints and trims its log
+//! sooner.
 
 use std::ptr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,8 +22,8 @@ use crate::store::{StoreError, StoreErrorCause};
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Storage is reported as full for this long after it was last found full, so that the state does not flap.
 const FULL_REPORT_PERIOD: Duration = Duration::from_secs(5);
-/// Hubs trim early for this long after storage was last found full. It is long enough for a shared log to
-/// complete two checkpoint rounds.
+/// Hubs trim early for this long after storage was last found full. It is long enough for a hub in a cluster
+/// to write two complete checkpoints.
 const EARLY_TRIM_PERIOD: Duration = Duration::from_secs(25);
 
 /// Tracks whether a gateway's storage is full. Shared by all its hubs.
@@ -47,7 +49,7 @@ struct RegisteredHub {
 }
 
 impl StorageMonitor {
-    /// Passes storage pressure on to a hub for as long as the hub is open.
+    /// Registers a hub's compactor, which is then told the storage pressure for as long as the hub is open.
     pub(super) fn register(&self, compactor: &Arc<Compactor>) {
         let mut state = self.state.lock();
         if is_ongoing(state.trim_early_until) {

@@ -15,13 +15,16 @@ use crate::engine::HubClock;
 use crate::engine::shard::{AttachReply, Inbox, ShardMessage};
 use crate::engine::stats::SocketCountGuard;
 
-/// An attached socket. Dropping it without [`AttachedSocket::close`] counts as a lost socket.
+/// A socket's handle to its session. Dropping it without [`AttachedSocket::close`] tells the session that the
+/// connection was lost.
 pub struct AttachedSocket {
     attachment: Attachment,
+    /// The channel to the task of the session's shard.
     shard: Inbox,
     clock: HubClock,
     user_id: Option<UserId>,
     is_closed: bool,
+    /// Counts this socket in the hub's statistics.
     _count_guard: SocketCountGuard,
 }
 
@@ -45,12 +48,13 @@ impl AttachedSocket {
         &self.attachment
     }
 
-    /// Returns the hub's clock, which must be used when transmitting from the outbox.
+    /// Returns the hub's clock, against which the time-to-live of the messages in the outbox must be checked.
     pub fn clock(&self) -> &HubClock {
         &self.clock
     }
 
-    /// Sends requests to the shard, in order. They count against the socket's limits until they are resolved.
+    /// Sends requests to the shard, in order. They count against the socket's limits on pending requests
+    /// until their outcome is known.
     pub fn submit(&self, requests: Vec<Request>) -> impl Future<Output = ()> {
         // Send outside the async block, so that the future does not have to store the requests.
         let pending_send = self.send(ShardMessage::Input(submit(&self.attachment, requests)));
@@ -61,7 +65,8 @@ impl AttachedSocket {
         }
     }
 
-    /// Tells the shard that the client has answered a ping of the retry guard.
+    /// Tells the shard that the client has answered `ping`. The retry guard takes this as proof that the
+    /// client has received the acks that were sent before the ping.
     pub async fn submit_pong(&self, ping: Ping) {
         if let Some(pending_send) = self.send(ShardMessage::Input(Input::Pong(self.attachment.session, ping)))
         {
@@ -88,9 +93,9 @@ impl AttachedSocket {
         let _ = self.shard.send(ShardMessage::Input(self.closed_input(end))).await;
     }
 
-    /// Sends a message to the shard. If the inbox is full, returns a future that finishes the send; it is
-    /// boxed because this is rare and would enlarge every socket's task. A closed inbox is ignored, because a
-    /// shard's sockets end with it.
+    /// Sends a message to the shard. If the inbox is full, returns a future that finishes the send. The
+    /// future is rarely needed, and is boxed to keep every socket's task small. A closed inbox is ignored,
+    /// because a shard's sockets end with it.
     fn send(&self, message: ShardMessage) -> Option<BoxFuture<'_, ()>> {
         match self.shard.try_send(message) {
             Ok(()) | Err(TrySendError::Closed(_)) => None,

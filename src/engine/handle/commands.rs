@@ -18,8 +18,8 @@ use super::{HubHandle, request};
 use crate::engine::shard::{Inbox, ShardMessage};
 use crate::traces::SpanIds;
 
-/// A command is costly, and runs one at a time with other costly commands, if its filter evaluates more than
-/// this many values per session.
+/// A command is *costly* if its filter, the expression that selects its sessions, evaluates more than this
+/// many values per session. Costly commands run one at a time.
 pub(crate) const CHEAP_FILTER_COST_MAX: usize = 8;
 /// A command is costly if it names more than this many groups.
 pub(crate) const CHEAP_GROUPS_MAX: usize = 100;
@@ -33,8 +33,8 @@ pub enum CommandTarget {
 }
 
 impl CommandTarget {
-    /// Executes an application command; see [`HubHandle::execute_as`]. `producer` is the `NAME@POSITION` that
-    /// the request presents.
+    /// Executes an application command; see [`HubHandle::execute_as`]. `producer` is the producer that the
+    /// request claims to come from, with its producer epoch, as the text `NAME@POSITION`.
     ///
     /// # Errors
     /// Fails if the command is refused or can't be stored.
@@ -89,8 +89,8 @@ impl HubHandle {
         self.execute_as(None, action, idempotency_key).await
     }
 
-    /// Like [`HubHandle::execute`]. A send or a transaction takes effect only if `producer` is `None`, or is
-    /// its producer's current epoch.
+    /// Like [`HubHandle::execute`]. If `producer` is given, a send or a transaction takes effect only if that
+    /// producer epoch is still the current one.
     ///
     /// # Errors
     /// Fails if the command is refused or can't be stored.
@@ -149,7 +149,8 @@ impl HubHandle {
                 // which must get the original response, and only the shard can detect duplicates.
                 Ok(Some(refusal)) => Action::Refuse(refusal),
                 Err(error) => {
-                    // Limits must not fail a duplicate: the original request may have used up the capacity.
+                    // Let a duplicate through despite the error. The limit may be reached only because the
+                    // original request was executed.
                     self.remembers_request(idempotency_key.ok_or(error)?)
                         .await?
                         .then_some(action)
@@ -227,7 +228,9 @@ impl HubHandle {
         Ok(())
     }
 
-    /// Runs the checks of an `Add` command that need all shards. Returns the refusal, if any.
+    /// Runs the checks that need all shards for an `Add` command, which adds sessions to groups. Returns a
+    /// refusal if the user has no session, or if a session would be in too many groups. Fails if the command
+    /// would create too many memberships, memory is short, or the hub is unavailable.
     async fn check_add(
         &self,
         selection: &Selection,
@@ -265,8 +268,9 @@ impl HubHandle {
             return self.shard_of(connection_id);
         }
         let shard_index = |key: &IdempotencyKey| {
-            // A strict key forbids using its request id for a different request. Route by that id, so that
-            // one shard sees both requests and can refuse the second.
+            // A key has the caller's request id and a fingerprint of the request. If the key is strict,
+            // reusing the id for a different request is an error. Route by the id then, so that one shard
+            // sees both requests and can refuse the second.
             let hash = if key.is_strict { key.digest.id } else { key.digest.fingerprint };
             (hash % self.0.shards.len() as u128) as usize
         };

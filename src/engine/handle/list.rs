@@ -9,10 +9,9 @@ use oncewire_protocol::wire::{ConnectionId, GroupName};
 
 use super::HubHandle;
 
-/// The pause in a scan. It follows a page if the shard has more rows, or once the rows read since the
-/// previous pause would fill a page.
+/// The length of a pause in a scan.
 const PAGE_PAUSE: Duration = Duration::from_millis(1);
-/// For pacing, each shard query counts as at least this many rows.
+/// Each page counts as at least this many rows, so that a scan of many small hubs also pauses.
 const QUERY_ROWS_MIN: usize = 32;
 
 /// Throttles one scan, which may cover many hubs.
@@ -22,6 +21,8 @@ pub struct ScanThrottle {
 }
 
 impl ScanThrottle {
+    /// Pauses if the shard has more rows after `page`, or if a full page's worth of rows has been read since
+    /// the last pause.
     async fn pause_after<Row, Name>(&mut self, page: &Page<Row, Name>) {
         self.rows_since_pause += page.rows.len().max(QUERY_ROWS_MIN);
         if page.next_cursor.is_some() || self.rows_since_pause >= LIST_PAGE_MAX {

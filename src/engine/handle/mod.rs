@@ -23,8 +23,8 @@ use super::stats::LiveCounts;
 use super::{CommandError, HubClock, NewSession, Principal};
 use crate::store::Log;
 
-/// The number of times that a new session tries to evict an older one of its user. Concurrent new sessions
-/// compete for the freed slots.
+/// The number of times that a new session tries to evict an older one of its user. One attempt may not be
+/// enough, because another new session of the user can take the freed place.
 const SESSION_EVICTION_ATTEMPTS_MAX: usize = 5;
 /// The pause after an attempt that found no session to evict. A web page that reloads may connect before the
 /// loss of its old socket is known here.
@@ -48,8 +48,8 @@ pub(super) struct HubState {
     pub shards: Vec<Inbox>,
     /// The next `OpenId` or `CommandId`, which matches a shard's reply to its request.
     pub next_id: AtomicU64,
-    /// The highest log offset that the application may have seen acknowledged. Queries wait until it is
-    /// applied.
+    /// The highest offset of a record whose command may have been acknowledged to the application. Queries
+    /// wait until it is applied, so that they see the command's effect.
     pub acked_offset: AtomicU64,
     /// Held while a command that is costly to apply, such as one with a large filter, is in flight. Such
     /// commands therefore run one at a time (R15).
@@ -169,9 +169,9 @@ impl HubHandle {
         false
     }
 
-    /// Returns the principals of all sessions. Returns `None` if a shard has ended or has more sessions than
-    /// one listing page holds, or if a session has no user: its principal is the client's address, which is
-    /// not stored.
+    /// Returns the principals of all sessions. Returns `None` if a shard has ended or has more than
+    /// `LIST_PAGE_MAX` sessions. Also returns `None` if a session has no user, because its principal is then
+    /// the client's address, which is not stored.
     pub(super) async fn principals(&self) -> Option<Vec<Principal>> {
         let shard_principals = |shard: &Shard| -> Option<Vec<_>> {
             let page = shard.list_sessions(None, None);
@@ -221,6 +221,7 @@ impl HubHandle {
         request(shard, message).await
     }
 
+    /// Sends a message to every shard, and waits for all replies.
     async fn request_all<T>(
         &self,
         message: fn(oneshot::Sender<T>) -> ShardMessage,

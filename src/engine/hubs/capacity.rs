@@ -2,6 +2,9 @@
 //!
 //! There are two limits: `hubs_max`, on the hubs that exist, and one on the hubs that are open, which is
 //! derived from memory and file descriptors. Hubs are evicted only for the second, and never in a cluster.
+//!
+//! Both limits are shared fairly. A hub is *charged* to the principals that use it, and a principal with many
+//! hubs must leave some capacity free for the others.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -74,9 +77,9 @@ impl Engine {
         self.0.hubs.lock().open.descriptors()
     }
 
-    /// Checks that `principal` may open a hub, and closes another hub if capacity is needed and the principal
-    /// is entitled to it. Returns the number of file descriptors that opening the requested hub will take,
-    /// which is 0 if it is already open.
+    /// Checks that `principal` may open a hub, and closes another hub if there is no room for it. Only an
+    /// empty hub, or one whose principals have more hubs than this one, is closed. Returns the number of file
+    /// descriptors that opening the requested hub will take, which is 0 if it is already open.
     ///
     /// # Errors
     /// [`HubUnavailable::TooMany`] if the remaining capacity is reserved for principals with fewer hubs, or
@@ -115,17 +118,17 @@ impl Engine {
         let Some(max) = max else { return Ok(()) };
         let free = max.saturating_sub(hubs.entries.len());
         let created_count = || hubs.entries.values().filter(|entry| entry.creator == Some(principal)).count();
-        // At `hubs_max`, there is no capacity left to share fairly. Leave the decision to `check_limit` and
-        // the store, because another gateway of a cluster may have created this hub already.
+        // With nothing free, skip the fairness check and leave the decision to `check_limit` and the store.
+        // In a cluster, another gateway may have created this hub already, so that it needs no new capacity.
         let is_allowed = free == 0
             || is_within_fair_share(hubs.entries.len(), free)
             || is_within_fair_share(created_count(), free);
         if is_allowed { hubs.check_limit() } else { Err(HubUnavailable::TooMany(max)) }
     }
 
-    /// Waits for capacity to open a stored hub that no client is opening, such as at startup, and counts it
-    /// as open. If no other hub can be closed, the hub is opened beyond the limit if it `may_have_sessions`,
-    /// and is refused otherwise.
+    /// Waits until a stored hub fits under the limit on open hubs, and counts it as open. This is for starts
+    /// that no client has asked for, such as at startup. If no other hub can be closed, it fails, unless
+    /// `may_have_sessions` is true. The hub is then opened beyond the limit.
     pub(super) async fn wait_for_capacity(
         &self,
         name: &HubName,
@@ -156,13 +159,13 @@ impl Engine {
                     None => return Err(HubUnavailable::TooMany(hubs.open.max())),
                 }
             };
-            // The transition logs its own errors.
+            // The task that starts or closes the other hub logs its own errors.
             let _ = transition.await;
         }
     }
 
-    /// Starts to close a hub so that `principal` can open one. Returns `None` if no hub may be closed, which
-    /// is always so in a cluster and during shutdown.
+    /// Starts to close a hub so that `principal` can open one, and returns a future for the outcome. Returns
+    /// `None` if no hub may be closed, which is always so in a cluster and during shutdown.
     fn start_eviction(&self, hubs: &mut HubRegistry, principal: Option<Principal>) -> Option<Transition> {
         if hubs.is_shutting_down || self.0.node.is_some() {
             return None;
@@ -188,9 +191,9 @@ impl Engine {
         Some(self.spawn_transition(&name, entry, |engine, name| engine.evict_hub(name, handle, !is_empty)))
     }
 
-    /// Ends the sessions of a hub that has no other handle, and closes it without the usual idle period. A
-    /// hub with an in-memory log is removed instead. The hub stays open if it does not become empty in time,
-    /// or if its log is in memory and has producers or unexpired message ids.
+    /// Ends a hub's sessions and closes it at once. `hub` must be its only handle, so that no request is
+    /// using it. A hub with an in-memory log is removed instead. The hub stays open if it does not become
+    /// empty in time, or if its log is in memory and has producers or unexpired message ids.
     async fn evict_hub(
         self,
         name: HubName,

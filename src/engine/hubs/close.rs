@@ -1,5 +1,8 @@
 //! Closes hubs that are idle and empty, and removes hubs that have long been unused. Closing stops a hub's
 //! shards and keeps its log; removing deletes the log.
+//!
+//! A hub has *lasting state* if it has producers or unexpired message ids. Such a hub is never removed. A
+//! *transition* is the task that starts, closes or removes a hub. Lookups of the hub wait for it.
 
 use std::time::{Duration, Instant};
 
@@ -22,8 +25,8 @@ pub struct HubRetention {
     /// The idle time after which a hub without sessions is closed. A hub with an in-memory log stays open
     /// until it is removed.
     pub close_after: Duration,
-    /// The idle time after which a hub without sessions is removed. If the hub's idempotency window is
-    /// longer, the hub is kept for that window, so that duplicate requests are still recognized. A hub with
+    /// The idle time after which a hub without sessions is removed. The hub is kept longer if its
+    /// *idempotency window*, the time for which it recognizes duplicate requests, is longer. A hub with
     /// producers or unexpired message ids is not removed.
     pub remove_after: Duration,
 }
@@ -58,8 +61,8 @@ impl Engine {
                     break;
                 }
                 let idle_time = entry.last_used_at.elapsed();
-                // Message ids expire, so clear the flag of a running hub. The next attempt to evict or close
-                // the hub checks again.
+                // A running hub's message ids may have expired since `has_lasting_state` was set, so clear
+                // it. The next attempt to evict or close the hub checks again.
                 entry.has_lasting_state &= entry.live_handle().is_none();
                 match &entry.phase {
                     // An in-memory log is dropped with its shards, so its hub stays open until it is due for
@@ -131,8 +134,8 @@ impl Engine {
         self.close_empty_hub(name, handle, should_remove).await
     }
 
-    /// Finds out and records whether a hub has *lasting state*: producers or unexpired message ids. Assumes
-    /// so if its shards have ended.
+    /// Returns true if a hub has lasting state, and stores the result in its registry entry. Returns true as
+    /// well if its shards have ended and can't be asked.
     pub(super) async fn check_lasting_state(&self, name: &HubName, handle: &HubHandle) -> bool {
         let now = handle.0.clock.now();
         let query = handle.query_shard(&handle.0.shards[0], move |shard| shard.has_lasting_state(now));

@@ -15,8 +15,8 @@ impl Engine {
     /// unreadable.
     pub fn damaged_hubs(&self) -> Vec<HubName> {
         // A single gateway counts every failure except a full store as damage, but a cluster counts only
-        // permanent failures. Otherwise a NATS stream that briefly has no leader would take all gateways out
-        // of the load balancer at once.
+        // permanent failures. Damaged hubs affect the health check, so a brief NATS outage could otherwise
+        // take all gateways out of the load balancer at once.
         self.failed_hubs(|error| (self.0.node.is_none() && !error.is_storage_full()) || error.is_permanent())
     }
 
@@ -41,8 +41,8 @@ impl Engine {
     }
 
     /// Takes a running hub out of service. `loss` is the error that shows that its log has lost history, and
-    /// `counts` identifies the run of the hub that got the error. Does nothing if the hub has been restarted
-    /// since.
+    /// `counts` are the statistics of the hub when it got the error. Each start creates new statistics, so if
+    /// the hub now has others, it has been restarted since, and nothing is done.
     pub(in crate::engine) async fn mark_hub_lost(
         &self,
         name: &HubName,

@@ -32,16 +32,19 @@ struct StartingHub {
     counts: Arc<LiveCounts>,
     /// Each shard replies with its session count once this boot's start record has taken effect.
     live_replies: ShardReplies<usize>,
-    /// The end of the log as this gateway has seen it, for the next `NodeStarted` record. It advances when
-    /// the fold ignores such a record as stale, and another must be appended.
+    /// The end of the log as this gateway has seen it. A `NodeStarted` record carries it as `observed_end`.
+    /// If the fold ignores that record as out of date, this offset advances, and another record must be
+    /// appended.
     seen_offset: watch::Receiver<Offset>,
 }
 
 impl Engine {
     /// Launches a hub. Also returns the time since which it has been empty, if known. `boot` identifies this
-    /// start in the hub's log. In a cluster, it also spawns the tasks that detect failures of the hub's other
-    /// gateways and this gateway's isolation, and waits for gateways that are no longer connected to the
-    /// store to be declared gone. The hub has its level and rules when this returns.
+    /// start in the hub's log. The hub has its feature level and rules when this returns.
+    ///
+    /// In a cluster, it also spawns the tasks that watch for failed gateways and for this gateway's
+    /// isolation. If another gateway has lost its connection to NATS, it waits for that gateway to be
+    /// declared gone.
     pub(super) async fn launch_hub(
         &self,
         name: &HubName,
@@ -149,8 +152,9 @@ impl Engine {
         let budget = &budget.for_hub(HubId::of(name));
         let RestoredHub { shards, checkpointer, applied } =
             restore(&**log, &shard_config(config, name), shard_count, boot, budget, limits).await?;
-        // Without a checkpoint, read a persistent log from offset 0. If its checkpoints or oldest records
-        // were lost, the read then fails with `Trimmed` instead of folding from the middle.
+        // Without a checkpoint, read a persistent log from offset 0, not from its oldest remaining record. If
+        // the log was trimmed and its checkpoints are lost, the read then fails instead of building an
+        // incomplete state.
         let first = if log.is_persistent() { Offset(0) } else { log.bounds().await?.first };
         let end = log.fetch_end().await?;
         let from = applied.map_or(first, |applied| Offset(applied.0 + 1));
@@ -171,8 +175,8 @@ impl Engine {
     /// Appends `NodeStarted` records until one takes effect. Returns each shard's session count. Once the
     /// first record is stored, a store error other than lost history is fatal to the process.
     ///
-    /// At most one of the records can take effect: the `observed_end` of each is from before this boot
-    /// joined, and the fold ignores a record if its node has joined since that offset.
+    /// The fold ignores such a record if a gateway of the same name has joined or been declared gone since
+    /// the record's `observed_end`. So once one record has taken effect, the others are ignored.
     async fn join_shared_log(
         &self,
         log: &dyn Log,

@@ -36,8 +36,9 @@ impl Engine {
         self.find_hub(name, LookupMode::CreateOrStart).await?.ok_or(HubUnavailable::Starting)
     }
 
-    /// Like [`Engine::get_or_create_hub`], and charges the hub to `principal`. Call `ensure_hub_capacity`
-    /// just before.
+    /// Like [`Engine::get_or_create_hub`], and *charges* the hub to `principal`: it counts towards that
+    /// principal's share of the limits on hubs. Call `ensure_hub_capacity` just before, which checks that
+    /// share.
     ///
     /// # Errors
     /// See [`Engine::get_or_create_hub`].
@@ -51,8 +52,8 @@ impl Engine {
         self.lookup(name, LookupMode::CreateOrStart)?;
         self.charge_hub(name, principal);
         let handle = self.get_or_create_hub(name).await?;
-        // Charge it again: if the hub was closing during the first charge, the close erased that charge. It
-        // can't be closed again while the handle exists.
+        // Charge it again: if the hub was closing during the first charge, the close erased that charge. The
+        // hub can't be closed again while `handle` exists.
         self.charge_hub(name, principal);
         Ok(handle)
     }
@@ -196,7 +197,7 @@ impl Engine {
     /// Waits for any start or close in progress, and returns the hub if it is then running.
     pub(super) async fn live_hub_after_transition(&self, name: &HubName) -> Option<HubHandle> {
         if let Ok(LookupResult::Busy(transition)) = self.lookup(name, LookupMode::SkipClosed) {
-            // The transition logs its own errors.
+            // The task that starts or closes the hub logs its own errors.
             let _ = transition.await;
         }
         self.try_get_hub(name).ok().flatten()

@@ -63,7 +63,8 @@ pub(super) struct HubRegistry {
     open: OpenHubs,
     /// The limit on `entries`.
     hubs_max: usize,
-    /// Queues the hubs that wait for capacity and that no client is opening.
+    /// Held by a hub while it waits to fit under the limit on open hubs, so that such hubs take turns. Used
+    /// only for starts that no client has asked for, such as at startup.
     start_queue: Arc<tokio::sync::Mutex<()>>,
     /// Limits the number of hubs that one principal starts at a time.
     start_permits: StartPermits,
@@ -120,8 +121,8 @@ impl HubRegistry {
         })
     }
 
-    /// Returns the transition of any open hub that is busy. When it completes, there may be capacity, or a
-    /// hub that can be closed.
+    /// Picks any open hub that is busy, and returns the future that completes when it no longer is. There may
+    /// then be room for another hub, or a hub that can be closed.
     fn any_transition(&self) -> Option<Transition> {
         self.open.names().find_map(|name| self.entries.get(name)?.transition())
     }
@@ -141,13 +142,14 @@ struct Entry {
     last_used_at: Instant,
     /// The last time that the hub was reopened to trim its log.
     reopened_at: Option<Instant>,
-    /// True until the hub is known to be in the store. Such a hub is unregistered if its start fails
+    /// True until the hub is known to be in the store. A new hub is unregistered if its start fails
     /// transiently.
     is_new: bool,
+    /// The statistics that are kept while the hub is closed.
     totals: Arc<HubTotals>,
     /// The error that keeps the hub out of service, if any. Any sessions that it has are then unavailable.
     failure: Option<HubUnavailable>,
-    /// The hub's level and rules, once it has been started.
+    /// The hub's feature level and rules, once it has been started.
     rules: Option<ObservedRules>,
     /// True if the hub had lasting state at the last attempt to close it.
     has_lasting_state: bool,
@@ -190,7 +192,8 @@ impl Engine {
     }
 
     /// Sets the phase of a hub that was busy. Unless the hub stays live, it stops counting as open, and its
-    /// next start gets a new boot id. If it is closed although due for removal, its idle time restarts.
+    /// next start gets a new boot id. If the hub was due for removal but is only closed, its idle time
+    /// restarts, which postpones the next attempt.
     fn set_phase(&self, name: &HubName, phase: Phase) {
         let hubs = &mut *self.0.hubs.lock();
         if let Some(entry) = hubs.entries.get_mut(name) {
@@ -205,8 +208,8 @@ impl Engine {
         }
     }
 
-    /// Stops starting hubs, and drains each hub once any start or close in progress has finished. Hubs drain
-    /// concurrently.
+    /// Prevents further starts, and lets all hubs finish their pending requests, concurrently. For a busy
+    /// hub, first waits until its start or close has finished.
     pub(super) async fn drain_hubs(&self) {
         let names: Vec<_> = {
             let mut hubs = self.0.hubs.lock();

@@ -2,10 +2,12 @@
 //! limit.
 //!
 //! Each open hub takes one *slot*, and is *charged* to the principals that use it, which are said to *hold*
-//! it. A principal may open a hub if the number of free slots is more than an eighth of the hubs that it
-//! holds ([`is_within_fair_share`]). So one principal can use eight ninths of the limit, and others usually
-//! find a slot without waiting. Otherwise a hub has to close first: an empty one, or one whose principals all
-//! hold more hubs than the requesting principal would.
+//! it. A principal may take a free slot only if the free slots outnumber an eighth of the hubs that it holds
+//! ([`is_within_fair_share`]). So one principal can use eight ninths of the limit, and others usually find a
+//! slot without waiting.
+//!
+//! If a principal may not take a free slot, a hub has to close first: an empty one, or one whose principals
+//! all hold more hubs than the requesting principal would.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -47,6 +49,7 @@ pub(super) struct OpenHubs {
     descriptors_per_hub: usize,
     /// The principals that use each hub, or `None` for a hub that is charged to nobody.
     principals: HashMap<HubName, Option<Vec<Principal>>>,
+    /// The number of hubs that each principal holds.
     hubs_per_principal: HashMap<Principal, usize>,
 }
 
@@ -59,7 +62,7 @@ pub(super) struct EvictionCandidate {
 
 impl OpenHubs {
     /// Derives the limit on open hubs from file descriptors and memory. Hubs may take two thirds of the
-    /// available descriptors, so that their sockets fit too.
+    /// available descriptors, which leaves the rest for sockets.
     pub(super) fn new(config: &Config, descriptors_max: Option<u64>) -> Self {
         let descriptors_per_hub = if config.store == Store::Disk { DISK_HUB_DESCRIPTORS } else { 0 };
         let saturating_usize = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);

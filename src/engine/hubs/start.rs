@@ -15,7 +15,7 @@ use crate::store::StoreError;
 /// The advice that is logged for a hub that can't start because it is damaged.
 const DAMAGED_HUB_ADVICE: &str = "check it with `oncewire log verify`. Then restore it from a backup, or empty \
                                   it with `oncewire log new-epoch --hub NAME`";
-/// The most closed hubs that one storage check reopens to trim their logs.
+/// The maximum number of hubs that one call of `reopen_hubs_to_trim` starts.
 const REOPENED_HUBS_MAX: usize = 8;
 /// The delay before retrying a stored hub whose start failed with a transient error.
 const START_RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -86,7 +86,7 @@ impl Engine {
     }
 
     /// Starts some hubs that are closed or had no space to start, because only an open hub can trim its log.
-    /// A closed hub is not reopened again unless it has been used since.
+    /// A hub that was reopened for this before is skipped, unless it has been used since.
     pub(in crate::engine) fn reopen_hubs_to_trim(&self) {
         let mut hubs = self.0.hubs.lock();
         if hubs.is_shutting_down {
@@ -115,9 +115,10 @@ impl Engine {
         self.start_hub(name, is_used).await
     }
 
-    /// Waits for capacity, starts a hub, charges it to its sessions' principals and records the outcome in
-    /// its entry. A new hub that fails with a temporary error is removed from the registry. A failure that
-    /// affects more than this hub is also raised as fatal.
+    /// Waits until the limit on open hubs has room, starts a hub, and records the outcome in its registry
+    /// entry. The hub counts towards the share of that limit of each principal that has a session in it. A
+    /// new hub that fails with a temporary error is removed from the registry. A failure that affects more
+    /// than this hub is also raised as fatal.
     async fn start_hub(self, name: HubName, is_used: bool) -> Result<(), HubUnavailable> {
         self.wait_for_capacity(&name, true).await?;
         let boot = self.0.hubs.lock().entries.get(&name).ok_or(HubUnavailable::Starting)?.boot;
@@ -193,8 +194,8 @@ impl Entry {
     }
 }
 
-/// Converts `since`, a time on the engine's clock, to an `Instant`. `now` is that clock's current time, and
-/// is used if `since` is `None`.
+/// Converts `since`, a time on the hub's clock, to an `Instant`. `now` is that clock's current time, and is
+/// used if `since` is `None`.
 fn to_instant(now: Time, since: Option<Time>) -> Instant {
     let elapsed = Duration::from_millis(since.map_or(0, |since| now.0.saturating_sub(since.0)));
     let instant_now = Instant::now();

@@ -1,8 +1,8 @@
 //! A shard's calls to the application's event handlers, and its queue of `disconnected` notifications.
 //!
 //! Each call whose result is awaited runs in its own task, so that no handler blocks the shard. A failed
-//! notification moves to the back of the queue, so that it does not block others, and the whole queue backs
-//! off.
+//! notification moves to the back of the queue, so that it does not block others. No further notification is
+//! then started until a delay, the *backoff*, has passed.
 
 use std::collections::{HashMap, VecDeque};
 use std::panic::AssertUnwindSafe;
@@ -46,8 +46,11 @@ pub(super) struct HandlerCalls {
 
 /// The result of a call's task.
 pub(super) enum CallResult {
+    /// The handler's response to a client's event or invocation.
     UserEvent(CallId, Result<HandlerResponse, EventError>),
+    /// The `disconnected` notification of this session needs no further attempt.
     Notified(ConnectionId),
+    /// This notification must be retried.
     NotificationFailed(Box<Disconnected>),
 }
 
@@ -81,8 +84,8 @@ impl HandlerCalls {
         }
     }
 
-    /// Returns the input that updates the shard, if the handler configuration has changed. A change also ends
-    /// the backoff.
+    /// If the handler configuration has changed, returns the input that tells the shard if the hub has a
+    /// `disconnected` handler. A change also ends the backoff.
     pub(super) fn poll_config_change(&mut self) -> Option<Input> {
         if !self.config_changes.has_changed().unwrap_or(false) {
             return None;

@@ -26,7 +26,7 @@ pub(super) struct ShardMetrics {
 pub(super) struct TimedAppend {
     started_at: Instant,
     records: usize,
-    /// The keys of its records that are traced.
+    /// The keys of those of its records that were sampled for tracing.
     sampled_keys: Vec<AppendKey>,
 }
 
@@ -35,7 +35,8 @@ impl ShardMetrics {
         Self { counters, hub, queued_records: 0 }
     }
 
-    /// Links the record that the shard just proposed for `command` to the span of its request.
+    /// Links the record that the shard has just created for `command` to the trace span of the application's
+    /// request.
     pub(super) fn on_command(&self, shard: &Shard, command: CommandId, span: Option<SpanIds>) {
         if let Some((traces, span)) = self.hub.traces.as_ref().zip(span)
             && let Some(key) = shard.last_proposed_key(command)

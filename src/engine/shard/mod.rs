@@ -87,7 +87,7 @@ pub(super) struct Query {
 /// A shard's summary of the existing log, and the gateways named in that log.
 pub(super) type ReplayedShard = (ReplaySummary, Vec<NodeCheckpoint>);
 
-/// A finished append: the driver's handle for it, its timing and its result.
+/// A finished append: the handle by which the `ShardDriver` knows it, its timing and its result.
 type AppendDone = (AppendHandle, TimedAppend, Result<(), StoreError>);
 
 /// A shard whose task has been spawned. An error during the start is sent to `folded_rx`, or to `live_rx` if
@@ -109,9 +109,10 @@ pub(super) struct HubContext {
     compactor: Arc<Compactor>,
     /// The hub's statistics.
     pub counts: Arc<LiveCounts>,
-    /// The end of the log as this boot has seen it. It becomes the `observed_end` of the next `NodeStarted`
-    /// record, with which this boot joins a shared log. If the fold ignores that record as stale, this offset
-    /// advances, which makes the starting hub append a new one.
+    /// The end of the log as this boot has seen it. This boot joins a shared log with a `NodeStarted` record,
+    /// which carries this offset. The fold ignores the record as *stale* if a gateway of the same name has
+    /// joined or been declared gone since that offset. The offset then advances, which makes the starting hub
+    /// append a new record.
     pub seen_offset: watch::Sender<Offset>,
     session_ends: SessionEndReporter,
     append_failure_throttle: LogThrottle,
@@ -137,7 +138,8 @@ impl HubContext {
     }
 }
 
-/// The task of one shard. The driver makes the decisions, and the task provides I/O and timers.
+/// The task of one shard. The protocol crate's `ShardDriver` makes the decisions, and the task provides I/O
+/// and timers.
 pub(super) struct ShardTask {
     driver: ShardDriver,
     hub: Arc<HubContext>,
@@ -148,6 +150,7 @@ pub(super) struct ShardTask {
     replay: ShardReplay,
     /// The shard's calls to the application's event handlers.
     calls: HandlerCalls,
+    /// The reloadable configuration, from which the rate limits are taken.
     config: watch::Receiver<Arc<Config>>,
     tail: Tail,
     inbox: mpsc::Receiver<ShardMessage>,
@@ -162,7 +165,9 @@ pub(super) struct ShardTask {
     reported_sessions: usize,
     /// The log throttle for `disconnected` events that are dropped because too many are pending.
     notifications_full_throttle: LogThrottle,
+    /// The appends in flight.
     appends: FuturesUnordered<BoxFuture<'static, AppendDone>>,
+    /// The reply channels of the opens and resumes that have no outcome yet.
     pending_opens: HashMap<OpenId, oneshot::Sender<Result<AttachReply, OpenError>>>,
     pending_commands: HashMap<CommandId, oneshot::Sender<CommandReply>>,
     /// Queries that wait for more of the log to be applied.
@@ -402,7 +407,7 @@ impl ShardTask {
             }
             ShardMessage::Query(query) => self.queries.push(query),
             ShardMessage::IsIdle(reply) => {
-                // Finish compaction first, because a closed hub does not trim its log.
+                // Checkpoints and trims must be finished too, because a closed hub does not trim its log.
                 let is_idle = self.driver.is_idle() && self.hub.compactor.is_idle(self.driver.shard());
                 let _ = reply.send(is_idle);
             }
@@ -417,7 +422,7 @@ impl ShardTask {
     /// Executes the driver's outputs until none are left.
     fn execute_outputs(&mut self) -> Result<(), StoreError> {
         loop {
-            // Update the count before replying to a caller that might then read it.
+            // Update the session count first: an output may reply to a caller, which may then read the count.
             self.update_session_count();
             let Some(output) = self.driver.poll_output() else { return Ok(()) };
             match output {

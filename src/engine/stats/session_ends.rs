@@ -32,7 +32,7 @@ pub struct EndedSession {
     pub reason: SessionEnd,
 }
 
-/// Recently ended sessions, by reason. Clones share the history.
+/// Recently ended sessions, newest first, keyed by the index of their reason. Clones share the history.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RecentSessionEnds(Arc<Mutex<BTreeMap<usize, VecDeque<EndedSession>>>>);
 
@@ -115,8 +115,8 @@ impl SessionEndReporter {
     }
 }
 
-/// Returns the metric label for an end reason, and the party that ended the session. `None` means that the
-/// session ended with its gateway's boot.
+/// Returns the metric label for an end reason, and the party that ended the session. A `reason` of `None`
+/// means that the session was ended by a gateway's stop or restart, or by a restore from a backup.
 fn classify_end(reason: Option<EndReason>) -> (SessionEnd, &'static str) {
     match reason {
         Some(EndReason::ClientClosed) => (SessionEnd::ClientClosed, "client"),

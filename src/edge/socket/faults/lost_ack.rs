@@ -1,4 +1,5 @@
-//! Finds the ack to drop for the `lose-next-ack` fault.
+//! Finds the ack to drop for the `lose-next-ack` fault. That fault lets the client's next publish execute,
+//! and then breaks the connection instead of sending the ack.
 //!
 //! The inbound stream is scanned for publishes that start after the fault was injected, and the outbound
 //! stream for their acks. Frame boundaries are tracked from the start of the socket, so that scanning can
@@ -25,7 +26,8 @@ const READ_BUFFER_BYTES: usize = 1024;
 #[derive(Default)]
 pub(super) struct UnackedPublishes {
     ack_ids: Vec<AckId>,
-    /// The offset and id of each error ack for these publishes in the bytes that are being written.
+    /// The error acks that the current write contains for these publishes: the byte offset of each in the
+    /// write, and its ack id. These ids have been taken out of `ack_ids`.
     error_acks: Vec<(usize, AckId)>,
 }
 
@@ -40,7 +42,7 @@ impl UnackedPublishes {
 /// Scans the client's bytes for publishes.
 pub(super) struct PublishScanner {
     boundary: BoundaryTracker,
-    /// The frame reader, created when scanning starts.
+    /// The parser for the client's frames, created when scanning starts.
     reader: Option<Box<WebSocket<InboundBuffer>>>,
     /// Set once the client has closed or violated the protocol. Later bytes are not parsed as frames.
     has_ended: bool,
@@ -56,8 +58,8 @@ impl PublishScanner {
         Self { boundary, reader: None, has_ended: false, encoding, message_bytes_max }
     }
 
-    /// Advances over the next bytes from the client. If `unacked` is given, adds to it the ack id of each
-    /// publish that these bytes complete.
+    /// Advances over the next bytes from the client. `unacked` is `Some` while the fault is pending. In that
+    /// case, adds to it the ack id of each publish that these bytes complete.
     pub(super) fn advance(&mut self, mut bytes: &[u8], unacked: Option<&mut UnackedPublishes>) {
         if self.has_ended {
             return;
@@ -96,8 +98,8 @@ impl PublishScanner {
     }
 }
 
-/// Scans the gateway's output for acks. It relies on the writer passing whole frames, and passing a frame
-/// again in full if none of it was written.
+/// Scans the gateway's output for acks. It relies on the socket's writer task to offer whole frames, and to
+/// offer a frame again in full if none of it was written.
 pub(super) struct AckScanner {
     boundary: BoundaryTracker,
     encoding: Encoding,
@@ -109,8 +111,8 @@ impl AckScanner {
     }
 
     /// Returns the number of bytes that may be written before the ack to drop, which is the first success ack
-    /// for a publish in `unacked`. Returns the length of `bytes` if they contain no such ack. Publishes with
-    /// an earlier error ack move to `unacked.error_acks`.
+    /// for a publish in `unacked`. Returns the length of `bytes` if they contain no such ack. An error ack on
+    /// the way is not dropped: its id moves to `unacked.error_acks`.
     ///
     /// # Errors
     /// Returns the ack's id if `bytes` starts with that ack.

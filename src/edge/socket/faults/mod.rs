@@ -30,6 +30,7 @@ pub enum Fault {
 
 /// The fault injector for the sockets of some hubs.
 pub struct FaultInjector {
+    /// The names of the hubs whose sockets accept faults.
     hubs: &'static [&'static str],
     /// The newest socket of each session.
     sockets: Mutex<HashMap<ConnectionId, RegisteredSocket>>,
@@ -38,6 +39,7 @@ pub struct FaultInjector {
 struct RegisteredSocket {
     /// The id of the socket's attachment, which is higher for a session's later sockets.
     attach_id: AttachId,
+    /// The socket's fault state, which its reads and writes check.
     target: Arc<FaultTarget>,
 }
 

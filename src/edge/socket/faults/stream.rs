@@ -9,8 +9,8 @@
 //! - `lose-next-ack` breaks the connection just before the ack of an executed publish, and is logged then.
 //!
 //! Each fault is logged as one event with the fields `fault`, `connection_id` and `effect`, even if the
-//! socket ends before the fault takes effect. A fault that is injected again before it is logged counts as
-//! one.
+//! socket ends before the fault takes effect. Injecting the same fault twice before it is logged produces
+//! only one event.
 
 use std::io;
 use std::pin::Pin;
@@ -88,7 +88,8 @@ struct State {
     has_ended: bool,
 }
 
-/// The progress of a `cut` fault. The next read or write carries out a requested cut.
+/// The progress of a `cut` fault. The next read or write carries out a requested cut. Dropping an ack also
+/// sets `Done`.
 #[derive(Default, Clone, Copy, PartialEq, Eq)]
 enum CutState {
     #[default]
