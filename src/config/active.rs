@@ -1,4 +1,7 @@
 //! The active configuration, and how a reload changes it.
+//!
+//! A *reload* rereads the configuration while the gateway runs. It changes only the *reloadable* keys, which
+//! are marked as such in their declarations. All other keys need a restart.
 
 use std::sync::Arc;
 
@@ -51,7 +54,8 @@ impl Config {
     /// # Errors
     /// Fails if the new values conflict with old values that only a restart can change.
     pub fn reload(&self, mut new_config: Self) -> Result<ReloadOutcome, ConfigError> {
-        // A hub without a section is compared as one with an empty section.
+        // A hub may have a `[hubs."name"]` section in only one of the two configurations. Add an empty
+        // section to the other, so that they can be compared key by key.
         let mut old_config = self.clone();
         for hub in self.hubs.keys() {
             new_config.hubs.entry(hub.clone()).or_default();
@@ -63,8 +67,9 @@ impl Config {
             config.hubs.entry(hub.clone()).or_default().copy_reloadable_keys(hub_overrides);
         }
         if self.is_key_public {
-            // With the publicly known development access key, the listeners check origins against the list
-            // that they got at startup, so a change of `allowed_origins` needs a restart.
+            // The access key is the publicly known one of `oncewire dev`. The listeners then check each
+            // request's origin against `allowed_origins` as it was at startup. So a change of that list needs
+            // a restart.
             config.allowed_origins.clone_from(&self.allowed_origins);
         }
         let merged = config.flatten()?;

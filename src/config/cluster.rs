@@ -9,12 +9,12 @@ use super::{Config, Store};
 
 /// Default for [`Config::drain_seconds`] in a cluster.
 const DEFAULT_DRAIN_SECONDS: u64 = 20;
-/// By default, a gateway that is isolated (cut off from NATS) starts to disconnect its clients this long
-/// before the shortest session retention ends, so that they can resume on another gateway. It always waits at
-/// least `ISOLATION_CLOSE_SECONDS_MIN` first.
+/// The time that the clients of an isolated gateway (one cut off from NATS) get to resume on another gateway
+/// before their sessions expire. The default for [`Config::isolation_close_seconds`] is the shortest session
+/// retention minus this time, but at least `ISOLATION_CLOSE_SECONDS_MIN`.
 const DEFAULT_FAILOVER_SECONDS: u64 = 20;
-/// Default for [`Config::hubs_max`] in a cluster. Each hub is a NATS stream with its own leader elections,
-/// and is never closed.
+/// Default for [`Config::hubs_max`] in a cluster. A cluster needs a limit, because each hub is a NATS stream
+/// with its own leader elections, and a cluster never closes a hub.
 const DEFAULT_CLUSTER_HUBS_MAX: usize = 256;
 
 impl Config {
@@ -34,7 +34,7 @@ impl Config {
     /// seconds since it became isolated.
     ///
     /// The start is [`Config::isolation_close_seconds`] or its default. The end is the longest configured
-    /// session retention, general or of a hub.
+    /// session retention, whether it is set at the top level or for one hub.
     pub fn evacuation_seconds(&self) -> (u64, u64) {
         let general_retention = self.session_retention_seconds;
         let hub_retentions = || self.hubs.values().filter_map(|hub| hub.session_retention_seconds);

@@ -39,7 +39,7 @@ pub enum ConfigError {
         /// The key and a description of the problem.
         message: String,
     },
-    /// A secret cannot be read from its source.
+    /// A secret cannot be read from the file or environment variable that its key refers to.
     #[error("{key}: {problem}")]
     Secret {
         /// The key.
@@ -56,13 +56,13 @@ pub enum ConfigError {
         /// The key.
         key: String,
     },
-    /// A reload is refused, because the new values of the reloadable keys conflict with the old values of
-    /// keys that only a restart can change.
+    /// A changed configuration cannot be applied to the running gateway. Some keys change at once and others
+    /// only at a restart, and the resulting mix of new and old values would be invalid.
     #[error("restart the gateway to change {keys}; without that change: {error}")]
     NeedsRestart {
         /// The changed keys that need a restart, separated by commas.
         keys: String,
-        /// The error that a partial reload would cause.
+        /// The reason that the mix of new and old values is invalid.
         error: Box<Self>,
     },
     /// A path in a flag or an environment variable is not valid UTF-8.
@@ -88,7 +88,7 @@ pub enum ConfigError {
         /// The largest number of entries allowed.
         maximum: u64,
     },
-    /// A public URL is not `http` or `https`, or has credentials, a query or a fragment.
+    /// An entry of `public_urls` is not `http` or `https`, or has credentials, a query or a fragment.
     #[error(
         "public_urls: each must be an http or https URL without a user, query or fragment, \
          such as https://chat.example.com/prefix"

@@ -68,8 +68,8 @@ impl Config {
         ]
     }
 
-    /// Returns the URL to advertise to clients: the first public URL, or else one built from a listener's
-    /// `scheme` and `local` address. A wildcard address becomes loopback.
+    /// Returns the URL to advertise to clients: the first of `public_urls`, or else one built from a
+    /// listener's `scheme` and `local` address. A wildcard address becomes loopback.
     pub fn endpoint(&self, scheme: Scheme, local: SocketAddr) -> String {
         match self.public_urls.first() {
             Some(url) => url.as_str().trim_end_matches('/').to_owned(),

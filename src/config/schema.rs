@@ -32,9 +32,9 @@ impl Config {
 fn adapt_for_editors(schema: &mut Schema) {
     // Formats such as `uint64` are not standard.
     schema.remove("format");
-    // Omit the default in three cases. It is null, which TOML can't express. It is a table, whose keys have
-    // their own defaults. Or the key has an example, which marks a default that is a placeholder or depends
-    // on the machine.
+    // Omit a null default, because TOML has no null. Omit the default of a table, because its keys have their
+    // own. Also omit the default of a key that has an example: such a default is a placeholder or depends on
+    // the machine.
     let is_null_or_table = schema.get("default").is_some_and(|value| value.is_null() || value.is_object());
     if is_null_or_table || schema.get("examples").is_some() {
         schema.remove("default");

@@ -35,7 +35,8 @@ pub enum ConfigWarning {
         "trusted_proxies contains every address, so any client can claim any address: list only your proxies"
     )]
     AllProxiesTrusted,
-    /// Any OIDC user can create hubs, and a cluster never removes them.
+    /// An OpenID Connect provider's client tokens are valid for any hub name. So any of its users can create
+    /// hubs by connecting to them, and a cluster never removes a hub.
     #[error(
         "oidc lets every user create hubs, and a cluster never removes them: set hubs or hubs_claim in the [[oidc]] section"
     )]
@@ -48,24 +49,27 @@ pub enum ConfigWarning {
         /// The path of the configuration key.
         key: String,
     },
-    /// The ack window is below the 1,000 ack ids that Web PubSub remembers.
+    /// `ack_window_ids`, the number of executed ack ids that a session remembers, is below Azure Web PubSub's
+    /// 1,000.
     #[error("{key} is below 1000: a request that a client retries may be executed twice")]
     ShortAckWindow {
         /// The path of the configuration key.
         key: String,
     },
-    /// The hubs' message ids can't all be kept in memory.
+    /// `message_id_messages_max` lets the hubs remember more message ids than fit in the memory allowed for
+    /// them.
     #[error(
         "message_id_messages_max allows {needed_bytes} bytes of ids in all hubs and shards, but new ids are refused at \
          {bytes_max}: lower it, or raise message_memory_bytes_max"
     )]
     MessageIdMemory {
-        /// The memory of the ids at their limits, in bytes. The general rules count as one hub.
+        /// The memory that the ids need if each hub remembers its maximum number, in bytes. All hubs that use
+        /// the top-level settings are counted as a single hub, because their number is unknown.
         needed_bytes: usize,
         /// The memory that ids may use, in bytes.
         bytes_max: usize,
     },
-    /// The demo is on, and it needs no authentication.
+    /// The demo page is on, and gives access tokens to anyone who can reach it.
     #[error(
         "demo is on: anyone who can reach this gateway gets access tokens for the demo's three hubs, and can disrupt their sockets"
     )]
@@ -76,7 +80,8 @@ pub enum ConfigWarning {
         /// The path of the configuration key.
         key: String,
     },
-    /// Abuse protection is off, so events are sent without checking that the event handler wants them.
+    /// `abuse_protection` is off for an event handler, so events are sent without first asking the handler if
+    /// it accepts them.
     #[error("{key} is off: events are sent without checking that the server accepts them")]
     NoAbuseProtection {
         /// The path of the configuration key.
@@ -155,8 +160,8 @@ impl Config {
     /// Returns true if the operator has set `tls_listen` although TLS is off.
     fn has_unused_tls_listen(&self) -> bool {
         let default_address = Self::default().tls_listen;
-        // The container image sets `default_listen` and `tls_listen` to the same IP address even if TLS is
-        // off. That is not the operator's doing, so it gets no warning.
+        // Oncewire's container image always sets `tls_listen`, to the IP address of `default_listen` with the
+        // default port. The operator did not choose that value, so it gets no warning.
         let container_address = SocketAddr::new(self.default_listen.ip(), default_address.port());
         ![default_address, container_address].contains(&self.tls_listen) && !self.is_tls_on()
     }

@@ -9,7 +9,8 @@ use serde_json::{Map, Value};
 
 use super::error::DemoError;
 
-/// An extractor for a request body that is a JSON object. `T` must deny unknown fields.
+/// An extractor for a request body that is a JSON object. `T` must have `#[serde(deny_unknown_fields)]`, so
+/// that a misspelt field is refused.
 pub(super) struct JsonBody<T>(pub T);
 
 impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {

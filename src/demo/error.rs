@@ -1,4 +1,4 @@
-//! The demo's errors and their HTTP status codes.
+//! The errors of the demo page's HTTP endpoints, and their HTTP status codes.
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
@@ -9,10 +9,11 @@ use super::{STALL_MILLISECONDS_MAX, USER_BYTES_MAX, json_response};
 /// The reason for refusing a request. The error message is sent to the client and never quotes the request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum DemoError {
-    /// The `Host` is not one of this gateway's, which may indicate DNS rebinding.
+    /// The `Host` header names neither loopback nor one of `public_urls`. This may be DNS rebinding, in which
+    /// an attacker points their own domain at the gateway's address.
     #[error("this host is neither loopback nor one of public_urls")]
     ForeignHost,
-    /// The request comes from another site, or not from a browser.
+    /// The `Origin` header names another site, or is missing because the sender is not a browser.
     #[error("the Origin header is required and must name this site")]
     ForeignOrigin,
     /// The content type is not JSON, so an HTML form on another site could have sent the request.
@@ -36,7 +37,8 @@ pub(super) enum DemoError {
     /// The duration of a *stall*, a simulated pause of a socket, is zero or too long.
     #[error("a stall must last 1 to {STALL_MILLISECONDS_MAX} milliseconds")]
     BadStall,
-    /// The request would kill the process, and no supervisor would restart it.
+    /// The request would kill the process, and no supervisor process, such as that of `oncewire dev`, would
+    /// restart it.
     #[error("no supervisor would restart this gateway; use oncewire dev")]
     NoSupervisor,
     /// Signing the access token failed.

@@ -1,4 +1,5 @@
-//! Handlers for the `/demo/` endpoints.
+//! Handlers for the `/demo/` endpoints. The demo page calls them to get access tokens, to read the gateway's
+//! status, and to inject *faults*: simulated failures of a socket or of the process.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +28,8 @@ const TOKEN_VALIDITY_SECONDS: u64 = 60 * 60;
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub(super) struct NegotiateRequest {
     user: String,
-    /// If present, selects the hub in which the retry guard is on, or the one in which it is off.
+    /// Selects one of the demo's three hubs: the one with the retry guard on if true, the one with it off if
+    /// false, and the chat hub if absent.
     retry_guard: Option<bool>,
 }
 
@@ -53,7 +55,8 @@ pub(super) async fn negotiate(
     Ok(json_response(NegotiateResponse { url: url.into(), hub, user_id: user }))
 }
 
-/// Returns a client URL, including an access token, under `base_url`.
+/// Returns a client URL, including an access token, under `base_url`, the URL at which the browser reached
+/// the page.
 ///
 /// If public URLs are configured, the gateway accepts only tokens signed for one of those URLs. So if
 /// `base_url` is another URL, such as a loopback address, the token is signed for the first public URL.

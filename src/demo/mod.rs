@@ -1,4 +1,5 @@
-//! The demo page, which shows reliable delivery under injected faults, and the HTTP endpoints that it calls.
+//! The demo page and the HTTP endpoints that it calls. The page shows that delivery stays reliable under
+//! injected *faults*: simulated failures, such as a dropped socket or a killed process.
 //!
 //! The demo is for development only and is off by default, because anyone who can reach the page gets access
 //! tokens for [`HUBS`] (but no other hub). Pages of other sites can't call its endpoints.
@@ -35,7 +36,7 @@ pub const BODY_BYTES_MAX: usize = 4096;
 /// The maximum length of a user name, in bytes.
 const USER_BYTES_MAX: usize = 128;
 
-/// The maximum duration of a stall fault, in milliseconds.
+/// The maximum duration of a stall, the fault that suspends a socket's reads and writes, in milliseconds.
 const STALL_MILLISECONDS_MAX: u64 = 60_000;
 
 /// The demo's dependencies on the rest of the gateway.
@@ -71,7 +72,8 @@ pub fn router(demo: Demo) -> Router {
             std::future::ready((close_header.clone(), response))
         }))
         .with_state(Arc::new(demo));
-    // `route_layer` limits the site check to these routes, so it does not affect requests for unknown paths.
+    // `site::check` refuses requests from other sites. `route_layer` applies it to these routes only, and not
+    // to requests for unknown paths.
     page::router().merge(api_routes).route_layer(middleware::from_fn_with_state(Arc::new(site), site::check))
 }
 

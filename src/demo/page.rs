@@ -1,4 +1,4 @@
-//! Serves the built files of `web-demo`, which are embedded in the binary.
+//! Serves the demo page. Its source is in `web-demo`, and the built files are embedded in the binary.
 
 use axum::Router;
 use axum::extract::{Extension, OriginalUri};
@@ -45,7 +45,8 @@ pub(super) fn router() -> Router {
     })
 }
 
-/// Returns `file` with its caching and security headers, or 304 if the browser's copy is current.
+/// Returns `file` with its caching and security headers, or 304 if the browser's copy is current. `base` is
+/// the URL at which the browser reached the page.
 fn respond(name: &str, file: EmbeddedFile, base: &Url, request_headers: &HeaderMap) -> Response {
     let etag = format!("\"{}\"", URL_SAFE_NO_PAD.encode(file.metadata.sha256_hash()));
     let is_cached = request_headers.get_all(IF_NONE_MATCH).iter().any(|cached_tag| *cached_tag == etag);
@@ -80,8 +81,9 @@ fn cache_control(name: &str) -> &'static str {
     if name.starts_with(HASHED_DIR) { "public, max-age=31536000, immutable" } else { "no-cache" }
 }
 
-/// Returns a policy that allows only the page's own files, inline images, and requests and WebSockets to this
-/// gateway. The WebSocket URL is listed explicitly because not every browser includes it in `'self'`.
+/// Returns a `Content-Security-Policy` that allows only the page's own files, inline images, and requests and
+/// WebSockets to this gateway. The WebSocket URL is listed explicitly because not every browser includes it
+/// in `'self'`.
 fn content_security_policy(base: &Url) -> String {
     let scheme = if base.scheme() == "https" { "wss" } else { "ws" };
     let authority = &base[url::Position::BeforeHost..url::Position::AfterPort];

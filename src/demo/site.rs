@@ -1,7 +1,8 @@
 //! Protects the demo against cross-site requests and DNS rebinding.
 //!
 //! A page of another site can make a browser send requests to the gateway, but can't forge their `Origin` or
-//! `Host`. `Origin` names the attacker's site, and with DNS rebinding `Host` contains the attacker's domain.
+//! `Host`. `Origin` names the attacker's site. In *DNS rebinding*, the attacker points their own domain at
+//! the gateway's address, so that the browser sees a single site. Then `Host` contains the attacker's domain.
 //! So every request must name one of this gateway's hosts, and a request that changes state must also carry
 //! this site's origin.
 
@@ -27,8 +28,9 @@ pub(super) struct Site {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct BaseUrl(pub Url);
 
-/// Middleware that refuses a request with a foreign `Host`, or with a foreign or missing `Origin` unless it
-/// is a GET or HEAD. Adds the `BaseUrl` extension to the requests that pass.
+/// Middleware that refuses a request whose `Host` is not one of this gateway's. Except for GET and HEAD, it
+/// also refuses a request whose `Origin` is missing or names another site. Adds the `BaseUrl` extension to
+/// the requests that pass.
 pub(super) async fn check(State(site): State<Arc<Site>>, mut request: Request, next: Next) -> Response {
     // The scheme comes from the listener, never from a header. Tests without a listener get plain HTTP.
     let scheme = request.extensions().get::<Scheme>().copied().unwrap_or(Scheme::Http);
@@ -64,7 +66,8 @@ impl Site {
     /// Returns the base URLs that match the `Host` header. A public URL matches regardless of the listener's
     /// scheme, because a proxy may have terminated TLS.
     fn matching_base_urls(&self, scheme: Scheme, host: &str) -> impl Iterator<Item = Url> {
-        // Parse as an authority first, because the URL parser silently drops some invalid characters.
+        // First check that `host` is a valid `Authority` (host and port), because the URL parser silently
+        // drops some invalid characters.
         let authority = host.parse::<Authority>().ok();
         let url_with_scheme = |scheme: &str| auth::url_from_authority(scheme, authority.as_ref()?.as_str());
         let matches_host = |url: &&Url| {

@@ -11,7 +11,8 @@ pub enum Failure {
     Usage(String),
     /// Something failed while running: exit code 1.
     Runtime(anyhow::Error),
-    /// The other gateways have declared this one gone, so it must be restarted to rejoin: exit code 3.
+    /// The cluster's other gateways have concluded that this one is gone, and ignore its writes. It must be
+    /// restarted to rejoin: exit code 3.
     DeclaredGone(String),
     /// The program that reads standard output has closed the pipe: exit code 141, without a message.
     BrokenPipe,

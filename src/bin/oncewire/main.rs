@@ -21,7 +21,8 @@ fn main() -> ExitCode {
     let is_stderr_drained = telemetry::shutdown();
     let Err(failure) = result else { return ExitCode::SUCCESS };
     let (code, message) = failure.into_code_and_message();
-    // Skip the message if nobody is reading standard error, because the write would block.
+    // If the buffered log lines could not be written in time, nobody is reading standard error. Skip the
+    // message then, because writing it would block.
     if let Some(message) = message.filter(|_| is_stderr_drained) {
         let prefix = console::style("oncewire:").for_stderr().red().bold();
         let _ = writeln!(std::io::stderr(), "{prefix} {message}");

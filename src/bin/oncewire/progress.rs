@@ -47,8 +47,9 @@ impl PolledBar {
         Self { bar, _stop_tx: stop_tx }
     }
 
-    /// Creates a bar for a backup. Progress is estimated from disk usage, because another process may be
-    /// writing the backup.
+    /// Creates a bar for a backup. Progress is estimated by comparing the disk usage of `destination` with
+    /// that of `source`. An exact count is not available, because a running gateway may be writing the backup
+    /// instead of this process.
     pub fn for_backup(source: &Path, destination: &Path) -> Self {
         let (source, destination) = (source.to_owned(), destination.to_owned());
         Self::new("backing up", move || (disk_blocks(&destination), disk_blocks(&source)))

@@ -1,6 +1,7 @@
 //! The configuration as a flat list of keys and values, used to display it, compare it and find its secrets.
 //!
-//! The list is made from the serialized [`Config`], so a new key needs no code here.
+//! The list is made from the serialized [`Config`], so a new key needs no code here. A secret is serialized
+//! as a `Masked` object, which has a digest and a text that is safe to display instead of the value.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -74,7 +75,8 @@ impl FlatConfig {
         self.secrets().flat_map(|(_, secret)| secret.files).collect()
     }
 
-    /// Returns an error for the first secret that could not be read, among the keys that `is_needed` accepts.
+    /// Returns an error for the first secret that could not be read. Checks only the keys for which
+    /// `is_needed` returns true.
     pub(super) fn check_secrets(&self, is_needed: impl Fn(&str) -> bool) -> Result<(), ConfigError> {
         let mut needed_secrets = self.secrets().filter(|(key, _)| is_needed(key));
         let Some((key, display_text, problem)) =
@@ -83,7 +85,8 @@ impl FlatConfig {
             return Ok(());
         };
         let key = redacted(key).to_owned();
-        // The error message quotes the name of the file or variable, which may be a misplaced secret.
+        // `problem` quotes the name in `{file:NAME}` or `{env:NAME}`. The user may have written the secret
+        // itself there. If it looks that way, return an error that leaves `problem` out.
         let is_secret =
             has_credentials(&problem) && (has_credentials(&display_text) || display_text.ends_with(MASK));
         Err(if is_secret {
@@ -93,8 +96,8 @@ impl FlatConfig {
         })
     }
 
-    /// Returns an error for the first value that would reveal credentials if it were logged, among the keys
-    /// that `is_needed` accepts.
+    /// Returns an error for the first value that would reveal credentials if it were logged. Checks only the
+    /// keys for which `is_needed` returns true.
     pub(super) fn check_credentials(&self, is_needed: impl Fn(&str) -> bool) -> Result<(), ConfigError> {
         let shows_credentials = |item: &Value| match as_masked(item) {
             Some(secret) => has_credentials(secret.display_text.trim_end_matches(MASK).trim_end_matches('?')),

@@ -25,8 +25,8 @@ macro_rules! table {
         #[schemars(transform = record_key_order(&[$(stringify!($key)),*]))]
         pub struct $table {$(
             $(#[$attribute])*
-            // TOML has no null, so `required` removes null from the key's schema type. The key can still be
-            // omitted.
+            // The schema of an `Option` would allow null, which TOML does not have. `required` removes null
+            // from the schema. The key can still be omitted.
             #[schemars(required)]
             $(#[schemars(range(min = *($range).start(), max = *($range).end()))])?
             $(#[schemars(extend("examples" = [$example]))])?
@@ -51,8 +51,9 @@ macro_rules! table {
     };
 }
 
-/// Defines `Config` and `HubOverrides`, adds the `overridable` keys to both, and defines `HubSettings`, which
-/// holds the values in effect for one hub.
+/// Defines three structs: `Config` for the top level of the file, `HubOverrides` for a `[hubs."name"]`
+/// section, and `HubSettings` for the values in effect for one hub. The keys in the `overridable` block can
+/// be set in both places, and are added to all three structs.
 macro_rules! config_tables {
     (
         $(#[$config_attribute:meta])*
@@ -114,7 +115,8 @@ macro_rules! config_tables {
 
 pub(super) use {config_tables, table};
 
-/// Returns a transform that lists a table's keys under `x-order`, because `properties` is sorted by name.
+/// Returns a function that adds `x-order` to a table's JSON Schema: the table's keys in the order of their
+/// declaration. The generated documentation needs it, because the schema's `properties` are sorted by name.
 pub(super) fn record_key_order(fields: &'static [&'static str]) -> impl FnMut(&mut Schema) {
     move |schema| {
         let keys = fields.iter().map(|field| field.trim_start_matches("r#"));

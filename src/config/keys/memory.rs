@@ -1,4 +1,5 @@
-//! The default memory budget, derived from the memory that the process may use.
+//! The default for `message_memory_bytes_max`, the *budget* that limits the memory of all sessions together.
+//! It is derived from the memory that the process may use.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -42,9 +43,9 @@ fn memory_bytes(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     limits.chain(physical).min()
 }
 
-/// Returns the files that may hold a limit, for one line of `/proc/self/cgroup`. It includes the files of all
-/// ancestor cgroups, whose limits apply too. The root's file also holds the limit of a container whose own
-/// cgroup is mounted as the root.
+/// Returns the files that may hold a memory limit for the cgroup that `line` of `/proc/self/cgroup` names.
+/// They include the files of all its ancestors, whose limits apply too. The root is included, because a
+/// container often sees its own cgroup mounted as the root.
 fn limit_files(line: &str) -> Vec<PathBuf> {
     let mut fields = line.splitn(3, ':').skip(1);
     let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else { return Vec::new() };

@@ -18,8 +18,8 @@
 //! `engine::shard_config`, or in [`Config::rules`] if all gateways must apply the same value.
 //!
 //! The doc comment gives the unit, and any cost or danger. It does not repeat the default, the range or an
-//! enum's values, which the reference adds. After a change, run `cargo build && node
-//! docs/reference/generate.mjs`.
+//! enum's values, which the generated reference adds. After a change, run
+//! `cargo build && node docs/reference/generate.mjs`.
 
 mod choices;
 mod event_handlers;
@@ -624,7 +624,8 @@ impl Config {
         self.trusted_proxies.iter().any(|range| range.contains(address))
     }
 
-    /// Returns the durability that the store provides for a hub with this override.
+    /// Returns the durability that a hub gets from the configured store. `hub_override` is the `durability`
+    /// in the hub's own section, if any.
     pub(super) fn effective_durability(&self, hub_override: Option<Durability>) -> Durability {
         match self.store {
             Store::Memory => Durability::Memory,

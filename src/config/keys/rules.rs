@@ -1,6 +1,6 @@
 //! Derives each hub's *rules*, the settings that all gateways must apply alike, from the configuration. They
 //! take effect only once they are written to the hub's log. The *general* rules are those of a hub without a
-//! section of its own.
+//! `[hubs."name"]` section in the configuration file.
 
 use oncewire_protocol::log::{MessageIdRules, RECORD_VERSION, Rules};
 use sha2::{Digest, Sha256};
@@ -11,8 +11,8 @@ use super::Config;
 /// time.
 pub const RETRY_GUARD_FLAG_SECONDS: u32 = 10;
 
-/// The hubs in which the demo page compares a lost ack without and with the retry guard. While the demo is
-/// on, they ignore `retry_guard_seconds`.
+/// The two hubs in which the demo page shows the effect of a lost ack. While the demo is on, the retry guard
+/// is off in the first and on in the second, regardless of `retry_guard_seconds`.
 pub const DEMO_GUARD_HUBS: [&str; 2] = ["demo_guard_off", "demo_guard_on"];
 
 impl Config {

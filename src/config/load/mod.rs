@@ -1,4 +1,4 @@
-//! Loads the configuration from a file and overrides.
+//! Loads the configuration from a file and from *overrides*: the settings in flags and environment variables.
 
 mod overrides;
 mod parse;
@@ -53,7 +53,8 @@ impl Config {
     pub fn load_for_cluster(file: Option<&Path>, overrides: Overrides) -> Result<Self, ConfigError> {
         let mut config = load_unchecked(file, overrides)?;
         config.reconnection_secret = None;
-        // Command-line tools accept no publishes, so they need not check that the NATS servers sync to disk.
+        // A gateway must check that the NATS servers sync to disk, or it could lose messages that it has
+        // acknowledged. A command-line tool acknowledges none, so it needs no such check.
         config.allow_unchecked_sync = true;
         config.flatten()?.check_secrets(|key| key.starts_with("nats_"))?;
         config.check_cluster()?;
@@ -61,7 +62,8 @@ impl Config {
         Ok(config)
     }
 
-    /// Fills in the defaults that depend on other keys.
+    /// Fills in the unset keys whose defaults depend on other keys, so that the values in effect can be
+    /// shown.
     pub fn with_derived_defaults(mut self) -> Self {
         self.listen = self.http_address();
         self.drain_seconds = Some(self.drain_duration().as_secs());

@@ -30,7 +30,8 @@ fn to_config_error(error: &toml::de::Error, key: &str, text: &str) -> ConfigErro
             let mut values = Vec::new();
             collect_strings(rejected_text.and_then(|value| value.parse().ok()), &mut values);
             if values.is_empty() {
-                // The error's span held no string value, so mask every string of the file instead.
+                // The text that the error points to has no string value, so it is unknown which value the
+                // message may quote. Mask every string of the file.
                 collect_strings(text.parse().ok().map(toml::Value::Table), &mut values);
             }
             // Mask longer values first, because they may contain shorter ones.
@@ -54,7 +55,8 @@ fn collect_strings(value: Option<toml::Value>, strings: &mut Vec<String>) {
         }
         Some(toml::Value::Table(table)) => {
             for (key, item) in table {
-                // If a table is given for an enum, the error quotes its key as the variant.
+                // If the file has a table where an enum value is expected, serde takes the table's key for
+                // the name of a variant, and quotes it in the error.
                 strings.extend(has_credentials(&key).then_some(key));
                 collect_strings(Some(item), strings);
             }

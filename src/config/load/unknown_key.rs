@@ -41,7 +41,7 @@ const SIMILARITY_MIN: f64 = 0.6;
 /// Returns advice for the key `unknown_name`, if there is any. `message` is the deserializer's error, which
 /// lists the keys that are valid in that table.
 pub(super) fn advice(unknown_name: &str, message: &str) -> Option<String> {
-    // The first quoted name is the unknown key itself.
+    // The message has each name in backticks. Skip the first, which is the unknown key itself.
     let known_names: Vec<&str> = message.split('`').skip(1).step_by(2).skip(1).collect();
     let is_known = |key: &str| known_names.contains(&key);
     let snake_key = snake_case(unknown_name);

@@ -17,7 +17,8 @@ use super::MASK;
 const SECRET_MARKERS: [&str; 5] = ["accesskey=", "-----begin", "ls0tls1crudj", "eyjhbgci", "eyj0exai"];
 /// The length of a NATS seed, which is the private key in a NATS credentials file.
 const NATS_SEED_BYTES: usize = 58;
-/// The maximum length of a host name with its port and path for `is_address`.
+/// The maximum length of a value that `is_address` accepts as a host name with its port and path. A longer
+/// value is masked, because it may contain a token.
 const ADDRESS_BYTES_MAX: usize = 64;
 /// The minimum length of a value that is masked wherever it occurs in a message. A shorter one could be an
 /// ordinary word, so it is masked only inside quotes or after `://`.

@@ -44,8 +44,8 @@ pub enum ClusterConfigError {
          allow_single_replica = true (--allow-single-replica)"
     )]
     SingleReplica,
-    /// There are fewer monitoring URLs than servers, so not every server's `sync_interval` can be checked,
-    /// and `allow_unchecked_sync` is off.
+    /// `nats_monitor_urls` has fewer entries than `nats_urls`, and `allow_unchecked_sync` is off. The gateway
+    /// needs each server's monitoring URL to check that the server syncs every write to disk.
     #[error(
         "NATS loses acknowledged messages in a power failure unless it runs with `sync_interval: always`. To \
          have that checked, list the monitoring port of every server in nats_monitor_urls \
@@ -60,7 +60,7 @@ pub enum ClusterConfigError {
     /// `node_name`, or the host name that is its default, is invalid.
     #[error("node_name (--node-name, by default the host name): {0}")]
     BadNodeName(#[from] NodeNameError),
-    /// A durability is set, which the NATS store does not support. Contains the path of the configuration
+    /// `durability` is set, which the NATS store does not support. Contains the path of the configuration
     /// key.
     #[error(
         "{0} is not supported by the nats store, where a majority of the servers syncs every record: remove it"

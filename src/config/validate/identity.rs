@@ -17,7 +17,8 @@ pub enum IdentityConfigError {
         /// A description of the problem.
         problem: &'static str,
     },
-    /// `local_auth` is off and there is no `[[oidc]]` section, so no token would be accepted.
+    /// No token would be accepted. `local_auth = false` refuses those signed with an access key, and no
+    /// `[[oidc]]` section names an OpenID Connect provider.
     #[error("local_auth = false needs an [[oidc]] section: without one, no token is accepted")]
     NoIssuer,
     /// Client certificates are enabled without TLS.
@@ -54,6 +55,7 @@ impl Config {
 }
 
 /// Returns the first invalid key of an `[[oidc]]` section and a description of the problem.
+/// `earlier_sections` are the sections before it in the file, which it must not duplicate.
 fn find_problem(section: &Oidc, earlier_sections: &[Oidc]) -> Option<(&'static str, &'static str)> {
     let Oidc { issuer, audiences, r#for: uses, hubs, .. } = section;
     let overlaps =

@@ -1,4 +1,4 @@
-//! Validates a parsed configuration: the range of each number, and the rules that involve several keys.
+//! Validates a parsed configuration: the range of each number, and the constraints that involve several keys.
 
 mod admin_key;
 mod cluster;
@@ -22,7 +22,8 @@ impl Config {
         if self.public_urls.iter().all(is_base_url) { Ok(()) } else { Err(ConfigError::BadPublicUrl) }
     }
 
-    /// Returns the first error in the configuration, apart from unreadable or misplaced secrets.
+    /// Returns the first error in the configuration, if any. It does not look for secrets that cannot be read
+    /// or that were put in the wrong key: `FlatConfig` checks for those.
     pub(super) fn check(&self) -> Result<(), ConfigError> {
         self.check_public_urls()?;
         match (&self.tls_cert, &self.tls_key) {
@@ -52,6 +53,7 @@ impl Config {
         self.check_ack_windows()
     }
 
+    /// Checks that `message_id_metadata` is a valid metadata key for every hub.
     fn check_message_id_keys(&self) -> Result<(), ConfigError> {
         const KEY: &str = "message_id_metadata";
         for (hub, rules) in self.distinct_rules() {
@@ -75,8 +77,9 @@ impl Config {
         Ok(())
     }
 
-    /// Checks that each ack window (the executed ack ids that a session remembers) can hold the ids of all
-    /// pending requests. Otherwise a duplicate that is queued after its original might not be detected.
+    /// Checks that `ack_window_ids`, the number of executed ack ids that a session remembers, is at least
+    /// `pending_requests_max` for every hub. A request and its duplicate can be up to that many requests
+    /// apart while both wait for the log. With a smaller window, the ack id could be forgotten in between.
     fn check_ack_windows(&self) -> Result<(), ConfigError> {
         const KEY: &str = "ack_window_ids";
         let maximum = Self::schema()["properties"][KEY]["maximum"].as_u64().unwrap_or(u64::MAX);

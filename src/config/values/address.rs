@@ -1,4 +1,4 @@
-//! Parses listen addresses and public URLs.
+//! Parses listen addresses, and *public URLs*: the URLs at which clients reach the gateway.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 
@@ -70,7 +70,8 @@ pub fn parse_listen_address(text: &str) -> Result<SocketAddr, BadListenAddress> 
     resolved.ok_or_else(|| BadListenAddress::UnresolvedHost(name.to_owned()))
 }
 
-/// Parses a public URL and checks its scheme. Its other parts are checked with the whole configuration.
+/// Parses a public URL and checks its scheme. A user, query or fragment is refused later, when the whole
+/// configuration is validated.
 ///
 /// # Errors
 /// Fails if the string is not an `http` or `https` URL.

@@ -44,8 +44,8 @@ enum Part {
 /// An error from parsing a URL template. It never contains the template.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BadUrlTemplate {
-    /// The text is not an absolute `http` or `https` URL, has a user or fragment, or loses `{event}` when
-    /// normalized.
+    /// The text is not an absolute `http` or `https` URL, or has a user or fragment. Or a `..` segment
+    /// cancels the event name, as in `/{event}/../x`.
     #[error(
         "must be an absolute http or https URL without a user or fragment, such as http://127.0.0.1:3000/eventhandler"
     )]
@@ -115,7 +115,8 @@ impl UrlTemplate {
             self.parts.iter().any(|part| matches!(part, Part::Text(text) if text.contains(name)))
                 || hub.contains(name)
         };
-        // A unique marker stands in for the event name while the URL is normalized.
+        // The event name is not known yet. Put a marker that occurs nowhere else in its place, parse the URL
+        // to normalize it, and then split it at the marker.
         let mut marker = "event".to_owned();
         while occurs_in_url(&marker) {
             marker.push('x');

@@ -2,9 +2,11 @@
 //!
 //! [`Admission`] limits the connections of the whole process by file descriptors and by client address. A
 //! connection then counts against its listener's [`Pool`] for as long as it speaks HTTP, and against the
-//! [`SocketRegistry`] once it is a WebSocket. At a limit, the pool evicts from the address with the most
-//! connections that wait for their client, and the registry from the principal with the most sockets, so that
-//! one client can't lock out the others.
+//! [`SocketRegistry`] once it is a WebSocket.
+//!
+//! At a limit, the client with the most connections loses one, so that one client can't lock out the others.
+//! A pool closes only *evictable* connections: those that are waiting for their client, such as idle ones. It
+//! picks the address that has the most of them. The registry picks the principal that has the most sockets.
 //!
 //! A process without free descriptors can neither open a new log file nor accept a resuming client, so the
 //! last descriptors are reserved:
@@ -13,9 +15,10 @@
 //! * From 95 % to 98 %, only clients that resume a session are admitted.
 //! * From 98 %, nobody is admitted.
 //!
-//! WebSockets and open hubs together stop short of the 95 % mark ([`SocketBudget`]). The descriptors that
-//! they leave free are for HTTP requests and handshakes. So even if one principal holds all sockets, health
-//! checks are answered, and a new client can authenticate and then take one of that principal's slots.
+//! WebSockets and the files of open hubs share a budget of descriptors that is lower than 95 % of the limit
+//! ([`SocketBudget`]). The rest is for HTTP requests and handshakes. So even if one principal holds all
+//! sockets, health checks are answered, and a new client can authenticate and then replace one of that
+//! principal's sockets.
 
 mod pool;
 mod ranked_groups;
@@ -39,7 +42,8 @@ pub(super) use registry::{SocketRegistry, SocketSlot};
 pub(super) use rejections::Rejection;
 use rejections::RejectionReporter;
 
-/// Descriptors of the process itself: standard streams, listeners, the runtime, the store's lock.
+/// The number of descriptors set aside for the process itself: standard streams, listeners, the runtime, the
+/// store's lock.
 const PROCESS_DESCRIPTORS: u64 = 16;
 /// The minimum number of descriptors kept for HTTP requests and handshakes. A sixteenth of the descriptor
 /// limit is kept, clamped between this and `HTTP_DESCRIPTORS_MAX`.
@@ -74,6 +78,7 @@ pub struct Admission {
     other_descriptors: AtomicU64,
     /// The time at which `other_descriptors` was counted.
     counted_at: Mutex<Option<Instant>>,
+    /// Enforces `connections_per_address_max`, if that is set.
     address_limiter: Option<AddressLimiter>,
     /// The listeners' pools. When descriptors run short, their evictable connections are closed first.
     pools: Mutex<Vec<Weak<Pool>>>,
@@ -108,7 +113,7 @@ struct AddressLimiter {
 #[derive(Clone)]
 pub(super) struct Permit {
     connection: Arc<ConnectionGuard>,
-    /// Counts the client against its own address, if a proxy forwarded one.
+    /// If a proxy has reported the real client's address, this counts the connection against that address.
     _client: Option<Arc<AddressGuard>>,
 }
 
@@ -214,7 +219,7 @@ impl Admission {
         }
     }
 
-    /// Evicts connections from the pools until new clients, not only resumes, can be admitted. If none is
+    /// Evicts connections from the pools until enough descriptors are free to admit new sessions. If none is
     /// evictable, evicts sockets of a principal that holds more than an eighth of all descriptors. Returns
     /// true if enough descriptors will be free once these connections have closed.
     pub(super) fn free_capacity(&self) -> bool {
@@ -242,8 +247,8 @@ impl Admission {
         self.pools().iter().map(|pool| pool.evicting_count()).sum::<u64>() + evicted as u64
     }
 
-    /// Returns the number of descriptors that are in use, or set aside for hubs that are about to open their
-    /// files.
+    /// Returns the number of descriptors that count as used. This includes those set aside for hubs, even if
+    /// the hubs have not opened their files yet. `max` is the descriptor limit.
     fn used_descriptors(&self, max: u64) -> u64 {
         let hub_descriptors = self.sockets().map_or(0, |sockets| sockets.hub_descriptors());
         self.open_descriptors(max).max(self.connections.load(Ordering::Relaxed) + hub_descriptors as u64)
@@ -251,8 +256,9 @@ impl Admission {
 
     /// Returns the number of open descriptors.
     ///
-    /// Connections are tracked exactly. Other descriptors are recounted once per `COUNT_AGE_MAX`, and on
-    /// every call if half of the limit is in use and the system reports the count directly.
+    /// Connections are tracked exactly. The count of the other descriptors is cached for `COUNT_AGE_MAX`.
+    /// Once half of the limit `max` is in use, it is refreshed on every call, but only on systems where that
+    /// is cheap (see `reported_descriptor_count`).
     fn open_descriptors(&self, max: u64) -> u64 {
         let connections = self.connections.load(Ordering::Relaxed);
         let estimate = connections + self.other_descriptors.load(Ordering::Relaxed);

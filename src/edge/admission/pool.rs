@@ -14,11 +14,13 @@
 //!    | response sent        next request starts          |
 //!    +----------------> Idle ---------------------> ReadingHead
 //! ```
-//! There are three more stages. A refused resume is `Closing` until its client closes too. `Handling` becomes
-//! `ReadingBody` while it waits for the request's body, and `Stalled` while the client does not read.
+//! There are three more stages. A connection whose resume was refused with a close frame is `Closing` until
+//! its client closes too. `Handling` becomes `ReadingBody` while it waits for the request's body, and
+//! `Stalled` while the client does not read.
 //!
-//! `AwaitingRequest`, `Upgrading` and `Closing` share the handshake limit. All other stages except `Exempt`
-//! share the HTTP connection limit.
+//! `AwaitingRequest`, `Upgrading` and `Closing` share the *handshake limit* (`handshakes_pending_max`). All
+//! other stages except `Exempt` share the *HTTP connection limit* (`http_connections_max`). A connection that
+//! counts against a limit occupies one of its *slots*.
 //!
 //! A connection is *evictable* while it waits for its client, but never while it waits for the gateway. At a
 //! limit, the pool evicts (closes) the oldest evictable connection of the address that has the most evictable
@@ -41,12 +43,13 @@ use super::rejections::Rejection;
 /// The state of a connection in the pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
-    /// Waiting for the first request head.
+    /// Waiting for the head (request line and headers) of the first request.
     AwaitingRequest,
     /// The first request is an upgrade and is being processed.
     Upgrading,
-    /// An upgrade that counts against no limit: it is waiting for the `connect` event handler, is a throttled
-    /// resume that is being delayed, or is about to get its response.
+    /// An upgrade that counts against neither limit. It is waiting for the application's `connect` event
+    /// handler, or is a resume that is delayed because its client reconnects in a loop, or is about to get
+    /// its response.
     Exempt,
     /// A request is being handled.
     Handling,
@@ -114,7 +117,8 @@ struct State {
     entries: SlotMap<DefaultKey, Entry>,
     handshakes: ClassSlots,
     http_connections: ClassSlots,
-    /// The pool's latest sequence number. It increases whenever a connection enters a stage.
+    /// The latest *sequence number*. A connection takes the next one whenever it enters a stage, so a lower
+    /// number means that it has been in its stage for longer. Unrelated to the sequence ids of messages.
     last_sequence: u64,
 }
 
@@ -142,7 +146,8 @@ struct Signals {
     stage_visit: AtomicU64,
     /// Notified when the pool evicts the connection.
     evicted: Notify,
-    /// The reading task, woken when the connection becomes idle so that it starts the idle timeout.
+    /// Wakes the task that reads from the connection when the connection becomes idle, so that the task
+    /// starts the idle timeout.
     reader_waker: AtomicWaker,
     /// The reason for the eviction or timeout, if there was one.
     close_reason: OnceLock<Rejection>,
@@ -267,11 +272,11 @@ impl Pool {
         state.handshakes.evictable.len() + state.http_connections.evictable.len()
     }
 
-    /// Evicts a connection because descriptors are short. Returns false if none is evictable.
+    /// Evicts a connection because file descriptors are running out. Returns false if none is evictable.
     ///
-    /// Picks the class in which a single address has the most evictable connections. If handshakes were
-    /// always evicted first, a flood of idle keep-alive connections would survive while new connections
-    /// evicted each other.
+    /// Chooses between handshakes and HTTP connections by which of the two has the address with the most
+    /// evictable connections. If handshakes were always evicted first, a flood of idle keep-alive connections
+    /// would survive while new connections evicted each other.
     pub fn evict_oldest(&self) -> bool {
         let reason = Rejection::EvictedForDescriptors;
         let mut state = self.state.lock();
@@ -348,7 +353,8 @@ impl PoolHandle {
         ReadingBodyGuard(self)
     }
 
-    /// Records that a response other than 101 is ready. Returns false if the connection can't be kept alive.
+    /// Records that a response other than 101 is ready. Returns false if the connection must be closed after
+    /// the response, because it was evicted or the HTTP connection limit is reached.
     pub fn on_response_ready(&self) -> bool {
         self.stage() == Stage::Handling || self.set_stage(Stage::Handling)
     }

@@ -11,7 +11,9 @@ pub(super) struct RankedGroups<K, V> {
     items: BTreeMap<(K, u64), V>,
     /// The number of items of each key.
     counts: BTreeMap<K, usize>,
-    /// The keys, ordered by their number of items. Among equals, the one with the oldest item comes last.
+    /// The keys, ordered by their number of items and then by the sequence number of their oldest item,
+    /// reversed. So the last entry is the key with the most items and, in a tie, the one with the oldest
+    /// item.
     ranking: BTreeMap<(usize, Reverse<u64>), K>,
 }
 

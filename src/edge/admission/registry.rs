@@ -1,9 +1,10 @@
 //! The registry of all WebSockets of the process. It enforces the socket limit, and drains the sockets at
 //! shutdown: it closes them gradually.
 //!
-//! Each socket occupies a slot. A single principal (a user or an address) may use all slots. At the limit, a
-//! new socket evicts the oldest socket of the principal that has the most, provided that this principal has
-//! more sockets than the new socket's principal would have. So a principal's only socket is never evicted.
+//! Each socket occupies a *slot*, which is *charged* to (counted against) a principal: a user or an address.
+//! A single principal may use all slots. At the limit, a new socket evicts the oldest socket of the principal
+//! that has the most. That principal must have more sockets than the new socket's principal would have, or
+//! else the new socket is refused. So a principal's only socket is never evicted.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,9 +30,11 @@ const DRAIN_TICK: Duration = Duration::from_millis(10);
 /// The sockets that are open or about to be.
 pub struct SocketRegistry {
     sockets_max: usize,
+    /// The file descriptors that sockets share with open hubs, or `None` if descriptors are unlimited.
     budget: Option<SocketBudget>,
     state: Mutex<State>,
     counters: Arc<Counters>,
+    /// Limits how often the warning about evictions is logged.
     eviction_throttle: LogThrottle,
 }
 
@@ -43,7 +46,8 @@ struct State {
     by_principal: RankedGroups<Principal, DefaultKey>,
     /// The number of evicted sockets that have not closed yet.
     evicting_count: usize,
-    /// The sequence number of the latest charge, which orders the slots in `by_principal`.
+    /// A counter that increases whenever a slot is charged. Its values order the slots in `by_principal` by
+    /// age.
     last_sequence: u64,
     /// True once shutdown has started.
     is_closing: bool,
@@ -52,7 +56,8 @@ struct State {
 /// The state of one slot.
 #[derive(Default)]
 struct Entry {
-    /// The slot's key in [`State::by_principal`].
+    /// The slot's key in [`State::by_principal`]: its principal, and the value of `last_sequence` when it was
+    /// charged. `None` if it is charged to nobody.
     principal_key: Option<(Principal, u64)>,
     /// True if the slot was reserved above the limit, so that another socket must be evicted for it.
     is_over_limit: bool,
@@ -68,7 +73,7 @@ struct OpenSocket {
     outbox: SharedOutbox,
     /// True if the socket was already open at an earlier call of `SocketRegistry::evacuate`.
     saw_evacuation: bool,
-    /// Keeps the connection counted by admission control.
+    /// Keeps the connection counted against the limits on file descriptors and on connections per address.
     _permit: Option<Permit>,
 }
 
@@ -151,7 +156,8 @@ impl SocketRegistry {
         budget.descriptors.saturating_sub(self.hub_descriptors())
     }
 
-    /// Closes every socket with 1001 after flushing its pending output, and refuses all further reservations.
+    /// Closes every socket with code 1001 (going away) after flushing its pending output, and refuses all
+    /// further reservations.
     ///
     /// The closes are spread evenly over `drain`, so that the other gateways don't get all clients at once.
     /// The call lasts for `drain` even without clients, because a load balancer needs the time to notice the
@@ -257,10 +263,13 @@ impl SocketRegistry {
 }
 
 impl SocketSlot {
-    /// Charges a new session's slot to its principal. `hub_descriptors` is the number of descriptors that the
-    /// session's hub is about to open. If the slot or those descriptors would exceed the limits, evicts
-    /// sockets of principals that have more sockets than `principal` has, plus `hub_descriptors`. Returns
-    /// false if too few can be evicted, or if this slot was evicted itself.
+    /// Confirms the reservation for a new session: charges the slot to `principal`, and makes room for it.
+    ///
+    /// `hub_descriptors` is the number of file descriptors that the session's hub is about to open. If the
+    /// slot or those descriptors would exceed the limits, other sockets are evicted. A principal loses a
+    /// socket only if it has more than the sum of `principal`'s sockets and `hub_descriptors`.
+    ///
+    /// Returns false if too few can be evicted, or if this slot was evicted itself.
     pub fn confirm(&mut self, principal: Principal, hub_descriptors: usize) -> bool {
         let Some((own_slots, used_slots, is_over_limit)) = self.charge(principal) else { return false };
         let excess_descriptors =
@@ -305,7 +314,8 @@ impl SocketSlot {
         }
     }
 
-    /// Hands the slot to the task that `spawn` starts. An eviction aborts that task.
+    /// Calls `spawn` to start the task that writes to the socket, and hands this slot to that task. An
+    /// eviction aborts the task.
     pub fn spawn_writer(self, spawn: impl FnOnce(Self) -> AbortHandle) {
         let (sockets, key) = (Arc::clone(&self.sockets), self.key);
         let writer = spawn(self);

@@ -41,8 +41,9 @@ pub enum Rejection {
     /// The request has a transfer encoding other than just `chunked`.
     #[error("the only supported transfer encoding is chunked")]
     BadTransferEncoding,
-    /// The development key, which is public, is in use, and the request's `Origin` is not allowed, or its
-    /// `Host` is neither loopback nor a public URL's host (possible DNS rebinding).
+    /// The request may come from a web page of another site: its `Origin` is not allowed, or its `Host` is
+    /// neither loopback nor in `public_urls`. This is checked only while the gateway uses the publicly known
+    /// access key of `oncewire dev`, with which any page could sign tokens.
     #[error(
         "the development key allows only local pages (localhost, 127.0.0.1, [::1]); set your own access key to allow others"
     )]
@@ -53,13 +54,15 @@ pub enum Rejection {
     /// The client does not speak HTTP, or its request head is too long.
     #[error("the request is not valid HTTP")]
     InvalidHttp,
-    /// A trusted proxy that must use the PROXY protocol sent no valid header.
+    /// A trusted proxy did not start the connection with a valid PROXY protocol header, which names the
+    /// client's address. The configuration requires one.
     #[error("the PROXY protocol header is missing or invalid")]
     NoProxyHeader,
 }
 
 /// Reports rejected connections. Each gets a debug line and is counted. Rejections caused by a limit on
-/// connections or file descriptors, or by a missing PROXY header, also log a throttled warning.
+/// connections or file descriptors, or by a missing PROXY header, also log a warning. Each kind of warning
+/// has a `LogThrottle`, which limits how often it is logged.
 pub(super) struct RejectionReporter {
     counters: Arc<Counters>,
     pool_limit_throttle: LogThrottle,

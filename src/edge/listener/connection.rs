@@ -1,4 +1,5 @@
-//! Serves one accepted connection until it is upgraded or closed: the PROXY header, TLS, and then HTTP.
+//! Serves one accepted connection until it is upgraded or closed: the PROXY header, TLS, and then HTTP. The
+//! *PROXY header* is a prefix with which a proxy reports the real client's address (the PROXY protocol).
 
 use std::convert::Infallible;
 use std::io;
@@ -39,17 +40,19 @@ const HTTP_HEAD_BYTES_MAX: usize = 64 * 1024;
 /// The default `Retry-After` of a 503 response, in seconds.
 const RETRY_SECONDS: HeaderValue = HeaderValue::from_static("5");
 
-/// An admitted connection.
+/// A TCP connection that has passed the connection limits of `edge::admission`.
 pub(super) struct Connection {
     pub listener: Arc<Listener>,
     /// The remote address. A PROXY header replaces it with the client's address.
     pub peer: SocketAddr,
     /// Counts the connection in admission control, including the limit per address.
     pub permit: Permit,
-    /// The connection's entry in its listener's pool, which tracks its stage and can evict it.
+    /// The connection's entry in its listener's *pool*, the set of connections that are not WebSockets yet.
+    /// The pool tracks each one's *stage*, such as idle or handling a request, and may evict those that wait
+    /// for their client.
     pub pool_handle: Arc<PoolHandle>,
-    /// The supply of free file descriptors at the time of admission. Unless it is `Available`, the connection
-    /// may only resume a session.
+    /// The kinds of client that the free file descriptors allowed when the connection was accepted. Unless it
+    /// is `Available`, the connection may only resume a session.
     pub capacity: Capacity,
 }
 
@@ -63,8 +66,8 @@ impl Connection {
         }
     }
 
-    /// Spawns a task for either plain HTTP or TLS, so that the task of a plain connection allocates no space
-    /// for TLS state.
+    /// Spawns the task that serves either plain HTTP or TLS. The two are separate futures, so that the task
+    /// of a plain connection allocates no space for TLS state.
     fn start_serving(self, stream: TcpStream) {
         let tasks = self.listener.tasks.clone();
         match self.listener.tls.clone() {
@@ -91,8 +94,8 @@ impl Connection {
         }
     }
 
-    /// Runs a step that precedes the first request. Returns `None` if it times out, the connection is
-    /// evicted or the gateway stops.
+    /// Runs a step that precedes the first request: reading the PROXY header, or the TLS handshake. Returns
+    /// `None` if it times out, the connection is evicted or the gateway stops.
     async fn run_setup_step<T>(&self, step: impl Future<Output = T>) -> Option<T> {
         let header_timeout = Duration::from_secs(self.listener.config.header_read_timeout_seconds);
         tokio::select! {
@@ -238,8 +241,8 @@ impl Connection {
             self.report_rejection(Rejection::HttpConnectionLimit);
             return rejection_response(Rejection::HttpConnectionLimit);
         }
-        // A request may open a hub, which takes descriptors. So free some here too, not only in the accept
-        // loop.
+        // A request may open a hub, whose files need descriptors. So evict connections here if descriptors
+        // are short, as the listener does when it accepts a connection.
         if self.listener.admission.capacity() != Capacity::Available {
             self.listener.admission.free_capacity();
         }

@@ -20,7 +20,7 @@ use crate::process::block_on;
 
 /// Time spent collecting heartbeats. A healthy gateway sends at least two in this time.
 const COLLECT_DURATION: Duration = Duration::from_millis(HEARTBEAT_INTERVAL_MS * 5 / 2);
-/// A gateway with more unread records than this is reported as a problem.
+/// A gateway is reported as falling behind if it has yet to read more log records than this.
 const LAG_RECORDS_MAX: u64 = 100_000;
 
 type GatewayStatuses = BTreeMap<NodeName, NodeStatus>;
@@ -42,6 +42,7 @@ pub fn run(ClusterCommand::Status(args): &ClusterCommand) -> Result<(), Failure>
     if problems.is_empty() { Ok(()) } else { Err(Failure::ExitCode(1)) }
 }
 
+/// Returns each gateway's latest status, and a report on the NATS servers and streams.
 async fn fetch_status(config: &Config) -> anyhow::Result<(GatewayStatuses, ClusterReport)> {
     let store = NatsStore::connect_as_tool(nats_settings(config)).await?;
     let cluster = store.cluster().ok_or_else(|| anyhow::anyhow!("this store has no cluster"))?;
@@ -64,8 +65,8 @@ async fn collect_heartbeats(log: &dyn Log) -> Result<GatewayStatuses, StoreError
     Ok(gateways)
 }
 
-/// Returns the problems evident from the heartbeats and from `exceeded_limit`, which describes the NATS
-/// storage limit that was reached, if any.
+/// Returns a message for each problem that the gateways' heartbeats show. `exceeded_limit` describes the NATS
+/// storage limit that was reached, if any, which is reported as a problem too.
 fn find_problems(gateways: &GatewayStatuses, exceeded_limit: Option<&str>) -> Vec<String> {
     let mut problems = Vec::new();
     let is_full_reported = gateways.values().any(|status| status.health == "full");

@@ -18,7 +18,7 @@ use super::serve::{self, ServeArgs};
 use crate::failure::{Failure, print, usage_failure};
 use crate::process::block_on;
 
-/// The sample configuration. `docs/reference/generate.mjs` generates it from the schema.
+/// The sample configuration. `docs/reference/generate.mjs` generates it from the configuration's JSON Schema.
 const SAMPLE: &str = include_str!("../sample.toml");
 
 /// The subcommands of `config`.
@@ -105,7 +105,7 @@ fn show(args: &ConfigArgs) -> Result<(), Failure> {
         };
         match value {
             Some(value) => print(&format!("{:<59} # {source}", format!("{key} = {value}")))?,
-            // A hub inherits unset keys from the general settings.
+            // A hub inherits unset keys from the top-level settings, which are printed already.
             None if key.starts_with("hubs.") => {}
             None => print(&format!("# {key} is not set"))?,
         }

@@ -130,15 +130,15 @@ impl Cli {
         Self::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
     }
 
-    /// Returns the command definition, adjusted so that it ignores empty environment variables and hides
-    /// credentials in them.
+    /// Returns the command definition, adjusted so that it ignores empty environment variables and leaves the
+    /// values of variables that hold credentials out of `--help`.
     fn definition() -> clap::Command {
         sanitize_env_args(Self::command())
     }
 }
 
-/// Like [`clap::Error::exit`], but masks the rejected text, which may be a secret. Text that looks like a
-/// misspelt flag or subcommand is shown.
+/// Like [`clap::Error::exit`], but masks the argument that the error quotes, because it may be a secret. Text
+/// that looks like a misspelt flag or subcommand is shown.
 fn exit_without_secrets(error: &clap::Error) -> ! {
     let context = match error.kind() {
         ErrorKind::UnknownArgument => ContextKind::InvalidArg,
@@ -155,7 +155,8 @@ fn exit_without_secrets(error: &clap::Error) -> ! {
     if is_misspelled_name {
         error.exit();
     }
-    // Render without colours, because escape codes would separate the value from its quotes.
+    // Render without colours, because `mask_value` looks for the value in quotes, and escape codes would come
+    // between the two.
     let message = mask_value(&error.render().to_string(), rejected);
     let _ = std::io::stderr().write_all(message.as_bytes());
     std::process::exit(error.exit_code())
@@ -178,7 +179,8 @@ fn sanitize_env_args(command: clap::Command) -> clap::Command {
         .mut_subcommands(sanitize_env_args)
 }
 
-/// Treats an empty environment variable as unset. Compose files pass undefined variables as empty ones.
+/// Treats an empty environment variable as unset. Docker Compose files pass undefined variables as empty
+/// ones.
 fn ignore_empty_env(argument: Arg) -> Arg {
     let is_empty = argument.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty());
     if is_empty { argument.env(None) } else { argument }

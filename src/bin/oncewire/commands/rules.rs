@@ -1,4 +1,5 @@
-//! `oncewire rules apply`: asks a running gateway to give its hubs the rules of its configuration.
+//! `oncewire rules apply`: asks a running gateway to write the rules from its configuration to its hubs'
+//! logs. A change of rules that deletes data, such as remembered message ids, waits for this command.
 
 use std::path::PathBuf;
 
@@ -46,7 +47,8 @@ pub struct ApplyArgs {
     dry_run: bool,
 }
 
-/// Makes or lists the changes, and prints them. Fails if a hub could not be checked or changed.
+/// Changes the hubs' rules and prints the changes. With `--dry-run`, only prints them. Fails if a hub could
+/// not be checked or changed.
 pub fn run(RulesCommand::Apply(args): &RulesCommand) -> Result<(), Failure> {
     let outcomes = request(args)?;
     if outcomes.is_empty() {
@@ -70,6 +72,8 @@ pub fn run(RulesCommand::Apply(args): &RulesCommand) -> Result<(), Failure> {
     }
 }
 
+/// Sends the request to the gateway, and returns the outcome for each hub. It uses the admin API or, if none
+/// is configured, the Unix socket on which the gateway listens in its data directory.
 fn request(args: &ApplyArgs) -> Result<Vec<RulesOutcome>, Failure> {
     let config = args.admin.load_config()?;
     let has_admin_api =

@@ -125,7 +125,7 @@ pub fn run(args: &TokenArgs) -> Result<(), Failure> {
 fn endpoint(config: &Config) -> Result<Url, Failure> {
     let http = config.http_address().map(|local_address| (Scheme::Http, local_address));
     let https = config.https_address().map(|local_address| (Scheme::Https, local_address));
-    // Prefer https, as a running gateway does.
+    // Prefer https, as a running gateway does when it prints its endpoint.
     let (scheme, local_address) = https.or(http).unwrap_or((Scheme::Https, config.tls_listen));
     Ok(config.endpoint(scheme, local_address).parse()?)
 }

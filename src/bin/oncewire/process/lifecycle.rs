@@ -24,12 +24,14 @@ use crate::progress::PolledBar;
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(40);
 
 /// Binds the listeners, opens the gateway, and serves until SIGTERM, SIGINT or a fatal error. Reports
-/// readiness and shutdown to systemd. A second signal exits without waiting for clients to leave. SIGHUP
-/// reloads the configuration, secrets and certificates.
+/// readiness and shutdown to systemd. A second SIGTERM or SIGINT exits without waiting for clients to leave.
+/// SIGHUP reloads the configuration, secrets and certificates.
 ///
-/// `reload_source` is the configuration file and its overrides, or `None` to disable reloading the
-/// configuration and secrets. `is_supervised` is true if this process is restarted when killed, which allows
-/// the demo page to kill it. `on_ready` is called with the bound addresses once the gateway is ready.
+/// `reload_source` is the path of the configuration file, if any, and the settings from flags and environment
+/// variables that override it. `None` disables reloading the configuration and secrets.
+///
+/// `is_supervised` is true if this process is restarted when killed, which allows the demo page to kill it.
+/// `on_ready` is called with the bound addresses once the gateway is ready.
 pub fn run(
     config: Config,
     reload_source: Option<(Option<&Path>, Overrides)>,
@@ -133,8 +135,8 @@ fn raise_descriptor_limit() {
     }
 }
 
-/// Notifies systemd that the drain is starting, and extends the stop timeout to cover it. The unit file
-/// therefore need not repeat the configured drain time.
+/// Notifies systemd that the drain is starting, and extends the stop timeout to cover it. The service's
+/// systemd unit file therefore need not repeat the configured drain time.
 fn notify_systemd_stopping(config: &Config) {
     let drain_time = Duration::from_secs(config.drain_delay_seconds) + config.drain_duration();
     let microseconds = u32::try_from((drain_time + SHUTDOWN_GRACE).as_micros()).unwrap_or(u32::MAX);

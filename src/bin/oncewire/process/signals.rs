@@ -49,7 +49,8 @@ impl ReloadSignal {
         Ok(Self(signal(SignalKind::hangup())?))
     }
 
-    /// Triggers a reload of the watched files on each SIGHUP. Never returns.
+    /// On each SIGHUP, makes the gateway check its configuration, secret and certificate files at once, and
+    /// reload those that changed. Never returns.
     pub async fn reload_on_each_signal(&mut self) {
         while self.0.recv().await.is_some() {
             let watched_files = reload::poll_now();

@@ -59,6 +59,7 @@ pub fn run(args: &SendArgs) -> Result<(), Failure> {
     })
 }
 
+/// Publishes the message argument, or else each line of standard input, with `metadata` attached.
 async fn send(
     session: &mut Session,
     SendArgs { group, message, data_type, id, .. }: &SendArgs,

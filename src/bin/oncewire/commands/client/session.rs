@@ -1,6 +1,7 @@
-//! Drives the protocol's client with a real socket and a real clock.
+//! The session of the `client`, `send` and `listen` commands. It connects the *protocol client* (`Client`), a
+//! state machine that does no I/O, to a real socket and a real clock.
 //!
-//! A lost session is an error here. The official clients silently open a new one, but a script needs to know
+//! A lost session is an error here. Azure's client SDKs silently open a new one, but a script needs to know
 //! that it may have missed messages.
 
 use std::collections::VecDeque;
@@ -52,7 +53,7 @@ pub enum SessionError {
 
 /// A reliable session that resumes on a new socket when its socket is lost.
 pub struct Session {
-    /// If true, each frame is reported as a notice.
+    /// If true, each frame that is sent or received is reported as an [`Event::Notice`].
     pub shows_frames: bool,
     /// If true, a notice precedes the outcome of each request that the gateway has answered with `Duplicate`.
     pub shows_duplicates: bool,
@@ -62,6 +63,7 @@ pub struct Session {
     /// The client URL without its query, which contains the token.
     display_url: String,
     tls: Option<TlsConnector>,
+    /// The current socket or connection attempt, with the id that the protocol client gave it.
     socket: Option<(SocketId, Socket)>,
     /// Events not yet returned by `next`. The socket is not read until this queue is empty.
     events: VecDeque<Result<Event, SessionError>>,
@@ -83,7 +85,7 @@ impl Session {
     /// Creates a session that connects when [`Session::next`] is called.
     ///
     /// # Errors
-    /// Fails if the flags are invalid.
+    /// Fails if the connection flags in `args` are invalid.
     pub fn new(args: &ConnectionArgs) -> Result<Self, Failure> {
         let target = Target::new(args)?;
         let url = target.url()?;
@@ -218,8 +220,9 @@ impl Session {
                         Some(format!("the gateway closed with code {}. {}", frame.code, frame.reason));
                 }
                 match frame.map(|frame| u16::from(frame.code)) {
-                    // These codes end the session. A resume would be refused, and the user would see that
-                    // refusal instead of the real reason.
+                    // With these codes (normal closure, and an unsupported, invalid or oversized message),
+                    // the gateway has ended the session. A resume would be refused, and the user would see
+                    // that refusal instead of the real reason.
                     Some(1000 | 1003 | 1007 | 1009) => self.fail_session_lost(),
                     code => self.handle(Input::Closed { socket, code }),
                 }
@@ -250,6 +253,7 @@ impl Session {
         self.handle(Input::Received { socket, received });
     }
 
+    /// Passes `input` to the protocol client, and carries out the resulting outputs.
     fn handle(&mut self, input: Input) {
         self.client.handle(self.now(), input);
         self.process_outputs();
@@ -265,7 +269,8 @@ impl Session {
                     let display_url = self.display_url.clone();
                     self.push_event(Event::Connected { display_url, connection_id, user_id });
                 }
-                // The gateway completes the handshake even for a resume that it refuses (R10). Send a ping,
+                // The protocol client reports a resume as soon as the WebSocket handshake completes. But the
+                // gateway completes the handshake even for a resume that it refuses (R10). Send a ping,
                 // because only a reply proves that the session is alive.
                 Output::Recovered => self.send(r#"{"type":"ping"}"#),
                 Output::SessionLost { .. } => self.fail_session_lost(),
@@ -344,6 +349,7 @@ impl Session {
         })
     }
 
+    /// Gives up opening a session. `advice` is appended to the error message.
     fn fail_connect(&mut self, advice: &'static str) {
         let (display_url, reason) = (self.display_url.clone(), self.disconnect_reason());
         self.stop(SessionError::Connect { display_url, reason, advice });

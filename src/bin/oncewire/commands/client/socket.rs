@@ -68,7 +68,9 @@ pub enum SocketEvent {
 pub enum Socket {
     /// The handshake is in progress.
     Connecting(BoxFuture<'static, Result<Stream, DialError>>),
-    /// The socket is open. The client's pending request limit and idle timeout keep `send_queue` bounded.
+    /// The socket is open. `send_queue` holds the messages that are not written yet. It needs no limit of its
+    /// own: the session that uses this socket limits its unanswered requests, and drops a socket on which
+    /// nothing arrives.
     Open { stream: Box<Stream>, send_queue: VecDeque<Message> },
 }
 
@@ -99,7 +101,8 @@ impl Socket {
                 })
             }
             Self::Open { stream, send_queue } => loop {
-                // Ignore write errors: the read fails too, but may first return the close reason.
+                // Ignore write errors. Reading will fail too, but may first return the gateway's close frame
+                // with its reason.
                 let _ = poll_write_queue(stream, send_queue, context);
                 match ready!(stream.poll_next_unpin(context)) {
                     Some(Ok(Message::Text(text))) => return Poll::Ready(SocketEvent::Text(text)),

@@ -1,4 +1,5 @@
-//! The connection flags, and the client URL built from them. Errors never contain a key or a token.
+//! The connection flags, and the *client URL* built from them: the WebSocket URL of a hub, with an access
+//! token in its query. Errors never contain a key or a token.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -50,7 +51,8 @@ pub struct ConnectionArgs {
 pub enum Target {
     /// A complete client URL supplied by the user.
     ClientUrl(Url),
-    /// An access key. Each connection attempt gets a fresh token.
+    /// An access key, with which a fresh token is signed for each connection attempt. `is_dev` is true if it
+    /// is the publicly known key of `oncewire dev`.
     AccessKey { endpoint: Url, keys: Box<AccessKeys>, hub: String, user: Option<String>, is_dev: bool },
 }
 
@@ -103,8 +105,8 @@ impl Target {
     }
 }
 
-/// Parses a connection string into its endpoint and key. As in the official SDKs, names are case-insensitive
-/// and `Port` overrides the endpoint's port.
+/// Parses a connection string (`Endpoint=URL;AccessKey=KEY;`) into its endpoint and key. As in the official
+/// SDKs, field names are case-insensitive, and an optional `Port` field overrides the endpoint's port.
 fn parse_connection_string(text: &str) -> Result<(Url, &str), Failure> {
     let value_of = |field_name: &str| {
         let mut parts = text.split(';').filter_map(|part| part.split_once('='));

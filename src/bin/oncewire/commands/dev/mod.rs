@@ -1,4 +1,7 @@
 //! `oncewire dev`: runs a gateway on loopback with a publicly known key, and restarts it if it is killed.
+//!
+//! The command runs as two processes. The *supervisor* is the one that the user starts. It runs the gateway
+//! in a child process, and starts a new child when that one is killed.
 
 mod greeting;
 mod supervisor;
@@ -114,7 +117,7 @@ fn build_config(args: &DevArgs) -> Result<Config, Failure> {
 }
 
 /// Runs the gateway in the supervised child process. After a restart, it listens on the same ports as before,
-/// and does not print the greeting again.
+/// and does not print the greeting (the addresses and commands to try) again.
 fn run_gateway(mut config: Config, args: &DevArgs) -> Result<(), Failure> {
     let lifeline = supervisor::Lifeline::from_stdin().context("no supervisor")?;
     for listener in &args.previous_listeners {
@@ -130,7 +133,8 @@ fn run_gateway(mut config: Config, args: &DevArgs) -> Result<(), Failure> {
         let mut listeners: Vec<_> =
             addresses.iter().map(|(scheme, address)| format!("{scheme}={address}")).collect();
         listeners.extend(config.admin_listen.map(|address| format!("admin={address}")));
-        // Notify the supervisor before the greeting invites the user to kill this process.
+        // Notify the supervisor first. The greeting invites the user to kill this process, and the supervisor
+        // needs these addresses to restart the gateway on the same ports.
         lifeline.send_ready(&listeners).context("the supervisor is gone")?;
         if args.previous_listeners.is_empty() {
             print(&greeting::format_greeting(addresses, config)?)?;

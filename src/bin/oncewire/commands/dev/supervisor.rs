@@ -1,9 +1,10 @@
-//! Runs this program as a child process, and restarts it when it is killed.
+//! The supervisor of `oncewire dev`. It runs the gateway in a child process, and restarts it when it is
+//! killed.
 //!
 //! The supervisor forwards signals to the child. The two are connected by the *lifeline*, a Unix socket
-//! passed as the child's standard input. The child sends its listen addresses over it, and the supervisor
-//! passes them unchanged to the next child. End of file on the lifeline tells the child that the supervisor
-//! is gone.
+//! passed as the child's standard input. Once the child is *ready* to serve clients, it sends its listen
+//! addresses over the lifeline. The supervisor passes them to the next child, so that a restart keeps the
+//! same ports. End of file on the lifeline tells the child that the supervisor is gone.
 //!
 //! A child is restarted only if SIGKILL ended it and no stop was requested. If the child exits, the
 //! supervisor exits with the same code. A child exits as soon as its supervisor is gone, however the
@@ -37,8 +38,9 @@ const FAILED_STARTS_MAX: u32 = 5;
 /// `build_command` builds the command from the listen addresses of the last child that became ready, if any.
 ///
 /// # Errors
-/// Fails if a child cannot be started, is repeatedly killed before it is ready, or dies of a signal that
-/// neither leads to a restart nor is a forwarded stop signal.
+/// Fails if a child cannot be started, or is repeatedly killed before it is ready. Also fails if a child dies
+/// of an unexpected signal. The expected ones are SIGKILL while no stop is requested, and a forwarded SIGTERM
+/// or SIGINT.
 pub fn supervise(build_command: impl Fn(&[String]) -> Command) -> Result<u8> {
     block_on(async {
         let mut signals = StopSignals::listen().context("can't listen for signals")?;

@@ -17,7 +17,8 @@ use crate::progress;
 
 /// Audits the hub `hub_filter`, or all hubs, in a data directory.
 pub(super) fn on_disk(directory: &Path, hub_filter: Option<&HubName>) -> Result<(), Failure> {
-    // A wrong directory or hub must not look like an imbalance, which has exit code 1.
+    // Report a wrong directory or hub name as a usage error (exit code 2), because exit code 1 means that an
+    // audit failed.
     let store = OfflineStore::open(directory).map_err(usage_failure)?;
     let hubs = store.hubs(hub_filter).map_err(usage_failure)?;
     let bytes = hubs.iter().map(|hub| store.file_bytes(hub)).sum::<Result<u64, _>>()?;
@@ -53,7 +54,8 @@ pub(super) async fn in_nats(config: &Config, hub_filter: Option<&HubName>) -> Re
     finish(&results)
 }
 
-/// Prints a hub's sums. Returns false if they do not balance, or the hub could not be folded.
+/// Prints the sums of a hub's delivery audit. Returns false if they do not balance, or the hub could not be
+/// folded.
 fn print_audit(hub: &HubName, shards: anyhow::Result<Vec<Shard>>) -> Result<bool, Failure> {
     let (is_ok, text) = match shards.map(|shards| DeliveryAudit::of_shards(&shards)) {
         Err(error) => (false, format!("can't be read: {error}")),
@@ -70,7 +72,8 @@ fn print_audit(hub: &HubName, shards: anyhow::Result<Vec<Shard>>) -> Result<bool
     print(&format!("hub {hub}: {text}")).map(|()| is_ok)
 }
 
-/// Ends the command. `results` has the result of [`print_audit`] for each hub.
+/// Returns the command's result, which is a failure if any hub failed its audit. `results` has the result of
+/// [`print_audit`] for each hub.
 fn finish(results: &[bool]) -> Result<(), Failure> {
     match results.iter().filter(|is_ok| !**is_ok).count() {
         0 if results.is_empty() => print("there are no hubs"),

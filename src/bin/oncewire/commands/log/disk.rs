@@ -37,8 +37,8 @@ pub(super) fn run(
     }
 }
 
-/// Folds a hub's log. Returns a summary line, and an error message if the fold failed. Skips the fold if
-/// `report` already lists damage.
+/// Folds a hub's log. Returns a summary line, and an error message if the fold failed. `report` is the result
+/// of an earlier scan of the hub's files. The fold is skipped if that scan found damage.
 fn verify(
     store: &OfflineStore,
     hub: &HubName,

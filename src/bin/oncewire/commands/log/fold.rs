@@ -11,15 +11,17 @@ use oncewire_protocol::log::{BootId, CheckpointError, Offset, Record};
 use oncewire_protocol::session::MemoryBudget;
 use oncewire_protocol::wire::HubName;
 
-/// Number of times [`fold_hub`] reads a hub's files. Each pass advances the progress bar by their
-/// size.
+/// Number of times [`fold_hub`] reads a hub's files. It reads them once to restore the checkpoints, and once
+/// to fold the log. Each pass advances the progress bar by the size of the files.
 pub const FOLD_PASSES: u64 = 2;
 
-/// Returns the hub's shards after the fold. `report` is the result of an earlier scan.
+/// Restores a hub, folds its log, and returns its shards. `report` is the result of an earlier
+/// `OfflineStore::scan` of the hub, and gives the log's first and last offsets.
 ///
 /// # Errors
-/// Fails if the gateway could not start from the checkpoints: one is unreadable, the log starts after them,
-/// or a message that a session needs is neither in the log nor copied into a checkpoint.
+/// Fails if a gateway could not start from this data. That is so if a checkpoint is unreadable, or if records
+/// between the checkpoints and the start of the log are missing. It is also so if a message in a session's
+/// outbox is neither in the log nor copied into a checkpoint.
 pub fn fold_hub(
     store: &OfflineStore,
     hub: &HubName,
@@ -51,8 +53,8 @@ pub fn fold_record(shards: &mut [Shard], offset: Offset, record: &Arc<Record>) {
     }
 }
 
-/// Loads a hub's checkpoints, and reads the messages that they refer to from the log. `end` is the offset
-/// after the log's last record.
+/// Loads a hub's checkpoints. They refer to the messages in outboxes by log offset, so this also reads those
+/// messages from the log. `end` is the offset after the log's last record.
 fn restore(
     store: &OfflineStore,
     hub: &HubName,

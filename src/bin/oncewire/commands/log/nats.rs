@@ -1,5 +1,5 @@
 //! `oncewire log` for a cluster. While gateways are running, logs can be read, but `new-epoch` and `remove`
-//! work only on hubs that have lost history (R12), which no gateway can serve.
+//! work only on lost hubs. Those are hubs whose logs have lost records (R12), so no gateway serves them.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Counts records by their kind, for `oncewire log inspect`.
+//! Counts a log's records by their kind, such as publish or join, for `oncewire log inspect`.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -21,9 +21,9 @@ use screen::View;
 use snapshot::Snapshot;
 use terminal::Terminal;
 
-/// The pause between a response and the next request.
+/// The pause between two fetches of the data from the admin API.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-/// Height and width of the non-interactive output.
+/// Height and width of the non-interactive output, in lines and characters.
 const PRINTED_SIZE: (usize, usize) = (70, 120);
 
 /// Arguments of `top`.
@@ -61,8 +61,8 @@ async fn run_interactive(
     hub: Option<&HubName>,
     mut snapshot: Snapshot,
 ) -> std::io::Result<()> {
-    // Install the signal handlers before entering raw mode, so that a signal cannot leave the terminal in
-    // that mode.
+    // Install the signal handlers before the terminal is switched to raw mode (no echo and no line editing).
+    // Otherwise a signal could end the process and leave the terminal in that mode.
     let mut signals = StopSignals::listen()?;
     let mut terminal = Terminal::enter_full_screen()?;
     let mut snapshots = std::pin::pin!(stream::repeat(()).then(|()| async {

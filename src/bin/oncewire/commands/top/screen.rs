@@ -1,4 +1,6 @@
-//! Renders a snapshot as lines of text.
+//! Renders the screen of `oncewire top` as lines of text, from a [`Snapshot`] of the admin API's data. The
+//! screen has the *totals* (a title line and charts of sockets and message rates), then tables, then a
+//! footer.
 
 use console::{Style, style};
 use indicatif::{HumanBytes, HumanCount};
@@ -42,7 +44,8 @@ pub fn render(snapshot: &Snapshot, view: View, (height, width): (usize, usize)) 
         .into_iter()
         .filter(|(table_view, _)| view == View::Overview || view == *table_view);
     let tables: Vec<_> = tables.map(|(_, table)| table).collect();
-    // Each table also needs a blank line and a header. All tables share the same row limit.
+    // Each table also needs a blank line and a header. Find the largest number of rows per table with which
+    // all tables fit.
     let lines_needed = |rows: usize| tables.iter().map(|table| 2 + table.rows.len().min(rows)).sum::<usize>();
     let rows_max = (1..height).rev().find(|rows| lines.len() + lines_needed(*rows) <= height).unwrap_or(1);
     for table in &tables {

@@ -9,10 +9,12 @@ use crate::failure::Failure;
 
 /// The data for one screen.
 pub struct Snapshot {
+    /// The gateway's health and traffic, with a row for each hub and for each gateway of the cluster.
     pub overview: Overview,
     /// The sessions, ordered by the size of their outboxes.
     pub connections: List<Connection>,
     pub groups: List<Group>,
+    /// The sessions that ended recently, each with the reason.
     pub ended_sessions: List<EndedSession>,
 }
 

@@ -1,11 +1,13 @@
-//! Tables that fit the terminal's width. Cell contents are escaped, so they are safe to print.
+//! Tables that fit the terminal's width. Control characters in cells are escaped, so that a name chosen by a
+//! client cannot send commands to the terminal.
 
 use console::{Alignment, Style, measure_text_width, pad_str, style, truncate_str};
 use indicatif::HumanCount;
 
 use crate::commands::client::escape_controls;
 
-/// Maximum cell width, in character positions. It just fits a connection id; wider cells are truncated.
+/// Maximum cell width, in character positions. It is just wide enough for a connection id. Longer text is
+/// truncated.
 const CELL_WIDTH_MAX: usize = 32;
 const COLUMN_GAP: &str = "  ";
 

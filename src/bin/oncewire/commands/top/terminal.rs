@@ -8,7 +8,8 @@ use crossterm::terminal::{self, Clear, ClearType, DisableLineWrap, EnableLineWra
 use crossterm::{cursor, execute, queue};
 use tokio::sync::mpsc;
 
-/// The terminal in raw mode, showing its alternate screen. Dropping this restores the terminal.
+/// The terminal in raw mode (keys arrive at once and are not echoed), showing its alternate screen (a blank
+/// one that leaves the shell's output intact). Dropping this restores the terminal.
 pub struct Terminal {
     /// Key presses and resizes. The channel closes if reading from the terminal fails.
     pub events: mpsc::Receiver<Event>,
