@@ -16,8 +16,9 @@ use crate::telemetry::AuditEntry;
 pub(super) struct RequestAudit(Option<AuditEntry>);
 
 impl RequestAudit {
-    /// Starts the entry, unless the request is a read, or publishes while DEBUG-level audit entries are off.
-    /// Only the query parameters listed in this function are logged, because others may contain secrets.
+    /// Starts the entry. Reads get none. Requests that publish get one only if the audit log is at DEBUG
+    /// level. Only the query parameters listed in this function are logged, because others may contain
+    /// secrets.
     pub(super) fn start(
         &mut self,
         actor: impl Display,

@@ -1,4 +1,7 @@
 //! Reads and validates request bodies, content types and metadata headers.
+//!
+//! A body is *charged* to the gateway's memory budget: its size counts against the budget while it is held.
+//! It counts as a *partial message*, like a WebSocket message that has only partly arrived.
 
 use std::error::Error;
 use std::fmt;
@@ -172,13 +175,12 @@ fn read_error(error: &(dyn Error + 'static), bytes_max: usize) -> RestError {
 /// Bodies up to this size are accepted even when the budget for partial messages is exhausted.
 const SMALL_BODY_BYTES: usize = 64 << 10;
 
-/// A charge to the memory budget, released on drop. Bodies count as partial messages, like messages that have
-/// only partly arrived on a socket.
+/// A charge to the memory budget, released on drop.
 pub(super) struct MemoryCharge(PartialCharge);
 
 impl MemoryCharge {
-    /// Returns a charge of zero bytes. All REST requests to `hub` are charged to one account, that of the
-    /// application.
+    /// Returns a charge of zero bytes. The budget tracks usage by account, and all REST requests to `hub`
+    /// share the application's account.
     pub(super) fn new(budget: &Arc<MemoryBudget>, hub: &HubName) -> Self {
         Self(PartialCharge::new(budget, Account::application(HubId::of(hub)), None))
     }
@@ -242,6 +244,7 @@ struct BulkBody {
 /// A list whose elements beyond the first `MAX` are counted but not stored.
 pub(super) struct CappedList<T, const MAX: usize> {
     pub(super) stored: Vec<T>,
+    /// The number of all elements, including those that are not stored.
     pub(super) count: usize,
 }
 

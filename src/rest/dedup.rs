@@ -136,7 +136,8 @@ pub(super) fn idempotency_key(
     if let Some(RepeatabilityHeaders { id, client_id, first_sent }) = repeatability {
         return Ok(Some(IdempotencyKey {
             digest: digest(id, client_id.as_deref()),
-            // The window starts at the first-sent time, which may be in the future.
+            // Remember the request for longer than the window, because the window starts at the first-sent
+            // time, which may be in the future.
             window_seconds: saturate_u32(u64::from(window_seconds) + CLOCK_AHEAD_SECONDS_MAX),
             window_size,
             first_sent_at: Some(*first_sent),
@@ -144,8 +145,8 @@ pub(super) fn idempotency_key(
         }));
     }
     let is_deduplicated = match settings.idempotency {
-        // Deduplicate `:fence` too. A late retry would otherwise start another epoch, and so fence the
-        // producer's newer instance.
+        // Also deduplicate `:fence`, which starts a new producer epoch. A late retry would otherwise start
+        // yet another one, and so lock out the producer's newer instance.
         Idempotency::Sends | Idempotency::Strict => {
             call.kind.publishes() || call.kind == OperationKind::FenceProducer
         }
@@ -165,8 +166,8 @@ pub(super) fn idempotency_key(
 /// Returns the headers that identify a request together with its method, target and body. They are sorted by
 /// name, and values of the same name keep their order.
 ///
-/// The producer epoch is not among them, so a producer's new instance can repeat the old one's requests, and
-/// they are recognized as duplicates.
+/// The header with the producer epoch is left out. So if a producer's new instance repeats a request of the
+/// old one, it is recognized as a duplicate.
 fn identifying_headers(headers: &HeaderMap) -> Vec<(&str, &[u8])> {
     let is_identifying = |name: &str| {
         name == CONTENT_TYPE.as_str() || name == FIRST_SENT_HEADER || name.starts_with(METADATA_PREFIX)

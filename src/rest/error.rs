@@ -42,6 +42,7 @@ struct ErrorDetail<'a> {
     code: &'a str,
     message: &'a str,
     target: &'a str,
+    /// Always serialized as an empty list.
     details: [(); 0],
 }
 
@@ -73,8 +74,8 @@ impl RestError {
         Self { header, ..Self::new(status, "Error.MethodNotAllowed", "Request", message) }
     }
 
-    /// Creates the response to a refused token, with the same reasons as the client endpoint. `None` means
-    /// that the request had no token.
+    /// Creates the response to a refused token, which gives the same reason that a WebSocket client would
+    /// get. `None` means that the request had no token.
     pub(super) fn from_token_error(error: Option<TokenError>) -> Self {
         let message = error.as_ref().map_or_else(|| "An access token is needed.".to_owned(), to_sentence);
         if matches!(error, Some(TokenError::IssuerUnavailable)) {

@@ -20,6 +20,7 @@ const PAGE_ID_BYTES_MAX: usize = 256 * 1024;
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Page {
+    /// The page's connections. The field is named as in Azure's API.
     value: Vec<Row>,
     #[serde(skip_serializing_if = "Option::is_none")]
     next_link: Option<Url>,
@@ -38,7 +39,7 @@ struct Row {
 pub(super) async fn list(api: &RestApi, request: &Request) -> Result<Response, RestError> {
     let Request { call, query, .. } = request;
     let rows_max = query.number("maxpagesize", 1..=PAGE_ROWS_MAX)?;
-    // `top` limits the number of rows over all pages.
+    // The query parameter `top` limits the number of rows over all pages.
     let top = query.number("top", 1..=i32::MAX as u32)?;
     let group = call.group()?;
     let tokens = &api.continuation_tokens;

@@ -8,6 +8,9 @@
 //! route -> API version and path -> token -> authorization -> repeatability -> parameters -> body -> engine
 //! ```
 //!
+//! The *repeatability* step checks the headers that let an application retry a request safely (see
+//! `dedup.rs`).
+//!
 //! The operations are defined in `route.rs`. `openapi.yaml` describes them for tools and is written by hand;
 //! `tests/sdk/python/test/test_openapi.py` checks that the two agree.
 
@@ -49,9 +52,9 @@ use metrics::RequestMetrics;
 use query::Query;
 use route::Call;
 
-/// Response header set to `true` if the request is a duplicate of one that succeeded, or its message was
-/// already published under the same message id. A retry of a repeatable request gets the original response
-/// instead.
+/// Response header that marks a duplicate. It is `true` if the same request has already succeeded, or if its
+/// message was already published under the same message id. A retry of a repeatable request gets exactly the
+/// original response, so the retry itself does not add this header.
 const DUPLICATE_HEADER: HeaderName = HeaderName::from_static("x-oncewire-duplicate");
 /// Request header with the application's id for the request.
 const CLIENT_REQUEST_ID_HEADER: &str = "x-ms-client-request-id";

@@ -76,8 +76,8 @@ async fn send(api: &RestApi, request: &Request, body: Body) -> Result<Response, 
 }
 
 async fn transact(api: &RestApi, request: &Request, body: Body) -> Result<Response, RestError> {
-    // Refuse the query parameters of `:send`. Ignoring them would deliver messages that the caller meant to
-    // withhold.
+    // Refuse the query parameters that only `:send` supports. Ignoring them in a transaction would deliver
+    // messages that the caller meant to withhold.
     let query = Query::parse(request.head.uri.query().unwrap_or_default())?;
     let is_given = |name: &&str| query.get_all(name).next().is_some();
     if let Some(name) = ["excluded", "filter", "messageTtlSeconds"].into_iter().find(is_given) {
@@ -102,7 +102,8 @@ async fn delivery_audit(api: &RestApi, call: &Call, query: &Query) -> Result<Res
     if session.is_some_and(|id| id.trim().is_empty()) {
         return Err(RestError::bad_request("connectionId", "Invalid connection id."));
     }
-    // Start the hub if it is closed. It has no sessions then, but its log has the sums of ended ones.
+    // `command_target` starts the hub if it is closed. A closed hub has no sessions, but its log still has
+    // the delivery audit's sums for the sessions that have ended.
     let audit = match api.engine.command_target(&call.hub).await? {
         CommandTarget::Hub(hub) => hub.audit(session.map(ConnectionId::new)).await?,
         CommandTarget::NoHub if session.is_some() => return Err(CommandError::UnknownConnection.into()),
@@ -142,8 +143,8 @@ async fn read_body(api: &RestApi, request: &Request, body: Body) -> Result<Charg
     body::read(&request.head.headers, body, api.config.http_body_bytes_max, charge).await
 }
 
-/// Charges a selection to the memory budget, like a body, because a compiled filter is many times larger than
-/// its text.
+/// Counts `selection`, which says which connections a request addresses, against the memory budget. Its
+/// filter, once compiled, is many times larger than the filter's text.
 fn charge_selection(api: &RestApi, call: &Call, selection: &Selection) -> Result<MemoryCharge, RestError> {
     let mut charge = MemoryCharge::new(api.engine.memory_budget(), &call.hub);
     charge.grow_to(selection.memory_bytes())?;
@@ -203,7 +204,7 @@ async fn check_permission(api: &RestApi, call: &Call, query: &Query) -> Result<R
 struct Done {
     /// True if the response says that the request, or its message, is a duplicate.
     is_duplicate: bool,
-    /// The position that identifies a producer's new epoch.
+    /// For `:fence`, which starts a new producer epoch: the log position that identifies that epoch.
     new_epoch: Option<Position>,
 }
 
@@ -238,8 +239,8 @@ async fn execute(
     if let CommandTarget::Hub(hub) = &target {
         new_epoch = offset.map(|offset| Position::new(hub.epoch(), offset));
         // A retry of a repeatable request must get exactly the original response, without the duplicate
-        // header. Keep the header only if the hub does not know this request, which means that its message id
-        // was the duplicate.
+        // header. The hub remembers such a request. If it does not, this is a new request that reuses a
+        // message id, and it keeps the header.
         if let Some(key) = key.filter(|key| is_duplicate && key.is_repeatable()) {
             is_duplicate = !hub.remembers_request(key).await?;
         }

@@ -1,4 +1,9 @@
-//! The header and the response that carry a producer's epoch, as the text `NAME@POSITION`.
+//! Producer epochs in REST requests and responses.
+//!
+//! A new instance of a producer calls the `:fence` operation, which starts a new producer epoch and so stops
+//! older instances from publishing. The response gives the epoch as the text `NAME@POSITION`: the producer's
+//! name, and the log position at which the epoch began. The instance sends that text in a header whenever it
+//! publishes.
 
 use axum::http::HeaderMap;
 use oncewire_protocol::log::{Position, ProducerEpoch, ProducerName};
@@ -11,6 +16,7 @@ const PRODUCER_HEADER: &str = "x-oncewire-producer";
 /// The response to `:fence`.
 #[derive(Serialize)]
 pub(super) struct NewEpoch {
+    /// The new epoch, as `NAME@POSITION`.
     producer: String,
 }
 
@@ -20,8 +26,10 @@ impl NewEpoch {
     }
 }
 
-/// Returns the epoch that a request presents, if any. Even an empty header is refused, because ignoring it
-/// would let a replaced process publish.
+/// Returns the producer epoch in a request's `PRODUCER_HEADER`, or `None` if there is no such header.
+///
+/// Fails if the header is repeated or malformed. That includes an empty header, because ignoring it would let
+/// an older instance of the producer publish.
 pub(super) fn presented_epoch(headers: &HeaderMap) -> Result<Option<&str>, RestError> {
     let mut values = headers.get_all(PRODUCER_HEADER).iter();
     let Some(value) = values.next() else { return Ok(None) };

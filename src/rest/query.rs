@@ -26,8 +26,8 @@ impl Query {
         Ok(Self(pairs.collect::<Result<_, RestError>>()?))
     }
 
-    /// Keeps only the parameters in `names`, so that an operation cannot read one that its route does not
-    /// declare.
+    /// Keeps only the parameters in `names`, which are those that the table in `route.rs` lists for the
+    /// operation. The operation then cannot read any other.
     pub(super) fn retain(mut self, names: &[&str]) -> Self {
         self.0.retain(|(name, _)| names.iter().any(|candidate| candidate.eq_ignore_ascii_case(name)));
         self

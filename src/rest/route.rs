@@ -17,7 +17,9 @@ use crate::identity::Right;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum OperationKind {
     Send,
+    /// Closes connections.
     Close,
+    /// Checks that a connection, user or group has a session.
     Exists,
     AddToGroup,
     RemoveFromGroup,
@@ -30,8 +32,10 @@ pub(super) enum OperationKind {
     ListConnections,
     GenerateToken,
     Transaction,
+    /// Starts a new producer epoch, which stops the producer's older instances from publishing.
     FenceProducer,
     RemoveProducer,
+    /// Returns the hub's delivery audit.
     Audit,
 }
 
@@ -49,7 +53,7 @@ pub(super) struct Operation {
     /// The path after `/api/hubs/{hub}/`. A placeholder in braces matches any non-empty segment.
     pattern: &'static str,
     pub(super) kind: OperationKind,
-    /// The right that the caller needs.
+    /// The right (a permission of REST callers) that the caller's token must grant.
     pub(super) right: Right,
     /// The response status on success.
     pub(super) success_status: StatusCode,
@@ -138,7 +142,7 @@ pub(super) struct Call {
     permission: Option<Permission>,
     producer: Option<ProducerName>,
     /// The zero-based indices of the path segments that name a group, a user, a connection or a producer.
-    /// These are case-sensitive when the path is compared with a token's audience.
+    /// These are case-sensitive when the path is compared with the URL in a token's `aud` claim.
     pub(super) name_segments: Vec<usize>,
 }
 

@@ -1,4 +1,4 @@
-//! Parses the body of `:transaction`.
+//! Parses the body of the REST operation `:transaction`, which publishes several messages atomically.
 
 use bytes::Bytes;
 use oncewire_protocol::log::{Audience, Selection, Sent, TransactionItem};
@@ -17,12 +17,16 @@ use crate::identity::Right;
 struct TransactionBody<'a> {
     #[serde(borrow)]
     messages: CappedList<&'a RawValue, TRANSACTION_MESSAGES_MAX>,
+    /// Messages of a subscription to acknowledge. Subscriptions are not supported, so this must be absent or
+    /// empty.
     settle: Option<Vec<IgnoredAny>>,
+    /// The sequence ack that a client's transaction can carry. It is parsed only to refuse it with a clear
+    /// error.
     sequence_id: Option<IgnoredAny>,
 }
 
-/// The properties of a message. Others are refused, because a message with a misspelled receiver, or with a
-/// filter, would otherwise reach connections that it is not meant for.
+/// The properties of a message. Unknown properties are refused. If a misspelled `group` or a `filter` were
+/// ignored, the message would reach connections that it is not meant for.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[expect(dead_code, reason = "`decode_json_content` reads the content")]
@@ -34,7 +38,8 @@ struct MessageProperties {
     data: Option<IgnoredAny>,
     metadata: Option<IgnoredAny>,
     ttl_seconds: Option<IgnoredAny>,
-    /// Accepted as in a client's transaction. It has no effect, because the application has no connection.
+    /// In a client's transaction, this keeps the message from the sender's own connection. Here it is
+    /// accepted but has no effect, because the application has no connection.
     no_echo: Option<bool>,
 }
 
@@ -82,7 +87,7 @@ fn parse_message(json: &[u8]) -> Result<Sent, String> {
     Ok(Sent { selection: Selection::unfiltered(audience), ttl_seconds, payload, metadata })
 }
 
-/// Returns the right that sending `item` requires.
+/// Returns the right (a permission of REST callers) that the caller needs to send `item`.
 pub(super) fn right_for(item: &TransactionItem) -> Right {
     match item.message.selection.audience {
         Audience::All => Right::HubSend,

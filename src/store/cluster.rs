@@ -8,7 +8,8 @@ use oncewire_protocol::wire::HubName;
 
 use super::{Log, StoreError};
 
-/// Heartbeats, liveness probes and status reports for the gateways that share a store.
+/// Heartbeats, liveness probes and status reports for the gateways that share a store. A *probe* is a request
+/// that a gateway answers to show that it is still connected.
 pub trait Cluster: Send + Sync + 'static {
     /// Returns the log of the gateways' heartbeats, which belongs to no hub. Start reading at the offset that
     /// [`Log::fetch_end`] returns, because old records expire automatically.
@@ -19,8 +20,8 @@ pub trait Cluster: Send + Sync + 'static {
     fn probe(&self, boot: BootId) -> BoxFuture<'static, ProbeResult>;
 
     /// Returns how far the local clock is ahead of the store's, in milliseconds, or `None` if unknown.
-    /// Negative if the local clock is behind. The magnitude is a lower bound: a slow response never increases
-    /// it.
+    /// Negative if the local clock is behind. The true difference is at least this large, because network
+    /// delay is not counted as skew.
     fn clock_skew_ms(&self) -> Option<i64>;
 
     /// Returns true if the store has no space left even for heartbeats. All gateways' heartbeats then stop,

@@ -177,7 +177,7 @@ pub enum StoreErrorCause {
         /// The limit, in bytes.
         bytes_max: u64,
     },
-    /// The cluster has reached `hubs_max`.
+    /// The cluster has as many hubs as the setting `hubs_max` allows.
     #[error("the cluster has {0} hubs already: raise hubs_max, or remove one with `oncewire log remove`")]
     TooManyHubs(usize),
     /// The store has been closed.

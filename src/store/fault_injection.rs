@@ -14,7 +14,8 @@ use parking_lot::Mutex;
 use super::error::{Result, definite, in_doubt};
 use super::{Cluster, Interceptor, Log, Store, StoreErrorCause, intercept};
 
-/// The appends that should fail, written as `definite:3,indefinite:7`.
+/// The appends that should fail, and how. For example, `definite:3,indefinite:7` fails the third and the
+/// seventh append.
 ///
 /// Appends are numbered from 1, and only those that contain a client's publish count. A definite failure
 /// stores nothing. An indefinite failure performs the append, and returns an error even if it succeeds.

@@ -106,12 +106,13 @@ pub trait Log: Send + Sync + 'static {
     /// records may be interleaved. On `Ok`, the records are as durable as this log can make them. A crash
     /// during the call may leave any prefix of them.
     ///
-    /// # Errors
-    /// [`StoreError::certainty`] says whether the records may have been stored anyway. A shared log retries
-    /// an uncertain attempt until it knows the outcome, so unless the log itself is closed or fails, it
-    /// returns `Ok`, or `Definite` if no attempt can have succeeded.
+    /// # Errors [`StoreError::certainty`] says whether the records may have been stored anyway. A shared log
+    /// retries an uncertain attempt until it knows the outcome. It then returns `Ok`, or a `Definite` error
+    /// if no attempt can have succeeded. Its outcome stays uncertain only if the log itself is closed or
+    /// fails.
     ///
-    /// A wrong `Ok` loses acknowledged messages. A wrong `Definite` lets a retry publish twice.
+    /// Returning `Ok` for records that were not stored would lose acknowledged messages. Returning `Definite`
+    /// for records that were stored would let a retry publish them twice.
     fn append(&self, records: Vec<Arc<Record>>) -> BoxFuture<'static, Result<(), StoreError>>;
 
     /// Streams every record from `from` on, in order and in non-empty pages. New records follow as they

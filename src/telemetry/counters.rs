@@ -101,7 +101,7 @@ label_values! {
         Duplicate = "duplicate",
         /// A publish was refused, because a different message had its id.
         PayloadMismatch = "payload_mismatch",
-        /// An id was forgotten within its window, because of `message_id_messages_max`.
+        /// An id was forgotten early, because the hub had reached the limit `message_id_messages_max`.
         EvictedEarly = "evicted_early",
     }
 }
@@ -109,11 +109,11 @@ label_values! {
 label_values! {
     /// The way in which an invocation was answered.
     InvocationResult by "result" {
-        /// With the response of its own handler call.
+        /// The event handler was called, and its response was returned.
         Executed = "executed",
-        /// With the response of an earlier invocation that had its id.
+        /// The stored response of an earlier invocation with the same id was returned.
         Replayed = "replayed",
-        /// With an error.
+        /// An error was returned.
         Failed = "failed",
     }
 }

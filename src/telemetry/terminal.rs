@@ -9,8 +9,8 @@ static PROGRESS_BARS: LazyLock<MultiProgress> = LazyLock::new(MultiProgress::new
 
 /// Creates a progress bar that stays below the log lines. It is hidden unless standard error is a terminal.
 pub fn progress_bar() -> ProgressBar {
-    // Without a terminal, `PROGRESS_BARS` must not be touched: the logging thread holds the lock of
-    // `PROGRESS_BARS` while blocked on a full pipe.
+    // If standard error is a pipe, using `PROGRESS_BARS` could block forever: the thread that writes log
+    // lines holds its lock, even while waiting for a full pipe to drain.
     if io::stderr().is_terminal() {
         PROGRESS_BARS.add(ProgressBar::no_length())
     } else {

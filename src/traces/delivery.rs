@@ -1,6 +1,6 @@
-//! Traces a message from a session's outbox to its sequence ack. The outbox only reports when the message is
-//! transmitted and when it is acknowledged. A separate task owns the spans, so that they end even if the
-//! client never responds.
+//! Traces a message from a session's outbox to its sequence ack. The outbox reports just two times: when the
+//! message is transmitted, and when it is acknowledged. A separate task owns the spans, so that they end even
+//! if the client never responds.
 
 use std::time::{Duration, SystemTime};
 

@@ -1,8 +1,8 @@
 //! Traces the sampled records of one hub from their append through the fold.
 //!
-//! The log stores no trace data. The trace id of a client's publish is a hash of its record's key, so all
-//! shards and gateways sample the same publishes and derive the same ids. A REST request has its own trace,
-//! whose id only the gateway that received the request knows.
+//! The log stores no trace data. The trace id of a client's publish is a hash of its record's *key*, the
+//! `AppendKey` that identifies the record. So all shards and gateways sample the same publishes and derive
+//! the same ids. A REST request has its own trace, whose id only the gateway that received the request knows.
 
 use std::num::NonZero;
 use std::sync::Arc;
@@ -24,7 +24,8 @@ use super::tracer::{Span, Tracer};
 /// spans end with an error.
 pub(super) const RECORDS_MAX: usize = 1024;
 
-/// The error that a span carries until its record is read back from the log.
+/// The initial error of a record's spans. It is cleared when the record is read back from the log, so only a
+/// span that ends before that reports it.
 const NOT_READ_BACK: Option<&str> = Some("the record was not read back from the log");
 
 /// The message tracer of one hub, shared by its shards. Cheap to clone.

@@ -34,7 +34,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub struct Tracer {
     processor: BatchSpanProcessor,
-    /// The free slots in the processor's queue. They are tracked here so that dropped spans can be counted.
+    /// The free slots in the export queue of `processor`. They are tracked here so that dropped spans can be
+    /// counted.
     queue_slots: Arc<Semaphore>,
     /// Limits the deliveries that are traced concurrently.
     pub(super) delivery_slots: Semaphore,
@@ -143,7 +144,7 @@ pub struct Span {
     kind: SpanKind,
     name: Cow<'static, str>,
     pub(super) started_at: SystemTime,
-    /// The end time, if it is earlier than the drop.
+    /// The time at which the span ended. If `None`, the time of the drop is used.
     pub(super) ended_at: Option<SystemTime>,
     attributes: Vec<KeyValue>,
     /// The error description, if the span failed. It is a static string, so that it can't leak a secret.

@@ -141,8 +141,8 @@ impl KeyCache {
             self.state.borrow().keys.as_ref().is_some_and(|(old_keys, _)| old_keys.ids() == ids);
         self.state.send_modify(|state| {
             state.keys = Some((keys, Instant::now()));
-            // A request that arrived during this fetch may need a newer key, so keep the `Pending` status
-            // that it set, which causes another fetch.
+            // If the status changed during this fetch, a request set it to `Pending` and may need a newer
+            // key. Leave that status in place, so that the loop fetches again.
             if state.fetch_status == previous_status {
                 state.fetch_status = FetchStatus::Done;
             }

@@ -5,8 +5,8 @@
 //!
 //! A gateway that starts from a backup must not continue its sessions, because it could reuse sequence ids
 //! that were assigned after the backup was made (R1). Each hub's `meta.redb` therefore gets a backup flag,
-//! which makes the first start begin a new epoch and end the sessions. The reconnection secret is not copied
-//! either.
+//! which makes the first start begin a new epoch and end the sessions. The secret that signs reconnection
+//! tokens is not copied.
 //!
 //! Files are written in this order:
 //!
@@ -65,7 +65,8 @@ pub struct Backup<'a> {
     pub target: &'a Path,
     /// Set to cancel the backup.
     pub is_cancelled: &'a AtomicBool,
-    /// The current kernel boot id. A closed log with unsynced writes from another kernel boot is not copied.
+    /// The current kernel boot id. If a closed log has unsynced writes from before the machine restarted,
+    /// they may be lost, so that log is not copied.
     pub boot_id: Option<&'a str>,
 }
 

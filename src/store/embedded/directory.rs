@@ -1,4 +1,5 @@
-//! The data directory: its lock, format version, hubs and reconnection secret.
+//! The data directory: its lock, format version, hubs and *reconnection secret*, the key that signs
+//! reconnection tokens.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions, TryLockError};
@@ -27,8 +28,8 @@ const SECRET_DIGEST_FILE: &str = "reconnection-secret.sha256";
 /// The subdirectory that has one directory for each hub.
 pub const HUBS_DIRECTORY: &str = "hubs";
 const HIGH_WATER_DIRECTORY: &str = "high-water";
-/// Hub names may end in `.tmp`. This suffix keeps one hub's high-water mark from colliding with the temporary
-/// file of another hub's mark.
+/// The suffix of the file that holds a hub's high-water mark. Without it, the file of a hub named `a.tmp`
+/// would collide with the temporary file of a hub named `a`.
 const HIGH_WATER_SUFFIX: &str = ".mark";
 /// Marker file that exists while a backup is being written to the directory.
 const BACKUP_MARKER_FILE: &str = "copying";

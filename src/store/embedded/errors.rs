@@ -11,7 +11,7 @@ pub fn damaged(path: &Path, detail: impl ToString) -> StoreError {
     definite(StoreErrorCause::Damaged { location: path.display().to_string(), detail: detail.to_string() })
 }
 
-/// Returns the error for a failure that left the stored state unknown.
+/// Returns the error for a failure that left the stored state unknown, after which the process must exit.
 pub fn fatal(detail: impl ToString) -> StoreError {
     in_doubt(definite(StoreErrorCause::Fatal(detail.to_string())))
 }

@@ -88,7 +88,7 @@ pub struct HubReport {
     pub checkpoints: u64,
     /// The total size of the checkpoint entries and their keys, in bytes.
     pub checkpoint_bytes: u64,
-    /// The size of `meta.redb`, in bytes.
+    /// The size of `meta.redb`, the file that holds the hub's epoch and checkpoint, in bytes.
     pub meta_file_bytes: u64,
     /// All problems found, each with its file and location.
     pub problems: Vec<StoreErrorCause>,
@@ -122,7 +122,7 @@ pub enum ScanItem<'a> {
     Progress(u64),
 }
 
-/// The conditions that a hub's segments must meet, according to its `meta.redb`.
+/// The conditions that a hub's segments must meet, according to the flags in its `meta.redb`.
 #[derive(Default)]
 struct LogRequirements {
     /// True if at least one segment must exist.
@@ -264,8 +264,8 @@ impl OfflineStore {
         })
     }
 
-    /// Verifies the segment at `base` and passes its records to `visit`. Damaged record batches are added to
-    /// `problems`.
+    /// Verifies the segment whose first offset is `base` and passes its records to `visit`. Damaged record
+    /// batches are added to `problems`.
     fn read_segment(
         &self,
         directory: &Path,

@@ -1,10 +1,11 @@
 //! Tracks and rations the free space of the data directory's volume, so that a log which fills it can still
 //! be trimmed.
 //!
-//! Only a checkpoint lets a log be trimmed, and only sequence acks and ends of sessions free messages. So
-//! every write claims its space first, and must leave an amount free that depends on its [`Priority`].
-//! Essential writes may use all free space. The *reserve* is a quarter of the space that the store can use,
-//! between 1 and 256 MiB:
+//! Freeing space takes writes: a log can be trimmed only after a checkpoint, and a message can be dropped
+//! only after its sequence ack or the end of its session is recorded. So every write *claims* (reserves) its
+//! space first, and must leave an amount free that depends on its [`Priority`]. *Essential* writes, which
+//! free space or keep a hub running, may use all free space. The *reserve* is a quarter of the space that the
+//! store can use, between 1 and 256 MiB:
 //!
 //! | Free space below | Effect |
 //! |---|---|
@@ -62,8 +63,8 @@ const LOW_SPACE_PERIOD: Duration = Duration::from_secs(30);
 pub enum Priority {
     /// Publishes, new sessions, new hubs, and all other records that are not essential.
     Publish,
-    /// Messages that a checkpoint copies from the log. They can be large, so they are refused before the rest
-    /// of the checkpoint.
+    /// Unacknowledged messages that a checkpoint copies from the log, so that the log can be trimmed past
+    /// them. They can be large, so they are refused before the rest of the checkpoint.
     MessageCopy,
     /// The rest of a checkpoint.
     Checkpoint,
@@ -87,6 +88,7 @@ struct State {
     volume: Volume,
     /// The free space plus the store's own files, in bytes. Files of other programs do not count.
     capacity: u64,
+    /// The last time that the size of the store's own files was measured.
     scanned_at: Option<Instant>,
     /// Bytes claimed that the last measurement may not show.
     unmeasured_bytes: u64,

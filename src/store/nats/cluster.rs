@@ -58,7 +58,7 @@ impl NatsCluster {
         tokio::spawn(async move {
             while let Some(probe) = probes.next().await {
                 if let Some(reply) = probe.reply {
-                    // If this fails, the prober gets `Unknown`.
+                    // If the reply can't be sent, the probe times out with `ProbeResult::Unknown`.
                     let _ = client.publish(reply, Bytes::new()).await;
                 }
             }

@@ -3,7 +3,7 @@
 use crate::store::error::definite;
 use crate::store::{StoreError, StoreErrorCause};
 
-/// Appended to the evidence in each error about lost history.
+/// The advice for the operator that ends the text of each `history_lost` error.
 const LOSS_ADVICE: &str = ". Run `oncewire log new-epoch --hub NAME --config FILE` for each lost hub. It \
                            discards the hub's sessions and messages. The gateways may keep running";
 

@@ -1,5 +1,6 @@
 //! A key-value stream for small values: the reconnection secret, each log's high-water mark, and the entries
-//! that mark hubs as lost (see `losses.rs`).
+//! that mark hubs as lost (see `losses.rs`). The *reconnection secret* is the key that signs reconnection
+//! tokens. In this file, a *leader* is the NATS server that leads a stream.
 //!
 //! A high-water mark lets a starting gateway detect a stream that was wiped or restored while no gateway ran.
 //! It holds the log's epoch as u128 and the number (*sequence*) of a message in its stream as u64, both

@@ -140,13 +140,14 @@ impl StreamKind {
         Ok(())
     }
 
-    /// Checks the settings that no operator may change.
+    /// Like `check`, but ignores the number of replicas.
     pub fn check_settings(&self, settings: &NatsSettings, info: &StreamInfo) -> Result<()> {
         let (config, actual_settings) =
             (self.config(settings, epoch_of(info)?), fixed_settings(&info.config));
         for (key, expected) in fixed_settings(&config).as_object().into_iter().flatten() {
             let (name, actual) = (&config.name, &actual_settings[key]);
-            // `expected` is null only for `republish` on a stream that does not need it.
+            // A null `expected` accepts any value. It occurs only for the setting `republish`, on streams
+            // that are not logs.
             if actual != expected && !expected.is_null() {
                 return Err(misconfigured(format!(
                     "NATS stream {name} has {key} = {actual}: set it to {expected} with `nats stream edit`"
@@ -177,7 +178,8 @@ fn fixed_settings(config: &Config) -> Value {
     })
 }
 
-/// Returns the subject on which NATS republishes a log's stored messages.
+/// Returns the subject on which NATS *republishes* a log's messages: it sends a copy of each to subscribers
+/// after storing it.
 pub fn live_subject(settings: &NatsSettings, LogEpoch(epoch): LogEpoch) -> String {
     settings.subject(&format!("live.{epoch:032x}"))
 }

@@ -1,5 +1,6 @@
 //! A [`Log`] on a JetStream stream: a batcher that writes it, a fetcher that reads it, and the task that runs
-//! both.
+//! both. A *batch* is the records in one NATS message, and a *sequence* is the number of a message in the
+//! stream. The stream's *leader* is the NATS server that accepts its writes.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -56,8 +57,8 @@ impl NatsLog {
             losses.register_fetcher(hub, &fetcher, info);
         }
         let fetcher_task = run_fetcher(Arc::clone(&fetcher), subscription, kind.clone(), Arc::clone(losses));
-        // Run the fetcher and the batcher in one task. Once the fetcher has seen a batch, the batcher then
-        // sends the next one without waiting for the shards to apply the first.
+        // Run the fetcher and the batcher in one task. The batcher sends a batch only after the fetcher has
+        // seen the previous one. In the same task it can do so at once, before the shards' tasks run.
         tokio::spawn(join(fetcher_task, Arc::clone(&batcher).run()));
         let checkpoint_subject = format!("{}.{:032x}", kind.checkpoint_subject(settings), epoch.0);
         let checkpoint_sets =
@@ -80,8 +81,8 @@ impl NatsLog {
     }
 }
 
-/// Runs a fetcher, then fails the log with its error. A gateway first tries to record a loss of history in
-/// NATS, so that a loss that the log's users have seen is still known after a restart.
+/// Runs a fetcher, then fails the log with its error. If the error is lost history, a gateway tries to record
+/// that in NATS before it fails the log. A loss that callers have seen is then still known after a restart.
 async fn run_fetcher(
     fetcher: Arc<Fetcher>,
     subscription: Subscriber,

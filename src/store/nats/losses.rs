@@ -1,5 +1,6 @@
 //! Records lost history in NATS, so that a hub stays out of service on all gateways until an operator removes
-//! it. A *loss* is the disappearance or change of records that a log had stored.
+//! it. A *loss* is the disappearance or change of records that a log had stored. A *fetcher* is the task that
+//! reads a log's stream; stopping it makes the log fail.
 //!
 //! | subject below `ow.keys` | content, little-endian | meaning |
 //! |---|---|---|
@@ -121,7 +122,7 @@ impl LossTracker {
     }
 
     /// Synchronizes losses with NATS until the fetcher of the cluster stream stops. Also advances
-    /// `intact_generation` whenever that fetcher has verified that the stream was not rolled back.
+    /// `intact_generation` whenever the fetcher has verified that the stream was not rolled back.
     pub async fn keep_in_sync(self: Arc<Self>, heartbeats: Arc<Fetcher>) {
         while timeout(SYNC_INTERVAL, heartbeats.stopped()).await.is_err() {
             if let Err(error) = self.sync().await {
@@ -185,9 +186,9 @@ impl LossTracker {
         Ok(())
     }
 
-    /// Returns the hub's loss, if it is recorded in NATS or in `known_losses`, and adds it to whichever of
-    /// the two lacks it. A command-line tool writes nothing to NATS. A loss in a retired epoch is forgotten
-    /// instead.
+    /// Returns the hub's loss, if it is recorded in NATS or in `known_losses`. If only one of the two has it,
+    /// copies it to the other. A command-line tool writes nothing to NATS. A loss in a retired epoch is
+    /// forgotten instead.
     pub async fn sync_hub(&self, hub: &HubName) -> Result<Option<StoreError>> {
         let known_loss = self.known_losses.lock().get(hub).cloned();
         let stored_loss = self.read_loss(hub).await?;

@@ -26,7 +26,8 @@ pub struct NatsSettings {
     pub allow_single_replica: bool,
     /// The prefix of all subjects and, in upper case, of all stream names.
     pub prefix: String,
-    /// The URLs of the servers' monitoring ports, used to check `sync_interval` and the free storage.
+    /// The URLs of the servers' monitoring ports, used to check their free storage and that they sync every
+    /// write.
     pub monitor_urls: Vec<String>,
     /// The size in bytes at which a hub's log refuses ordinary records, such as publishes, until it is
     /// trimmed.
@@ -74,7 +75,7 @@ pub fn hub_token(hub: &HubName) -> String {
 /// The store's timeouts. Tests override them, so that a slow machine does not change their outcome.
 #[derive(Clone, Copy)]
 pub struct Timeouts {
-    /// The time to wait for a record batch's acknowledgement before resending it.
+    /// The time to wait for NATS to confirm a message with log records before it is sent again.
     pub resend: Duration,
     /// The total time for an operation and its retries. The default exceeds a NATS leader election, which
     /// takes 4 to 9 s.

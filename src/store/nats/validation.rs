@@ -12,7 +12,7 @@ use crate::store::error::Result;
 /// The minimum NATS server version (major, minor). Earlier versions are too slow with replicated streams that
 /// sync every write.
 pub const NATS_VERSION_MIN: [u32; 2] = [2, 15];
-/// The allowance for a record's size beyond its message, in bytes.
+/// The number of bytes by which a log record may be larger than the published message that it contains.
 const RECORD_OVERHEAD_BYTES: usize = 64 << 10;
 
 /// Checks that a single replica is used only if the settings explicitly allow it.
@@ -25,9 +25,10 @@ pub fn check_replicas(settings: &NatsSettings) -> Result<()> {
     Ok(())
 }
 
-/// Checks the servers at startup. Fails if one is misconfigured, or if monitoring URLs are configured and
-/// none responds. Otherwise logs a warning for each monitoring URL that does not respond, or one warning if
-/// none is configured.
+/// Checks the servers at startup. Some settings are visible only at a server's HTTP *monitoring URL*.
+///
+/// Fails if a server is misconfigured, or if monitoring URLs are configured and none responds. Otherwise logs
+/// a warning for each monitoring URL that does not respond, or one warning if none is configured.
 pub async fn check_servers(connection: &Connection) -> Result<()> {
     let monitor_count = connection.settings.monitor_urls.len();
     let problems = find_problems(connection).await;

@@ -1,5 +1,5 @@
-//! Storage backends for redb. [`FileBackend`] reads and writes a file. [`OverlayBackend`] only reads it, and
-//! keeps redb's writes in memory.
+//! Storage backends for redb, the embedded database that holds logs and checkpoints. [`FileBackend`] reads
+//! and writes a file. [`OverlayBackend`] only reads it, and keeps redb's writes in memory.
 
 use std::collections::HashMap;
 use std::io;
@@ -32,6 +32,7 @@ impl FailureCell {
         self.0.lock().clone()
     }
 
+    /// Passes `outcome` through, and stores its error if that is the first failure.
     fn record<T>(&self, outcome: io::Result<T>) -> io::Result<T> {
         if let Err(error) = &outcome {
             let kind = if is_full(error) { Failure::Full } else { Failure::Other };

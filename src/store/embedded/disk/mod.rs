@@ -23,7 +23,8 @@ use crate::telemetry;
 
 /// The suffix of temporary files.
 pub const TEMP_SUFFIX: &str = ".tmp";
-/// A file's growth is preallocated only if it is at most the free space divided by this.
+/// When a file grows, disk blocks are allocated in advance only if the added size is at most the free space
+/// divided by this number.
 const PREALLOCATION_DIVISOR: u64 = 16;
 
 /// Returns the process-wide histogram of file sync durations, in seconds.

@@ -1,4 +1,5 @@
-//! Creates and opens a hub's redb files, and converts redb's errors to store errors.
+//! Creates and opens a hub's redb files, and converts redb's errors to store errors. redb is the embedded
+//! database that holds logs and checkpoints.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -173,8 +174,8 @@ pub fn write_error(path: &Path, failure: &FailureCell, error: impl Into<redb::Er
 pub fn redb_error(path: &Path, error: impl Into<redb::Error>) -> StoreError {
     match error.into() {
         redb::Error::Corrupted(detail) => damaged(path, detail),
-        // No build with the current `DIRECTORY_VERSION` has used an older redb format, so the file must be
-        // damaged.
+        // redb claims that the file has one of its older formats. The data directory's version was already
+        // checked, and no build with that version wrote such files, so the file must be damaged.
         error @ redb::Error::UpgradeRequired(_) => damaged(path, error),
         redb::Error::Io(error) => match error.kind() {
             std::io::ErrorKind::InvalidData | std::io::ErrorKind::UnexpectedEof => damaged(path, error),

@@ -84,7 +84,7 @@ pub struct CheckpointWorker {
     queue: Arc<AppendQueue>,
     files: LogFiles,
     space: Arc<SpaceTracker>,
-    /// The command that `take_job` has selected.
+    /// The command that `take_job` has taken from the queue, for `run_job` to execute.
     command: Option<Command>,
 }
 
@@ -141,8 +141,8 @@ impl CheckpointWorker {
         Self { queue, files, space, command: None }
     }
 
-    /// Claims disk space for the changes, and applies them. The priority of the claim, which decides if it
-    /// succeeds on a nearly full disk, is the lowest among the changes.
+    /// Reserves disk space for the changes, and applies them. On a nearly full disk, only writes with a high
+    /// priority get space. The changes are written together, at the lowest priority that any of them has.
     fn apply_changes(&self, changes: &[CheckpointChange]) -> Result<()> {
         self.queue.check_not_failed()?;
         let (mut priority, mut total_bytes) = (Priority::Essential, 0);

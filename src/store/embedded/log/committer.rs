@@ -36,7 +36,8 @@ const RECORD_BYTES_MAX: usize = 1024 * 1024 * 1024;
 /// Maximum size of a commit, in bytes. A larger record is committed alone.
 pub const COMMIT_BYTES_MAX: usize = 1024 * 1024;
 
-/// While space is low, a segment of at least this many bytes is sealed as soon as any of it is trimmed.
+/// While free disk space is low, a segment of at least this many bytes is sealed as soon as any of it is
+/// trimmed.
 const LOW_SPACE_SEGMENT_BYTES_MIN: u64 = 128 * 1024;
 
 /// The sizes at which the active segment is sealed and a new one started.
@@ -182,8 +183,8 @@ impl AppendQueue {
         self.stop(|state| state.is_closing = true)
     }
 
-    /// Stops accepting appends after a fatal error. Queued appends fail definitely, as they were never
-    /// attempted.
+    /// Stops accepting appends after a fatal error. Queued appends were never attempted, so their error says
+    /// that nothing was stored.
     pub fn fail(&self, cause: StoreErrorCause) {
         self.with_state(|state| state.fail(cause));
     }
@@ -265,8 +266,9 @@ impl Committer {
         }
     }
 
-    /// Claims space for the queued appends, and refuses those that do not fit. Appends with only essential
-    /// records, such as ends of sessions, claim at a higher priority, so they may fit when others don't.
+    /// Reserves disk space for the queued appends, and refuses those that do not fit. An *essential* record
+    /// frees space or keeps the hub running, such as the end of a session. An append with only such records
+    /// has a higher priority, so it may fit when others don't.
     fn admit<'a>(&mut self, space: &'a SpaceTracker) -> Vec<Claim<'a>> {
         let bytes = self.appends.iter().map(|append| append.bytes).sum();
         if let Ok(claim) = space.claim(Priority::Publish, bytes) {

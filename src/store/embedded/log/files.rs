@@ -105,7 +105,8 @@ pub fn flag_as_backup(directory: &DataDirectory, hub: &HubName) -> Result<()> {
 /// either nothing has changed or the next start finishes the job.
 pub fn discard_hub(directory: &DataDirectory, hub: &HubName) -> Result<()> {
     let (disk, path) = (Arc::clone(directory.disk()), &directory.create_hub(hub)?);
-    // If `meta.redb` cannot be opened, the hub cannot be served, so it need not be marked as being discarded.
+    // Mark the log as being discarded, so that it is not served after an interruption. If `meta.redb` cannot
+    // be opened, the hub cannot be served anyway.
     if let Ok(meta) = Meta::open(Arc::clone(&disk), path) {
         meta.set_unsynced_kernel_boot(Some(DISCARDED_KERNEL_BOOT_ID))?;
         meta.close();
@@ -113,9 +114,10 @@ pub fn discard_hub(directory: &DataDirectory, hub: &HubName) -> Result<()> {
     reset_hub(directory, disk, hub).map(drop)
 }
 
-/// Deletes a hub's segments and creates a new `meta.redb`. The old one must be unreadable, or record unsynced
-/// writes from another kernel boot, so that an interrupted reset is not mistaken for an intact log. Also
-/// removes the high-water mark.
+/// Deletes a hub's high-water mark and segments, and creates a new `meta.redb`.
+///
+/// Before the call, the old `meta.redb` must be unreadable, or show unsynced writes from another kernel boot.
+/// Otherwise, if the reset is interrupted, the next start would take the remains for an intact log.
 fn reset_hub(directory: &DataDirectory, disk: Arc<dyn Disk>, hub: &HubName) -> Result<Meta> {
     directory.remove_high_water_mark(hub)?;
     let path = &directory.hub_path(hub);

@@ -4,8 +4,8 @@
 //! redb, the database that stores the log, treats a damaged last commit as unfinished and rolls it back, and
 //! a deleted or replaced segment leaves no trace in the other segments. So the end of the log is also kept in
 //! a file outside the hub's directory. That file is overwritten after each commit, before any ack or
-//! delivery, and is not synced: a mark may be behind its log, but is ahead of it only if the log has lost
-//! records. A mark that is missing or damaged proves nothing, and is written again.
+//! delivery. It is not synced, so a mark may be behind its log. A mark is ahead of its log only if the log
+//! has lost records. A mark that is missing or damaged proves nothing, and is written again.
 //!
 //! ```text
 //! byte 0..16    the log's epoch, u128 LE; 0 while a new epoch is being stored
@@ -39,6 +39,7 @@ const MARK_BYTES: usize = 40;
 pub struct HighWaterMark {
     /// The log's epoch. `None` while a new epoch is being stored.
     epoch: Option<LogEpoch>,
+    /// The offset after the last committed record.
     end: Offset,
     /// The checksum of the record batch that holds the record before `end`, if known.
     last_batch_checksum: Option<u64>,
@@ -143,8 +144,8 @@ struct State {
 }
 
 impl HighWaterWriter {
-    /// Creates a writer that continues from `checked_mark`, which the log has been checked against. Without
-    /// one, it starts at the log's `end`.
+    /// Creates a writer. `checked_mark` is the stored mark, if there is one, and must have passed
+    /// `HighWaterMark::check`. The writer continues from it, or else starts at the log's `end`.
     pub fn open(
         directory: &DataDirectory,
         hub: &HubName,

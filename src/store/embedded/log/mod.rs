@@ -38,7 +38,7 @@ const PAGE_BYTES_MAX: usize = 1024 * 1024;
 /// Number of pages of checkpoint entries that are read ahead.
 const READ_AHEAD_PAGES: usize = 2;
 
-/// The most data that opening or creating a log writes, in bytes.
+/// An upper bound on the bytes that are written to disk when a log is opened or created.
 pub const OPEN_WRITE_BYTES_MAX: u64 = 128 * 1024;
 
 /// Options for opening a log.
@@ -138,8 +138,9 @@ impl EmbeddedLog {
         self.commands.retry_trim();
     }
 
-    /// Checks again whether to seal the active segment, so that its trimmed records can be deleted. Trims
-    /// nothing new. While space is low, a segment is sealed even if few of its records are trimmed.
+    /// Frees the disk space of records that are already trimmed, if that has become worthwhile. Only sealed
+    /// segments can be deleted, so this checks again whether to seal the active one. While disk space is low,
+    /// it is sealed even if few of its records are trimmed.
     pub fn release_trimmed(&self) {
         self.queue.mark_trimmed(Offset(0));
     }

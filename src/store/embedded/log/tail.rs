@@ -17,8 +17,10 @@ use crate::store::{RecordPage, StoreErrorCause};
 
 /// A reader of a log, as a stream of pages of records.
 pub struct EmbeddedTail {
+    /// The queue of the log's writer. It also holds the in-memory buffer of new records.
     queue: Arc<AppendQueue>,
     segments: Arc<SegmentList>,
+    /// Identifies this tail to the buffer, which tracks its position.
     id: TailId,
     /// The disk read in flight, on Tokio's blocking pool.
     disk_read: Option<JoinHandle<Result<RecordPage>>>,

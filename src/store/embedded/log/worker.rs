@@ -22,7 +22,7 @@ pub enum NextStep {
 
 /// The logic that runs on the thread. The worker keeps its state when one thread exits and another starts.
 pub trait Worker: Send + Sized + 'static {
-    /// The queue of pending work, shared with producers.
+    /// The queue of pending work, shared with the threads that submit work.
     type QueueState: Send + 'static;
     /// The thread's name.
     const NAME: &'static str;
@@ -112,7 +112,8 @@ impl<W: Worker> WorkQueue<W> {
     }
 
     /// Calls `request_stop`, which must make `take_job` return `Stop` eventually, and waits for the worker to
-    /// shut down. If the worker has no thread, it runs on the caller's. Returns false if its thread panicked.
+    /// shut down. If the worker has no thread at the moment, it runs on the calling thread. Returns false if
+    /// the worker's thread panicked.
     pub fn stop(&self, request_stop: impl FnOnce(&mut W::QueueState)) -> bool {
         let mut state = self.state.lock();
         request_stop(&mut state.queue_state);

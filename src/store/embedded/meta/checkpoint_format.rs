@@ -1,5 +1,6 @@
-//! The format of checkpoint entries in `meta.redb`. A hub's checkpoint is stored as several entries, each
-//! under its own key. The `Checkpoint` type is one such entry.
+//! The format of checkpoint entries in `meta.redb`, the database file that holds a hub's epoch and
+//! checkpoint. A hub's checkpoint is stored as several entries, each under its own key. The `Checkpoint` type
+//! is one such entry.
 //!
 //! ```text
 //! byte 0       format version, now 1

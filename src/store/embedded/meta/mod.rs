@@ -40,14 +40,14 @@ struct RewriteThreshold {
     content_percent: u64,
 }
 
-/// The rewrite threshold while checkpoints are being written. It is high because a large file is normal then:
-/// a redb page can be twice the size of its content, and a file twice the size of its pages. Also, new
-/// entries reuse the space of replaced ones.
+/// The rewrite threshold while checkpoints are being written. It is high, because a file that is four times
+/// its content is normal then. redb can allocate twice the space that an entry needs, and it grows the file
+/// by doubling. New entries also reuse the space of replaced ones.
 const ACTIVE_REWRITE_THRESHOLD: RewriteThreshold =
     RewriteThreshold { file_bytes_min: 16 * 1024 * 1024, content_percent: 600 };
-/// The rewrite threshold while the hub is idle. A freshly rewritten file stays below it, and so is not
-/// rewritten again, provided that on average at most a third of the space that redb allocates is unused.
-/// (redb rounds a large value up to a power-of-two number of pages.)
+/// The rewrite threshold while the hub is idle. Even a freshly rewritten file has unused space, because redb
+/// rounds a large value up to a power-of-two number of pages. The threshold allows a third of the file to be
+/// unused, so that such a file is normally not rewritten again.
 const IDLE_REWRITE_THRESHOLD: RewriteThreshold =
     RewriteThreshold { file_bytes_min: 4 * 1024 * 1024, content_percent: 150 };
 
@@ -286,8 +286,8 @@ impl Meta {
     /// Rewrites the file if it exceeds `threshold`, is open for writing, and there is space for a copy.
     /// Returns false if a reader prevented the check.
     ///
-    /// A failed rewrite keeps the old file and is only logged, unless it is unknown which of the two files
-    /// will survive, which is a fatal error.
+    /// A failed rewrite normally keeps the old file and is only logged. It is a fatal error if it leaves
+    /// unknown whether the old or the new file would survive a power failure.
     fn rewrite_if_exceeds(&self, threshold: RewriteThreshold, space: &SpaceTracker) -> Result<bool> {
         // Do not wait for the lock: a scan of all checkpoint entries can take a long time.
         let Some(mut guard) = self.file.try_write() else { return Ok(false) };

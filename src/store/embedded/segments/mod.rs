@@ -39,8 +39,8 @@ pub struct SegmentList {
     sync_enabled: bool,
     /// The base (first) offset of each segment. Never empty once `open` has returned.
     bases: Mutex<BTreeSet<Offset>>,
-    /// The segment that receives appends. `None` after `close`. Also `None` until the next commit after a
-    /// failure, or if the disk was full when the log was opened.
+    /// The segment that receives appends. `None` after `close`. Also `None` after a failed commit, or if the
+    /// disk was full when the log was opened; the next commit then opens a segment.
     active: RwLock<Option<ActiveSegment>>,
     /// The most recently opened sealed segments with their base offsets, oldest first.
     open_sealed: Mutex<Vec<(Offset, Arc<SealedSegment>)>>,
@@ -283,7 +283,7 @@ impl SegmentList {
         self.bases.lock().iter().nth(1).is_some_and(|second| *second <= offset)
     }
 
-    /// Removes the sealed segments that lie entirely before `before`. Does nothing while they are pinned.
+    /// Removes the sealed segments that lie entirely before `before`. Does nothing while a `PinGuard` exists.
     pub fn trim(&self, before: Offset) -> Result<()> {
         loop {
             // Hold the lock during the removal, so that a new pin can't include the segment being removed.

@@ -1,4 +1,5 @@
-//! The format of record batches, which commits add to a segment.
+//! The format of record batches. A *record batch* is a run of consecutive records, stored as one value in a
+//! segment. Each segment is a file of redb, an embedded database.
 //!
 //! ```text
 //! byte 0       format version, now 1
@@ -73,8 +74,9 @@ pub fn stored_bytes(record: &Bytes) -> usize {
 }
 
 /// Returns the size limit for the next batch, in bytes, given the bytes left to pack. Normally one batch
-/// takes all of them. But if they would need a page of size P > 8 KiB, and would also fit in one page of P/2
-/// plus one of at most 3P/8, the limit is the capacity of a P/2 page, which wastes less space.
+/// takes all of them. Let P be the size of the redb page that this batch would need. If P exceeds 8 KiB, and
+/// the bytes also fit in P/2 plus 3P/8, splitting them wastes less space. The limit is then the capacity of a
+/// page of size P/2.
 fn batch_bytes_max(bytes_left: usize) -> usize {
     let page_bytes = |bytes: usize| (bytes + PAGE_OVERHEAD_BYTES).next_power_of_two().max(PAGE_BYTES);
     let page = page_bytes(bytes_left);

@@ -1,4 +1,5 @@
-//! A segment: one redb file of a hub's log, holding record batches from its base (first) offset on.
+//! A segment: one redb file of a hub's log, holding record batches from its base (first) offset on. redb is
+//! an embedded database, and a *record batch* is a run of consecutive records that is stored as one value.
 
 use std::path::{Path, PathBuf};
 

@@ -1,5 +1,6 @@
-//! The format of a checkpoint set: numbered *writes* on one NATS subject. Each write is a list of changes,
-//! split into *pieces* that fit in one NATS message. This module does no I/O. All integers are little-endian.
+//! The format of a *checkpoint set*, the keyed entries that together hold a hub's state. A set is stored as
+//! numbered *writes* on one NATS subject. Each write is a list of changes, split into *pieces* that fit in
+//! one NATS message. This module does no I/O. All integers are little-endian.
 //!
 //! A piece has this layout:
 //!
@@ -103,8 +104,8 @@ impl CheckpointSet {
         if *is_base == 1 {
             self.parts.clear();
         } else if write_number != self.write_number + 1 {
-            // Skip this write, because earlier ones are missing. If a compaction purged them, a later base
-            // replaces the whole set anyway.
+            // Skip this write, because earlier ones are missing. That is harmless if the writer deleted them
+            // after storing a later base, because that base replaces the whole set.
             return Some(());
         }
         self.write_number = write_number;

@@ -2,9 +2,10 @@
 //! process. A set holds one hub's state as keyed entries, called *parts*. It is stored as a series of writes,
 //! each split into *pieces* of one NATS message (see `format.rs`).
 //!
-//! When a set's stored size exceeds twice its *live size*, the size of the parts that are not replaced or
-//! deleted, plus some slack, the writer compacts it: it writes the whole set as one *base* and purges the
-//! earlier messages. Like loading at startup, this briefly needs twice the set's size in memory.
+//! A set's *live size* is the size of the parts that are not replaced or deleted. When the stored size
+//! exceeds twice the live size plus some slack, the writer *compacts* the set: it stores all parts in one
+//! write, called a *base*, and purges the earlier messages. Like loading at startup, this briefly needs twice
+//! the set's size in memory.
 
 pub mod format;
 
@@ -51,6 +52,7 @@ pub struct CheckpointSets {
 #[derive(Default)]
 struct SetWriter {
     term: Offset,
+    /// The number of the set's latest write.
     write_number: u64,
     /// The encoded size of each part, by key.
     part_bytes: HashMap<String, usize>,
@@ -62,6 +64,7 @@ struct SetWriter {
     messages: u64,
     /// The pieces of the latest write, until it is stored. No later write may overtake it.
     unsent_pieces: Vec<Bytes>,
+    /// True if the write in `unsent_pieces` is a base.
     unsent_is_base: bool,
 }
 
@@ -208,8 +211,8 @@ impl CheckpointSets {
         }
     }
 
-    /// Reads a set up to the last message that the stream's leader has. Returns `None` if the set or any
-    /// write is missing.
+    /// Reads a set up to the last message that the stream's leader (a NATS server) has. Returns `None` if the
+    /// set or any write is missing.
     async fn read(&self, term: Offset) -> Result<Option<CheckpointSet>> {
         let (connection, subject) = (&self.stream.connection, &self.subject_of(term));
         let Some(last_message) = connection.with_retries(|| self.stream.last_message(subject)).await? else {

@@ -21,14 +21,15 @@ use crate::store::nats::errors::{misconfigured, transient};
 use crate::store::{StoreError, StoreErrorCause};
 use crate::telemetry::LogThrottle;
 
-/// The advice for a request whose subject no server subscribes to.
+/// The hint in the error message for a request that no NATS server is listening for.
 pub const NO_RESPONDERS_ADVICE: &str = "are most of the servers up, with JetStream?";
 
 const PARSE_FAILURE: &str =
     "a JetStream response can't be parsed, so a full NATS account or an isolated server may go unnoticed";
 static PARSE_FAILURE_THROTTLE: LazyLock<LogThrottle> = LazyLock::new(|| LogThrottle::new(PARSE_FAILURE, ""));
 
-/// A failed JetStream request. The library has one error type per operation, and they all convert to this.
+/// A failed JetStream request. The `async_nats` library has one error type per operation, and they all
+/// convert to this.
 pub struct ApiError {
     /// The code of JetStream's error response, or `None` if there was no valid response.
     pub code: Option<ErrorCode>,
@@ -127,8 +128,8 @@ impl From<ApiError> for StoreError {
 /// out. A response that is not a valid `T` also yields `None`, and logs a throttled warning.
 ///
 /// This is for requests that are repeated throughout an outage. It uses an inbox (reply subject) of its own
-/// instead of a [`jetstream::Context`], because the client never frees an unanswered request on the shared
-/// inbox.
+/// instead of a [`jetstream::Context`], because a context uses the NATS client's shared inbox, which leaks
+/// memory for each unanswered request.
 pub async fn query<T: DeserializeOwned>(client: &Client, subject: String, time_limit: Duration) -> Option<T> {
     if client.connection_state() != State::Connected {
         return None;
@@ -140,7 +141,8 @@ pub async fn query<T: DeserializeOwned>(client: &Client, subject: String, time_l
         Ok(Response::Err { .. }) => None,
         Err(_) => {
             if PARSE_FAILURE_THROTTLE.should_log(Instant::now()) {
-                // `Response` is untagged, so its own error does not name the field at fault.
+                // `Response` is an untagged serde enum, so its error does not name the field at fault. Parse
+                // the response again as `T` for a better one.
                 let error =
                     serde_json::from_slice::<T>(&message.payload).err().map(|error| error.to_string());
                 tracing::warn!(%subject, error = error.as_deref(), "{PARSE_FAILURE}");

@@ -1,6 +1,8 @@
 //! The main connection to NATS. It sends requests and classifies their failures as *definite* (nothing was
 //! stored) or *indefinite* (the request may have taken effect). It is not tied to any stream. In this file, a
-//! *leader* is the NATS server that leads a stream.
+//! *leader* is the NATS server that leads a stream. The *failover task* (`failover.rs`) moves the main
+//! connection to another server if the current one can't reach a leader. It finds such a server through the
+//! *standbys*, idle connections to each configured URL.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -212,9 +214,9 @@ impl Connection {
     /// A success, or a rejection for lack of space, is also recorded in the space tracker.
     ///
     /// This sends a plain NATS request instead of calling `Context::publish`, so that each attempt can have
-    /// its own time limit. `Context::publish` uses the same limit for every attempt. It also keeps one of its
-    /// limited in-flight permits for each abandoned attempt, and most attempts are abandoned: an append stops
-    /// waiting for the response once its message is read back.
+    /// its own time limit. `Context::publish` uses the same limit for every attempt. It also limits the
+    /// attempts in flight, and keeps counting those that the caller has abandoned. Most attempts are
+    /// abandoned, because an append stops waiting for the response once its message is read back.
     pub async fn publish(
         &self,
         subject: &str,

@@ -3,8 +3,8 @@
 //! Through a single connection, such a server looks the same as a stream that is electing a leader. So a
 //! process keeps an idle *standby* connection to each URL. When a stream's leader can't be reached, the
 //! process queries the stream through every standby, and moves only to a server that does reach the leader.
-//! Gateways also answer liveness probes on their standbys, so that other gateways do not declare them gone in
-//! the meantime.
+//! Other gateways send *probes*, requests that check if this gateway is still running. It answers them on its
+//! standbys too, so that it is not declared gone while its main connection is cut off.
 
 use std::time::{Duration, Instant};
 
@@ -32,6 +32,7 @@ pub fn spawn(connection: &Connection, heartbeat_stream: String) {
     if !connection.standbys.is_empty() {
         let failover = Failover {
             main_client: connection.client.clone(),
+            /// Sets the server that the main connection dials when it next reconnects.
             next_server: connection.next_server.clone(),
             standbys: connection.standbys.clone(),
             heartbeat_stream,
@@ -70,8 +71,8 @@ impl Failover {
 
     /// Moves the main connection if a standby reaches more of the leaders of `streams`. `failing_for` is the
     /// time since the failure was reported. Returns false if a leader is unreachable and no server does
-    /// better. In that case, a sole standby that is on the main connection's server reconnects, in case its
-    /// URL also leads to other servers.
+    /// better. If there is only one standby, and it is on the same server as the main connection, it is then
+    /// reconnected: its URL may also lead to other servers.
     async fn compare(&self, streams: &[String], failing_for: Duration) -> bool {
         if self.main_client.connection_state() != State::Connected {
             // The main connection is already reconnecting, so there is nothing to move.

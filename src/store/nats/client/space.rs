@@ -5,8 +5,9 @@
 //! limit is a reserve, and a write's [`Priority`] decides how much of it the write may use. Heartbeats, and
 //! the records of a gateway's start or end, are never refused here.
 //!
-//! The limits and their usage come from `$JS.API.INFO` and from each server's `/jsz`. Between two
-//! measurements, this gateway adds the writes that it sees. All sizes are in bytes of one replica.
+//! The limits and their usage come from the JetStream API (`$JS.API.INFO`) for the NATS account, and from
+//! each server's monitoring page `/jsz`. Between two measurements, this gateway adds the writes that it sees.
+//! All sizes are in bytes of one replica.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -45,9 +46,9 @@ const WRITER_TIMEOUT: Duration = Duration::from_millis(500);
 const REPORT_LAG: Duration = Duration::from_secs(2);
 /// A limit is forgotten when it could not be measured for this long.
 const LIMIT_EXPIRY: Duration = Duration::from_secs(10);
-/// The assumed number of gateways that write at once. A gateway can't see the others' writes in flight, so it
-/// multiplies its own by this when it admits a `Publish` or `MessageCopy` write. Stored `MessageCopy` writes
-/// are multiplied likewise against the account's limit.
+/// The assumed number of gateways that write at once. A gateway can't see the others' writes in flight. So
+/// when it checks if a `Publish` or `MessageCopy` write fits, it multiplies its own bytes in flight by this
+/// number. It also multiplies its stored `MessageCopy` writes by it when it estimates the account's usage.
 const CONCURRENT_GATEWAYS: u64 = 4;
 
 /// The kinds of writes, in the order in which they are refused.
@@ -77,7 +78,7 @@ pub struct SpaceTracker {
 #[derive(Default)]
 struct State {
     limits: BTreeMap<Scope, Limit>,
-    /// The total size of the current claims.
+    /// The total size of the existing `Claim`s, that is, of this gateway's writes in flight.
     in_flight_bytes: u64,
     /// Bytes claimed since the last measurement began.
     unmeasured_bytes: u64,
@@ -297,8 +298,8 @@ impl Limit {
         let reserve = self.reserve();
         let required_bytes = match priority {
             // A publish is admitted only while the whole reserve is free, but may then use up to half of it.
-            // If its size were required on top of the reserve, large publishes could be refused before
-            // `pressure` reports `Full`, which is what makes the hub's leader trim the log at once.
+            // Requiring its size on top of the reserve would refuse large publishes before `pressure` reports
+            // `Full`. Only that report makes the hub's leader trim the log at once.
             Priority::Publish => CONCURRENT_GATEWAYS * in_flight_bytes + reserve.max(bytes + reserve / 2),
             Priority::MessageCopy => CONCURRENT_GATEWAYS * in_flight_bytes + bytes + reserve / 2,
             Priority::Session => in_flight_bytes + bytes + reserve / 4,

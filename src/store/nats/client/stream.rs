@@ -1,7 +1,8 @@
 //! Operations on one JetStream stream, through the JetStream API. Message contents are opaque here.
 //!
 //! Any replica may answer a *direct read* (JetStream's direct get), even one that lags. Other requests go to
-//! the stream's leader, unless noted.
+//! the stream's *leader*, the NATS server that accepts its writes, unless noted. A *sequence* is the number
+//! of a message in the stream.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -53,7 +54,8 @@ pub struct StoredMessage {
 }
 
 impl StoredMessage {
-    /// Converts a republished or directly read message. Returns `None` if it has no valid sequence header.
+    /// Converts a message from a direct read, or the copy that NATS sends to subscribers after storing a
+    /// message. Returns `None` if it has no valid sequence header.
     pub fn from_message(message: Message) -> Option<Self> {
         let sequence = message.headers?.get(header::NATS_SEQUENCE)?.as_str().parse().ok()?;
         Some(Self { sequence, bytes: message.payload })
@@ -173,7 +175,8 @@ impl Stream {
     }
 
     /// Requests the stream's state and measures the clock skew. Unless the response is from a leader with a
-    /// valid lease, fails and reports that to the failover task.
+    /// valid lease, fails and reports that to the failover task, which may move the connection to another
+    /// server.
     async fn query_leader(&self, query: &Value) -> Result<Option<StreamInfo>> {
         let requested_at = OffsetDateTime::from(SystemTime::now());
         let Some(info) = self.request_info(query).await? else { return Ok(None) };

@@ -128,8 +128,8 @@ impl Queue {
         (!records.is_empty()).then(|| (records, header.encode(&slices)))
     }
 
-    /// Returns the bytes that can't be refused any more: the unstored rest of all appends that were sent in
-    /// whole or in part. The batcher claims this much of NATS's free space.
+    /// Returns the bytes still to be stored for the appends whose sending has begun. Such appends can no
+    /// longer be refused, so the batcher reserves this much of NATS's free space.
     fn irrevocable_bytes(&self) -> usize {
         let sent_appends =
             self.appends.iter().take_while(|append| !append.is_unsent() || append.records.is_empty());
@@ -263,8 +263,8 @@ impl Batcher {
         }
     }
 
-    /// Fails the unsent appends that exceed NATS's free space or the log's size limit, except those that may
-    /// use the reserve. Does nothing for a log without a size limit.
+    /// Fails the unsent appends that exceed NATS's free space or the log's size limit, except those that
+    /// `fits_reserve` allows. Does nothing for a log without a size limit.
     fn refuse_if_full(&self, queue: &mut Queue) {
         let Some(bytes_max) = self.bytes_max else { return };
         let space = &self.connection().space;
@@ -299,8 +299,8 @@ impl Batcher {
         };
         self.fetcher.update_known_sequence(sequence);
         loop {
-            // If the fetcher passes `sequence` without seeing this batch, NATS has lost the batch and given
-            // its sequence to another message.
+            // NATS has confirmed the batch as message number `sequence` of the stream. If the fetcher passes
+            // that number without seeing the batch, NATS has lost it and given the number to another message.
             let missed_batch = self.fetcher.wait_for(|state| {
                 (state.last_sequence >= sequence && state.in_flight_sequence.is_none()).then_some(())
             });

@@ -1,10 +1,11 @@
 //! The fetcher: follows the end of a log's stream and decodes each record batch (the records of one NATS
 //! message) once for all tails. The *batcher* is the stream's writer in the same gateway, and a *loss* is a
-//! rollback of the stream.
+//! rollback of the stream. A *sequence* is the number of a message in the stream, and the *leader* is the
+//! NATS server that leads the stream.
 //!
-//! NATS republishes each stored message, but without a delivery guarantee. So the fetcher accepts only the
-//! next sequence number, and reads from the stream after a gap or a silence. It never waits for a tail: a
-//! tail that lags beyond the fetcher's buffer reads from the stream itself.
+//! NATS *republishes* each stored message: it sends a copy to subscribers, without a delivery guarantee. So
+//! the fetcher accepts only the next sequence number, and reads from the stream after a gap or a silence. It
+//! never waits for a tail: a tail that lags beyond the fetcher's buffer reads from the stream itself.
 //!
 //! A stream that was rolled back may have grown again, so its length does not show that it is intact. After
 //! each reconnect, and after any other sign of a different history, the fetcher accepts no messages until it
@@ -78,10 +79,11 @@ pub struct State {
     pub buffer_bytes: usize,
     /// The error that stopped the fetcher, if it has stopped.
     pub failure: Option<StoreError>,
-    /// A loss found outside the fetcher. It becomes `failure` after the attempt to record it in NATS.
+    /// A loss that was passed to `report_loss`. The log's task first tries to record it in NATS, and then
+    /// sets it as `failure`.
     reported_loss: Option<StoreError>,
-    /// The `Connection::connect_count` at which the stream was last verified to continue the accepted
-    /// history.
+    /// The value of `Connection::connect_count` when the leader last confirmed that the stream still has the
+    /// accepted messages. If it is `None`, or the count has changed since, the stream must be verified again.
     verified_connect_count: Option<u64>,
     /// The batcher's in-flight record batch, kept so that it need not be decoded when it is read back.
     in_flight_batch: Option<(BatchHeader, Arc<[Arc<Record>]>)>,
@@ -249,9 +251,9 @@ impl Fetcher {
             let missing_before = self.next_missing();
             sleep(LEADER_CHECK_INTERVAL).await;
             let response = self.query_leader().await;
-            // Detect a fetcher that keeps missing the same message. Heartbeats use another stream, so this
-            // gateway would not count as isolated, and its clients would never move to one that can read the
-            // log.
+            // Detect a fetcher that keeps missing the same message. Nothing else would notice: heartbeats use
+            // another stream, so this gateway would not count as isolated. Its clients would then never move
+            // to a gateway that can read the log.
             if missing_before.is_none() || missing_before != self.next_missing() {
                 stuck_for = Duration::ZERO;
             } else if response.is_ok() {

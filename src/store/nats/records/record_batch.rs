@@ -162,8 +162,8 @@ impl RecordBatch {
 /// Detects record batches that NATS acknowledged and then lost. This works because a batcher sends a batch
 /// only after its previous one is stored.
 ///
-/// The check needs `BatchHeader::previous_sequence` as well as the batch numbers: the first batch that a
-/// reader sees from a batcher may be a late duplicate of an old one.
+/// A gap in the batch numbers alone proves nothing, because the first batch that a reader sees from a batcher
+/// may be a late duplicate of an old one. So the check also uses `BatchHeader::previous_sequence`.
 pub struct ContinuityChecker {
     /// The sequence from which all record batches have been checked.
     start_sequence: u64,

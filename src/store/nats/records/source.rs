@@ -45,7 +45,7 @@ impl LogSource {
         if !direct_messages.is_empty() {
             return Ok(direct_messages);
         }
-        // A direct read is served by any replica, which may be behind. Ask the leader.
+        // The read above was served by an arbitrary replica, which may be behind. Ask the leader.
         let leader_messages = contiguous_prefix(from, self.stream.next_message(&self.subject, from).await?);
         if !leader_messages.is_empty() {
             return Ok(leader_messages);

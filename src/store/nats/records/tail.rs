@@ -1,8 +1,8 @@
 //! A reader of a log. It takes record batches from the buffer of the *fetcher*, the task that follows the end
 //! of the log's NATS stream. While it lags beyond that buffer, it reads from the stream itself.
 //!
-//! Duplicate batches are passed on: every gateway must see the same records, and the fold ignores duplicates
-//! (R8).
+//! A *record batch* is the records in one NATS message. A batch that was resent can be stored twice. Such
+//! duplicates are passed on: every gateway must see the same records, and the fold ignores duplicates (R8).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -25,13 +25,14 @@ const PAGE_RECORDS: usize = 1024;
 /// Streams the records from `from` on, until the log is closed or an error ends the tail.
 pub fn tail(fetcher: Arc<Fetcher>, from: Offset) -> Tail {
     let first_sequence = sequence_of(from);
-    // A record batch that begins before `from` is left out of the continuity check, because the reader that
-    // consumed its first records has checked it.
+    // If `from` is in the middle of a record batch, start checking for lost batches at the next one. The
+    // reader that consumed the first records of that batch has already checked it.
     let first_checked = first_sequence + u64::from(offset_of(first_sequence) < from);
     let reader = Reader {
         next_sequence: fetcher.register_cursor(first_sequence),
         fetcher,
         from,
+        /// Detects record batches that NATS stored and then lost.
         continuity: ContinuityChecker::starting_at(first_checked),
         unread_messages: VecDeque::new(),
     };
