@@ -78,7 +78,9 @@ pub enum ControlError {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "snake_case")]
 enum Request {
+    /// Writes a backup to this absolute path.
     BackupTo(String),
+    /// Gives `hub`, or all hubs, the rules of the gateway's configuration. `dry_run` only lists the changes.
     ApplyRules { hub: Option<String>, dry_run: bool },
 }
 
@@ -86,11 +88,24 @@ enum Request {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(untagged)]
 enum ResponseLine {
-    BackedUp { hub: String, records: u64 },
-    Skipped { hub: String, skipped: String },
-    Done { done: bool },
-    Rules { rules: Vec<RulesOutcome> },
-    Error { error: String },
+    BackedUp {
+        hub: String,
+        records: u64,
+    },
+    /// A hub was left out of the backup. `skipped` is the reason.
+    Skipped {
+        hub: String,
+        skipped: String,
+    },
+    Done {
+        done: bool,
+    },
+    Rules {
+        rules: Vec<RulesOutcome>,
+    },
+    Error {
+        error: String,
+    },
 }
 
 /// The result of backing up one hub.

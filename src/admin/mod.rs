@@ -1,8 +1,8 @@
 //! Health checks, metrics, backups and the admin API.
 //!
 //! Health checks and metrics need no authentication. The [`api`] needs the admin key. Backups are requested
-//! over a Unix socket in the data directory. A change of [`rules`] can be confirmed through either the admin
-//! API or that socket.
+//! over a Unix socket in the data directory. Through either the admin API or that socket, an operator can
+//! replace a hub's stored [`rules`] with those in the configuration.
 
 pub mod api;
 pub mod control;
@@ -88,7 +88,7 @@ impl Readiness {
 pub struct Health {
     /// The gateway's readiness to accept work.
     pub readiness: Readiness,
-    /// The engine, which reports the state of the hubs, the storage and the cluster.
+    /// The engine, which runs the hubs. It reports the state of the hubs, the storage and the cluster.
     pub engine: Engine,
     /// If true, a damaged hub does not fail the health check. See
     /// [`Config::start_with_damaged_hubs`](crate::config::Config::start_with_damaged_hubs).
@@ -117,6 +117,7 @@ impl Health {
             // to be trimmed.
             return (code, Some(HealthReport { status: "full", ..report.unwrap_or_default() }));
         }
+        // The store has no space for heartbeats. Report that cause rather than `isolated`.
         if engine.is_isolated_by_full_storage() {
             return (code, report.map(|report| HealthReport { status: "full", ..report }));
         }

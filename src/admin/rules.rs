@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 use crate::engine::{CommandError, Engine, RulesChange};
 use crate::telemetry::AuditEntry;
 
-/// The maximum number of hubs that are changed at the same time. Closed hubs have to be started for it.
+/// The maximum number of hubs that are changed at the same time. A *closed* hub, one that is stored but not
+/// running, has to be started before it can be changed.
 const CONCURRENT_HUBS_MAX: usize = 4;
 
 /// The outcome for a hub whose rules differ from the configuration, or that could not be checked.
@@ -18,7 +19,7 @@ const CONCURRENT_HUBS_MAX: usize = 4;
 pub struct RulesOutcome {
     /// The hub's name.
     pub hub: String,
-    /// The keys that change, with their old and new values. Empty if the hub could not be checked.
+    /// The settings that change, with their old and new values. Empty if the hub could not be checked.
     pub changes: String,
     /// A description of the data that the change deletes, if any.
     pub deletes: Option<String>,
@@ -30,6 +31,7 @@ pub struct RulesOutcome {
 pub(super) struct RulesRequest {
     /// The caller's name in the audit log.
     pub caller: String,
+    /// The caller's address for the audit log. `None` for the control socket.
     pub address: Option<IpAddr>,
     /// The only hub to change. `None` means all, including closed ones.
     pub hub: Option<HubName>,
@@ -40,13 +42,15 @@ pub(super) struct RulesRequest {
 impl RulesRequest {
     /// Makes the changes, and records each in the audit log. Returns their outcomes, sorted by hub.
     pub(super) async fn run(&self, engine: &Engine) -> Vec<RulesOutcome> {
-        // The operator confirms the file as it is now, which may have been edited since the last poll.
+        // Reload the configuration file first. The operator may have edited it since the last periodic
+        // reload, and expects its current content to be applied.
         crate::reload::poll_and_wait().await;
         let hubs = self.hub.clone().map_or_else(|| engine.hub_names(), |hub| vec![hub]);
         let outcomes = stream::iter(hubs).map(|hub| self.run_on(engine, hub)).buffered(CONCURRENT_HUBS_MAX);
         outcomes.filter_map(std::future::ready).collect().await
     }
 
+    /// Handles one hub. Returns `None` if it does not exist or already has the configured rules.
     async fn run_on(&self, engine: &Engine, name: HubName) -> Option<RulesOutcome> {
         let mut outcome = RulesOutcome { hub: name.to_string(), ..RulesOutcome::default() };
         let result = match engine.plan_rules_change(&name).await.transpose()? {

@@ -1,7 +1,8 @@
 //! Tokens issued by an identity provider, signed with RS256, ES256 or EdDSA.
 //!
-//! An unverified token can only select among the configured issuers and their keys. Keys and URLs in its
-//! header (`jwk`, `jku`, `x5u`, `x5c`) are never used.
+//! The token's `iss` claim and `kid` header are read before it is verified, but only to choose one of the
+//! configured providers (*issuers*) and one of its keys. Keys and URLs in the token's header (`jwk`, `jku`,
+//! `x5u`, `x5c`) are never used.
 
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::{Algorithm, Header, dangerous};
@@ -92,7 +93,7 @@ impl IssuedClaims {
     /// or `scp` string is split at whitespace.
     pub fn list(&self, name: &str) -> Vec<String> {
         match self.get(name) {
-            // Only scopes are split: the role "product owner" must not give the right "owner".
+            // Only scopes are split. Otherwise a role named "product owner" would count as "owner".
             Some(Value::String(scopes)) if matches!(name, "scope" | "scp") => {
                 scopes.split_ascii_whitespace().map(str::to_owned).collect()
             }

@@ -1,7 +1,7 @@
 //! Signs and verifies JSON web tokens: `jsonwebtoken` for the format, `ring` for the signatures.
 //!
-//! TLS needs `ring` anyway. The backends of `jsonwebtoken` would add a second implementation of RSA and of
-//! the elliptic curves.
+//! TLS needs `ring` anyway. The cryptography backends that come with `jsonwebtoken` would add a second
+//! implementation of RSA and of the elliptic curves.
 
 use jsonwebtoken::crypto::{CryptoProvider, JwtSigner, JwtVerifier, KeyUtils};
 use jsonwebtoken::errors::{ErrorKind, Result};
@@ -36,6 +36,7 @@ pub(super) fn decode<T: DeserializeOwned>(
     jsonwebtoken::decode(token, key, &validation)
 }
 
+/// Makes `jsonwebtoken` use this module's signer and verifier, for the whole process.
 fn install_ring_provider() {
     static RING: CryptoProvider = CryptoProvider {
         signer_factory: signer,

@@ -1,4 +1,6 @@
-//! The access keys: one primary, and a secondary one while keys are being rotated.
+//! The access keys: secrets that the gateway shares with the application. They sign access tokens, and the
+//! *events* that the gateway sends to the application's event handlers. There is one primary key, and a
+//! secondary one while keys are being rotated.
 
 use std::fmt;
 use std::sync::Arc;
@@ -46,8 +48,8 @@ pub enum AccessKeyError {
     /// The key is shorter than [`ACCESS_KEY_BYTES_MIN`] bytes.
     #[error("the {0} access key is too short: it needs at least {ACCESS_KEY_BYTES_MIN} bytes")]
     TooShort(KeyName),
-    /// The key has a control character, a `;`, or leading or trailing whitespace, which a connection string
-    /// cannot carry.
+    /// The key has a control character, a `;`, or leading or trailing whitespace, which cannot appear in the
+    /// `Endpoint=...;AccessKey=...;` connection string that configures a server SDK.
     #[error(
         "the {0} access key contains a control character or a semicolon, or starts or ends with whitespace"
     )]

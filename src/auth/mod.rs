@@ -1,7 +1,8 @@
 //! Keys and tokens for authenticating clients and applications, and for resuming sessions.
 //!
-//! This module holds the access keys and the public keys of identity providers. It signs and verifies JWTs,
-//! checks their audience, and issues reconnection and continuation tokens. It does not interpret roles or
+//! This module holds the access keys, which are secrets shared with the application, and the public keys of
+//! identity providers. It signs and verifies JWTs, checks their audience, and issues reconnection tokens and
+//! the continuation tokens with which the REST API pages through a list. It does not interpret roles or
 //! groups. Callers pass in settings, and the time in seconds since the Unix epoch.
 //!
 //! Errors and `Debug` output from this module never contain a key or a token.

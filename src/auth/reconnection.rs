@@ -15,6 +15,7 @@ use sha2::Sha256;
 /// ends or the log's epoch changes.
 pub const RECONNECTION_TOKEN_VALIDITY_SECONDS: u64 = 365 * 24 * 60 * 60;
 
+/// The version of the token format.
 const VERSION: u8 = 1;
 /// Domain separator, to distinguish these MACs from others that use the same secret.
 const DOMAIN: &[u8] = b"oncewire reconnection token";
@@ -25,8 +26,9 @@ const TOKEN_BYTES: usize = 1 + EXPIRY_BYTES + MAC_BYTES;
 /// Issues and verifies reconnection tokens.
 ///
 /// A token is bound to its hub, its session and the epoch of the hub's log, and may be used any number of
-/// times. The secret must be random, differ from the access keys, and last as long as the log. Tokens then
-/// stay valid across key rotation, and across restarts with a durable log. `Debug` output omits the secret.
+/// times. The secret that signs the tokens must be random, differ from the access keys, and last as long as
+/// the log. Tokens then stay valid across key rotation, and across restarts with a durable log. `Debug`
+/// output omits the secret.
 ///
 /// ```text
 /// token (base64, URL-safe, unpadded):  version u8 | expiry u64, Unix seconds | MAC 32 bytes
@@ -41,10 +43,11 @@ pub struct ReconnectionTokens {
 
 /// The reason a reconnection token was refused.
 ///
-/// A refusal is final: the client gets HTTP 101 and then close code 1008 (R10). The exception is `Mismatch`
-/// while the gateways of a cluster have different secrets. Another gateway may accept the token then, so the
-/// caller must respond with 503. It must also respond with 503, without verifying the token, while the log's
-/// epoch is unknown.
+/// A refusal is final: the client gets HTTP 101 and then close code 1008 (R10).
+///
+/// In two cases the caller must respond with HTTP 503 instead. One is a `Mismatch` while the gateways of a
+/// cluster have different secrets, because another gateway may accept the token. The other is that the log's
+/// epoch is unknown, so that the token can't be verified at all.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ReconnectionError {
     /// The token is not in a format that this gateway has ever issued.
@@ -64,7 +67,8 @@ impl ReconnectionTokens {
         Self { keyed_mac: super::keyed_mac(secret) }
     }
 
-    /// Returns a fingerprint for comparing secrets. It reveals no more about the secret than a token does.
+    /// Returns a hash of the secret, with which gateways can check that they have the same one. It reveals no
+    /// more about the secret than a token does.
     pub fn fingerprint(&self) -> u64 {
         let mac = self.keyed_mac.clone().chain_update(b"oncewire fingerprint").finalize().into_bytes();
         u64::from_be_bytes(std::array::from_fn(|index| mac[index]))

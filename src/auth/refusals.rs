@@ -1,5 +1,5 @@
-//! Counts refused access tokens, and logs a throttled warning if the likely cause is a misconfigured
-//! deployment rather than a single client.
+//! Counts refused access tokens, and logs a warning, at a limited rate, if the likely cause is a
+//! misconfigured deployment rather than a single client.
 
 use std::fmt::Display;
 use std::sync::Arc;

@@ -3,6 +3,9 @@
 //! A client that cannot handle a queued message may close its socket, resume its session and receive the same
 //! message again, forever. Such a client has to wait before each further resume. A client that loses its
 //! network is not delayed: it did not close the socket, and may need to resume quickly.
+//!
+//! A resume makes *no progress* if the client soon closes the socket again, without having acknowledged the
+//! first queued message.
 
 use crate::log::Time;
 use crate::wire::SequenceId;
@@ -13,8 +16,8 @@ const RESUMES_WITHOUT_PROGRESS_MAX: u32 = 4;
 const RESUME_DELAY_MS_MIN: u64 = 500;
 /// The maximum delay, in milliseconds.
 const RESUME_DELAY_MS_MAX: u64 = 5_000;
-/// A socket that lasted this many milliseconds is assumed not to have been closed because the client could
-/// not handle the first redelivered message.
+/// A socket that lasts this many milliseconds is not part of a loop. A client that can't handle a redelivered
+/// message would have closed it sooner.
 const STABLE_SOCKET_MS: u64 = 1_000;
 
 /// Detects a session's reconnect loop by counting consecutive resumes that made no progress.

@@ -17,8 +17,8 @@
 //! A suspect is forgotten only on a pong, never by time alone: the retry may have gone into a dead socket,
 //! and will then follow the next resume.
 //!
-//! The list is part of the fold, so it survives a restart or a move. The split into suspects and other
-//! requests is known only to the session's holder.
+//! The list of unconfirmed requests is part of the fold, so it survives a restart or a move to another
+//! gateway. Only the session's holder knows which of them are suspects.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
@@ -43,10 +43,11 @@ pub struct RetryGuard {
     period_start: Time,
     /// `None` while no request is unconfirmed, which is always the case if the guard is off.
     list: Option<Box<Unconfirmed>>,
-    /// True while the shard has a ping timer for the session.
+    /// True while the shard has a timer set to send the session's next ping.
     pub has_timer: bool,
 }
 
+/// The unconfirmed requests of a session.
 #[derive(Debug, Default)]
 struct Unconfirmed {
     /// The requests of earlier sockets, by the offset of their record.
@@ -55,7 +56,8 @@ struct Unconfirmed {
     unclaimed: BTreeMap<(Fingerprint, Offset), AckId>,
     /// The requests of the current socket, oldest first.
     recent: VecDeque<(Offset, AckKey)>,
-    /// Set while backpressure stops the reading of the socket during the guard period.
+    /// The time at which the gateway stopped reading the socket because of backpressure, if that was during
+    /// the guard period. `None` once it reads again.
     stopped_at: Option<Time>,
 }
 
@@ -135,8 +137,9 @@ impl RetryGuard {
         }
     }
 
-    /// Claims the oldest suspect that `request` is a retry of, and returns its offset. `ack` is the request's
-    /// key. Returns `None` if there is none, or if the request arrived after the guard period.
+    /// Claims the oldest suspect that `request` is a retry of, and returns its offset. `ack` holds the
+    /// request's ack id and fingerprint, and `period_ms` is the length of the guard period. Returns `None` if
+    /// there is none, or if the request arrived after the guard period.
     pub fn claim(
         &mut self,
         request: &Upstream,
@@ -171,8 +174,8 @@ impl RetryGuard {
         }
     }
 
-    /// Releases the claims of a batch that could not be appended, and restarts the guard period, because the
-    /// client will retry once more.
+    /// Handles a batch of requests that could not be appended. The client will retry them once more, so the
+    /// guard period restarts, and the suspects at the offsets in `claimed` can be claimed again.
     pub fn on_append_failed(&mut self, now: Time, claimed: impl Iterator<Item = Offset>) {
         if let Some(list) = &mut self.list {
             let suspects = claimed.filter_map(|offset| list.suspects.get_key_value(&offset));
@@ -200,9 +203,11 @@ impl RetryGuard {
         Some(Ping { through: *through, sent_at: now })
     }
 
-    /// Returns the offsets of the requests that a pong confirms. They include the suspects if the ping was
-    /// sent after the guard period, and no request that arrived within that period is pending.
-    /// `oldest_pending` is the arrival time of the session's oldest pending request.
+    /// Returns the offsets of the requests that the pong to `ping` confirms.
+    ///
+    /// The suspects are included only if no retry can claim them any more: the ping was sent after the guard
+    /// period, and no request that arrived within that period is pending. `oldest_pending` is the arrival
+    /// time of the session's oldest pending request.
     pub fn confirmed_by(
         &self,
         ping: Ping,

@@ -45,7 +45,7 @@ pub struct Session {
     pub outbox: SharedOutbox,
     /// The time for which the session survives without a socket, in seconds.
     pub retention_seconds: u32,
-    /// The expiry time. Set while the session is detached and this boot is responsible for ending it.
+    /// The expiry time. Set while the session has no socket and this boot is responsible for ending it (R5).
     pub expires_at: Option<Time>,
     /// True if this gateway tried to end the session for a reason other than expiry, and a resume cancelled
     /// the attempt. Only one such cancellation is allowed. Otherwise a client that keeps moving between
@@ -61,9 +61,11 @@ pub struct Session {
     pub retry_guard: RetryGuard,
     /// The producer epoch that the session's publishes carry, if its roles name one.
     pub producer: Option<ProducerEpoch>,
-    /// The number of messages that were addressed to the session, for the delivery audit. While the session
-    /// is in a shard's table, this is only a partial value, which may have wrapped around: use
-    /// `SessionTable::owed_to`, which adds the publishes to the session's groups.
+    /// The number of messages that were addressed to the session, for the delivery audit.
+    ///
+    /// A shard counts publishes once per group, not once per member. So while the session is in a shard's
+    /// `SessionTable`, this field is only one term of a wrapping sum. Use `SessionTable::owed_to` for the
+    /// total.
     pub owed: u64,
     /// The detector for reconnect loops.
     pub reconnect_loop: ReconnectLoopDetector,
@@ -73,10 +75,12 @@ pub struct Session {
     pub throttle: Option<Box<Throttle>>,
     /// The time at which the session was opened or last had a request executed. Not stored in checkpoints.
     pub last_active_at: Time,
-    /// The offset of the record that attached a socket which the holder has since reported as lost. If it
-    /// equals `ownership.attach_offset`, the session has no socket on any gateway. Not stored in checkpoints.
+    /// Identifies a socket that the holder has reported as lost, by the offset of the record that attached
+    /// it. `ownership.attach_offset` identifies the newest socket in the same way. If the two are equal, the
+    /// session has no socket on any gateway. Not stored in checkpoints.
     pub lost_attachment: Option<Offset>,
-    /// Set while retries of failed publishes are expected.
+    /// The failed publishes that the client is expected to retry, if any. Later publishes are refused until
+    /// it does or a timeout passes, so that they can't overtake the failed ones.
     retry_order: Option<Box<RetryOrder>>,
     /// The memory of the session's state, as charged to the budget.
     charge: SessionCharge,
@@ -162,7 +166,8 @@ impl Session {
         self.charge.set(bytes);
     }
 
-    /// Returns the approximate state size of the session that this record would open, in bytes.
+    /// Returns the approximate memory of the session that this record would open, in bytes, without its
+    /// outbox.
     pub fn initial_state_bytes(opened: &Opened) -> usize {
         opened.groups.iter().map(membership_bytes).sum::<usize>()
             + Permissions::from_roles(&opened.roles).memory_bytes()
@@ -196,6 +201,7 @@ impl Session {
         let counts = owed.map(|owed| {
             let mut counts = DeliveryCounts { owed, ..outbox.counts() };
             let omitted = std::mem::take(&mut counts.waiting) - unacknowledged.len() as u64;
+            // The counts must still balance, so the messages left out of the checkpoint count as done.
             *(if is_reliable { &mut counts.expired } else { &mut counts.acknowledged }) += omitted;
             counts
         });
@@ -245,7 +251,8 @@ impl Session {
             stored.sequence_ids,
             stored.unacknowledged.iter().filter_map(|(id, message_ref)| Some((*id, find(*message_ref)?))),
         );
-        // A checkpoint below feature level 3 has no counts. Only the messages in the outbox count then.
+        // A checkpoint below feature level 3 has no delivery counts. The delivery audit then starts with the
+        // messages in the outbox.
         let owed = stored.counts.map_or(outbox.message_count() as u64, |counts| counts.owed);
         outbox.restore_counts(&stored.counts.unwrap_or_default());
         outbox.charge_to(budget);
@@ -362,7 +369,8 @@ impl Session {
 
     /// Turns the waiting requests into the next batch and returns the work that it requires. Duplicates,
     /// permissions, group limits and publish order are checked here, before the append, against applied state
-    /// and the batch itself (R4). Memory is reserved for the batch's joins.
+    /// and the batch itself (R4). Memory is reserved for the batch's joins. `proposer` supplies each record's
+    /// key and timestamp.
     pub fn next_batch(
         &mut self,
         now: Time,
@@ -488,9 +496,9 @@ impl Session {
         Disconnected { subject: self.event_subject(), number, time, reason }
     }
 
-    /// Processes the response to the handler call in the batch with this number. A success needs a `Handled`
-    /// record, unless there is no reply, new connection state or ack id. An error is reported to the client,
-    /// if the event had an ack id.
+    /// Processes the event handler's response to the event in batch `batch_number`. A success is appended as
+    /// a `Handled` record if it has a reply or a new connection state, or if the event had an ack id. An
+    /// error is reported to the client, if the event had an ack id.
     pub fn complete_call(
         &mut self,
         now: Time,

@@ -8,8 +8,8 @@ use parking_lot::Mutex;
 use super::UserRates;
 use crate::wire::UserId;
 
-/// Limits on the number of sessions, including detached ones. They apply only to new sessions, never to a
-/// resume or to a session restored from the log.
+/// Limits on the number of sessions, including those without a socket. They apply only to new sessions, never
+/// to a resume or to a session restored from the log.
 #[derive(Debug, Clone)]
 pub struct SessionLimits {
     /// The maximum number of sessions in the process.

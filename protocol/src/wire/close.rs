@@ -16,12 +16,13 @@ pub enum CloseCode {
     WrongFrameType = 1003,
     /// The client sent a message that is invalid in its subprotocol.
     InvalidMessage = 1007,
-    /// The session cannot continue, for example after a refused resume, an outbox overflow, a raw publish
-    /// without permission, or an exceeded rate limit.
+    /// The session cannot continue, for example after a refused resume, an outbox overflow, a raw client's
+    /// publish without permission, or an exceeded rate limit.
     PolicyViolation = 1008,
     /// A message exceeded the size limit.
     MessageTooLarge = 1009,
-    /// An event failed, or a raw client's frame could not be stored.
+    /// The application's event handler did not handle a client's event, or a raw client's frame could not be
+    /// stored.
     InternalError = 1011,
     /// The gateway is short of memory. The client may reconnect immediately.
     TryAgainLater = 1013,
@@ -81,7 +82,7 @@ impl Close {
     /// The session was evicted because the process exceeded its memory budget.
     pub const MEMORY_EXHAUSTED: Self =
         Self::new(CloseCode::PolicyViolation, "The gateway is short of memory.");
-    /// The client has exceeded its rate limit by more than delaying its requests can absorb.
+    /// The client is so far above its rate limit that its requests can't be delayed any further.
     pub const RATE_LIMIT_EXCEEDED: Self =
         Self::new(CloseCode::PolicyViolation, "The client sends faster than it may.");
     /// A raw client has no permission to publish to its group.

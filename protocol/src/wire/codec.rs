@@ -1,4 +1,5 @@
-//! Encoding and decoding functions that dispatch to the codec of an `Encoding`.
+//! Encoding and decoding functions that dispatch to the codec of an `Encoding`. *Upstream* is from a client
+//! to the gateway, and *downstream* is the reverse.
 
 use bytes::{Bytes, BytesMut};
 
@@ -7,8 +8,8 @@ use super::{
     protobuf, raw,
 };
 
-/// Decodes one message from a client. A raw client's frame becomes an event; for raw clients that publish,
-/// use [`raw::decode_send_to_group`].
+/// Decodes one message from a client. A raw client's frame becomes an event for the application's event
+/// handler. If the client chose to publish its frames to a group instead, use [`raw::decode_send_to_group`].
 ///
 /// # Errors
 ///
@@ -53,7 +54,7 @@ pub fn encode_upstream(encoding: Encoding, message: &Upstream) -> Bytes {
     }
 }
 
-/// Appends `message` to `out` as one frame, or as several if it is larger than
+/// Appends a control message, such as an ack, to `out` as one frame, or as several if it is larger than
 /// [`FRAME_PAYLOAD_BYTES_MAX`](super::limits::FRAME_PAYLOAD_BYTES_MAX). Appends nothing for the raw encoding,
 /// which has no control messages.
 pub fn encode_downstream(encoding: Encoding, message: &Downstream, out: &mut BytesMut) {

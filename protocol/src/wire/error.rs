@@ -18,7 +18,7 @@ pub enum ErrorName {
     PayloadMismatch,
     /// The request is not supported, or exceeds a limit.
     BadRequest,
-    /// The client has exceeded its rate limit by more than delaying its requests can absorb, and its session
+    /// The client is so far above its rate limit that its requests can't be delayed any further. Its session
     /// ends. An Oncewire extension.
     TooManyRequests,
     /// The request depends on something that has been superseded, such as a producer's epoch, and was not
@@ -26,7 +26,8 @@ pub enum ErrorName {
     Stale,
     /// The invocation was executed, but its response is not stored. An Oncewire extension.
     NotKept,
-    /// The request duplicated an invocation in flight, which was then cancelled. An Oncewire extension.
+    /// The request had the id of an invocation in progress and waited for its response, but that invocation
+    /// was cancelled. An Oncewire extension.
     Cancelled,
 }
 

@@ -4,7 +4,8 @@
 pub const GROUP_NAME_UTF16_MAX: usize = 1024;
 /// The maximum total length of one session's group names, in bytes. They stay in memory with the session.
 pub const GROUP_NAMES_BYTES_MAX: usize = 1024 * 1024;
-/// The maximum length of a user event's name, in characters (all ASCII).
+/// The maximum length of the name of an event that a client sends to the event handler, in characters (all
+/// ASCII).
 pub const EVENT_NAME_CHARS_MAX: usize = 128;
 /// The maximum length of a hub name, in characters (all ASCII).
 pub const HUB_NAME_CHARS_MAX: usize = 128;
@@ -24,7 +25,7 @@ pub const METADATA_BYTES_MAX: usize = 8192;
 pub const CLIENT_OPERATION_ID_BYTES_MAX: usize = 1024;
 /// The maximum number of messages in a transaction.
 pub const TRANSACTION_MESSAGES_MAX: usize = 100;
-/// The default for the configurable maximum size of a reassembled client message, in bytes.
+/// The default for the configurable maximum size of a client's message, in bytes, over all its frames.
 pub const WEBSOCKET_MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 /// The maximum nesting depth of a JSON message, including the message object itself. The gateway could handle
 /// any depth, but subscribers receive payloads verbatim and their parsers could not.
@@ -33,7 +34,7 @@ pub const JSON_DEPTH_MAX: usize = 128;
 pub const CLOSE_REASON_BYTES_MAX: usize = 123;
 /// The maximum number of permission rules that name a group exactly, per session and permission.
 pub const PERMISSION_LITERALS_MAX: usize = 1000;
-/// The maximum number of wildcard patterns, per session and permission.
+/// The maximum number of wildcard patterns for group names, such as `room-*`, per session and permission.
 pub const PERMISSION_PATTERNS_MAX: usize = 10;
 /// The maximum length of a wildcard pattern, in characters.
 pub const PATTERN_CHARS_MAX: usize = 1024;

@@ -51,8 +51,9 @@ pub enum Upstream {
         messages: Vec<TransactionMessage>,
         /// Acknowledges all messages up to and including this id, if the transaction succeeds.
         sequence_id: Option<SequenceId>,
-        /// The number of `settle` entries, which the gateway refuses as unsupported. Their content is
-        /// validated but not kept, so they are encoded as placeholders.
+        /// The number of entries in the request's `settle` list, each of which reports the outcome of a
+        /// message from a subscription. The gateway does not support subscriptions, and refuses a request
+        /// with such entries. Decoding keeps only their number, and encoding writes that many placeholders.
         settlements: usize,
         /// Set if the client wants an ack.
         ack_id: Option<AckId>,
@@ -91,7 +92,8 @@ pub enum Upstream {
         /// The client's id for the call.
         invocation_id: String,
     },
-    /// Starts, continues or ends a stream. The gateway refuses it as unsupported.
+    /// Starts, continues or ends a *stream*, which is a message sent in parts. The gateway refuses it as
+    /// unsupported.
     Stream {
         /// The client's id for the stream.
         stream_id: String,
@@ -200,8 +202,8 @@ pub struct InvokeResponse {
 }
 
 impl InvokeResponse {
-    /// Returns the payload to encode. The official JavaScript client drops a response whose data is JSON
-    /// `null`, and its call then hangs.
+    /// Returns the payload to encode, or `None` if it is JSON `null`. The official JavaScript client drops a
+    /// response whose data is JSON `null`, and its call then hangs.
     pub(super) fn wire_payload(&self) -> Option<&Payload> {
         let is_null =
             |payload: &Payload| payload.kind == PayloadKind::Json && payload.bytes.trim_ascii() == b"null";

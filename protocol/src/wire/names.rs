@@ -31,7 +31,7 @@ thread_local! {
 }
 
 /// Returns the number of `as_str` calls on this thread. Tests use this count, instead of a clock, to check
-/// that a cost stays constant.
+/// that the work for a request does not grow with the number of names (R15).
 #[cfg(test)]
 pub fn name_read_count() -> usize {
     READ_COUNT.with(std::cell::Cell::get)
@@ -70,13 +70,14 @@ macro_rules! shared_name {
 shared_name! {
     /// A group name: case-sensitive, not blank, and at most [`GROUP_NAME_UTF16_MAX`] UTF-16 code units long.
     ///
-    /// This follows the Azure service's WebSocket protocol. Its REST API's pattern, `^(?!\s+$).+$`, also
-    /// excludes line feeds. Oncewire accepts line feeds in its REST API too, so that the application can
-    /// address every group that a client can join.
+    /// Azure applies these rules to WebSocket clients. Its REST API is stricter: the pattern `^(?!\s+$).+$`
+    /// also excludes line feeds. Oncewire accepts line feeds in both, so that the application can address
+    /// every group that a client can join.
     GroupName
 }
 shared_name! {
-    /// The name of a user event: a letter, then letters, digits, `_`, `.` or `-`.
+    /// The name of an event that a client sends to the event handler: a letter, then letters, digits, `_`,
+    /// `.` or `-`.
     EventName
 }
 shared_name! {

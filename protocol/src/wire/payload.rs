@@ -70,7 +70,7 @@ pub(super) fn should_share_frame(payload_bytes: usize, frame_bytes: usize) -> bo
 /// The reason why metadata is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum MetadataError {
-    /// A key is empty, too long, or not an HTTP token.
+    /// A key is empty, too long, or has a character that an HTTP header name may not have.
     #[error("a metadata key is invalid")]
     Key,
     /// A value is too long or not ASCII.

@@ -1,7 +1,7 @@
 //! The codec for *raw* clients, which use no subprotocol. Their frames are bare payloads.
 //!
-//! A raw client chooses when it connects whether all its frames are events named `message`, or are published
-//! to one fixed group.
+//! A raw client chooses when it connects whether all its frames go to the application's event handler as
+//! events named `message`, or are published to one fixed group.
 
 use bytes::Bytes;
 

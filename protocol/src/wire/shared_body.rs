@@ -1,4 +1,8 @@
 //! Encoded message bodies that receivers share, and the framing that is added for each receiver.
+//!
+//! A receiver gets a frame header, a *prefix*, the shared body and a *suffix*. The prefix or the suffix
+//! carries that receiver's sequence id. In protobuf, the body holds the fields of a *data message*, the
+//! schema's type for a published message, and the prefix wraps it in a `DownstreamMessage`.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -31,13 +35,13 @@ enum BodyFormat {
 
 /// The start of a JSON message that has a sequence id, up to the id's digits.
 const JSON_SEQUENCE_ID: &[u8] = b"{\"sequenceId\":";
-/// The protobuf tag of the data message within a downstream message: field 2, length-delimited.
+/// The protobuf tag of the data message within a `DownstreamMessage`: field 2, length-delimited.
 const PROTOBUF_DATA_MESSAGE: u8 = 0x12;
 /// The protobuf tag of the sequence id within a data message: field 4, varint.
 const PROTOBUF_SEQUENCE_ID: u8 = 0x20;
 
-/// The longest prefix before the shared body, in bytes: a frame header, [`JSON_SEQUENCE_ID`], the longest
-/// `u64` and a comma.
+/// The most bytes that precede the shared body: a frame header, [`JSON_SEQUENCE_ID`], the longest `u64` and a
+/// comma.
 const PREFIX_BYTES_MAX: usize = 10 + JSON_SEQUENCE_ID.len() + 20 + 1;
 
 impl SharedBody {

@@ -7,7 +7,7 @@ pub enum Encoding {
     Json,
     /// Protobuf in binary frames.
     Protobuf,
-    /// Bare payloads, no envelope.
+    /// Each frame is just a payload, without a message type or other fields.
     Raw,
 }
 

@@ -1,8 +1,9 @@
 //! Authentication and the concurrency limit for the admin API.
 //!
 //! The admin key is sent in `Authorization: Bearer`, a header that browsers never add automatically. So
-//! another site cannot act for an operator, either by CSRF or by DNS rebinding. Development mode has no
-//! secret key, so it requires instead that both the peer's address and the `Host` header are loopback.
+//! another site cannot act for an operator, either by CSRF or by DNS rebinding. `oncewire dev` has a publicly
+//! known admin key. With that key, the API requires instead that both the peer's address and the `Host`
+//! header are loopback.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -31,6 +32,7 @@ pub(super) struct Access {
     config: ActiveConfig,
     /// One permit for each request in progress, up to `REQUESTS_MAX`.
     permits: Semaphore,
+    /// Limits how often a wrong key is logged.
     wrong_key_throttle: LogThrottle,
 }
 

@@ -51,7 +51,8 @@ pub(super) async fn close(
     outcome.map(|()| StatusCode::NO_CONTENT)
 }
 
-/// Closes a session through the log, as the REST API does, so this works on any gateway of a cluster.
+/// Closes a session by appending a record to its hub's log, as the REST API does. So in a cluster, this
+/// gateway need not be the session's holder.
 async fn close_session(engine: &Engine, hub: &str, id: ConnectionId) -> Result<(), AdminError> {
     let hub = find_hub(engine, &parse_hub_name(hub)?).await?;
     if engine.is_isolated() {
@@ -80,6 +81,7 @@ pub(super) fn display_user(session: &SessionSummary) -> Option<String> {
     session.user_id.as_ref().map(|user| truncate_with_ellipsis(user.as_str(), USER_BYTES_SHOWN_MAX))
 }
 
+/// Converts a session's summary into its form in a response.
 pub(super) fn connection_row(hub: &HubName, session: &SessionSummary) -> Connection {
     Connection {
         hub: hub.to_string(),

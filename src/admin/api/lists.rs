@@ -1,7 +1,8 @@
 //! The admin API's lists of connections, groups, delivery audits and ended sessions.
 //!
-//! All but the last are listed by scanning the hubs. Only one such scan runs at a time, however many
-//! requests there are. A scan keeps only the rows that sort first, and has a timeout.
+//! Ended sessions come from a list in memory. The other lists need a *scan*, which queries the hubs one after
+//! another. Only one such scan runs at a time, however many requests there are. A scan keeps only the rows
+//! that sort first, and has a timeout.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -35,7 +36,8 @@ const UNKNOWN_PARAMETER: &str = "is unknown. All lists accept hub, search and li
 /// The state shared by the list handlers.
 pub(super) struct Lists {
     engine: Engine,
-    /// Paces a scan. Locked for the whole scan, so that scans run one at a time.
+    /// Slows a scan down, so that it does not hold up the shards. Locked for the whole scan, so that scans
+    /// run one at a time.
     throttle: Mutex<ScanThrottle>,
 }
 
@@ -82,8 +84,9 @@ pub(super) async fn groups(State(lists): State<Arc<Lists>>, query: ListQuery) ->
     }))
 }
 
-/// Handles `GET /admin/api/audits`, for the open hubs. The largest imbalance comes first, and then the hub
-/// that has delivered the most.
+/// Handles `GET /admin/api/audits`, for the hubs that are running. Rows are sorted by *imbalance*, the number
+/// of messages that the delivery audit can't account for, and then by messages delivered. The largest comes
+/// first.
 pub(super) async fn audits(State(lists): State<Arc<Lists>>, query: ListQuery) -> Json<List<HubAudit>> {
     let (_throttle, mut top_rows) = (lists.throttle.lock().await, TopRows::new(query.limit));
     let is_complete = scan_with_timeout(async {
@@ -135,8 +138,8 @@ impl Lists {
         Self { engine, throttle: Mutex::default() }
     }
 
-    /// Returns the requested hubs that are open, available and have sessions. Other hubs are skipped, because
-    /// listing must not start a hub or keep an idle one open.
+    /// Returns the requested hubs that are running and have sessions. Other hubs are skipped, because listing
+    /// must not start a hub or keep an idle one running.
     fn hubs(&self, query: &ListQuery) -> Vec<(HubName, HubHandle)> {
         let hubs = self.engine.hub_counts().into_iter();
         hubs.filter(|counts| counts.sessions > 0 && query.matches_hub(&counts.hub))

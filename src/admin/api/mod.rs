@@ -1,5 +1,5 @@
 //! The admin API and the admin page, served on the admin listener. Operators use them to inspect and close
-//! sessions, and to confirm changes of rules.
+//! sessions, and to replace a hub's stored rules with those in the configuration.
 //!
 //! This module checks the admin key and limits the cost of each request. It never sees message payloads.
 

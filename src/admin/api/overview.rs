@@ -1,4 +1,5 @@
-//! The overview endpoint: totals, hubs and gateways. It reads running counters and queries no shard.
+//! The overview endpoint: totals, hubs and gateways. It only reads counters that are always kept up to date,
+//! and queries no shard.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -21,6 +22,7 @@ const SAMPLES_MAX: usize = 120;
 
 /// Samples sockets and throughput once a second, and builds the overview.
 pub(super) struct Sampler {
+    /// Gives access to the gateway's health status and to its engine, which runs the hubs.
     health: Health,
     started_at: Instant,
     /// The recent samples, newest first.
@@ -120,12 +122,14 @@ impl Sampler {
         self.health.engine.local_status().map(|node| node.name.to_string())
     }
 
+    /// Returns a row for each gateway of the cluster, or none without a cluster.
     fn nodes(&self) -> impl Iterator<Item = Node> {
         self.health.engine.nodes().into_iter().map(node_row)
     }
 }
 
-/// Converts a report to a row of the overview. A gateway whose heartbeats have ceased shows no counts.
+/// Converts the last status that a gateway has reported to a row of the overview. A gateway whose heartbeats
+/// have ceased shows no counts.
 fn node_row(NodeReport { name, status, throughput, is_silent }: NodeReport) -> Node {
     let (name, version) = (name.to_string(), status.version);
     if is_silent {

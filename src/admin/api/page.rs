@@ -1,4 +1,5 @@
-//! Serves the embedded files of `src/admin/page`. They contain no data, so they need no admin key.
+//! Serves the admin web page, whose files in `src/admin/page` are compiled into the program. They are static
+//! and reveal nothing about the gateway's state, so they need no admin key.
 
 use axum::Router;
 use axum::http::HeaderValue;
@@ -11,8 +12,8 @@ use rust_embed::Embed;
 #[folder = "src/admin/page"]
 struct Files;
 
-/// The content security policy. The page displays names chosen by clients, so only its own scripts may run,
-/// and those scripts cannot insert strings as HTML.
+/// The content security policy. The page displays names chosen by clients, which could contain HTML. So the
+/// policy lets only the page's own scripts run, and forbids them to insert strings as HTML.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
     img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
     require-trusted-types-for 'script'";

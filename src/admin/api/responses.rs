@@ -117,8 +117,8 @@ pub struct Connection {
     pub outbox_messages: usize,
     /// The size of those messages' payloads and metadata, in bytes.
     pub outbox_bytes: usize,
-    /// The outbox's fill level, as a percentage of its message limit or its byte limit, whichever gives more.
-    /// It can exceed 100 while the limits are doubled after a crash (R14).
+    /// The outbox's fill level in percent. It is computed for both the message limit and the byte limit, and
+    /// this is the higher value. It can exceed 100 while the limits are doubled after a crash (R14).
     pub outbox_percent: f64,
 }
 

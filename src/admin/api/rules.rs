@@ -1,4 +1,5 @@
-//! The admin API's handler for `oncewire rules apply`.
+//! The admin API's handler for `oncewire rules apply`, which replaces the rules stored in hubs' logs with
+//! those in this gateway's configuration.
 
 use std::net::SocketAddr;
 
@@ -12,7 +13,8 @@ use crate::admin::rules::{RulesOutcome, RulesRequest};
 use crate::engine::Engine;
 use crate::query::{Parameter, parameters};
 
-/// Handles `/admin/api/rule-changes`. `POST` makes the changes, and `GET` only lists them.
+/// Handles `/admin/api/rule-changes`. `POST` changes the rules that differ from the configuration, and `GET`
+/// only lists the differences. The query parameter `hub` restricts this to one hub.
 pub(super) async fn changes(
     State(engine): State<Engine>,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,

@@ -1,7 +1,7 @@
 //! The metrics endpoint, in the OpenMetrics text format that Prometheus reads.
 //!
-//! The response is rebuilt at most once a second. Most values are running counters. The modules
-//! `session_counts` and `system` collect the rest during a scrape.
+//! The response is rebuilt at most once a second. Most values come from counters that are always kept up to
+//! date. The modules `session_counts` and `system` collect the rest during a scrape.
 
 mod cached;
 mod session_counts;
@@ -46,9 +46,9 @@ const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset
 /// Time for which a response is cached.
 const CACHE_TTL: Duration = Duration::from_secs(1);
 
-/// Maximum number of hubs with their own series in a metric. The hubs with the most sessions are chosen,
-/// except that `hub_damaged` has the first damaged hubs, and `audit_imbalance` prefers those that don't
-/// balance.
+/// Maximum number of hubs with their own series in a metric. Most metrics choose the hubs with the most
+/// sessions. `hub_damaged` lists only damaged hubs, `audit_imbalance` prefers hubs whose delivery audit
+/// failed, and `register_rules` has its own order.
 const LABELLED_HUBS_MAX: usize = 1000;
 
 /// Returns the router for `GET` [`METRICS_PATH`].
@@ -175,7 +175,8 @@ fn register_hubs(registry: &mut Registry, mut hubs: Vec<HubCounts>, damaged: &[H
     }
 }
 
-/// Registers the hubs' levels and rules. Hubs that need attention are the first to get a series.
+/// Registers each hub's feature level, and a flag for stored rules that differ from the configuration. If
+/// there are too many hubs, those with differing rules are preferred, and then those with the lowest level.
 fn register_rules(registry: &mut Registry, mut hubs: Vec<(HubName, ObservedRules)>) {
     hubs.sort_by_key(|(_, rules)| (rules.difference.is_none(), rules.level));
     hubs.truncate(LABELLED_HUBS_MAX);

@@ -1,6 +1,7 @@
 //! Metrics for sessions by state and subprotocol, and for outbox sizes.
 //!
-//! Running totals would add cost to every delivery, so a scrape scans the sessions in batches instead.
+//! Keeping these totals up to date would add cost to every delivery. So they are computed when Prometheus
+//! requests the metrics, by scanning the sessions in batches.
 
 use oncewire_protocol::hub::{ClientState, SessionSummary};
 use oncewire_protocol::wire::Subprotocol;

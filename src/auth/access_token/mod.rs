@@ -1,4 +1,7 @@
 //! Access tokens for clients and applications: JWTs signed with an access key using HMAC-SHA256 (`HS256`).
+//!
+//! An *access key* is a secret that the gateway shares with the application. The errors here also cover
+//! tokens from an *issuer*, an external identity provider that signs with its own keys.
 
 mod all_claims;
 
@@ -39,7 +42,8 @@ pub enum TokenError {
     /// The token is not a JWT, or a claim has the wrong type.
     #[error("the access token is malformed")]
     Malformed,
-    /// The algorithm is anything other than `HS256`, such as `none`, or the header has a `crit` parameter.
+    /// The algorithm is anything other than `HS256`, such as `none`, or the header has a `crit` parameter,
+    /// which demands JWT extensions that the gateway does not support.
     #[error("the access token is not signed with HS256")]
     UnsupportedAlgorithm,
     /// The signature matches none of the access keys.
@@ -54,13 +58,15 @@ pub enum TokenError {
     /// `nbf` is further in the future than the allowed clock skew.
     #[error("the access token is not valid yet")]
     NotYetValid,
-    /// The user id contains control characters, which the application could mistake for the end of a header.
+    /// The user id contains control characters, which the application could mistake for the end of the HTTP
+    /// header in which it receives the id.
     #[error("the access token names a user with control characters")]
     BadUser,
     /// `aud` is absent or names another endpoint.
     #[error("the access token is for another audience: its aud names another URL; expected: {0}")]
     WrongAudience(ExpectedAudience),
-    /// The token must be verified with an access key, but `local_auth` is off.
+    /// The token must be verified with an access key, but the setting `local_auth`, which allows such tokens,
+    /// is off.
     #[error("this gateway accepts no token that is signed with an access key: local_auth is off")]
     LocalAuthOff,
     /// Like [`Self::UnsupportedAlgorithm`], on an endpoint that also trusts identity providers.
@@ -75,7 +81,8 @@ pub enum TokenError {
     /// `aud` is absent, or matches none of the audiences configured for the issuer.
     #[error("the access token is for another audience; expected: {0}")]
     WrongIssuerAudience(ExpectedAudience),
-    /// The user claim is missing or holds no user id. Contains the name of the claim.
+    /// The claim that is configured to hold the issuer's user ids is missing or holds no user id. Contains
+    /// the name of the claim.
     #[error("the access token names no user in its claim {0}")]
     NoUser(Box<str>),
     /// The client token is valid only for other hubs. The status is 403.
@@ -182,7 +189,7 @@ impl AccessKeys {
         Ok(url)
     }
 
-    /// Verifies an application's token for one data-plane REST request, and returns the name of the key that
+    /// Verifies an application's token for one request to the REST API, and returns the name of the key that
     /// signed it.
     ///
     /// Of the claims, only the audience and the validity period matter, because an access key grants every

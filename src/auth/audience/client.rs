@@ -45,6 +45,8 @@ impl ClientAudience<'_> {
         ExpectedAudience::one_of(endpoints.map(String::from))
     }
 
+    /// Returns true if `audience` is the client endpoint on the host in the `Host` header. `path` holds the
+    /// audience's path segments, in lower case.
     fn accepts_host_header(&self, audience: &Url, path: &[String]) -> bool {
         let Some(host_url) = self.host.and_then(|host| url_from_authority(audience.scheme(), host)) else {
             return false;
@@ -86,6 +88,7 @@ fn lowercase_segments(url: &Url) -> Option<Vec<String>> {
     Some(segments.iter().map(|segment| segment.to_lowercase()).collect())
 }
 
+/// Returns the segments of a public URL's path prefix, in lower case.
 fn prefix_segments(base: &Url) -> Vec<String> {
     lowercase_segments(base).unwrap_or_default()
 }

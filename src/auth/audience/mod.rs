@@ -13,7 +13,7 @@ pub use rest::RestAudience;
 pub(super) use url_parts::client_endpoint;
 pub use url_parts::url_from_authority;
 
-/// Length at which the list of URLs is truncated.
+/// The length at which the text of an `ExpectedAudience` is truncated.
 const CHARS_MAX: usize = 512;
 
 /// The values accepted as a token's `aud`, usually URLs, joined with "or". The text is printable ASCII and
@@ -54,7 +54,8 @@ impl fmt::Display for ExpectedAudience {
     }
 }
 
-/// Returns the gateway's base URLs: its public URLs, or else an `http` URL for the `Host` header.
+/// Returns the gateway's base URLs: the configured `public_urls`, or if there are none, an `http` URL for the
+/// `Host` header.
 fn base_urls(public_urls: &[Url], host: Option<&str>) -> Vec<Url> {
     match public_urls {
         [] => host.and_then(|host| url_from_authority("http", host)).into_iter().collect(),

@@ -5,7 +5,7 @@ use url::Url;
 use super::url_parts::{segments, url_from_authority};
 use super::{ExpectedAudience, base_urls};
 
-/// The request details that the `aud` claim of a data-plane REST token is checked against.
+/// The request details that the `aud` claim of a REST API token is checked against.
 #[derive(Debug, Clone, Copy)]
 pub struct RestAudience<'a> {
     /// The gateway's public base URLs, each with an optional path prefix. The scheme is ignored, because a

@@ -1,4 +1,4 @@
-//! URL parsing helpers for audience checks.
+//! URL parsing helpers for checking a token's audience (`aud`), the URL at which the token is valid.
 
 use percent_encoding::percent_decode_str;
 use url::Url;

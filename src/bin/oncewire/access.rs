@@ -1,4 +1,5 @@
-//! Validates access keys, and formats connection strings and client URLs.
+//! Validates access keys, and formats connection strings and client URLs. An *access key* is the secret that
+//! signs access tokens. A *connection string* gives a server SDK the gateway's URL and that key.
 
 use std::net::SocketAddr;
 
@@ -15,7 +16,8 @@ pub const DEVELOPMENT_ADDRESS: &str = "127.0.0.1:7080";
 /// The hub that `oncewire dev` prints a URL for, and that the client commands use by default.
 pub const DEVELOPMENT_HUB: &str = "chat";
 
-/// Returns the endpoint URL to advertise to clients: the first public URL, or else the first listener's.
+/// Returns the endpoint URL to advertise to clients: the first of the configured `public_urls`, or else a URL
+/// for the first of the listening `addresses`.
 pub fn endpoint(addresses: &[(Scheme, SocketAddr)], config: &Config) -> Result<String, Failure> {
     let (scheme, address) = addresses.first().context("there is no address to listen on")?;
     Ok(config.endpoint(*scheme, *address))
@@ -45,8 +47,8 @@ pub fn require_access_key<'a>(config: &'a Config, advice: &str) -> Result<&'a Se
     config.access_key.as_ref().ok_or_else(|| usage_failure(format!("no access key: set {sources}; {advice}")))
 }
 
-/// Refuses the publicly known development key unless all client listeners are on loopback. Sets
-/// `is_key_public` if that key is in use.
+/// Refuses the publicly known access key of `oncewire dev` unless all client listeners are on loopback.
+/// Returns `config`, with `is_key_public` set if that key is in use.
 pub fn check_development_key(config: Config) -> Result<Config, Failure> {
     let is_public = |key: &Option<Secret>| key.as_ref().is_some_and(|key| key.expose() == DEVELOPMENT_KEY);
     if !is_public(&config.access_key) && !is_public(&config.secondary_access_key) {

@@ -1,5 +1,9 @@
 //! The side of an outbox that the socket's writer uses: encodes queued items into frames, and requeues those
-//! left unwritten. An *item* is a message, or a *reply* such as an ack, which has no sequence id.
+//! left unwritten. An *item* is a message, or a *reply* such as an ack, which has no sequence id. A
+//! *transmission* is the output of one call to `Outbox::transmit`.
+//!
+//! Each message has an *entry* in the outbox. Its *position* here is not a log position: it is the number of
+//! messages that were delivered to the session before it.
 
 use std::collections::VecDeque;
 use std::task::Waker;
@@ -15,8 +19,8 @@ use crate::wire::{Close, MessageRemainder, Opcode, encode_downstream, write_fram
 pub enum TransmitStatus {
     /// Write the bytes, then call again; after a partial write call [`Outbox::rewind`] first.
     Frames,
-    /// Write the bytes. No further call is needed until the waker is woken. After a partial write, continue
-    /// as for `Frames`.
+    /// Write the bytes. No further call is needed until the `waker` passed to `transmit` is woken. After a
+    /// partial write, continue as for `Frames`.
     LastFrames,
     /// Nothing to write. The waker is woken when that changes.
     Idle,
@@ -37,15 +41,20 @@ pub struct SentItem {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Item {
     Reply,
-    /// A message, with its position among all deliveries of the session.
+    /// A message, with its position.
     Delivery(u64),
 }
 
 impl Outbox {
-    /// Frees the previous call's items that need no ack, then appends queued replies and unsent messages to
-    /// `out` as frames, until it holds about `budget_bytes`. Reliable sessions skip expired messages, and
-    /// after a resume new messages may be withheld until the client's first ack. Each item is pushed to
-    /// `sent` with the byte position at which it ends in `out`.
+    /// Appends queued replies and unsent messages to `out` as frames, until it holds about `budget_bytes`.
+    /// Each item is pushed to `sent` with the byte position at which it ends in `out`. `attach_id` identifies
+    /// the writer's socket.
+    ///
+    /// The previous transmission counts as written, so its items that need no sequence ack are freed.
+    /// Reliable sessions skip expired messages.
+    ///
+    /// After a resume, new messages may be *withheld* until the client's first sequence ack. That ack reveals
+    /// a rollback of the log (R12) only if the ids that it covers have not been sent again.
     pub fn transmit(
         &mut self,
         attach_id: AttachId,
@@ -127,8 +136,8 @@ impl Outbox {
         self.resume_check.as_ref()?.deadline().filter(|_| self.cursor < self.entries.len())
     }
 
-    /// Returns true if the next message has to wait for the client's first ack. The wait ends early if the
-    /// outbox is half full, or must be flushed before a close.
+    /// Returns true if the next message has to wait for the client's first sequence ack after a resume. The
+    /// wait ends early if the outbox is half full, or must be flushed before a close.
     fn should_withhold_next(&mut self, now: Time) -> bool {
         let (Some(check), Some(entry)) = (&mut self.resume_check, self.entries.get(self.cursor)) else {
             return false;

@@ -1,6 +1,10 @@
 //! A session's permissions to join, leave and send to groups.
 //!
-//! Roles come from the access token. A *literal* rule names one group, and comes from a role or from a grant
+//! A *role* is a string in the access token that gives a permission: for all groups
+//! (`webpubsub.sendToGroup`), for one group (`webpubsub.sendToGroup.lobby`), or for a wildcard pattern
+//! (`webpubsub.sendToGroups.room-*`).
+//!
+//! A *literal* rule allows or denies one named group. It comes from a role, or from the application's grant
 //! or revocation at run time. Literal rules take precedence. If a group has no literal rule, a request needs
 //! a role for all groups or a matching wildcard pattern.
 
@@ -124,7 +128,8 @@ impl Permissions {
     }
 
     /// Checks that a grant or revocation stays within the limit on literal rules. `pending` is the number of
-    /// changes to this permission that are not applied yet; each is assumed to add a rule.
+    /// changes to this permission that are not applied yet; each is assumed to add a rule. `allow` is true
+    /// for a grant.
     ///
     /// # Errors
     ///
@@ -206,6 +211,7 @@ impl Rules {
         self.group_rules.as_ref().map_or(&EMPTY, |rules| &rules.literals).iter()
     }
 
+    /// Returns the group's literal rule, if it has one: true allows, false denies.
     fn literal(&self, group: &GroupName) -> Option<bool> {
         self.group_rules.as_ref()?.literals.get(group).copied()
     }
@@ -228,6 +234,7 @@ impl Rules {
         }
     }
 
+    /// Adds or replaces the group's literal rule.
     fn insert(&mut self, group: GroupName, allow: bool) {
         let bytes = group.as_str().len();
         let rules = self.group_rules.get_or_insert_default();

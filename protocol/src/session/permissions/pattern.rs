@@ -1,7 +1,8 @@
-//! Matches group names against the wildcard patterns in roles.
+//! Matches group names against the wildcard patterns in an access token's roles, such as `room-*` in
+//! `webpubsub.sendToGroups.room-*`.
 //!
-//! Clients choose the names, and matching blocks their shard. So a name is indexed once for all patterns, and
-//! [`Pattern::cost_steps`] estimates the cost of a match in advance.
+//! Clients choose the names, and matching blocks their shard. So a name is preprocessed into a `NameIndex`
+//! only once for all patterns, and [`Pattern::cost_steps`] estimates the cost of a match in advance.
 
 use std::collections::BTreeMap;
 
@@ -74,11 +75,12 @@ impl Pattern {
             .map_or(0, |spare_chars| self.tokens.len() * (5 + spare_chars / 64))
     }
 
-    /// Returns true if the pattern matches, tracking all alternatives in parallel as bits.
+    /// Returns true if the pattern matches the whole name.
     ///
-    /// Bit `n` of `alternatives` is set if the tokens so far can match with asterisks consuming `n`
-    /// characters. At the end, the asterisks must have consumed exactly the characters that the other tokens
-    /// leave over.
+    /// An asterisk can consume different numbers of characters. Instead of backtracking, this tracks all
+    /// these *alternatives* at once. Bit `n` of `alternatives` is set if the tokens so far can match the
+    /// start of the name while their asterisks consume `n` characters in total. The pattern matches if bit
+    /// `spare_chars` is set at the end. That is the name's length minus `fixed_chars`.
     fn matches(&self, name: &NameIndex) -> bool {
         let Some(spare_chars) = name.char_count.checked_sub(self.fixed_chars) else { return false };
         let mut alternatives = vec![0_u64; spare_chars / 64 + 1];
@@ -104,8 +106,10 @@ impl Pattern {
     }
 }
 
-/// Applies an asterisk: extends each alternative over any number of the following characters whose bits are
-/// set in `masks`. One addition does this, because its carry propagates through a run of one bits.
+/// Updates the `alternatives` of `Pattern::matches` for an asterisk. Bit `n` of `masks` is set if the
+/// asterisk accepts the next character of alternative `n`. If both bits are set, alternative `n + 1` is
+/// possible too, and so on. One addition computes this, because its carry propagates through a run of one
+/// bits.
 fn extend_over_run(alternatives: &mut [u64], masks: impl Iterator<Item = u64>) {
     let mut carry = 0;
     for (word, mask) in alternatives.iter_mut().zip(masks) {
@@ -119,6 +123,7 @@ fn extend_over_run(alternatives: &mut [u64], masks: impl Iterator<Item = u64>) {
 /// all zeros and stands for characters that do not occur.
 struct NameIndex {
     char_count: usize,
+    /// The length of each row, in 64-bit words.
     words_per_row: usize,
     /// The rows, one after another.
     words: Vec<u64>,

@@ -2,7 +2,11 @@
 //!
 //! A request over the limit waits, and so do all later ones. Refusing a single request would break the order:
 //! the official clients resend it a second later or never, and later requests would overtake it. For the same
-//! reason, a client whose backlog grows too long has all its waiting requests refused, and its session ends.
+//! reason, a client with too many waiting requests has all of them refused, and its session ends.
+//!
+//! A request is *charged* by taking tokens for it from the token buckets of its session and user. A
+//! *duplicate* repeats an ack id that was already executed. The *ack window* is the session's list of such
+//! ids. The *backlog* is the queue of delayed requests.
 
 mod token_bucket;
 
@@ -37,11 +41,11 @@ pub struct Throttle {
     /// The time at which the first request may proceed. Set once that request has been charged to the
     /// buckets.
     ready_at: Option<Time>,
-    /// True if `is_overfull` returned true at the last check. While the backlog stays overfull, only
-    /// uncharged duplicates are released, so that the session runs out of requests in flight and can be
-    /// ended.
+    /// True if `is_overfull` returned true at the last check. The session must then end, which has to wait
+    /// for its requests in flight. So while the backlog stays overfull, no more requests are passed on,
+    /// except duplicates that are not charged.
     was_overfull: bool,
-    /// The number of duplicates released without charge. Each charged request reduces it by one. It is
+    /// The number of duplicates passed on without charge. Each charged request reduces it by one. It is
     /// capped, so that a client can't bypass the limits by sending only duplicates.
     free_duplicates: usize,
     outage: Option<Outage>,
@@ -51,6 +55,7 @@ pub struct Throttle {
 /// since a dead socket is often noticed late or never.
 #[derive(Debug, Clone, Copy)]
 struct Outage {
+    /// The time of the session's last executed request before the resume.
     since: Time,
     resumed_at: Time,
 }
@@ -117,8 +122,9 @@ impl Throttle {
         self.was_overfull &= !self.delayed.is_empty();
     }
 
-    /// Moves the requests that the rate limits now allow to `requests`, in order. `retention_ms` limits the
-    /// allowance that a session can save during an outage.
+    /// Moves the requests that the rate limits now allow to `requests`, in order. `users` holds the buckets
+    /// of the hub's users. A session saves the tokens that it does not use while its client is offline, but
+    /// for at most `retention_ms`.
     pub fn release(
         &mut self,
         now: Time,
@@ -185,7 +191,8 @@ impl Throttle {
     }
 
     /// Returns the response to a delayed request that will not be executed, or `None` if it expects none. An
-    /// ack id that was already executed is still reported as a duplicate or mismatch.
+    /// ack id that was already executed still gets the error `Duplicate`, or `PayloadMismatch` if the content
+    /// differs.
     pub fn refusal(request: &Request, window: &AckWindow) -> Option<Downstream> {
         let message = "The client sends faster than it may. The request was not executed.".to_owned();
         let error = AckError { name: ErrorName::TooManyRequests, message };

@@ -3,9 +3,10 @@
 //! This module computes when a request is within the rate limits; `Throttle` holds the request until then.
 //! Buckets are not stored in the log or in checkpoints, so the fold never depends on them (R5).
 //!
-//! A client that was offline sends its queued requests at once when it resumes. So the allowance that
-//! overflows a full bucket is saved, and only requests after a resume may spend it. The savings are unused
-//! allowance, so spending them does not raise the long-term rate.
+//! A client that was offline sends its queued requests at once when it resumes. To allow that, a full bucket
+//! keeps collecting tokens in a separate reserve, its *savings* or *saved allowance*. Only requests shortly
+//! after a resume may spend them. These tokens went unused earlier, so spending them does not raise the
+//! long-term rate. The time for which the client was offline is its *outage*.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,7 +46,7 @@ pub struct RateLimits {
     pub session: RatesPerSecond,
     /// The limits for all sessions of one user together.
     pub user: RatesPerSecond,
-    /// The capacity of a bucket, in seconds of its rate.
+    /// The capacity of a bucket: the tokens that it gains in this many seconds.
     pub burst_seconds: u64,
 }
 
@@ -70,7 +71,7 @@ struct Bucket {
 #[derive(Debug, Clone, Copy, Default)]
 struct BurstPolicy {
     burst_seconds: u64,
-    /// The most allowance that a bucket may save, in milliseconds of its rate.
+    /// The limit on a bucket's savings: the tokens that it gains in this many milliseconds.
     saved_ms_max: u64,
     /// For a request shortly after a resume, the time since the session's last request before that resume, in
     /// milliseconds. `None` for other requests, which may not spend saved allowance.
@@ -79,7 +80,7 @@ struct BurstPolicy {
 
 impl Bucket {
     /// Takes `amount` tokens and returns the time at which they are available. An amount above the capacity
-    /// waits for a full bucket and leaves it in debt.
+    /// waits for a full bucket and takes the excess from future refills.
     fn take(&mut self, now: Time, amount: u64, per_second: u64, policy: BurstPolicy) -> Time {
         let BurstPolicy { burst_seconds, saved_ms_max, outage_ms } = policy;
         let ns = |ms: u64| ms.saturating_mul(NS_PER_MS);
@@ -157,8 +158,8 @@ struct UserBuckets {
 }
 
 impl UserBuckets {
-    /// Stores a user's buckets, and removes a few users whose buckets were full by `full_by`, or more if the
-    /// memory limit is exceeded.
+    /// Stores a user's buckets. Then removes up to `SWEPT_PER_REQUEST` users whose buckets have been full
+    /// since `full_by` or earlier. Above the memory limit, it removes as many users as necessary.
     fn store(&mut self, full_by: Time, user: &UserId, buckets: Buckets) {
         // Replace the key too, so that both collections share one allocation of the user id.
         match self.buckets.remove_entry(user) {
@@ -196,8 +197,8 @@ pub(super) struct SessionRates<'a> {
 
 impl SessionRates<'_> {
     /// Charges a request to the session's and the user's buckets, and returns the time at which it may
-    /// proceed. Returns `None` and charges nothing if that time is after `deadline`. A request is charged
-    /// before it waits, which reserves its place, so the sessions of a user take turns.
+    /// proceed. Returns `None` and charges nothing if that time is after `deadline`. A request takes its
+    /// tokens before it waits. Later requests of the user's other sessions therefore can't overtake it.
     pub(super) fn charge(
         &self,
         session_buckets: &mut Buckets,

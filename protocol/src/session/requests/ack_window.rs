@@ -1,8 +1,10 @@
-//! Remembers the ack ids that a session has executed, to detect duplicate requests.
+//! Remembers the ack ids that a session has executed, to detect duplicate requests. The *window* holds a
+//! fixed number of the most recent ids. Each has a *fingerprint*, a hash of its request, which tells a retry
+//! from a different request with the same id.
 //!
 //! Clients increment their ack ids, so nearly all ids arrive in ascending order. These go into a sorted ring
-//! buffer, at 24 bytes each, and are found by binary search. An id that arrives out of order goes
-//! into a second ring buffer, which has an index.
+//! buffer, at 24 bytes each, and are found by binary search. An id that arrives out of order goes into a
+//! second ring buffer, which is not sorted by id and is searched through a map.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -49,6 +51,7 @@ struct OutOfOrder {
 struct Entry {
     ack_id: AckId,
     fingerprint: Fingerprint,
+    /// The number of entries inserted before this one. It orders the entries of both buffers by age.
     insertion_number: u64,
 }
 

@@ -1,6 +1,7 @@
 //! Queues a session's requests and batches them for appending to the log.
 //!
-//! At most one batch per session is in flight (R7). A batch has one slot per request. Slots are resolved from
+//! At most one batch per session is in flight (R7). A batch has one *slot* per request, which holds that
+//! request's state. A slot is *resolved* when its outcome is known and it is removed. Slots are resolved from
 //! the front, so that responses follow the order of the requests. The queue and the batch outlive the socket.
 //!
 //! ```text
@@ -11,9 +12,10 @@
 //! is a user event                      Call, then Append or Response once the event handler has responded
 //! ```
 //!
-//! A user event forms a batch of its own: earlier requests are executed before its handler is called, and
-//! later requests wait for the handler's response. Invocations are not ordered relative to other requests, so
-//! they wait in a queue of their own and never enter a batch.
+//! A *user event* is a request that is passed to the application's event handler. It forms a batch of its
+//! own: earlier requests are executed before its handler is called, and later requests wait for the handler's
+//! response. Invocations are not ordered relative to other requests, so they wait in a queue of their own and
+//! never enter a batch.
 
 mod ack_window;
 pub(super) mod retry_order;
@@ -37,7 +39,7 @@ use crate::wire::{AckError, AckId, Downstream, ErrorName, Upstream};
 /// `STEPS_BEFORE_PAUSE`. A step is a unit of work of about 5 nanoseconds.
 const CHEAP_STEPS_MAX: usize = 4_000;
 /// A session pauses after this many steps of costly requests (about a millisecond), so that other sessions
-/// are served (R15).
+/// are served (R15). During a *pause*, the session starts no batch until a timer of its shard fires.
 const STEPS_BEFORE_PAUSE: u32 = 200_000;
 /// Joins and leaves count as costly while more requests than this are queued. Otherwise many sessions that
 /// pipeline them would put seconds of work ahead of every other request in the shard.
@@ -46,8 +48,7 @@ const BULK_QUEUE_LEN: usize = 16;
 /// and its ack. A session pauses after 250 of them.
 const MEMBERSHIP_STEPS: u32 = 800;
 /// Replaces `MEMBERSHIP_STEPS` until the session's first pause, so that this pause comes after only 32 joins
-/// or leaves. Nothing paces a session before its first pause, so many new sessions that join groups at once
-/// could otherwise hold up the shard.
+/// or leaves. Otherwise many new sessions could each make 250 joins at once, and hold up the shard.
 const FIRST_MEMBERSHIP_STEPS: u32 = STEPS_BEFORE_PAUSE / 32;
 
 /// One request and its size on the wire.
@@ -82,7 +83,8 @@ pub enum Slot {
     },
     /// The request has the same ack id as an earlier slot, whose outcome determines the response.
     Duplicate(AckKey),
-    /// The request is an event whose handler has been called and has not responded yet.
+    /// The request is an event whose handler has been called and has not responded yet. Holds the event's ack
+    /// id and content hash, if it has an ack id.
     Call(Option<AckKey>),
 }
 
@@ -183,8 +185,9 @@ impl RequestQueue {
         self.batch_number
     }
 
-    /// Moves queued requests into the next batch, stopping at a user event or when the session must pause.
-    /// It also stops at a request from another socket, which may be a retry of one in this batch.
+    /// Moves queued requests into the next batch, stopping at a user event or when the session must pause. It
+    /// also stops at a request from another socket than the batch's first, because after a resume the client
+    /// may repeat a request that is in this batch.
     ///
     /// `steps` returns the cost of validating a request. `classify` returns a request's slot, given its
     /// arrival time and the ack ids of the records that are already in the batch.
@@ -301,8 +304,8 @@ impl RequestQueue {
         false
     }
 
-    /// Gives the duplicates of a rejected request the same response. They can't find it in the ack window,
-    /// which holds only executed requests.
+    /// Gives the duplicates of a rejected request the same response. Normally a duplicate is answered from
+    /// the `AckWindow`, but that holds only executed requests.
     fn reject_duplicates(&mut self, ack: AckKey, rejection: Rejection) {
         for (slot, _) in &mut self.batch {
             if matches!(slot, Slot::Duplicate(duplicate) if *duplicate == ack) {
@@ -344,7 +347,8 @@ impl RequestQueue {
     }
 }
 
-/// Returns the ack for a request whose record has taken effect.
+/// Returns the ack for a request whose record has taken effect. It reports `Duplicate` if the record only
+/// says that the retry guard recognised the request as a retry.
 pub fn ack_for_applied(ack_id: AckId, body: &Body) -> Downstream {
     let error = matches!(body, Body::RetrySuppressed { .. }).then(|| AckError {
         name: ErrorName::Duplicate,

@@ -15,32 +15,34 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use crate::log::{Audience, Body, Time};
 use crate::wire::AckId;
 
-/// The time for which later publishes are refused while no retry makes progress, in milliseconds. The Python
-/// client pauses up to 3.2 s between retries.
+/// The time for which later publishes are refused while the retry that is next in order does not arrive, in
+/// milliseconds. The Python client pauses up to 3.2 s between retries.
 pub const RETRY_WAIT_MS: u64 = 4_000;
 /// The maximum number of publishes whose order is remembered. Further publishes are refused too, but their
 /// original order is not enforced.
 pub const RETRIES_MAX: usize = 4_096;
-/// The allowed number of out-of-order retries under new ack ids, per expected publish. The official clients
-/// stay within it. A client that exceeds it is assumed to be sending new messages with equal content.
-/// Publishes that match an expected retry only by content then no longer restart the `RETRY_WAIT_MS` timeout.
-/// Otherwise the client's other publishes would be refused indefinitely.
+/// The number of *early* retries allowed for each publish that awaits its retry. An early retry has a new ack
+/// id, and arrives before its turn. The official clients stay within this limit.
+///
+/// A client that exceeds it is probably not retrying, but sending new messages with equal content. If those
+/// kept restarting the `RETRY_WAIT_MS` timeout, its other publishes would be refused indefinitely. So from
+/// then on, only a retry with its original ack id restarts the timeout.
 const EARLY_RETRIES_MAX: i64 = 3;
 
 /// The publishes that a session is expected to retry, in their original order.
 #[derive(Debug)]
 pub struct RetryOrder {
     expected_retries: VecDeque<Attempt>,
-    /// The time at which the order is forgotten, unless a retry makes progress first.
+    /// The time at which the order is forgotten, unless a retry restarts the timeout first.
     deadline: Time,
     /// Set while the session has no socket. The client can't retry then, so the timeout is paused.
     paused_at: Option<Time>,
     /// The number of out-of-order retries still allowed: [`EARLY_RETRIES_MAX`] per expected publish, minus
     /// those seen since the last failed append. Negative once the allowance is exceeded.
     early_retries_left: i64,
-    /// Set while a retry that counts as progress is being appended: one that was next in order, and either
-    /// kept its ack id or arrived while `early_retries_left` was not negative. The timeout restarts when its
-    /// batch is resolved.
+    /// True if the timeout must restart when the current batch is resolved. It is set when the retry that is
+    /// next in order is admitted. Once `early_retries_left` is negative, only a retry with its original ack
+    /// id sets it.
     is_retry_in_flight: bool,
 }
 
@@ -48,8 +50,9 @@ pub struct RetryOrder {
 #[derive(Debug, Clone, Copy)]
 pub struct Attempt {
     ack_id: AckId,
-    /// A hash of the groups and payloads, and of a transaction's sequence id. The request's `Fingerprint`
-    /// can't be used, because it covers `noEcho`, which the Python client drops from a retry.
+    /// A hash of the groups and payloads, and of a transaction's sequence id. The usual request hash,
+    /// `Fingerprint`, can't be used, because it covers the `noEcho` flag, which the Python client drops from
+    /// a retry.
     content_hash: u64,
     /// The number of the batch that contained the publish.
     batch_number: u64,
@@ -85,6 +88,7 @@ impl Attempt {
 }
 
 impl RetryOrder {
+    /// Creates an empty order. `is_attached` is true if the session has a socket.
     pub fn new(now: Time, is_attached: bool) -> Self {
         let paused_at = (!is_attached).then_some(now);
         Self {
@@ -127,8 +131,8 @@ impl RetryOrder {
         false
     }
 
-    /// Records that the session's batch has been answered. Restarts the timeout if the batch contained a
-    /// retry that counts as progress.
+    /// Records that the session's batch has been answered. Restarts the timeout if `is_retry_in_flight` is
+    /// set.
     pub fn on_batch_resolved(&mut self, now: Time) {
         if std::mem::take(&mut self.is_retry_in_flight) {
             self.extend_deadline(now);

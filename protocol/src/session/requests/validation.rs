@@ -77,7 +77,8 @@ pub struct JoinLimits<'a> {
     pub principal: Principal,
 }
 
-/// The groups that a session will be in once the batch so far is applied.
+/// The groups that a session will be in once the requests validated so far for its next batch (R7) are
+/// applied.
 pub struct PendingGroups<'a> {
     /// The session's groups before the batch.
     applied: &'a Memberships,
@@ -137,13 +138,14 @@ impl<'a> PendingGroups<'a> {
 pub struct RequestValidator<'a> {
     pub identity: &'a SessionIdentity,
     pub permissions: &'a Permissions,
+    /// The ack ids that the session has recently executed.
     pub ack_window: &'a AckWindow,
     pub outbox: &'a SharedOutbox,
 }
 
 impl RequestValidator<'_> {
-    /// Checks for an ack id that was already executed or occurs earlier in this batch. Returns the batch slot
-    /// that answers such a request without executing it, or `None` if the ack id is new.
+    /// Checks for an ack id that was already executed or occurs earlier in this batch. Returns the request's
+    /// entry for the batch, which answers it without executing it, or `None` if the ack id is new.
     pub fn check_reused_ack_id(&self, ack: AckKey, ack_ids_in_batch: &BTreeSet<AckId>) -> Option<Slot> {
         let AckKey { ack_id, fingerprint } = ack;
         match self.ack_window.lookup(ack_id, fingerprint) {
@@ -156,7 +158,8 @@ impl RequestValidator<'_> {
         }
     }
 
-    /// Returns the record body for a request, or as `Err` the response to a request that gets no record.
+    /// Returns the record body for a request, if it gets a record. Otherwise returns `Err` with the response
+    /// to send, if there is one.
     pub fn build_body(&self, message: &Upstream) -> Result<Body, Option<Downstream>> {
         let connection_id = || self.identity.connection_id.clone();
         match message {
@@ -210,7 +213,8 @@ impl RequestValidator<'_> {
         }
     }
 
-    /// Checks a transaction's number of messages, sequence id and number of `settle` entries. The error is
+    /// Checks a transaction's number of messages, sequence id and number of `settle` entries. Such entries
+    /// report the outcome of messages from a subscription, which the gateway does not support. The error is
     /// the text for a `BadRequest` ack.
     fn check_transaction(
         &self,
@@ -252,6 +256,7 @@ impl RequestValidator<'_> {
     }
 }
 
+/// Converts a message of a transaction request into its form in the log record.
 fn into_item(message: TransactionMessage) -> TransactionItem {
     let TransactionMessage { group, payload, metadata, no_echo, ttl_seconds } = message;
     let selection = Selection::unfiltered(Audience::Group(group));

@@ -16,6 +16,7 @@ use crate::wire::{
     Upstream, UserId,
 };
 
+/// Decodes a message from a client.
 pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, DecodeError> {
     let object = Object::parse(frame).ok_or(DecodeError::Malformed)?;
     let kind = object.string(Property::Type).ok().flatten().ok_or(DecodeError::Malformed)?;
@@ -49,6 +50,7 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
     }
 }
 
+/// Decodes a message from the gateway, as a client does.
 pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage, DecodeError> {
     let object = Object::parse(frame).ok_or(DecodeError::Malformed)?;
     let kind = object.string(Property::Type).ok().flatten().ok_or(DecodeError::Malformed)?;
@@ -89,11 +91,15 @@ enum RequestKind {
     Transaction,
     Event,
     SequenceAck,
+    /// An older name for `SequenceAck`.
     Ack,
     Ping,
     Invoke,
     CancelInvocation,
+    /// Continues or ends a stream, which is a message sent in parts. Decoded only so that it can be refused
+    /// as unsupported.
     Stream,
+    /// Sets a group's state, or changes a subscription to it. Also unsupported.
     GroupState,
 }
 
@@ -139,8 +145,8 @@ fn publish(frame: &Bytes, object: &Object<'_>, group: GroupName) -> Result<Trans
     Ok(TransactionMessage { group, payload, metadata, no_echo, ttl_seconds })
 }
 
-/// Decodes the payload, the metadata and the time-to-live (in seconds) of a JSON object that spells them as
-/// `sendToGroup` does. The payload may share the buffer of `message`.
+/// Decodes the payload, the metadata and the time-to-live (in seconds) of a JSON object that has the same
+/// properties for them as a `sendToGroup` request. The payload may share the buffer of `message`.
 ///
 /// # Errors
 ///
@@ -163,6 +169,7 @@ fn transaction(frame: &Bytes, object: &Object<'_>) -> Result<Upstream, DecodeErr
     let mut messages = Vec::new();
     object.for_each_object(Property::Messages, |item| {
         let message = publish(frame, item, group(item)?)?;
+        // Keep one message more than the limit, so that the request is later refused as too long.
         if messages.len() <= TRANSACTION_MESSAGES_MAX {
             messages.push(message);
         }
@@ -177,6 +184,8 @@ fn transaction(frame: &Bytes, object: &Object<'_>) -> Result<Upstream, DecodeErr
     Ok(Upstream::Transaction { messages, sequence_id, settlements, ack_id: ack_id(object)? })
 }
 
+/// Validates an entry of a transaction's `settle` array, which reports the outcome of a message from a
+/// subscription. The gateway does not support subscriptions, so the content is not kept.
 fn check_settlement(entry: &Object<'_>) -> Result<(), DecodeError> {
     operation_id(entry, Property::Subscription)?;
     operation_id(entry, Property::Delivery)?;
@@ -338,7 +347,8 @@ fn kind_from_name(name: &str) -> Option<PayloadKind> {
         .find(|kind| data_type(*kind).eq_ignore_ascii_case(name))
 }
 
-/// Returns `part` as `Bytes`, either sharing the frame's buffer or copied (see `should_share_frame`).
+/// Returns `part` as `Bytes`, sharing the frame's buffer if `part` is large and fills at least half of it.
+/// Otherwise it is copied, so that it does not keep the whole frame in memory.
 fn share_or_copy(frame: &Bytes, part: &str) -> Bytes {
     if should_share_frame(part.len(), frame.len()) {
         frame.slice_ref(part.as_bytes())

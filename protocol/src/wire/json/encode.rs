@@ -9,6 +9,7 @@ use crate::wire::{
     AckError, AckId, Downstream, Message, Metadata, Payload, PayloadKind, Sender, SharedBody, Upstream,
 };
 
+/// Encodes the part of a published message that all receivers share, without a sequence id.
 pub(in crate::wire) fn encode_message(message: &Message) -> SharedBody {
     let payload_bytes = match message.payload.kind {
         PayloadKind::Text | PayloadKind::Json => message.payload.bytes.len(),
@@ -29,6 +30,7 @@ pub(in crate::wire) fn encode_message(message: &Message) -> SharedBody {
     SharedBody::json(object.payload(&message.payload).metadata(&message.metadata).finish())
 }
 
+/// Encodes a control message from the gateway, such as an ack.
 pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
     match message {
         Downstream::Connected { connection_id, user_id, reconnection_token } => {
@@ -74,6 +76,7 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
     }
 }
 
+/// Encodes a request as a client sends it.
 pub(in crate::wire) fn encode_upstream(message: &Upstream) -> Bytes {
     match message {
         Upstream::JoinGroup { group, ack_id } => {
@@ -96,6 +99,7 @@ pub(in crate::wire) fn encode_upstream(message: &Upstream) -> Bytes {
             if let Some(sequence_id) = sequence_id {
                 object.integer("sequenceId", *sequence_id);
             }
+            // `Upstream` keeps only the number of these unsupported entries, so write placeholders.
             object.array("settle", 0..*settlements, |entry, _| {
                 entry.string("subscription", "-").string("delivery", "-").string("outcome", "renew");
             });
@@ -199,6 +203,7 @@ impl ObjectWriter {
         self.json(name, if value { b"true" } else { b"false" })
     }
 
+    /// Writes a property whose value is an object. `content` writes that object's properties.
     fn nested(&mut self, name: &str, content: impl FnOnce(&mut Self) -> &mut Self) -> &mut Self {
         self.json(name, b"{");
         content(self).out.push(b'}');
@@ -226,6 +231,7 @@ impl ObjectWriter {
         }
     }
 
+    /// Writes `noEcho` and `ttlSeconds`, unless they have their default values.
     fn publish_options(&mut self, no_echo: bool, ttl_seconds: u16) -> &mut Self {
         if no_echo {
             self.boolean("noEcho", true);

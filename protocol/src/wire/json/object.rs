@@ -96,9 +96,9 @@ impl<'a> Object<'a> {
         serde_json::from_str(text).ok()
     }
 
-    /// Parses a message that exceeds the depth limit by at most two levels, if it is a transaction. Its
-    /// payloads are nested two levels deeper than those of `sendToGroup`, in the `messages` array and its
-    /// item. Receivers don't see those levels, so they don't count.
+    /// Parses a message that exceeds the depth limit. Only a transaction may do so, by at most two levels. It
+    /// wraps each payload in the `messages` array and in an element of that array. Receivers don't see those
+    /// two levels, so they don't count.
     #[cold]
     fn parse_deep_transaction(text: &'a str) -> Option<Self> {
         if exceeds_depth(text.as_bytes(), JSON_DEPTH_MAX + 2) {
@@ -168,7 +168,7 @@ impl<'a> Object<'a> {
 }
 
 /// Returns the content of a JSON string. `text` must be valid JSON. Returns `None` if it is not a string, or
-/// contains an unpaired surrogate.
+/// contains an unpaired surrogate: a `\u` escape for only one half of a UTF-16 pair.
 pub(super) fn unescape(text: &str) -> Option<Cow<'_, str>> {
     let content = text.strip_prefix('"')?.strip_suffix('"')?;
     if memchr::memchr(b'\\', content.as_bytes()).is_some() {

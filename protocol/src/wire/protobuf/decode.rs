@@ -19,7 +19,8 @@ use crate::wire::{
 /// The field number of `transaction` in `UpstreamMessage`.
 const TRANSACTION_FIELD: u32 = 1001;
 
-/// Decodes a message from a client.
+/// Decodes a message from a client. It is read field by field, so that a transaction can go through
+/// `TransactionItems` instead of the generated decoder.
 pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, DecodeError> {
     use upstream_message::Message as Request;
     let mut decoded = schema::UpstreamMessage::default();
@@ -105,12 +106,15 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
 /// first, and an item of 2 bytes on the wire would take about 100 bytes of memory.
 #[derive(Default)]
 struct TransactionItems {
+    /// At most one more than `TRANSACTION_MESSAGES_MAX`, which is enough to refuse the request.
     messages: Vec<TransactionMessage>,
+    /// The number of `settle` entries. See `check_settlement`.
     settlements: usize,
 }
 
 impl TransactionItems {
-    /// Decodes `fields` into `transaction`, and takes each item out of it as soon as it is decoded.
+    /// Decodes `fields` into `transaction`, one field at a time. Each element of a repeated field is at once
+    /// removed from `transaction`, validated, and recorded in `self`.
     fn merge(
         &mut self,
         frame: &Bytes,
@@ -146,6 +150,8 @@ fn transaction_message(
     Ok(TransactionMessage { group, payload, metadata, no_echo, ttl_seconds: ttl_seconds(item.ttl_seconds)? })
 }
 
+/// Validates an entry of a transaction's `settle` list, which reports the outcome of a message from a
+/// subscription. The gateway does not support subscriptions, so the content is not kept.
 fn check_settlement(entry: schema::Settle) -> Result<(), DecodeError> {
     // `outcome()` also returns `Outcome::None` for an unknown enum value.
     if entry.outcome() == schema::settle::Outcome::None {
@@ -213,7 +219,7 @@ pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage,
     Ok(ServerMessage::Control(control))
 }
 
-/// Decodes a publish, or the start of a stream if the request has a `stream` field.
+/// Decodes a publish, or the start of a stream (a message sent in parts) if the request has a `stream` field.
 fn send_to_group(frame: &Bytes, send: schema::SendToGroup) -> Result<Upstream, DecodeError> {
     let group = GroupName::new(&send.group)?;
     if let Some(stream) = send.stream {

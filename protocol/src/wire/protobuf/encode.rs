@@ -80,9 +80,11 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
     schema::DownstreamMessage { message: Some(downstream) }.encode_to_vec().into()
 }
 
-/// Encodes a message as a client sends it. `Stream` and `GroupState` each stand for several requests: a
-/// stream is encoded as its start if it has a group and otherwise as its end, and a group state as a
-/// subscription.
+/// Encodes a message as a client sends it.
+///
+/// `Upstream::Stream` and `Upstream::GroupState` each represent several unsupported request types, so one
+/// type is chosen. `Stream` becomes the start of a stream if it names a group, and otherwise the end of one.
+/// `GroupState` becomes `SubscribeGroupState`.
 pub(in crate::wire) fn encode_upstream(message: &Upstream) -> Bytes {
     use upstream_message::Message as Request;
     let request = match message {
@@ -104,6 +106,7 @@ pub(in crate::wire) fn encode_upstream(message: &Upstream) -> Bytes {
             })
         }
         Upstream::Transaction { messages, sequence_id, settlements, ack_id } => {
+            // `Upstream` keeps only the number of the unsupported `settle` entries, not their content.
             let placeholder = schema::Settle {
                 subscription: "-".into(),
                 delivery: "-".into(),

@@ -1,6 +1,6 @@
 //! The protobuf subprotocols: one protobuf message per binary frame.
 //!
-//! Data messages have no user id in this encoding, so receivers can't see who published a message.
+//! Published messages have no user id in this encoding, so receivers can't see who sent them.
 
 mod decode;
 mod encode;

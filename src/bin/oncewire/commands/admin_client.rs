@@ -50,7 +50,7 @@ pub struct AdminArgs {
 }
 
 impl AdminArgs {
-    /// Loads the gateway's configuration, as far as it is needed to reach the gateway.
+    /// Loads the settings that are needed to reach the gateway, such as `admin_listen` and `admin_key`.
     pub fn load_config(&self) -> Result<Config, Failure> {
         let (admin_key, admin_listen) = (self.admin_key.clone(), self.admin_listen);
         let overrides = Overrides { admin_key, admin_listen, ..Overrides::default() };

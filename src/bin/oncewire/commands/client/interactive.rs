@@ -109,6 +109,7 @@ impl Repl<'_> {
         input::stdin_lines()
     }
 
+    /// Parses and runs one line of input. A request is only sent; its outcome arrives later as an event.
     fn execute(&mut self, line: &str) -> Result<(), Failure> {
         if self.has_quit || line.trim().is_empty() {
             return Ok(());

@@ -51,6 +51,7 @@ pub fn run(args: &ListenArgs) -> Result<(), Failure> {
     })
 }
 
+/// Joins the groups once the session has opened, and prints messages until `count` is reached.
 async fn listen(
     session: &mut Session,
     ListenArgs { groups, json, count, .. }: &ListenArgs,

@@ -1,4 +1,5 @@
-//! Formats messages and notices. Messages are untrusted, so control characters are escaped for the terminal.
+//! Formats received messages, and *notices*, which are the client's own status lines. Messages are untrusted,
+//! so control characters are escaped for the terminal.
 
 use std::borrow::Cow;
 use std::fmt::Display;

@@ -13,8 +13,9 @@ use crate::process::signals::StopSignals;
 pub enum OnSignal {
     /// Close the session, and exit with 128 plus the signal's number.
     CloseSession,
-    /// Let the signal kill the process, without closing the session. The shell then restores a terminal that
-    /// was left in raw mode.
+    /// Let the signal kill the process, without closing the session. This is for the interactive prompt,
+    /// whose line editor puts the terminal in raw mode. A shell restores the terminal after a process is
+    /// killed by a signal.
     Terminate,
 }
 
@@ -47,8 +48,9 @@ pub fn run(
     outcome
 }
 
-/// Waits for a signal, and sends its exit code to `run`, which interrupts the command. Exits the process if
-/// it is still running after twice `CLOSE_TIMEOUT`.
+/// Waits for a signal, and sends its exit code to `run`, which interrupts the command. `run` then has up to
+/// `CLOSE_TIMEOUT` to close the session. If the process is still running after twice that time, for example
+/// because printing blocks, this function exits it.
 async fn exit_on_signal(mut signals: StopSignals, interrupt_tx: oneshot::Sender<u8>) {
     let code = 128 + signals.next().await.as_raw() as u8;
     if interrupt_tx.send(code).is_ok() {
