@@ -107,16 +107,22 @@ pub struct Shard {
     /// This boot's standing in the hub: joined or not, and leader or not. It limits the decisions that the
     /// shard may make.
     role: Role,
-    /// Assigns keys and timestamps to this shard's new records.
+    /// Assigns keys and timestamps to the records that this shard *proposes*, that is, submits for appending.
     proposer: Proposer,
+    /// The unresolved records that this shard has proposed, other than batches of client requests.
     proposals: Proposals,
     timers: Timers,
+    /// The unfinished steps of moving sessions to or from this gateway.
     handoffs: PendingHandoffs,
+    /// The facts that wait to be logged in a `Report` record.
     reports: Reports,
+    /// The sessions whose retention has run out, and that wait to be ended.
     expiry: Expiry,
+    /// This shard's part in choosing sessions to end when memory is short.
     eviction: Eviction,
     /// The side effects of inputs, such as outputs and writers to wake.
     effects: Effects,
+    /// Selects the records to trace, if tracing is on.
     observer: Option<Box<dyn Observer>>,
 }
 
@@ -162,9 +168,9 @@ impl Shard {
 
     /// Returns the start record with which a boot joins a shared log.
     ///
-    /// The driver appends it as it would [`Shard::booted_record`]. `observed_end` is the log's end offset
-    /// just before the append. If the record has no effect ([`Output::StartRecordStale`]), the driver appends
-    /// another with a later `observed_end`.
+    /// The driver appends it at the same point in a hub's startup as [`Shard::booted_record`]. `observed_end`
+    /// is the log's end offset just before the append. If the record has no effect
+    /// ([`Output::StartRecordStale`]), the driver appends another with a later `observed_end`.
     pub fn node_started_record(
         boot: BootId,
         node: NodeName,
@@ -241,7 +247,7 @@ impl Shard {
         self.timers.next_deadline()
     }
 
-    /// Completes when the driver must pass [`Input::Wakeup`]: clients have acknowledged messages, or
+    /// Returns `Ready` when the driver must pass [`Input::Wakeup`]: clients have acknowledged messages, or
     /// this shard must measure or evict its sessions to free memory.
     pub fn poll_wakeup(&self, context: &mut Context<'_>) -> Poll<()> {
         self.features.ack_floors.queue().poll_notified(context)
@@ -269,7 +275,8 @@ impl Shard {
         self.wake_writers();
     }
 
-    /// Applies waiting records until none is left or the work limit of one batch is reached.
+    /// Applies waiting records until none is left or the limit on uninterrupted work ([`FOLD_STEPS_MAX`] by
+    /// default) is reached.
     fn fold(&mut self, now: Time) {
         let was_live = self.role.is_live();
         let mut has_applied = false;
@@ -302,7 +309,8 @@ impl Shard {
     }
 
     /// Validates and applies one record, and lets the live side react. A bulk record, which changes many
-    /// sessions, is only validated here, and `fold` applies it in batches.
+    /// sessions, is only validated here, and `fold` applies it in slices. `recipients` are the sessions that
+    /// match the record's selection, if it has one.
     fn fold_record(&mut self, now: Time, offset: Offset, record: Arc<Record>, recipients: Vec<SessionKey>) {
         let previous_offset = self.state.applied();
         let validated = apply::validate(&mut self.state, &mut self.sessions, offset, record, recipients);

@@ -40,7 +40,8 @@ pub enum Output {
     /// [`Input::Notified`](super::Input::Notified).
     Disconnected(Box<Disconnected>),
     /// This boot's start record had no effect, because another boot with the same gateway name started or
-    /// ended after the record's `observed_end`. The driver must append a new one with a later `observed_end`.
+    /// ended after the record's `observed_end`, the end of the log as the driver saw it before the append.
+    /// The driver must append a new one with a later `observed_end`.
     StartRecordStale,
     /// The log has declared this boot gone, so its later records are ignored. The process must exit.
     Fenced,
@@ -67,9 +68,9 @@ pub struct Attachment {
 }
 
 impl Attachment {
-    /// Handles pings and sequence acks immediately, since they need no append. Returns any other message for
-    /// [`Input::Requests`](super::Input::Requests), including a sequence ack for an id that the log never
-    /// assigned (R12).
+    /// Handles pings and sequence acks immediately, since they need no append. Returns any other message,
+    /// which the caller must pass to the shard in [`Input::Requests`](super::Input::Requests). A sequence ack
+    /// is returned too if it reveals a rollback: its id is one that the log never assigned (R12).
     pub fn receive(&self, message: Upstream) -> Option<Upstream> {
         match message {
             Upstream::Ping => {
@@ -113,7 +114,8 @@ pub enum OpenError {
     /// The user is at the session limit. [`Input::Evict`](super::Input::Evict) can end an older session.
     #[error("the user has reached the session limit")]
     UserAtCapacity,
-    /// The client is in a reconnect loop. The driver must wait and then submit the resume again.
+    /// The client is in a *reconnect loop*: it keeps closing its socket and resuming without acknowledging a
+    /// message. The driver must wait and then submit the resume again.
     #[error("the client has to wait for {delay_ms} ms")]
     TooEarly {
         /// The delay in milliseconds. The session's retention is extended by the same amount.
@@ -141,7 +143,7 @@ pub enum CommandOutcome {
     Duplicate,
     /// A producer has a new epoch.
     NewEpoch {
-        /// The offset that identifies the epoch.
+        /// The offset of the record that started the epoch. It serves as the epoch's id.
         offset: Offset,
         /// True if the command repeated the one that started the epoch.
         is_duplicate: bool,
@@ -191,10 +193,12 @@ pub enum CommandError {
     /// The hub already has `PRODUCERS_MAX` producers.
     #[error("the hub already has {PRODUCERS_MAX} producers")]
     TooManyProducers,
-    /// The hub's feature level is too low for the command. It may be retried after the upgrade.
+    /// The hub's feature level is too low for the command. The command may be retried once the level has
+    /// risen.
     #[error("the hub has not reached the feature level that this request needs")]
     BelowLevel,
-    /// The hub's level, rules or gateways changed before the command's record.
+    /// The command's record was ignored, because the hub's feature level, rules or set of gateways had
+    /// changed since the command was checked.
     #[error("the hub's feature level or rules have changed in the meantime")]
     Outdated,
     /// The command could not be stored, or memory is short. It may be retried.

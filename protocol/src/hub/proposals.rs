@@ -1,5 +1,6 @@
-//! The records that a shard has proposed on its own, outside a session's batch of requests (R7). Each is kept
-//! until it is *resolved*: read back from the log, or known not to be stored.
+//! The records that a shard has *proposed*, that is, submitted for appending, other than those in a session's
+//! batch of requests (R7). Each is kept until it is *resolved*: read back from the log, or known not to be
+//! stored.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,7 +35,7 @@ pub enum Purpose {
     Attach(ConnectionId),
     /// Executes a waiting command. `_memory` is reserved for the data that the command adds to sessions.
     Command { command: CommandId, _memory: Option<Reservation> },
-    /// Stores the response to a session's invocation.
+    /// Stores the response to a session's invocation. The `AckKey` identifies the invocation.
     Invoke(SessionKey, AckKey),
     /// A background record. No request waits for it, but it is retried until it is stored.
     Background,

@@ -26,16 +26,17 @@ pub enum Timer {
     RateLimit(SessionKey),
 }
 
-/// The timers that `Features::on_timer` handles.
+/// The timers that belong to a feature, such as ack floors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FeatureTimer {
     /// Ack floors are due to be written to the log.
     AckFloors,
     /// An expired message id may be due for removal.
     MessageIds,
-    /// A session with unconfirmed requests may be due for a ping.
+    /// A session with unconfirmed requests may be due for a WebSocket ping. The pong proves that their acks
+    /// have reached the client.
     Ping(SessionKey),
-    /// The shard's next report is due.
+    /// The shard's next `Report` record is due.
     Report,
 }
 

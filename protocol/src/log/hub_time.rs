@@ -1,9 +1,9 @@
-//! A hub's clock, used for retention, time-to-live and request deduplication windows.
+//! A hub's clock, which measures retention, time-to-live, and how long request ids are remembered.
 //!
-//! The boot's clock reads the wall clock once, at process start, and is monotonic from there. The hub's time
-//! is the boot's clock plus the amount by which the log's latest timestamp was ahead of that clock when the
-//! hub was opened. While the hub is open, its time therefore never jumps, never goes backwards, and is never
-//! earlier than the timestamps that the log held when it was opened.
+//! The *boot's clock* reads the wall clock once, at process start, and is monotonic from there. When a hub is
+//! opened, the latest timestamp in its log may be ahead of that clock. The *hub's time* is the boot's clock
+//! plus that lead, if any. While the hub is open, its time therefore never jumps, never goes backwards, and
+//! is never earlier than the timestamps that the log held when it was opened.
 //!
 //! Without this correction, one timestamp from a wall clock that was briefly ahead would stall all timeouts
 //! until the clock caught up with the log, even after a restart. The opposite case is not corrected: a clock

@@ -49,7 +49,7 @@ pub struct Offset(pub u64);
 pub struct Time(pub u64);
 
 impl Time {
-    /// Returns the whole seconds since 1970-01-01 UTC, the unit used in tokens.
+    /// Returns the whole seconds since 1970-01-01 UTC, the unit of times in access tokens.
     pub fn unix_seconds(self) -> u64 {
         self.0 / 1000
     }

@@ -69,9 +69,10 @@ impl Ownership {
 
     /// Passes ownership from `owner` to the holder at `offset`. Returns true if the release took effect.
     ///
-    /// An owner releases a session once it has read another boot's attachment, at `attach_offset`, and none
-    /// of its appends for the session is in flight. The release is ignored if `owner` is not the owner, or
-    /// has attached again since.
+    /// An owner releases a session once it has read another boot's `Attached` record, and none of its own
+    /// appends for the session is in flight. `attach_offset` is the offset of that `Attached` record, and
+    /// `offset` that of the `Released` record. The release is ignored if `owner` is not the owner, or has
+    /// attached again since `attach_offset`.
     pub fn release(&mut self, owner: BootId, attach_offset: Offset, offset: Offset) -> bool {
         let is_effective = self.is_owned_by(owner) && attach_offset > self.owner_since;
         if is_effective {

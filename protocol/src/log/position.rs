@@ -4,12 +4,13 @@ use std::fmt;
 
 use super::{LogEpoch, Offset};
 
-/// A record's offset, together with the history of the log that it belongs to. A bare offset would name
-/// another record after the log was wiped or restored.
+/// A record's offset, together with the epoch of its log. A bare offset would name another record after the
+/// log was wiped or restored.
 ///
 /// Its text is `EPOCH.REVISION`: the first 16 hex digits of the log's epoch, and the offset in decimal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Position {
+    /// The upper 64 bits of the log's epoch.
     epoch_prefix: u64,
     offset: Offset,
 }

@@ -1,9 +1,9 @@
 //! Tracks the sessions whose ack floor has advanced but is not in the log yet (R14).
 //!
-//! A session's ack floor is the sequence id up to which it needs no redelivery.
-//! Sequence acks and the expiry of a time-to-live free messages without involving the shard. Each outbox
-//! counts the messages freed since its last ack floor update, and adds its session once to a queue that the
-//! shard drains.
+//! A session's ack floor is the sequence id up to which it needs no redelivery. Writing it to the log is an
+//! *ack floor update*. An outbox *frees* a message when the client acknowledges it or its time-to-live
+//! expires, and the shard is not involved in that. So each outbox counts the messages freed since its last
+//! update, and adds its session once to a queue that the shard drains.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,9 +14,9 @@ use parking_lot::Mutex;
 use super::OutboxLimits;
 use crate::log::Offset;
 
-/// An ack floor update becomes urgent once the freed messages exceed this fraction (a quarter) of the
-/// outbox's message limit or byte limit. Until the update is in the log, a restart would restore those
-/// messages.
+/// An ack floor update becomes urgent once the freed messages exceed the outbox's message limit or byte
+/// limit, divided by this number. An urgent update is written without the usual delay. Until the update is in
+/// the log, a restart would restore those messages.
 const URGENT_LIMIT_DIVISOR: usize = 4;
 
 /// The queue of a shard's sessions that need an ack floor update, each identified by the offset of its
@@ -35,7 +35,7 @@ struct QueueState {
 }
 
 impl AckFloorQueue {
-    /// Completes when the queue becomes non-empty, when an update becomes urgent, or after `notify`.
+    /// Returns `Ready` when the queue becomes non-empty, when an update becomes urgent, or after `notify`.
     pub fn poll_notified(&self, context: &mut Context<'_>) -> Poll<()> {
         let mut state = self.0.lock();
         if std::mem::take(&mut state.is_notified) {
@@ -119,7 +119,8 @@ impl AckFloorTracker {
         Self { queue: Some((session, queue)), ..Self::default() }
     }
 
-    /// Counts the content bytes of an expired message. Its outbox entry is counted later, by `on_freed`.
+    /// Counts the payload and metadata bytes of an expired message. The message keeps an empty place in the
+    /// outbox for now, so `on_freed` adds it to the number of messages later.
     pub fn on_expired(&mut self, bytes: usize) {
         self.bytes += bytes;
     }

@@ -17,8 +17,8 @@ pub struct SessionEvents {
     /// The number of times that the session has passed to another boot, by a restart or a move to another
     /// gateway.
     pub boot_count: u32,
-    /// The number of event numbers that this boot has allocated. An event with an ack id needs no number,
-    /// because its id is derived from the ack id.
+    /// The number of events that this boot has numbered. An event's number becomes the id that its handler
+    /// sees. An event with an ack id needs no number, because its id is derived from the ack id.
     pub event_count: u64,
 }
 
@@ -59,12 +59,12 @@ pub struct EventCall {
 /// The result of processing an event handler's response.
 #[derive(Debug)]
 pub enum CallOutcome {
-    /// The call is no longer pending.
+    /// The session no longer waits for this call, so the response is ignored.
     NotPending,
     /// The call succeeded, and there is nothing to append.
     Resolved,
     /// The call succeeded, and this record must be appended.
     Append(Arc<Record>),
-    /// The event was not handled.
+    /// The call failed. The client may retry the event.
     Failed,
 }

@@ -35,9 +35,10 @@ pub enum InvocationStatus {
 pub struct RunningInvocation {
     /// The client's id for the invocation.
     pub invocation_id: String,
-    /// The hash of that id, and the request's fingerprint.
+    /// The hash of that id, and the request's *fingerprint*: a hash of its content.
     pub key: AckKey,
-    /// The number of the handler call, or `None` once the handler has answered.
+    /// The number that identifies the handler call within the session, or `None` once the handler has
+    /// answered.
     pub call: Option<u64>,
     /// The sizes on the wire of the original request and of the duplicates that wait for it, in bytes.
     pub request_bytes: Vec<usize>,
@@ -47,6 +48,7 @@ pub struct RunningInvocation {
 /// id in place of an ack id.
 #[derive(Debug)]
 pub struct Invocations {
+    /// The keys of the latest `INVOCATION_IDS_MAX` executed invocations.
     executed: AckWindow,
     /// The responses by the hash of their invocation id, oldest first.
     responses: VecDeque<(u64, ResponseBody)>,
@@ -82,8 +84,8 @@ impl Invocations {
         self.responses.iter().filter_map(|(_, body)| body.as_ref())
     }
 
-    /// Returns the approximate size in memory, in bytes. The bodies charge their own memory, and are left
-    /// out.
+    /// Returns the approximate size in memory, in bytes. The response bodies are left out, because each is
+    /// charged to the memory budget separately.
     pub fn memory_bytes(&self) -> usize {
         self.executed.memory_bytes() + self.responses.capacity() * size_of::<(u64, ResponseBody)>()
     }
@@ -112,8 +114,9 @@ impl Invocations {
         }
     }
 
-    /// Remembers an executed invocation, and its response unless that is `None`. Evicts the oldest ids and
-    /// responses at their limits. An id that is already known keeps its first response.
+    /// Remembers an executed invocation and its response. `response` is `None` if the response is not to be
+    /// stored, and `Some(None)` if it has no body. Evicts the oldest ids and responses at their limits. An id
+    /// that is already known keeps its first response.
     pub fn insert(&mut self, key: AckKey, response: Option<ResponseBody>) {
         if self.executed.contains(key.ack_id) {
             return;

@@ -2,8 +2,9 @@
 
 use std::collections::VecDeque;
 
-/// Limits on the messages queued for a client. Exceeding either ends the session (R9). After messages are
-/// restored, both are doubled until the client has acknowledged those messages (R14).
+/// Limits on the messages queued for a client. Exceeding either ends the session (R9). After a restart or a
+/// move to another gateway, both are doubled until the client has acknowledged the messages that were queued
+/// at that time (R14).
 #[derive(Debug, Clone, Copy)]
 pub struct OutboxLimits {
     /// The maximum number of unacknowledged messages.
@@ -19,7 +20,8 @@ pub struct RequestLimits {
     pub requests_max: usize,
     /// The maximum total size of those requests, in bytes.
     pub request_bytes_max: usize,
-    /// The maximum memory of unwritten replies, in bytes.
+    /// The maximum memory of *replies*, such as acks and pongs, that wait to be written to the socket, in
+    /// bytes.
     pub reply_bytes_max: usize,
 }
 

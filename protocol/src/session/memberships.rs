@@ -7,9 +7,9 @@ use crate::wire::limits::GROUP_NAMES_BYTES_MAX;
 use crate::wire::{GroupName, allocation_bytes};
 
 /// The approximate memory of a membership in bytes, excluding the name's text: the name's allocation, the
-/// entry in `Memberships`, and the session's entry in the shard's group index. The real cost is half of this
-/// in a large group, and 1.5 times this for a group's only member, because the group's own entry in the index
-/// is then not shared.
+/// entry in `Memberships`, and the session's entry in the shard's group index. It is a compromise. A member
+/// of a large group really costs about half of this. A group's only member costs about 1.5 times this,
+/// because it alone bears the group's own entry in the index.
 const MEMBERSHIP_BYTES: usize = allocation_bytes(192);
 
 /// The set of groups that a session is in. The total size of the names is updated on each change, so that the

@@ -24,8 +24,8 @@ impl Traffic {
     }
 }
 
-/// A shard's statistics since the last `take_stats`. Each event is counted by only one shard of one gateway,
-/// and replaying the log counts nothing.
+/// A shard's statistics since the last `take_stats`. Unless a field says otherwise, each event is counted by
+/// only one shard of one gateway, and replaying the log counts nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Stats {
     /// Messages that were published through this shard and took effect.
@@ -48,14 +48,14 @@ pub struct Stats {
     pub acks_failed: Vec<(ErrorName, u64)>,
     /// Retries that the retry guard has kept from being executed again.
     pub retries_guarded: u64,
-    /// Publishes that were not executed, because the same message had been published under their id.
+    /// Publishes that were not executed, because the same message had been published under their message id.
     pub message_id_duplicates: u64,
-    /// Publishes that were refused because another message had their id.
+    /// Publishes that were refused because another message had their message id.
     pub message_id_conflicts: u64,
     /// Message ids that were forgotten before they expired, because of the limit on their number. Every
     /// gateway counts these.
     pub message_ids_evicted_early: u64,
-    /// Publishes and transactions that were refused for their producer epoch.
+    /// Publishes and transactions that were refused because their producer epoch was not the current one.
     pub publishes_fenced: u64,
     /// Transactions that took effect.
     pub transactions: u64,
@@ -68,7 +68,8 @@ pub struct Stats {
 }
 
 impl Stats {
-    /// Counts a record of this shard that has been read back.
+    /// Counts a record that this shard proposed and has now read back. `verdict` says if the record takes
+    /// effect.
     pub(in crate::hub) fn record_verdict(&mut self, body: &Body, verdict: Verdict) {
         match verdict {
             Verdict::TakesEffect => {

@@ -18,9 +18,9 @@ const CANDIDATES_MAX: usize = 64;
 
 /// Selects the messages to trace.
 pub trait Observer: Debug + Send + Sync {
-    /// Called before a record takes effect, except during replay and for bulk records, which change many
-    /// sessions. `is_own` is true if the calling shard proposed the record. Returns an observer if the record
-    /// is to be traced.
+    /// Called before a record takes effect, except while the stored log is replayed at startup, and except
+    /// for *bulk records*, which change many sessions and are applied in slices. `is_own` is true if the
+    /// calling shard proposed the record. Returns an observer if the record is to be traced.
     fn on_apply(&self, record: &Record, is_own: bool) -> Option<Box<dyn FoldObserver>>;
 }
 
@@ -32,8 +32,8 @@ pub trait FoldObserver {
 }
 
 /// Notifies the observer of a record that takes effect. If the record is traced, also attaches delivery
-/// observers to some of its receivers' outboxes. Must run before the fan-out, because afterwards a writer on
-/// another thread may already have taken the message.
+/// observers to some of its receivers' outboxes. Must run before the message is put into those outboxes,
+/// because afterwards a socket's writer on another thread may already have taken the message.
 pub fn observe(
     observer: &dyn Observer,
     validated: &ValidatedRecord,

@@ -38,7 +38,8 @@ impl OwnershipTracker {
         HolderCounts { awaiting_release: self.awaited_releases.len(), ..self.counts }
     }
 
-    /// Returns the owner and the starting offset of the longest wait for a release. Scans all such waits.
+    /// Finds the session that has waited longest for a release. Returns the boot that must release it, and
+    /// the offset at which the wait started. Visits every waiting session.
     pub fn oldest_awaited_release(&self) -> Option<(BootId, Offset)> {
         self.awaited_releases.values().min().map(|(since, owner)| (*owner, *since))
     }
@@ -61,6 +62,7 @@ impl OwnershipTracker {
         }
     }
 
+    /// Returns the count that a session with this ownership belongs to.
     fn counter_for(&mut self, ownership: Ownership) -> &mut usize {
         match ownership.holder {
             Some(holder) if holder == self.own_boot => &mut self.counts.local,

@@ -1,4 +1,7 @@
 //! The live side's reactions when a session changes its holder or owner.
+//!
+//! After a move, the outbox runs a *resume check*: it tests the client's next sequence ack for an id that the
+//! log never assigned, which would reveal a rollback (R12).
 
 use crate::hub::features::{invocations, reports};
 use crate::hub::sessions::{end, expiry, requests};
@@ -22,14 +25,16 @@ pub fn declare_gone(ctx: &mut LiveContext, boot: BootId) {
     }
 }
 
-/// Reacts to a session's new attachment. Counts the session against its user's limit, and starts or cancels
-/// the check of its client's next sequence ack (R12). If the holder has changed, also doubles the outbox
-/// limits (R14), cancels the expiry and queues the session for `process_ownership_changes`. A socket here is
-/// dropped if another gateway now holds the session, unless that socket's own `Attached` record is still in
-/// flight.
+/// Reacts to an applied `Attached` record. Counts the session against its user's session limit. Starts the
+/// resume check if the session has moved here, and cancels it if another gateway holds the session.
+///
+/// If the holder has changed, also doubles the outbox limits (R14), cancels the retention timer and queues
+/// the session for `process_ownership_changes`. If the new holder is another gateway, drops the local socket,
+/// unless that socket's own `Attached` record is still in flight.
 pub fn on_attached(ctx: &mut LiveContext, key: SessionKey, previous_holder: Option<BootId>) {
     let session = &mut ctx.sessions[key];
-    // An eviction that lost the race with this resume has already removed the session from its user's count.
+    // This gateway may have tried to end the session to make space for another of the same user, and stopped
+    // counting it then. The resume reached the log first, so count the session again.
     session.acquire_user_permit(&ctx.config.sessions);
     let is_held_here = session.ownership.is_held_by(ctx.boot);
     let mut outbox = session.outbox.lock();
@@ -70,9 +75,8 @@ pub fn on_taken_over(ctx: &mut LiveContext, key: SessionKey) {
 }
 
 /// Detaches a session whose holder is gone. Doubles its outbox limits (R14), because the outbox may still
-/// hold messages that the client acknowledged after the log's last ack floor. Also starts the check of the
-/// client's next sequence ack (R12). `may_be_rolled_back` is true if the log may have lost messages that the
-/// client has received.
+/// hold messages that the client acknowledged after the log's last ack floor. Also starts the resume check.
+/// `may_be_rolled_back` is true if the log may have lost messages that the client has received.
 fn detach_from_gone_boot(ctx: &mut LiveContext, key: SessionKey, may_be_rolled_back: bool) {
     let mut outbox = ctx.sessions[key].outbox.lock();
     outbox.release_socket();
@@ -82,8 +86,9 @@ fn detach_from_gone_boot(ctx: &mut LiveContext, key: SessionKey, may_be_rolled_b
     outbox.start_resume_check(may_be_rolled_back);
 }
 
-/// Tracks the releases that a record contains. If the record is a request that another boot appended for a
-/// session now held here, sends its ack.
+/// Handles a record that has been read back. For a `Released` record, notes the sockets that it reports as
+/// lost and, if this shard proposed it, marks its releases as resolved. If the record is a request that
+/// another boot appended for a session now held here, sends its ack.
 pub fn after_apply(ctx: &mut LiveContext, validated: &ValidatedRecord) {
     let record = &validated.record;
     let author = record.key.append.boot;
@@ -91,8 +96,8 @@ pub fn after_apply(ctx: &mut LiveContext, validated: &ValidatedRecord) {
         for &Release { ref connection_id, attach_offset } in releases {
             let Some(key) = ctx.sessions.key_of(connection_id) else { continue };
             let ownership = ctx.sessions[key].ownership;
-            // A release of the holder's own attachment hands nothing over. It tells the other gateways that
-            // the holder has lost the session's socket.
+            // A holder may release a session that has not moved. That hands nothing over, but tells the other
+            // gateways that the holder has lost the session's socket.
             let is_own_attachment = ownership.is_held_by(author) && ownership.attach_offset == attach_offset;
             if is_own_attachment && validated.takes_effect() {
                 ctx.sessions[key].lost_attachment = Some(attach_offset);
@@ -156,8 +161,8 @@ pub fn propose_releases(ctx: &mut LiveContext) {
     if queued.is_empty() {
         return;
     }
-    // Log the retry guard's confirmations first. The next owner could otherwise mistake a new request for a
-    // retry of one whose ack the client has received.
+    // First log which acks are known to have reached their clients. Without that, the next owner's retry
+    // guard could mistake a new request for a retry of an equal, earlier one.
     reports::flush(ctx);
     let releases = queued.into_iter().filter_map(|(key, attach_offset)| {
         Some(Release { connection_id: ctx.sessions.get(key)?.identity.connection_id.clone(), attach_offset })

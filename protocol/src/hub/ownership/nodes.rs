@@ -47,7 +47,7 @@ impl Nodes {
         self.live.values().next().copied()
     }
 
-    /// Returns the lowest record version among the live gateways, if there are any.
+    /// Returns the highest record version that all live gateways can read, or `None` if none is live.
     pub fn lowest_record_version(&self) -> Option<u8> {
         self.by_name.values().filter(|node| node.is_live).map(|node| node.record_version).min()
     }

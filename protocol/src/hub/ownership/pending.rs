@@ -15,7 +15,8 @@ pub struct PendingHandoffs {
     attachments: BTreeMap<ConnectionId, PendingAttachment>,
     /// Sessions with an ownership change that this boot has yet to act on.
     changed_sessions: Vec<SessionKey>,
-    /// Sessions to release, each with the offset of the attachment that the release responds to.
+    /// Sessions for the next `Released` record, each with the offset of the `Attached` record that the
+    /// release responds to.
     queued_releases: Vec<(SessionKey, Offset)>,
     /// Releases that are queued or in flight, each with the offset of its attachment.
     unresolved_releases: BTreeMap<SessionKey, Offset>,
@@ -24,8 +25,8 @@ pub struct PendingHandoffs {
 /// The state of an `Attached` record in flight. A session has at most one.
 #[derive(Debug)]
 pub struct PendingAttachment {
-    /// The resume that waits for the record. `None` if the newest socket is attached already, and the record
-    /// only confirms it.
+    /// The resume that waits for the record. `None` if this boot already held the session and attached the
+    /// socket at once. Only the socket's requests and acks then wait for the record.
     pub waiting_resume: Option<ResumeRequest>,
     /// True if another socket has arrived since the record was proposed.
     pub has_newer_socket: bool,
@@ -48,6 +49,7 @@ impl PendingHandoffs {
         self.attachments.insert(id, PendingAttachment { waiting_resume, has_newer_socket })
     }
 
+    /// Removes and returns the state of the session's `Attached` record, once that record is resolved.
     pub fn take_attachment(&mut self, id: &ConnectionId) -> Option<PendingAttachment> {
         self.attachments.remove(id)
     }
@@ -57,12 +59,14 @@ impl PendingHandoffs {
         self.changed_sessions.push(key);
     }
 
+    /// Removes and returns the sessions that `mark_changed` has queued.
     pub fn take_changed(&mut self) -> Vec<SessionKey> {
         std::mem::take(&mut self.changed_sessions)
     }
 
-    /// Queues the release of an attachment, unless that release is already queued or in flight. For a session
-    /// that has moved to another boot, call this only once none of its records is in flight here.
+    /// Queues a session's release in response to the attachment at `attach_offset`, unless that release is
+    /// already queued or in flight. For a session that has moved to another boot, call this only once none of
+    /// its records is in flight here.
     pub fn queue_release(&mut self, key: SessionKey, attach_offset: Offset) {
         if self.unresolved_releases.insert(key, attach_offset) != Some(attach_offset) {
             self.queued_releases.push((key, attach_offset));

@@ -25,7 +25,8 @@ use crate::session::Phase;
 use crate::wire::{ConnectionId, Subprotocol};
 
 /// Resumes a session. If this boot already holds it, the socket is attached without waiting for an append.
-/// Otherwise an `Attached` record decides. A resume that is invalid or must back off is refused.
+/// Otherwise an `Attached` record decides. An invalid resume is refused. So is, for now, one whose client
+/// keeps resuming without acknowledging a message.
 pub fn resume(ctx: &mut LiveContext, request: ResumeRequest) {
     if let Some(key) = try_resume(ctx, request)
         && ctx.state.is_shared()
@@ -79,8 +80,8 @@ fn validate_resume(ctx: &mut LiveContext, request: &ResumeRequest) -> Result<Opt
     Ok(Some(key))
 }
 
-/// Fails with `TooEarly` if this resume must back off because earlier resumes made no progress. Extends the
-/// session's retention by the delay.
+/// Fails with `TooEarly` if this resume must back off because the client acknowledged nothing after its
+/// earlier resumes. Extends the session's retention by the delay.
 fn check_backoff(ctx: &mut LiveContext, key: SessionKey) -> Result<(), OpenError> {
     let session = &mut ctx.sessions[key];
     let Some((delay_ms, is_first)) = session.reconnect_loop.resume_delay() else { return Ok(()) };
@@ -125,7 +126,8 @@ pub fn on_attachment_resolved(ctx: &mut LiveContext, id: &ConnectionId, outcome:
         drop_socket(ctx, lost_key);
     }
     match (waiting_resume, outcome, held_key) {
-        // The outcome was for an older socket, whose subprotocol may differ, so start the resume again.
+        // The record was proposed for an older socket. Its outcome may not hold for this socket, which may
+        // use another subprotocol, so start the resume again.
         (Some(request), Ok(()) | Err(OpenError::Refused), _) if has_newer_socket => resume(ctx, request),
         (Some(request), Ok(()), _) => drop(try_resume(ctx, request)),
         (Some(request), Err(error), _) => ctx.refuse_open(request.open_id, error),
@@ -137,8 +139,9 @@ pub fn on_attachment_resolved(ctx: &mut LiveContext, id: &ConnectionId, outcome:
     }
 }
 
-/// Closes an unconfirmed socket when the session's new holder executes a request, because the requests that
-/// wait here may be older and must not execute after it.
+/// Closes this gateway's unconfirmed socket if the record shows that another gateway, as holder and owner,
+/// has executed a request of the session. The requests that wait here may be older, and must not execute
+/// after that one.
 pub fn detach_if_superseded(ctx: &mut LiveContext, validated: &ValidatedRecord) {
     let author = validated.record.key.append.boot;
     if let Some(key) = validated.session.filter(|_| author != ctx.boot && validated.takes_effect())

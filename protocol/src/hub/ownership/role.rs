@@ -13,6 +13,7 @@ pub struct Role {
     is_live: bool,
     /// True once this boot has joined a shared log. It stays true when the boot is gone.
     has_joined: bool,
+    /// The offset at which this boot became the leader, if it has.
     leader_since: Option<Offset>,
     /// The boots that have appended to a shared log while this boot was live, and are not gone.
     concurrent_boots: BTreeSet<BootId>,
@@ -71,11 +72,14 @@ impl Role {
         self.concurrent_boots.remove(&gone_boot);
     }
 
-    /// Updates the role for a record that has been validated, but not yet applied to the sessions. Outputs
-    /// `StartRecordStale` if this boot's start record was ignored, `Fenced` if the record declares this boot
-    /// gone, and `TooOld` if this boot can't read the records of the hub's level. When this boot becomes the
-    /// leader, it becomes responsible for the orphans, and queues them to have that ownership change
-    /// processed.
+    /// Updates the role for a record that has been validated, but not yet applied to the sessions.
+    ///
+    /// Outputs `StartRecordStale` if this boot's start record was ignored, and `Fenced` if the record
+    /// declares this boot gone. Outputs `TooOld` if the hub's feature level is above the record version that
+    /// this build can read.
+    ///
+    /// A boot that becomes the leader is responsible for the orphans from then on. They are queued in
+    /// `handoffs`, so that their limits and retention get enforced.
     pub fn update(
         &mut self,
         validated: &ValidatedRecord,

@@ -1,4 +1,7 @@
 //! Ends sessions: proposes their `Ended` records, and cleans up once a record has removed them.
+//!
+//! A session is *finishing* while it only completes its pending requests, and *ending* once its `Ended`
+//! record has been proposed.
 
 use crate::hub::context::RecordOptions;
 use crate::hub::{EndCause, EndedSession, LiveContext, Output, Purpose, SessionEnded, SessionKey, Timer};
@@ -8,8 +11,8 @@ use crate::wire::{Close, Downstream};
 
 /// Proposes a session's end. From now on the session accepts no sockets or requests, and its queued requests
 /// are dropped. Its socket is closed, with the frame `close` if one is given. Its outbox is freed
-/// immediately, unless the socket must flush it first or the log is shared. In a shared log, a resume may
-/// still cancel the end. Does nothing if the session is already ending.
+/// immediately, unless the socket is already writing its last messages before a close, or the log is shared.
+/// In a shared log, a resume may still cancel the end. Does nothing if the session is already ending.
 pub fn end_session(ctx: &mut LiveContext, key: SessionKey, reason: EndReason, close: Option<Close>) {
     let Some(session) = ctx.sessions.get_mut(key) else { return };
     if matches!(session.phase, Phase::Ending(_)) {
@@ -47,7 +50,8 @@ pub fn end_all_sessions(ctx: &mut LiveContext) {
     }
 }
 
-/// Proposes the `Ended` records that an earlier boot decided on but did not get into the log.
+/// Proposes the `Ended` records of the sessions that a checkpoint restored as ending. An earlier boot decided
+/// to end them, but its records did not reach the log.
 pub fn propose_restored_ends(ctx: &mut LiveContext) {
     for key in ctx.sessions.keys_where(|_| true) {
         if let Phase::Ending(reason) = ctx.sessions[key].phase {
@@ -66,7 +70,8 @@ pub fn propose_end(
     purpose: Purpose,
 ) {
     let Session { identity, ownership, events, outbox, .. } = &mut ctx.sessions[key];
-    // Only the holder knows the session's event counter.
+    // The `disconnected` event needs a number. Only the holder knows the session's next event number, so
+    // other gateways use one that is reserved for this case.
     let is_holder = ownership.is_held_by(ctx.boot);
     let event_number =
         || if is_holder { events.next_number() } else { EventId::last_number(events.boot_count) };
@@ -85,16 +90,16 @@ pub fn on_end_cancelled(ctx: &mut LiveContext, key: SessionKey) {
     let Some(session) = ctx.sessions.get_mut(key) else { return };
     session.was_end_cancelled |= session.phase != Phase::Ending(EndReason::Expired);
     session.phase = Phase::Live;
-    // `end_session` has closed the socket, and its end may have been reported already: as a violation, which
-    // leaves it attached, or as a loss, which an ending session does not track.
+    // `end_session` has closed the socket, and the driver may have reported that already. Such a report does
+    // not fully detach an ending session, so do both steps here.
     session.outbox.lock().release_socket();
     session.on_detach(ctx.now);
     ctx.handoffs.mark_changed(key);
 }
 
 /// Closes the socket of a session that a record has ended, and drops the session's timer and pending appends.
-/// Also reports the end to logs and metrics if this boot is the session's `notifier`, or, for
-/// `EndCause::BootGone`, the hub's leader.
+/// Also reports the end to logs and metrics if this boot was the session's holder. The leader reports it
+/// instead if the session had no holder, or ended because its holder is gone.
 pub fn on_session_ended(ctx: &mut LiveContext, ended: EndedSession) {
     let EndedSession { key, session, cause, notifier, .. } = ended;
     let mut outbox = session.outbox.lock();
@@ -123,7 +128,8 @@ pub fn on_session_ended(ctx: &mut LiveContext, ended: EndedSession) {
 }
 
 /// Closes the socket to report that a request was not executed, and drops the requests queued after it. The
-/// session then ends. Used where an error ack is not enough, or not possible, as for raw clients.
+/// session then ends. Used for raw clients, which can't receive an error ack, and for errors after which the
+/// session must not continue.
 pub fn close_for_refusal(ctx: &mut LiveContext, key: SessionKey, close: CloseRequest) {
     let Some(session) = ctx.sessions.get_mut(key) else { return };
     drop_queued_requests(session);

@@ -1,8 +1,10 @@
 //! Ends sessions to free memory (R9): those whose outbox is over its limits, and the victims of eviction
 //! rounds.
 //!
-//! A round spans all shards of the process (see [`EvictionParticipant`]). Each shard scans its sessions and
-//! reports their memory usage, and then ends those of them that the round picks as victims.
+//! An *eviction round* starts when the process is over its memory budget, and spans all its shards (see
+//! [`EvictionParticipant`]). Each shard measures the memory of its sessions in a *usage scan*, and reports
+//! it. The round then picks the *victims*, the sessions to end, from all reports, and each shard ends its
+//! own.
 
 use std::cmp::Reverse;
 use std::ops::Bound;
@@ -31,18 +33,19 @@ const EVICTION_PAUSE_MS: u64 = 200;
 /// A shard's state in the eviction rounds.
 #[derive(Debug, Default)]
 pub struct Eviction {
-    /// Set once the shard is live.
+    /// The shard's membership in the rounds. Set once the shard is *live*: this boot's start record has been
+    /// applied.
     participant: Option<EvictionParticipant>,
-    /// The report of a usage scan in progress, and the position of its next batch.
+    /// The report of a usage scan in progress, and the connection id at which its next batch starts.
     scan: Option<(UsageReport, Bound<ConnectionId>)>,
 }
 
 impl Eviction {
     /// Joins the eviction rounds when the shard becomes live. A round wakes the shard through `wakeup`.
     ///
-    /// Also raises the memory budget by the bytes in use, which hold the data restored from the log, for one
-    /// retention period (R14). That data was within the budget before the restart, and clients need time to
-    /// resume and acknowledge it.
+    /// The memory in use at this point holds data that was restored from the log. The budget is raised by
+    /// that amount for one retention period (R14). That data was within the budget before the restart, and
+    /// clients need time to resume and acknowledge it.
     pub fn start(&mut self, ctx: &mut LiveContext, wakeup: &Arc<AckFloorQueue>) {
         let restored_bytes = ctx.budget.used_bytes();
         if restored_bytes > 0 {

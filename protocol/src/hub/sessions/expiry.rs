@@ -9,9 +9,9 @@ use crate::log::{BootId, EndReason, Time};
 use crate::session::{Phase, Session};
 use crate::wire::ConnectionId;
 
-/// The maximum total of group memberships among sessions that are being ended for expiry. Further expired
-/// sessions wait, but one session alone may exceed it. The limit keeps the shard responsive, since removing
-/// each membership blocks it for about a microsecond.
+/// The maximum number of group memberships, summed over the expired sessions whose `Ended` record is in
+/// flight. Further expired sessions wait. A single session may exceed the limit if it is ended alone. The
+/// limit keeps the shard responsive: removing one membership takes about a microsecond.
 const EXPIRING_GROUPS_MAX: usize = 10_000;
 
 /// The queue of sessions whose retention has expired.
@@ -30,7 +30,7 @@ pub struct Expiry {
 
 impl Expiry {
     /// Queues a session whose retention timer has expired, if this boot decides its end, and ends as many
-    /// queued sessions as the limit allows.
+    /// queued sessions as `EXPIRING_GROUPS_MAX` allows.
     pub fn on_timer(&mut self, ctx: &mut LiveContext, key: SessionKey) {
         let Some(session) = ctx.sessions.get_mut(key) else { return };
         session.expires_at = None;
@@ -98,7 +98,8 @@ pub fn set_deadline(ctx: &mut LiveContext, key: SessionKey, deadline: Option<Tim
 }
 
 /// Ends a session's retention early, to make space for a new session of its user. The session stops counting
-/// against the user's limit at once. Does nothing unless this boot is live and `is_evictable` holds.
+/// against the user's limit at once. Does nothing unless this boot is serving the hub and `is_evictable`
+/// returns true.
 pub fn expire_early(ctx: &mut LiveContext, connection_id: &ConnectionId) {
     let Some(key) = ctx.sessions.key_of(connection_id) else { return };
     let session = &mut ctx.sessions[key];
@@ -129,8 +130,8 @@ pub fn is_evictable(session: &Session, own_boot: BootId, handoffs: &PendingHando
 }
 
 /// Notifies the other gateways that a session held here has no socket, so that they can end it with
-/// `expire_early`. The notification is a `Released` record for the holder's own attachment, which does not
-/// change the session's ownership.
+/// `expire_early`. The notification is a `Released` record from the holder itself. Since the session has not
+/// moved, the record does not change the session's ownership.
 pub fn report_lost_socket(ctx: &mut LiveContext, key: SessionKey) {
     let Some(session) = ctx.sessions.get(key).filter(|_| ctx.state.is_shared()) else { return };
     if session.ownership.is_held_by(ctx.boot)

@@ -10,6 +10,6 @@ pub mod sockets;
 pub mod table;
 
 slotmap::new_key_type! {
-    /// A generational key for a session in its shard. A stale key never matches a later session.
+    /// Identifies a session within its shard. The key of a removed session never matches a later session.
     pub struct SessionKey;
 }

@@ -39,16 +39,16 @@ pub fn release_throttled(ctx: &mut LiveContext, key: SessionKey) -> Backlog {
 /// Serves a session whose only remaining requests are in its backlog: queues those that are due, or refuses
 /// all of them and closes the socket if the backlog is too long. Returns false if they must all keep waiting.
 ///
-/// A session is ended for exceeding its rate limit only here, when all earlier requests have their acks and
-/// their ids are in the ack window, the session's memory of executed ack ids. A resent request that was
-/// already executed can then be recognized as a duplicate.
+/// A session is ended for exceeding its rate limit only here, after all its earlier requests have been
+/// answered. By then the session remembers their ack ids. If the backlog holds a resent copy of such a
+/// request, the copy is thus answered as a duplicate, not refused.
 pub fn serve_throttled(ctx: &mut LiveContext, key: SessionKey) -> bool {
     let backlog = release_throttled(ctx, key);
     invocations::start_waiting(ctx, key);
     let Session { throttle, ack_window, requests, outbox, .. } = &mut ctx.sessions[key];
     if !requests.is_empty() || backlog != Backlog::TooLong {
-        // The backlog may have emptied although `requests` is empty, because invocations have a queue of
-        // their own.
+        // Invocations leave the backlog for a queue of their own. An empty `requests` therefore does not mean
+        // that nothing has left the backlog.
         return !requests.is_empty() || backlog == Backlog::Empty;
     }
     while let Some(request) = throttle.as_mut().and_then(|throttle| throttle.pop()) {
@@ -66,9 +66,9 @@ pub fn serve_throttled(ctx: &mut LiveContext, key: SessionKey) -> bool {
 
 /// Drops delayed requests after the socket is lost, from the first one with an ack id onwards.
 ///
-/// Official clients resend requests that have an ack id, some with a new id, so keeping them would execute
-/// them twice. Requests without an ack id are never resent, so they are kept, unless they follow a dropped
-/// request and would overtake its retry.
+/// Azure's client libraries resend requests that have an ack id, and some use a new ack id for that. Keeping
+/// such a request would execute it twice. Requests without an ack id are never resent, so they are kept,
+/// unless they follow a dropped request and would overtake its retry.
 pub fn drop_resendable(ctx: &mut LiveContext, key: SessionKey) {
     let Session { throttle: Some(throttle), outbox, .. } = &mut ctx.sessions[key] else { return };
     for request in throttle.take_from_first_ack_id() {

@@ -1,6 +1,7 @@
 //! Turns a session's requests into batches of records, and answers them once they are resolved (R7). A
 //! *finishing* session accepts no new requests, and ends once its pending ones are resolved. An *ending*
-//! session waits for its `Ended` record.
+//! session waits for its `Ended` record. A session is *paused* for a few milliseconds after its requests were
+//! expensive to validate, so that other sessions get their turn.
 
 use super::{end, rate_limit};
 use crate::hub::features::{invocations, reports};
@@ -54,10 +55,12 @@ pub fn receive(
 /// requests that need no record. The batch may also call an event handler, pause the session if validation
 /// was expensive, or close the socket to refuse a request.
 ///
-/// Starts the waiting invocations first, since they do not wait for a batch. Does nothing else while a batch
-/// is in flight, the socket is unconfirmed or the session is ending. Appends no requests while the session is
-/// paused or moves between gateways. Instead, a session that has moved away is released, and a finishing
-/// session without requests is ended.
+/// Waiting invocations are started first, since they are not part of a batch. No batch starts while another
+/// is in flight, while the socket is unconfirmed, or while the session is ending, paused or moving between
+/// gateways.
+///
+/// Once nothing is in flight, this function also releases a session that has moved away, and ends a finishing
+/// session that has no requests left.
 pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
     if ctx.is_unconfirmed(key) {
         return;
@@ -129,8 +132,8 @@ pub fn end_pause(ctx: &mut LiveContext, key: SessionKey) {
 }
 
 /// Resolves the request whose record has been read back. The request fails if the fold rejected the record
-/// for its message id or producer epoch. It succeeds if the fold ignored the record for its ack id, because a
-/// request with that id has then been executed.
+/// for its message id or producer epoch. If the fold ignored the record as a duplicate of an earlier one with
+/// the same ack id, the request has been executed and counts as applied.
 pub fn on_record_resolved(ctx: &mut LiveContext, validated: &ValidatedRecord) {
     let Some((key, session)) = validated.session.and_then(|key| Some((key, ctx.sessions.get_mut(key)?)))
     else {
@@ -157,9 +160,9 @@ pub fn on_record_resolved(ctx: &mut LiveContext, validated: &ValidatedRecord) {
 /// Handles a failed append of batch number `batch`. Returns false if the batch may be in the log, so that the
 /// append must be retried.
 ///
-/// Otherwise fails the batch's unresolved requests, and refuses later publishes until the client retries the
-/// failed ones (R7). A raw client can't receive an error ack, so its socket is closed. Ignores a batch that
-/// is no longer current.
+/// If the batch is definitely not in the log, fails its unresolved requests, and refuses later publishes
+/// until the client retries the failed ones (R7). A raw client can't receive an error ack, so its socket is
+/// closed. Does nothing, and returns true, if the session has ended or has started a later batch.
 pub fn on_batch_failed(
     ctx: &mut LiveContext,
     key: SessionKey,

@@ -16,8 +16,8 @@ use crate::session::{CloseRequest, Phase, Session, SessionCharge, is_within_grou
 use crate::wire::{ConnectionId, Downstream, GroupName, ReconnectionToken};
 
 /// Reserves capacity for a new session and proposes its `Opened` record. Refuses the socket if the shard does
-/// not accept sockets now, the session has a producer role that the hub's feature level does not allow yet,
-/// or a limit on groups, sessions or memory is reached.
+/// not accept sockets now, or if a limit on groups, sessions or memory is reached. Also refuses it if the
+/// session is to publish as a producer, and the hub's feature level is too low for producers.
 pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
     let OpenRequest { open_id, session } = request;
     let NewSession { identity, roles, groups, reconnection_token: token, state, producer } = session;
@@ -60,7 +60,7 @@ fn reserve(ctx: &LiveContext, opened: &Opened) -> Option<SessionReservation> {
 }
 
 /// Counts a new or restored session against its user's limit, and starts its retention, because it has no
-/// socket yet. Frees the outbox of an unreliable session that this boot does not serve.
+/// socket yet. Frees the outbox if the session is unreliable (it can't be resumed) and another boot holds it.
 pub fn on_session_added(ctx: &mut LiveContext, key: SessionKey) {
     let session = &mut ctx.sessions[key];
     session.acquire_user_permit(&ctx.config.sessions);
@@ -83,7 +83,7 @@ pub fn attach_first(
     attach(ctx, key, open_id);
     let session = &mut ctx.sessions[key];
     let SessionIdentity { connection_id, user_id, .. } = session.identity.clone();
-    // No writer waits yet, so there is none to wake.
+    // `reply` returns the waker of the socket's writer, but that writer has not started yet.
     let _ = session.outbox.lock().reply(Downstream::Connected {
         connection_id,
         user_id,
@@ -120,8 +120,8 @@ fn attach(ctx: &mut LiveContext, key: SessionKey, open_id: OpenId) {
 }
 
 /// Handles a closed or lost socket, unless a newer socket has replaced it. A reliable session waits for its
-/// client to resume, unless the client closed with 1000 or violated the protocol. In all other cases the
-/// session ends once its pending requests are resolved.
+/// client to resume, unless the client closed with code 1000 (normal closure) or violated the protocol. In
+/// all other cases the session ends once its pending requests are resolved.
 pub fn on_closed(ctx: &mut LiveContext, handle: SessionHandle, end: SocketEnd) {
     let SessionHandle { key, attach_id } = handle;
     let Some(session) = ctx.sessions.get_mut(key) else { return };
@@ -156,8 +156,8 @@ pub fn on_closed(ctx: &mut LiveContext, handle: SessionHandle, end: SocketEnd) {
 }
 
 /// Updates a session that has lost its socket and may be resumed. Drops the rate-limited requests that the
-/// client will resend, records the disconnect to detect reconnect loops, and pauses the timeout for retries
-/// of failed publishes (R7).
+/// client will resend, and records the disconnect, to detect a client that keeps reconnecting without
+/// progress. Also stops the clock on the time that the client has to retry its failed publishes (R7).
 fn on_detached(ctx: &mut LiveContext, key: SessionKey, is_closed_by_client: bool) {
     rate_limit::drop_resendable(ctx, key);
     let session = &mut ctx.sessions[key];

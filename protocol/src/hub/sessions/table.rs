@@ -30,16 +30,18 @@ const DELIVERY_STEPS: usize = 5;
 /// The number of outboxes that a fan-out prefetches into the CPU cache at a time.
 const PREFETCH_OUTBOXES: usize = 32;
 
-/// A group's members in fan-out order. Each entry has the outbox, so fan-out needs no session lookup.
+/// A group's members, in the order in which a *fan-out* delivers a message to them all. Each entry has the
+/// outbox, so a fan-out needs no session lookup.
 pub type Members = IndexMap<SessionKey, SharedOutbox, BuildHasherDefault<DefaultHasher>>;
 
 /// A group that has members in this shard.
 #[derive(Debug, Default)]
 pub struct Group {
     members: Members,
-    /// The number of publishes to the group, for the delivery audit. A session subtracts it from its
-    /// `Session::owed` when it joins, and adds it when it leaves. The difference is the number of publishes
-    /// during its membership, so a publish need not update each member.
+    /// The number of publishes to the group. The delivery audit needs the number of messages that each
+    /// session is *owed*, that is, were addressed to it. A session subtracts this count from its
+    /// `Session::owed` when it joins, and adds the count when it leaves. That adds the publishes during its
+    /// membership, without a publish having to update each member.
     published: u64,
 }
 
@@ -144,7 +146,7 @@ impl SessionTable {
         }
     }
 
-    /// Returns the session with this id, unless it is finishing or ending.
+    /// Returns the session with this id, unless its end has been decided.
     pub fn find_live(&self, connection_id: &ConnectionId) -> Option<&Session> {
         self.get(self.key_of(connection_id)?).filter(|session| session.phase == Phase::Live)
     }
@@ -264,12 +266,14 @@ impl IndexMut<SessionKey> for SessionTable {
 }
 
 impl Indexes {
+    /// Adds a session to a group. `owed` is the session's `Session::owed`; see `Group::published`.
     fn add_member(&mut self, name: &GroupName, key: SessionKey, outbox: &SharedOutbox, owed: &mut u64) {
         let group = self.by_group.entry(name.clone()).or_default();
         group.members.insert(key, Arc::clone(outbox));
         *owed = owed.wrapping_sub(group.published);
     }
 
+    /// Reverses `add_member`, and removes the group if it becomes empty.
     fn remove_member(&mut self, name: &GroupName, key: SessionKey, owed: &mut u64) {
         let Some(group) = self.by_group.get_mut(name) else { return };
         group.members.swap_remove(&key);
@@ -302,7 +306,8 @@ impl UncoveredSessions<'_> {
     /// Returns true if the record applies to the session with this key. The session must still be in the
     /// table.
     pub fn contains(&self, key: SessionKey) -> bool {
-        // Outside a replay, avoid the cache miss of reading the session.
+        // After the replay no session is covered. Test that first, to avoid the cache miss of reading the
+        // session.
         !self.table.is_catching_up() || self.contains_chunk(self.table[key].chunk)
     }
 
@@ -396,8 +401,8 @@ impl UncoveredSessions<'_> {
     }
 }
 
-/// Prefetches the next outboxes by reading one byte of each. The CPU overlaps these cache misses, whereas
-/// taking the locks would incur them one at a time.
+/// Prefetches the next outboxes by reading one byte of each. The CPU can wait for these cache misses in
+/// parallel. Locking each outbox for its delivery would wait for them one at a time.
 fn prefetch<'a>(outboxes: impl Iterator<Item = &'a SharedOutbox>) {
     std::hint::black_box(outboxes.take(PREFETCH_OUTBOXES).filter(|outbox| outbox.is_locked()).count());
 }

@@ -1,7 +1,8 @@
 //! The checkpoint parts that hold sessions. A checkpoint is stored in *parts*, and each chunk is one of them.
 //!
-//! Lists of numbers are delta-encoded. Sequence ids, offsets and ack ids mostly grow in small steps, so the
-//! reference to an unacknowledged message typically takes two to five bytes.
+//! Lists of numbers are delta-encoded: each is stored as the difference from the one before. Sequence ids,
+//! offsets and ack ids mostly grow in small steps, so the reference to an unacknowledged message typically
+//! takes two to five bytes.
 
 use bytes::Bytes;
 
@@ -55,17 +56,19 @@ pub struct SessionCheckpoint {
     pub opened_offset: Offset,
     /// The session's holder and owner.
     pub ownership: Ownership,
-    /// The delivery audit's counts. `waiting` is 0, since `unacknowledged` lists those messages. `None` below
-    /// feature level 3, where all later fields of this struct are empty too.
+    /// The delivery audit's counts. Their `waiting` field, the number of messages in the outbox, is left at
+    /// 0, since `unacknowledged` lists those messages. Below feature level 3 this is `None`, and the fields
+    /// that follow are empty.
     pub counts: Option<DeliveryCounts>,
     /// The producer epoch that the session's publishes carry.
     pub producer: Option<ProducerEpoch>,
     /// The requests that the client may retry under a new ack id, each with its record's offset, oldest
     /// first.
     pub unconfirmed: Vec<(Offset, AckKey)>,
-    /// The executed invocations, oldest first. Each has the hash of its id in place of an ack id.
+    /// The executed invocations, oldest first. Each key's `ack_id` field holds the hash of the invocation id.
     pub invocations: Vec<AckKey>,
-    /// The stored responses, oldest first: the hash of the invocation id, and the body if there is one.
+    /// The stored responses to invocations, oldest first: the hash of the invocation id, and the location of
+    /// the body if there is one.
     pub responses: Vec<(u64, Option<MessageRef>)>,
 }
 
@@ -80,9 +83,9 @@ impl SessionCheckpoint {
 /// A session's rules for one permission.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PermissionRulesCheckpoint {
-    /// True if a role allows all groups.
+    /// True if one of the session's *roles*, the permissions that it was opened with, allows all groups.
     pub allows_all: bool,
-    /// Wildcard patterns of roles.
+    /// The wildcard patterns for group names that the session's roles allow.
     pub patterns: Vec<String>,
     /// Groups that are allowed by exact name.
     pub allowed: Vec<GroupName>,
@@ -323,7 +326,8 @@ impl TryFrom<stored::Disconnected> for Disconnected {
 /// The boot id that encodes "no holder" or "no owner".
 const NO_BOOT: BootId = BootId(0);
 
-/// The boots that a chunk's sessions refer to, in order of first use.
+/// The boots that a chunk's sessions refer to, in order of first use. A session stores an index into this
+/// table instead of a 16-byte boot id.
 #[derive(Default)]
 pub(super) struct BootTable(pub(super) Vec<BootId>);
 

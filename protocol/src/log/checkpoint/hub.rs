@@ -15,9 +15,11 @@ use crate::log::{
 pub struct HubCheckpoint {
     /// The latest record timestamp.
     pub time: Time,
-    /// The applied appends of each *proposer*, which is one shard in one boot, for deduplication (R8).
+    /// For each *proposer*, which is one shard in one boot, the records of it that have been applied. The
+    /// fold uses them to ignore second copies (R8).
     pub proposers: Vec<AppliedAppends>,
-    /// The ranges of application requests that the hub remembers, so that it can recognise their retries.
+    /// The hub numbers the application requests that it remembers to recognise retries. These are the ranges
+    /// of those numbers. The requests themselves are in other parts of the checkpoint.
     pub requests: RequestsCheckpoint,
     /// For each chunk, in chunk order, the offset up to which its stored state includes the log. This is a
     /// lower bound: a chunk may have been saved again, at a later offset, since the hub part was written.
@@ -26,7 +28,7 @@ pub struct HubCheckpoint {
     pub chunk_hashes: Vec<u64>,
     /// The gateways that share the log or once did, sorted by name. Empty unless the log is shared.
     pub nodes: Vec<NodeCheckpoint>,
-    /// The feature level and the rules. `None` at level 2.
+    /// The feature level and the rules. `None` at level 2, the lowest, which has no rules.
     pub rules: Option<RulesCheckpoint>,
     /// The current epoch of each producer, sorted by the hash of its name.
     pub producers: Vec<ProducerEpoch>,
@@ -46,8 +48,8 @@ impl HubCheckpoint {
             repeatable_first: repeatable.first,
             repeatable_next: repeatable.next,
             evicted_first_sent_at,
-            // Chunk offsets are unordered but slightly above `applied`, so storing the differences saves
-            // space.
+            // Store each chunk offset as its difference from `applied`. The differences are small, so they
+            // take less space.
             chunk_offsets: self.chunk_offsets.iter().map(|offset| offset.0.wrapping_sub(applied.0)).collect(),
             chunk_hashes: self.chunk_hashes.clone(),
             nodes: self.nodes.iter().map(Into::into).collect(),
@@ -102,7 +104,8 @@ pub struct AppliedAppends {
     pub boot: BootId,
     /// The shard's index.
     pub shard: u16,
-    /// All records with a lower counter are resolved.
+    /// The outcome of every record with a lower counter is known. If such a record appears later in the log,
+    /// it is a duplicate.
     pub resolved_below: u64,
     /// The applied counters from `resolved_below` upwards, in ascending order.
     pub counters: Vec<u64>,

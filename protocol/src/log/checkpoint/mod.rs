@@ -64,8 +64,8 @@ pub struct MessageRef {
 
 /// A change to one stored checkpoint part.
 ///
-/// Each change is atomic, but the changes of one write may be stored in any order. `K` is the key type:
-/// stores use the string form, which they treat as opaque.
+/// Each change is atomic, but changes that are written together may be stored in any order. `K` is the key
+/// type: [`CheckpointKey`] in this crate, and an opaque `String` in the storage layer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CheckpointChange<K = CheckpointKey> {
     /// Stores a part, replacing any earlier version.

@@ -1,4 +1,5 @@
 //! The checkpoint parts that hold pages of remembered application requests, which are used to detect retries.
+//! A *page* is a run of consecutive requests that is stored as one part.
 
 use bytes::{Buf, BufMut, Bytes};
 
@@ -14,7 +15,8 @@ pub struct RememberedRequest {
     pub digest: RequestDigest,
     /// The hub's time when the request's record was applied.
     pub time: Time,
-    /// The time at which the application first sent a repeatable request, or `None` for a plain one. See
+    /// The time at which the application first sent a repeatable request, in Unix seconds. `None` for a
+    /// *plain* request, one that is not repeatable. See
     /// [`first_sent_at`](crate::log::IdempotencyKey::first_sent_at).
     pub first_sent_at: Option<u64>,
     /// The reason for the refusal, or `None` if the request was executed.
@@ -43,7 +45,8 @@ impl RequestRange {
     }
 }
 
-/// The kind of a remembered request. Each kind has its own deduplication window.
+/// The kind of a remembered request. Each kind has its own limits on how many requests are remembered, and
+/// for how long.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RequestKind {
     /// A request that is not repeatable.

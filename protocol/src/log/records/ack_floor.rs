@@ -14,7 +14,8 @@ pub struct AckFloor {
     pub session: Offset,
     /// The sequence id just before the session's first unacknowledged message.
     pub sequence_id: SequenceId,
-    /// The number of the session's messages that have expired so far. Only its holder sees them expire.
+    /// The number of the session's messages whose time-to-live passed before they were sent. Only the holder
+    /// sees that happen, so it logs the total for the delivery audit of the other gateways.
     pub expired: u64,
 }
 

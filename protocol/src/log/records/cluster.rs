@@ -62,7 +62,8 @@ pub struct NodeStarted {
     pub observed_end: Offset,
     /// The highest record version that the gateway can read.
     pub record_version: u8,
-    /// If true, the application is notified of the sessions that end with the earlier boot.
+    /// If true, the application is notified of the sessions that end because the earlier boot is gone: those
+    /// that it held and that can't be resumed.
     pub notify_disconnected: bool,
 }
 
@@ -73,11 +74,12 @@ pub struct NodeGone {
     pub boot: BootId,
     /// True if the boot announced its own stop.
     pub is_graceful: bool,
-    /// If true, the application is notified of the sessions that end with the boot.
+    /// If true, the application is notified of the sessions that end because the boot is gone: those that it
+    /// held and that can't be resumed.
     pub notify_disconnected: bool,
 }
 
-/// A gateway's heartbeat. The record's key identifies the boot.
+/// A gateway's heartbeat. The sending boot is not a field here, because it is part of every record's key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Heartbeat {
     /// The gateway's name.

@@ -15,6 +15,8 @@
 //! invoke   9       event name, metadata, and the payload kind (one byte) if there is a payload
 //! ```
 //!
+//! *Settlements* are the `settle` entries of a transaction, which the gateway refuses as unsupported.
+//!
 //! Numbers and flags take 8 bytes, little-endian. A string is its length as a number, then its bytes.
 //! Metadata is the number of entries, then the key and value strings of each, sorted by key.
 
@@ -84,12 +86,13 @@ impl Fingerprint {
 }
 
 impl RequestDigest {
-    /// Returns the digest of the message that a `Published` or `Sent` record carries, if its metadata has an
-    /// id under `id_key`. Returns `None` for other records, and for an empty id.
+    /// Returns the digest of the message that a `Published` or `Sent` record carries, if its metadata has a
+    /// message id under the key `id_key`. Returns `None` for other records, and for an empty id.
     ///
-    /// The fingerprint covers the audience, the payload, its kind and the other metadata. It leaves out the
-    /// sender, `no_echo` and the time-to-live, so a client and the application can publish the same message.
-    /// The fold depends on both hashes, so they never change within a record version.
+    /// The digest has two hashes: `id`, of the message id, and `fingerprint`. The fingerprint covers the
+    /// receivers that the message is addressed to, the payload, its kind and the other metadata. It leaves
+    /// out the sender, `no_echo` and the time-to-live, so a client and the application can publish the same
+    /// message. The fold depends on both hashes, so they never change within a record version.
     pub fn of_message(body: &Body, id_key: &str) -> Option<Self> {
         let mut head = Head(Vec::with_capacity(128));
         let (payload, metadata) = if let Body::Published(published) = body {
@@ -102,7 +105,8 @@ impl RequestDigest {
             return None;
         };
         let id = metadata.get_ignoring_case(id_key).filter(|id| !id.is_empty())?;
-        // HTTP headers lose the case of their names, so a REST send can't preserve that of metadata keys.
+        // Ignore the case of metadata keys. The REST API receives them as HTTP header names, which lose their
+        // case.
         let others = metadata.iter().filter(|(key, _)| !key.eq_ignore_ascii_case(id_key));
         let mut others: Vec<_> = others.map(|(key, value)| (key.to_ascii_lowercase(), value)).collect();
         others.sort_unstable();
@@ -143,6 +147,7 @@ impl Head {
         self
     }
 
+    /// Adds the fields of a publish to a group, except for its payload.
     fn send(&mut self, group: &GroupName, no_echo: bool, ttl_seconds: u16, metadata: &Metadata) -> &mut Self {
         self.tag(3).text(group.as_str()).number(no_echo.into()).number(ttl_seconds.into()).metadata(metadata)
     }
@@ -173,6 +178,7 @@ impl Head {
         self.tag(kind)
     }
 
+    /// Returns the hash of `payload`, seeded with the hash of the head.
     fn finish(&mut self, payload: &[u8]) -> Fingerprint {
         Fingerprint(xxh3_64_with_seed(payload, xxh3_64(&self.0)))
     }

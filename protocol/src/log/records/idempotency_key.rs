@@ -1,6 +1,7 @@
 //! Distinguishes a duplicate of an application request from a different request.
 //!
-//! A request has two XXH3-128 hashes:
+//! The application may give a REST request a *request id*, and a *client id* that names the scope in which
+//! the request id is unique. Such a request has two XXH3-128 hashes:
 //!
 //! * `id` covers the client id, if there is one, and then the request id's bytes.
 //! * `fingerprint` covers the request id, the method, the target, the number of headers, each header's name
@@ -35,8 +36,8 @@ pub struct IdempotencyKey {
     /// application's clock. Every retry carries the same value, so the hub can tell whether a request that it
     /// does not remember is old enough to have been executed and then forgotten.
     pub first_sent_at: Option<u64>,
-    /// If true, the request is refused when a different request has the same id. A repeatable request is
-    /// always treated as strict.
+    /// If true, the request is refused when a different request has the same id. For a repeatable request,
+    /// that holds even if this is false.
     pub is_strict: bool,
 }
 
@@ -45,7 +46,7 @@ pub struct IdempotencyKey {
 pub struct RequestDigest {
     /// The hash of the request id, and of the client id if there is one.
     pub id: u128,
-    /// The hash of the request's id, method, target, significant headers and body.
+    /// The hash of the request's id, method, target, body, and the headers that affect its meaning.
     pub fingerprint: u128,
 }
 

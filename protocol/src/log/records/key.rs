@@ -47,9 +47,9 @@ pub struct AppendKey {
     pub shard: u16,
     /// A counter that is unique within that boot and shard.
     pub counter: u64,
-    /// When this record was proposed, the outcome of every record of this boot and shard with a counter below
-    /// this value was known. If such a record appears later in the log, it is therefore a duplicate, and the
-    /// fold need not remember the lower counters one by one.
+    /// The lowest counter of this boot and shard whose append still had an unknown outcome when this record
+    /// was proposed. A record with a lower counter that appears later in the log is therefore a duplicate.
+    /// The fold thus need not remember the lower counters one by one.
     pub resolved_below: u64,
 }
 

@@ -9,9 +9,10 @@
 //! sequence ids depend on every record.
 //!
 //! Each family of records has one file with its types, conversions and size estimates: `session`, `message`,
-//! `transaction`, `ack_floor`, `webhook` and `cluster`. Records whose fields need no validation use the
-//! generated types. To add a record, add it to `log.proto`, to its family and to [`Body`]. The compiler then
-//! reports every match that must handle it. A new record also raises [`RECORD_VERSION`].
+//! `transaction`, `ack_floor`, `webhook` and `cluster`. Records whose fields need no validation use the types
+//! that are generated from `log.proto`. To add a record, add it to `log.proto`, to its family and to
+//! [`Body`]. The compiler then reports every match that must handle it. A new record also raises
+//! [`RECORD_VERSION`].
 
 #![deny(clippy::wildcard_enum_match_arm, reason = "a new record must not get a default by accident")]
 
@@ -79,8 +80,8 @@ pub struct Record {
     pub time: Time,
     /// An ack floor for the record's session: its client needs no message up to this sequence id (R14).
     pub sequence_ack: Option<SequenceId>,
-    /// The producer epoch that the publisher presents. A record that publishes is ignored unless the epoch is
-    /// current. On `Opened`, it is the epoch for all of the session's publishes.
+    /// The producer epoch under which the publisher claims to publish. A record that publishes is ignored
+    /// unless the epoch is current. On `Opened`, it is the epoch for all of the session's publishes.
     pub producer: Option<ProducerEpoch>,
     /// The change itself.
     pub body: Body,
@@ -261,7 +262,8 @@ pub enum Body {
     NodeStarted(NodeStarted),
     /// A gateway's boot is gone.
     NodeGone(NodeGone),
-    /// A gateway's heartbeat. It appears only in the cluster's log, never in a hub's log.
+    /// A gateway's heartbeat. It appears only in the separate log that a cluster keeps for heartbeats, never
+    /// in a hub's log.
     Heartbeat(Box<Heartbeat>),
     /// The proposer becomes a session's holder. Ignored if the session does not exist or cannot be resumed
     /// with this subprotocol.
@@ -272,8 +274,8 @@ pub enum Body {
         subprotocol: Subprotocol,
     },
     /// The proposer gives up ownership of sessions that have moved, and for which it has nothing in flight. A
-    /// holder may also release its own attachment. It then keeps the session, and the release only records
-    /// that the session has lost its socket.
+    /// holder may also release a session that has not moved. It then keeps the session, and the release only
+    /// records that the session has lost its socket.
     Released {
         /// The released sessions, at least one.
         releases: Vec<Release>,
@@ -287,8 +289,8 @@ pub enum Body {
     Configured {
         /// The new rules.
         rules: Rules,
-        /// The offset of the previous `Configured` record. The record is ignored if that differs, so nobody
-        /// replaces rules that they have not seen.
+        /// The offset of the latest `Configured` record that the proposer has seen, if any. If the log has a
+        /// later one, this record is ignored, so nobody replaces rules that they have not seen.
         previous: Option<Offset>,
     },
     /// A producer starts a new epoch, which is this record's offset, or is removed.
@@ -296,7 +298,8 @@ pub enum Body {
     /// A gateway logs facts that only it has seen: requests whose acks have reached their clients, and the
     /// number of duplicates that it answered without a record.
     Report(Report),
-    /// A request was a retry under a new ack id, and is not executed.
+    /// The retry guard has recognised a request as a retry under a new ack id. The request is not executed
+    /// again.
     RetrySuppressed {
         /// The session.
         connection_id: ConnectionId,
@@ -334,7 +337,7 @@ pub enum ReserveClass {
 }
 
 impl Body {
-    /// Returns the record's name, format version and reserve class.
+    /// Returns the record's name, format version, and treatment when the log is full.
     #[inline]
     pub fn info(&self) -> BodyInfo {
         use ReserveClass::{Essential, Ordinary, Unconditional};

@@ -1,5 +1,9 @@
 //! The names and epochs of producers. A *producer* is a named publisher of which only the newest instance may
 //! publish.
+//!
+//! Each instance has a *producer epoch*: the offset of the `Producer` record that started it. Applications
+//! write it as `NAME@POSITION`, the producer's name and that record's position. It is unrelated to the epoch
+//! of the log.
 
 use std::fmt;
 
@@ -34,10 +38,12 @@ impl fmt::Display for ProducerName {
 }
 
 impl ProducerEpoch {
-    /// An epoch that is never current, because a log does not start with a `Producer` record.
+    /// A producer epoch that is never current, so every publish that carries it is refused. Its offset is 0,
+    /// and a log never starts with a `Producer` record.
     pub const FENCED: Self = Self { name_hash: 0, offset: 0 };
 
-    /// The prefix of the role that ties a session's publishes to a producer's epoch.
+    /// The prefix of the role that makes a session publish under a producer epoch. A *role* is a permission
+    /// string, as in a client's access token.
     pub const ROLE_PREFIX: &str = "oncewire.producer.";
 
     /// Returns true if `text` has the form `NAME@POSITION`.
@@ -45,8 +51,8 @@ impl ProducerEpoch {
         Self::parse(text, LogEpoch(0)).is_some()
     }
 
-    /// Parses `NAME@POSITION` for a log with this epoch. Returns `None` if the text is malformed, and
-    /// [`Self::FENCED`] if the position is from another epoch of the log.
+    /// Parses `NAME@POSITION` for the log whose epoch is `log_epoch`. Returns `None` if the text is
+    /// malformed, and [`Self::FENCED`] if the position is from another epoch of the log.
     pub fn parse(text: &str, log_epoch: LogEpoch) -> Option<Self> {
         let (name, position) = text.split_once('@')?;
         let name_hash = ProducerName::new(name).ok()?.to_hash();
@@ -54,9 +60,9 @@ impl ProducerEpoch {
         Some(offset.map_or(Self::FENCED, |offset| Self { name_hash, offset: offset.0 }))
     }
 
-    /// Returns the epoch that the role `oncewire.producer.NAME@POSITION` presents, or `None` if there is no
+    /// Returns the producer epoch in the role `oncewire.producer.NAME@POSITION`, or `None` if there is no
     /// such role. A malformed role, or roles that disagree, give [`Self::FENCED`]: ignoring them would let a
-    /// replaced process publish.
+    /// replaced instance of the producer publish.
     pub fn from_roles(roles: &[String], log_epoch: LogEpoch) -> Option<Self> {
         let texts = roles.iter().filter_map(|role| role.strip_prefix(Self::ROLE_PREFIX));
         let epochs = texts.map(|text| Self::parse(text, log_epoch).unwrap_or(Self::FENCED));

@@ -12,7 +12,8 @@ use crate::wire::{ConnectionId, GroupName, UserId};
 pub struct Opened {
     /// The session's identity.
     pub identity: SessionIdentity,
-    /// The roles, as written in the access token or returned by the `connect` handler.
+    /// The *roles*, strings that grant permissions, as written in the access token or returned by the
+    /// `connect` handler.
     pub roles: Vec<String>,
     /// The session's initial groups.
     pub groups: Vec<GroupName>,
@@ -51,7 +52,7 @@ pub enum EndReason {
     Evicted,
     /// The application closed the session.
     ClosedByApplication,
-    /// The gateway stopped, and its log does not outlive the process.
+    /// The gateway stopped, and kept its log only in memory, so the session could not be resumed.
     Stopped,
 }
 

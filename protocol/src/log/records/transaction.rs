@@ -1,5 +1,5 @@
-//! The record that publishes several messages, and acknowledges the received messages that led to them, all
-//! or nothing.
+//! The record of a transaction. It publishes several messages, and may also acknowledge the *input*: the
+//! messages that the publisher received and is responding to. Either all of that takes effect, or none.
 
 use super::size::{ENCODED_NUMBERS_BYTES, Size};
 use super::{RecordError, Sent};
@@ -15,9 +15,9 @@ pub struct Transaction {
     pub user_id: Option<UserId>,
     /// The messages, in order.
     pub items: Vec<TransactionItem>,
-    /// Acknowledges the publisher's messages up to this sequence id. Unlike
-    /// [`Record::sequence_ack`](super::Record::sequence_ack), it does not repeat an earlier ack, but counts
-    /// only if the transaction takes effect.
+    /// Acknowledges the messages that the publisher has received, up to this sequence id, but only if the
+    /// transaction takes effect. In contrast, [`Record::sequence_ack`](super::Record::sequence_ack) logs a
+    /// sequence ack that the client has already sent on its own.
     pub sequence_id: Option<SequenceId>,
 }
 

@@ -12,8 +12,8 @@ use super::{AckKey, Body, RecordError, SessionIdentity};
 use crate::log::{Time, generated as stored};
 use crate::wire::{AckId, ConnectionId, Metadata, Payload};
 
-/// The connection state that an event handler has set for a session (`ce-connectionState`). The bytes are
-/// opaque and valid as an HTTP header value. `Debug` shows only the size.
+/// The connection state that an event handler has set for a session (the HTTP header `ce-connectionState`).
+/// The bytes are opaque and valid as an HTTP header value. `Debug` shows only the size.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct HandlerState(pub Bytes);
 
@@ -23,9 +23,9 @@ impl fmt::Debug for HandlerState {
     }
 }
 
-/// The id of an event within its session (`ce-id`), the same for every delivery attempt. `Display` gives the
-/// decimal integer that handlers see, which is unique within the session for up to about a million boots and
-/// a billion events per boot.
+/// The id of an event within its session (the HTTP header `ce-id`), the same for every delivery attempt.
+/// `Display` gives the decimal integer that handlers see, which is unique within the session for up to about
+/// a million boots and a billion events per boot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EventId {
     /// An id from the session's counter, below [`EventId::ACK_ID_BASE`]. 0 is the `connect` event.
@@ -41,21 +41,22 @@ impl EventId {
     pub const CONNECT: Self = Self::FromCounter(0);
     /// The number that is added to an ack id to form its event's id.
     ///
-    /// It is far below 2^53, so the event id is exact as a floating-point number unless the ack id is very
-    /// large.
+    /// It is far below 2^53, so that a handler that parses the event id as a floating-point number gets the
+    /// exact value, unless the ack id is very large.
     pub const ACK_ID_BASE: u64 = 1_000_000_000_000_000;
     /// The number that is added to the hash of an invocation id. The resulting event ids are above all those
     /// that are derived from ack ids.
     pub const INVOCATION_BASE: u128 = 100_000_000_000_000_000_000;
-    /// The cap on a session's `boot_count` (see `number`). Later boots share the last range of ids.
+    /// The cap on the counted number of times that a session has passed to another boot. Each boot has its
+    /// own range of event ids, but boots beyond the cap share the last range.
     pub const BOOTS_MAX: u32 = 999_999;
     /// The number of ids that each boot has for one session.
     const IDS_PER_BOOT: u64 = 1_000_000_000;
 
     /// Returns the number of a session's event. `boot_count` is the number of times that the session has
     /// passed to another boot, and `event_count` counts its events in this boot. Each boot has its own range
-    /// of numbers, because the event counts of earlier boots are not in the log. Events beyond the range
-    /// share its second-to-last number.
+    /// of numbers, because the event counts of earlier boots are not in the log. If a boot's range runs out,
+    /// all further events get its second-to-last number. The last is reserved for `last_number`.
     pub fn number(boot_count: u32, event_count: u64) -> u64 {
         u64::from(boot_count.min(Self::BOOTS_MAX)) * Self::IDS_PER_BOOT
             + event_count.min(Self::IDS_PER_BOOT - 2)
@@ -112,9 +113,10 @@ pub struct HandlerReply {
 pub struct Invoked {
     /// The session.
     pub connection_id: ConnectionId,
-    /// The XXH3-64 of the invocation id, in place of an ack id, and the request's fingerprint.
+    /// Identifies the invocation. The `ack_id` field holds the XXH3-64 of the id that the client gave it, and
+    /// `fingerprint` a hash of the request's content.
     pub invocation: AckKey,
-    /// The body of the response, if it has one and that was stored.
+    /// The body of the response. `None` if it had none, or if `is_reply_dropped` is true.
     pub reply: Option<HandlerReply>,
     /// True if the response had a body that was invalid or too large to store.
     pub is_reply_dropped: bool,

@@ -1,7 +1,7 @@
 //! Selects the sessions to end when the process is over its memory budget, across all hubs and shards.
 //!
 //! To keep deliveries cheap, message memory is not tracked per principal as it changes. Instead, a shard that
-//! finds the budget exceeded starts a round, in which every shard counts the memory of its sessions in a
+//! finds the budget exceeded starts a *round*, in which every shard counts the memory of its sessions in a
 //! [`UsageReport`]:
 //!
 //! 1. Every shard submits its report.
@@ -24,11 +24,12 @@ use crate::session::AckFloorQueue;
 
 /// The most sessions that one round selects. If they are not enough, another round follows.
 const VICTIMS_MAX: usize = 1024;
-/// A round selects no more sessions once their state adds up to this, in bytes: removing a session from its
-/// groups stalls its hub for about 5 ms per MiB.
+/// A round stops selecting once the *session state* of its victims (groups, permissions and executed ack ids)
+/// adds up to this many bytes. Removing sessions from their groups stalls the hub for about 5 ms per MiB of
+/// state.
 const VICTIM_STATE_BYTES_MAX: usize = 4 << 20;
-/// The number of principals that every report may list. Another [`VICTIMS_MAX`] entries are divided among the
-/// shards in proportion to their memory.
+/// A report lists only its shard's largest principals. It may always list this many, plus a share of
+/// [`VICTIMS_MAX`] that is proportional to the shard's share of the memory.
 const LISTED_PRINCIPALS_MIN: usize = 16;
 
 /// The thresholds derived from the memory budget.
@@ -40,15 +41,19 @@ pub(super) struct Thresholds {
 }
 
 impl Thresholds {
-    /// Returns the *pressure*: the bytes to compare with the budget. `bytes` includes `state_bytes`. Session
-    /// state up to a quarter of the budget is not counted. If state alone fills the budget, joins and new
-    /// sessions are therefore refused before anything is evicted, and there is still space for messages.
+    /// Returns the *pressure*: the bytes to compare with the budget. `bytes` is the memory in use, and
+    /// `state_bytes` the part of it that is session state.
+    ///
+    /// Session state up to a quarter of the budget is not counted. Joins and new sessions are refused once
+    /// state alone fills the budget. The discount ensures that this happens before anything is evicted, and
+    /// leaves space for messages.
     pub fn pressure(self, bytes: usize, state_bytes: usize) -> usize {
         (bytes + self.partial_bytes).saturating_sub(state_bytes.min(self.budget_bytes / 4))
     }
 
-    /// Returns the usage, 1.5 times the budget, above which all reservations fail. Above it, a gateway also
-    /// evicts its own sessions instead of relying on other gateways to evict theirs.
+    /// Returns the *hard limit*, 1.5 times the budget. Above it, no memory can be reserved for new session
+    /// state. Above it, a gateway also evicts its own sessions instead of relying on other gateways to evict
+    /// theirs.
     pub fn hard_limit(self) -> usize {
         self.budget_bytes.saturating_add(self.budget_bytes / 2)
     }
@@ -114,7 +119,8 @@ impl UsageReport {
         entry.candidates.push((candidate, self.shard));
     }
 
-    /// Keeps only the largest principals, which bounds the time that selecting victims takes.
+    /// Keeps only the largest principals, which bounds the time that selecting victims takes. `process_bytes`
+    /// is the pressure of the whole process.
     fn truncate(&mut self, process_bytes: usize) {
         let count =
             LISTED_PRINCIPALS_MIN + self.bytes / process_bytes.max(self.bytes).div_ceil(VICTIMS_MAX).max(1);
@@ -164,8 +170,8 @@ struct Member {
 #[derive(Debug)]
 struct Signal {
     is_raised: AtomicBool,
-    /// Wakes the shard. The shard's driver polls this queue anyway, so eviction needs no wakeup source of its
-    /// own.
+    /// Wakes the shard. This queue exists for ack floors, but the shard's driver polls it anyway, so eviction
+    /// uses it too.
     wakeup: Arc<AckFloorQueue>,
 }
 
@@ -186,8 +192,8 @@ pub struct EvictionWork {
     pub report: Option<UsageReport>,
 }
 
-/// A live shard's membership in the rounds. A round waits for the shards that were members at its start,
-/// unless they leave.
+/// A shard's membership in the rounds. A round waits for the shards that were members at its start, unless
+/// they leave.
 #[derive(Debug)]
 pub struct EvictionParticipant {
     coordinator: Arc<Coordinator>,
@@ -302,9 +308,9 @@ impl Drop for EvictionParticipant {
 
 /// Returns the victims as (shard, session) pairs, or none if the reported pressure is within the budget.
 ///
-/// Repeatedly takes the largest session of the account that [`Ledger::largest`] selects, until the pressure
-/// falls to `Thresholds::target`, or `VICTIMS_MAX` or `VICTIM_STATE_BYTES_MAX` is reached. Sessions that only
-/// another gateway may end are never returned.
+/// Repeatedly takes the largest session of the account (a principal in one hub) that [`Ledger::largest`]
+/// selects, until the pressure falls to `Thresholds::target`, or `VICTIMS_MAX` or `VICTIM_STATE_BYTES_MAX` is
+/// reached. Sessions that only another gateway may end are never returned.
 fn select_victims(reports: Vec<UsageReport>, thresholds: Thresholds) -> Vec<(u64, u64)> {
     let sum = |field: fn(&UsageReport) -> usize| reports.iter().map(field).sum::<usize>();
     let (bytes, sessions) = (sum(|report| report.bytes), sum(|report| report.sessions));
@@ -315,8 +321,8 @@ fn select_victims(reports: Vec<UsageReport>, thresholds: Thresholds) -> Vec<(u64
     let mut candidates = CandidateQueue::new(reports);
     let mut excess = pressure - thresholds.target();
     // A session that only another gateway may end is counted as freed: that gateway holds the same messages
-    // and is expected to select it too. The amount counted this way is capped, so that above the hard limit
-    // this gateway ends its own sessions instead.
+    // and is expected to select it too. `remote_credit` caps the amount counted this way, so that above the
+    // hard limit this gateway ends its own sessions instead.
     let mut remote_credit = thresholds.hard_limit() - thresholds.target();
     let (mut victims, mut state_bytes) = (Vec::new(), 0);
     for _ in 0..VICTIMS_MAX {
@@ -326,8 +332,8 @@ fn select_victims(reports: Vec<UsageReport>, thresholds: Thresholds) -> Vec<(u64
             freed = freed.min(remote_credit);
             remote_credit -= freed;
         } else if remote_credit == 0 && freed.saturating_mul(2 * sessions) <= bytes {
-            // Sessions of other gateways hold the memory. Ending a local session of at most half the average
-            // size would free too little.
+            // The credit is used up, so much of the memory belongs to other gateways' sessions. Ending a
+            // local session of at most half the average size would free too little.
             continue;
         } else {
             victims.push((shard, candidate.session.0));
@@ -344,7 +350,9 @@ fn select_victims(reports: Vec<UsageReport>, thresholds: Thresholds) -> Vec<(u64
 /// The sessions in the reports of all shards, in the order of eviction.
 #[derive(Default)]
 struct CandidateQueue {
+    /// Ranks the *accounts*, each a principal in one hub, by the memory of their remaining sessions.
     ledger: Ledger,
+    /// Each account's remaining sessions, with their shard ids.
     by_account: BTreeMap<Account, BinaryHeap<(EvictionCandidate, u64)>>,
     /// The number of candidates that may still be taken from each shard. The queue ends when one reaches
     /// zero.

@@ -1,4 +1,5 @@
 //! Memory usage by hub and by principal, and the rule that selects the account that has to give memory back.
+//! An *account* is one principal in one hub.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::AddAssign;
@@ -11,8 +12,8 @@ const DOMINANCE_FACTOR: usize = 2;
 /// An amount of memory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Usage {
-    /// The size by which sessions, and the principals of a hub, are ranked: `bytes` with a discount on shared
-    /// messages, which a single eviction does not free.
+    /// The size by which sessions, and the principals of a hub, are ranked. It is like `bytes`, but messages
+    /// that are in several outboxes count for less, because evicting one session does not free them.
     pub weight: usize,
     /// Bytes, with each shared message divided evenly among the outboxes that contain it.
     pub bytes: usize,
@@ -55,8 +56,8 @@ impl Ledger {
         self.hubs_of_principal.update(principal, hub.0, from.bytes, to.bytes);
     }
 
-    /// Adds bytes that count towards a hub, but belong to principals too small to be listed in a usage
-    /// report.
+    /// Adds bytes that count towards a hub, but towards none of its principals. Eviction uses this for the
+    /// many small principals that it does not rank one by one.
     pub fn add_unlisted(&mut self, hub: HubId, bytes: usize) {
         self.hubs.update((), hub.0, 0, bytes);
     }
@@ -93,6 +94,7 @@ impl<G> Default for Ranking<G> {
 }
 
 impl<G: Copy + Ord> Ranking<G> {
+    /// Subtracts `from` from the sum of `key` in the ranking `scope`, and adds `to`.
     fn update(&mut self, scope: G, key: u64, from: usize, to: usize) {
         let before = self.sums.remove(&(scope, key)).unwrap_or_default();
         self.order.remove(&(scope, before, key));

@@ -1,11 +1,12 @@
 //! The process-wide limit on memory used on behalf of clients.
 //!
-//! Three kinds count against the budget: messages (each body once, plus outbox entries, replies and pending
-//! requests), session state (groups, permissions, executed ack ids) and partial messages (those still being
-//! received). Memory is charged to an *account*: a principal, or the application, in one hub. One account may
-//! use the whole budget. Once the budget is exceeded, the largest account is limited first: its joins and new
-//! sessions are refused, its partial messages are aborted, and its sessions are evicted. Pending
-//! notifications and hub-wide state have separate limits, on top of the budget.
+//! Three kinds of memory count against the budget: messages (each body once, plus outbox entries, replies and
+//! pending requests), session state (groups, permissions, executed ack ids) and partial messages (those still
+//! being received). Memory is charged to an *account*: a principal, or the application, in one hub. One
+//! account may use the whole budget. Once the budget is exceeded, the largest account is limited first: its
+//! joins and new sessions are refused, its partial messages are aborted, and its sessions are evicted. The
+//! `disconnected` notifications that the application has yet to receive, and hub-wide state, have separate
+//! limits, on top of the budget.
 //!
 //! Applying a record can't fail for lack of memory (R4), so a [`Reservation`] precedes proposing a record
 //! that adds session state. Otherwise, while the log is slow, many requests would count on the same free
@@ -32,13 +33,13 @@ use super::AckFloorQueue;
 use eviction::{Coordinator, Thresholds};
 use partial_messages::{PartialKey, PartialMessages};
 
-/// The share of the budget that partial messages may always use, as a divisor. Beyond it they may use only
+/// Partial messages may always use the budget divided by this number. Beyond that share they may use only
 /// memory that is free, and are aborted instead of causing evictions: the sender can repeat an aborted
 /// message.
 const PARTIAL_MESSAGES_DIVISOR: usize = 4;
 
-/// The share of the budget for ended sessions whose notification to the application is pending, as a divisor.
-/// Above that share, further notifications are dropped.
+/// The memory for notifying the application of ended sessions is the budget divided by this number. Above
+/// that share, further notifications are dropped.
 const NOTIFICATIONS_DIVISOR: usize = 4;
 /// The minimum size of the share for pending notifications, in bytes.
 const NOTIFICATION_BYTES_MIN: usize = 4 * 1024 * 1024;
@@ -50,8 +51,9 @@ const HUB_STATE_DIVISOR: usize = 4;
 const HUB_STATE_BYTES_MIN: usize = 32 * 1024 * 1024;
 /// The size up to which the response to an invocation is stored however short memory is, in bytes.
 const SMALL_RESPONSE_BYTES: usize = 4096;
-/// The minimum reservation of a new session, in bytes, unless the budget is tiny. It exceeds the memory of
-/// any one group membership, so that an account that is refused a join can't open a session instead.
+/// The minimum reservation of a new session, in bytes. A smaller minimum applies if this is more than 1/256
+/// of the budget. This value exceeds the memory of any one group membership, so that an account that is
+/// refused a join can't open a session instead.
 const SESSION_RESERVATION_BYTES_MIN: usize = 4096;
 
 /// The memory budget that all hubs of a process share, or one shard's part of it. Each shard charges its own
@@ -128,7 +130,8 @@ impl MemoryBudget {
         budget
     }
 
-    /// Returns the budget for the shards of one hub, which charges their memory to that hub.
+    /// Creates a part whose charges are attributed to `hub`. The hub's shards derive their parts from it with
+    /// `for_shard`.
     pub fn for_hub(self: &Arc<Self>, hub: HubId) -> Arc<Self> {
         let root = self.root.as_ref().unwrap_or(self);
         Arc::new(Self::with_root(self.bytes_max, hub, Some(Arc::clone(root))))
@@ -216,8 +219,8 @@ impl MemoryBudget {
     }
 
     /// Reserves bytes of session state for an account. Returns `None` above the hard limit (1.5 times the
-    /// budget), or if session state fills the budget and the account already uses too much compared with the
-    /// space left below the hard limit.
+    /// budget), and may return `None` once session state alone fills the budget. The largest accounts are
+    /// then refused first; `can_reserve_locked` has the rule.
     pub fn reserve(&self, account: Account, bytes: usize) -> Option<Reservation> {
         let mut accounts = self.process.state_accounts.lock();
         if !self.can_reserve_locked(&accounts, account, bytes) {
@@ -259,8 +262,8 @@ impl MemoryBudget {
         self.sessions.load(Ordering::Relaxed)
     }
 
-    /// Makes a live shard take part in *eviction rounds*, in which the shards report their usage and sessions
-    /// are chosen for eviction. `wakeup` wakes the shard when a round has work for it.
+    /// Makes a shard take part in *eviction rounds*, in which the shards report their usage and sessions are
+    /// chosen for eviction. `wakeup` wakes the shard when a round has work for it.
     pub fn join_eviction_rounds(&self, wakeup: Arc<AckFloorQueue>) -> EvictionParticipant {
         EvictionParticipant::new(&self.process.coordinator, self.hub, wakeup)
     }
@@ -318,7 +321,8 @@ impl MemoryBudget {
         thresholds.pressure(root.used_bytes() + state_bytes, state_bytes)
     }
 
-    /// Returns the bytes by which partial messages exceed both their share and the unused part of the budget.
+    /// Returns the bytes by which partial messages exceed their limit. That limit is `partial_messages_share`
+    /// or the unused part of the budget, whichever is larger.
     fn partial_excess(&self) -> usize {
         let thresholds = Thresholds { partial_bytes: 0, ..self.thresholds() };
         let unused = thresholds.budget_bytes.saturating_sub(self.pressure(thresholds));
@@ -501,8 +505,9 @@ pub struct PartialCharge {
 }
 
 impl PartialCharge {
-    /// Creates the charge for an empty message. Without `abort`, the message is never aborted to make space
-    /// for other messages, but it may be refused when it grows.
+    /// Creates the charge for an empty message. `abort` makes the message's receiver drop it. Without
+    /// `abort`, the message is never aborted to make space for other messages, but it may be refused when it
+    /// grows.
     pub fn new(budget: &Arc<MemoryBudget>, account: Account, abort: Option<Arc<dyn Abort>>) -> Self {
         let number = Reverse(budget.process.last_partial_number.fetch_add(1, Ordering::Relaxed));
         Self { budget: Arc::clone(budget), key: PartialKey { account, bytes: 0, number }, abort }
@@ -529,8 +534,9 @@ impl PartialCharge {
             && let Some(largest) = messages.largest()
         {
             let Some(freed) = messages.abort_largest(largest) else {
-                // The largest account has nothing to abort, so it is refused when it next grows. Until then,
-                // other accounts may exceed the limit by one more `partial_messages_share`.
+                // None of the largest account's messages can be aborted. That account is refused whenever one
+                // of its messages grows. Other accounts are not at fault, so they may exceed the limit by up
+                // to `partial_messages_share`.
                 return largest != key.account && budget.partial_excess() <= budget.partial_messages_share();
             };
             partial_bytes.fetch_sub(freed, Ordering::Relaxed);

@@ -1,4 +1,5 @@
-//! Tracks partially received messages and request bodies by account.
+//! Tracks partially received messages and request bodies by *account*: one principal in one hub. When memory
+//! is short, the largest account's messages are *aborted*: dropped before they are complete.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -26,12 +27,14 @@ pub(super) struct PartialKey {
 /// The sizes of all partial messages by account, and the handles of those that can be aborted.
 #[derive(Debug, Default)]
 pub(super) struct PartialMessages {
+    /// Ranks the accounts by the bytes of their partial messages.
     ledger: Ledger,
     abortable: BTreeMap<PartialKey, Arc<dyn Abort>>,
 }
 
 impl PartialMessages {
-    /// Records a new size. Returns false, and changes nothing, if the message was aborted before.
+    /// Changes a message's size from `key.bytes` to `bytes`. `abort` is its handle, if it can be aborted.
+    /// Returns false, and changes nothing, if the message was aborted before.
     pub fn resize(&mut self, key: PartialKey, bytes: usize, abort: Option<&Arc<dyn Abort>>) -> bool {
         if let Some(abort) = abort {
             if key.bytes > 0 && self.abortable.remove(&key).is_none() {

@@ -11,19 +11,20 @@ pub(super) struct Departures {
     /// The expired messages among `removed`. Only the holder sees a message expire. To other gateways it
     /// looks acknowledged until they read this number in an `Acked` record.
     pub expired: u64,
-    /// Messages that were dropped by [`Outbox::free`], or were delivered after it.
+    /// Messages that were dropped by [`Outbox::free`], which empties the outbox for good, or that were
+    /// delivered after that call.
     pub discarded: u64,
     /// Messages that had left before the last call of [`Outbox::restart_counts`].
     uncounted: u64,
-    /// True if `expired` has grown since the last ack floor update that carried it.
+    /// True if `expired` has grown since it was last taken for an `Acked` record.
     pub has_unlogged_expiry: bool,
-    /// True if another boot sends this unreliable session's messages.
+    /// True if the session is unreliable (it can't be resumed) and another boot holds it.
     is_foreign: bool,
 }
 
 impl Outbox {
-    /// Returns the audit's counts. `owed` and `imbalance` are left at 0, because the outbox does not know
-    /// which messages were addressed to its session.
+    /// Returns the audit's counts. The outbox does not know how many messages were addressed to its session.
+    /// So that number, `owed`, is left at 0, and so is `imbalance`, which is derived from it.
     pub fn counts(&self) -> DeliveryCounts {
         let Departures { removed, expired, discarded, uncounted, is_foreign, .. } = self.departures;
         let expired = expired.min(removed);

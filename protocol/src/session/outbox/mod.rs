@@ -1,5 +1,8 @@
 //! A session's outgoing queue: unacknowledged messages, replies, and a pending close.
 //!
+//! A *delivery* adds a message to the outbox, as an *entry*. Its *position* is the number of deliveries
+//! before it. A *reply* is a control message, such as an ack. The *cursor* marks the next entry to send.
+//!
 //! The shard pushes and the socket's writer pulls; the outbox is the only state that they share. It is also
 //! the session's only outgoing queue, so a slow socket fills nothing else. When a socket is lost, the cursor
 //! returns to the first unacknowledged entry, so redelivery needs no separate code.
@@ -62,8 +65,9 @@ pub enum CloseRequest {
 /// The approximate memory of a pending request in bytes, excluding its frame.
 const REQUEST_BYTES: usize = 256;
 
-/// The largest factor by which sharing a message reduces its `Usage::weight`. Without a limit, sessions could
-/// avoid eviction by sharing their messages widely.
+/// Eviction ranks sessions by `Usage::weight`, in which a message counts for less the more outboxes share it.
+/// This is the largest factor of that discount. Without a limit, sessions could avoid eviction by sharing
+/// their messages widely.
 const SHARED_DISCOUNT_MAX: usize = 16;
 
 /// An unacknowledged message. An entry takes 16 bytes.
@@ -123,6 +127,7 @@ pub struct Outbox {
     delivery_count: u64,
     /// The payloads and metadata of the queued messages, in bytes.
     content_bytes: usize,
+    /// The waker of a writer that waits for something to send.
     writer_waker: Option<Waker>,
     limits: OutboxLimits,
     /// The last id that was assigned before a restart or a move to another gateway. The outbox's limits are
@@ -135,6 +140,7 @@ pub struct Outbox {
     subprotocol: Subprotocol,
     request_limits: RequestLimits,
     ack_floor_tracker: AckFloorTracker,
+    /// Counts the messages that have left the outbox, for the delivery audit.
     departures: Departures,
     /// The number of the retry guard's pings on this socket that have not been answered.
     unanswered_pings: u32,
@@ -150,10 +156,13 @@ pub struct Outbox {
     request_bytes: usize,
     attach_id: AttachId,
     closing: Option<CloseRequest>,
+    /// The waker of a reader that has stopped at one of the `request_limits`.
     reader_waker: Option<Waker>,
     /// The waker of a writer that is blocked in the middle of a write.
     blocked_writer_waker: Option<Waker>,
+    /// The outbox's own memory, as counted against the memory budget.
     charge: MemoryCharge,
+    /// The observers of the deliveries that are being traced, if any.
     observers: Option<Box<observer::Observers>>,
     /// The *resume check*, which detects a rollback from the client's first sequence ack after a restart or a
     /// move (R12). Set while that ack is awaited.
@@ -219,7 +228,8 @@ impl Outbox {
         self.update_charge();
     }
 
-    /// Charges entries, replies and requests. Each `SharedMessage` charges its own content.
+    /// Updates the memory that entries, replies and requests count against the budget. Message content is
+    /// left out, because each `SharedMessage` counts its own.
     fn update_charge(&mut self) {
         self.charge.set(self.overhead_bytes() + self.reply_bytes + self.request_bytes);
     }
@@ -243,14 +253,16 @@ impl Outbox {
     }
 
     /// Returns the ack floor if an update is pending: the floor has advanced since the last call, or the last
-    /// update was lost. The caller must write it to the log. After messages have expired, the update is left
-    /// to `take_queued_ack_floor`, since only an `Acked` record can carry their number.
+    /// update was lost. The caller must write it to the log. Returns `None` while the number of expired
+    /// messages has yet to be logged. Only an `Acked` record can carry that number, so the update waits for
+    /// `take_queued_ack_floor`.
     pub fn take_ack_floor(&mut self) -> Option<SequenceId> {
         let is_pending = !self.departures.has_unlogged_expiry && self.ack_floor_tracker.take_pending();
         if is_pending { self.ack_floor() } else { None }
     }
 
-    /// Like `take_ack_floor`, for a session that the shard has just removed from its `AckFloorQueue`.
+    /// Like `take_ack_floor`, for a session that the shard has just removed from its `AckFloorQueue` to build
+    /// an `Acked` record. The caller must put the number of expired messages into that record too.
     pub fn take_queued_ack_floor(&mut self) -> Option<SequenceId> {
         self.ack_floor_tracker.on_dequeued();
         self.departures.has_unlogged_expiry = false;
@@ -319,7 +331,7 @@ impl Outbox {
     }
 
     /// Queues a reply after all messages delivered so far. The reply is dropped if no socket is attached, or
-    /// if the socket is closing or raw. Returns the writer to wake, if any.
+    /// if the socket is closing or belongs to a raw client. Returns the writer to wake, if any.
     pub fn reply(&mut self, message: Downstream) -> Option<Waker> {
         self.insert_reply(self.replies.len(), self.delivery_count, ReplyContent::Message(message))
     }
@@ -485,8 +497,9 @@ impl Outbox {
         }
     }
 
-    /// Like `acknowledge`, for the sequence id in a transaction. If this frees expired messages, it also
-    /// requests an ack floor update, because only an `Acked` record can log their number.
+    /// Like `acknowledge`, for a transaction that acknowledges its *input*: the received messages up to `id`.
+    /// If this frees expired messages, it also requests an ack floor update, because only an `Acked` record
+    /// can log their number.
     pub fn acknowledge_input(&mut self, id: SequenceId) {
         self.acknowledge(id);
         if self.departures.has_unlogged_expiry {

@@ -1,5 +1,5 @@
-//! Observers for individual deliveries. An outbox without observers pays only one comparison per write and
-//! per sequence ack.
+//! Observers that trace individual messages through an outbox. An outbox without observers pays only one
+//! comparison per write and per sequence ack.
 
 use std::fmt::Debug;
 
@@ -32,8 +32,8 @@ impl super::Outbox {
         self.observers.get_or_insert_default().0.push((self.delivery_count, observer));
     }
 
-    /// Notifies the observers of the positions for which `is_sent` is true. An unreliable session sends no
-    /// acks, so its observers are then dropped.
+    /// Notifies the observers of the positions for which `is_sent` is true. The client of an unreliable
+    /// session sends no sequence acks, so there the notified observers are dropped.
     #[cold]
     pub(super) fn notify_transmitted(&mut self, is_sent: impl Fn(u64) -> bool) {
         let is_reliable = self.subprotocol.is_reliable();
@@ -62,7 +62,8 @@ impl super::Outbox {
         let is_freed = self.is_freed;
         self.observers.take_if(|observers| {
             let Observers(observers) = &mut **observers;
-            // A freed outbox has discarded its messages, so drop their observers without reporting an ack.
+            // `is_freed` means that the outbox has discarded all its messages, so drop their observers
+            // without reporting an ack.
             observers.retain_mut(|(position, observer)| !is_freed && should_keep(*position, &mut **observer));
             observers.is_empty()
         });

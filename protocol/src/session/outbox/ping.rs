@@ -2,12 +2,12 @@
 
 use crate::log::{Offset, Time};
 
-/// The payload of a ping that confirms requests. The client returns it in its pong. A forged pong can only
-/// make the client's own session forget requests.
+/// The payload of a ping that is queued behind acks. The client returns the payload in its pong, which proves
+/// that those acks have arrived. The retry guard then stops watching for retries of their requests. A client
+/// that forges a pong only weakens that protection for its own session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ping {
-    /// A log offset. The current socket's requests whose records are at or before it were acknowledged before
-    /// the ping was sent.
+    /// The ping follows the acks of this socket's requests whose records are at or before this log offset.
     pub through: Offset,
     /// The time at which the ping was queued.
     pub sent_at: Time,
@@ -19,7 +19,8 @@ impl Ping {
         (u128::from(self.through.0) << 64 | u128::from(self.sent_at.0)).to_be_bytes()
     }
 
-    /// Decodes a pong's payload. Returns `None` if it has another length, as the pong for a keepalive does.
+    /// Decodes a pong's payload. Returns `None` if it has another length, as it does if the pong answers one
+    /// of the gateway's keepalive pings.
     pub fn from_bytes(payload: &[u8]) -> Option<Self> {
         let number = u128::from_be_bytes(payload.try_into().ok()?);
         Some(Self { through: Offset((number >> 64) as u64), sent_at: Time(number as u64) })

@@ -5,11 +5,11 @@
 //! as duplicates. The only sign of this is the client's ack: it has an id that the log had not assigned
 //! before the resume, and that this gateway has not sent since.
 //!
-//! The official clients acknowledge their highest id once a second, and only after a message has arrived. If
-//! this gateway sent new messages up to the acknowledged id before the ack arrived, the ack would look valid.
-//! So where a rollback is possible, new messages are withheld from the first message sent on the socket until
-//! the client's ack arrives. The wait ends early after `FIRST_ACK_WAIT_MS`, or if the outbox is half full or
-//! closing.
+//! Azure's client libraries acknowledge their highest id once a second, and only after a message has arrived.
+//! If this gateway sent new messages up to the acknowledged id before the ack arrived, the ack would look
+//! valid. So where a rollback is possible, the gateway sends one message to prompt an ack, and any others
+//! that the client may already have seen. It withholds further new messages until the ack arrives. The wait
+//! ends early after `FIRST_ACK_WAIT_MS`, or if the outbox is half full or closing.
 
 use crate::log::Time;
 use crate::wire::SequenceId;
@@ -61,7 +61,8 @@ impl ResumeCheck {
         }
     }
 
-    /// Returns true if the message may be sent now, and then counts it as sent. `is_urgent` ends the wait.
+    /// Returns true if the message may be sent now, and then counts it as sent. The caller sets `is_urgent`
+    /// if the outbox is half full or closing, which ends the wait.
     pub(super) fn try_send(&mut self, now: Time, id: SequenceId, is_urgent: bool) -> bool {
         match self.state {
             State::Unsent => self.state = State::Waiting(now.plus_ms(FIRST_ACK_WAIT_MS)),

@@ -6,7 +6,8 @@ use crate::log::{MessageCheckpoint, MessageRef, Time};
 use crate::session::MemoryBudget;
 use crate::wire::{Encoding, Message, Sender, SharedBody, allocation_bytes, encode_message};
 
-/// A message and its expiry time. The message is encoded lazily, at most once per encoding.
+/// A message and its expiry time. The message is encoded lazily, at most once per *encoding*: the wire format
+/// of a receiver, which is JSON, protobuf or raw.
 #[derive(Debug)]
 pub struct SharedMessage {
     message_ref: MessageRef,
@@ -14,7 +15,8 @@ pub struct SharedMessage {
     expires_at: Option<Time>,
     /// The message's memory in bytes, excluding its encodings.
     message_bytes: usize,
-    /// The cached JSON body. `protobuf` and `raw` cache the other encodings in the same way.
+    /// The cached JSON *body*: the part of the frame that is the same for all receivers. `protobuf` and `raw`
+    /// cache the other encodings in the same way.
     json: OnceLock<SharedBody>,
     protobuf: OnceLock<SharedBody>,
     raw: OnceLock<SharedBody>,
@@ -64,7 +66,8 @@ impl SharedMessage {
         self.message.payload.bytes.len() + self.message.metadata.bytes()
     }
 
-    /// Returns the size of the payload in bytes, which counts towards the next sequence id jump.
+    /// Returns the size of the payload in bytes, which determines when a receiver's sequence ids next skip
+    /// ahead (R2).
     pub fn payload_bytes(&self) -> usize {
         self.message.payload.bytes.len()
     }
