@@ -59,9 +59,9 @@ pub enum Input {
         /// The attempt that succeeded.
         socket: SocketId,
     },
-    /// The attempt failed before the socket opened. The client retries whatever the HTTP status was, because
-    /// the gateway refuses a resume that can never succeed by opening the socket and closing it with code
-    /// 1008.
+    /// The attempt failed before the socket opened. The client retries after any HTTP status, because no
+    /// status is final. To refuse a resume for good, the gateway opens the socket and closes it with code
+    /// 1008 (R10).
     ConnectFailed {
         /// The attempt that failed.
         socket: SocketId,
@@ -91,7 +91,7 @@ pub enum Input {
     Timeout,
 }
 
-/// An action for the driver, or an event for the application.
+/// An action for the caller to perform, or an event for the application that uses the client.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Output {
     /// Open a socket; answered by [`Input::Opened`] or [`Input::ConnectFailed`].
@@ -157,7 +157,8 @@ pub enum Output {
         /// A human-readable reason.
         message: String,
     },
-    /// The gateway's response to an invocation or a stream request. The client only forwards it.
+    /// The gateway's response to an invocation, or to a request of Azure's message streaming. The client only
+    /// forwards it.
     Response(Downstream),
     /// A frame could not be decoded in the subprotocol and was ignored.
     Undecodable(DecodeError),
@@ -195,8 +196,8 @@ pub enum RequestError {
     /// A request with the same ack id is pending.
     #[error("a request with this ack id is pending")]
     AckIdPending,
-    /// The request can't be sent now, for lack of an open socket or a session, and only requests with an ack
-    /// id can be queued.
+    /// There is no open socket or no session, and the request has no ack id. Only requests with an ack id can
+    /// be queued.
     #[error("the client is not connected")]
     NotConnected,
     /// The join would exceed `ClientSettings::rejoin_groups_max`.

@@ -1,11 +1,11 @@
 //! The client side of the protocol: session resume, sequence acks and request retries.
 //!
-//! This is a state machine without I/O, clock or randomness. The driver calls [`Client::handle`] with an
-//! input or [`Client::request`] with a request, drains [`Client::poll_output`], and sets a timer for
-//! [`Client::poll_timeout`]. URLs and access tokens are left to the driver.
+//! This is a state machine without I/O, clock or randomness. Its *driver*, the code that does the I/O, calls
+//! [`Client::handle`] with an input or [`Client::request`] with a request, drains [`Client::poll_output`],
+//! and sets a timer for [`Client::poll_timeout`]. URLs and access tokens are left to the driver.
 //!
-//! With a gateway that follows rules R1 to R13, and unless `resend_to_new_session` is set, the client
-//! guarantees:
+//! With a gateway that follows rules R1 to R13, and unless [`ClientSettings::resend_to_new_session`] is set,
+//! the client guarantees:
 //!
 //! * Within a reliable session, each message is delivered once, in sequence id order.
 //! * A request with an ack id gets exactly one [`Outcome`]. After a timeout, a transient failure or a resume,
@@ -92,9 +92,9 @@ impl Client {
     /// Submits a request. A request with an ack id is queued until it can be sent, and results in an
     /// [`Output::Outcome`]. A request without one is sent immediately and is not tracked.
     ///
-    /// This client acknowledges each message on receipt, whatever the application does with it. The
-    /// `sequence_id` of an [`Upstream::Transaction`] therefore can't tie a message's acknowledgement to the
-    /// transaction's success.
+    /// This client acknowledges each message on receipt, whatever the application does with it. An
+    /// [`Upstream::Transaction`] can carry a `sequence_id`, to acknowledge received messages only if the
+    /// transaction succeeds. With this client, those messages are acknowledged even if it fails.
     ///
     /// # Errors
     /// Fails if a limit is reached, the ack id is already pending, or a request without an ack id cannot be

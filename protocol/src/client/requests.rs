@@ -37,7 +37,8 @@ pub(super) struct PendingRequest {
     /// True once the request has been sent in the current session.
     pub(super) is_sent: bool,
     wait_reason: WaitReason,
-    /// Unacknowledged copies sent in the current session. While nonzero, the request may have been executed.
+    /// The number of times that the request was sent in the current session, minus the acks received for it.
+    /// While this is nonzero, the request may have been executed.
     unacked_copies: u32,
     /// The retries used so far, counted against `request_retries_max`.
     retries: u32,
@@ -83,8 +84,8 @@ pub(super) struct RequestQueue {
     queue: BTreeMap<QueuePosition, PendingRequest>,
     by_ack_id: BTreeMap<AckId, QueuePosition>,
     deadlines: BTreeSet<(ClientTime, QueuePosition)>,
-    /// The end of the pause after a failure. The failed requests are then resent in order, before any new
-    /// one.
+    /// The end of the pause that follows an ack with `InternalServerError`. The failed requests are then
+    /// resent in order, before any new one.
     retry_at: Option<ClientTime>,
     bytes: usize,
 }
@@ -226,8 +227,8 @@ impl Client {
         }
     }
 
-    /// Sends the queued requests in a new session. With `auto_rejoin`, joins for the client's groups go
-    /// first.
+    /// Sends the queued requests in a new session. With the `auto_rejoin` setting, first sends a *rejoin*: a
+    /// new join request for each group that the client was in.
     pub(super) fn rejoin(&mut self, now: ClientTime) {
         if self.settings.auto_rejoin && !self.groups.is_empty() {
             let (sent, unsent): (Vec<_>, Vec<_>) =

@@ -9,7 +9,8 @@ use crate::wire::SequenceId;
 pub(super) struct Arrival {
     /// True unless the message is a duplicate.
     pub(super) is_new: bool,
-    /// True if the id exceeds the largest earlier one by more than `QUICK_ACK_JUMP`.
+    /// True if the id exceeds the largest earlier one by more than `QUICK_ACK_JUMP`. The gateway makes such a
+    /// jump to ask for an immediate ack (R2).
     pub(super) is_jump: bool,
 }
 
@@ -26,8 +27,8 @@ impl SequenceTracker {
         self.largest
     }
 
-    /// Records a message and schedules an ack. Duplicates are acknowledged too, because the earlier ack may
-    /// not have arrived.
+    /// Records a message's id, and schedules an ack in `ack_ms` milliseconds unless one is already scheduled.
+    /// Duplicates are acknowledged too, because the earlier ack may not have arrived.
     pub(super) fn record(&mut self, now: ClientTime, id: SequenceId, ack_ms: u64) -> Arrival {
         let is_new = id > self.largest;
         let is_jump = is_new && id - self.largest > QUICK_ACK_JUMP;

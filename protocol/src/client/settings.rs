@@ -36,8 +36,9 @@ pub struct ClientSettings {
     pub ping_interval_ms: Option<u64>,
     /// The idle timeout: the socket is abandoned if nothing arrives for this long. `None` disables it.
     pub idle_timeout_ms: Option<u64>,
-    /// If true, requests are sent as soon as the socket opens, without waiting for `connected`. Their result
-    /// is then unknown if the socket is lost before the session id arrives.
+    /// If true, requests are sent as soon as the socket opens, without waiting for the gateway's `connected`
+    /// message. If the socket is lost before that message arrives, the session can't be resumed, and the
+    /// outcome of those requests is unknown.
     pub requests_before_connected: bool,
     /// If true, a new session rejoins the client's groups.
     pub auto_rejoin: bool,

@@ -1,15 +1,17 @@
-//! Decides which other gateways to declare gone in one hub: *suspects*, which the heartbeat check in
-//! `Liveness` reports as failed, and owners that take too long to release a session that has moved here. Time
-//! is counted in this gateway's own heartbeats.
+//! Decides which other gateways to declare gone in one hub.
+//!
+//! There are two reasons to do so. A gateway is *suspected* if `Liveness` reports that its heartbeats have
+//! stopped. A gateway is *stuck* if it owns a session that has moved here, and takes too long to release it.
+//! Time is counted in this gateway's own heartbeats.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::liveness::{Liveness, Suspicion};
 use crate::log::{BootId, Offset};
 
-/// The heartbeats to wait before declaring a suspect gone, per rank. A gateway's *rank* is the number of
-/// unsuspected gateways that started before it. The waits differ so that usually only one gateway appends the
-/// `NodeGone` record.
+/// Before it declares a suspected gateway gone, this gateway waits this many heartbeats for each unsuspected
+/// gateway that is older than itself. Each gateway thus waits a different time, so that usually only one
+/// gateway appends the `NodeGone` record.
 const HEARTBEATS_PER_RANK: u64 = 2;
 /// Heartbeats after which an owner that has not released a moved session counts as stuck.
 pub(super) const STUCK_HEARTBEATS: u64 = 15;
@@ -21,8 +23,8 @@ pub struct HubFailureDetector {
     heartbeats: u64,
     /// Suspected boots, each with the heartbeat count at which the suspicion started.
     suspects: BTreeMap<BootId, u64>,
-    /// The releases that this gateway waits for, by owner and attachment offset, each with the number of
-    /// heartbeats waited so far.
+    /// The releases that this gateway waits for, each with the number of heartbeats waited so far. The key is
+    /// the session's owner, and the offset of the `Attached` record that moved the session here.
     pending_releases: BTreeMap<(BootId, Offset), u64>,
     /// The boots that `check` has already returned and that are still in its `live_boots` argument.
     declared_gone: BTreeSet<BootId>,
@@ -30,8 +32,8 @@ pub struct HubFailureDetector {
 
 impl HubFailureDetector {
     /// Returns true if a session has moved here and its previous owner has yet to release it (R7). The caller
-    /// must then read the hub's log to its end before the next `check`, so that the owner is not blamed for a
-    /// stalled log or for a release that this gateway has not applied yet.
+    /// must then read the hub's log to its end before the next `check`. Otherwise the owner could count as
+    /// stuck only because the log has stalled, or because this gateway has not read the release yet.
     pub fn has_pending_release(&self) -> bool {
         !self.pending_releases.is_empty()
     }

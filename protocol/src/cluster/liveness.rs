@@ -1,6 +1,6 @@
-//! Failure detection from heartbeats and probes. A *probe* asks the store whether a boot is still connected
-//! to it. A boot without such a connection is *absent*. A *peer* is another gateway's boot, and a boot is
-//! *live* in a hub until that hub's log declares it gone.
+//! Failure detection from heartbeats and probes. A *probe* asks the store (the NATS servers that hold the
+//! logs) whether a boot is still connected to it. A boot without such a connection is *absent*. A *peer* is
+//! another gateway's boot, and a boot is *live* in a hub until that hub's log declares it gone.
 
 use std::collections::BTreeMap;
 
@@ -19,8 +19,8 @@ const MISSED_HEARTBEATS: u64 = 2;
 /// The number of consecutive probes that must find a peer absent before it is suspected. Four probes span at
 /// least three seconds.
 const ABSENT_PROBES: u64 = 4;
-/// If our own heartbeat has been in flight for longer than this, in milliseconds, the fault may be local. A
-/// probe then resets the peer's count of absent probes, whatever its result.
+/// If our own heartbeat has been in flight for longer than this, in milliseconds, the fault may be local.
+/// Probes are then not trusted: whatever a probe's result, it counts as finding the peer connected.
 const STALLED_MS: u64 = 1_000;
 /// A gateway is isolated once its heartbeat has been in flight this long, in milliseconds. Electing a new
 /// stream leader in NATS takes up to 9 s, so an election alone does not cause isolation.
@@ -88,8 +88,11 @@ impl Liveness {
         self.next_heartbeat_at.get_or_insert(now);
     }
 
-    /// Applies the next heartbeat from the cluster's log. A new one of our own schedules its successor, ends
-    /// any isolation, and forgets expired peers. A peer's heartbeat resets the evidence against that peer.
+    /// Applies the next heartbeat from the cluster's log. That log is separate from the hubs' logs.
+    ///
+    /// A new heartbeat of our own schedules the next one, ends any isolation, and forgets the peers that no
+    /// hub lists any more. A peer's heartbeat resets that peer's counts of missed heartbeats and absent
+    /// probes.
     pub fn apply_heartbeat(&mut self, now: Time, boot: BootId, number: u64) {
         if boot == self.own_boot && number > self.heartbeats {
             self.heartbeats = number;
@@ -127,8 +130,8 @@ impl Liveness {
         self.in_flight_since.filter(|since| now >= since.plus_ms(ISOLATED_MS))
     }
 
-    /// Returns true if `boot` has missed more heartbeats than timing differences between gateways can
-    /// explain.
+    /// Returns true if `boot` has been silent for more than `MISSED_HEARTBEATS` of our heartbeats. A shorter
+    /// silence can result from timing differences between healthy gateways.
     pub fn is_missing_heartbeats(&self, boot: BootId) -> bool {
         self.peers.get(&boot).is_some_and(|peer| self.heartbeats - peer.last_heartbeat > MISSED_HEARTBEATS)
     }
@@ -138,7 +141,8 @@ impl Liveness {
     }
 
     /// Returns the reason to suspect a live boot, if any. Starts tracking the boot if it is new, so one that
-    /// never sends a heartbeat is suspected too. Each call postpones the peer's expiry.
+    /// never sends a heartbeat is suspected too. A call counts as a hub listing the boot as live, which keeps
+    /// it from being forgotten.
     pub(super) fn check_peer(&mut self, boot: BootId) -> Option<Suspicion> {
         let heartbeats = self.heartbeats;
         let peer = self.peers.entry(boot).or_insert(Peer {

@@ -1,16 +1,19 @@
 //! Failure detection between the gateways of a cluster.
 //!
 //! Every gateway appends a heartbeat ([`Heartbeat`](crate::log::Heartbeat)) to the cluster's log about once a
-//! second, and reads all heartbeats. It measures a peer's silence by counting its *own heartbeats read back*,
-//! not in seconds. A stall of the store delays all heartbeats equally, so it causes no suspicion. A false
-//! suspicion forces the suspected gateway to restart but loses no data, because a hub's fold ignores every
-//! record that a boot appends after its `NodeGone` record.
+//! second, and reads all heartbeats. That log is separate from the hubs' logs. A gateway *suspects* a *peer*
+//! (another gateway) of having failed if the peer stays silent for too long. It measures the silence not in
+//! seconds, but by counting its own heartbeats that it has read back. A stall of the store delays all
+//! heartbeats equally, so it causes no suspicion. A false suspicion forces the suspected gateway to restart
+//! but loses no data, because a hub's fold ignores every record that a boot appends after its `NodeGone`
+//! record.
 //!
 //! * [`Liveness`] schedules heartbeats and probes, suspects peers, and detects this gateway's isolation.
 //! * [`HubFailureDetector`] decides when to declare a peer gone in one hub.
 //! * [`Evacuation`] decides when an isolated gateway disconnects its clients.
 //!
-//! The caller transports heartbeats and probes. All times come from a monotonic clock.
+//! A *probe* asks the store whether a peer is still connected to it. The caller transports heartbeats and
+//! probes. All times come from a monotonic clock.
 
 mod evacuation;
 mod failure_detector;

@@ -31,7 +31,7 @@ pub struct ShardDriver {
     merged_appends: VecDeque<MergedAppend>,
     /// The number of appends in flight.
     appends_in_flight: usize,
-    /// True if the current checkpoint round has more work for this shard.
+    /// True if the checkpoint that is being written needs more work from this shard.
     has_checkpoint_work: bool,
     /// True while a checkpoint write of this shard is in flight.
     is_writing_checkpoint: bool,
@@ -46,7 +46,8 @@ struct MergedAppend {
     records: Vec<Arc<Record>>,
     /// True if further records may be added. See `ShardDriver::merge_append`.
     is_mergeable: bool,
-    /// True if all records are *essential*: of a kind that a full log may still accept.
+    /// True if all records are *essential*: of a kind that may use the space that a full log keeps in
+    /// reserve.
     is_essential: bool,
 }
 
@@ -104,7 +105,7 @@ pub struct ReplaySummary {
 #[derive(Debug)]
 pub enum ShardOutput {
     /// The existing log has been replayed. Once all of the hub's shards report this, the caller starts the
-    /// hub's clock and appends this boot's start record.
+    /// clock for the hub's deadlines from the summary's time, and appends this boot's start record.
     Replayed(ReplaySummary),
     /// The shard now accepts sockets.
     Live,
@@ -126,13 +127,17 @@ pub enum ShardOutput {
     Disconnected(Box<Disconnected>),
     /// Report the end of a session to logs and metrics.
     Ended(Box<SessionEnded>),
-    /// This boot's start record had no effect, because a boot with the same node name joined or was declared
-    /// gone after the record's `observed_end`. Every shard of the hub reports this. The caller must append a
-    /// new start record with an up-to-date `observed_end`.
+    /// This boot's start record had no effect, because it was out of date. The record's `observed_end` is the
+    /// end of the log as this boot last saw it. After that offset, another boot with the same node name
+    /// joined or was declared gone.
+    ///
+    /// Every shard of the hub reports this. The caller must append a new start record with an up-to-date
+    /// `observed_end`.
     StartRecordStale,
     /// The log has declared this boot gone. The process must exit immediately and send no more responses.
     Fenced,
-    /// The hub's feature level, given here, is above this gateway's record version. The process must exit.
+    /// The hub's feature level, given here, is above the highest record version that this gateway can read.
+    /// The process must exit.
     TooOld(u8),
 }
 
@@ -176,8 +181,8 @@ impl ShardDriver {
         self.shard.handle(now, input);
     }
 
-    /// Completes when the shard needs an [`Input::Wakeup`]: clients have sent sequence acks that it
-    /// must process, or it must measure or evict its sessions to free memory.
+    /// Completes when the shard needs an [`Input::Wakeup`]: clients have sent sequence acks that it must
+    /// process, or it must measure its sessions' memory use or evict sessions.
     pub fn poll_wakeup(&self, context: &mut Context<'_>) -> Poll<()> {
         self.shard.poll_wakeup(context)
     }
@@ -249,11 +254,10 @@ impl ShardDriver {
     /// Adds records to the turn's last append if they may share its outcome, and otherwise starts a new
     /// append.
     ///
-    /// A single gateway merges consecutive appends of a turn, but keeps essential records apart, because a
-    /// full disk accepts only essential records. A shared log refuses some records and accepts others: when
-    /// it is full it still accepts `Released` records, and a handler's reply may be too large for it. In a
-    /// shared log, therefore, only clients' publishes, joins and leaves are merged. Transactions are not,
-    /// because they too may exceed the log's limit on a record's size.
+    /// Merged records fail together, so a record must not be merged with one that the log might refuse for a
+    /// reason of its own. A full disk accepts only essential records, so those are never merged with others.
+    /// A shared log also refuses a record that is too large, as a handler's reply or a transaction may be. In
+    /// a shared log, therefore, only clients' publishes, joins and leaves are merged.
     fn merge_append(&mut self, append: AppendId, records: Vec<Arc<Record>>) {
         let is_request = |record: &Arc<Record>| {
             matches!(record.body, Body::Published(_) | Body::Joined { .. } | Body::Left { .. })

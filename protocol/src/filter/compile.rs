@@ -1,5 +1,6 @@
-//! Compiles an expression into a program. Constant expressions are evaluated, equal subexpressions are
-//! merged, and all comparisons of one string with literals become a single search.
+//! Compiles a filter's expression into a *program*: a graph of string, integer and boolean *nodes*, each of
+//! which is one operation. Constant expressions are evaluated, equal subexpressions are merged, and all
+//! comparisons of one string with literals become a single search in a *literal set*.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -39,13 +40,14 @@ struct Compiler {
     texts: BTreeMap<TextNode, TextId>,
     numbers: BTreeMap<NumberNode, NumberId>,
     bool_nodes: BTreeMap<BoolNode, BoolId>,
-    /// The cost of each boolean node including its operands, in the unit of `FILTER_COST_MAX`. Used to put
-    /// the cheapest operand of an `and` or `or` first.
+    /// The cost of each boolean node including its operands, in values computed per connection (see
+    /// `FILTER_COST_MAX`). Used to put the cheapest operand of an `and` or `or` first.
     costs: Vec<usize>,
     /// Maps a string node to the index of the set of literals that it is compared with.
     literal_sets: BTreeMap<TextId, usize>,
     /// Maps the index of a literal set and a value (`None` for null) to the value's index in that set.
     literals: BTreeMap<(usize, Option<Box<str>>), usize>,
+    /// Maps a group name to its index in `Program::groups`.
     groups: BTreeMap<Box<str>, usize>,
 }
 
@@ -191,8 +193,8 @@ impl Compiler {
         self.chain(operands, false)
     }
 
-    /// Builds a flattened `and` or `or`, cheapest operand first. `neutral` selects the operator by the
-    /// operand value that leaves its result unchanged: true for `and`, false for `or`.
+    /// Builds a flattened `and` or `or`, cheapest operand first. `neutral` is true for `and` and false for
+    /// `or`. An operand with that value does not affect the result.
     fn chain(&mut self, operands: Vec<BoolId>, neutral: bool) -> BoolId {
         let mut flat = BTreeSet::new();
         for operand in operands {

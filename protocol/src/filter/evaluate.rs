@@ -1,4 +1,5 @@
-//! Evaluates a program for up to 64 connections at once.
+//! Evaluates a *program*, the compiled form of a filter, for up to 64 connections (sessions) at once. A
+//! program is a graph of string, integer and boolean *nodes*, each of which is one operation.
 //!
 //! A boolean node's results form a `u64` with one bit per connection, so `and`, `or` and `not` cost the same
 //! for 64 connections as for one. A boolean node is evaluated at most once per connection, and `and` and `or`
@@ -11,12 +12,14 @@ use super::program::{BoolId, BoolNode, NumberId, NumberNode, Program, TextId, Te
 use super::text::{contains, index_of, saturating_i64, substring, to_lowercase, to_uppercase, utf16_len};
 use super::{SUBJECTS_MAX, Subject};
 
-/// Processing this many bytes of a string counts as one step.
+/// Processing this many bytes of a string counts as one *step*, the unit in which the work of an evaluation
+/// is measured.
 const BYTES_PER_STEP: usize = 16;
 
 /// The state of one evaluation. Each `u64` is a bitmask over `subjects`.
 pub struct Evaluator<'p, S> {
     program: &'p Program,
+    /// The connections to evaluate the filter for.
     subjects: &'p [S],
     /// For each name in `Program::groups`, the connections that are members of that group.
     members: &'p [u64],
@@ -24,7 +27,8 @@ pub struct Evaluator<'p, S> {
     evaluated_masks: Vec<u64>,
     /// For each boolean node, the connections for which it evaluated to true.
     true_masks: Vec<u64>,
-    /// For each entry of `Program::literal_sets`, the connections already looked up.
+    /// For each entry of `Program::literal_sets`, the connections whose string has been looked up in that
+    /// set. A *literal set* holds all literals that one string, such as the user id, is compared with.
     searched_masks: Vec<u64>,
     /// For each literal of each set, the connections whose string equals it.
     match_masks: Vec<Vec<u64>>,

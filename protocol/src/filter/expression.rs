@@ -9,7 +9,7 @@ pub enum Type {
     Int,
     /// True or false.
     Bool,
-    /// The connection's collection of groups.
+    /// The collection of groups that the tested connection (session) is in.
     Groups,
     /// Only null.
     Null,

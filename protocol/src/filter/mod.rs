@@ -24,9 +24,9 @@
 //! not change within a record version.
 //!
 //! A filter is compiled once and evaluated for 64 connections at a time, so that logical operators and
-//! comparisons with literals cost little, however many there are. Strings computed per connection remain
-//! expensive, so their cost is limited in new filters. A filter read from a record was accepted earlier and
-//! is exempt from that limit.
+//! comparisons with literals cost little, however many there are. A string that must be computed for each
+//! connection, such as `tolower(userId)`, is expensive, so a new filter may have only so many (see
+//! [`FILTER_COST_MAX`]). A filter read from a record was accepted earlier and is exempt from that limit.
 //!
 //! Filters access a connection only through the [`Subject`] trait.
 
@@ -103,7 +103,8 @@ pub struct Filter {
     program: Arc<Program>,
 }
 
-/// An index lookup that yields candidates for a filter. See [`Filter::index_lookups`].
+/// A lookup in one of the hub's indexes. It yields connections that a filter may select. See
+/// [`Filter::index_lookups`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IndexLookup<'f> {
     /// The connection with this id.
@@ -236,7 +237,8 @@ impl Filter {
     }
 
     /// Returns lookups that cover every connection for which `node` is true: one per operand if it is an
-    /// `or`, and otherwise a single one. Returns `None` if any of these tests has no index.
+    /// `or`, and otherwise a single one. Returns `None` if no index can answer `node`, or one of the operands
+    /// of the `or`.
     fn lookups_for<'f>(&'f self, node: &'f BoolNode) -> Option<Vec<IndexLookup<'f>>> {
         match node {
             BoolNode::Any(operands) => operands

@@ -1,7 +1,8 @@
 //! Parses a filter into a type-checked expression.
 //!
-//! This is a recursive descent parser with one function per grammar rule, using winnow for the tokens. Each
-//! rule returns the expression's type and position, so that its caller can report type errors.
+//! This is a recursive descent parser with one function per grammar rule, using winnow for the tokens. The
+//! grammar is in the parent module's documentation. Each rule returns the expression's type and position, so
+//! that its caller can report type errors.
 
 use winnow::Parser;
 use winnow::ascii::digit1;
@@ -74,6 +75,7 @@ fn and_expression(input: &mut Input<'_>) -> ParseResult<TypedExpression> {
 }
 
 /// Parses boolean operands joined by `operator` into a flat list, so that a long chain adds no depth.
+/// `operand` parses one operand, and `combine` builds the expression from the list.
 fn chain(
     input: &mut Input<'_>,
     operator: &str,
@@ -164,6 +166,7 @@ fn items(input: &mut Input<'_>) -> ParseResult<Vec<Expression>> {
     }
 }
 
+/// Parses an operand without an operator: a literal, an identifier, a call or an expression in parentheses.
 fn primary(input: &mut Input<'_>) -> ParseResult<TypedExpression> {
     let offset = position(input)?;
     let (expression, result_type) = match peek(input) {

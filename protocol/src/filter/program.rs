@@ -58,7 +58,7 @@ pub enum TextNode {
     Concat(TextId, TextId),
 }
 
-/// The cost of a string node, in the unit of `FILTER_COST_MAX`.
+/// The cost of a string node, in values computed per connection (see `FILTER_COST_MAX`).
 #[derive(Debug, Clone, Copy)]
 pub struct TextCost {
     /// The cost of computing the string, including its operands.
@@ -124,7 +124,7 @@ pub struct LiteralSet {
 }
 
 impl LiteralSet {
-    /// Orders by length first, so that most comparisons need not read the contents.
+    /// Compares two literals. Orders by length first, so that most comparisons need not read the contents.
     pub fn compare(a: Option<&str>, b: Option<&str>) -> Ordering {
         let key = |text: Option<&'_ str>| text.map(str::len);
         key(a).cmp(&key(b)).then_with(|| a.cmp(&b))

@@ -3,9 +3,11 @@
 //!
 //! A request with an idempotency key is not executed again while it is remembered: in `PendingRequests`
 //! during its append, and afterwards in the hub's `RequestWindow`. A duplicate of a pending request waits for
-//! its outcome (R7, R8). For a *repeatable* request, one that carries the time at which it was first sent, a
-//! refusal that depends on the state of the sessions is appended too, so that retries get the same response
-//! even if sessions have changed.
+//! its outcome (R7, R8).
+//!
+//! A *repeatable* request carries the time at which it was first sent. If it is refused because of the state
+//! of the sessions, the refusal is appended too. Its retries then get the same response even if the sessions
+//! have changed.
 
 use std::collections::BTreeSet;
 
@@ -25,8 +27,8 @@ use crate::session::{
 use crate::wire::GroupName;
 use crate::wire::limits::GROUP_NAMES_BYTES_MAX;
 
-/// Validates a command and proposes its record. A duplicate or refused command is answered without a record,
-/// except that `validate`'s refusal of a repeatable request is appended.
+/// Validates a command and asks the driver to append its record. A duplicate or refused command is answered
+/// without a record. The exception is a repeatable request that `validate` refuses: that refusal is appended.
 pub fn execute(ctx: &mut LiveContext, pending: &mut PendingRequests, command: Command) {
     let Command { id: command, idempotency_key, producer, action } = command;
     if !ctx.role.is_live() {
@@ -132,8 +134,8 @@ fn respond(ctx: &mut LiveContext, command: CommandId, outcome: CommandResult) {
     ctx.outputs.push_back(Output::CommandDone { command, outcome });
 }
 
-/// Reserves memory for the memberships or the permission that an action adds. Fails if the budget has no
-/// room, or the action would add too many memberships. Other actions, including a revocation, reserve
+/// Reserves memory for the group memberships or the permission that an action adds. Fails if the budget has
+/// no room, or the action would add too many memberships. Other actions, including a revocation, reserve
 /// nothing.
 fn reserve_memory(ctx: &LiveContext, action: &Action) -> Result<Option<Reservation>, CommandError> {
     let (audience, bytes) = match action {
@@ -149,8 +151,9 @@ fn reserve_memory(ctx: &LiveContext, action: &Action) -> Result<Option<Reservati
     ctx.budget.reserve(account, bytes).map(Some).ok_or(CommandError::Unavailable)
 }
 
-/// Returns the memory account that a command is charged to: the principal's if the audience is one user, or
-/// one session that is in this shard and not ending, or else the application's.
+/// Returns the memory account that is charged for a command addressed to `audience`. For one user, it is that
+/// user's account. For one session that is in this shard and not ending, it is the account of the session's
+/// principal. In all other cases it is the application's.
 fn account_for(sessions: &SessionTable, budget: &MemoryBudget, audience: &Audience) -> Account {
     budget.account(match audience {
         Audience::Connection(id) => sessions.find_live(id).map(Session::principal),
@@ -215,9 +218,9 @@ pub fn check_group_limits(
     if too_large.is_empty() { Ok(()) } else { Err(Refusal::TooManyGroups) }
 }
 
-/// Checks that adding the selected sessions to `groups` fits this shard's share of the per-request limit and
-/// of the memory budget. Returns the number of bytes to reserve for all shards, assuming that each selects as
-/// many sessions as this one.
+/// Checks that adding the selected sessions to `groups` stays within `MEMBERSHIPS_PER_REQUEST_MAX` and the
+/// memory budget. Assumes that every shard selects as many sessions as this one. Returns the number of bytes
+/// to reserve for all shards together.
 pub fn check_memberships(
     sessions: &SessionTable,
     budget: &MemoryBudget,

@@ -34,21 +34,22 @@ impl ShardId {
 pub struct ShardConfig {
     /// Limits on each session's outbox.
     pub outbox: OutboxLimits,
-    /// Limits on each socket's pending requests and replies.
+    /// Limits on each socket's pending requests, and on the replies that wait to be sent to it.
     pub requests: RequestLimits,
     /// The number of executed ack ids that a new session remembers.
     pub ack_window_ids: u32,
-    /// The time that a new session waits for its client while detached, in seconds.
+    /// The time that a new session waits for its client after losing its socket, in seconds.
     pub session_retention_seconds: u32,
     /// Limits on the number of sessions.
     pub sessions: SessionLimits,
     /// The number of groups per session at which a client's joins are refused. The application may add a
     /// session to twice as many.
     pub groups_per_session_max: usize,
-    /// If true, a session ends when one of its user events fails. A raw client's session ends then regardless
-    /// of this setting.
+    /// If true, a session ends when the event handler fails to handle an event that its client sent. A raw
+    /// client's session always ends in that case.
     pub closes_on_event_failure: bool,
-    /// The largest payload of an invocation's response that is stored, in bytes. Its record must fit the log.
+    /// The largest payload of an invocation's response that is stored, in bytes. The record that stores it
+    /// must not exceed the log's limit on a record's size.
     pub response_bytes_max: usize,
 }
 

@@ -1,8 +1,8 @@
 //! The two views of a shard that its code works with.
 //!
 //! Code that applies a record gets an [`ApplyContext`]. It has no clock, configuration, timers or means to
-//! propose a record, so a replay cannot give a different result (R5). It reports what it did as [`Change`]s.
-//! All other code, the *live side*, gets a [`LiveContext`].
+//! *propose* a record (to ask for it to be appended), so a replay cannot give a different result (R5). It
+//! reports what it did as [`Change`]s. All other code, the *live side*, gets a [`LiveContext`].
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -31,7 +31,8 @@ pub struct ApplyContext<'a> {
     pub offset: Offset,
     /// The log's time: the latest timestamp of the records so far.
     pub time: Time,
-    /// The sessions that the record may change: all but those whose restored checkpoint already includes it.
+    /// The sessions that the record may change: all but those that were restored from a checkpoint that
+    /// already includes the record.
     pub sessions: UncoveredSessions<'a>,
     /// The session that the record names, if it is among `sessions`.
     pub session: Option<SessionKey>,
@@ -69,7 +70,8 @@ impl<'a> ApplyContext<'a> {
         self.state.rules()
     }
 
-    /// Builds the record's message number `part`.
+    /// Builds one of the record's messages. A record may contain several, and `part` is the index of this
+    /// one. `source` is the part of the record's body that holds them.
     pub fn build_message(&self, source: MessageSource<'_>, part: u32) -> Option<Arc<SharedMessage>> {
         source.build(MessageRef { offset: self.offset, part }, self.record.time, self.budget)
     }
@@ -154,7 +156,8 @@ pub struct EndedSession {
 /// The way in which a record ended a session. `notify` is true if the application is to be notified.
 #[derive(Debug)]
 pub enum EndCause {
-    /// A gateway decided to end it. `event_number` is set if the application is to be notified.
+    /// A gateway decided to end it. `event_number` is the number from which the `disconnected` event's id is
+    /// made. It is `None` if the application is not to be notified.
     Decided { reason: EndReason, event_number: Option<u64> },
     /// The application closed it. The client receives `message`.
     Closed { message: String, notify: bool },
@@ -212,14 +215,14 @@ pub struct LiveContext<'a> {
     /// The hub-wide state that the records so far have produced.
     pub state: &'a HubState,
     pub sessions: &'a mut SessionTable,
-    /// This boot's liveness and leadership.
+    /// Tracks whether this boot has started and is not gone, and whether it is the leader.
     pub role: &'a mut Role,
     /// Generates the keys and timestamps of new records.
     pub proposer: &'a mut Proposer,
     /// The unresolved records that were appended with `propose` or `propose_with`.
     pub proposals: &'a mut Proposals,
     pub timers: &'a mut Timers,
-    /// The pending attachments, releases and ownership changes.
+    /// The unfinished steps of the sessions that are moving between gateways.
     pub handoffs: &'a mut PendingHandoffs,
     /// The contents of the shard's next `Report` record.
     pub reports: &'a mut Reports,
@@ -235,14 +238,17 @@ pub struct LiveContext<'a> {
 /// The optional fields of a proposed record.
 #[derive(Debug, Default)]
 pub struct RecordOptions {
+    /// The key by which a retry of the application's request is recognised.
     pub request: Option<IdempotencyKey>,
+    /// The producer epoch of the publisher. The record is ignored unless that epoch is current.
     pub producer: Option<ProducerEpoch>,
+    /// A new ack floor for the record's session.
     pub sequence_ack: Option<SequenceId>,
 }
 
 impl LiveContext<'_> {
     /// Asks the driver to append a record, and tracks the record until it is *resolved*: read back from the
-    /// log, or given up after a failure.
+    /// log, or given up after a failure. `purpose` says who waits for the result.
     pub fn propose(&mut self, body: Body, purpose: Purpose) {
         self.propose_with(body, RecordOptions::default(), purpose);
     }
@@ -277,8 +283,9 @@ impl LiveContext<'_> {
         self.sessions.get(key).is_some_and(|session| self.role.is_responsible_for(session))
     }
 
-    /// Returns true if the session is held here or has a socket here, and the log has yet to confirm that
-    /// socket as the newest.
+    /// Returns true if the session's client has resumed on this gateway, and the `Attached` record for that
+    /// socket has not been applied yet (R6). Always false if the log is not shared, or if this gateway
+    /// neither holds the session nor has its socket.
     #[inline]
     pub fn is_unconfirmed(&self, key: SessionKey) -> bool {
         self.state.is_shared()

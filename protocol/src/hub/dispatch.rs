@@ -11,22 +11,23 @@ use super::{
 };
 use crate::log::FailureCertainty;
 
-/// A [`LiveContext`], together with the components that it is passed to.
+/// Passes a shard's events to the components of the live side, each with the [`LiveContext`].
 pub struct Dispatcher<'a> {
     pub ctx: LiveContext<'a>,
     /// The parts of the core that keep private state, such as ack floors and pending application requests.
     pub features: &'a mut Features,
     /// The queue of sessions whose retention has expired.
     pub expiry: &'a mut Expiry,
-    /// The shard's state in the process-wide rounds that end sessions to free memory.
+    /// The shard's state for eviction. When the process exceeds its memory budget, all shards take part in an
+    /// *eviction round*, which ends sessions to free memory.
     pub eviction: &'a mut Eviction,
     /// The changes that the apply side has reported, and that the live side has not handled yet.
     pub changes: &'a mut Vec<Change>,
 }
 
 impl Dispatcher<'_> {
-    /// Does this shard's work for an eviction round, if any, and proposes the queued `Released` records of
-    /// sessions that have moved to another gateway. Called after every input.
+    /// Does this shard's work for an eviction round, if any, and *proposes* (asks the driver to append) the
+    /// queued `Released` records of sessions that have moved to another gateway. Called after every input.
     pub fn after_input(&mut self) {
         self.eviction.serve_round(&mut self.ctx);
         if self.ctx.state.is_shared() {
@@ -34,8 +35,9 @@ impl Dispatcher<'_> {
         }
     }
 
-    /// Runs the reactions to a record that need to see the sessions as they were before it: detaches a socket
-    /// that the record supersedes, and updates this boot's liveness and leadership.
+    /// Runs the reactions to a record that need to see the sessions as they were before it: detaches the
+    /// socket of a session that has resumed elsewhere, and notes whether this boot has now started, become
+    /// the leader or been declared gone.
     pub fn before_apply(&mut self, validated: &ValidatedRecord) {
         let ctx = &mut self.ctx;
         resume::detach_if_superseded(ctx, validated);
@@ -60,10 +62,10 @@ impl Dispatcher<'_> {
     /// starts an eviction round if the process is over its memory budget, and updates the memory charge for
     /// message ids.
     ///
-    /// `was_live` is true if the shard already accepted sockets before those records. A shard that has only
-    /// now begun to accept sockets first joins the eviction rounds, raises the memory budget by the size of
-    /// the restored messages (R14), and proposes the `Ended` records that an earlier boot did not get into
-    /// the log.
+    /// `was_live` is true if the shard already accepted sockets before those records. If it has only now
+    /// begun to, it first completes its startup. It joins the eviction rounds, and raises the memory budget
+    /// by the size of the restored messages (R14). It also proposes the `Ended` records that an earlier boot
+    /// did not get into the log.
     pub fn after_batch(&mut self, was_live: bool) {
         let Self { ctx, features, expiry, eviction, .. } = self;
         if ctx.role.is_live() && !was_live {
@@ -135,8 +137,9 @@ impl Dispatcher<'_> {
         }
     }
 
-    /// Fails a *proposal*, a single record appended with `propose` or `propose_with`, if it is definitely
-    /// not in the log and may be given up. Returns false if the append must be retried.
+    /// Handles the failed append of a *proposal*: a single record appended with `propose` or `propose_with`.
+    /// `counter` is the counter in the record's key. If the record is definitely not in the log and may be
+    /// given up, fails the request that waits for it. Returns false if the append must be retried instead.
     fn on_proposal_failed(&mut self, counter: u64, certainty: FailureCertainty) -> bool {
         let Self { ctx, features, .. } = self;
         let Some(proposal) = ctx.proposals.get_mut(&counter) else { return true };

@@ -28,7 +28,8 @@ pub enum Input {
         /// The messages that [`Attachment::receive`](super::Attachment::receive) returned.
         requests: Vec<Request>,
     },
-    /// A client has answered a ping of the retry guard. Pass it after the requests that preceded the pong.
+    /// A client has answered a ping of the retry guard, which proves that earlier acks have reached it. Pass
+    /// it after the requests that preceded the pong.
     Pong(SessionHandle, Ping),
     /// A socket ended.
     SocketClosed {
@@ -75,8 +76,8 @@ pub enum Input {
         /// Says whether the records may have reached the log anyway.
         certainty: FailureCertainty,
     },
-    /// Propose that a boot is gone: the boot of another gateway that seems to have failed, or this boot when
-    /// it stops. Ignored if the boot is already gone or the proposal is in flight.
+    /// Append a record that declares a boot gone: the boot of another gateway that seems to have failed, or
+    /// this boot when it stops. Ignored if the boot is already gone or such a record is in flight.
     DeclareGone(BootId),
     /// Sets whether the gateway is isolated from its cluster. No session expires during isolation, because
     /// clients may be unable to resume. Afterwards every retention period restarts.
@@ -109,9 +110,10 @@ pub enum AppendId {
         /// The batch's number within the session.
         number: u64,
     },
-    /// A single record that the shard proposed, identified by the counter in the record's key.
+    /// A single record outside a session's batch. It is identified by the counter in its key, with which the
+    /// shard numbers its records.
     Proposal(u64),
-    /// An `Acked` record, identified by the counter in the record's key.
+    /// An `Acked` record, which lists ack floors. It is identified by the counter in the record's key.
     AckFloors(u64),
 }
 
@@ -138,7 +140,7 @@ pub struct OpenRequest {
 pub struct NewSession {
     /// The session's identity, including its connection id, user and subprotocol.
     pub identity: SessionIdentity,
-    /// The roles, as written in the access token.
+    /// The roles, as written in the access token. They determine the session's permissions.
     pub roles: Vec<String>,
     /// The groups to join initially.
     pub groups: Vec<GroupName>,
@@ -146,7 +148,8 @@ pub struct NewSession {
     pub reconnection_token: Option<ReconnectionToken>,
     /// The connection state returned by the application's `connect` handler.
     pub state: Option<HandlerState>,
-    /// The producer epoch that the roles present. See [`ProducerEpoch::from_roles`].
+    /// The producer epoch under which the session publishes, if one of its roles names one. See
+    /// [`ProducerEpoch::from_roles`].
     pub producer: Option<ProducerEpoch>,
 }
 
@@ -159,7 +162,8 @@ pub struct ResumeRequest {
     pub connection_id: ConnectionId,
     /// The socket's subprotocol. It must match the session's.
     pub subprotocol: Subprotocol,
-    /// True if the socket has already waited out the delay from `OpenError::TooEarly`.
+    /// True if an earlier attempt got `OpenError::TooEarly`, and the socket has since waited for the delay
+    /// that the error asked for.
     pub has_waited: bool,
 }
 
@@ -183,7 +187,8 @@ pub struct Command {
     pub id: CommandId,
     /// The key for detecting duplicates. Without one, the command is always treated as new.
     pub idempotency_key: Option<IdempotencyKey>,
-    /// The producer epoch that the request presents. It applies to sends and transactions only.
+    /// The producer epoch under which the request publishes. The request fails unless that epoch is current.
+    /// It applies to sends and transactions only.
     pub producer: Option<ProducerEpoch>,
     /// The operation to perform.
     pub action: Action,
@@ -207,7 +212,7 @@ pub enum Action {
         /// The offset of the `Configured` record to replace, if any.
         previous: Option<Offset>,
     },
-    /// Add sessions to groups. If the audience is a single session, it must exist.
+    /// Add sessions to groups. If `selection` names a single session, that session must exist.
     Add {
         /// The sessions.
         selection: Selection,
@@ -234,7 +239,7 @@ pub enum Action {
         connection_id: ConnectionId,
         /// The permission to change.
         permission: Permission,
-        /// The group that the rule applies to, matched literally.
+        /// The group that the permission applies to. It is a name, never a pattern.
         group: GroupName,
         /// True to grant, false to revoke.
         allow: bool,
@@ -265,7 +270,7 @@ pub enum CallKind {
     Invocation,
 }
 
-/// A handler's successful response to a user event.
+/// A handler's successful response to a client's event or invocation.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct HandlerResponse {
     /// The message to deliver to the session, if any.
@@ -286,8 +291,8 @@ pub enum EventError {
     /// The handler refused the event or timed out, or its response to an `event` was invalid.
     #[error("the event handler failed")]
     Failed,
-    /// The handler executed an invocation, but its response is invalid, or too large for the limit or the
-    /// free memory.
+    /// The handler executed an invocation, but its response is invalid, exceeds the size limit for responses,
+    /// or does not fit in the free memory.
     #[error("the event handler's response can't be used")]
     UnusableResponse,
 }

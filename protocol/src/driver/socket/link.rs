@@ -34,6 +34,7 @@ pub struct Link(Arc<State>);
 #[derive(Debug, Clone)]
 pub struct WeakLink(Weak<State>);
 
+/// The data behind a `Link`.
 #[derive(Debug, Default)]
 struct State {
     /// Set by the reader when bytes arrive. Cleared by the writer at each ping.
@@ -72,7 +73,7 @@ impl Link {
         Self(Arc::new(state))
     }
 
-    // Methods for the memory budget, which aborts partly received messages.
+    // Methods for the memory budget. When memory is short, it makes readers drop partly received messages.
 
     /// Returns a weak reference to this link.
     pub fn downgrade(&self) -> WeakLink {
@@ -161,7 +162,7 @@ impl Link {
         self.0.mailbox.lock().peer_close
     }
 
-    /// Returns true if [`Link::poll_reader`] has pongs to collect or would be ready.
+    /// Returns true if pongs are queued or the reader has finished. Takes no lock.
     pub fn has_mail(&self) -> bool {
         self.0.has_mail.load(Ordering::Acquire)
     }

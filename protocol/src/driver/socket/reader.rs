@@ -22,7 +22,8 @@ pub struct SocketReader {
 pub struct ReadBatch {
     /// The requests to pass to the shard, in order.
     pub requests: Vec<Request>,
-    /// The last ping of the retry guard that the client has answered. Pass it to the shard after `requests`.
+    /// The last ping of the retry guard that the client has answered. The guard sends pings to learn which
+    /// acks have reached the client. Pass it to the shard after `requests`.
     pub pong: Option<Ping>,
     /// Set if this was the last read.
     pub end: Option<ReadEnd>,
@@ -57,8 +58,8 @@ pub enum NotifyOrder {
 
 impl SocketReader {
     /// Decodes one complete client message and adds it to `batch`. Pings and sequence acks are instead
-    /// handled immediately, without the shard, except that a sequence ack of an id that the log never
-    /// assigned goes to the shard as a sign of lost history (R12).
+    /// handled immediately, without the shard. The exception is a sequence ack of an id that the log never
+    /// assigned. It is a sign of lost history (R12), so it goes to the shard.
     ///
     /// # Errors
     /// Fails if the message cannot be decoded. `batch.end` is then set to a protocol violation.
@@ -87,7 +88,8 @@ impl SocketReader {
     }
 }
 
-/// Wraps requests in a shard input. They count against the socket's limits until they are resolved.
+/// Wraps requests in a shard input. Until they are resolved, they count against the socket's limits on
+/// pending requests (R9).
 pub fn submit(attachment: &Attachment, requests: Vec<Request>) -> Input {
     let bytes = requests.iter().map(|request| request.bytes).sum();
     attachment.outbox.lock().add_requests(requests.len(), bytes);

@@ -10,8 +10,8 @@
 //! * `Close`: sends the close frame, and waits for the client to close its side.
 //! * `Abort`: drops the connection, after echoing the client's close frame if it sent one.
 //!
-//! The writer shares a `Link` with the socket's reader. A wait also ends when the reader queues a pong or
-//! ends, and when a ping is due.
+//! The writer shares a `Link` with the socket's reader. The writer also stops waiting when the reader queues
+//! a pong, when the reader finishes, and when a ping is due.
 
 use std::io::{self, IoSlice};
 use std::ops::Range;
@@ -105,8 +105,9 @@ pub struct SocketWriter {
     needs_registration: bool,
     /// The waker registered with the link and the ping timer. Normally it never changes.
     registered_waker: Option<Waker>,
-    /// The time until which the outbox withholds messages, so that a resumed client's first sequence ack can
-    /// reveal lost history before new messages are sent (R12).
+    /// The time until which the outbox withholds messages after a resume, if it does. The wait lets the
+    /// client's first sequence ack arrive before new messages are sent. That ack may reveal lost history
+    /// (R12).
     timeout: Option<Time>,
 }
 
@@ -175,8 +176,9 @@ impl SocketWriter {
     }
 
     /// Handles the end of a ping interval: schedules a ping, and returns `CloseMode::Abort` if the client has
-    /// been silent for too long. Silence does not count while backpressure pauses reading, unless writes are
-    /// blocked too.
+    /// been silent for too long. While backpressure pauses reading, the client can't be heard, so its silence
+    /// is not counted. It is counted anyway if writes are blocked too, because the client is then not reading
+    /// either.
     pub fn tick(&mut self) -> Option<CloseMode> {
         let is_silence_expected = self.link.is_reading_paused() && !self.is_blocked;
         let is_alive = self.link.take_activity() || is_silence_expected;
@@ -427,9 +429,12 @@ impl CloseHandshake {
     }
 }
 
-/// Splits the output left over after `written` bytes into the byte range that completes a partially written
-/// item, and the items not yet started. The first `control_bytes` of the output are pings and pongs. If some
-/// of them are unwritten, they form the range, because the outbox cannot produce them again.
+/// Finds what is left to send after the first `written` bytes of a buffer were written. The buffer holds
+/// `control_bytes` of pings and pongs, followed by the frames of the items in `sent`.
+///
+/// Returns the byte range that completes a partially written item, and the items not yet started. If the
+/// write ended within the pings and pongs, the range is the rest of those, because the outbox cannot produce
+/// them again.
 fn split_unwritten(written: usize, control_bytes: usize, sent: &[SentItem]) -> (Range<usize>, &[SentItem]) {
     if written < control_bytes {
         return (written..control_bytes, sent);

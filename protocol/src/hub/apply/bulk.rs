@@ -37,7 +37,7 @@ pub struct BulkProgress {
     close: Option<(String, bool)>,
     /// The index in `ApplyContext::recipients` of the next session to change.
     next_recipient: usize,
-    /// The current session, and the groups that it has yet to join or leave.
+    /// The session that is being changed, and the groups that it has yet to join or leave.
     current: Option<(SessionKey, std::vec::IntoIter<GroupName>)>,
 }
 

@@ -23,8 +23,10 @@ use state::HubState;
 use verdict::{IgnoreReason, ValidatedRecord, Verdict};
 
 /// Decides whether the next record of the log takes effect, and applies it to the hub-wide state.
-/// `recipients` holds the sessions that the record addresses. The result leaves out any session that was
-/// restored from a checkpoint that already includes the record.
+/// `recipients` holds the sessions that the record addresses.
+///
+/// A session restored from a checkpoint may already include the record's effect. The result leaves out such
+/// sessions, so that the record is not applied to them twice.
 pub fn validate(
     state: &mut HubState,
     table: &mut SessionTable,
@@ -48,10 +50,11 @@ pub fn validate(
 /// The verdict matters only in the shard that has the session.
 ///
 /// `session` is `None` if the record has no session in this shard, or if the session's restored checkpoint
-/// already includes the record. In the second case, the session's ack window (its executed ack ids) contains
-/// the record's own ack id, so the record would look like a duplicate and be withheld from its other
-/// recipients. Skipping the duplicate check is safe: a repeated request is refused before the append while
-/// the original is pending or in the ack window (R7).
+/// already includes the record.
+///
+/// In the second case, the duplicate check must be skipped. The session already lists the record's own ack id
+/// as executed, so the record would look like a duplicate, and its other recipients would not get it.
+/// Skipping the check is safe, because a real duplicate is caught before the append (R7).
 fn validate_for_session(record: &Record, session: Option<&Session>) -> Verdict {
     if session.zip(record.key.ack).is_some_and(|(session, ack)| session.ack_window.contains(ack.ack_id)) {
         return Verdict::Ignored(IgnoreReason::DuplicateAckId);
@@ -64,7 +67,8 @@ fn validate_for_session(record: &Record, session: Option<&Session>) -> Verdict {
     Verdict::TakesEffect
 }
 
-/// Applies a record that takes effect and is not a bulk record.
+/// Applies a record that takes effect. Not for *bulk records*, which may change very many sessions and are
+/// applied in batches.
 pub fn apply_record(ctx: &mut ApplyContext, features: &mut Features) {
     apply_ack_floor(ctx);
     features.apply(ctx);
@@ -80,8 +84,8 @@ pub fn apply_ack_floor(ctx: &mut ApplyContext) {
 }
 
 /// Remembers the ack id of a record whose body has been applied, and passes its request to the retry guard.
-/// Also updates the memory charge of the record's session and, if there is an ack id, the time of its last
-/// activity.
+/// Also charges the current size of the record's session to the memory budget. A record with an ack id counts
+/// as activity of that session.
 pub fn finish_record(ctx: &mut ApplyContext) {
     retry_guard::apply_request(ctx);
     let record = ctx.record;

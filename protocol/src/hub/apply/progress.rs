@@ -1,4 +1,5 @@
-//! Tracks a bulk record between the batches in which it is applied (R15).
+//! Tracks a partly applied bulk record. A *bulk record* may change very many sessions, so it is applied in
+//! batches, and other work is served in between (R15).
 
 use super::bulk::BulkProgress;
 use super::messages::MessageSource;
@@ -35,7 +36,8 @@ impl Progress {
         }
     }
 
-    /// Continues applying the record until `steps` runs out. Returns true when it is complete.
+    /// Continues applying the record until `steps`, the work left in this batch, runs out. Returns true when
+    /// it is complete.
     pub fn advance(&mut self, ctx: &mut ApplyContext, steps: &mut usize) -> bool {
         match self {
             Self::Selection(progress) => progress.advance(ctx, steps),

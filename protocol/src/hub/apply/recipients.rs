@@ -15,9 +15,10 @@ use crate::hub::{SessionKey, SessionTable};
 use crate::log::{Audience, Selection};
 use crate::session::Session;
 
-/// The number of sessions whose group memberships are looked up together. A multiple of [`SUBJECTS_MAX`].
-/// Each group is scanned once per window. The limit bounds the membership bitmasks, which take 128 bytes per
-/// session for a filter that names a thousand groups.
+/// The size of a *window*: a run of sessions whose group memberships are looked up together. Each group that
+/// the filter names is scanned once per window. The size is a multiple of [`SUBJECTS_MAX`], the number of
+/// sessions for which a filter is evaluated at once. Limiting the size bounds the membership bitmasks, which
+/// take 128 bytes per session for a filter that names a thousand groups.
 const WINDOW_SESSIONS: usize = 16 * 1024;
 
 /// An incremental search for the sessions that a selection matches.
@@ -154,7 +155,8 @@ pub fn selected_where(
 }
 
 /// Returns the sessions in the selection's audience, without duplicates and in a deterministic order. For
-/// `Audience::All`, leaves out sessions that can't match the filter if the session table's indexes can tell.
+/// `Audience::All` with a filter that requires certain ids, users or groups, it may return only the sessions
+/// that have them.
 pub fn candidates(sessions: &SessionTable, selection: &Selection) -> Vec<SessionKey> {
     let filter = selection.filter.as_ref().filter(|_| selection.audience == Audience::All);
     let lookups = filter.and_then(Filter::index_lookups);

@@ -49,9 +49,9 @@ impl Scheduler {
         self.pending.is_empty() && self.bulk.is_none()
     }
 
-    /// Dequeues the next record, with the sessions that it selects. The list is empty for a record that has
-    /// no selection or was already validated. Returns `None` if no record is waiting, or if the search for
-    /// those sessions has used up `steps`.
+    /// Dequeues the next record, with the sessions that it selects. The list is empty if the record does not
+    /// address sessions by a `Selection`, or if the fold has already passed its offset. Returns `None` if no
+    /// record is waiting, or if the search for those sessions has used up `steps`.
     pub fn next_record(
         &mut self,
         state: &HubState,

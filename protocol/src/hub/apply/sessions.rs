@@ -13,8 +13,8 @@ pub fn apply_opened(ctx: &mut ApplyContext, opened: &Opened) {
     ctx.report(Change::Added(key));
 }
 
-/// Delivers a publish to the members of each of its groups, except to the publisher if `no_echo` is set. Also
-/// updates the time of the publisher's last activity.
+/// Delivers a publish to the members of each of its groups, except to the publisher if the publish has
+/// `no_echo` set. Also updates the time of the publisher's last activity.
 pub fn apply_published(ctx: &mut ApplyContext, published: &Published) {
     let excluded = ctx.session.filter(|_| published.no_echo);
     for (group, part) in published.groups.iter().zip(0..) {
@@ -43,9 +43,9 @@ pub fn apply_booted(ctx: &mut ApplyContext, notify: bool, ends_all: bool) {
 }
 
 /// Applies a change in the boots that share a log. If a boot is gone, the reliable sessions that it held
-/// become *orphans*, which have no holder, and its unreliable ones end. Sessions that it owned but no longer
-/// held pass to their holder, if they have one. With `notify`, the application is notified of the sessions
-/// that end.
+/// become *orphans*, which have no holder, and its unreliable ones end. If it still owned a session that had
+/// moved away, that session's holder becomes the owner. With `notify`, the application is notified of the
+/// sessions that end.
 pub fn apply_boots_changed(ctx: &mut ApplyContext, notify: bool) {
     if let Some(gone_boot) = ctx.gone_boot {
         for key in ctx.sessions.keys() {
@@ -75,7 +75,8 @@ pub fn apply_attached(ctx: &mut ApplyContext) {
 }
 
 /// Applies a `Released` record, with which the boot that appended it passes the ownership of sessions to
-/// their holders. `Ownership::release` decides the effect of each release, which may be none.
+/// their holders. A release is ignored if that boot does not own the session, or has attached to it again
+/// since the move.
 pub fn apply_released(ctx: &mut ApplyContext, releases: &[Release]) {
     let (boot, offset) = (ctx.record.key.append.boot, ctx.offset);
     for Release { connection_id, attach_offset } in releases {

@@ -29,14 +29,14 @@ pub struct HubState {
     rules: HubRules,
     message_ids: MessageIds,
     producers: Producers,
-    /// The hub-wide counts of the delivery audit. They start at feature level 3.
+    /// The hub-wide counts of the delivery audit. Counting starts when the hub reaches feature level 3.
     counts: PublishCounts,
 }
 
 impl HubState {
-    /// Restores the state from the hub part of a checkpoint taken at `applied`. `pages` holds the remembered
-    /// application requests and message ids, which a checkpoint stores separately. Returns `None` if a page
-    /// is missing or too short.
+    /// Restores the state from the hub part of a checkpoint taken at `applied`. `pages` holds the application
+    /// requests and message ids that are remembered for deduplication. A checkpoint stores those separately,
+    /// in runs called *pages*. Returns `None` if a page is missing or too short.
     pub fn restore(applied: Offset, stored: &HubCheckpoint, pages: &StoredPages) -> Option<Self> {
         let id_page = |number| pages.get(&RequestPage { kind: RequestKind::MessageId, number }).cloned();
         Some(Self {
@@ -52,8 +52,8 @@ impl HubState {
         })
     }
 
-    /// Returns the state as the hub part of a checkpoint. The chunk offsets and chunk hashes are left empty,
-    /// and the pages of remembered requests are not included.
+    /// Returns the state as the hub part of a checkpoint. The fields that describe the chunks are left for
+    /// the checkpointer to fill in. The pages of remembered requests are not included.
     pub fn to_checkpoint(&self) -> HubCheckpoint {
         let (proposers, mut requests) = self.dedup.to_checkpoint();
         requests.message_ids = self.message_ids.pages().numbers();
@@ -91,7 +91,7 @@ impl HubState {
         self.time
     }
 
-    /// Returns the deduplication window for application requests.
+    /// Returns the application requests that are remembered for deduplication.
     pub fn requests(&self) -> &RequestWindow {
         self.dedup.requests()
     }
@@ -117,7 +117,8 @@ impl HubState {
         self.counts
     }
 
-    /// Returns true if the feature level allows a record of this version. A `Level` record is always allowed.
+    /// Returns true if the feature level allows a record of this version. A `Level` record, which raises the
+    /// level, is always allowed.
     pub fn may_write(&self, version: u8, body: &Body) -> bool {
         version <= self.rules.level() || matches!(body, Body::Level(_))
     }
@@ -223,13 +224,15 @@ impl HubState {
             }
             _ => {}
         }
-        // Below feature level 3, store 0: the hub may have gateways of an older release, which don't remember
-        // a request's offset, and all gateways must compute the same state.
+        // All gateways must compute the same state. Below feature level 3, some may run an older release that
+        // doesn't remember a request's offset, so store 0 as the offset.
         let stored_offset = if self.rules.has_exactly_once_features() { offset } else { Offset(0) };
         self.dedup.remember_request(record, stored_offset, self.time);
         Ok(())
     }
 
+    /// Adds published messages and suppressed duplicates to the delivery audit's counts. Does nothing below
+    /// feature level 3.
     fn count(&mut self, published: u64, suppressed: u64) {
         if self.rules.has_exactly_once_features() {
             self.counts.published = self.counts.published.saturating_add(published);

@@ -16,7 +16,7 @@ pub struct ValidatedRecord {
     /// The session that the record names, if it was in this shard before the record. `None` also if the
     /// session was restored from a checkpoint that already includes the record.
     pub session: Option<SessionKey>,
-    /// The sessions that the record's selection matched, before the record changed any of them.
+    /// The sessions that the record addresses through its `Selection`, found before it changed any of them.
     pub recipients: Vec<SessionKey>,
     /// The boot that becomes gone if the record takes effect. Set only in a shared log.
     pub gone_boot: Option<BootId>,
@@ -27,8 +27,9 @@ impl ValidatedRecord {
         self.verdict == Verdict::TakesEffect
     }
 
-    /// Returns true if `proposer` proposed the record and may act on the verdict. A boot that the log has
-    /// declared gone may not: the session's next owner answers the pending requests instead.
+    /// Returns true if the shard that has `proposer`, its generator of record keys, appended the record and
+    /// may act on the verdict. It may not if the log has declared its boot gone: the session's next owner
+    /// answers the pending requests instead.
     pub fn resolves_append_of(&self, proposer: &Proposer) -> bool {
         proposer.is_own_key(&self.record.key.append)
             && self.verdict != Verdict::Ignored(IgnoreReason::GoneBoot)
@@ -79,6 +80,7 @@ pub enum Condition {
 }
 
 impl Condition {
+    /// Returns true if `session` meets the condition.
     pub fn holds_for(self, session: &Session) -> bool {
         match self {
             Self::ResumableWith(subprotocol) => {

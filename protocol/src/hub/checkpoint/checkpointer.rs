@@ -12,8 +12,9 @@
 //! V(n)    the offset at which this round visits and saves chunk n
 //! ```
 //! 1. Each shard snapshots the *hub part*, the state that belongs to no session. The snapshot with the lowest
-//!    offset, H(k), is used. This state is the same function of the log in every shard. Its request ids, kept
-//!    for deduplication, are in pages that the snapshot shares rather than copies.
+//!    offset, H(k), is used. This state is the same function of the log in every shard. It includes the
+//!    application requests that are remembered for deduplication. They are kept in runs called *request
+//!    pages*, which the snapshot shares rather than copies.
 //! 2. Each shard visits its chunks. It records the offset V of the visit, and writes the chunk unless the
 //!    store already has the same bytes. It also copies into the checkpoint any message up to H(k-1) that its
 //!    sessions still need and that has no copy yet.
@@ -28,14 +29,14 @@
 //! part of the last completed round, at offset H. Each chunk is either from that round or from a later visit.
 //!
 //! * *The fold.* Replay starts after H with the hub-wide state at H, so a duplicate append is recognized
-//!   wherever its original is. A chunk is changed only by records after the offset it covers, which is at
-//!   least H. That offset is the chunk's own V if it was written since. Otherwise it is the V in the hub
-//!   part, because the chunk had the same bytes at that visit. Sessions in different chunks never depend on
-//!   each other's state: a message goes to every member of its group, and a publish is validated before it is
-//!   appended. Each chunk therefore passes through the same states as before the crash.
+//!   wherever its original is. A restored chunk skips the records up to its V, which is at least H. A chunk
+//!   that was written after the hub part carries its own V. For any other chunk, the V in the hub part
+//!   applies, because the chunk had the same bytes at that visit. Sessions in different chunks never depend
+//!   on each other's state: a message goes to every member of its group, and a publish is validated before it
+//!   is appended. Each chunk therefore passes through the same states as before the crash.
 //! * *Messages.* Every message that a stored chunk refers to is in the log or has a copy. The last round
 //!   copied the needed messages up to the previous round's H, and the log is trimmed only that far. A copy is
-//!   deleted only when all stored chunks have been written or compared since the last session dropped the
+//!   deleted only after a round has visited and stored all chunks, and found no session that needs the
 //!   message.
 //! * *Requests.* A page only grows. The stored hub part says which of a page's requests existed at H, and
 //!   later ones are ignored. A page is deleted only when no stored part uses it.
@@ -49,10 +50,11 @@
 //!
 //! Only the leader runs rounds. It writes its own set of checkpoints under its *term*, the offset at which it
 //! became leader. A starting gateway reads the completed set with the highest term. A new leader acts as if a
-//! round had ended at its term with nothing stored, so its set needs no record before its term. A former
-//! leader that does not yet know it was replaced has not applied the log up to the new term. It can neither
-//! trim records that the new set needs nor write into that set, so trimming needs no coordination through the
-//! log.
+//! round had ended at its term with nothing stored, so its set needs no record before its term.
+//!
+//! A former leader may not know yet that it was replaced. In that case it has not applied the log up to the
+//! new term, so it can't trim records that the new set needs. It also writes only into its own set. Trimming
+//! therefore needs no coordination through the log.
 //!
 //! Rounds are [`CheckpointConfig::shared_pause_ms`] apart, so other gateways have at least that long to read
 //! a record before it is trimmed. While storage is full, the pause is a third as long. A failed round is
@@ -80,7 +82,7 @@ use crate::hub::{CheckpointConfig, Shard, StoragePressure};
 use crate::log::{CheckpointChange, CheckpointKey, MessageRef, Offset, RequestPage, Time, encode_requests};
 use crate::session::SharedMessage;
 
-/// The result of a checkpoint step.
+/// The result of a *step*: the checkpoint work that a shard does between two turns.
 #[derive(Debug, PartialEq, Eq)]
 pub enum CheckpointStep {
     /// There is nothing to do until something changes.
@@ -127,7 +129,7 @@ struct Progress {
     is_done: bool,
 }
 
-/// The contents of a write in flight, kept to update the inventory when its result arrives.
+/// The contents of a write in flight, kept to update the `Inventory` of stored parts when the result arrives.
 #[derive(Debug)]
 enum PendingWrite {
     /// Chunks, each with its index in `ShardState::chunks`, and message copies.
@@ -202,7 +204,8 @@ impl Checkpointer {
         if rounds.number() != shard_state.progress.round {
             rounds.snapshot_hub_state(&shard.state);
             shard_state.progress = Progress { round: rounds.number(), ..Progress::default() };
-            // A failed round trimmed nothing, so its retry overwrites its entry in `round_start_bytes`.
+            // A failed round trimmed nothing, so it must not count as the previous round. Its retry replaces
+            // its entry in `round_start_bytes`.
             let is_retry = shard_state.completed_rounds == rounds.completed();
             shard_state.completed_rounds = rounds.completed();
             let [last, previous] = shard_state.round_start_bytes;
@@ -250,7 +253,8 @@ impl Checkpointer {
         None
     }
 
-    /// Sets the storage pressure. Returns true if it changed, in which case every shard should take a step.
+    /// Sets how short of space the store is. Returns true if it changed, in which case every shard should
+    /// take a step.
     pub fn set_pressure(&self, pressure: StoragePressure) -> bool {
         self.rounds.lock().set_pressure(pressure)
     }
@@ -322,6 +326,7 @@ impl Checkpointer {
 }
 
 impl WriteBuffer {
+    /// Buffers a part of the checkpoint that includes the log up to `covered_offset`.
     fn save(&mut self, key: CheckpointKey, covered_offset: Offset, bytes: Bytes) {
         self.bytes += bytes.len();
         self.changes.push(CheckpointChange::Save { key, covered_offset, bytes });

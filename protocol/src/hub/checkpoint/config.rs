@@ -1,7 +1,7 @@
 //! The settings that determine when checkpoints are written.
 
-/// Thresholds that start a *round*, the writing of one checkpoint, and limits on the work in each of its
-/// steps.
+/// Thresholds that start a *round*, the writing of one checkpoint, and limits on its work. A shard does that
+/// work in short *steps*, between its turns.
 #[derive(Debug, Clone, Copy)]
 pub struct CheckpointConfig {
     /// The log growth since the last round started, in bytes, that triggers a new round.
@@ -24,11 +24,12 @@ pub struct CheckpointConfig {
     /// in milliseconds. It shrinks to a third while storage is full. A gateway that lags further behind may
     /// find the log trimmed, and must restart.
     pub shared_pause_ms: u64,
-    /// The approximate size of one write of chunks, message copies or request pages, in bytes.
+    /// The approximate size of one write of checkpoint parts to the store, in bytes.
     pub write_bytes: usize,
-    /// The maximum number of chunks visited in one step.
+    /// The maximum number of chunks encoded in one step.
     pub step_chunks: usize,
-    /// The approximate limit on the chunks and message copies encoded in one step, in bytes.
+    /// The approximate limit on the bytes encoded in one step. It covers chunks, and the messages that are
+    /// copied into the checkpoint because sessions still need them.
     pub step_bytes: usize,
 }
 

@@ -13,13 +13,14 @@ use crate::log::{CHUNKS, ChunkCheckpoint, MessageRef, RequestPage};
 pub struct Inventory {
     /// The chunks, in chunk order.
     pub chunks: Vec<StoredChunk>,
-    /// The message copies. The value is true if the copy is known to be stored. It is false until the copy
-    /// has been written, and after a failed write or delete.
+    /// The copies of messages. The value is true if the copy is known to be stored. It is false until the
+    /// copy has been written, and after a failed write or delete.
     pub messages: BTreeMap<MessageRef, bool>,
     /// The number of requests in each stored page, or `None` if unknown.
     pub pages: BTreeMap<RequestPage, Option<usize>>,
-    /// For each `RequestKind` in the order of `RequestKind::ALL`, the number of the first page that the
-    /// stored hub part needs.
+    /// The number of the first page that the stored hub part needs. Earlier pages may be deleted. Plain
+    /// requests, repeatable requests and message ids each have their own pages, and one entry here, in that
+    /// order.
     pub first_needed_pages: [u64; 3],
 }
 

@@ -18,8 +18,8 @@ use crate::session::{Session, SharedMessage};
 impl Shard {
     /// Returns the state on which all gateways sharing a log must agree at a given offset, limited to the
     /// sessions of shard `shard_id`. Unacknowledged messages, unconfirmed requests and the audit's counts are
-    /// left out, because the holder learns of acks and pongs before the other gateways do.
-    /// Returns `None` while parts of the shard are at different offsets.
+    /// left out, because the holder learns of acks and pongs before the other gateways do. Returns `None`
+    /// while some sessions include records that others don't (see `is_at_single_offset`).
     pub fn comparable_state(&self, shard_id: ShardId) -> Option<(HubCheckpoint, Vec<ChunkCheckpoint>)> {
         let chunks: BTreeSet<u16> =
             self.sessions.by_chunk().keys().copied().chain(self.features.chunks()).collect();
@@ -54,8 +54,8 @@ impl Shard {
     }
 
     /// Returns the messages up to offset `up_to` that a chunk's checkpoint refers to: those that its reliable
-    /// sessions have not acknowledged, and their stored responses to invocations. A shared message appears
-    /// once per session.
+    /// sessions have not acknowledged, and their stored responses to invocations. A message that several
+    /// sessions need appears once for each.
     fn needed_messages(&self, chunk: u16, up_to: Option<Offset>) -> Vec<Arc<SharedMessage>> {
         let mut needed = Vec::new();
         for session in self.sessions_of(chunk).filter(|session| session.identity.subprotocol.is_reliable()) {
@@ -83,8 +83,9 @@ impl Shard {
         self.role.leader_since().unwrap_or(Offset(0))
     }
 
-    /// Returns true if all sessions reflect the same offset: the fold has passed the offsets of the restored
-    /// chunks, and no record that affects many sessions is partly applied.
+    /// Returns true if all sessions reflect the same offset. They don't after a restore, until the fold has
+    /// passed the offset at which each chunk was saved. They also don't while a record that affects many
+    /// sessions is partly applied.
     fn is_at_single_offset(&self) -> bool {
         !self.sessions.is_catching_up() && self.scheduler.bulk.is_none()
     }

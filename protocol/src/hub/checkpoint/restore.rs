@@ -47,6 +47,7 @@ pub struct CheckpointLoader {
 #[derive(Debug)]
 pub struct MessageResolver {
     shards: Vec<(Shard, NeededMessages)>,
+    /// The parts of the checkpoint that the first stage has loaded.
     parts: CheckpointLoader,
 }
 
@@ -140,8 +141,9 @@ impl CheckpointLoader {
         Coverage::new(visits.chain(self.chunks.iter().map(|(chunk, (offset, _))| (*chunk, *offset))))
     }
 
-    /// Checks that each chunk is the version that the hub part refers to, or a later one. Only a shared log's
-    /// hub part has the chunk hashes for this; otherwise nothing is checked.
+    /// Checks that each chunk is the version that the hub part refers to, or a later one. The hub part
+    /// identifies each version by a hash. Only a shared log's hub part has these hashes, so nothing is
+    /// checked for other logs.
     ///
     /// A shared log's checkpoint is read while the leader keeps writing it, and from replicas that may lag.
     /// Without this check, a missing chunk would look empty.
@@ -286,8 +288,8 @@ impl NeededMessages {
 struct BucketIndex {
     /// The offset at which the first bucket starts.
     first: Offset,
-    /// The base-2 logarithm of the bucket width. It is below 64, and so a valid shift, because a range of
-    /// more than one offset has at least two references, and so two buckets.
+    /// The base-2 logarithm of the bucket width. It is always below 64, and so a valid shift: a range of
+    /// several offsets has at least two references, so a bucket spans at most about half of all offsets.
     bucket_bits: u32,
     /// The start index of each bucket, followed by the end of the last bucket.
     bucket_starts: Vec<usize>,

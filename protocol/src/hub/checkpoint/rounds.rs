@@ -26,8 +26,9 @@ const DELETE_PAGES_MAX: usize = 4096;
 const REQUEST_BYTES: usize = 36;
 /// The longest delay between rounds under storage pressure, in milliseconds.
 const PRESSURE_DELAY_MS: u64 = 1000;
-/// Divides `shared_pause_ms` while storage is full. No publishes are stored then, so the other gateways need
-/// less time to read the log.
+/// In a shared log, rounds are `shared_pause_ms` apart, so that the other gateways can read records before
+/// they are trimmed. While storage is full, that pause is divided by this number. No publishes are stored
+/// then, so the other gateways need less time to read the log.
 const FULL_PAUSE_DIVISOR: u64 = 3;
 
 /// Schedules a hub's checkpoint rounds and tracks their progress.
@@ -57,7 +58,8 @@ pub(super) struct Rounds {
     /// The number of rounds completed.
     completed: u64,
     pressure: StoragePressure,
-    /// True if the log may still contain records that an earlier boot checkpointed.
+    /// True from a restore until the first round completes. The log may then still contain records that the
+    /// restored checkpoint includes, and that a round would allow to be trimmed.
     has_old_log: bool,
     /// True once this boot leads a shared log.
     is_leader: bool,
@@ -70,7 +72,8 @@ struct Round {
     hub: Option<HubSnapshot>,
     /// For each visited chunk, the shard's applied offset at the visit and the hash of the chunk's bytes.
     visits: Vec<Option<(Offset, u64)>>,
-    /// The messages, up to the previous round's offset, that sessions still need.
+    /// The messages that sessions still need from the part of the log that this round allows to be trimmed.
+    /// Each must have a copy.
     needed_messages: BTreeSet<MessageRef>,
     /// Shards that have visited all their chunks. Their last write may still be in flight.
     done_shards: BTreeSet<usize>,
@@ -142,7 +145,7 @@ impl Rounds {
         std::mem::replace(&mut self.pressure, pressure) != pressure
     }
 
-    /// On the first step, starts the idle time (`idle_since`) after which a round may become due.
+    /// Sets `idle_since` on the first step, so that the delay before the first round has a starting point.
     pub fn record_step(&mut self, now: Time) {
         self.idle_since.get_or_insert(now);
     }
@@ -295,8 +298,8 @@ impl Rounds {
         self.stored.messages.extend(messages.into_iter().map(|message_ref| (message_ref, is_stored)));
     }
 
-    /// Records the result of deleting message copies and pages. After a failure, they may or may not still be
-    /// stored.
+    /// Records the result of deleting message copies and pages. `is_stored` is true if the deletion
+    /// succeeded. After a failure, they may or may not still be stored.
     pub fn on_deleted(&mut self, messages: Vec<MessageRef>, pages: Vec<RequestPage>, is_stored: bool) {
         if !is_stored {
             self.on_copies_written(messages, false);
@@ -356,17 +359,18 @@ impl Rounds {
         Some(self.earliest_start().map_or(due_at, |earliest| earliest.max(due_at)))
     }
 
-    /// Returns the delay between rounds when the log is too large. It is zero if no record has arrived since
-    /// the last round started: another round then rewrites few chunks, and allows the whole log to be
-    /// trimmed.
+    /// Returns the delay before a round that is due only because `is_log_too_large` holds. It is zero if no
+    /// record has arrived since the last round started: another round then rewrites few chunks, and allows
+    /// the whole log to be trimmed.
     fn idle_delay_ms(&self, applied_bytes: u64, last_start_bytes: u64) -> u64 {
         let is_idle = last_start_bytes > 0 && applied_bytes == last_start_bytes;
         if is_idle { 0 } else { self.delay_ms(self.config.idle_delay_ms) }
     }
 
     /// Returns true if trimming is worth a round even though the log has grown little: the log has records
-    /// that an earlier boot checkpointed, storage is full, or the untrimmed records exceed the idle
-    /// threshold.
+    /// that an earlier boot checkpointed, storage is full, or the untrimmed records are larger than both
+    /// `idle_log_bytes_min` and the stored chunks. Untrimmed records above a quarter of `log_bytes_max`
+    /// always suffice.
     fn is_log_too_large(&self, applied_bytes: u64, [_, previous_start_bytes]: [u64; 2]) -> bool {
         let retained_bytes = applied_bytes - previous_start_bytes;
         self.has_old_log

@@ -3,12 +3,12 @@
 //!
 //! A session's ack floor is the sequence id up to which its client has acknowledged everything. Once a
 //! second, one record lists the floors that have moved. The record is written immediately if a session has
-//! acknowledged a quarter of its outbox limit. No request waits for it. A session that appends a record
-//! anyway carries its floor in that record.
+//! acknowledged a quarter of its outbox limit. No request waits for it. When a record is appended for one of
+//! a session's requests, that record also carries the session's floor.
 //!
-//! Only one `Acked` record per shard is in flight. A *round* writes the floors of all sessions that were
-//! queued at its start, in several records if there are many. A failed record is not retried, because the
-//! next record supersedes it.
+//! The floors are listed in `Acked` records, of which each shard has at most one in flight. A session is
+//! queued when its floor moves. A *round* writes the floors of all sessions that were queued at its start, in
+//! several records if there are many. A failed record is not retried, because the next record supersedes it.
 
 use std::sync::Arc;
 
@@ -39,6 +39,7 @@ pub fn apply(ctx: &mut ApplyContext, ack_floors: &[AckFloor]) {
 /// A shard's state for writing ack floors.
 #[derive(Debug, Default)]
 pub struct AckFloors {
+    /// The sessions whose ack floor has moved and has yet to be written.
     queue: Arc<AckFloorQueue>,
     /// The time at which the next round of ack floors is due.
     deadline: Option<Time>,
@@ -120,8 +121,9 @@ impl AckFloors {
         }
     }
 
-    /// Ends the round, and queues the floors of its failed append for a later one. If the process is
-    /// stopping, they and all queued floors are dropped instead, and the next boot redelivers the messages.
+    /// Handles the failed append of the record whose key has `counter`. Ends the round, and queues the
+    /// record's sessions for a later round. If the process is stopping, all unwritten floors are dropped
+    /// instead, and the next boot redelivers the messages.
     pub fn on_failed(&mut self, ctx: &mut LiveContext, counter: u64) {
         let Some(failed) = self.in_flight.take_if(|in_flight| in_flight.counter == counter) else { return };
         ctx.proposer.resolve(counter);

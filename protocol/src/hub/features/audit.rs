@@ -7,9 +7,12 @@
 //! delivered = acknowledged + expired + waiting + ended unacknowledged
 //! ```
 //! A message is *owed* to each session that it is addressed to, and *delivered* once it enters that session's
-//! outbox. The two sides of each equation come from different code. The session table counts the owed
-//! messages, mostly with one counter per group. The outbox counts the messages that enter and leave it, and
-//! `waiting` is its actual length.
+//! outbox. From there it is *acknowledged* by the client, *expired* by its time-to-live, still *waiting*, or
+//! *ended unacknowledged* because the session ended first.
+//!
+//! The two sides of each equation come from different code. The session table counts the owed messages,
+//! mostly with one counter per group. The outbox counts the messages that enter and leave it, and `waiting`
+//! is the number that it actually holds.
 
 use std::collections::BTreeMap;
 use std::ops::AddAssign;
@@ -27,9 +30,9 @@ const AUDIT_STEPS_MAX: usize = 10_000;
 pub struct EndedCounts(BTreeMap<u16, DeliveryCounts>);
 
 impl EndedCounts {
-    /// Resets all counts when the hub reaches feature level 3, so that only the messages now in outboxes
-    /// count. Earlier counts differ between gateways: checkpoints of a lower level don't store them, so each
-    /// gateway has counted from the checkpoint that it restored.
+    /// Resets all counts when the hub reaches feature level 3, at which the audit starts. Only the messages
+    /// now in outboxes then count. Earlier counts differ between gateways: checkpoints of a lower level don't
+    /// store them, so each gateway has counted from the checkpoint that it restored.
     pub fn start_audit(&mut self, ctx: &mut ApplyContext) {
         self.0.retain(|chunk, _| !ctx.sessions.contains_chunk(*chunk));
         for key in ctx.sessions.keys() {

@@ -6,13 +6,13 @@
 //!               v
 //!         Output::Call --> handler --> Input::CallDone --> `Invoked` record --> response
 //! ```
-//! Only the gateway that both holds and owns a session looks up ids and calls the handler. It releases the
-//! session only when no `Invoked` record is in flight (R7), so the next owner sees every stored response. If
-//! a crash or a move comes between the call and the record, the client's retry calls the handler again with
-//! the same event id.
+//! The client gives each invocation an id, by which a retry is recognised. Only the gateway that both holds
+//! and owns a session looks up ids and calls the handler. It releases the session only when no `Invoked`
+//! record is in flight (R7), so the next owner sees every stored response. If a crash or a move comes between
+//! the call and the record, the client's retry calls the handler again with the same event id.
 //!
-//! After `on_call_done` and `on_resolved`, the caller must call `append_next_batch`. It starts the next
-//! invocation, or releases a session that has moved away.
+//! After `on_call_done` and `on_resolved`, the caller must call `append_next_batch`, which continues the
+//! session's queue of requests. It starts the next invocation, or releases a session that has moved away.
 
 use std::collections::BTreeMap;
 
@@ -45,7 +45,8 @@ pub fn apply(ctx: &mut ApplyContext, invoked: &Invoked) {
 }
 
 /// Answers or starts the session's waiting invocations in order, up to the limit in flight. Does nothing
-/// unless this gateway holds and owns the session, and the log has confirmed its socket.
+/// unless this gateway holds and owns the session, and the `Attached` record of the session's socket has been
+/// applied (R6).
 pub fn start_waiting(ctx: &mut LiveContext, key: SessionKey) {
     if !ctx.sessions.get(key).is_some_and(|session| session.ownership.is_held_and_owned_by(ctx.boot))
         || ctx.is_unconfirmed(key)
@@ -166,7 +167,8 @@ fn finish(ctx: &mut LiveContext, key: SessionKey, id: AckKey, outcome: Result<()
 /// id may be used again. Cancels bypass the rate limits, so their cost must be low: all cancels in `requests`
 /// share one pass over the pending requests (R15).
 pub fn apply_cancels(ctx: &mut LiveContext, key: SessionKey, requests: &mut Vec<Request>) {
-    // For each id, the number of other requests in this read that precede its last cancel.
+    // Maps each cancelled id to the position of its last cancel: the number of earlier requests in this read,
+    // not counting cancels.
     let mut cancels = BTreeMap::new();
     let mut position = 0;
     requests.retain(|request| {
@@ -239,8 +241,9 @@ fn abort_calls(
     requests
 }
 
-/// Answers an invocation whose id has been used, by itself or by an earlier request: with the stored
-/// response, or with the error that `status` calls for.
+/// Answers an invocation from `status`, which is what the session has stored for its id. The answer is the
+/// stored response, or an error if the response was not kept or the id belongs to a different invocation.
+/// `bytes` is the request's size. `is_duplicate` is true if an earlier request called the handler.
 fn answer(
     ctx: &mut LiveContext,
     key: SessionKey,
@@ -274,7 +277,8 @@ fn answer(
     respond(ctx, key, bytes, response);
 }
 
-/// Resolves a request of `bytes` bytes, and sends its response if the session has a socket.
+/// Sends a request's response if the session has a socket. The request, of `bytes` bytes, then no longer
+/// counts against the socket's limits on pending requests.
 fn respond(ctx: &mut LiveContext, key: SessionKey, bytes: usize, response: Downstream) {
     ctx.stats.record_response(&response);
     let mut outbox = ctx.sessions[key].outbox.lock();

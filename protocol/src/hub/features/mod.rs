@@ -6,7 +6,8 @@
 //! * On the apply side it changes the state that all gateways share. That state is either *per chunk*, stored
 //!   with the chunk's sessions and independent of other chunks, or *hub-wide*. Hub-wide state depends only on
 //!   records, never on sessions, and is a field of `HubState`, as [`dedup::Dedup`] is.
-//! * On the live side it reacts to changes and timers, and proposes records.
+//! * On the live side it reacts to changes and timers, and *proposes* records: it asks the driver to append
+//!   them.
 //!
 //! [`classify`] and [`Features::apply`] list every kind of record, so a new kind does not compile until both
 //! handle it.
@@ -54,7 +55,8 @@ pub enum RecordClass<'a> {
 }
 
 impl<'a> RecordClass<'a> {
-    /// Returns the selection whose sessions must be found before the record is applied.
+    /// Returns the record's *selection*, its description of the sessions that it addresses. Those sessions
+    /// must be found before the record is applied.
     pub fn selection(self) -> Option<&'a Selection> {
         match self {
             Self::Delivery(MessageSource::Sent(sent)) => Some(&sent.selection),
@@ -166,8 +168,8 @@ impl Features {
             Body::RetrySuppressed { .. } => {}
             // These are applied in batches: see `BulkApply`.
             Body::Added { .. } | Body::Removed { .. } | Body::Closed { .. } | Body::Transaction(_) => {}
-            // These change no session. Their effect on the hub-wide state was applied when the record was
-            // validated.
+            // These change no session. `HubState::validate` has already applied their effect on the hub-wide
+            // state.
             Body::Refused(_)
             | Body::Heartbeat(_)
             | Body::Level(_)

@@ -1,15 +1,18 @@
 //! Producer fencing: once a producer has a new epoch, records that present an older one are ignored.
 //!
-//! Only the fold refuses such a record. A gateway that lags behind the log can't tell a stale epoch from a
-//! duplicate that it has not seen yet, or from an epoch that it has not read yet.
+//! A producer's epoch is the offset of the `Producer` record that started it.
+//!
+//! The epoch is checked only by the fold, and not before the append, because a gateway may lag behind the
+//! log. An epoch that looks wrong to it may be a new one that it has not read yet. The request may also be
+//! the retry of one that succeeded in a record that it has not read yet.
 
 use std::collections::BTreeMap;
 
 use crate::hub::IgnoreReason;
 use crate::log::{Offset, Producer, ProducerEpoch};
 
-/// The maximum number of producers in a hub. The fold depends on it, so it never changes within a record
-/// version.
+/// The maximum number of producers in a hub. All gateways must ignore the same records, so changing this
+/// number needs a new record version.
 pub const PRODUCERS_MAX: usize = 10_000;
 
 /// The approximate memory of a producer, in bytes.
@@ -42,8 +45,8 @@ impl Producers {
         self.0.get(&epoch.name_hash) == Some(&epoch.offset)
     }
 
-    /// Applies the `Producer` record at `offset`. Fails for a new name if the hub already has `PRODUCERS_MAX`
-    /// producers.
+    /// Applies the `Producer` record at `offset`, which starts a new epoch or removes the producer. Fails for
+    /// a new name if the hub already has `PRODUCERS_MAX` producers.
     pub fn apply(&mut self, offset: Offset, producer: Producer) -> Result<(), IgnoreReason> {
         if producer.is_removed {
             self.0.remove(&producer.name_hash);

@@ -1,6 +1,9 @@
 //! The shard's side of the retry guard: tracks executed requests, sends the pings whose pongs confirm that
 //! their acks have arrived, and writes those confirmations to the log.
-//! [`RetryGuard`](crate::session::RetryGuard) explains the mechanism.
+//!
+//! A ping follows the acks on the same socket, so its pong proves that the client has received them. The
+//! client will not retry those requests, and the guard can forget them.
+//! [`RetryGuard`](crate::session::RetryGuard) explains the whole mechanism.
 
 use super::reports;
 use crate::hub::timer::FeatureTimer;
@@ -12,7 +15,8 @@ use crate::session::Ping;
 pub const GUARD_PING_INTERVAL_MS: u64 = 1_000;
 
 /// Lists the record's request as unconfirmed, if it is a publish, transaction or event with an ack id, or the
-/// retry of one. A suppressed retry takes the place of its original, because its ack can be lost too.
+/// retry of one. A retry that the guard has recognised is not executed, and is logged as `RetrySuppressed`.
+/// It replaces its original in the list, because the retry's ack can be lost too.
 pub fn apply_request(ctx: &mut ApplyContext) {
     let (record, offset) = (ctx.record, ctx.offset);
     let original = match record.body {
@@ -32,7 +36,8 @@ pub fn apply_request(ctx: &mut ApplyContext) {
     });
 }
 
-/// Forgets the requests that a `Report` record confirms. The gateway that wrote it has already done so.
+/// Forgets the requests that a `Report` record confirms. The gateway that wrote the record forgot them
+/// earlier, when the pong arrived.
 pub fn apply_confirmations(ctx: &mut ApplyContext, confirmations: &[Confirmation]) {
     for &Confirmation { session, after, through } in confirmations {
         if let Some(mut session) = ctx.sessions.find_by_opened_offset(Offset(session)) {

@@ -19,9 +19,10 @@ pub const LEVEL_EXACTLY_ONCE: u8 = 3;
 pub struct HubRules {
     level: u8,
     rules: Rules,
+    /// The offset of the `Configured` record that set `rules`, if any.
     configured_offset: Option<Offset>,
-    /// The last guard period other than 0. After the guard is turned off, it still applies to the requests
-    /// that the guard was tracking.
+    /// The retry guard's last period other than 0, in seconds. After the guard is turned off, this period
+    /// still applies to the requests that the guard was tracking.
     last_retry_guard_seconds: u32,
 }
 
@@ -46,8 +47,8 @@ impl HubRules {
         }
     }
 
-    /// Returns the state in checkpoint form, or `None` at the lowest level, which older builds must be able
-    /// to restore.
+    /// Returns the state in checkpoint form, or `None` at the lowest level. At that level, older releases
+    /// that don't know this state must be able to restore the checkpoint.
     pub fn to_checkpoint(&self) -> Option<RulesCheckpoint> {
         (self.level > LEVEL_MIN).then(|| RulesCheckpoint {
             level: self.level.into(),
@@ -79,8 +80,8 @@ impl HubRules {
         u64::from(self.last_retry_guard_seconds) * 1_000
     }
 
-    /// Applies a `Level` record. `readable_max` is the lowest record version among the live gateways of a
-    /// shared log. Fails if `level` is above that, or is not above the current level.
+    /// Applies a `Level` record. `readable_max` is the highest record version that all live gateways of a
+    /// shared log can read. Fails if `level` is above that, or is not above the current level.
     pub fn raise_level(&mut self, level: u8, readable_max: Option<u8>) -> Result<(), IgnoreReason> {
         if level <= self.level || readable_max.is_some_and(|version| level > version) {
             return Err(IgnoreReason::ConditionFailed);
@@ -123,7 +124,8 @@ pub struct RulesStatus {
     pub rules: Rules,
     /// The offset of the last `Configured` record, if any.
     pub configured_offset: Option<Offset>,
-    /// The lowest record version among the hub's live gateways. `None` if the log is not shared.
+    /// The highest record version that all of the hub's live gateways can read. `None` if the log is not
+    /// shared.
     pub readable_max: Option<u8>,
     /// True if this gateway is the hub's leader or its only gateway.
     pub is_leader: bool,
@@ -138,7 +140,8 @@ pub struct WantedRules {
     pub rules: Rules,
     /// True if all running gateways are configured with the same rules.
     pub is_agreed: bool,
-    /// True if a change may delete data without an operator's confirmation.
+    /// True if the rules may change even if the hub then forgets message ids (see [`Rules::loses_data_to`]).
+    /// Otherwise an operator must confirm such a change.
     pub may_delete: bool,
 }
 
@@ -147,8 +150,8 @@ impl RulesStatus {
     /// again with a new status after the command.
     ///
     /// Only the leader acts. A hub gets its first rules at once. A later change waits until all gateways are
-    /// configured alike, so that it takes effect at the end of a rolling restart, and a change of leader
-    /// alone changes nothing.
+    /// configured alike. It therefore takes effect at the end of a rolling restart, and not whenever a
+    /// differently configured gateway becomes the leader.
     pub fn next_action(&self, wanted: &WantedRules) -> Option<Action> {
         let level = wanted.level.min(self.readable_max.unwrap_or(RECORD_VERSION));
         if !self.is_leader {
@@ -188,7 +191,8 @@ impl Rules {
         self.message_ids.as_ref().map(|rules| rules.metadata_key.as_str())
     }
 
-    /// Returns a hash that is equal for equal rules, in all releases that know their fields.
+    /// Returns a hash of the rules. Different releases compute the same hash, provided that they know all the
+    /// settings in use.
     pub fn to_hash(&self) -> u64 {
         xxh3_64(&prost::Message::encode_to_vec(self))
     }

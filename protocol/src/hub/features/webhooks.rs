@@ -4,7 +4,8 @@
 //! user event   -> Output::Call -> handler -> Input::CallDone -> `Handled` record -> reply, new state, ack
 //! session ends -> Output::Disconnected -> handler -> Input::Notified -> `Notified` record -> done
 //! ```
-//! Applying `Handled` delivers the handler's reply, stores the new connection state and acks the event.
+//! A *user event* is an event that a client sends to the application's handler. Applying its `Handled` record
+//! delivers the handler's reply, stores the new connection state and acks the event.
 //!
 //! If a crash interrupts a call, the call is repeated with the same event id when the client resends the
 //! event. A `disconnected` notification stays in the fold's state, across restarts, until the driver reports
@@ -84,8 +85,8 @@ pub fn apply_handled(ctx: &mut ApplyContext, reply: Option<&HandlerReply>, state
     }
 }
 
-/// Sends an ended session's `disconnected` notification, if it has one and this boot is the *notifier*, the
-/// boot responsible for sending it.
+/// Sends an ended session's `disconnected` notification, if it has one and this boot is the *notifier*. The
+/// notifier is the session's holder, or the leader if it had none.
 pub fn notify_disconnected(ctx: &mut LiveContext, ended: &EndedSession) {
     if ctx.role.is_live_as(ended.notifier) {
         ctx.outputs.extend(disconnected_event(ended).map(|event| Output::Disconnected(Box::new(event))));
@@ -252,9 +253,9 @@ impl EventError {
 /// Builds an ended session's `disconnected` event, or returns `None` if the application is not to be
 /// notified.
 fn disconnected_event(ended: &EndedSession) -> Option<Disconnected> {
-    // An `Ended` record carries the event's number. For other records it can't be computed, because only the
-    // holder counts the session's events. Each boot numbers those events in a range of its own, so use the
-    // last number of the range of the session's current boot.
+    // The event needs a number that no other event of the session has. An `Ended` record carries one. Other
+    // records don't, and only the holder knows which numbers are used. Each boot that serves the session has
+    // its own range of numbers, so take the last number of the current range.
     let last_number = EventId::last_number(ended.session.events.boot_count);
     let (number, reason) = match &ended.cause {
         EndCause::Decided { reason, event_number } => ((*event_number)?, reason_text(*reason)),

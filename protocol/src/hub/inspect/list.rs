@@ -56,7 +56,8 @@ pub struct SessionSummary {
     /// The payload and metadata in the outbox, in bytes.
     pub outbox_bytes: usize,
     /// The outbox's fill level in millionths of its message limit or byte limit, whichever is fuller. It is
-    /// relative to the configured limits, so it can exceed a million while R14 doubles the limits in effect.
+    /// relative to the configured limits. It can exceed a million after a crash, when an outbox may hold
+    /// twice as much for a while (R14).
     pub outbox_millionths: u64,
 }
 
@@ -148,8 +149,8 @@ impl Shard {
     }
 }
 
-/// Examines up to `LIST_PAGE_MAX` entries after `after`. `to_row` may skip entries, so a page can be empty
-/// without being the last.
+/// Examines up to `LIST_PAGE_MAX` entries after `after`. `to_row` converts an entry, or returns `None` to
+/// skip it, so a page can be empty without being the last.
 fn paginate<Name: Ord + Clone, Value, Row>(
     entries: &BTreeMap<Name, Value>,
     after: Option<&Name>,

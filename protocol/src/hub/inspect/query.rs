@@ -58,8 +58,9 @@ impl Shard {
         self.state.producers().len()
     }
 
-    /// Returns this shard's share of the audit's hub-wide counts. Only shard 0 includes the counts from the
-    /// log, which are equal in all shards. Every shard adds the duplicates that it has not logged yet.
+    /// Returns this shard's share of the delivery audit's counts of published messages and duplicate
+    /// requests. The caller adds up the shares of all shards. Only shard 0 includes the counts from the log,
+    /// which are equal in all shards. Every shard adds the duplicates that it has not logged yet.
     pub fn audit_hub(&self) -> PublishCounts {
         let logged = if self.id().index == 0 { self.state.counts() } else { PublishCounts::default() };
         PublishCounts {
@@ -68,13 +69,14 @@ impl Shard {
         }
     }
 
-    /// Audits a batch of this shard's live and ended sessions. Start with a `cursor` of 0, and add up the
-    /// counts until the returned cursor is `None`.
+    /// Returns the delivery audit's counts for a batch of this shard's live and ended sessions. Start with a
+    /// `cursor` of 0, and add up the counts until the returned cursor is `None`.
     pub fn audit_sessions(&self, cursor: u16) -> (DeliveryCounts, Option<u16>) {
         self.features.ended_counts.audit(&self.sessions, cursor)
     }
 
-    /// Audits one session. Returns `None` if it has ended or is not in this shard.
+    /// Returns the delivery audit's counts for one session. Returns `None` if it has ended or is not in this
+    /// shard.
     pub fn audit_session(&self, id: &ConnectionId) -> Option<DeliveryCounts> {
         let session = &self.sessions[self.sessions.key_of(id)?];
         Some(audit::balance(session, self.sessions.owed_to(session)))
@@ -141,7 +143,8 @@ impl Shard {
         Some((oldest.opened_offset, oldest.identity.connection_id.clone()))
     }
 
-    /// Returns true if the request with this key is in the deduplication window at `now`.
+    /// Returns true if the hub remembers the request with this key at `now`, so that it would not be executed
+    /// again.
     pub fn is_duplicate_request(&self, key: &IdempotencyKey, now: Time) -> bool {
         matches!(self.state.requests().look_up(key, now), Lookup::Duplicate(_))
     }
@@ -157,8 +160,9 @@ impl Shard {
         commands::check_group_limits(&self.sessions, &self.config, selection, groups)
     }
 
-    /// Checks that adding this shard's selected sessions to `groups` fits the per-request limit and the
-    /// memory budget. Each shard checks its own share of both. Returns the number of bytes to reserve.
+    /// Checks that adding this shard's selected sessions to `groups` stays within
+    /// `MEMBERSHIPS_PER_REQUEST_MAX` and the memory budget. Assumes that every shard selects as many sessions
+    /// as this one. Returns the number of bytes to reserve for all shards together.
     ///
     /// # Errors
     /// Returns `TooManyMemberships` if the request is too large, and `Unavailable` if memory is short.
@@ -170,8 +174,9 @@ impl Shard {
         commands::check_memberships(&self.sessions, &self.budget, selection, groups)
     }
 
-    /// Returns the key of the record just proposed for a command, or `None` if the command was answered
-    /// without a record or is a duplicate that waits for the original request's outcome.
+    /// Returns the key of the record that is being appended for a command that was just handled, or `None` if
+    /// the command was answered without a record or is a duplicate that waits for the original request's
+    /// outcome.
     pub fn last_proposed_key(&self, id: CommandId) -> Option<AppendKey> {
         let (_, last) = self.proposals.last_key_value()?;
         matches!(last.purpose, Purpose::Command { command, .. } if command == id)

@@ -11,9 +11,11 @@ use crate::log::{AppendKey, AppliedAppends, BootId, CounterSet};
 /// resolved. Counters below the bound are forgotten.
 #[derive(Debug, Default)]
 pub struct AppendDedup {
+    /// The counters, by boot and shard index.
     proposers: BTreeMap<(BootId, u16), AppliedCounters>,
 }
 
+/// The counters of the records of one boot's shard that the fold has seen.
 #[derive(Debug, Default)]
 struct AppliedCounters {
     /// All appends with a lower counter are resolved, so a record with such a counter is a duplicate.

@@ -16,7 +16,8 @@ use crate::log::{
 use appends::AppendDedup;
 use window::{Lookup, RequestWindow};
 
-/// The pages of remembered requests that a checkpoint contains.
+/// The application requests that a checkpoint remembers for deduplication. They are stored in runs of
+/// consecutive requests, called *pages*.
 pub type StoredPages = BTreeMap<RequestPage, Arc<Vec<RememberedRequest>>>;
 
 /// The appends and requests that have taken effect recently. This is hub-wide state.
@@ -43,8 +44,9 @@ impl Dedup {
         &self.requests
     }
 
-    /// Checks a record's append key and idempotency key as of the log's `time`, and remembers the append key.
-    /// Returns the reason to ignore the record, if any.
+    /// Checks whether a record is a duplicate as of the log's `time`, and returns the reason to ignore it, if
+    /// any. Its *append key* identifies the append, and is remembered here. Its *idempotency key*, if it has
+    /// one, identifies the application's request.
     pub fn validate(&mut self, record: &Record, time: Time, is_shared_log: bool) -> Result<(), IgnoreReason> {
         if !self.appends.insert(&record.key.append) {
             return Err(IgnoreReason::DuplicateAppend);
@@ -52,8 +54,8 @@ impl Dedup {
         let Some(request) = &record.key.request else { return Ok(()) };
         match self.requests.look_up(request, time) {
             Lookup::Duplicate(refusal) => return Err(IgnoreReason::DuplicateRequest(refusal)),
-            // A standalone gateway has already refused id conflicts and too-old requests before the append
-            // (R4), so only a shared log needs the checks below.
+            // The checks below catch a request that reuses another's id, or that is too old to be remembered.
+            // A single gateway refuses those before the append (R4), so only a shared log needs the checks.
             _ if !is_shared_log => {}
             Lookup::IdConflict if request.is_strict || request.is_repeatable() => {
                 return Err(IgnoreReason::IdConflict);
@@ -64,8 +66,8 @@ impl Dedup {
         Ok(())
     }
 
-    /// Remembers the idempotency key of a record that takes effect. An ignored record must leave none, or its
-    /// retry would be reported as executed.
+    /// Remembers the idempotency key of a record that takes effect. The key of an ignored record must not be
+    /// remembered, or a retry of the request would be reported as executed.
     pub fn remember_request(&mut self, record: &Record, offset: Offset, time: Time) {
         if let Some(request) = &record.key.request {
             self.requests.insert(request, offset, time, record.body.refusal());

@@ -1,9 +1,10 @@
-//! Paged storage for the remembered application requests, in insertion order. Each `RequestKind` (plain
-//! requests, repeatable requests and message ids) has its own `RequestPages`.
+//! Stores the application requests that are remembered for deduplication, in insertion order. Repeatable
+//! requests, other (*plain*) requests and message ids each have their own `RequestPages`. This file calls all
+//! three *requests*.
 //!
-//! Requests are numbered consecutively, and the number determines the page. A full page never changes. A
-//! checkpoint round can therefore share the pages without copying, and store only the new ones. The last page
-//! still grows, and is copied on write.
+//! Requests are numbered consecutively, and each run of `REQUESTS_PER_PAGE` numbers forms a *page*. A full
+//! page never changes. A checkpoint can therefore share the pages without copying, and store only the new
+//! ones. The last page still grows, and is copied on write.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,6 +16,7 @@ use crate::log::{REQUESTS_PER_PAGE, RememberedRequest, RequestRange};
 pub struct RequestPages {
     /// The first page contains the oldest remembered request, possibly after some forgotten ones.
     pages: VecDeque<Arc<Vec<RememberedRequest>>>,
+    /// The numbers of the requests that are still remembered.
     numbers: RequestRange,
 }
 
@@ -31,7 +33,7 @@ impl RequestPages {
             let mut requests = page(number)?;
             let len = usize::try_from(end.min(REQUESTS_PER_PAGE)).ok()?;
             if requests.len() > len {
-                // A later checkpoint round stored a longer version of this page.
+                // A later, unfinished checkpoint stored a longer version of this page.
                 Arc::make_mut(&mut requests).truncate(len);
             }
             (requests.len() == len).then_some(requests)

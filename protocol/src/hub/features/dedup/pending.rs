@@ -1,4 +1,7 @@
 //! Deduplicates application requests against those that this shard is still appending (R7).
+//!
+//! A request has an id, which the application chooses. A *duplicate* has the same id and the same content as
+//! an earlier request, the *original*. A `RequestDigest` holds the hashes of both id and content.
 
 use std::collections::BTreeMap;
 
@@ -33,8 +36,10 @@ impl PendingRequests {
     }
 
     /// Returns the outcome of a request that must not be executed, or `None` if it may be. `lookup` is its
-    /// status among the requests that have been applied. A request that is repeatable or has `is_strict` set
-    /// is also refused if a pending request has its id.
+    /// status among the requests that have been applied.
+    ///
+    /// A *strict* request, one that is repeatable or has `is_strict` set, must not reuse the id of a
+    /// different request. It is refused if such a request has been applied or is pending.
     pub fn known_outcome(&self, key: &IdempotencyKey, lookup: Lookup) -> Option<CommandResult> {
         let is_strict = key.is_strict || key.is_repeatable();
         let is_id_pending = || entries_with_id(&self.duplicates, key.digest.id).next().is_some();

@@ -1,10 +1,12 @@
 //! Remembers recent application requests, so that a duplicate is not executed again (R8).
 //!
 //! A *repeatable* request carries the time at which it was first sent, and a *plain* one does not. The kinds
-//! are kept separately, so that neither evicts the other. The window remembers the latest first-sent time of
-//! the repeatable requests that it has evicted. A request that is not in the window and was first sent after
-//! that time can't have been evicted, so it is new. This test uses only the application's timestamps, not the
-//! gateway's clock.
+//! are kept separately, so that neither evicts the other.
+//!
+//! The *window* is the set of remembered requests. It evicts the oldest ones to stay within its limits, and
+//! remembers the latest first-sent time of the repeatable requests that it has evicted. A request that is not
+//! in the window and was first sent after that time can't have been evicted, so it is new. This test uses
+//! only the application's timestamps, not the gateway's clock.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,7 +32,8 @@ pub struct RequestWindow {
 /// The remembered requests of one kind, plain or repeatable.
 #[derive(Debug, Default)]
 struct RequestSet {
-    /// Each request's number in `pages`. A request that is inserted again gets a new number.
+    /// Each request's number in `pages`, by its *digest*: the hashes of its id and of its content. A request
+    /// that is inserted again gets a new number.
     by_digest: BTreeMap<RequestDigest, u64>,
     /// The requests, numbered in order of insertion. A *page* is a run of them that a checkpoint stores
     /// together.
@@ -90,8 +93,8 @@ impl RequestWindow {
         })
     }
 
-    /// Looks up a request that arrives at `time`. Expired plain requests are ignored, whereas a repeatable
-    /// one counts until it is evicted.
+    /// Looks up a request that arrives at `time`. A remembered plain request no longer matches once it is
+    /// older than the age limit in `key`. A repeatable one matches until it is evicted.
     pub fn look_up(&self, key: &IdempotencyKey, time: Time) -> Lookup {
         let set = if key.is_repeatable() { &self.repeatable } else { &self.plain };
         let unexpired = |number: &u64| {

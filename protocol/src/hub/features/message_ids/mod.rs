@@ -1,7 +1,7 @@
 //! Deduplicates messages by an id in their metadata, across sessions, restarts and gateways.
 //!
 //! A record has no field for the id. The hub's rules name the metadata key, and since they are in the log,
-//! every fold finds the same id in the same record.
+//! every fold finds the same id in the same record. An id *expires* after a time that the rules also set.
 
 pub mod window;
 
@@ -13,10 +13,11 @@ use crate::log::Time;
 use crate::session::MemoryBudget;
 use window::MESSAGE_ID_BYTES;
 
-/// The time from an id's expiry until the leader appends an empty `Report` record to remove it, in
-/// milliseconds. In a busy hub, the insertion of new ids has removed it by then.
+/// The time from an id's expiry until the leader starts a *sweep*, in milliseconds. A sweep is a `Report`
+/// record, possibly empty, because applying any report removes expired ids. A busy hub needs no sweeps,
+/// because inserting a new id also removes expired ones.
 const SWEEP_DELAY_MS: u64 = 5_000;
-/// The minimum interval between such records, in milliseconds.
+/// The minimum interval between two sweeps, in milliseconds.
 const SWEEP_INTERVAL_MS: u64 = 1_000;
 
 /// Charges a shard's message ids and producers to the memory budget, and frees the expired ids of an idle hub
@@ -26,7 +27,7 @@ const SWEEP_INTERVAL_MS: u64 = 1_000;
 pub struct MessageIdUpkeep {
     budget: Arc<MemoryBudget>,
     charged_bytes: usize,
-    /// The value of `MessageIds::evicted_early` when the statistics were last updated.
+    /// The number of ids evicted before their expiry, as of the last update of the statistics.
     reported_evictions: u64,
     has_timer: bool,
 }
@@ -36,8 +37,9 @@ impl MessageIdUpkeep {
         Self { budget: Arc::clone(budget), charged_bytes: 0, reported_evictions: 0, has_timer: false }
     }
 
-    /// Updates the charge, the statistics and the timer after records have been applied. `was_live` is false
-    /// if those records were replayed.
+    /// Updates the memory charge, the statistics and the sweep timer after records have been applied.
+    /// `was_live` is false if those records were replayed at startup, in which case their evictions are not
+    /// counted.
     #[inline]
     pub fn after_batch(&mut self, ctx: &mut LiveContext, was_live: bool) {
         let ids = ctx.state.message_ids();

@@ -17,7 +17,8 @@ const EXPIRED_PER_REPORT_MAX: usize = 16_384;
 /// The remembered message ids. This is hub-wide state.
 #[derive(Debug, Default)]
 pub struct MessageIds {
-    /// The ids in order of publication.
+    /// The ids, numbered in order of publication. They use the same storage as remembered application
+    /// requests, which a checkpoint saves in runs called *pages*.
     pages: RequestPages,
     /// Maps the low 64 bits of an id's hash to the low 32 bits of its entry's number in `pages`. Full values
     /// would double the size of the index.
@@ -48,8 +49,8 @@ impl MessageIds {
         Some(expiry(self.pages.get(self.pages.numbers().first + last)?, rules))
     }
 
-    /// Fails if the id in `digest` is remembered and has not expired by `time`. The error says whether the
-    /// earlier message had the same content.
+    /// Fails if a message's id is remembered and has not expired by `time`. `digest` holds the hashes of the
+    /// message's id and content. The error says whether the earlier message had the same content.
     pub fn check(&self, digest: RequestDigest, rules: &MessageIdRules, time: Time) -> Result<(), Rejection> {
         let first = self.pages.numbers().first;
         let number =

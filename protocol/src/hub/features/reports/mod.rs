@@ -23,7 +23,7 @@ pub fn count_duplicate(ctx: &mut LiveContext) {
     }
 }
 
-/// Adds a range of requests that the retry guard has forgotten.
+/// Adds a confirmation to the next report. A report that is full is appended at once.
 pub fn add_confirmation(ctx: &mut LiveContext, confirmation: Confirmation) {
     ctx.reports.next.confirmations.push(confirmation);
     if ctx.reports.next.confirmations.len() >= CONFIRMATIONS_MAX {
@@ -32,7 +32,7 @@ pub fn add_confirmation(ctx: &mut LiveContext, confirmation: Confirmation) {
     set_timer(ctx);
 }
 
-/// Proposes the next report now, unless it is empty.
+/// Proposes the next report now (asks the driver to append it), unless it is empty.
 pub fn flush(ctx: &mut LiveContext) {
     if !ctx.reports.is_empty() {
         propose(ctx);

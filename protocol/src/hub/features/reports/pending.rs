@@ -1,4 +1,6 @@
-//! The confirmations and counts of duplicates that a shard has yet to write to the log.
+//! The facts that a shard has yet to write to the log in a `Report` record. They are the ranges of requests
+//! whose acks have reached their clients, and the number of duplicate requests that were answered without a
+//! record.
 
 use crate::hub::Proposals;
 use crate::log::{Body, Report};
@@ -16,7 +18,8 @@ impl Reports {
         self.next == Report::default()
     }
 
-    /// Returns the number of suppressed duplicates that the fold has yet to count.
+    /// Returns the number of duplicate requests in the next report and in the reports that are being
+    /// appended. `proposals` holds the shard's records that are being appended.
     pub fn unlogged_duplicates(&self, proposals: &Proposals) -> u64 {
         self.next.suppressed + in_flight(proposals).map(|report| report.suppressed).sum::<u64>()
     }
