@@ -22,7 +22,6 @@ pub fn with_limits(
     router: Router,
     requests_max: usize,
     timeout: Duration,
-    /// Identifies this group of routes in metrics and logs.
     label: RequestAbort,
     counters: &Arc<Counters>,
 ) -> Router {

@@ -115,6 +115,12 @@ impl ShardMetrics {
         for (error, count) in acks_failed {
             acks.add(ack_result(error), count);
         }
+        let message_id_events = message_id_duplicates + message_id_conflicts + message_ids_evicted_early;
+        let answered = invocations_executed + invocations_replayed + invocations_failed;
+        // All shards share the counters, so most turns should not write to the rarely used ones.
+        if retries_guarded + message_id_events + publishes_fenced + transactions + answered == 0 {
+            return;
+        }
         self.hub.counts.totals.retries_guarded.fetch_add(retries_guarded, Ordering::Relaxed);
         message_ids.add(MessageIdEvent::Duplicate, message_id_duplicates);
         message_ids.add(MessageIdEvent::PayloadMismatch, message_id_conflicts);

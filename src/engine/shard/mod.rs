@@ -26,7 +26,7 @@ use oncewire_protocol::driver::{AppendHandle, ReplaySummary, ShardDriver, ShardO
 use oncewire_protocol::hub::{
     self, Attachment, CommandError, CommandId, CommandOutcome, Input, OpenError, OpenId, Shard, SocketEnd,
 };
-use oncewire_protocol::log::{Disconnected, NodeCheckpoint, Offset, Record};
+use oncewire_protocol::log::{Disconnected, NodeCheckpoint, Offset, Record, Time};
 use oncewire_protocol::wire::{HubName, UserId};
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -271,8 +271,8 @@ impl ShardTask {
             let needs_turn = self.driver.needs_turn();
             tokio::select! {
                 biased;
-                Some(page) = self.tail.next(), if self.driver.accepts_records() => self.apply_page(page?),
-                Some(result) = self.appends.next() => self.on_append_done(result),
+                Some(page) = self.tail.next(), if self.driver.accepts_records() => self.apply_page(self.hub.clock.now(), page?),
+                Some(result) = self.appends.next() => self.on_append_done(self.hub.clock.now(), result),
                 Some(()) = OptionFuture::from(self.checkpoint_write.as_mut()) => self.on_checkpoint_written(),
                 received = self.inbox.recv_many(&mut messages, TURN_INPUTS_MAX) => {
                     if received == 0 {
@@ -335,11 +335,10 @@ impl ShardTask {
     }
 
     /// Passes a page of records from the log to the driver.
-    fn apply_page(&mut self, page: RecordPage) {
+    fn apply_page(&mut self, now: Time, page: RecordPage) {
         if let Some((last, _)) = page.last() {
             self.replay.advance_to(*last);
         }
-        let now = self.hub.clock.now();
         // Records replayed during a start are old, and must not count as lag.
         if self.driver.shard().is_live() {
             self.metrics.on_records(now, &page);
@@ -480,14 +479,16 @@ impl ShardTask {
     fn append(&mut self, append_handle: AppendHandle, records: Vec<Arc<Record>>) -> Result<(), StoreError> {
         let timing = self.metrics.on_append_start(&records);
         let mut append = self.hub.log.append(records);
-        match append.as_mut().now_or_never() {
-            Some(outcome) => self.on_append_done((append_handle, timing, outcome)),
+        let outcome = append.as_mut().now_or_never();
+        let now = self.hub.clock.now();
+        match outcome {
+            Some(outcome) => self.on_append_done(now, (append_handle, timing, outcome)),
             None => self.appends.push(append.map(move |outcome| (append_handle, timing, outcome)).boxed()),
         }
         while self.driver.accepts_records()
             && let Some(Some(page)) = self.tail.next().now_or_never()
         {
-            self.apply_page(page?);
+            self.apply_page(now, page?);
         }
         Ok(())
     }
@@ -527,13 +528,13 @@ impl ShardTask {
         }
     }
 
-    fn on_append_done(&mut self, (append_handle, timing, outcome): AppendDone) {
+    fn on_append_done(&mut self, now: Time, (append_handle, timing, outcome): AppendDone) {
         if let Err(error) = &outcome {
             self.report_append_failure(error);
         }
         let outcome = outcome.map_err(|error| error.certainty);
         self.metrics.on_append_end(timing, outcome);
-        self.driver.append_done(self.hub.clock.now(), append_handle, outcome);
+        self.driver.append_done(now, append_handle, outcome);
     }
 
     /// Logs a failed append, informs the compactor, and stops the process if the error is fatal.

@@ -72,7 +72,8 @@ pub struct Backup<'a> {
 
 impl Backup<'_> {
     /// Runs the backup. `copy_hub` copies one hub, using [`Backup::copy_open_hub`] or
-    /// [`Backup::copy_closed_hub`], and `on_hub_done` receives each hub's result.
+    /// [`Backup::copy_closed_hub`], and returns the number of records copied, or `None` to leave the hub out.
+    /// `on_hub_done` receives the outcome of every other hub.
     ///
     /// # Errors
     /// On failure, the partial backup is removed as far as possible. Any remainder cannot be opened.

@@ -167,6 +167,9 @@ fn finish(ctx: &mut LiveContext, key: SessionKey, id: AckKey, outcome: Result<()
 /// id may be used again. Cancels bypass the rate limits, so their cost must be low: all cancels in `requests`
 /// share one pass over the pending requests (R15).
 pub fn apply_cancels(ctx: &mut LiveContext, key: SessionKey, requests: &mut Vec<Request>) {
+    if !requests.iter().any(|request| matches!(request.message, Upstream::CancelInvocation { .. })) {
+        return;
+    }
     // Maps each cancelled id to the position of its last cancel: the number of earlier requests in this read,
     // not counting cancels.
     let mut cancels = BTreeMap::new();
@@ -180,9 +183,6 @@ pub fn apply_cancels(ctx: &mut LiveContext, key: SessionKey, requests: &mut Vec<
         ctx.sessions[key].outbox.lock().resolve_requests(1, request.bytes);
         false
     });
-    if cancels.is_empty() {
-        return;
-    }
     if let Some(invocations) = &ctx.sessions[key].invocations {
         cancels.retain(|id, _| !invocations.is_answered(xxh3_64(id.as_bytes())));
     }

@@ -121,7 +121,9 @@ pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
         end::close_for_refusal(ctx, key, CloseRequest::Now(close));
     }
     // Requests at the front of the batch that need no record can be answered now.
-    respond_to_resolved(ctx, key);
+    if !ctx.sessions[key].requests.is_awaiting_append() {
+        respond_to_resolved(ctx, key);
+    }
 }
 
 /// Continues a session that was paused because its requests were expensive to validate.

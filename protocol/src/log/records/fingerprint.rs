@@ -123,11 +123,13 @@ impl RequestDigest {
 struct Head(Vec<u8>);
 
 impl Head {
+    #[inline]
     fn tag(&mut self, tag: u8) -> &mut Self {
         self.0.push(tag);
         self
     }
 
+    #[inline]
     fn number(&mut self, number: u64) -> &mut Self {
         self.0.extend_from_slice(&number.to_le_bytes());
         self

@@ -247,6 +247,11 @@ impl RequestQueue {
         self.has_paused = true;
     }
 
+    /// Returns true if the first request of the batch waits for its append.
+    pub fn is_awaiting_append(&self) -> bool {
+        matches!(self.batch.front(), Some((Slot::Append { outcome: AppendOutcome::Pending, .. }, _)))
+    }
+
     /// Returns true if the batch is waiting for an event handler.
     pub fn is_awaiting_handler(&self) -> bool {
         matches!(self.batch.front(), Some((Slot::Call(_), _)))

@@ -32,7 +32,6 @@ pub fn spawn(connection: &Connection, heartbeat_stream: String) {
     if !connection.standbys.is_empty() {
         let failover = Failover {
             main_client: connection.client.clone(),
-            /// Sets the server that the main connection dials when it next reconnects.
             next_server: connection.next_server.clone(),
             standbys: connection.standbys.clone(),
             heartbeat_stream,

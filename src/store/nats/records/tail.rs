@@ -32,7 +32,6 @@ pub fn tail(fetcher: Arc<Fetcher>, from: Offset) -> Tail {
         next_sequence: fetcher.register_cursor(first_sequence),
         fetcher,
         from,
-        /// Detects record batches that NATS stored and then lost.
         continuity: ContinuityChecker::starting_at(first_checked),
         unread_messages: VecDeque::new(),
     };
