@@ -850,6 +850,7 @@ components:
           schema:
             type: object
             required: [messages]
+            additionalProperties: false
             properties:
               messages: { type: array, minItems: 1, maxItems: 100, items: { $ref: "#/components/schemas/TransactionMessage" } }
     Selection:

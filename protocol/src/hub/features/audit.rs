@@ -21,8 +21,8 @@ use crate::hub::{ApplyContext, EndedSession, SessionTable};
 use crate::log::DeliveryCounts;
 use crate::session::Session;
 
-/// The maximum number of sessions plus group memberships that one batch of an audit visits. That takes about
-/// 2 ms (R15).
+/// The number of sessions plus group memberships after which one batch of an audit starts no further chunk
+/// (R15).
 const AUDIT_STEPS_MAX: usize = 10_000;
 
 /// The sums of the ended sessions' counts, by chunk.

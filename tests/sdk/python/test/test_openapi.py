@@ -79,11 +79,12 @@ def test_each_operation_gives_exactly_the_statuses_that_are_described(start_gate
         usual = json.loads(socket.recv()) | {"hub": hub, "group": "a", "permission": "sendToGroup", "auth": Signed()}
         statuses = set()
         for attempt in (usual | changed for changed in attempts):
+            body = {"messages": [{"data": attempt["group"]}]} if hub == "sendTransaction" else {"groups": [attempt["group"]]}
             answer = requests.request(
                 method,
                 gateway.endpoint + path.format(name=attempt["group"], **attempt),
                 params={"targetName": attempt["group"], "connectionId": attempt["connectionId"], **attempt.get("query", {})},
-                json={"groups": [attempt["group"]], "messages": [{"data": 1}]} if "requestBody" in operation else None,
+                json=body if "requestBody" in operation else None,
                 headers=attempt.get("headers"),
                 auth=attempt["auth"],
             )
