@@ -80,5 +80,5 @@ async fn ids_that_are_forgotten_early_are_counted_and_cause_one_warning() {
         client.request_ok(request).await;
     }
     gateway.wait_for_metric(r#"oncewire_message_ids_total{result="evicted_early"} 2"#).await;
-    gateway.stop().await.find_one("WARN", "message ids are forgotten before");
+    gateway.stop().await.find_one("WARN", "message ids are evicted before");
 }
