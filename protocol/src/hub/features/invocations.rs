@@ -152,8 +152,12 @@ fn finish(ctx: &mut LiveContext, key: SessionKey, id: AckKey, outcome: Result<()
         return;
     };
     let status = invocations.look_up(id);
+    // The requests came from an older socket. If this gateway lags, the client may have repeated them on
+    // another one since, and must not get a second response that looks like the first.
+    let is_unconfirmed = ctx.is_unconfirmed(key);
     for (index, bytes) in running.request_bytes.into_iter().enumerate() {
         match &outcome {
+            _ if is_unconfirmed => ctx.sessions[key].outbox.lock().resolve_requests(1, bytes),
             Ok(()) => answer(ctx, key, bytes, &running.invocation_id, &status, index > 0),
             Err(error) => respond(ctx, key, bytes, failure(&running.invocation_id, error.clone())),
         }

@@ -372,3 +372,15 @@ fn unread_replays_do_not_use_up_the_memory_for_other_responses() {
     world.send(&alice, (0..14).map(|_| invoke("i", "a")));
     assert!(call(&mut world, &bob, "j", &large) == [format!("response j {large}")]);
 }
+
+#[test]
+fn a_lagging_gateway_does_not_send_an_old_response_to_an_unconfirmed_socket() {
+    let (mut cluster, alice) = cluster();
+    cluster[A].send(&alice, [invoke("i", "a")]);
+    cluster[A].reply_to_call("r");
+    cluster.store_next_append(A);
+    let alice = cluster[A].resume(&alice);
+    cluster[A].send(&alice, [invoke("i", "a")]);
+    cluster.commit_all();
+    assert_eq!(cluster[A].read_frames(&alice), ["replay i r"]);
+}
