@@ -66,7 +66,7 @@ async fn close_session(engine: &Engine, hub: &str, id: ConnectionId) -> Result<(
     hub.execute(close, None).await.map(drop).map_err(|_| AdminError::Unavailable)
 }
 
-/// Returns the hub, or `NoSuchConnection` if it has no sessions.
+/// Returns the hub, or `NoSuchConnection` if it is closed or does not exist.
 async fn find_hub(engine: &Engine, name: &HubName) -> Result<HubHandle, AdminError> {
     let hub = engine.hub_with_sessions(name).await.map_err(|_| AdminError::Unavailable)?;
     hub.ok_or(AdminError::NoSuchConnection)

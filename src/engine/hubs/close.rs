@@ -100,8 +100,8 @@ impl Engine {
         self.0.hubs.lock().entries.get(name).map_or(Duration::ZERO, |entry| entry.last_used_at.elapsed())
     }
 
-    /// Closes a hub if it is idle, has no other handle, and has not been used since `last_used_at`. A hub
-    /// that is not idle counts as used now.
+    /// Closes a hub if it has no sessions, no work in flight and no other handle, and has not been used since
+    /// `last_used_at`. A hub that has sessions or work in flight counts as used now.
     async fn close_if_idle(&self, name: HubName, handle: HubHandle, last_used_at: Instant) {
         // Check before entering `Phase::Busy`: most candidates are not idle, and marking them busy would make
         // their lookups wait.
@@ -124,7 +124,8 @@ impl Engine {
         let _ = transition.await;
     }
 
-    /// Closes a hub that has no other handle if it is still idle, and removes it if it has long been empty.
+    /// Closes a hub that has no other handle if it is still without sessions
+    /// and work in flight, and removes it if it has long been empty.
     async fn close_hub(self, name: HubName, handle: HubHandle) -> Result<(), HubUnavailable> {
         let should_remove = self.idle_time(&name) >= self.removal_delay(&name);
         if !handle.is_idle().await {

@@ -22,7 +22,7 @@ pub enum RulesCommand {
     /// Give hubs the rules that a running gateway is configured with, even if that deletes message ids.
     #[command(
         after_help = "The command uses the gateway's admin listener. Without one, it uses the data directory of a\n\
-                            disk store, and must run as the gateway's user. The exit code is 1 if a hub was not changed."
+                            disk store, and must run as the gateway's user. The exit code is 1 if a hub could not be checked or changed."
     )]
     Apply(ApplyArgs),
 }

@@ -5,10 +5,11 @@
 use crate::hub::Proposals;
 use crate::log::{Body, Report};
 
-/// The contents of a shard's next `Report` record, and the state of its timer.
+/// The facts collected for a shard's next `Report` record.
 #[derive(Debug, Default)]
 pub struct Reports {
     pub(super) next: Report,
+    /// True while a timer is set to append `next`.
     pub(super) has_timer: bool,
 }
 
