@@ -156,6 +156,13 @@ async fn partial_request_bodies_are_bounded_and_complete_ones_are_answered() {
         assert_eq!(send(10).send().await.status, 202);
     }
     expect_bounded(&gateway);
+    // On a busy machine, a refusal can arrive after the first look.
+    for begun in &mut in_part {
+        if let Some(answer) = begun.early_response().await {
+            assert_eq!(answer.status, 503);
+            refused += 1;
+        }
+    }
     assert!(refused > 100, "{refused} are refused");
     // Memory is available again after the other requests are dropped.
     let first = in_part.swap_remove(0);
