@@ -29,7 +29,7 @@ pub struct Session {
     /// The offset of the session's `Opened` record. Ack floor updates identify the session by it.
     pub opened_offset: Offset,
     /// The session's holder (the gateway that it last connected to) and owner (the gateway that appends its
-    /// records).
+    /// requests).
     pub ownership: Ownership,
     /// The checkpoint chunk that stores the session.
     pub chunk: u16,

@@ -37,7 +37,8 @@ pub fn release_throttled(ctx: &mut LiveContext, key: SessionKey) -> Backlog {
 }
 
 /// Serves a session whose only remaining requests are in its backlog: queues those that are due, or refuses
-/// all of them and closes the socket if the backlog is too long. Returns false if they must all keep waiting.
+/// all of them and closes the socket if the backlog is too long. Returns false if
+/// requests remain in the backlog and none was queued for the next batch.
 ///
 /// A session is ended for exceeding its rate limit only here, after all its earlier requests have been
 /// answered. By then the session remembers their ack ids. If the backlog holds a resent copy of such a
@@ -47,8 +48,8 @@ pub fn serve_throttled(ctx: &mut LiveContext, key: SessionKey) -> bool {
     invocations::start_waiting(ctx, key);
     let Session { throttle, ack_window, requests, outbox, .. } = &mut ctx.sessions[key];
     if !requests.is_empty() || backlog != Backlog::TooLong {
-        // Invocations leave the backlog for a queue of their own. An empty `requests` therefore does not mean
-        // that nothing has left the backlog.
+        // The backlog may now be empty although `requests` got nothing. That happens when it held only
+        // invocations, which go to a queue of their own.
         return !requests.is_empty() || backlog == Backlog::Empty;
     }
     while let Some(request) = throttle.as_mut().and_then(|throttle| throttle.pop()) {
