@@ -92,7 +92,7 @@ fn check_all_encodings(request: &Upstream) {
     if let Upstream::Transaction { messages, .. } = request {
         for TransactionMessage { group, payload, metadata, .. } in messages.iter().cloned() {
             let sender = Sender::Group { group, user_id: None };
-            check_delivery(&Message { sender, payload, metadata }, &[Some(1)]);
+            check_delivery(&Message::new(sender, payload, metadata), &[Some(1)]);
         }
     }
     let (Upstream::SendToGroup { payload, metadata, .. } | Upstream::Event { payload, metadata, .. }) =
@@ -107,7 +107,7 @@ fn check_all_encodings(request: &Upstream) {
         }
         _ => Sender::Server,
     };
-    check_delivery(&Message { sender, payload, metadata }, &SEQUENCE_IDS);
+    check_delivery(&Message::new(sender, payload, metadata), &SEQUENCE_IDS);
 }
 
 fn check_delivery(message: &Message, sequence_ids: &[Option<SequenceId>]) {

@@ -417,5 +417,7 @@ fn message() -> impl Strategy<Value = Message> {
         sender,
         payload,
         metadata,
+        revision: None,
+        stream: None,
     })
 }

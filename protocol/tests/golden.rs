@@ -135,9 +135,13 @@ fn published_message(encoding_name: &str, frame: &Frame) -> Message {
         encoding => decode_upstream(encoding, frame.kind, &frame.bytes),
     };
     match request {
-        Ok(Upstream::SendToGroup { group, payload, metadata, .. }) => {
-            Message { sender: Sender::Group { group, user_id: Some(UserId::new("ada")) }, payload, metadata }
-        }
+        Ok(Upstream::SendToGroup { group, payload, metadata, .. }) => Message {
+            sender: Sender::Group { group, user_id: Some(UserId::new("ada")) },
+            payload,
+            metadata,
+            revision: None,
+            stream: None,
+        },
         other => panic!("{other:?}"),
     }
 }

@@ -213,6 +213,7 @@ impl World {
                 let rules = Rules {
                     retry_guard_seconds: 3 * u32::from(has_guard),
                     message_ids: (messages_max > 0).then_some(ids),
+                    ..Rules::default()
                 };
                 let wanted = WantedRules { level: RECORD_VERSION, rules, is_agreed: true, may_delete: true };
                 self.shard

@@ -51,7 +51,7 @@ pub use features::message_ids::window::MESSAGE_ID_BYTES;
 pub use features::producers::PRODUCERS_MAX;
 pub use features::reports::REPORT_DELAY_MS;
 pub use features::retry_guard::GUARD_PING_INTERVAL_MS;
-pub use features::rules::{LEVEL_EXACTLY_ONCE, RulesStatus, WantedRules};
+pub use features::rules::{LEVEL_EXACTLY_ONCE, LEVEL_HISTORY, RulesStatus, WantedRules};
 pub use features::webhooks::PENDING_NOTIFICATIONS_MAX;
 pub use input::{
     Action, AppendId, CallId, CallKind, Command, CommandId, EventError, HandlerResponse, Input,

@@ -439,7 +439,7 @@ pub struct Level {
     pub level: u32,
 }
 /// Replaces the hub's rules.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Configured {
     #[prost(message, optional, tag = "1")]
     pub rules: ::core::option::Option<Rules>,
@@ -448,7 +448,7 @@ pub struct Configured {
     pub previous: ::core::option::Option<u64>,
 }
 /// The settings that all gateways must apply to a hub in the same way. By default, everything is off.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Rules {
     /// The time after a resume in which retries under a new ack id are recognised, in seconds. 0 means off.
     #[prost(uint32, tag = "1")]
@@ -456,6 +456,58 @@ pub struct Rules {
     /// Absent if messages are not deduplicated by id.
     #[prost(message, optional, tag = "2")]
     pub message_ids: ::core::option::Option<MessageIdRules>,
+    /// The groups that keep history. The first rule that matches a group applies. This field and all later ones
+    /// require record version 4.
+    #[prost(message, repeated, tag = "3")]
+    pub history: ::prost::alloc::vec::Vec<HistoryRule>,
+    /// The maximum size of all history buffers together, in bytes. 0 if there is no history rule.
+    #[prost(uint64, tag = "4")]
+    pub history_bytes_max: u64,
+    /// Absent if the log is trimmed as far as checkpoints allow.
+    #[prost(message, optional, tag = "5")]
+    pub log_retention: ::core::option::Option<LogRetention>,
+    /// The groups whose members are reported in presence messages. The first rule that matches applies.
+    #[prost(message, repeated, tag = "6")]
+    pub presence: ::prost::alloc::vec::Vec<PresenceRule>,
+}
+/// The amount of history that some groups keep.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HistoryRule {
+    /// A wildcard pattern for the names of the groups.
+    #[prost(string, tag = "1")]
+    pub groups: ::prost::alloc::string::String,
+    /// The maximum number of messages that each group keeps.
+    #[prost(uint32, tag = "2")]
+    pub messages_max: u32,
+    /// The time for which a message is kept, in seconds.
+    #[prost(uint32, tag = "3")]
+    pub seconds: u32,
+    /// The rewind of a join that asks for none. Empty if such a join gets no history.
+    #[prost(string, tag = "4")]
+    pub rewind_on_join: ::prost::alloc::string::String,
+}
+/// The amount of the log that stays readable. Records go when either limit is reached.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LogRetention {
+    /// The age limit, in seconds.
+    #[prost(uint32, tag = "1")]
+    pub seconds: u32,
+    /// The size limit, in bytes.
+    #[prost(uint64, tag = "2")]
+    pub bytes_max: u64,
+}
+/// Reports the members of some groups, each to its companion group.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PresenceRule {
+    /// A wildcard pattern for the names of the watched groups.
+    #[prost(string, tag = "1")]
+    pub groups: ::prost::alloc::string::String,
+    /// Appended to a watched group's name, this gives the name of its companion group.
+    #[prost(string, tag = "2")]
+    pub suffix: ::prost::alloc::string::String,
+    /// Reporting is suspended while a watched group has more members than this.
+    #[prost(uint32, tag = "3")]
+    pub members_max: u32,
 }
 /// The settings for deduplicating messages by id.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -604,7 +656,7 @@ pub struct HubPart {
     pub counts: ::core::option::Option<PublishCounts>,
 }
 /// A hub's feature level and rules.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RulesCheckpoint {
     /// The highest record version that may be written.
     #[prost(uint32, tag = "1")]

@@ -22,8 +22,8 @@ pub use checkpoint::{
 };
 pub(crate) use counter_set::CounterSet;
 pub use generated::{
-    Confirmation, DeliveryCounts, MessageIdRules, NodeStatus, Producer, ProducerEpoch, PublishCounts, Report,
-    Rules, RulesCheckpoint,
+    Confirmation, DeliveryCounts, HistoryRule, LogRetention, MessageIdRules, NodeStatus, PresenceRule,
+    Producer, ProducerEpoch, PublishCounts, Report, Rules, RulesCheckpoint,
 };
 pub use hub_time::HubTime;
 pub use ownership::Ownership;

@@ -43,7 +43,7 @@ pub use outbox::{
     AttachId, CloseRequest, DeliveryObserver, FIRST_ACK_WAIT_MS, OBSERVED_DELIVERIES_MAX, Outbox, Ping,
     SentItem, SequenceIdGenerator, SharedMessage, SharedOutbox, TransmitStatus,
 };
-pub use permissions::{PermissionError, Permissions, rule_bytes};
+pub use permissions::{GroupPattern, PermissionError, Permissions, rule_bytes};
 pub use rates::{Backlog, RATE_WAIT_MS_MAX, RateLimits, RatesPerSecond, Throttle, UserRates};
 pub use reconnect_loop::ReconnectLoopDetector;
 pub use requests::{

@@ -19,6 +19,8 @@ pub(crate) fn text_message(payload: &str) -> Message {
         sender: Sender::Group { group: GroupName::new("g").unwrap(), user_id: None },
         payload: Payload { kind: PayloadKind::Text, bytes: Bytes::copy_from_slice(payload.as_bytes()) },
         metadata: Metadata::default(),
+        revision: None,
+        stream: None,
     }
 }
 

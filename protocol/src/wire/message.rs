@@ -244,6 +244,29 @@ pub struct Message {
     pub payload: Payload,
     /// Key-value pairs sent with the payload.
     pub metadata: Metadata,
+    /// The offset of the message's record in the hub's log. Set only if the message's group keeps history. An
+    /// Oncewire extension.
+    pub revision: Option<u64>,
+    /// Set if the message is a part of a stream, or the message that ends it.
+    pub stream: Option<Box<StreamPart>>,
+}
+
+impl Message {
+    /// Creates a message that has no revision and is not part of a stream.
+    pub fn new(sender: Sender, payload: Payload, metadata: Metadata) -> Self {
+        Self { sender, payload, metadata, revision: None, stream: None }
+    }
+}
+
+/// The place of a message in a *stream*, a series of messages that one session publishes to one group.
+#[derive(Debug, Clone, PartialEq)]
+pub struct StreamPart {
+    /// The publisher's id for the stream.
+    pub stream_id: String,
+    /// The number of the message within its stream, from 1.
+    pub number: u64,
+    /// True if this message ends the stream.
+    pub is_end: bool,
 }
 
 /// A message from the gateway, as decoded by a client.

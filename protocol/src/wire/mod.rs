@@ -31,7 +31,7 @@ pub use json::decode_json_content;
 pub use memory::allocation_bytes;
 pub use message::{
     AckId, Downstream, InvokeResponse, Message, ReconnectionToken, Sender, SequenceId, ServerMessage,
-    TransactionMessage, Upstream,
+    StreamPart, TransactionMessage, Upstream,
 };
 #[cfg(test)]
 pub use names::name_read_count;

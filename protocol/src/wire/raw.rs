@@ -58,7 +58,13 @@ pub fn decode_send_to_group(
 /// as sent by the server. JSON appears as text.
 pub(super) fn decode_downstream(kind: FrameKind, data: &Bytes) -> Result<ServerMessage, DecodeError> {
     let payload = payload(kind, data)?;
-    let message = Message { sender: Sender::Server, payload, metadata: Metadata::default() };
+    let message = Message {
+        sender: Sender::Server,
+        payload,
+        metadata: Metadata::default(),
+        revision: None,
+        stream: None,
+    };
     Ok(ServerMessage::Message { message, sequence_id: None })
 }
 

@@ -32,7 +32,7 @@ impl Config {
             [_, on] if self.demo && hub.eq_ignore_ascii_case(on) => RETRY_GUARD_FLAG_SECONDS,
             _ => settings.retry_guard_seconds,
         };
-        Rules { retry_guard_seconds, message_ids }
+        Rules { retry_guard_seconds, message_ids, ..Rules::default() }
     }
 
     /// Returns pairs of a hub name and its rules: first the general rules, with an empty name, and then each

@@ -66,7 +66,8 @@ impl RawClient {
         match decode_downstream(Encoding::Raw, kind, &frame.payload) {
             Ok(ServerMessage::Message { message: Message { payload, .. }, .. }) => {
                 let sender = Sender::Group { group: self.group.clone(), user_id: None };
-                let received = Message { sender, payload, metadata: Metadata::default() };
+                let received =
+                    Message { sender, payload, metadata: Metadata::default(), revision: None, stream: None };
                 world.record(Seen::Delivered(message(session, &received, None)));
             }
             other => world.fail(Failure::Driver(format!("a raw client can't read a frame: {other:?}"))),

@@ -54,6 +54,7 @@ impl Rollout {
         Rules {
             retry_guard_seconds: if random.permille(850) { self.retry_guard_seconds } else { 0 },
             message_ids: random.permille(850).then_some(message_ids),
+            ..Rules::default()
         }
     }
 }

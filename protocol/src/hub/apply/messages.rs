@@ -5,9 +5,9 @@
 
 use std::sync::Arc;
 
-use crate::log::{Audience, HandlerReply, MessageRef, Published, Sent, Time, Transaction};
+use crate::log::{Audience, HandlerReply, MessageRef, Published, Selection, Sent, Time, Transaction};
 use crate::session::{MemoryBudget, SharedMessage};
-use crate::wire::{Message, Sender, UserId};
+use crate::wire::{GroupName, Message, Sender, UserId};
 
 /// The part of a record from which its messages are built.
 #[derive(Debug, Clone, Copy)]
@@ -22,33 +22,67 @@ pub enum MessageSource<'a> {
     Transaction(&'a Transaction),
 }
 
-impl MessageSource<'_> {
-    /// Builds a message of the record with timestamp `time`. `message_ref.part` selects the message: the
-    /// index of the group for a publish, of the item for a transaction, and otherwise 0. Returns `None` if
-    /// there is no such message.
+impl<'a> MessageSource<'a> {
+    /// Builds the message `message_ref.part` of the record with timestamp `time`, for delivery.
     pub fn build(
         self,
         message_ref: MessageRef,
         time: Time,
         budget: &Arc<MemoryBudget>,
     ) -> Option<Arc<SharedMessage>> {
+        let (message, expires_at) = self.message(message_ref.part, time)?;
+        Some(SharedMessage::new(message_ref, message, expires_at, budget))
+    }
+
+    /// Returns a message of the record with timestamp `time`, and the end of its time-to-live. `part` selects
+    /// the message: the index of the group for a publish, of the item for a transaction, and otherwise 0.
+    /// Returns `None` if there is no such message.
+    #[inline]
+    pub fn message(self, part: u32, time: Time) -> Option<(Message, Option<Time>)> {
         let (sender, payload, metadata, ttl_seconds) = match self {
             Self::Published(Published { groups, user_id, payload, metadata, ttl_seconds, .. }) => {
-                let group = groups.get(message_ref.part as usize)?.clone();
+                let group = groups.get(part as usize)?.clone();
                 (Sender::Group { group, user_id: user_id.clone() }, payload, metadata, *ttl_seconds)
             }
-            Self::Sent(_) | Self::Reply(_) if message_ref.part != 0 => return None,
+            Self::Sent(_) | Self::Reply(_) if part != 0 => return None,
             Self::Sent(sent) => (sender_of(sent, None), &sent.payload, &sent.metadata, sent.ttl_seconds),
             Self::Transaction(Transaction { items, user_id, .. }) => {
-                let sent = &items.get(message_ref.part as usize)?.message;
+                let sent = &items.get(part as usize)?.message;
                 (sender_of(sent, user_id.clone()), &sent.payload, &sent.metadata, sent.ttl_seconds)
             }
             Self::Reply(HandlerReply { payload, metadata }) => (Sender::Server, payload, metadata, 0),
         };
-        let message = Message { sender, payload: payload.clone(), metadata: metadata.clone() };
         let expires_at = (ttl_seconds > 0).then(|| time.plus_seconds(u64::from(ttl_seconds)));
-        Some(SharedMessage::new(message_ref, message, expires_at, budget))
+        Some((Message::new(sender, payload.clone(), metadata.clone()), expires_at))
     }
+
+    /// Returns the part number and group of each message that is addressed to a whole group. History keeps
+    /// only these, because a later member must not get what a filter or an exclusion meant for some.
+    pub fn group_parts(self) -> impl Iterator<Item = (u32, &'a GroupName)> {
+        let count = match self {
+            Self::Published(published) => published.groups.len(),
+            Self::Transaction(transaction) => transaction.items.len(),
+            Self::Sent(_) => 1,
+            Self::Reply(_) => 0,
+        };
+        (0..count).filter_map(move |part| {
+            let group = match self {
+                Self::Published(published) => published.groups.get(part),
+                Self::Transaction(transaction) => whole_group(&transaction.items.get(part)?.message),
+                Self::Sent(sent) => whole_group(sent),
+                Self::Reply(_) => None,
+            };
+            Some((part as u32, group?))
+        })
+    }
+}
+
+/// Returns the group that a message is sent to, unless it has a filter or exclusions.
+fn whole_group(sent: &Sent) -> Option<&GroupName> {
+    let Selection { audience: Audience::Group(group), filter: None, excluded } = &sent.selection else {
+        return None;
+    };
+    excluded.is_empty().then_some(group)
 }
 
 fn sender_of(sent: &Sent, user_id: Option<UserId>) -> Sender {

@@ -9,16 +9,26 @@
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::hub::{Action, IgnoreReason};
-use crate::log::{LEVEL_MIN, MessageIdRules, Offset, RECORD_VERSION, Rules, RulesCheckpoint};
+use crate::log::{
+    HistoryRule, LEVEL_MIN, MessageIdRules, Offset, PresenceRule, RECORD_VERSION, Rules, RulesCheckpoint,
+};
+use crate::session::GroupPattern;
 
 /// The feature level that rules, transactions, invocations, producers and the delivery audit need.
 pub const LEVEL_EXACTLY_ONCE: u8 = 3;
+
+/// The feature level that history, log retention, streams and presence need.
+pub const LEVEL_HISTORY: u8 = 4;
 
 /// The feature level and rules in force. This is hub-wide state.
 #[derive(Debug)]
 pub struct HubRules {
     level: u8,
     rules: Rules,
+    /// The parsed pattern of each history rule, or `None` if it is invalid and so matches nothing.
+    history_patterns: Vec<Option<GroupPattern>>,
+    /// The same for each presence rule.
+    presence_patterns: Vec<Option<GroupPattern>>,
     /// The offset of the `Configured` record that set `rules`, if any.
     configured_offset: Option<Offset>,
     /// The retry guard's last period other than 0, in seconds. After the guard is turned off, this period
@@ -31,6 +41,8 @@ impl Default for HubRules {
         Self {
             level: LEVEL_MIN,
             rules: Rules::default(),
+            history_patterns: Vec::new(),
+            presence_patterns: Vec::new(),
             configured_offset: None,
             last_retry_guard_seconds: 0,
         }
@@ -39,12 +51,22 @@ impl Default for HubRules {
 
 impl HubRules {
     pub fn restore(stored: RulesCheckpoint) -> Self {
-        Self {
+        let mut restored = Self {
             level: u8::try_from(stored.level).unwrap_or(u8::MAX),
-            rules: stored.rules.unwrap_or_default(),
             configured_offset: stored.configured_offset.map(Offset),
             last_retry_guard_seconds: stored.last_retry_guard_seconds,
-        }
+            ..Self::default()
+        };
+        restored.replace(stored.rules.unwrap_or_default());
+        restored
+    }
+
+    /// Sets the rules, and returns the old ones.
+    fn replace(&mut self, rules: Rules) -> Rules {
+        self.history_patterns = rules.history.iter().map(|rule| GroupPattern::parse(&rule.groups)).collect();
+        self.presence_patterns =
+            rules.presence.iter().map(|rule| GroupPattern::parse(&rule.groups)).collect();
+        std::mem::replace(&mut self.rules, rules)
     }
 
     /// Returns the state in checkpoint form, or `None` at the lowest level. At that level, older releases
@@ -65,6 +87,43 @@ impl HubRules {
     /// Returns true if the level allows the records and checkpoint fields of version 3.
     pub fn has_exactly_once_features(&self) -> bool {
         self.level >= LEVEL_EXACTLY_ONCE
+    }
+
+    /// Returns true if the level allows the records and checkpoint fields of version 4.
+    pub fn has_history_features(&self) -> bool {
+        self.level >= LEVEL_HISTORY
+    }
+
+    /// Returns the rules in force.
+    pub fn current(&self) -> &Rules {
+        &self.rules
+    }
+
+    /// Returns the rule by which a group keeps history, if any.
+    #[inline]
+    pub fn history_rule(&self, group: &str) -> Option<&HistoryRule> {
+        first_match(&self.history_patterns, &self.rules.history, group).filter(|_| !self.is_companion(group))
+    }
+
+    /// Returns the rule by which a group's members are reported to its *companion group*, if any.
+    #[inline]
+    pub fn presence_rule(&self, group: &str) -> Option<&PresenceRule> {
+        first_match(&self.presence_patterns, &self.rules.presence, group)
+            .filter(|_| !self.is_companion(group))
+    }
+
+    /// Returns the group whose members are reported to `companion`, if any.
+    pub fn watched_by<'a>(&self, companion: &'a str) -> Option<&'a str> {
+        self.rules.presence.iter().find_map(|rule| {
+            let watched = companion.strip_suffix(&rule.suffix)?;
+            (self.presence_rule(watched)?.suffix == rule.suffix).then_some(watched)
+        })
+    }
+
+    /// Returns true if the name ends in the suffix of a presence rule. Such a group is never watched and
+    /// keeps no history.
+    pub fn is_companion(&self, group: &str) -> bool {
+        self.rules.presence.iter().any(|rule| group.ends_with(&rule.suffix))
     }
 
     pub fn message_ids(&self) -> Option<&MessageIdRules> {
@@ -105,7 +164,7 @@ impl HubRules {
         if rules.retry_guard_seconds > 0 {
             self.last_retry_guard_seconds = rules.retry_guard_seconds;
         }
-        Ok(std::mem::replace(&mut self.rules, rules.clone()))
+        Ok(self.replace(rules.clone()))
     }
 
     /// Returns a snapshot of the level and rules. `readable_max` is as for `raise_level`.
@@ -113,6 +172,13 @@ impl HubRules {
         let Self { level, ref rules, configured_offset, .. } = *self;
         RulesStatus { level, rules: rules.clone(), configured_offset, readable_max, is_leader }
     }
+}
+
+/// Returns the first rule whose pattern matches `group`. `patterns` has one element for each rule.
+#[inline]
+fn first_match<'a, R>(patterns: &[Option<GroupPattern>], rules: &'a [R], group: &str) -> Option<&'a R> {
+    let matches = |pattern: &Option<GroupPattern>| pattern.as_ref().is_some_and(|p| p.matches_name(group));
+    rules.get(patterns.iter().position(matches)?)
 }
 
 /// A hub's feature level and rules, as one gateway has folded them.
@@ -163,9 +229,11 @@ impl RulesStatus {
         }
         // The other gateways of a shared log wait for its first rules, even if those are the defaults.
         let is_first = self.configured_offset.is_none() && self.readable_max.is_some();
-        let may_change = wanted.is_agreed && (wanted.may_delete || !self.rules.loses_data_to(&wanted.rules));
-        let is_due = is_first || (self.rules != wanted.rules && may_change);
-        (is_due && self.level >= LEVEL_EXACTLY_ONCE).then(|| self.configure(wanted.rules.clone()))
+        // Rules that need a higher level wait for it. The others take effect now.
+        let rules = wanted.rules.at_level(self.level);
+        let may_change = wanted.is_agreed && (wanted.may_delete || !self.rules.loses_data_to(&rules));
+        let is_due = is_first || (self.rules != rules && may_change);
+        (is_due && self.level >= LEVEL_EXACTLY_ONCE).then(|| self.configure(rules))
     }
 
     /// Returns the command that replaces the rules in this status. It fails if they have changed meanwhile.

@@ -638,11 +638,11 @@ pub(super) fn request_key(id: u128) -> Option<IdempotencyKey> {
 /// Returns rules that take message ids from the metadata key `id`.
 pub(super) fn id_rules(window_seconds: u32, messages_max: u32) -> Rules {
     let message_ids = Some(MessageIdRules { metadata_key: "id".to_owned(), window_seconds, messages_max });
-    Rules { message_ids, retry_guard_seconds: 0 }
+    Rules { message_ids, retry_guard_seconds: 0, ..Rules::default() }
 }
 
 pub(super) fn guard_rules(retry_guard_seconds: u32) -> Rules {
-    Rules { retry_guard_seconds, message_ids: None }
+    Rules { retry_guard_seconds, message_ids: None, ..Rules::default() }
 }
 
 /// Sums the audit's counts over all sessions of these shards.

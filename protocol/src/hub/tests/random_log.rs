@@ -138,7 +138,7 @@ fn level_3_step() -> impl Strategy<Value = Level3Step> {
                 ids.metadata_key += if is_usual_key { "" } else { "-2" };
                 Some(ids)
             });
-            Rules { retry_guard_seconds: guard * 10, message_ids }
+            Rules { retry_guard_seconds: guard * 10, message_ids, ..Rules::default() }
         });
     let publisher = prop_oneof![session().prop_map(Ok), option::of(0u8..24).prop_map(Err)];
     let items = prop::collection::vec((0..5 + SESSIONS.len(), any::<bool>()), 0..5);

@@ -6,8 +6,8 @@ use super::{CHUNKS, CheckpointError, RequestRange, RequestsCheckpoint, decode_pa
 use crate::log::records::fields::{delta_decode, delta_encode, join_u128, split_u128};
 use crate::log::records::{decode_node_name, decode_record_version};
 use crate::log::{
-    BootId, NodeName, Offset, ProducerEpoch, PublishCounts, RECORD_VERSION, RulesCheckpoint, Time,
-    generated as stored,
+    BootId, CHECKPOINT_VERSION, NodeName, Offset, ProducerEpoch, PublishCounts, RECORD_VERSION,
+    RulesCheckpoint, Time, generated as stored,
 };
 
 /// The hub part of a checkpoint: the state that belongs to no session.
@@ -60,7 +60,8 @@ impl HubCheckpoint {
             counts: Some(self.counts).filter(|counts| *counts != PublishCounts::default()),
         };
         let version_at_level_2 = if self.nodes.is_empty() { 1 } else { 2 };
-        encode_part(if self.rules.is_some() { 3 } else { version_at_level_2 }, &hub)
+        let level = self.rules.as_ref().map(|rules| rules.level.min(CHECKPOINT_VERSION.into()) as u8);
+        encode_part(level.unwrap_or(version_at_level_2), &hub)
     }
 
     /// Decodes a hub part that covers the log up to `applied`.

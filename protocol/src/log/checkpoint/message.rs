@@ -21,7 +21,7 @@ pub struct MessageCheckpoint {
 impl MessageCheckpoint {
     /// Encodes the message.
     pub fn encode(&self) -> Bytes {
-        let Message { sender, payload, metadata } = &self.message;
+        let Message { sender, payload, metadata, .. } = &self.message;
         let (group, user_id) = match sender {
             Sender::Group { group, user_id } => (Some(group.to_string()), user_id.as_ref()),
             Sender::Server => (None, None),
@@ -49,7 +49,13 @@ impl MessageCheckpoint {
             None => Sender::Server,
         };
         let payload = decode_payload(part.payload_kind, part.payload)?;
-        let message = Message { sender, payload, metadata: decode_metadata(&part.metadata)? };
+        let message = Message {
+            sender,
+            payload,
+            metadata: decode_metadata(&part.metadata)?,
+            revision: None,
+            stream: None,
+        };
         Ok(Self { message, expires_at: part.expires_at.map(Time) })
     }
 }

@@ -40,8 +40,9 @@ use super::{Offset, RecordError};
 use crate::wire::ConnectionId;
 
 /// The highest checkpoint version that this build can read. Each part is written with the lowest version that
-/// can represent it. Version 2 adds the gateways of a shared log, and version 3 the state of feature level 3.
-pub const CHECKPOINT_VERSION: u8 = 3;
+/// can represent it. Version 2 adds the gateways of a shared log. Each later version adds the state of the
+/// feature level with the same number.
+pub const CHECKPOINT_VERSION: u8 = 4;
 
 /// The number of chunks that sessions are hashed into. Part of the checkpoint format.
 pub const CHUNKS: u16 = 1024;

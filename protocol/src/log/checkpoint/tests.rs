@@ -271,7 +271,7 @@ fn message() -> impl Strategy<Value = MessageCheckpoint> {
     (sender, select(kinds), vec(any::<u8>(), 0..40), metadata, expires_at).prop_map(
         |(sender, kind, bytes, metadata, expires_at)| {
             let payload = Payload { kind, bytes: bytes.into() };
-            MessageCheckpoint { message: Message { sender, payload, metadata }, expires_at }
+            MessageCheckpoint { message: Message::new(sender, payload, metadata), expires_at }
         },
     )
 }
@@ -573,6 +573,8 @@ fn message_encoding_is_stable() {
         sender: Sender::Group { group: GroupName::new("g").unwrap(), user_id: Some(UserId::new("u")) },
         payload: Payload { kind: PayloadKind::Binary, bytes: Bytes::from_static(b"p") },
         metadata: crate::wire::Metadata::new([("k", "v")]).unwrap(),
+        revision: None,
+        stream: None,
     };
     let expected = [
         &[1, 0x0a, 1, b'g'][..],
@@ -635,7 +637,7 @@ fn version_3_chunk_encoding_is_stable() {
 fn version_3_hub_encoding_is_stable_and_a_higher_level_is_refused() {
     let message_ids =
         Some(MessageIdRules { metadata_key: "i".to_owned(), window_seconds: 60, messages_max: 7 });
-    let rules = Some(Rules { retry_guard_seconds: 5, message_ids });
+    let rules = Some(Rules { retry_guard_seconds: 5, message_ids, ..Rules::default() });
     let rules = RulesCheckpoint { level: 3, rules, configured_offset: Some(6), last_retry_guard_seconds: 10 };
     let hub = HubCheckpoint {
         requests: RequestsCheckpoint {

@@ -364,6 +364,9 @@ mod tests {
             window_seconds: 300,
             messages_max: 100_000,
         });
-        assert_eq!(Rules { retry_guard_seconds: 10, message_ids }.to_hash(), 3_866_997_289_508_625_213);
+        assert_eq!(
+            Rules { retry_guard_seconds: 10, message_ids, ..Rules::default() }.to_hash(),
+            3_866_997_289_508_625_213
+        );
     }
 }

@@ -64,7 +64,8 @@ use size::Size;
 /// | 1 | the records of a single gateway |
 /// | 2 | nodes, heartbeats, attachments, releases, and an `Ended` that is conditional on an attachment |
 /// | 3 | the feature level, rules, reports, guarded retries, invocations, transactions and producers |
-pub const RECORD_VERSION: u8 = 3;
+/// | 4 | history, log retention, streams and presence |
+pub const RECORD_VERSION: u8 = 4;
 
 /// The feature level of a log without a `Level` record. A hub's *feature level* is the highest record version
 /// that may be written to its log.
@@ -365,7 +366,7 @@ impl Body {
             Self::Released { .. } => ("sessions released", 2, Essential),
             Self::Refused(_) => ("refused requests", 1, Ordinary),
             Self::Level(_) => ("feature levels", 3, Essential),
-            Self::Configured { .. } => ("changes of rules", 3, Essential),
+            Self::Configured { rules, .. } => ("changes of rules", rules.version(), Essential),
             Self::Producer(_) => ("producer epochs", 3, Essential),
             Self::Report(_) => ("reports", 3, Essential),
             Self::RetrySuppressed { .. } => ("retries suppressed", 3, Ordinary),
@@ -597,6 +598,27 @@ impl Body {
             }
             StoredBody::Invoked(invoked) => invoked.try_into().map(Self::Invoked),
             StoredBody::Transaction(transaction) => transaction.try_into().map(Self::Transaction),
+        }
+    }
+}
+
+// prost derives `Eq` only for messages without repeated message fields.
+impl Eq for Rules {}
+impl Eq for stored::RulesCheckpoint {}
+
+impl Rules {
+    /// Returns the lowest record version that can represent the rules.
+    pub fn version(&self) -> u8 {
+        if *self == self.at_level(3) { 3 } else { 4 }
+    }
+
+    /// Returns the rules without those that need a feature level above `level`.
+    pub fn at_level(&self, level: u8) -> Self {
+        let (retry_guard_seconds, message_ids) = (self.retry_guard_seconds, self.message_ids.clone());
+        match level {
+            ..=2 => Self::default(),
+            3 => Self { retry_guard_seconds, message_ids, ..Self::default() },
+            4.. => self.clone(),
         }
     }
 }

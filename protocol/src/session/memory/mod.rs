@@ -564,7 +564,13 @@ mod tests {
 
     fn message(bytes: usize, budget: &Arc<MemoryBudget>) -> Arc<SharedMessage> {
         let payload = Payload { kind: PayloadKind::Text, bytes: Bytes::from(vec![b'x'; bytes]) };
-        let message = Message { sender: Sender::Server, payload, metadata: Metadata::default() };
+        let message = Message {
+            sender: Sender::Server,
+            payload,
+            metadata: Metadata::default(),
+            revision: None,
+            stream: None,
+        };
         SharedMessage::new(MessageRef::default(), message, None, budget)
     }
 

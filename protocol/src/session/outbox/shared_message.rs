@@ -107,7 +107,7 @@ impl SharedMessage {
 }
 
 fn memory_bytes(message: &Message) -> usize {
-    let Message { sender, payload, metadata } = message;
+    let Message { sender, payload, metadata, .. } = message;
     let name_bytes = match sender {
         Sender::Group { group, user_id } => {
             allocation_bytes(group.as_str().len())

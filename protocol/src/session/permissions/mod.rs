@@ -16,7 +16,8 @@ use super::group_name_bytes;
 use crate::log::{Permission, PermissionRulesCheckpoint};
 use crate::wire::limits::{PERMISSION_LITERALS_MAX, PERMISSION_PATTERNS_MAX};
 use crate::wire::{GroupName, Upstream, allocation_bytes};
-use pattern::{Pattern, any_matches};
+pub use pattern::GroupPattern;
+use pattern::any_matches;
 
 /// The error returned when a permission rule cannot be changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -45,7 +46,7 @@ struct Rules {
 /// Rules that apply to specific groups.
 #[derive(Debug, Default)]
 struct GroupRules {
-    patterns: Vec<Pattern>,
+    patterns: Vec<GroupPattern>,
     /// `true` allows, `false` denies.
     literals: BTreeMap<GroupName, bool>,
     /// The total length of the names in `literals`, in bytes.
@@ -112,7 +113,7 @@ impl Permissions {
 
     /// Returns the worst-case cost of pattern matching for a request, in steps of about 5 nanoseconds.
     pub(super) fn match_cost_steps(&self, request: &Upstream) -> usize {
-        let cost = |patterns: &[Pattern], group: &GroupName| -> usize {
+        let cost = |patterns: &[GroupPattern], group: &GroupName| -> usize {
             patterns.iter().map(|pattern| pattern.cost_steps(group.as_str().len())).sum()
         };
         match request {
@@ -187,7 +188,7 @@ impl Rules {
         let denied = stored.denied.into_iter().map(|group| (group, false));
         let literals: BTreeMap<GroupName, bool> = allowed.chain(denied).collect();
         let group_rules = GroupRules {
-            patterns: stored.patterns.iter().filter_map(|text| Pattern::parse(text)).collect(),
+            patterns: stored.patterns.iter().filter_map(|text| GroupPattern::parse(text)).collect(),
             name_bytes: group_name_bytes(literals.keys()),
             literals,
         };
@@ -197,12 +198,12 @@ impl Rules {
 
     fn memory_bytes(&self) -> usize {
         self.group_rules.as_ref().map_or(0, |rules| {
-            let patterns: usize = rules.patterns.iter().map(Pattern::memory_bytes).sum();
+            let patterns: usize = rules.patterns.iter().map(GroupPattern::memory_bytes).sum();
             size_of::<GroupRules>() + patterns + rules.name_bytes + rules.literals.len() * LITERAL_BYTES
         })
     }
 
-    fn patterns(&self) -> &[Pattern] {
+    fn patterns(&self) -> &[GroupPattern] {
         self.group_rules.as_ref().map_or(&[], |rules| &rules.patterns)
     }
 
@@ -222,7 +223,7 @@ impl Rules {
             self.allows_all = true;
         } else if let Some(pattern) = target.strip_prefix("s.") {
             if self.patterns().len() < PERMISSION_PATTERNS_MAX
-                && let Some(pattern) = Pattern::parse(pattern)
+                && let Some(pattern) = GroupPattern::parse(pattern)
             {
                 self.group_rules.get_or_insert_default().patterns.push(pattern);
             }

@@ -2,14 +2,14 @@
 //! `webpubsub.sendToGroups.room-*`.
 //!
 //! Clients choose the names, and matching blocks their shard. So a name is preprocessed into a `NameIndex`
-//! only once for all patterns, and [`Pattern::cost_steps`] estimates the cost of a match in advance.
+//! only once for all patterns, and [`GroupPattern::cost_steps`] estimates the cost of a match in advance.
 
 use std::collections::BTreeMap;
 
 use crate::wire::limits::{PATTERN_ASTERISKS_MAX, PATTERN_CHARS_MAX};
 
 /// Returns true if any of the patterns matches `name`.
-pub(super) fn any_matches(patterns: &[Pattern], name: &str) -> bool {
+pub(super) fn any_matches(patterns: &[GroupPattern], name: &str) -> bool {
     let mut name_index = None;
     patterns.iter().any(|pattern| pattern.matches(name_index.get_or_insert_with(|| NameIndex::new(name))))
 }
@@ -19,7 +19,7 @@ pub(super) fn any_matches(patterns: &[Pattern], name: &str) -> bool {
 /// `?` matches one character other than a dot, `*` any number of such characters, and `**` any number of
 /// characters including dots. A backslash escapes `*`, `?` or another backslash.
 #[derive(Debug)]
-pub(super) struct Pattern {
+pub struct GroupPattern {
     tokens: Box<[Token]>,
     /// The number of tokens that match exactly one character.
     fixed_chars: usize,
@@ -34,9 +34,9 @@ enum Token {
     AnyRun,
 }
 
-impl Pattern {
+impl GroupPattern {
     /// Parses a pattern. Returns `None` if it is empty, has an invalid escape, or exceeds a limit.
-    pub(super) fn parse(text: &str) -> Option<Self> {
+    pub fn parse(text: &str) -> Option<Self> {
         if text.is_empty() || text.chars().count() > PATTERN_CHARS_MAX {
             return None;
         }
@@ -61,6 +61,21 @@ impl Pattern {
         let is_fixed = |token: &&Token| matches!(token, Token::Literal(_) | Token::AnyCharExceptDot);
         let fixed_chars = tokens.iter().filter(is_fixed).count();
         (asterisks <= PATTERN_ASTERISKS_MAX).then(|| Self { tokens: tokens.into(), fixed_chars })
+    }
+
+    /// Returns true if the pattern matches `name`. Most patterns are a prefix followed by `**`, and those
+    /// need no allocation.
+    pub fn matches_name(&self, name: &str) -> bool {
+        let mut chars = name.chars();
+        for (index, token) in self.tokens.iter().enumerate() {
+            match token {
+                Token::Literal(literal) if chars.next() == Some(*literal) => {}
+                Token::Literal(_) => return false,
+                Token::AnyRun if index + 1 == self.tokens.len() => return true,
+                _ => return self.matches(&NameIndex::new(name)),
+            }
+        }
+        chars.next().is_none()
     }
 
     /// Returns the approximate heap memory of the pattern, in bytes.
@@ -106,7 +121,7 @@ impl Pattern {
     }
 }
 
-/// Updates the `alternatives` of `Pattern::matches` for an asterisk. Bit `n` of `masks` is set if the
+/// Updates the `alternatives` of `GroupPattern::matches` for an asterisk. Bit `n` of `masks` is set if the
 /// asterisk accepts the next character of alternative `n`. If both bits are set, alternative `n + 1` is
 /// possible too, and so on. One addition computes this, because its carry propagates through a run of one
 /// bits.
@@ -171,7 +186,7 @@ impl NameIndex {
     }
 }
 
-impl std::fmt::Display for Pattern {
+impl std::fmt::Display for GroupPattern {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.tokens.iter().try_for_each(|token| match token {
             Token::Literal(c @ ('*' | '?' | '\\')) => write!(f, "\\{c}"),
@@ -221,7 +236,7 @@ mod tests {
             for (position, asterisk) in asterisks {
                 text.insert(position.min(text.len()), asterisk);
             }
-            let Some(pattern) = Pattern::parse(&text.concat()) else { return Ok(()) };
+            let Some(pattern) = GroupPattern::parse(&text.concat()) else { return Ok(()) };
             let chars: Vec<char> = name.chars().collect();
             prop_assert_eq!(pattern.matches(&NameIndex::new(&name)), naively_matches(&pattern.tokens, &chars));
             // A name that matches by construction.
@@ -240,7 +255,7 @@ mod tests {
                 text += &("a".repeat(run) + token);
                 name += &("a".repeat(run) + &token.replace('*', &"a".repeat(filled)));
             }
-            let Some(pattern) = Pattern::parse(&(text + "a")) else { return Ok(()) };
+            let Some(pattern) = GroupPattern::parse(&(text + "a")) else { return Ok(()) };
             let mut chars: Vec<char> = name.chars().chain(['a']).collect();
             for (position, ch) in changes {
                 *position.get_mut(&mut chars) = ch;
@@ -255,18 +270,18 @@ mod tests {
         for text in
             ["a?c", "a*", "**", "a.**.z", r"\*\?\\", "*-*", "ü**ü*", "*****", &"a".repeat(PATTERN_CHARS_MAX)]
         {
-            let pattern = Pattern::parse(text).unwrap();
-            assert_eq!(Pattern::parse(&pattern.to_string()).unwrap().tokens, pattern.tokens, "{text}");
+            let pattern = GroupPattern::parse(text).unwrap();
+            assert_eq!(GroupPattern::parse(&pattern.to_string()).unwrap().tokens, pattern.tokens, "{text}");
         }
     }
 
     #[test]
     fn invalid_patterns_are_rejected() {
         for pattern in [r"a\", r"a\b", "", "******", "a*b*c*d*e*f*", &"a".repeat(PATTERN_CHARS_MAX + 1)] {
-            assert!(Pattern::parse(pattern).is_none(), "{pattern}");
+            assert!(GroupPattern::parse(pattern).is_none(), "{pattern}");
         }
-        assert!(Pattern::parse("*****").is_some());
-        assert!(Pattern::parse("a*b*c*d*e*").is_some());
-        assert!(Pattern::parse(&"a".repeat(PATTERN_CHARS_MAX)).is_some());
+        assert!(GroupPattern::parse("*****").is_some());
+        assert!(GroupPattern::parse("a*b*c*d*e*").is_some());
+        assert!(GroupPattern::parse(&"a".repeat(PATTERN_CHARS_MAX)).is_some());
     }
 }

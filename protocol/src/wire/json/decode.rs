@@ -245,6 +245,8 @@ fn message(frame: &Bytes, object: &Object<'_>) -> Result<ServerMessage, DecodeEr
         sender,
         payload: payload(frame, object)?.ok_or(Property::Data.invalid())?,
         metadata: object.metadata(Property::Metadata)?.unwrap_or_default(),
+        revision: None,
+        stream: None,
     };
     Ok(ServerMessage::Message { message, sequence_id: object.integer(Property::SequenceId)? })
 }

@@ -257,6 +257,8 @@ fn message(frame: &Bytes, data: schema::DataMessage) -> Result<ServerMessage, De
         sender,
         payload: payload(frame, data.data)?.ok_or(DecodeError::Property("data"))?,
         metadata: metadata(&data.metadata)?,
+        revision: None,
+        stream: None,
     };
     Ok(ServerMessage::Message { message, sequence_id: data.sequence_id })
 }

@@ -113,6 +113,8 @@ impl Fixture {
             sender: Sender::Server,
             payload: Payload { kind: PayloadKind::Text, bytes: Bytes::copy_from_slice(text.as_bytes()) },
             metadata: Metadata::default(),
+            revision: None,
+            stream: None,
         };
         self.outbox.lock().deliver(&SharedMessage::new(MessageRef::default(), message, None, &self.budget));
     }

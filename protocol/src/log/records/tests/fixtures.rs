@@ -358,7 +358,7 @@ fn version_3_records() -> Vec<(&'static str, Record)> {
     };
     let message_ids =
         Some(MessageIdRules { metadata_key: "id".to_owned(), window_seconds: 300, messages_max: 100_000 });
-    let rules = Rules { retry_guard_seconds: 10, message_ids };
+    let rules = Rules { retry_guard_seconds: 10, message_ids, ..Rules::default() };
     let name_hash = 0x0102_0304_0506_0708;
     let confirmations = vec![Confirmation { session: 3, after: 300, through: 310 }];
     let invoked = Invoked {

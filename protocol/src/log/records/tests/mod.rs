@@ -436,7 +436,7 @@ fn version_3_body() -> impl Strategy<Value = Body> {
         (any::<u32>(), option::of(message_ids), option::of(any::<u64>())).prop_map(
             |(retry_guard_seconds, message_ids, previous)| {
                 Body::Configured {
-                    rules: Rules { retry_guard_seconds, message_ids },
+                    rules: Rules { retry_guard_seconds, message_ids, ..Rules::default() },
                     previous: previous.map(Offset),
                 }
             }
