@@ -40,7 +40,7 @@ const LOOPBACK_HOSTS: &str = "localhost, localhost., 0.0.0.0, 127.0.0.0/8, ::1, 
 /// An error creating an HTTP client.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    /// The CA file is unreadable or has no valid certificates.
+    /// The CA file is unreadable, has no certificate, or has an invalid one.
     #[error("tls_ca: no certificate can be read from {}: it must be in PEM", .0.display())]
     BadCaFile(PathBuf),
     /// The system has no trusted CA certificates.
@@ -54,7 +54,8 @@ pub enum ClientError {
     Setup(String),
 }
 
-/// The server can't be reached, or the connection was lost. Another attempt may succeed.
+/// A request could not be sent, or its response could not be read. Usually the server can't be reached or the
+/// connection was lost, so another attempt may succeed.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct NetworkError(String);
@@ -81,7 +82,7 @@ pub enum FetchError {
     /// The URL is not valid for a request.
     #[error("the URL is not valid")]
     BadUrl,
-    /// The connection failed or was lost.
+    /// The request could not be sent, or its response could not be read.
     #[error(transparent)]
     Network(#[from] NetworkError),
     /// [`Limits::timeout`] has passed.
@@ -118,7 +119,7 @@ impl HttpClient {
     /// none.
     ///
     /// # Errors
-    /// Fails if `is_https` is true and no CA certificates can be loaded.
+    /// Fails if `is_https` is true and the CA certificates can't be loaded.
     pub fn new(is_https: bool, tls_ca: Option<&Path>) -> Result<Self, ClientError> {
         Self::build(Client::builder().no_proxy(), is_https, tls_ca)
     }
@@ -240,7 +241,7 @@ impl ClientCache {
 /// Returns client TLS settings that trust the CAs in the PEM file `tls_ca`, or else the system's.
 ///
 /// # Errors
-/// Fails if no CA certificates can be loaded.
+/// Fails if the CA certificates can't be loaded.
 pub fn tls_config(tls_ca: Option<&Path>) -> Result<ClientConfig, ClientError> {
     tls_config_with_roots(load_roots(tls_ca)?)
 }
@@ -271,8 +272,9 @@ fn tls_config_with_roots(roots: RootCertStore) -> Result<ClientConfig, ClientErr
         .with_no_client_auth())
 }
 
-/// Translates an entry of `NO_PROXY` for reqwest, which silently ignores ports and wildcards, and whose `*`
-/// matches only names. An entry with a port applies to all ports of its host.
+/// Rewrites an entry of `NO_PROXY` into a form that reqwest can match. There, `host:8080`, `*.example.com`
+/// and `[::1]` never match, so the port, the `*` and the brackets are removed. The result applies to all
+/// ports of the host. A lone `*` matches only host names, so it is extended with all IP address ranges.
 fn no_proxy_host(entry: &str) -> &str {
     let host = match entry.rsplit_once(':') {
         Some((host, _)) if host.ends_with(']') || !host.contains(':') => host,

@@ -68,10 +68,10 @@
 //! the applied state plus the session's own pending records. A record that is in the log always takes effect,
 //! except that the fold ignores it in these cases:
 //!
-//! * Its key or its message id is a duplicate (R8).
+//! * Its key or its message id has been used, or its request is too old for the hub to tell (R8).
 //! * It presents a producer epoch that is not the current one.
 //! * Its session has ended.
-//! * In a shared log, the gateway that wrote it is gone.
+//! * In a shared log, the gateway that wrote it is gone, or is too old for the hub's feature level.
 //! * It carries a condition that no longer holds.
 //!
 //! A record's condition may depend only on hub-wide state or on the record's own session, and its effect on
@@ -139,7 +139,8 @@
 //! ## R11: There is only one fold
 //!
 //! Live delivery, resume, restart and takeover by another gateway all apply records with the same code. The
-//! checker in the tests never uses that code.
+//! crate `tests/checker`, which verifies what clients sent and received, shares none of that code, so it
+//! can't repeat a bug of the fold.
 //!
 //! ## R12: Lost history is detected
 //!

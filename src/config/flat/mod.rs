@@ -22,7 +22,7 @@ impl Config {
     /// Returns the configuration as a flat list of keys and values.
     ///
     /// # Errors
-    /// Fails if a path is not UTF-8.
+    /// Fails if a file path is not UTF-8.
     pub fn flatten(&self) -> Result<FlatConfig, ConfigError> {
         serde_json::to_value(self).map(FlatConfig::from_json).map_err(|_| ConfigError::PathNotUtf8)
     }

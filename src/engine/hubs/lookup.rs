@@ -61,7 +61,7 @@ impl Engine {
     /// Returns a hub that may have sessions, or `None` if it is closed or does not exist.
     ///
     /// # Errors
-    /// Fails if the hub exists but is unavailable.
+    /// Fails if the hub is unavailable, or if the gateway can't find out whether it exists.
     pub async fn hub_with_sessions(&self, name: &HubName) -> Result<Option<HubHandle>, HubUnavailable> {
         self.find_hub(name, LookupMode::SkipClosed).await
     }
@@ -110,7 +110,7 @@ impl Engine {
     /// the command may be a duplicate that its log remembers.
     ///
     /// # Errors
-    /// Fails if the hub exists but is unavailable.
+    /// Fails if the hub is unavailable, or if the gateway can't find out whether it exists.
     pub async fn command_target(&self, name: &HubName) -> Result<CommandTarget, HubUnavailable> {
         let hub = self.find_hub(name, LookupMode::StartClosed).await?;
         Ok(hub.map_or(CommandTarget::NoHub, CommandTarget::Hub))
@@ -132,7 +132,8 @@ impl Engine {
     }
 
     /// Looks up a hub, and waits while it is being started, closed or removed. Returns `None` if it is closed
-    /// or unknown, and `mode` does not start or create it.
+    /// or unknown, and `mode` does not start or create it. A hub that another gateway of the cluster has
+    /// created is started in every mode.
     async fn find_hub(&self, name: &HubName, mode: LookupMode) -> Result<Option<HubHandle>, HubUnavailable> {
         loop {
             match self.lookup(name, mode)? {

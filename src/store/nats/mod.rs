@@ -9,7 +9,7 @@
 //! | `OW_H_<hub>` | `ow.log.<hub>.<epoch>` | a hub's log, in record batches (`records/record_batch.rs`) |
 //! | `OW_CLUSTER` | `ow.cluster.<epoch>` | the heartbeat log, kept for an hour |
 //! | `OW_CHECKPOINTS` | `ow.cp.<hub>.<epoch>.<term>` | sets of checkpoints (`checkpoints/format.rs`) |
-//! | `OW_KEYS` | `ow.keys.reconnection`, `ow.keys.hub.<hub>`, ... | the secret and high-water marks (`key_value.rs`), and lost hubs (`losses.rs`) |
+//! | `OW_KEYS` | `ow.keys.reconnection`, `ow.keys.hub.<hub>`, ... | the reconnection secret and high-water marks (`key_value.rs`), and lost hubs (`losses.rs`) |
 //!
 //! `OW` and `ow` stand for the configured `nats_prefix`. NATS republishes each new message of a log to
 //! `ow.live.<epoch>`. A *probe*, a request that asks a gateway if it is still running, goes to

@@ -26,7 +26,8 @@ pub fn declare_gone(ctx: &mut LiveContext, boot: BootId) {
 }
 
 /// Reacts to an applied `Attached` record. Counts the session against its user's session limit. Starts the
-/// resume check if the session has moved here, and cancels it if another gateway holds the session.
+/// resume check if the session has moved here from another holder, and cancels it if another gateway holds
+/// the session.
 ///
 /// If the holder has changed, also doubles the outbox limits (R14), cancels the retention timer and queues
 /// the session for `process_ownership_changes`. If the new holder is another gateway, drops the local socket,
@@ -86,9 +87,12 @@ fn detach_from_gone_boot(ctx: &mut LiveContext, key: SessionKey, may_be_rolled_b
     outbox.start_resume_check(may_be_rolled_back);
 }
 
-/// Handles a record that has been read back. For a `Released` record, notes the sockets that it reports as
-/// lost and, if this shard proposed it, marks its releases as resolved. If the record is a request that
-/// another boot appended for a session now held here, sends its ack.
+/// Handles a record that has been read back:
+///
+/// * If a session's current holder releases it, the holder has lost the session's socket. This is noted in
+///   the session.
+/// * If this shard proposed a `Released` record, its releases are marked as resolved.
+/// * If the record is a request that another boot appended for a session now held here, its ack is sent.
 pub fn after_apply(ctx: &mut LiveContext, validated: &ValidatedRecord) {
     let record = &validated.record;
     let author = record.key.append.boot;

@@ -5,7 +5,7 @@
 //! ```text
 //! byte 0       format version, now 1
 //! byte 1..9    checksum, u64 LE: XXH3 of all that follows, with the XXH3 of the key as its seed
-//! byte 9..17   the last offset that it covers, u64 LE
+//! byte 9..17   the last log offset that the entry covers, u64 LE
 //! byte 17..    its content
 //! ```
 
