@@ -35,6 +35,8 @@ impl Encoding {
 }
 
 pub struct Client {
+    /// The `connected` message, or null on a resumed socket.
+    pub connected: Value,
     socket: Socket,
     encoding: Encoding,
     identity: Identity,
@@ -52,11 +54,12 @@ impl Client {
             connection_id: connected["connectionId"].as_str().unwrap().to_owned(),
             reconnection_token: connected["reconnectionToken"].as_str().unwrap_or_default().to_owned(),
         };
+        client.connected = connected;
         client
     }
 
     pub fn resumed(socket: Socket, encoding: Encoding, identity: Identity) -> Self {
-        Self { socket, encoding, identity, inbox: VecDeque::new() }
+        Self { connected: Value::Null, socket, encoding, identity, inbox: VecDeque::new() }
     }
 
     /// Resets the connection, as the death of the client's process would. Returns the session's identity.
@@ -148,7 +151,8 @@ impl Client {
         self.socket.expect_close(code).await;
     }
 
-    async fn read(&mut self) -> Value {
+    /// Returns the next frame, whatever its type.
+    pub async fn read(&mut self) -> Value {
         match (self.encoding, self.socket.next().await) {
             (Encoding::Json, Event::Message(message)) => message,
             (Encoding::Protobuf, Event::Binary(bytes)) => protobuf::decode(&bytes),

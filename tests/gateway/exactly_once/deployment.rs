@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -29,6 +30,8 @@ pub struct Deployment {
     pub handler: Handler,
     gateways: Vec<Gateway>,
     connections: Cell<usize>,
+    /// Holds the configuration file and the data directory.
+    directory: PathBuf,
 }
 
 impl Deployment {
@@ -45,7 +48,7 @@ impl Deployment {
         let storage = match &nats {
             Some(nats) => format!(
                 "store = 'nats'\nnats_urls = {:?}\nnats_monitor_urls = {:?}\nnats_replicas = 1\n\
-                 allow_single_replica = true\nhub_log_bytes_max = 268435456",
+                 nats_prefix = 'ow'\nallow_single_replica = true\nhub_log_bytes_max = 268435456",
                 nats.urls(),
                 nats.monitor_urls()
             ),
@@ -65,7 +68,14 @@ impl Deployment {
             Gateway::start(GatewayCommand { binary, arguments }).await.unwrap()
         };
         let gateways = join_all((0..if nats.is_some() { 3 } else { 1 }).map(start)).await;
-        let mut this = Self { store, encoding: Encoding::Json, handler, gateways, connections: Cell::new(0) };
+        let mut this = Self {
+            store,
+            encoding: Encoding::Json,
+            handler,
+            gateways,
+            connections: Cell::new(0),
+            directory: directory.path().into(),
+        };
         for encoding in Encoding::ALL {
             this.encoding = encoding;
             this.handler.reset();
@@ -79,9 +89,45 @@ impl Deployment {
     /// Kills all gateways with SIGKILL and restarts them. Does nothing with the memory store.
     pub async fn crash(&mut self) {
         if self.store != Store::Memory {
-            join_all(self.gateways.iter_mut().map(async |gateway| gateway.kill().await.unwrap())).await;
-            join_all(self.gateways.iter_mut().map(async |gateway| gateway.restart().await.unwrap())).await;
+            self.restart_after(|_| {}).await;
         }
+    }
+
+    /// Kills all gateways, and restarts them on an empty store.
+    pub async fn wipe(&mut self) {
+        self.restart_after(|directory| {
+            let file = directory.join("oncewire.toml");
+            let settings = std::fs::read_to_string(&file).unwrap().replace("prefix = 'ow", "prefix = 'owx");
+            std::fs::write(file, settings).unwrap();
+            // Only the disk store has this directory.
+            let _ = std::fs::remove_dir_all(directory.join("data"));
+        })
+        .await;
+    }
+
+    /// Backs up the disk store, and returns the backup's path.
+    pub fn back_up(&self) -> PathBuf {
+        let (data, backup) = (self.directory.join("data"), self.directory.join("backup"));
+        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_oncewire"));
+        let output =
+            command.args(["log", "backup", "--data-dir"]).arg(data).arg("--to").arg(&backup).output();
+        assert!(output.as_ref().unwrap().status.success(), "{output:?}");
+        backup
+    }
+
+    /// Kills the gateway, and restarts it on a backup.
+    pub async fn restore(&mut self, backup: &Path) {
+        self.restart_after(|directory| {
+            std::fs::remove_dir_all(directory.join("data")).unwrap();
+            std::fs::rename(backup, directory.join("data")).unwrap();
+        })
+        .await;
+    }
+
+    async fn restart_after(&mut self, change_files: impl FnOnce(&Path)) {
+        join_all(self.gateways.iter_mut().map(async |gateway| gateway.kill().await.unwrap())).await;
+        change_files(&self.directory);
+        join_all(self.gateways.iter_mut().map(async |gateway| gateway.restart().await.unwrap())).await;
     }
 
     /// Opens a reliable session.
@@ -123,14 +169,38 @@ impl Deployment {
         with_timeout(join_all(self.gateways.iter().map(audit))).await
     }
 
-    /// Connects to the next gateway, and retries while the hub is starting there.
+    /// Sends a REST request for the hub to the next gateway, and retries while the hub is starting there.
+    pub async fn rest(
+        &self,
+        method: &'static str,
+        path: &str,
+        configure: impl FnOnce(HttpRequest) -> HttpRequest,
+    ) -> HttpResponse {
+        let target = format!("/api/hubs/{}/{path}", self.encoding.hub());
+        let request = configure(signed_at(self.next_address(), method, &target));
+        with_timeout(async {
+            loop {
+                match request.send().await {
+                    response if response.status != 503 => return response,
+                    _ => tokio::time::sleep(Duration::from_millis(20)).await,
+                }
+            }
+        })
+        .await
+    }
+
     async fn connect(&self, configure: impl Fn(Connector) -> Connector) -> Socket {
+        self.try_connect(configure).await.unwrap()
+    }
+
+    /// Connects to the next gateway, and retries while the hub is starting there.
+    pub async fn try_connect(&self, configure: impl Fn(Connector) -> Connector) -> Result<Socket, Refused> {
         let connector = configure(Connector::new(self.next_address()).hub(self.encoding.hub()));
         with_timeout(async {
             loop {
                 match connector.clone().open().await {
-                    Ok(socket) => return socket,
-                    Err(refused) => assert_eq!(refused, Refused(503)),
+                    Err(Refused(503)) => {}
+                    result => return result,
                 }
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }

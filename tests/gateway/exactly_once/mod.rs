@@ -5,7 +5,7 @@
 /// Defines a module with one test of `$scenario` for each store.
 macro_rules! on_every_store {
     ($name:ident, $scenario:path) => {
-        on_every_store!($name, $scenario, "");
+        $crate::exactly_once::on_every_store!($name, $scenario, "");
     };
     ($name:ident, $scenario:path, $settings:literal) => {
         mod $name {
@@ -29,9 +29,10 @@ macro_rules! on_every_store {
         }
     };
 }
+pub(crate) use on_every_store;
 
-mod client;
-mod deployment;
+pub mod client;
+pub mod deployment;
 mod handler;
 mod invocations;
 mod message_ids;
@@ -40,6 +41,6 @@ mod retry_guard;
 mod transactions;
 
 /// Returns `full` if `ONCEWIRE_TEST_FULL` is set, and `usual` otherwise.
-fn scaled_count(usual: u64, full: u64) -> u64 {
+pub fn scaled_count(usual: u64, full: u64) -> u64 {
     if std::env::var_os("ONCEWIRE_TEST_FULL").is_some() { full } else { usual }
 }

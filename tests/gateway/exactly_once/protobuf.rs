@@ -13,6 +13,7 @@ pub fn encode(request: &Value) -> Vec<u8> {
             (1, &[(1, "group"), (2, "ackId"), (3, "data"), (4, "noEcho"), (5, "ttlSeconds"), (6, "metadata")])
         }
         "event" => (5, &[(1, "event"), (2, "data"), (3, "ackId")]),
+        "joinGroup" => (6, &[(1, "group"), (2, "ackId")]),
         "leaveGroup" => (7, &[(1, "group"), (2, "ackId")]),
         "ping" => (9, &[]),
         "invoke" => (10, &[(1, "event"), (2, "invocationId"), (3, "data"), (4, "metadata")]),
@@ -20,8 +21,11 @@ pub fn encode(request: &Value) -> Vec<u8> {
         "transaction" => (1001, &[(1, "ackId"), (2, "messages"), (3, "sequenceId"), (4, "settle")]),
         other => panic!("cannot encode {other}"),
     };
-    let mut bytes = Vec::new();
-    prost::encoding::bytes::encode(case, &encode_object(request, fields), &mut bytes);
+    let (mut bytes, mut content) = (Vec::new(), encode_object(request, fields));
+    if let Value::String(rewind) = &request["rewind"] {
+        prost::encoding::string::encode(1001, rewind, &mut content);
+    }
+    prost::encoding::bytes::encode(case, &content, &mut bytes);
     bytes
 }
 
@@ -62,16 +66,19 @@ pub fn decode(bytes: &[u8]) -> Value {
             .then(|| entries.into_iter().map(|entry| (entry.key, entry.value)).collect::<Value>())
     };
     match Downstream::decode(bytes).unwrap() {
-        Downstream { ack: Some(ack), .. } => {
-            json!({"type": "ack", "ackId": ack.ack_id, "success": ack.success, "error": error(ack.error)})
-        }
+        Downstream { ack: Some(ack), .. } => json!({
+            "type": "ack", "ackId": ack.ack_id, "success": ack.success, "error": error(ack.error),
+            "position": ack.position, "rewound": ack.rewound, "complete": ack.complete,
+        }),
         Downstream { message: Some(message), .. } => json!({
             "type": "message", "group": message.group, "sequenceId": message.sequence_id,
+            "revision": message.revision,
             "data": message.data.map(|data| data.text), "metadata": metadata(message.metadata),
         }),
-        Downstream { system: Some(System { connected: Some(connected) }), .. } => {
-            json!({"connectionId": connected.connection_id, "reconnectionToken": connected.reconnection_token})
-        }
+        Downstream { system: Some(System { connected: Some(connected) }), .. } => json!({
+            "connectionId": connected.connection_id, "reconnectionToken": connected.reconnection_token,
+            "position": connected.position, "rewound": connected.rewound, "complete": connected.complete,
+        }),
         Downstream { pong: Some(()), .. } => json!({"type": "pong"}),
         Downstream { response: Some(response), .. } => json!({
             "type": "invokeResponse", "invocationId": response.invocation_id, "success": response.success,
@@ -104,6 +111,12 @@ struct Ack {
     success: bool,
     #[prost(message, optional, tag = "3")]
     error: Option<Error>,
+    #[prost(string, optional, tag = "1001")]
+    position: Option<String>,
+    #[prost(uint32, optional, tag = "1002")]
+    rewound: Option<u32>,
+    #[prost(bool, optional, tag = "1003")]
+    complete: Option<bool>,
 }
 
 #[derive(Message)]
@@ -116,6 +129,8 @@ struct DataMessage {
     sequence_id: Option<u64>,
     #[prost(message, repeated, tag = "5")]
     metadata: Vec<Entry>,
+    #[prost(uint64, optional, tag = "1001")]
+    revision: Option<u64>,
 }
 
 #[derive(Message)]
@@ -130,6 +145,12 @@ struct Connected {
     connection_id: String,
     #[prost(string, tag = "3")]
     reconnection_token: String,
+    #[prost(string, optional, tag = "1001")]
+    position: Option<String>,
+    #[prost(uint32, optional, tag = "1002")]
+    rewound: Option<u32>,
+    #[prost(bool, optional, tag = "1003")]
+    complete: Option<bool>,
 }
 
 #[derive(Message)]
