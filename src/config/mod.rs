@@ -26,9 +26,10 @@ pub use active::{ActiveConfig, ReloadOutcome};
 pub use error::ConfigError;
 pub use flat::FlatConfig;
 pub use keys::{
-    BadUserEventPattern, ClientAddressFrom, ClientCertificates, Config, DEMO_GUARD_HUBS, Durability,
-    EventFailure, EventHandler, HubOverrides, HubSettings, Idempotency, Oidc, RETRY_GUARD_FLAG_SECONDS,
-    Rates, Store, SystemEvent, TokenUse, UserEventPattern, describe_rule_changes, machine_memory_bytes,
+    BadUserEventPattern, ClientAddressFrom, ClientCertificates, Config, DEMO_GUARD_HUBS, DEMO_HUB,
+    Durability, EventFailure, EventHandler, History, HubOverrides, HubSettings, Idempotency,
+    LOG_RETENTION_DIVISOR, Oidc, RETRY_GUARD_FLAG_SECONDS, Rates, Store, SystemEvent, TokenUse,
+    UserEventPattern, describe_rule_changes, machine_memory_bytes,
 };
 pub use listeners::{Listener, Scheme};
 pub use load::{ClusterOverrides, Overrides, variable_advice};

@@ -69,6 +69,12 @@ pub enum ConfigWarning {
         /// The memory that ids may use, in bytes.
         bytes_max: usize,
     },
+    /// The general history rules apply to more hubs than there is memory for, if that many are created.
+    #[error(
+        "[[history]] lets every hub use history_bytes_max, which together can exceed half of \
+         message_memory_bytes_max: lower hubs_max, or move the rules to [[hubs.\"name\".history]]"
+    )]
+    HistoryInEveryHub,
     /// The demo page is on, and gives access tokens to anyone who can reach it.
     #[error(
         "demo is on: anyone who can reach this gateway gets access tokens for the demo's three hubs, and can disrupt their sockets"
@@ -106,8 +112,13 @@ impl Config {
     pub fn warnings(&self) -> Vec<ConfigWarning> {
         use ConfigWarning as Warning;
         let requires_certificates = self.tls_client_certificates == ClientCertificates::Required;
+        let hubs_max = self.hubs_max.map_or(u64::MAX, |hubs| hubs.saturating_sub(self.hubs.len()) as u64);
         let conditions = [
             (self.demo, Warning::DemoEnabled),
+            (
+                self.history_memory_bytes(hubs_max) > self.history_memory_bytes_max(),
+                Warning::HistoryInEveryHub,
+            ),
             (self.has_unused_tls_listen(), Warning::HttpsWithoutCertificate),
             (requires_certificates && self.http_address().is_some(), Warning::ClientCertificateBypass),
             (self.trusted_proxies.iter().any(|range| range.contains_all()), Warning::AllProxiesTrusted),

@@ -20,12 +20,12 @@ use axum::{Json, Router, middleware};
 use oncewire_protocol::log::BootId;
 
 use crate::auth::AccessKeys;
-use crate::config::{Config, DEMO_GUARD_HUBS};
+use crate::config::{Config, DEMO_GUARD_HUBS, DEMO_HUB};
 use crate::edge::FaultInjector;
 use site::Site;
 
 /// The hub for the page's chat and its fault injection experiments.
-pub const HUB: &str = "demo";
+pub const HUB: &str = DEMO_HUB;
 
 /// All hubs that the page uses.
 pub const HUBS: [&str; 3] = [HUB, DEMO_GUARD_HUBS[0], DEMO_GUARD_HUBS[1]];

@@ -54,7 +54,7 @@ pub use unavailable::HubUnavailable;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use oncewire_protocol::hub::{CheckpointConfig, ShardConfig};
@@ -104,6 +104,9 @@ pub(crate) struct EngineState {
     hubs: Mutex<HubRegistry>,
     /// Set if some hub's feature level or rules could not be brought up to date.
     rules_need_retry: AtomicBool,
+    /// The lowest capacity that the store has reported, in bytes. Rules depend on it, and must not change
+    /// whenever a measurement fails.
+    store_capacity_bytes: AtomicU64,
     replay_progress: Arc<ReplayProgress>,
     /// Tracks whether the store is full.
     storage: Arc<StorageMonitor>,
@@ -174,6 +177,7 @@ impl Engine {
             checkpoint_config,
             hub_retention,
             rules_need_retry: AtomicBool::new(false),
+            store_capacity_bytes: AtomicU64::new(u64::MAX),
             replay_progress: Arc::default(),
             storage: Arc::default(),
             fatal_errors: FatalErrors::default(),

@@ -15,7 +15,7 @@ use oncewire_protocol::wire::HubName;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Action, CommandError, CommandTarget, Engine, HubHandle};
-use crate::config::{Config, describe_rule_changes};
+use crate::config::{Config, Durability, LOG_RETENTION_DIVISOR, describe_rule_changes};
 
 /// The interval between checks of the hubs in a cluster, and between retries.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -47,21 +47,29 @@ pub struct RulesDifference {
     /// The keys that would change, with their old and new values.
     changes: String,
     /// The reason why the change is not made, and the remedy.
-    obstacle: &'static str,
+    obstacle: String,
 }
 
 impl RulesDifference {
     /// Compares a hub's `rules` with the `wanted` ones. Returns `None` if they are equal, or if nothing
     /// prevents the change.
     fn find(level: u8, rules: &Rules, wanted: &WantedRules) -> Option<Self> {
+        let level = level.max(wanted.level);
+        let possible = wanted.rules.at_level(level);
         let obstacle = if *rules == wanted.rules {
             return None;
-        } else if level.max(wanted.level) < LEVEL_EXACTLY_ONCE {
-            "rules need feature level 3: upgrade all gateways, and raise or remove feature_level_max"
-        } else if rules.loses_data_to(&wanted.rules) && !wanted.may_delete {
-            "the change deletes message ids: correct the configuration, or confirm it with `oncewire rules apply`"
+        } else if level >= LEVEL_EXACTLY_ONCE && rules.loses_data_to(&possible) && !wanted.may_delete {
+            let data = deleted_data(rules, &possible);
+            format!(
+                "the change deletes {data}: correct the configuration, or confirm it with `oncewire rules apply`"
+            )
+        } else if level < wanted.rules.version() {
+            let needed = wanted.rules.version();
+            format!(
+                "rules need feature level {needed}: upgrade all gateways, and raise or remove feature_level_max"
+            )
         } else if !wanted.is_agreed {
-            "the gateways have different rules: configure them alike, or run `oncewire rules apply` on the one that is right"
+            "the gateways have different rules: configure them alike, or run `oncewire rules apply` on the one that is right".to_owned()
         } else {
             return None;
         };
@@ -150,14 +158,15 @@ impl Engine {
             self.report_rules(name, status.level, &status.rules, known.as_ref());
             // Until this gateway has heard from all others, it issues no command. If its own configuration
             // asks for no change, the hub can still be served.
-            let wanted = known.clone().unwrap_or_else(|| own_rules(&config, name));
+            let wanted = known.clone().unwrap_or_else(|| self.own_rules(&config, name));
             match status.next_action(&wanted) {
                 None => return Ok(!awaits_first_rules(&status, wanted.level)),
                 Some(_) if known.is_none() || self.is_shutting_down() => return Ok(false),
                 Some(action) => {
                     if matches!(action, Action::Configure { .. }) && status.rules.loses_data_to(&wanted.rules)
                     {
-                        tracing::warn!(hub = %name, "the new rules delete message ids; only `oncewire dev` does that unasked");
+                        let data = deleted_data(&status.rules, &wanted.rules);
+                        tracing::warn!(hub = %name, "the new rules delete {data}; only `oncewire dev` does that unasked");
                     }
                     hub.execute(action, None).await?;
                 }
@@ -167,11 +176,24 @@ impl Engine {
 
     /// Returns the level and rules that a hub should have, or `None` if other gateways may still be unknown.
     fn wanted_rules(&self, config: &Config, name: &HubName) -> Option<WantedRules> {
-        let own = own_rules(config, name);
+        let own = self.own_rules(config, name);
         let Some(node) = &self.0.node else { return Some(own) };
         let (level, common_hash) = node.common_level_and_rules()?;
         let is_agreed = common_hash == Some(config.rules_hash());
         Some(WantedRules { level: own.level.min(level), is_agreed, ..own })
+    }
+
+    /// Returns the level and rules that a hub would get if this were its only gateway.
+    fn own_rules(&self, config: &Config, name: &HubName) -> WantedRules {
+        let (level, mut rules) = (config.feature_level(), config.rules(name.as_str()));
+        if let Some(retention) = &mut rules.log_retention
+            && config.hub(name.as_str()).durability != Durability::Memory
+        {
+            let measured = self.0.store.capacity_bytes();
+            let capacity = self.0.store_capacity_bytes.fetch_min(measured, Ordering::Relaxed).min(measured);
+            retention.bytes_max = retention.bytes_max.min(capacity / LOG_RETENTION_DIVISOR);
+        }
+        WantedRules { level, rules, is_agreed: true, may_delete: config.confirms_rule_changes }
     }
 
     /// Records a hub's level and rules, and logs the changes since the last call.
@@ -200,7 +222,7 @@ impl Engine {
     /// # Errors
     /// Fails if the hub is unavailable.
     pub async fn plan_rules_change(&self, name: &HubName) -> Result<Option<RulesChange>, CommandError> {
-        let rules = self.0.current_config.get().rules(name.as_str());
+        let rules = self.own_rules(&self.0.current_config.get(), name).rules;
         if self.0.node.is_none() && self.last_rules(name).is_some_and(|last| last.rules == rules) {
             return Ok(None);
         }
@@ -211,14 +233,12 @@ impl Engine {
         if status.rules == rules {
             return Ok(None);
         }
-        let count = hub.query_shard(&hub.0.shards[0], Shard::message_id_count).await?;
-        let deletes = status.rules.loses_data_to(&rules).then(|| {
-            if status.rules.message_id_key() == rules.message_id_key() {
-                format!("the message ids beyond the new limits (the hub has {count})")
-            } else {
-                format!("all message ids (the hub has {count})")
-            }
-        });
+        // Leave out the rules that wait for a higher level, unless nothing else would change. The command
+        // then fails, and so tells the operator about the level.
+        let possible = rules.at_level(status.level);
+        let rules = if possible == status.rules { rules } else { possible };
+        let ids = hub.query_shard(&hub.0.shards[0], Shard::message_id_count).await?;
+        let deletes = describe_deletions(&status.rules, &rules, ids);
         let changes = describe_rule_changes(&status.rules, &rules);
         Ok(Some(RulesChange { changes, deletes, action: status.configure(rules), hub }))
     }
@@ -249,12 +269,17 @@ impl Engine {
 
     /// Returns true if `action` must create its hub, because it leaves state there even without sessions.
     pub fn creates_hub(&self, name: &HubName, action: &Action) -> bool {
+        let rules = || self.0.current_config.get().rules(name.as_str());
         match action {
             Action::ChangeProducer(producer) => !producer.is_removed,
-            Action::Send(sent) if !sent.metadata.is_empty() => {
-                let rules = self.0.current_config.get().rules(name.as_str());
+            Action::Send(sent) => {
+                let rules = rules();
                 let id = rules.message_id_key().and_then(|key| sent.metadata.get_ignoring_case(key));
-                id.is_some_and(|id| !id.is_empty())
+                id.is_some_and(|id| !id.is_empty()) || rules.keeps(sent)
+            }
+            Action::Transact(items) => {
+                let rules = rules();
+                items.iter().any(|item| rules.keeps(&item.message))
             }
             _ => false,
         }
@@ -271,10 +296,33 @@ impl HubHandle {
     }
 }
 
-/// Returns the level and rules that a hub would get if this were its only gateway.
-fn own_rules(config: &Config, name: &HubName) -> WantedRules {
-    let (level, rules) = (config.feature_level(), config.rules(name.as_str()));
-    WantedRules { level, rules, is_agreed: true, may_delete: config.confirms_rule_changes }
+/// Names the kinds of data that a change of rules deletes, as in `message ids and history`.
+fn deleted_data(old: &Rules, new: &Rules) -> String {
+    let kinds = [
+        old.loses_message_ids_to(new).then_some("message ids"),
+        old.loses_history_to(new).then_some("history"),
+        old.loses_retained_log_to(new).then_some("the retained log"),
+    ];
+    Vec::from_iter(kinds.into_iter().flatten()).join(" and ")
+}
+
+/// Describes in detail the data that a change of rules deletes, if any. The hub has `ids` message ids.
+fn describe_deletions(old: &Rules, new: &Rules, ids: usize) -> Option<String> {
+    let deletions = [
+        old.loses_message_ids_to(new).then(|| match old.message_id_key() == new.message_id_key() {
+            true => format!("the message ids beyond the new limits (the hub has {ids})"),
+            false => format!("all message ids (the hub has {ids})"),
+        }),
+        old.loses_history_to(new).then(|| match new.history.as_slice() {
+            [] => "all history".to_owned(),
+            _ => "the history that the new patterns and limits do not keep".to_owned(),
+        }),
+        old.loses_retained_log_to(new).then(|| match new.log_retention {
+            Some(_) => "the retained log beyond the new limits".to_owned(),
+            None => "the whole retained log".to_owned(),
+        }),
+    ];
+    Some(Vec::from_iter(deletions.into_iter().flatten()).join(", and ")).filter(|text| !text.is_empty())
 }
 
 /// Returns true if a shared log has no rules yet, but has or will get a level that supports them. The hub's

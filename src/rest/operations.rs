@@ -209,8 +209,8 @@ struct Done {
 }
 
 /// Executes an action that changes state. `body` is part of the request's identity for deduplication. Creates
-/// the hub if it must store the outcome of a repeatable request, a message id or a producer. The outer error
-/// means that the action was not submitted, and the inner result is the hub's response.
+/// the hub if it must store the outcome of a repeatable request, a message, its id or a producer. The outer
+/// error means that the action was not submitted, and the inner result is the hub's response.
 async fn execute(
     api: &RestApi,
     request: &Request,

@@ -85,6 +85,10 @@ impl Store for FaultyStore {
         self.inner.check_space()
     }
 
+    fn capacity_bytes(&self) -> u64 {
+        self.inner.capacity_bytes()
+    }
+
     fn cluster(&self) -> Option<Arc<dyn Cluster>> {
         self.inner.cluster()
     }

@@ -89,6 +89,12 @@ pub trait Store: Send + Sync + 'static {
         ready(StoragePressure::Normal).boxed()
     }
 
+    /// Returns the total size of the storage, used or free, in bytes. `u64::MAX` if it is unknown or has no
+    /// limit.
+    fn capacity_bytes(&self) -> u64 {
+        u64::MAX
+    }
+
     /// Closes all persistent logs cleanly. Earlier appends are resolved first, and later ones are refused.
     ///
     /// Durability does not depend on this call: it also holds if the store is dropped or the process is

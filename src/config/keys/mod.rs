@@ -23,6 +23,7 @@
 
 mod choices;
 mod event_handlers;
+mod history;
 mod macros;
 mod memory;
 mod oidc;
@@ -39,13 +40,14 @@ use super::secrets::Secret;
 use super::values::{AddressRange, AllowedOrigin, address};
 pub use choices::{ClientAddressFrom, ClientCertificates, Durability, EventFailure, Idempotency, Store};
 pub use event_handlers::{BadUserEventPattern, EventHandler, SystemEvent, UserEventPattern};
+pub use history::{History, LOG_RETENTION_DIVISOR};
 pub(super) use macros::Table;
 use macros::{config_tables, record_key_order, table};
 pub use memory::machine_memory_bytes;
 pub use oidc::{Oidc, TokenUse};
 pub(super) use rates::DEFAULT_BURST_SECONDS;
 pub use rates::Rates;
-pub use rules::{DEMO_GUARD_HUBS, RETRY_GUARD_FLAG_SECONDS, describe_rule_changes};
+pub use rules::{DEMO_GUARD_HUBS, DEMO_HUB, RETRY_GUARD_FLAG_SECONDS, describe_rule_changes};
 
 const MIB: u64 = 1024 * 1024;
 const GIB: u64 = 1024 * MIB;
@@ -371,7 +373,7 @@ config_tables! {
         ///
         /// Cost: in addition, events for handlers may use an eighth of this amount (at least 4 MiB), their
         /// responses a quarter (at least 64 MiB), undelivered `disconnected` events a quarter (at least 4
-        /// MiB), and message ids and producers a quarter (at least 32 MiB).
+        /// MiB), message ids and producers a quarter (at least 32 MiB), and history half.
         ///
         /// Danger: at the limit, the user, address or hub that uses the most is refused, and its sessions are
         /// ended.
@@ -406,7 +408,7 @@ config_tables! {
         hub_shards: u16 = 1, range: 1..=64;
 
         /// Serves the demo page at `/` and its API under `/demo/`, but only for loopback hosts and the hosts
-        /// of `public_urls`. `oncewire dev` turns it on.
+        /// of `public_urls`. `oncewire dev` turns it on. The hub `demo` then has history and presence.
         ///
         /// Danger: anyone who can reach it gets access tokens for the hubs `demo`, `demo_guard_off` and
         /// `demo_guard_on`, and can disrupt their sockets.
@@ -460,12 +462,17 @@ config_tables! {
         #[serde(skip)]
         confirms_rule_changes: bool = false;
 
+        /// The hubs that get history and presence in all groups, as the demo's hub does. The `dev` command
+        /// sets this. Not a key of the TOML file.
+        #[serde(skip)]
+        hubs_like_demo: Vec<String> = Vec::new();
+
         /// The highest feature level that hubs may rise to. Set it to the previous release's level during an
         /// upgrade, so that you can still roll back. One gateway's setting holds back the whole cluster. It
         /// does not lower the level of a hub. Unlimited if unset.
         ///
         /// Danger: at level 2, the retry guard, message ids, invocations, transactions, producers and the
-        /// delivery audit are off.
+        /// delivery audit are off. Below level 4, so are history, log retention, streams and presence.
         feature_level_max: Option<u8> = None, range: 2..=255, example: 3, reloadable: true;
 
         /// The metadata key whose value is a message's id, in any case. A hub publishes a message only once
@@ -473,6 +480,26 @@ config_tables! {
         /// removing or changing it needs `oncewire rules apply`.
         #[schemars(extend("x-hub-override" = true))]
         message_id_metadata: Option<String> = None, example: "message-id", reloadable: true;
+
+        /// Maximum size of the log that a hub keeps for `log_retention_seconds`, in bytes. Defaults to 1 GiB,
+        /// and to 32 MiB for a log in memory. The gateway uses at most an eighth of the disk's size, of
+        /// `hub_log_bytes_max` and of NATS's storage limit. This is a hub rule: lowering it needs
+        /// `oncewire rules apply`.
+        ///
+        /// Cost: a log in memory does not count against `message_memory_bytes_max`.
+        #[schemars(extend("x-hub-override" = true))]
+        log_retention_bytes_max: Option<u64> = None,
+            range: MIB..=1024 * GIB, example: 1_073_741_824, reloadable: true;
+
+        /// The groups that keep their last messages for clients that join later, one `[[history]]` section
+        /// for each pattern. The first section that matches a group applies. `[[hubs."name".history]]`
+        /// sections replace all of these for one hub, and `history = []` turns history off there. These are
+        /// hub rules: removing, reordering or changing a pattern, or lowering a limit, needs
+        /// `oncewire rules apply`.
+        ///
+        /// Cost: up to `history_bytes_max` of memory in each hub that has a rule.
+        #[schemars(extend("x-hub-override" = true), length(max = 100))]
+        history: Vec<History> = Vec::new(), reloadable: true;
 
         /// The OpenID Connect providers whose tokens are accepted, one `[[oidc]]` section each.
         #[schemars(length(max = 16))]
@@ -574,6 +601,20 @@ config_tables! {
         ///
         /// Danger: a message that is sent again after this many others is published twice.
         message_id_messages_max: u32 = 100_000, range: 1000..=10_000_000, reloadable: true;
+
+        /// Maximum size of a hub's history, in bytes, for all its groups together. Each message counts as its
+        /// content plus 300 bytes. At the limit, the hub's oldest message is dropped. This is a hub rule:
+        /// lowering it needs `oncewire rules apply`.
+        ///
+        /// Cost: this much memory in each shard of each hub that has a `history` rule. The sum may be at most
+        /// half of `message_memory_bytes_max`, and comes on top of it.
+        history_bytes_max: u64 = 64 * MIB, range: MIB..=512 * MIB, reloadable: true;
+
+        /// Time for which a hub's log is kept so that the REST API can read earlier messages of any group, in
+        /// seconds. Off if 0. This is a hub rule: lowering it needs `oncewire rules apply`.
+        ///
+        /// Cost: up to `log_retention_bytes_max` of storage for each hub.
+        log_retention_seconds: u32 = 0, range: 0..=history::KEEP_SECONDS_MAX, reloadable: true;
     }
 
     /// The settings of one hub. An unset key inherits the general key of the same name, if there is one.
@@ -604,6 +645,14 @@ config_tables! {
         /// The metadata key whose value is a message's id, or an empty string for none. Overrides the general
         /// `message_id_metadata`.
         message_id_metadata: Option<String> = None, reloadable: true;
+
+        /// Maximum size of this hub's retained log, in bytes. Overrides the general `log_retention_bytes_max`.
+        log_retention_bytes_max: Option<u64> = None, range: MIB..=1024 * GIB, reloadable: true;
+
+        /// The groups that keep their last messages, one `[[hubs."name".history]]` section for each pattern.
+        /// They replace the general `[[history]]` sections.
+        #[schemars(length(max = 100))]
+        history: Option<Vec<History>> = None, reloadable: true;
     }
 }
 

@@ -2,7 +2,7 @@
 //! take effect only once they are written to the hub's log. The *general* rules are those of a hub without a
 //! `[hubs."name"]` section in the configuration file.
 
-use oncewire_protocol::log::{MessageIdRules, RECORD_VERSION, Rules};
+use oncewire_protocol::log::{HistoryRule, MessageIdRules, PresenceRule, RECORD_VERSION, Rules};
 use sha2::{Digest, Sha256};
 
 use super::Config;
@@ -10,6 +10,9 @@ use super::Config;
 /// The `retry_guard_seconds` that `--retry-guard` sets. The official SDKs finish their retries within this
 /// time.
 pub const RETRY_GUARD_FLAG_SECONDS: u32 = 10;
+
+/// The hub of the demo page's chat and lab.
+pub const DEMO_HUB: &str = "demo";
 
 /// The two hubs in which the demo page shows the effect of a lost ack. While the demo is on, the retry guard
 /// is off in the first and on in the second, regardless of `retry_guard_seconds`.
@@ -32,14 +35,46 @@ impl Config {
             [_, on] if self.demo && hub.eq_ignore_ascii_case(on) => RETRY_GUARD_FLAG_SECONDS,
             _ => settings.retry_guard_seconds,
         };
-        Rules { retry_guard_seconds, message_ids, ..Rules::default() }
+        let history = self.history_rules(hub);
+        let mut rules = Rules {
+            retry_guard_seconds,
+            message_ids,
+            history_bytes_max: if history.is_empty() { 0 } else { settings.history_bytes_max },
+            history,
+            log_retention: self.log_retention(hub),
+            presence: Vec::new(),
+        };
+        if self.hubs_with_demo_rules().any(|name| name.eq_ignore_ascii_case(hub)) {
+            self.add_demo_rules(&mut rules, settings.history_bytes_max);
+        }
+        rules
+    }
+
+    fn hubs_with_demo_rules(&self) -> impl Iterator<Item = &str> {
+        self.hubs_like_demo.iter().map(String::as_str).chain(self.demo.then_some(DEMO_HUB))
+    }
+
+    /// Gives all groups history and presence, unless the file has such rules. The history is made smaller
+    /// than `history_bytes_max` if memory is short, so that the demo starts on any machine.
+    fn add_demo_rules(&self, rules: &mut Rules, history_bytes_max: u64) {
+        let groups = "**".to_owned();
+        if rules.history.is_empty() {
+            let shards = self.hubs_with_demo_rules().count() as u64 * u64::from(self.hub_shards);
+            rules.history_bytes_max = history_bytes_max.min(self.history_memory_bytes_max() / shards.max(1));
+            let (groups, rewind_on_join) = (groups.clone(), String::new());
+            rules.history = vec![HistoryRule { groups, messages_max: 1000, seconds: 86_400, rewind_on_join }];
+        }
+        if rules.presence.is_empty() {
+            rules.presence = vec![PresenceRule { groups, suffix: "!presence".to_owned(), members_max: 1000 }];
+        }
     }
 
     /// Returns pairs of a hub name and its rules: first the general rules, with an empty name, and then each
     /// hub whose rules differ from them.
     pub(in crate::config) fn distinct_rules(&self) -> Vec<(&str, Rules)> {
         let general = self.rules("");
-        let hubs = self.hubs.keys().map(|hub| (hub.as_str(), self.rules(hub)));
+        let hubs = self.hubs.keys().map(String::as_str).chain(self.hubs_with_demo_rules());
+        let hubs = hubs.map(|hub| (hub, self.rules(hub)));
         let hubs: Vec<_> = hubs.filter(|(_, rules)| *rules != general).collect();
         [vec![("", general)], hubs].concat()
     }
@@ -61,18 +96,51 @@ impl Config {
 
 /// Describes the keys that differ between two sets of rules, as in `retry_guard_seconds: 0 -> 10`.
 pub fn describe_rule_changes(old: &Rules, new: &Rules) -> String {
-    let values = |rules: &Rules| {
-        let ids = rules.message_ids.as_ref();
-        [
-            ("retry_guard_seconds", Some(rules.retry_guard_seconds.to_string())),
-            ("message_id_metadata", ids.map(|ids| ids.metadata_key.clone())),
-            ("message_id_window_seconds", ids.map(|ids| ids.window_seconds.to_string())),
-            ("message_id_messages_max", ids.map(|ids| ids.messages_max.to_string())),
-        ]
-        .map(|(key, value)| (key, value.unwrap_or_else(|| "(off)".to_owned())))
+    let (old, new) = (keys_in_effect(old), keys_in_effect(new));
+    let find = |keys: &[(String, String)], name: &str| {
+        keys.iter().find(|(key, _)| key == name).map(|(_, value)| value.clone())
     };
-    let changes = values(old).into_iter().zip(values(new)).filter(|(old, new)| old != new);
-    Vec::from_iter(changes.map(|((key, old), (_, new))| format!("{key}: {old} -> {new}"))).join(", ")
+    let added = new.iter().filter(|(key, _)| find(&old, key).is_none());
+    let changes = old.iter().chain(added).filter_map(|(key, _)| {
+        let [old, new] = [&old, &new].map(|keys| find(keys, key).unwrap_or_else(|| "(off)".to_owned()));
+        (old != new).then(|| format!("{key}: {old} -> {new}"))
+    });
+    Vec::from_iter(changes).join(", ")
+}
+
+/// Returns the configuration keys that `rules` stand for, with their values. Features that are off have none.
+fn keys_in_effect(rules: &Rules) -> Vec<(String, String)> {
+    let Rules { retry_guard_seconds, message_ids, history, history_bytes_max, log_retention, presence } =
+        rules;
+    let mut keys = Vec::new();
+    let mut add = |key: &str, value: &dyn ToString| keys.push((key.to_owned(), value.to_string()));
+    add("retry_guard_seconds", retry_guard_seconds);
+    if let Some(ids) = message_ids {
+        add("message_id_metadata", &ids.metadata_key);
+        add("message_id_window_seconds", &ids.window_seconds);
+        add("message_id_messages_max", &ids.messages_max);
+    }
+    if !history.is_empty() {
+        add("history_bytes_max", history_bytes_max);
+    }
+    for (index, rule) in history.iter().enumerate() {
+        add(&format!("history[{index}].groups"), &rule.groups);
+        add(&format!("history[{index}].messages_max"), &rule.messages_max);
+        add(&format!("history[{index}].seconds"), &rule.seconds);
+        if !rule.rewind_on_join.is_empty() {
+            add(&format!("history[{index}].rewind_on_join"), &rule.rewind_on_join);
+        }
+    }
+    if let Some(retention) = log_retention {
+        add("log_retention_seconds", &retention.seconds);
+        add("log_retention_bytes_max", &retention.bytes_max);
+    }
+    for (index, rule) in presence.iter().enumerate() {
+        add(&format!("presence[{index}].groups"), &rule.groups);
+        add(&format!("presence[{index}].suffix"), &rule.suffix);
+        add(&format!("presence[{index}].members_max"), &rule.members_max);
+    }
+    keys
 }
 
 #[cfg(test)]
@@ -110,6 +178,21 @@ mod tests {
         assert_eq!(seconds("demo = true"), [0, 10, 0]);
         assert_eq!(seconds("demo = true\nretry_guard_seconds = 5"), [0, 10, 5]);
         assert_eq!(seconds("retry_guard_seconds = 5"), [5, 5, 5]);
+    }
+
+    #[test]
+    fn the_hubs_like_the_demo_get_history_and_presence_within_the_memory_limit() {
+        let config = load("demo = true\nmessage_memory_bytes_max = 8388608");
+        let config = Config { hubs_like_demo: vec!["Chat".to_owned()], ..config };
+        assert_eq!(
+            describe_rule_changes(&Rules::default(), &config.rules("chat")),
+            "history_bytes_max: (off) -> 2097152, history[0].groups: (off) -> **, \
+             history[0].messages_max: (off) -> 1000, history[0].seconds: (off) -> 86400, \
+             presence[0].groups: (off) -> **, presence[0].suffix: (off) -> !presence, \
+             presence[0].members_max: (off) -> 1000"
+        );
+        assert_eq!(config.rules("demo"), config.rules("chat"));
+        assert_eq!([config.rules("other"), load("").rules("demo")], [Rules::default(), Rules::default()]);
     }
 
     #[test]

@@ -50,6 +50,10 @@ impl Config {
         let values = serde_json::to_value(self).map_err(|_| ConfigError::PathNotUtf8)?;
         check_against_schema("", &values, Self::schema())?;
         self.check_message_id_keys()?;
+        let (needed_bytes, bytes_max) = (self.history_memory_bytes(1), self.history_memory_bytes_max());
+        if needed_bytes > bytes_max {
+            return Err(ConfigError::HistoryMemory { needed_bytes, bytes_max });
+        }
         self.check_ack_windows()
     }
 

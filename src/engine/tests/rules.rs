@@ -1,6 +1,7 @@
 //! The feature level and rules of a single gateway's hubs, and hubs with lasting state.
 
-use oncewire_protocol::log::{Audience, Producer, RECORD_VERSION, Selection, Sent};
+use oncewire_protocol::log::{Audience, Producer, RECORD_VERSION, Selection, Sent, TransactionItem};
+use oncewire_protocol::wire::{ConnectionId, GroupName};
 use tempfile::TempDir;
 
 use super::hubs::{CLOSE_IMMEDIATELY, REMOVE_IMMEDIATELY, open_files, sweep_until};
@@ -73,6 +74,75 @@ async fn only_actions_that_leave_state_create_a_hub() {
     assert_eq!(creates_hub(), [true, true, false, false, false]);
     reload(&engine, without_ids()).await;
     assert_eq!(creates_hub(), [true, false, false, false, false]);
+}
+
+fn load(text: &str) -> Config {
+    let config = Config::from_toml(text, crate::config::Overrides::default()).unwrap();
+    Config { idempotency_window_seconds: 0, ..config }
+}
+
+const HISTORY: &str = "history = [{ groups = 'room.*', seconds = 300 }]\n";
+const RETENTION: &str = "log_retention_seconds = 300\n";
+
+fn sent_to(group: &str) -> Sent {
+    Sent {
+        selection: Selection::unfiltered(Audience::Group(GroupName::new(group).unwrap())),
+        ttl_seconds: 0,
+        payload: Payload { kind: PayloadKind::Text, bytes: Bytes::from_static(b"hi") },
+        metadata: Metadata::default(),
+    }
+}
+
+#[tokio::test]
+async fn a_send_creates_a_hub_that_would_keep_its_message() {
+    let mut for_some = sent_to("room.1");
+    for_some.selection.excluded.push(ConnectionId::new("a"));
+    let items = ["other", "room.1"].map(|group| TransactionItem { message: sent_to(group), no_echo: false });
+    let actions = [
+        Action::Send(sent_to("room.1")),
+        Action::Transact(items.to_vec()),
+        Action::Send(sent_to("other")),
+        Action::Send(for_some),
+        send_with("to", "all"),
+    ];
+    for (settings, creating) in [("", 0), (HISTORY, 2), (RETENTION, 3)] {
+        let engine = start(MemoryStore::default(), load(settings), REMOVE_IMMEDIATELY, 0).await;
+        for (index, action) in actions.iter().enumerate() {
+            assert_eq!(engine.creates_hub(&hub_name(), action), index < creating, "{settings}{action:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn history_waits_for_its_level_and_for_a_confirmation_before_it_is_deleted() {
+    let held_back = load(&format!("{HISTORY}{RETENTION}retry_guard_seconds = 10\nfeature_level_max = 3"));
+    let engine = start(MemoryStore::default(), held_back.clone(), CLOSE_IMMEDIATELY, 0).await;
+    let _hub = engine.get_or_create_hub(&hub_name()).await.unwrap();
+    assert!(difference(&engine).unwrap().contains("rules need feature level 4"));
+    assert_eq!(engine.hub_rules()[0].1.rules, load("retry_guard_seconds = 10").rules("chat"));
+    let change = engine.plan_rules_change(&hub_name()).await.unwrap().unwrap();
+    assert_eq!(engine.apply_rules_change(&hub_name(), &change).await, Err(CommandError::BelowLevel));
+
+    reload(&engine, Config { feature_level_max: None, ..held_back.clone() }).await;
+    assert_eq!((difference(&engine), &engine.hub_rules()[0].1.rules), (None, &held_back.rules("chat")));
+
+    reload(&engine, load("")).await;
+    assert!(difference(&engine).unwrap().contains("the change deletes history and the retained log"));
+    assert_eq!(engine.hub_rules()[0].1.rules, held_back.rules("chat"));
+    let change = engine.plan_rules_change(&hub_name()).await.unwrap().unwrap();
+    assert_eq!(change.deletes.as_deref(), Some("all history, and the whole retained log"));
+}
+
+#[tokio::test]
+async fn the_retained_log_may_fill_an_eighth_of_the_volume() {
+    let directory = TempDir::new().unwrap();
+    let volume = rustix::fs::statvfs(directory.path()).unwrap();
+    let config = load(&format!("{RETENTION}log_retention_bytes_max = {}", 1_u64 << 40));
+    let engine = start(store(directory.path()).await, config, CLOSE_IMMEDIATELY, 0).await;
+    let _hub = engine.get_or_create_hub(&hub_name()).await.unwrap();
+    let retention = engine.hub_rules()[0].1.rules.log_retention.unwrap();
+    assert_eq!(retention.bytes_max, (volume.f_blocks * volume.f_frsize / 8).min(1 << 40));
+    assert!(engine.plan_rules_change(&hub_name()).await.unwrap().is_none());
 }
 
 #[tokio::test]

@@ -395,6 +395,10 @@ impl Store for EmbeddedStore {
         .boxed()
     }
 
+    fn capacity_bytes(&self) -> u64 {
+        self.space.volume_bytes()
+    }
+
     fn close(&self) -> BoxFuture<'_, Result<()>> {
         self.is_closed.store(true, Ordering::SeqCst);
         let logs = self.open_logs();

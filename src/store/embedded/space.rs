@@ -168,6 +168,11 @@ impl SpaceTracker {
         }
     }
 
+    /// Returns the size of the volume, in bytes.
+    pub fn volume_bytes(&self) -> u64 {
+        self.state.lock().volume.size
+    }
+
     /// Returns true if space is low, so that logs should be trimmed and files shrunk early.
     pub fn is_low(&self) -> bool {
         self.is_low.load(Ordering::Relaxed)

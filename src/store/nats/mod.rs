@@ -289,6 +289,10 @@ impl Store for NatsStore {
         space.measure().map(|()| space.pressure()).boxed()
     }
 
+    fn capacity_bytes(&self) -> u64 {
+        self.connection.space.capacity()
+    }
+
     fn cluster(&self) -> Option<Arc<dyn Cluster>> {
         Some(Arc::clone(&self.cluster) as Arc<dyn Cluster>)
     }

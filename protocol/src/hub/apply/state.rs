@@ -127,7 +127,7 @@ impl HubState {
     /// message's id is known and has not expired by `now`, or if there is no memory for a new id. The fold
     /// checks the id again, because another shard or gateway may be appending it too.
     pub fn check_proposal(&self, body: &Body, now: Time, budget: &MemoryBudget) -> Result<(), Rejection> {
-        if !self.rules.has_exactly_once_features() && !self.may_write(body.info().version, body) {
+        if !self.rules.has_history_features() && !self.may_write(body.info().version, body) {
             return Err(Rejection::BelowLevel);
         }
         let Some(rules) = self.rules.message_ids() else { return Ok(()) };

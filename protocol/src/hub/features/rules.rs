@@ -8,9 +8,11 @@
 
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::hub::apply::messages::MessageSource;
 use crate::hub::{Action, IgnoreReason};
 use crate::log::{
     HistoryRule, LEVEL_MIN, MessageIdRules, Offset, PresenceRule, RECORD_VERSION, Rules, RulesCheckpoint,
+    Sent,
 };
 use crate::session::GroupPattern;
 
@@ -206,7 +208,7 @@ pub struct WantedRules {
     pub rules: Rules,
     /// True if all running gateways are configured with the same rules.
     pub is_agreed: bool,
-    /// True if the rules may change even if the hub then forgets message ids (see [`Rules::loses_data_to`]).
+    /// True if the rules may change even if that deletes data (see [`Rules::loses_data_to`]).
     /// Otherwise an operator must confirm such a change.
     pub may_delete: bool,
 }
@@ -243,15 +245,47 @@ impl RulesStatus {
 }
 
 impl Rules {
-    /// Returns true if changing to `new` is *destructive*: the hub would forget message ids that these rules
-    /// remember.
+    /// Returns true if changing to `new` is *destructive*: the hub may delete data that these rules keep.
     pub fn loses_data_to(&self, new: &Self) -> bool {
+        self.loses_message_ids_to(new) || self.loses_history_to(new) || self.loses_retained_log_to(new)
+    }
+
+    /// Returns true if `new` lowers a limit of history, or changes the list of patterns other than by
+    /// appending to it.
+    pub fn loses_history_to(&self, new: &Self) -> bool {
+        let keeps_less = |(old, new): (&HistoryRule, &HistoryRule)| {
+            new.groups != old.groups || new.messages_max < old.messages_max || new.seconds < old.seconds
+        };
+        new.history.len() < self.history.len()
+            || new.history_bytes_max < self.history_bytes_max
+            || self.history.iter().zip(&new.history).any(keeps_less)
+    }
+
+    /// Returns true if `new` turns log retention off, or lowers one of its limits.
+    pub fn loses_retained_log_to(&self, new: &Self) -> bool {
+        let (old, new) = (self.log_retention.unwrap_or_default(), new.log_retention.unwrap_or_default());
+        new.seconds < old.seconds || new.bytes_max < old.bytes_max
+    }
+
+    /// Returns true if a hub with the `new` rules would forget message ids that these rules remember.
+    pub fn loses_message_ids_to(&self, new: &Self) -> bool {
         let (Some(old), Some(new)) = (&self.message_ids, &new.message_ids) else {
             return self.message_ids.is_some();
         };
         new.metadata_key != old.metadata_key
             || new.window_seconds < old.window_seconds
             || new.messages_max < old.messages_max
+    }
+
+    /// Returns true if history or the retained log keeps the message, so that it can be read later.
+    pub fn keeps(&self, sent: &Sent) -> bool {
+        let has_history = |group: &str| {
+            let mut parsed = HubRules::default();
+            parsed.replace(self.clone());
+            parsed.history_rule(group).is_some()
+        };
+        let mut groups = MessageSource::Sent(sent).group_parts();
+        groups.any(|(_, group)| self.log_retention.is_some() || has_history(group.as_str()))
     }
 
     /// Returns the key under which messages carry their id, if they are deduplicated by id.

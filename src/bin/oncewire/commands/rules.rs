@@ -1,5 +1,5 @@
 //! `oncewire rules apply`: asks a running gateway to write the rules from its configuration to its hubs'
-//! logs. A change of rules that deletes data, such as remembered message ids, waits for this command.
+//! logs. A change of rules that deletes data, such as message ids or history, waits for this command.
 
 use std::path::PathBuf;
 
@@ -19,7 +19,7 @@ use crate::process::block_on;
 /// The subcommands of `rules`.
 #[derive(Debug, Subcommand)]
 pub enum RulesCommand {
-    /// Give hubs the rules that a running gateway is configured with, even if that deletes message ids.
+    /// Give hubs the rules that a running gateway is configured with, even if that deletes data.
     #[command(
         after_help = "The command uses the gateway's admin listener. Without one, it uses the data directory of a\n\
                             disk store, and must run as the gateway's user. The exit code is 1 if a hub could not be checked or changed."

@@ -16,8 +16,9 @@ use oncewire::config::{
     Config, DEVELOPMENT_ADMIN_KEY, DEVELOPMENT_ADMIN_PORT, Overrides, Secret, Store, parse_listen_address,
 };
 use oncewire::telemetry;
+use oncewire_protocol::wire::HubName;
 
-use crate::access::DEVELOPMENT_ADDRESS;
+use crate::access::{DEVELOPMENT_ADDRESS, DEVELOPMENT_HUB};
 use crate::args::{LoggingArgs, RuleArgs, StorageArgs};
 use crate::failure::{Failure, print, usage_failure};
 use crate::process::lifecycle;
@@ -64,6 +65,18 @@ pub struct DevArgs {
 
     #[command(flatten)]
     rules: RuleArgs,
+
+    /// Give all groups of this hub history (1,000 messages) and presence, as the demo's hub has. Can be
+    /// repeated. A later start without the flag deletes that history [default hub: chat]
+    #[arg(
+        long,
+        visible_alias = "presence",
+        value_name = "HUB",
+        num_args = 0..=1,
+        default_missing_value = DEVELOPMENT_HUB,
+        value_parser = HubName::new
+    )]
+    history: Vec<HubName>,
 
     #[command(flatten)]
     logging: LoggingArgs,
@@ -113,7 +126,8 @@ fn build_config(args: &DevArgs) -> Result<Config, Failure> {
         return Err(usage_failure("dev runs a single gateway; for a cluster, use serve --store nats"));
     }
     let config = Config::from_toml("", overrides).map_err(usage_failure)?;
-    Ok(Config { is_key_public: true, confirms_rule_changes: true, ..config })
+    let hubs_like_demo = args.history.iter().map(HubName::to_string).collect();
+    Ok(Config { is_key_public: true, confirms_rule_changes: true, hubs_like_demo, ..config })
 }
 
 /// Runs the gateway in the supervised child process. After a restart, it listens on the same ports as before,

@@ -1,0 +1,234 @@
+//! Settings for history and log retention, and the checks that they need.
+
+use oncewire_protocol::log::{HistoryRule, LogRetention};
+use oncewire_protocol::session::GroupPattern;
+use schemars::JsonSchema;
+use serde::de::Error;
+use serde::{Deserialize, Deserializer, Serialize};
+
+use super::{Config, Durability, GIB, MIB, Store};
+
+/// The longest time for which history or the log is kept: 30 days, in seconds.
+pub(super) const KEEP_SECONDS_MAX: u32 = 30 * 24 * 3600;
+/// History may use `message_memory_bytes_max` divided by this number, on top of that limit.
+const MEMORY_DIVISOR: u64 = 2;
+/// The retained log may use the space that a hub can store, divided by this number. The rest is for the
+/// records that are not trimmed yet, for checkpoints and for other hubs.
+pub const LOG_RETENTION_DIVISOR: u64 = 8;
+
+/// One history rule.
+// Not declared with `table!`, which needs a default for every key.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, Serialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[schemars(extend("x-order" = ["groups", "messages_max", "seconds", "rewind_on_join"]))]
+pub struct History {
+    /// The groups that keep history: a name, or a pattern as in roles. `?` matches one character and `*` any
+    /// number of characters, except dots. `**` matches dots too.
+    ///
+    /// Danger: anyone who may join one of these groups can read what was published before.
+    #[serde(deserialize_with = "deserialize_group_pattern")]
+    #[schemars(example = &"room.**")]
+    pub groups: String,
+
+    /// Maximum number of messages that each group keeps. At the limit, the oldest is dropped.
+    #[serde(default = "default_messages_max")]
+    #[schemars(range(min = 1, max = 10_000))]
+    pub messages_max: u32,
+
+    /// Time for which a message is kept, in seconds.
+    #[serde(default = "default_seconds")]
+    #[schemars(range(min = 1, max = KEEP_SECONDS_MAX))]
+    pub seconds: u32,
+
+    /// The rewind of each join that does not ask for one: a number of messages such as `"20"`, or a time such
+    /// as `"90s"`, `"15m"` or `"2h"`. If unset, such a join gets no earlier messages.
+    ///
+    /// Danger: a client that starts a new session and joins again gets these messages a second time.
+    #[serde(default, deserialize_with = "deserialize_default_rewind")]
+    #[schemars(required, example = &"20")]
+    pub rewind_on_join: Option<String>,
+}
+
+impl Config {
+    /// Returns the history rules that the file gives a hub: its own if it has the key, else the general ones.
+    pub(super) fn history_rules(&self, hub: &str) -> Vec<HistoryRule> {
+        let own = self.hubs.get(&hub.to_ascii_lowercase()).and_then(|hub| hub.history.as_ref());
+        let to_rule = |History { groups, messages_max, seconds, rewind_on_join }| HistoryRule {
+            groups,
+            messages_max,
+            seconds,
+            rewind_on_join: rewind_on_join.unwrap_or_default(),
+        };
+        own.unwrap_or(&self.history).iter().cloned().map(to_rule).collect()
+    }
+
+    /// Returns a hub's log retention, or `None` if it is off.
+    pub(super) fn log_retention(&self, hub: &str) -> Option<LogRetention> {
+        let settings = self.hub(hub);
+        let own = self.hubs.get(&hub.to_ascii_lowercase()).and_then(|hub| hub.log_retention_bytes_max);
+        let default = if settings.durability == Durability::Memory { 32 * MIB } else { GIB };
+        let mut bytes_max = own.or(self.log_retention_bytes_max).unwrap_or(default);
+        if self.store == Store::Nats {
+            bytes_max = bytes_max.min(self.hub_log_bytes_max / LOG_RETENTION_DIVISOR);
+        }
+        let seconds = settings.log_retention_seconds;
+        (seconds > 0).then_some(LogRetention { seconds, bytes_max })
+    }
+
+    /// Returns the memory that the history of all hubs may use, in bytes.
+    pub fn history_memory_bytes_max(&self) -> u64 {
+        self.message_memory_bytes_max / MEMORY_DIVISOR
+    }
+
+    /// Returns the memory that the file's history rules can fill, in bytes, if `unnamed_hubs` hubs exist
+    /// besides those that have a section.
+    pub(in crate::config) fn history_memory_bytes(&self, unnamed_hubs: u64) -> u64 {
+        let bytes = |hub: &str| match self.history_rules(hub).as_slice() {
+            [] => 0,
+            _ => self.hub(hub).history_bytes_max,
+        };
+        let named: u64 = self.hubs.keys().map(|hub| bytes(hub)).sum();
+        bytes("").saturating_mul(unnamed_hubs).saturating_add(named).saturating_mul(self.hub_shards.into())
+    }
+}
+
+fn default_messages_max() -> u32 {
+    100
+}
+
+fn default_seconds() -> u32 {
+    24 * 3600
+}
+
+/// Deserializes a pattern for group names, and refuses an invalid one.
+pub(super) fn deserialize_group_pattern<'de, D: Deserializer<'de>>(input: D) -> Result<String, D::Error> {
+    const ADVICE: &str = "must be a group name or a pattern such as room.**, with at most five asterisks. A \
+                          backslash may only come before *, ? or a backslash";
+    let pattern = String::deserialize(input)?;
+    GroupPattern::parse(&pattern).map(|_| pattern).ok_or_else(|| D::Error::custom(ADVICE))
+}
+
+/// Deserializes `rewind_on_join`. A position is refused, because it names one moment of one hub.
+fn deserialize_default_rewind<'de, D: Deserializer<'de>>(input: D) -> Result<Option<String>, D::Error> {
+    const ADVICE: &str = "must be a number of messages up to 1000, or a time such as 90s, 15m or 2h";
+    let text = String::deserialize(input)?;
+    let is_valid = text.trim_end_matches(['s', 'm', 'h']).parse::<u32>().is_ok();
+    if is_valid { Ok(Some(text)) } else { Err(D::Error::custom(ADVICE)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use oncewire_protocol::log::Rules;
+
+    use super::*;
+    use crate::config::{ConfigWarning, Overrides, describe_rule_changes};
+
+    const ROOMS: &str = "history = [{ groups = 'room.**' }]";
+
+    fn load(text: &str) -> Result<Config, String> {
+        Config::from_toml(text, Overrides::default()).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn the_history_rules_of_a_hub_replace_the_general_ones() {
+        let config = load(&format!(
+            "{ROOMS}\nhubs.off.history = []\n[hubs.Own]\nhistory_bytes_max = 1048576\n\
+             [[hubs.Own.history]]\ngroups = 'a'\nmessages_max = 5\nseconds = 6\nrewind_on_join = '2m'"
+        ))
+        .unwrap();
+        let describe = |old: &Rules, hub| describe_rule_changes(old, &config.rules(hub));
+        assert_eq!(
+            describe(&Rules::default(), "other"),
+            "history_bytes_max: (off) -> 67108864, history[0].groups: (off) -> room.**, \
+             history[0].messages_max: (off) -> 100, history[0].seconds: (off) -> 86400"
+        );
+        assert_eq!(
+            describe(&config.rules("other"), "OWN"),
+            "history_bytes_max: 67108864 -> 1048576, history[0].groups: room.** -> a, \
+             history[0].messages_max: 100 -> 5, history[0].seconds: 86400 -> 6, \
+             history[0].rewind_on_join: (off) -> 2m"
+        );
+        assert_eq!(config.rules("off"), Rules::default());
+    }
+
+    #[test]
+    fn an_invalid_rule_is_refused_by_its_key() {
+        for (keys, expected) in [
+            ("", "missing field `groups`"),
+            ("groups = ''", "history[0].groups: must be"),
+            (r"groups = 'a\b'", "history[0].groups: must be"),
+            ("groups = '******'", "history[0].groups: must be"),
+            ("groups = 'a'\nrewind_on_join = ''", "history[0].rewind_on_join: must be"),
+            ("groups = 'a'\nrewind_on_join = '1d'", "history[0].rewind_on_join: must be"),
+            ("groups = 'a'\nrewind_on_join = '0123456789abcdef.7'", "history[0].rewind_on_join: must be"),
+            ("groups = 'a'\nrewind_on_join = 20", "must be a string in quotes"),
+            ("groups = 'a'\nmessages_max = 10001", "history[0].messages_max = 10001 is out of range"),
+            ("groups = 'a'\nseconds = 0", "history[0].seconds = 0 is out of range"),
+        ] {
+            let message = load(&format!("[[hubs.chat.history]]\n{keys}")).unwrap_err();
+            assert!(message.contains(expected), "{keys}: {message}");
+        }
+    }
+
+    #[test]
+    fn the_size_of_the_retained_log_depends_on_the_store() {
+        let nats = "store = 'nats'\nnode_name = 'a'\nnats_urls = ['nats://n']\nallow_unchecked_sync = true";
+        for (settings, mib) in [
+            ("", 1024),
+            ("store = 'memory'", 32),
+            ("hubs.a.durability = 'memory'", 32),
+            ("store = 'memory'\nlog_retention_bytes_max = 67108864", 64),
+            ("log_retention_bytes_max = 67108864\nhubs.a.log_retention_bytes_max = 2097152", 2),
+            (nats, 1024),
+            (&format!("{nats}\nhub_log_bytes_max = 67108864"), 8),
+        ] {
+            let config = load(&format!("hubs.a.log_retention_seconds = 9\n{settings}")).unwrap();
+            let expected = LogRetention { seconds: 9, bytes_max: mib * MIB };
+            assert_eq!(config.rules("a").log_retention, Some(expected), "{settings}");
+            assert_eq!(config.rules("b").log_retention, None);
+        }
+    }
+
+    #[test]
+    fn the_history_of_all_hubs_and_shards_must_fit_half_the_memory_limit() {
+        let load = |mib: u64, text: &str| load(&format!("message_memory_bytes_max = {}\n{text}", mib * MIB));
+        for (text, mib) in [
+            (format!("hubs.a.{ROOMS}\nhubs.b.anonymous = true"), 128),
+            (format!("hubs.a.{ROOMS}\nhubs.b.{ROOMS}\nhub_shards = 2"), 512),
+            (format!("{ROOMS}\nhubs.a.anonymous = true\nhubs.b.history = []"), 256),
+        ] {
+            assert!(load(mib, &text).is_ok(), "{text}");
+            assert!(load(mib - 1, &text).unwrap_err().starts_with("history_bytes_max"), "{text}");
+        }
+        let warns = |text: &str| load(256, text).unwrap().warnings() == [ConfigWarning::HistoryInEveryHub];
+        assert!(warns(ROOMS) && warns(&format!("{ROOMS}\nhubs_max = 3")));
+        assert!(!warns(&format!("{ROOMS}\nhubs_max = 2")) && !warns(&format!("hubs.a.{ROOMS}")));
+    }
+
+    #[test]
+    fn only_lower_limits_and_changed_patterns_delete_data() {
+        let rules =
+            |limits: &str, list: &str| load(&format!("{limits}\nhistory = [{list}]")).unwrap().rules("a");
+        let (log, a, b) = ("log_retention_seconds = 60", "{ groups = 'a' }", "{ groups = 'b' }");
+        let (both, old) = (format!("{a}, {b}"), rules(log, &format!("{a}, {b}")));
+        for (new, lost) in [
+            (rules(log, &format!("{both}, {{ groups = '**', seconds = 1 }}")), ""),
+            (rules(log, &format!("{{ groups = 'a', messages_max = 101, rewind_on_join = '1' }}, {b}")), ""),
+            (rules("log_retention_seconds = 61\nhistory_bytes_max = 67108865", &both), ""),
+            (rules(log, a), "history"),
+            (rules(log, &format!("{b}, {a}")), "history"),
+            (rules(log, &format!("{a}, {{ groups = 'b*' }}")), "history"),
+            (rules(log, &format!("{a}, {{ groups = 'b', messages_max = 99 }}")), "history"),
+            (rules(log, &format!("{a}, {{ groups = 'b', seconds = 86399 }}")), "history"),
+            (rules(&format!("{log}\nhistory_bytes_max = 67108863"), &both), "history"),
+            (rules("log_retention_seconds = 59", &both), "log"),
+            (rules(&format!("{log}\nlog_retention_bytes_max = 1073741823"), &both), "log"),
+            (Rules::default(), "history log"),
+        ] {
+            let changes = describe_rule_changes(&old, &new);
+            assert_eq!(old.loses_history_to(&new), lost.contains("history"), "{changes}");
+            assert_eq!(old.loses_retained_log_to(&new), lost.contains("log"), "{changes}");
+            assert_eq!(old.loses_data_to(&new), !lost.is_empty(), "{changes}");
+        }
+    }
+}
