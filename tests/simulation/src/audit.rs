@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use oncewire_protocol::hub::{Shard, ShardId};
 use oncewire_protocol::log::{DeliveryCounts, LEVEL_MIN, Offset};
+use oncewire_protocol::wire::ConnectionId;
 
 use crate::Failure;
 use crate::coverage::Path;
@@ -23,6 +24,29 @@ impl World {
                 Ok(path) => path.into_iter().for_each(|path| self.cover(path)),
                 Err(rule) => self.fail(Failure::Log(format!("{rule}: {record:?}"))),
             }
+        }
+    }
+
+    /// Checks an accepted resume. Its gateway must have held the live session at some offset between
+    /// `arrived_at`, which the shard had applied when the resume arrived, and the offset that it has applied now.
+    ///
+    /// The session may have ended since then, and another gateway may have sent its `disconnected` event. A
+    /// fold may lag (R4), and R10 forbids only wrong refusals. The socket is closed once the end is applied.
+    pub(crate) fn check_resume(
+        &mut self,
+        at: HubLocation,
+        shard: usize,
+        id: &ConnectionId,
+        arrived_at: Option<Offset>,
+    ) {
+        if self.is_lagging(at, shard) {
+            self.cover(Path::ResumedWhileLagging);
+        }
+        let (boot, applied) = (self.nodes[at].boot(), self.nodes[at].shards[shard].shard().applied_offset());
+        let session = self.hubs[at.hub].oracle.sessions.get(id);
+        if !session.is_some_and(|session| session.was_held_by(boot, arrived_at, applied)) {
+            let what = format!("{at} resumed {id}, which it never held from {arrived_at:?} to {applied:?}");
+            self.fail(Failure::Oracle(what));
         }
     }
 

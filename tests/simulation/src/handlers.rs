@@ -15,7 +15,6 @@ use oncewire_recorder::marker_in;
 use crate::Failure;
 use crate::coverage::Path;
 use crate::honest::payload;
-use crate::network::Upgrade;
 use crate::node::HubLocation;
 use crate::world::{Event, World};
 
@@ -31,8 +30,6 @@ pub struct Handlers {
     called_events: BTreeSet<String>,
     /// Unconfirmed `disconnected` events, with the shards that sent them.
     pending_disconnects: BTreeMap<ConnectionId, (HubLocation, usize)>,
-    /// The sessions whose `disconnected` event was sent, with the log's epoch.
-    sent_disconnects: BTreeSet<(ConnectionId, u64)>,
     /// The boot that last sent each `disconnected` event.
     notifiers: BTreeMap<ConnectionId, BootId>,
     /// The sessions whose `disconnected` event the application has confirmed.
@@ -224,28 +221,12 @@ impl World {
         });
         // After history loss, the log no longer shows which events were sent.
         let epoch = self.hubs[at.hub].log.epoch;
-        self.handlers.sent_disconnects.insert((id.clone(), epoch));
         if self.handlers.accepted.get(&id).is_some_and(|accepted| accepted.epoch == epoch) {
             self.record_notification("disconnected", &disconnected.subject, disconnected.id());
         }
         self.handlers.pending_disconnects.insert(id.clone(), (at, shard));
         if self.profile.is_healed || self.random.permille(700) {
             self.schedule_in(self.profile.notification_ms, Event::DisconnectConfirmed { connection_id: id });
-        }
-    }
-
-    /// Checks that a resumed session has not had a `disconnected` event.
-    pub(crate) fn on_resumed(&mut self, at: HubLocation, shard: usize, conn: u64) {
-        if self.is_lagging(at, shard) {
-            return self.cover(Path::ResumedWhileLagging);
-        }
-        let Some(Upgrade::Resume { connection_id, .. }) = self.conns.get(&conn).map(|state| &state.upgrade)
-        else {
-            return;
-        };
-        let session = (ConnectionId::new(connection_id), self.hubs[at.hub].log.epoch);
-        if self.handlers.sent_disconnects.contains(&session) {
-            self.fail(Failure::Handlers(format!("{}: resumed after its `disconnected` event", session.0)));
         }
     }
 

@@ -57,8 +57,8 @@ pub struct Session {
     subprotocol: Subprotocol,
     groups: BTreeSet<GroupName>,
     opened_by: BootId,
-    attached_at: Offset,
-    is_ended: bool,
+    /// Its holders, each with the offset from which it held the session. The end of the session is `None`.
+    holders: Vec<(Offset, Option<BootId>)>,
     /// The payloads that it must receive, with the offsets of their records.
     pub deliveries: Vec<(Offset, Bytes)>,
     /// The requests that took effect or were suppressed.
@@ -67,6 +67,26 @@ pub struct Session {
     pub invocations: BTreeMap<u64, Invoked>,
     /// The first payload of each of its transactions.
     pub transactions: Vec<Bytes>,
+}
+
+impl Session {
+    /// Returns true if `boot` held the session at any offset from `first` to `last`.
+    pub fn was_held_by(&self, boot: BootId, first: Option<Offset>, last: Option<Offset>) -> bool {
+        let count_until = |limit| self.holders.partition_point(|(offset, _)| Some(*offset) <= limit);
+        let holders = &self.holders[count_until(first).saturating_sub(1)..count_until(last)];
+        holders.iter().any(|(_, holder)| *holder == Some(boot))
+    }
+
+    fn is_ended(&self) -> bool {
+        matches!(self.holders.last(), Some((_, None)))
+    }
+
+    /// Moves the session to a holder, or ends it. An ended session stays ended.
+    fn set_holder(&mut self, offset: Offset, holder: Option<BootId>) {
+        if !self.is_ended() {
+            self.holders.push((offset, holder));
+        }
+    }
 }
 
 /// The circumstances in which a request's record was applied.
@@ -179,6 +199,7 @@ impl Oracle {
     }
 
     fn apply_body(&mut self, offset: Offset, record: &Record) -> Finding {
+        let boot = record.key.append.boot;
         let session = record.body.connection_id().and_then(|id| self.sessions.get_mut(id));
         match (&record.body, session) {
             (Body::Opened(opened), None) => {
@@ -186,9 +207,8 @@ impl Oracle {
                     id: opened.identity.connection_id.clone(),
                     subprotocol: opened.identity.subprotocol,
                     groups: opened.groups.iter().cloned().collect(),
-                    opened_by: record.key.append.boot,
-                    attached_at: offset,
-                    is_ended: false,
+                    opened_by: boot,
+                    holders: vec![(offset, Some(boot))],
                     deliveries: Vec::new(),
                     requests: BTreeMap::new(),
                     invocations: BTreeMap::new(),
@@ -203,14 +223,15 @@ impl Oracle {
             (Body::Attached { subprotocol, .. }, Some(session)) => {
                 let can_resume = subprotocol.is_reliable() && *subprotocol == session.subprotocol;
                 if can_resume {
-                    session.attached_at = offset;
+                    session.set_holder(offset, Some(boot));
                 }
             }
             (Body::Ended { attach_offset, .. }, Some(session)) => {
-                session.is_ended |=
-                    attach_offset.is_none_or(|attached_at| attached_at == session.attached_at);
+                if attach_offset.is_none() || *attach_offset == session.holders.last().map(|(at, _)| *at) {
+                    session.set_holder(offset, None);
+                }
             }
-            (Body::Handled { reply: Some(reply), .. }, Some(session)) if !session.is_ended => {
+            (Body::Handled { reply: Some(reply), .. }, Some(session)) if !session.is_ended() => {
                 session.deliveries.push((offset, reply.payload.bytes.clone()));
             }
             (Body::Invoked(invoked), Some(session)) => {
@@ -249,11 +270,12 @@ impl Oracle {
                 self.selected(selection).for_each(|session| session.groups.retain(stays));
             }
             (Body::Closed { selection, .. }, _) => {
-                self.selected(selection).for_each(|session| session.is_ended = true);
+                self.selected(selection).for_each(|session| session.set_holder(offset, None));
             }
             (Body::Booted { ends_all_sessions, .. }, _) => {
                 for session in self.sessions.values_mut() {
-                    session.is_ended |= *ends_all_sessions || !session.subprotocol.is_reliable();
+                    let survives = !*ends_all_sessions && session.subprotocol.is_reliable();
+                    session.set_holder(offset, survives.then_some(boot));
                 }
             }
             (Body::NodeGone(gone), _) => self.end_boot(gone.boot, offset),
@@ -293,7 +315,9 @@ impl Oracle {
             (gateway.is_live, gateway.changed_at) = (false, offset);
         }
         for session in self.sessions.values_mut() {
-            session.is_ended |= session.opened_by == boot && !session.subprotocol.is_reliable();
+            if session.opened_by == boot && !session.subprotocol.is_reliable() {
+                session.set_holder(offset, None);
+            }
         }
     }
 
@@ -312,7 +336,7 @@ impl Oracle {
                 Audience::Connection(id) => *id == session.id,
                 Audience::User(_) => false,
             };
-            !session.is_ended
+            !session.is_ended()
                 && is_addressed()
                 && !selection.excluded.contains(&session.id)
                 && selection.filter.as_ref().is_none_or(|filter| filter.selects(&**session))

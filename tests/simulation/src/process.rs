@@ -9,6 +9,7 @@ use oncewire_protocol::driver::{AppendHandle, ShardDriver, ShardOutput};
 use oncewire_protocol::hub::{CallKind, CommandId, Input, OpenId, Shard, ShardConfig};
 use oncewire_protocol::log::{BootId, FailureCertainty, Offset, Record, Time};
 use oncewire_protocol::session::{MemoryBudget, SharedOutbox};
+use oncewire_protocol::wire::ConnectionId;
 
 use crate::Failure;
 use crate::appends::summary;
@@ -34,8 +35,8 @@ pub struct ShardNode {
     pub(crate) batch: Vec<(Offset, Arc<Record>)>,
     /// Completed appends that have not been reported to the driver.
     finished_appends: VecDeque<(AppendHandle, Result<(), FailureCertainty>)>,
-    /// Sockets that wait to be attached, and whether they resume.
-    opening: BTreeMap<u64, bool>,
+    /// Sockets that wait to resume, each with its session and the offset that was applied when it arrived.
+    resuming: BTreeMap<u64, (ConnectionId, Option<Offset>)>,
     timer: Option<Time>,
     /// Checkpoints that are being written.
     pub(crate) write: Option<CheckpointWrite>,
@@ -65,7 +66,7 @@ impl ShardNode {
             cursor,
             batch: Vec::new(),
             finished_appends: VecDeque::new(),
-            opening: BTreeMap::new(),
+            resuming: BTreeMap::new(),
             timer: None,
             write: None,
             is_drained: false,
@@ -282,14 +283,9 @@ impl World {
     fn handle_item(&mut self, at: HubLocation, shard: usize, now: Time, item: InboxItem) {
         let node = &mut self.nodes[at].shards[shard];
         let InboxItem::Input(input, outbox) = item else { return node.driver.drain(now) };
-        match &input {
-            Input::Open(opening) => {
-                node.opening.insert(opening.open_id.0, false);
-            }
-            Input::Resume(resuming) => {
-                node.opening.insert(resuming.open_id.0, true);
-            }
-            _ => {}
+        if let Input::Resume(resuming) = &input {
+            let arrived_at = node.shard().applied_offset();
+            node.resuming.insert(resuming.open_id.0, (resuming.connection_id.clone(), arrived_at));
         }
         self.count_input(at, &input, outbox.as_ref());
         self.trace.line(self.now_us, || format!("  {at}/{shard} <- {}", describe(&input)));
@@ -317,10 +313,10 @@ impl World {
                 ShardOutput::Opened(OpenId(conn), outcome) => {
                     let node = &mut self.nodes[at].shards[shard];
                     let is_live = node.shard().is_live();
-                    let is_resume = node.opening.remove(&conn).unwrap_or_default();
-                    self.count_opened(is_live, is_resume, &outcome);
-                    if is_resume && outcome.is_ok() {
-                        self.on_resumed(at, shard, conn);
+                    let resume = node.resuming.remove(&conn);
+                    self.count_opened(is_live, resume.is_some(), &outcome);
+                    if let Some((connection_id, arrived_at)) = resume.filter(|_| outcome.is_ok()) {
+                        self.check_resume(at, shard, &connection_id, arrived_at);
                     }
                     self.schedule_for(at, (0, 1), HubEvent::Attached { shard, conn, outcome });
                 }

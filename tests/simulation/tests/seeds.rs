@@ -46,6 +46,12 @@ fn a_socket_of_another_session_does_not_prove_a_takeover() {
     }
 }
 
+#[test]
+fn a_resume_may_be_accepted_in_the_turn_that_applies_the_end_of_its_session() {
+    let failure = run(CLUSTER_SEEDS_FROM + 5_213, Trace::default()).failure;
+    assert_eq!(failure.map(|failure| failure.to_string()), None);
+}
+
 fn run_worker(next: &AtomicU64, total: &Mutex<Total>) {
     loop {
         let seed = next.fetch_add(1, Ordering::Relaxed);
