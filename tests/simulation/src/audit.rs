@@ -85,9 +85,10 @@ impl World {
 /// allowed only one value for `owed`, and that was not 0.
 fn compare(shard: &Shard, owed: u64, oracle: &Oracle) -> Result<bool, String> {
     let applied = shard.applied_offset();
-    let raised_at = oracle.raised_at.filter(|offset| Some(*offset) <= applied);
+    let raises = &oracle.raised_at[..oracle.raised_at.partition_point(|offset| Some(*offset) <= applied)];
+    let raised_at = raises.first().copied();
     let level = shard.rules_status().level;
-    if (level > LEVEL_MIN) != raised_at.is_some() {
+    if level != LEVEL_MIN + raises.len() as u8 {
         return Err(format!("the level is {level} at {applied:?}, and was raised at {:?}", oracle.raised_at));
     }
     let count_until = |messages: &[(Offset, Bytes)], last: Option<Offset>| {

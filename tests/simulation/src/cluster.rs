@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use oncewire_protocol::hub::{Input, Shard};
-use oncewire_protocol::log::{Body, BootId, LEVEL_MIN, NodeName, Offset, Record};
+use oncewire_protocol::log::{Body, BootId, NodeName, Offset, Record};
 
 use crate::Failure;
 use crate::coverage::Path;
@@ -37,8 +37,9 @@ impl World {
         let seen = self.nodes[at].shards[0].shard().applied_offset().map_or(0, |applied| applied.0 + 1);
         let (boot, takes) = (self.nodes[at].boot(), self.profile.wants_disconnected[at.hub]);
         let mut started = Shard::node_started_record(boot, name, Offset(seen), self.hub_time(at), takes);
-        if let (Body::NodeStarted(started), true) = (&mut started.body, self.nodes[at.node].is_old) {
-            started.record_version = LEVEL_MIN;
+        let rollout = self.rollout.as_ref().filter(|_| self.nodes[at.node].is_old);
+        if let (Body::NodeStarted(started), Some(rollout)) = (&mut started.body, rollout) {
+            started.record_version = rollout.old_version;
         }
         self.nodes[at].boot_record = Some(Arc::new(started));
         self.append_booted(at);

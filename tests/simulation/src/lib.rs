@@ -22,6 +22,10 @@
 //! *workloads*: clients that use the retry guard, message ids, invocations, transactions and producers, and that
 //! are checked against the oracle.
 //!
+//! Those worlds stop at level 3. A seed plus [`LEVEL_4_SEEDS_FROM`] gives a world that goes on to level 4, and
+//! has further workloads for history, log retention, streams and presence. The ranges are separate so that a
+//! new feature does not change the worlds in which the older bugs are caught.
+//!
 //! The patches in `mutations/` are deliberate bugs in the core and its driver. `oncewire-mutate` applies them
 //! to a copy of the sources, and checks that each is caught.
 
@@ -60,6 +64,7 @@ mod world;
 
 pub use cluster::CLUSTER_SEEDS_FROM;
 pub use coverage::{Coverage, Path};
+pub use rules::LEVEL_4_SEEDS_FROM;
 pub use trace::Trace;
 
 use std::fmt;
@@ -183,7 +188,8 @@ mod tests {
 
     #[test]
     fn the_same_seed_gives_the_same_trace() {
-        for seed in (0..12).chain(CLUSTER_SEEDS_FROM..CLUSTER_SEEDS_FROM + 6) {
+        let single = (0..10).chain(LEVEL_4_SEEDS_FROM..LEVEL_4_SEEDS_FROM + 2);
+        for seed in single.flat_map(|seed| [seed, CLUSTER_SEEDS_FROM + seed]) {
             let [first, second] = [(); 2].map(|()| run(seed, Trace::default()));
             assert_eq!(first.trace_hash, second.trace_hash, "{}", reproduce_command(seed));
             assert_eq!(first.coverage, second.coverage);

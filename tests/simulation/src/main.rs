@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use clap::Parser;
-use oncewire_simulation::{CLUSTER_SEEDS_FROM, Coverage, Failure, Trace, reproduce_command, run};
+use oncewire_simulation::{
+    CLUSTER_SEEDS_FROM, Coverage, Failure, LEVEL_4_SEEDS_FROM, Trace, reproduce_command, run,
+};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -14,7 +16,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// Runs deterministic simulations with injected faults, and checks the results. Each seed defines one world.
 #[derive(Parser)]
 struct Arguments {
-    /// How many worlds to run.
+    /// How many worlds to run for each feature level.
     #[arg(long, default_value_t = 1000)]
     seeds: u64,
     /// The first seed.
@@ -23,6 +25,9 @@ struct Arguments {
     /// Simulate clusters instead of single gateways. This adds 1000000000 to the first seed.
     #[arg(long)]
     cluster: bool,
+    /// Run only the worlds that rise to this feature level at most. Level 4 adds 500000000 to the first seed.
+    #[arg(long, value_parser = clap::value_parser!(u8).range(3..=4))]
+    level: Option<u8>,
     /// Run only this seed, and print its trace.
     #[arg(long)]
     seed: Option<u64>,
@@ -54,15 +59,21 @@ fn run_one(seed: u64) -> anyhow::Result<ExitCode> {
 
 fn run_many(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     let from = arguments.from.saturating_add(if arguments.cluster { CLUSTER_SEEDS_FROM } else { 0 });
-    let next = AtomicU64::new(from);
-    let end = from.saturating_add(arguments.seeds);
+    let ranges: &[u64] = match arguments.level {
+        Some(3) => &[0],
+        Some(_) => &[LEVEL_4_SEEDS_FROM],
+        None => &[0, LEVEL_4_SEEDS_FROM],
+    };
+    let (next, range_count) = (AtomicU64::new(0), ranges.len() as u64);
+    let end = arguments.seeds.saturating_mul(range_count);
     let total = Mutex::new((Coverage::default(), Vec::new()));
     let work = || {
         loop {
-            let seed = next.fetch_add(1, Ordering::Relaxed);
-            if seed >= end {
+            let number = next.fetch_add(1, Ordering::Relaxed);
+            if number >= end {
                 return;
             }
+            let seed = from.saturating_add(ranges[(number % range_count) as usize] + number / range_count);
             let outcome = run(seed, Trace::default());
             let mut total = total.lock().unwrap_or_else(PoisonError::into_inner);
             total.0.add(&outcome.coverage);
@@ -88,7 +99,7 @@ fn run_many(arguments: &Arguments) -> anyhow::Result<ExitCode> {
         writeln!(out, "seed {seed}: {failure}\nrepeat: {}\n", reproduce_command(*seed))?;
     }
     if failures.is_empty() {
-        writeln!(out, "{} worlds passed", arguments.seeds)?;
+        writeln!(out, "{end} worlds passed")?;
     }
     Ok(exit_code(failures.is_empty()))
 }

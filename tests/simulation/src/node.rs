@@ -57,7 +57,7 @@ pub struct Node {
     pub started: (Time, u64),
     /// The number in its name.
     pub name: usize,
-    /// True if it allows only record version 2.
+    /// True if it has not been upgraded yet.
     pub is_old: bool,
     /// The time until which it is frozen, in microseconds.
     pub frozen_until: u64,

@@ -23,8 +23,8 @@ type Finding = Result<Option<Path>, &'static str>;
 pub struct Oracle {
     /// The number of records that have been applied.
     pub record_count: usize,
-    /// The offset at which the feature level was raised.
-    pub raised_at: Option<Offset>,
+    /// The offsets at which the feature level was raised, each time by one.
+    pub raised_at: Vec<Offset>,
     pub rules: Rules,
     /// All sessions that were ever opened.
     pub sessions: BTreeMap<ConnectionId, Session>,
@@ -101,6 +101,11 @@ pub struct Execution {
 }
 
 impl Oracle {
+    /// Returns the hub's feature level.
+    pub fn level(&self) -> u8 {
+        LEVEL_MIN + self.raised_at.len() as u8
+    }
+
     /// Returns true if `epoch` is its producer's current one.
     pub fn is_current(&self, epoch: ProducerEpoch) -> bool {
         self.producers.get(&epoch.name_hash) == Some(&epoch.offset)
@@ -114,8 +119,7 @@ impl Oracle {
     /// Applies the next record, which became durable at `now_us`.
     pub fn apply(&mut self, offset: Offset, record: &Record, now_us: u64) -> Finding {
         self.record_count += 1;
-        if self.raised_at.is_none() && record.version() > LEVEL_MIN && !matches!(record.body, Body::Level(_))
-        {
+        if record.version() > self.level() && !matches!(record.body, Body::Level(_)) {
             return Err("a record is above the hub's feature level");
         }
         if let Err(path) = self.admit(offset, record) {
@@ -137,7 +141,7 @@ impl Oracle {
         let key = record.key.append;
         let is_shared = !self.gateways.is_empty();
         if let Body::NodeStarted(started) = &record.body {
-            if self.raised_at.is_some() && started.record_version == LEVEL_MIN {
+            if started.record_version < self.level() {
                 return Err(Some(Path::OldStartIgnored));
             }
             let previous = self.gateways.get(&started.node).map(|gateway| (gateway.boot, gateway.changed_at));
@@ -279,11 +283,11 @@ impl Oracle {
                 }
             }
             (Body::NodeGone(gone), _) => self.end_boot(gone.boot, offset),
-            (Body::Level(level), _) if self.raised_at.is_none() => {
+            (Body::Level(level), _) if *level > LEVEL_MIN + self.raised_at.len() as u8 => {
                 if self.gateways.values().any(|gateway| gateway.is_live && gateway.version < *level) {
                     return Ok(Some(Path::LevelOvertaken));
                 }
-                self.raised_at = Some(offset);
+                self.raised_at.push(offset);
                 return Ok(Some(if self.published.is_empty() {
                     Path::LevelRaised
                 } else {

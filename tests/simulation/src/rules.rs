@@ -1,11 +1,11 @@
-//! Simulates the upgrade to feature level 3, and changes of the hubs' rules.
+//! Simulates the upgrade to feature level 3 or 4, and changes of the hubs' rules.
 //!
-//! Before the upgrade, a single gateway holds its level back, and most gateways of a cluster announce record
-//! version 2. Like failure detection, a gateway's knowledge of its peers is often wrong here, because the log
-//! must decide every race.
+//! Before the upgrade, a single gateway holds its level back, and most gateways of a cluster announce an older
+//! record version. Like failure detection, a gateway's knowledge of its peers is often wrong here, because the
+//! log must decide every race.
 
 use oncewire_protocol::hub::{Action, WantedRules};
-use oncewire_protocol::log::{LEVEL_MIN, MessageIdRules, RECORD_VERSION, Rules};
+use oncewire_protocol::log::{HistoryRule, LEVEL_MIN, LogRetention, MessageIdRules, PresenceRule, Rules};
 
 use crate::coverage::Path;
 use crate::node::{HUBS, HubLocation};
@@ -15,9 +15,18 @@ use crate::world::{HubEvent, World};
 /// The metadata key of message ids.
 pub const MESSAGE_ID_KEY: &str = "message-id";
 
-/// The operator's plan for a world that reaches feature level 3.
+/// The suffix of companion groups.
+pub const PRESENCE_SUFFIX: &str = "!presence";
+/// Added to a seed, this gives a world that rises to feature level 4.
+pub const LEVEL_4_SEEDS_FROM: u64 = 500_000_000;
+
+/// The operator's plan for a world that raises its feature level.
 #[derive(Debug)]
 pub struct Rollout {
+    /// The level that the hubs reach.
+    pub level: u8,
+    /// The record version of the gateways before their upgrade.
+    pub old_version: u8,
     /// The time from which gateways are upgraded, in milliseconds.
     upgrade_at_ms: u64,
     /// The probability that the configured rules change between two checks, per thousand.
@@ -32,9 +41,11 @@ pub struct Rollout {
 
 impl Rollout {
     /// Draws a plan. In a fast world it needs no restart.
-    pub fn draw(random: &mut Random, is_fast: bool) -> Self {
+    pub fn draw(random: &mut Random, is_fast: bool, level: u8) -> Self {
         let is_late = !is_fast && random.permille(400);
         let mut rollout = Self {
+            level,
+            old_version: if level == 4 { random.pick(&[LEVEL_MIN, 3, 3]) } else { LEVEL_MIN },
             upgrade_at_ms: if is_late { random.within((300, 8_000)) } else { 0 },
             rules_change: random.pick(&[0, 0, 100]),
             retry_guard_seconds: random.pick(&[2, 10, 20]),
@@ -51,12 +62,38 @@ impl Rollout {
             window_seconds: self.window_seconds,
             messages_max: random.pick(&[4, 1_000, 1_000]),
         };
-        Rules {
+        let rules = Rules {
             retry_guard_seconds: if random.permille(850) { self.retry_guard_seconds } else { 0 },
             message_ids: random.permille(850).then_some(message_ids),
             ..Rules::default()
-        }
+        };
+        if self.level == 4 { with_level_4_rules(random, rules) } else { rules }
     }
+}
+
+/// Adds random rules for history, log retention and presence. Their limits are small enough to be reached.
+fn with_level_4_rules(random: &mut Random, mut rules: Rules) -> Rules {
+    // The honest clients and the worker expect no rewind.
+    for (groups, rewinds) in [("g?", &[""][..]), ("results", &[""]), ("room?", &["", "", "3", "2s"])] {
+        let rule = HistoryRule {
+            groups: groups.to_owned(),
+            messages_max: random.pick(&[3, 10, 100]),
+            seconds: random.pick(&[2, 10, 86_400, 86_400]),
+            rewind_on_join: random.pick(rewinds).to_owned(),
+        };
+        rules.history.extend(random.permille(900).then_some(rule));
+    }
+    rules.history_bytes_max =
+        if rules.history.is_empty() { 0 } else { random.pick(&[8_000, 1 << 20, 1 << 20]) };
+    let retention =
+        LogRetention { seconds: random.pick(&[2, 10, 86_400]), bytes_max: random.pick(&[20_000, 1 << 30]) };
+    rules.log_retention = random.permille(500).then_some(retention);
+    for groups in ["g?", "room?"] {
+        let (groups, suffix) = (groups.to_owned(), PRESENCE_SUFFIX.to_owned());
+        let rule = PresenceRule { groups, suffix, members_max: random.pick(&[2, 4, 1_000, 1_000]) };
+        rules.presence.extend(random.permille(800).then_some(rule));
+    }
+    rules
 }
 
 impl World {
@@ -86,7 +123,7 @@ impl World {
         if !is_healed && self.random.permille(rollout.rules_change) {
             rollout.rules[at.hub] = rollout.draw_rules(&mut self.random);
         }
-        let rules = rollout.rules[at.hub].clone();
+        let (rules, level, old_version) = (rollout.rules[at.hub].clone(), rollout.level, rollout.old_version);
         if self.nodes[at.node].is_old && now_ms >= rollout.upgrade_at_ms && self.random.permille(300) {
             if self.profile.is_cluster {
                 self.cover(Path::GatewayUpgraded);
@@ -97,14 +134,14 @@ impl World {
         let knows_peers = self.random.permille(300);
         let mut known = self.nodes.iter().enumerate().filter(|(node, _)| knows_peers || *node == at.node);
         let wanted = WantedRules {
-            level: if known.any(|(_, node)| node.is_old) { LEVEL_MIN } else { RECORD_VERSION },
+            level: if known.any(|(_, node)| node.is_old) { old_version } else { level },
             rules,
             is_agreed: is_healed || self.random.permille(800),
             may_delete: is_healed || self.random.permille(500),
         };
         let action = self.nodes[at].shards[0].shard().rules_status().next_action(&wanted);
         let is_raising = matches!(action, Some(Action::RaiseLevel(_)));
-        let is_due = action.is_some() || self.hubs[at.hub].oracle.raised_at.is_none();
+        let is_due = action.is_some() || self.hubs[at.hub].oracle.level() < level;
         if let Some(action) = action {
             self.send_command(at, 0, None, None, action, None);
         }
@@ -119,9 +156,10 @@ impl World {
 
     /// Describes a hub that lacks its level or its configured rules, if any.
     pub(crate) fn pending_rollout_work(&self) -> Option<String> {
-        let mut hubs = self.hubs.iter().zip(&self.rollout.as_ref()?.rules);
+        let rollout = self.rollout.as_ref()?;
+        let mut hubs = self.hubs.iter().zip(&rollout.rules);
         let (hub, _) =
-            hubs.find(|(hub, rules)| hub.oracle.raised_at.is_none() || hub.oracle.rules != **rules)?;
+            hubs.find(|(hub, rules)| hub.oracle.level() < rollout.level || hub.oracle.rules != **rules)?;
         Some(format!("{} lacks its level or rules", hub.name))
     }
 }

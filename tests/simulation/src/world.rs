@@ -25,7 +25,7 @@ use crate::observer::Observer;
 use crate::oracle::Oracle;
 use crate::random::Random;
 use crate::recorder::Recorder;
-use crate::rules::Rollout;
+use crate::rules::{LEVEL_4_SEEDS_FROM, Rollout};
 use crate::trace::Trace;
 
 /// A world that has not finished after this many events is considered stuck.
@@ -139,7 +139,7 @@ pub struct World {
     pub(crate) profile: FaultProfile,
     /// True if each hub has a raw client, which is the case in every fifth world.
     pub(crate) has_raw: bool,
-    /// The plan for reaching feature level 3. Every fifth world has none.
+    /// The plan for raising the feature level, if it is raised.
     pub(crate) rollout: Option<Rollout>,
     pub(crate) coverage: Coverage,
     pub(crate) trace: Trace,
@@ -182,13 +182,18 @@ impl World {
     pub fn new(seed: u64, trace: Trace) -> Self {
         let mut random = Random::new(seed);
         let mut profile = FaultProfile::draw(&mut random);
-        if seed % 10 == 5 {
+        let level = if seed % CLUSTER_SEEDS_FROM >= LEVEL_4_SEEDS_FROM { 4 } else { 3 };
+        if level == 4 {
+            // These worlds exist for their workloads, which run neither in fast worlds nor with this fault.
+            profile.faults.retain(|(fault, _)| *fault != Fault::HistoryLoss);
+        } else if seed % 10 == 5 {
             profile.make_fast(&mut random);
         }
         if seed >= CLUSTER_SEEDS_FROM {
             profile.make_cluster(&mut random);
         }
-        let rollout = (seed % 5 != 3).then(|| Rollout::draw(&mut random, profile.is_fast));
+        let rollout =
+            (level == 4 || seed % 5 != 3).then(|| Rollout::draw(&mut random, profile.is_fast, level));
         let hub = |(index, name): (usize, _)| {
             let observer = profile.is_cluster.then(|| Observer::new(profile.settings[index].clone()));
             Hub {

@@ -1,14 +1,18 @@
-//! The default run: 1,400 worlds must pass, and together reach every coverage path.
+//! The default run: 1,600 worlds must pass, and together reach every coverage path.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
-use oncewire_simulation::{CLUSTER_SEEDS_FROM, Coverage, Trace, reproduce_command, run};
+use oncewire_simulation::{CLUSTER_SEEDS_FROM, Coverage, LEVEL_4_SEEDS_FROM, Trace, reproduce_command, run};
 
-/// The number of worlds with a single gateway. The others are clusters.
-const SINGLE_NODE_SEEDS: u64 = 1_000;
-const SEEDS: u64 = 1_400;
+/// The first seed and the number of worlds of each kind.
+const RANGES: [(u64, u64); 4] = [
+    (0, 1_000),
+    (CLUSTER_SEEDS_FROM, 400),
+    (LEVEL_4_SEEDS_FROM, 100),
+    (CLUSTER_SEEDS_FROM + LEVEL_4_SEEDS_FROM, 100),
+];
 
 #[derive(Default)]
 struct Total {
@@ -19,7 +23,7 @@ struct Total {
 
 #[test]
 fn all_seeds_pass_and_cover_every_path() {
-    let next = AtomicU64::new(0);
+    let next = AtomicUsize::new(0);
     let total = Mutex::new(Total::default());
     let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get());
     std::thread::scope(|scope| {
@@ -52,14 +56,9 @@ fn a_resume_may_be_accepted_in_the_turn_that_applies_the_end_of_its_session() {
     assert_eq!(failure.map(|failure| failure.to_string()), None);
 }
 
-fn run_worker(next: &AtomicU64, total: &Mutex<Total>) {
-    loop {
-        let seed = next.fetch_add(1, Ordering::Relaxed);
-        if seed >= SEEDS {
-            return;
-        }
-        let seed =
-            if seed < SINGLE_NODE_SEEDS { seed } else { CLUSTER_SEEDS_FROM + seed - SINGLE_NODE_SEEDS };
+fn run_worker(next: &AtomicUsize, total: &Mutex<Total>) {
+    let seeds: Vec<u64> = RANGES.iter().flat_map(|&(first, count)| first..first + count).collect();
+    while let Some(&seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed)) {
         let outcome = run(seed, Trace::default());
         let Ok(mut total) = total.lock() else { return };
         total.coverage.add(&outcome.coverage);
@@ -68,7 +67,7 @@ fn run_worker(next: &AtomicU64, total: &Mutex<Total>) {
         }
         if let Some(failure) = outcome.failure {
             total.failures.push(format!("{}\nseed {seed}: {failure}", reproduce_command(seed)));
-            next.store(SEEDS, Ordering::Relaxed);
+            next.store(seeds.len(), Ordering::Relaxed);
         }
     }
 }

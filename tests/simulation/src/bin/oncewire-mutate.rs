@@ -7,6 +7,8 @@
 //! - `Caught by the audit within N worlds.`: the same as the first, but only an audit that does not balance counts.
 //! - `Caught by the test NAME.`: a test of the protocol crate, alone or in addition.
 //!
+//! With the line `Needs level 4.`, the simulated worlds are those that rise to that feature level.
+//!
 //! To add one, change the code, save `git diff` there, write that text above it, and revert the change. If a
 //! patch no longer applies, make the same bug in the new code.
 //!
@@ -110,6 +112,8 @@ struct Mutation {
     /// The number of simulated worlds within which it must be caught.
     worlds: Option<u64>,
     is_cluster: bool,
+    /// The feature level of the worlds that catch it.
+    level: String,
     /// True if the delivery audit alone must catch it.
     is_audit_only: bool,
     /// A test of the protocol crate that catches it.
@@ -139,6 +143,7 @@ impl Mutation {
         let audited = value("Caught by the audit within ", " worlds.");
         Ok(Self {
             is_cluster: clusters.is_some(),
+            level: value("Needs level ", ".").unwrap_or_else(|| "3".to_owned()),
             is_audit_only: audited.is_some(),
             name: patch.file_stem().context("the patch has no name")?.to_string_lossy().into_owned(),
             patch: patch.to_owned(),
@@ -250,6 +255,7 @@ impl SourceCopy {
             .output()?;
         ensure!(build.status.success(), "the mutated code does not build: {}", text(&build));
         let mut simulate = Command::new(self.target.join("debug/oncewire-simulate"));
+        simulate.args(["--level", &mutation.level]);
         simulate.args(mutation.is_cluster.then_some("--cluster"));
         simulate.args(mutation.is_audit_only.then_some("--audit-only"));
         let run = simulate.arg("--seeds").arg(worlds.to_string()).output()?;
