@@ -152,8 +152,13 @@ async fn feature_level_max_holds_back_a_single_gateway_but_never_lowers_a_level(
 async fn new_rules_start_at_the_end_of_a_rolling_restart_and_not_with_a_new_leader() {
     let cluster = Cluster::start();
     let [file_a, file_b, file_c] = ["a", "b", "c"].map(|name| ConfigFile::in_cluster(&cluster, name));
-    let (a, b, c) = tokio::join!(file_a.start(""), file_b.start(IDS), file_c.start(""));
-    let _sockets = (a.reliable("ann").await, b.reliable("bob").await, c.reliable("cy").await);
+    // The gateways lead in the order in which they join the hub.
+    let a = file_a.start("").await;
+    let _ann = a.reliable("ann").await;
+    let b = file_b.start(IDS).await;
+    let _bob = b.reliable("bob").await;
+    let c = file_c.start("").await;
+    let _cy = c.reliable("cy").await;
 
     a.stop().await;
     let a = file_a.start(IDS).await;
@@ -163,8 +168,10 @@ async fn new_rules_start_at_the_end_of_a_rolling_restart_and_not_with_a_new_lead
 
     c.stop().await;
     let c = file_c.start(IDS).await;
+    // The rules may change while `c` is down, and then `c` logs no change.
+    wait_for_log(&a, "rules changed").await;
+    wait_for_log(&b, "rules changed").await;
     for node in [&a, &b, &c] {
-        wait_for_log(node, "rules changed").await;
         assert_eq!(is_duplicate(node, "1").await, !std::ptr::eq(node, &a));
     }
 }
