@@ -133,7 +133,7 @@ fn build_config(args: &DevArgs) -> Result<Config, Failure> {
 /// Runs the gateway in the supervised child process. After a restart, it listens on the same ports as before,
 /// and does not print the greeting (the addresses and commands to try) again.
 fn run_gateway(mut config: Config, args: &DevArgs) -> Result<(), Failure> {
-    let lifeline = supervisor::Lifeline::from_stdin().context("no supervisor")?;
+    let supervisor = supervisor::SupervisorSocket::from_stdin().context("no supervisor")?;
     for listener in &args.previous_listeners {
         match listener.split_once('=') {
             Some(("http", address)) => config.listen = Some(address.parse().map_err(usage_failure)?),
@@ -149,7 +149,7 @@ fn run_gateway(mut config: Config, args: &DevArgs) -> Result<(), Failure> {
         listeners.extend(config.admin_listen.map(|address| format!("admin={address}")));
         // Notify the supervisor first. The greeting invites the user to kill this process, and the supervisor
         // needs these addresses to restart the gateway on the same ports.
-        lifeline.send_ready(&listeners).context("the supervisor is gone")?;
+        supervisor.send_ready(&listeners).context("the supervisor is gone")?;
         if args.previous_listeners.is_empty() {
             print(&greeting::format_greeting(addresses, config)?)?;
         }

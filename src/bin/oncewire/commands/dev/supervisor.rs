@@ -1,10 +1,10 @@
 //! The supervisor of `oncewire dev`. It runs the gateway in a child process, and restarts it when it is
 //! killed.
 //!
-//! The supervisor forwards signals to the child. The two are connected by the *lifeline*, a Unix socket
+//! The supervisor forwards signals to the child. The two are connected by a Unix socket
 //! passed as the child's standard input. Once the child is *ready* to serve clients, it sends its listen
-//! addresses over the lifeline. The supervisor passes them to the next child, so that a restart keeps the
-//! same ports. End of file on the lifeline tells the child that the supervisor is gone.
+//! addresses over the socket. The supervisor passes them to the next child, so that a restart keeps the
+//! same ports. End of file on the socket tells the child that the supervisor is gone.
 //!
 //! A child is restarted only if SIGKILL ended it and no stop was requested. If the child exits, the
 //! supervisor exits with the same code. A child exits as soon as its supervisor is gone, however the
@@ -113,7 +113,7 @@ impl ChildExit {
 /// A handle to the child process. Dropping it kills the child.
 struct ChildProcess {
     process: Child,
-    lifeline: Lines<BufReader<tokio::net::UnixStream>>,
+    socket: Lines<BufReader<tokio::net::UnixStream>>,
 }
 
 impl ChildProcess {
@@ -127,8 +127,8 @@ impl ChildProcess {
             .kill_on_drop(true)
             .spawn()
             .context("can't start the gateway process")?;
-        let lifeline = BufReader::new(tokio::net::UnixStream::from_std(parent_end)?).lines();
-        Ok(Self { process, lifeline })
+        let socket = BufReader::new(tokio::net::UnixStream::from_std(parent_end)?).lines();
+        Ok(Self { process, socket })
     }
 
     /// Forwards signals until the child ends. Returns its outcome, and its listen addresses if it became
@@ -138,13 +138,13 @@ impl ChildProcess {
         signals: &mut StopSignals,
         is_restart: bool,
     ) -> Result<(ChildExit, Option<Vec<String>>)> {
-        let (mut is_signal_forwarded, mut ready_addresses, mut is_lifeline_read) = (false, None, false);
+        let (mut is_signal_forwarded, mut ready_addresses, mut is_socket_read) = (false, None, false);
         let status = loop {
             tokio::select! {
-                // Read the lifeline first, so that a line sent just before the exit is not lost.
+                // Read the socket first, so that a line sent just before the exit is not lost.
                 biased;
-                line = self.lifeline.next_line(), if !is_lifeline_read => {
-                    is_lifeline_read = true;
+                line = self.socket.next_line(), if !is_socket_read => {
+                    is_socket_read = true;
                     ready_addresses = line.ok().flatten().map(|line| line.split(' ').map(str::to_owned).collect());
                     if ready_addresses.is_some() && is_restart {
                         self.print_restart_notice();
@@ -174,27 +174,27 @@ impl ChildProcess {
     }
 }
 
-/// The child's end of the lifeline socket.
-pub struct Lifeline(UnixStream);
+/// The child's end of the socket to its supervisor.
+pub struct SupervisorSocket(UnixStream);
 
-impl Lifeline {
-    /// Takes the lifeline from standard input, and starts a thread that exits this process as soon as the
+impl SupervisorSocket {
+    /// Takes the socket from standard input, and starts a thread that exits this process as soon as the
     /// supervisor is gone.
     ///
     /// # Errors
     /// Fails if standard input is not a connected Unix socket.
     pub fn from_stdin() -> io::Result<Self> {
-        let lifeline = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-        lifeline.peer_addr()?;
-        let mut reader = lifeline.try_clone()?;
-        std::thread::Builder::new().name("lifeline".to_owned()).spawn(move || {
+        let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+        socket.peer_addr()?;
+        let mut reader = socket.try_clone()?;
+        std::thread::Builder::new().name("supervisor".to_owned()).spawn(move || {
             // The supervisor never writes, so this returns only when its end is closed.
             let _ = reader.read(&mut [0]);
             tracing::error!("the supervisor is gone");
             telemetry::shutdown();
             std::process::exit(1);
         })?;
-        Ok(Self(lifeline))
+        Ok(Self(socket))
     }
 
     /// Sends this process's listen addresses to the supervisor.
