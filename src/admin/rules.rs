@@ -7,7 +7,7 @@ use futures_util::stream::{self, StreamExt};
 use oncewire_protocol::wire::HubName;
 use serde::{Deserialize, Serialize};
 
-use crate::engine::{CommandError, Engine, RulesChange};
+use crate::engine::{CommandError, CommandTarget, Engine, RulesChange};
 use crate::telemetry::AuditEntry;
 
 /// The maximum number of hubs that are changed at the same time. A *closed* hub, one that is stored but not
@@ -50,9 +50,13 @@ impl RulesRequest {
         outcomes.filter_map(std::future::ready).collect().await
     }
 
-    /// Handles one hub. Returns `None` if it does not exist or already has the configured rules.
+    /// Handles one hub. Returns `None` if it already has the configured rules, or does not exist and was not
+    /// asked for by name.
     async fn run_on(&self, engine: &Engine, name: HubName) -> Option<RulesOutcome> {
         let mut outcome = RulesOutcome { hub: name.to_string(), ..RulesOutcome::default() };
+        if self.hub.is_some() && matches!(engine.command_target(&name).await, Ok(CommandTarget::NoHub)) {
+            return Some(RulesOutcome { error: Some("there is no such hub".to_owned()), ..outcome });
+        }
         let result = match engine.plan_rules_change(&name).await.transpose()? {
             Ok(change) => {
                 (outcome.changes, outcome.deletes) = (change.changes.clone(), change.deletes.clone());

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::keys::Table as _;
@@ -13,27 +14,41 @@ use super::{Config, ConfigError, HubOverrides};
 /// The active configuration: the startup configuration with the latest values of the reloadable keys. Clones
 /// share it.
 #[derive(Debug, Clone)]
-pub struct ActiveConfig(watch::Sender<Arc<Config>>);
+pub struct ActiveConfig {
+    config: watch::Sender<Arc<Config>>,
+    /// The latest configuration and its [`Config::rules_hash`], which takes time for each configured hub.
+    rules_hash: Arc<Mutex<(Arc<Config>, u64)>>,
+}
 
 impl ActiveConfig {
     /// Creates a handle holding the startup configuration.
     pub fn new(config: Arc<Config>) -> Self {
-        Self(watch::Sender::new(config))
+        let rules_hash = Arc::new(Mutex::new((Arc::clone(&config), config.rules_hash())));
+        Self { config: watch::Sender::new(config), rules_hash }
     }
 
     /// Returns the active configuration. Call this for each request instead of caching the result.
     pub fn get(&self) -> Arc<Config> {
-        Arc::clone(&self.0.borrow())
+        Arc::clone(&self.config.borrow())
     }
 
     /// Returns a receiver that is notified whenever `set` replaces the configuration.
     pub fn subscribe(&self) -> watch::Receiver<Arc<Config>> {
-        self.0.subscribe()
+        self.config.subscribe()
     }
 
     /// Makes `config` the active configuration. It should come from [`ReloadOutcome::config`].
     pub fn set(&self, config: Config) {
-        self.0.send_replace(Arc::new(config));
+        let (hash, config) = (config.rules_hash(), Arc::new(config));
+        *self.rules_hash.lock() = (Arc::clone(&config), hash);
+        self.config.send_replace(config);
+    }
+
+    /// Returns [`Config::rules_hash`] of a configuration from `get`. Computes it only if that configuration
+    /// has been replaced since.
+    pub fn rules_hash(&self, config: &Config) -> u64 {
+        let (latest, hash) = self.rules_hash.lock().clone();
+        if std::ptr::eq(config, &*latest) { hash } else { config.rules_hash() }
     }
 }
 

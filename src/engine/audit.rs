@@ -142,11 +142,22 @@ impl HubHandle {
 }
 
 impl Engine {
-    /// Audits the open hubs once a minute, and warns about those that do not balance. Never returns.
+    /// Audits the open hubs once a minute, and warns about those that do not balance. Also warns when the
+    /// hubs' state has outgrown its share of the memory. Never returns.
     pub async fn run_delivery_audit(self) {
-        let mut warnings = Warnings::default();
+        let (mut warnings, mut was_overfull) = (Warnings::default(), false);
         loop {
             sleep(CHECK_INTERVAL).await;
+            let budget = self.memory_budget();
+            let (bytes, bytes_max) = (budget.hub_state_bytes(), budget.hub_state_bytes_max());
+            if !std::mem::replace(&mut was_overfull, bytes > bytes_max) && was_overfull {
+                tracing::warn!(
+                    bytes,
+                    bytes_max,
+                    "hub state, such as message ids, exceeds its share of the memory: raise \
+                     message_memory_bytes_max, and give all gateways the same value"
+                );
+            }
             for name in self.hub_counts().into_iter().map(|counts| counts.hub) {
                 if let Ok(Some(hub)) = self.try_get_hub(&name)
                     && let Ok(Ok(audit)) = timeout(CHECK_INTERVAL, hub.audit_local_fold()).await

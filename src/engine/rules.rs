@@ -39,6 +39,8 @@ pub struct ObservedRules {
     pub rules: Rules,
     /// The difference from this gateway's configuration, unless the hub is about to adopt it.
     pub difference: Option<RulesDifference>,
+    /// True if the level is above this gateway's `feature_level_max`.
+    pub exceeds_level_max: bool,
 }
 
 /// A change of rules that the configuration asks for, but that the gateway will not make without an operator.
@@ -135,11 +137,13 @@ impl Engine {
     ///
     /// If the leader fails meanwhile, this gateway or another takes over. The wait ends early if storage is
     /// too full even for the records that set the level and rules, because only a running hub can free space.
+    /// The hub then behaves as if storage stayed full, until it has its rules.
     pub(super) async fn wait_for_rules(&self, name: &HubName, hub: &HubHandle) -> Option<u8> {
         let deadline = Instant::now() + FULL_STORAGE_TIMEOUT;
         while let outcome @ (Ok(false) | Err(_)) = self.update_rules(name, hub).await {
             let is_stuck = outcome == Err(CommandError::Unavailable) || Instant::now() >= deadline;
             if is_stuck && self.is_storage_full() || self.is_shutting_down() || hub.0.shards[0].is_closed() {
+                hub.0.awaits_rules.store(true, Ordering::Release);
                 self.0.rules_need_retry.store(true, Ordering::Relaxed);
                 break;
             }
@@ -160,7 +164,11 @@ impl Engine {
             // asks for no change, the hub can still be served.
             let wanted = known.clone().unwrap_or_else(|| self.own_rules(&config, name));
             match status.next_action(&wanted) {
-                None => return Ok(!awaits_first_rules(&status, wanted.level)),
+                None => {
+                    let is_ready = !awaits_first_rules(&status, wanted.level);
+                    hub.0.awaits_rules.fetch_and(!is_ready, Ordering::Release);
+                    return Ok(is_ready);
+                }
                 Some(_) if known.is_none() || self.is_shutting_down() => return Ok(false),
                 Some(action) => {
                     if matches!(action, Action::Configure { .. }) && status.rules.loses_data_to(&wanted.rules)
@@ -179,7 +187,7 @@ impl Engine {
         let own = self.own_rules(config, name);
         let Some(node) = &self.0.node else { return Some(own) };
         let (level, common_hash) = node.common_level_and_rules()?;
-        let is_agreed = common_hash == Some(config.rules_hash());
+        let is_agreed = common_hash == Some(self.0.current_config.rules_hash(config));
         Some(WantedRules { level: own.level.min(level), is_agreed, ..own })
     }
 
@@ -199,10 +207,18 @@ impl Engine {
     /// Records a hub's level and rules, and logs the changes since the last call.
     fn report_rules(&self, name: &HubName, level: u8, rules: &Rules, wanted: Option<&WantedRules>) {
         let difference = wanted.and_then(|wanted| RulesDifference::find(level, rules, wanted));
+        let exceeds_level_max = level > self.0.current_config.get().feature_level();
         let last = self.set_last_rules(
             name,
-            ObservedRules { level, rules: rules.clone(), difference: difference.clone() },
+            ObservedRules { level, rules: rules.clone(), difference: difference.clone(), exceeds_level_max },
         );
+        if exceeds_level_max && !last.as_ref().is_some_and(|last| last.exceeds_level_max) {
+            tracing::warn!(
+                hub = %name,
+                feature_level = level,
+                "a hub is above feature_level_max: its level never falls, so an older release can't read it"
+            );
+        }
         if last.as_ref().is_some_and(|last| last.level < level) {
             tracing::info!(hub = %name, feature_level = level, "feature level raised");
         }

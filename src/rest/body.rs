@@ -73,13 +73,17 @@ impl MediaType {
         }
     }
 
-    /// Validates a body that must be JSON, and transcodes it to UTF-8.
-    fn checked_json(self, body: Bytes) -> Result<Bytes, RestError> {
-        let Self::Json(charset) = self else { return Err(RestError::unsupported_media_type()) };
-        let body = json_to_utf8(charset, body)?;
-        serde_json::from_slice::<IgnoredAny>(&body).map_err(|_| invalid_json())?;
-        Ok(body)
+    /// Returns the charset of a body that must be JSON. Fails for another media type.
+    pub(super) fn json_charset(self) -> Result<&'static Encoding, RestError> {
+        if let Self::Json(charset) = self { Ok(charset) } else { Err(RestError::unsupported_media_type()) }
     }
+}
+
+/// Validates a JSON body, and transcodes it to UTF-8.
+fn checked_json(charset: &'static Encoding, body: Bytes) -> Result<Bytes, RestError> {
+    let body = json_to_utf8(charset, body)?;
+    serde_json::from_slice::<IgnoredAny>(&body).map_err(|_| invalid_json())?;
+    Ok(body)
 }
 
 fn invalid_text() -> RestError {
@@ -153,9 +157,13 @@ pub(super) struct ChargedBody {
 
 impl ChargedBody {
     /// Returns a JSON body as UTF-8. Also charges for its parsed form, which is `size_factor` times as large.
-    pub(super) fn json(&mut self, media: MediaType, size_factor: usize) -> Result<Bytes, RestError> {
+    pub(super) fn json(
+        &mut self,
+        charset: &'static Encoding,
+        size_factor: usize,
+    ) -> Result<Bytes, RestError> {
         self.charge.grow_to(self.bytes.len().saturating_mul(1 + size_factor))?;
-        media.checked_json(self.bytes.clone())
+        checked_json(charset, self.bytes.clone())
     }
 }
 
@@ -279,8 +287,8 @@ impl<'de, T: Deserialize<'de>, const MAX: usize> Deserialize<'de> for CappedList
 
 impl BulkChange {
     /// Parses the body of a bulk operation. The content type must be JSON.
-    pub(super) fn from_body(media: MediaType, body: &mut ChargedBody) -> Result<Self, RestError> {
-        Self::parse(&body.json(media, BULK_SIZE_FACTOR)?)
+    pub(super) fn from_body(charset: &'static Encoding, body: &mut ChargedBody) -> Result<Self, RestError> {
+        Self::parse(&body.json(charset, BULK_SIZE_FACTOR)?)
     }
 
     fn parse(json: &[u8]) -> Result<Self, RestError> {
@@ -307,7 +315,7 @@ mod tests {
     use super::*;
 
     fn parse_bulk(media: MediaType, body: Bytes) -> Result<BulkChange, RestError> {
-        BulkChange::parse(&media.checked_json(body)?)
+        BulkChange::parse(&checked_json(media.json_charset()?, body)?)
     }
 
     fn media(content_type: &str) -> Result<MediaType, u16> {

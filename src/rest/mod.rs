@@ -160,7 +160,9 @@ impl RouterState {
         let query = Query::parse(head.uri.query().unwrap_or_default())?;
         let version = query.api_version()?;
         let call = route_match.into_call()?;
-        let query = query.retain(call.operation.parameters);
+        let is_transaction = call.kind == route::OperationKind::Transaction;
+        let query =
+            query.retain(if is_transaction { &route::SEND_OPTIONS } else { call.operation.parameters });
         let caller = self.api.authenticate(&head, &call).await.map_err(|error| {
             self.token_refusals.report(error.as_ref(), &call.hub);
             RestError::from_token_error(error)

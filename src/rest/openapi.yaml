@@ -48,6 +48,7 @@ paths:
         - $ref: "#/components/parameters/excluded"
         - $ref: "#/components/parameters/filter"
         - $ref: "#/components/parameters/messageTtlSeconds"
+        - $ref: "#/components/parameters/messageId"
         - $ref: "#/components/parameters/producer"
       requestBody: { $ref: "#/components/requestBodies/Message" }
       responses:
@@ -79,6 +80,7 @@ paths:
         - $ref: "#/components/parameters/excluded"
         - $ref: "#/components/parameters/filter"
         - $ref: "#/components/parameters/messageTtlSeconds"
+        - $ref: "#/components/parameters/messageId"
         - $ref: "#/components/parameters/producer"
       requestBody: { $ref: "#/components/requestBodies/Message" }
       responses:
@@ -109,6 +111,7 @@ paths:
       parameters:
         - $ref: "#/components/parameters/filter"
         - $ref: "#/components/parameters/messageTtlSeconds"
+        - $ref: "#/components/parameters/messageId"
         - $ref: "#/components/parameters/producer"
       requestBody: { $ref: "#/components/requestBodies/Message" }
       responses:
@@ -138,6 +141,7 @@ paths:
       x-right: clientConnection/send/action
       parameters:
         - $ref: "#/components/parameters/messageTtlSeconds"
+        - $ref: "#/components/parameters/messageId"
         - $ref: "#/components/parameters/producer"
       requestBody: { $ref: "#/components/requestBodies/Message" }
       responses:
@@ -731,6 +735,13 @@ components:
       required: true
       description: The producer. Case matters.
       schema: { type: string, pattern: '^[A-Za-z][A-Za-z0-9_.-]{0,127}$' }
+    messageId:
+      name: x-webpubsub-metadata-message-id
+      in: header
+      description: >-
+        The message id, if the hub has `message_id_metadata = "message-id"`; the header's name ends with that setting's value.
+        The same message under a known id is not published again, and another one gets 409.
+      schema: { type: string, maxLength: 1024 }
     producer:
       name: x-oncewire-producer
       in: header

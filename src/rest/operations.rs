@@ -78,9 +78,8 @@ async fn send(api: &RestApi, request: &Request, body: Body) -> Result<Response, 
 async fn transact(api: &RestApi, request: &Request, body: Body) -> Result<Response, RestError> {
     // Refuse the query parameters that only `:send` supports. Ignoring them in a transaction would deliver
     // messages that the caller meant to withhold.
-    let query = Query::parse(request.head.uri.query().unwrap_or_default())?;
-    let is_given = |name: &&str| query.get_all(name).next().is_some();
-    if let Some(name) = ["excluded", "filter", "messageTtlSeconds"].into_iter().find(is_given) {
+    let is_given = |name: &&str| request.query.get_all(name).next().is_some();
+    if let Some(name) = route::SEND_OPTIONS.into_iter().find(is_given) {
         return Err(RestError::bad_request(name, format!("A transaction has no parameter `{name}`.")));
     }
     if request.head.headers.keys().any(|name| name.as_str().starts_with(body::METADATA_PREFIX)) {
@@ -88,9 +87,9 @@ async fn transact(api: &RestApi, request: &Request, body: Body) -> Result<Respon
             "A transaction has no metadata or message id of its own. Make it idempotent with a request id.";
         return Err(RestError::bad_request("metadata", message));
     }
-    let media = json_media_type(request)?;
+    let charset = MediaType::from_headers(&request.head.headers)?.json_charset()?;
     let mut body = read_body(api, request, body).await?;
-    let items = transaction::parse(&body.json(media, 1)?)?;
+    let items = transaction::parse(&body.json(charset, 1)?)?;
     for item in &items {
         request.caller.authorize(transaction::right_for(item), request.call.hub.as_str())?;
     }
@@ -118,9 +117,9 @@ async fn change_groups_in_bulk(
     body: Body,
     audit: &mut RequestAudit,
 ) -> Result<Response, RestError> {
-    let media = json_media_type(request)?;
+    let charset = MediaType::from_headers(&request.head.headers)?.json_charset()?;
     let mut body = read_body(api, request, body).await?;
-    let bulk = BulkChange::from_body(media, &mut body)?;
+    let bulk = BulkChange::from_body(charset, &mut body)?;
     audit.add_bulk(&bulk);
     let BulkChange { groups, filter } = bulk;
     let selection = Selection { filter, ..Selection::unfiltered(Audience::All) };
@@ -130,12 +129,6 @@ async fn change_groups_in_bulk(
         _ => Action::Remove { selection, groups },
     };
     build_response(request, execute(api, request, action, &body.bytes).await?)
-}
-
-/// Returns the request's media type. Fails unless it is JSON.
-fn json_media_type(request: &Request) -> Result<MediaType, RestError> {
-    let media = MediaType::from_headers(&request.head.headers)?;
-    if matches!(media, MediaType::Json(_)) { Ok(media) } else { Err(RestError::unsupported_media_type()) }
 }
 
 async fn read_body(api: &RestApi, request: &Request, body: Body) -> Result<ChargedBody, RestError> {

@@ -107,6 +107,9 @@ const OPERATIONS: &[Operation] = &operations! {
     GET    "audit"                                             Audit                HubRead         OK         ["connectionId"];
 };
 
+/// The query parameters of a send that a transaction refuses.
+pub(super) const SEND_OPTIONS: [&str; 3] = ["excluded", "filter", "messageTtlSeconds"];
+
 /// Number of path segments before an operation's pattern: `api`, `hubs` and the hub name.
 const PREFIX_SEGMENTS: usize = 3;
 

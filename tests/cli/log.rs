@@ -280,6 +280,8 @@ fn audit_exits_with_0_if_balanced_1_if_a_hub_fails_and_2_for_wrong_usage() {
     std::fs::write(directory.path().join("data/hubs/other/meta.redb"), "nonsense").unwrap();
     let (code, stdout, _) = audit(&["--data-dir", "data", "--hub", "chat"]);
     assert!(code == 0 && stdout.starts_with("hub chat: balanced\n  published: 0\n"), "{stdout}");
+    std::fs::write(directory.path().join("disk.toml"), "data_dir = 'data'").unwrap();
+    assert_eq!(audit(&["--config", "disk.toml", "--hub", "chat"]).1, stdout);
     let (code, stdout, _) = audit(&["--data-dir", "data"]);
     assert!(
         code == 1 && stdout.contains("chat: balanced") && stdout.contains("other: can't be read"),

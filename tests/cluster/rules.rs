@@ -104,7 +104,7 @@ async fn a_single_gateway_with_a_stale_file_keeps_its_ids_until_an_operator_conf
     let changes =
         ["retry_guard_seconds: 0 -> 10", "message-id -> (off)", "deletes all message ids (the hub has 1)"];
     expect_output(&mut file.rules_apply(&["--dry-run"]), 0, &changes).await;
-    expect_output(&mut file.rules_apply(&["--hub", "other"]), 0, &["nothing to change"]).await;
+    expect_output(&mut file.rules_apply(&["--hub", "other"]), 1, &["there is no such hub"]).await;
     assert!(is_duplicate(&node, "1").await);
 
     expect_output(&mut file.rules_apply(&[]), 0, &[&changes[..], &["hub chat: changed"]].concat()).await;

@@ -12,7 +12,7 @@ pub const HEARTBEAT_INTERVAL_MS: u64 = 1_000;
 pub const PROBE_INTERVAL_MS: u64 = 1_000;
 /// A peer is suspected when this many of our own heartbeats have been read back since the peer's last
 /// heartbeat.
-const SILENT_HEARTBEATS: u64 = 10;
+pub const SILENT_HEARTBEATS: u64 = 10;
 /// A peer that probes find absent is suspected sooner, after this many of our heartbeats without a heartbeat
 /// from the peer.
 const MISSED_HEARTBEATS: u64 = 2;

@@ -23,4 +23,4 @@ mod tests;
 
 pub use evacuation::{Evacuation, EvacuationScope};
 pub use failure_detector::HubFailureDetector;
-pub use liveness::{HEARTBEAT_INTERVAL_MS, Liveness, PROBE_INTERVAL_MS, Suspicion};
+pub use liveness::{HEARTBEAT_INTERVAL_MS, Liveness, PROBE_INTERVAL_MS, SILENT_HEARTBEATS, Suspicion};

@@ -40,7 +40,7 @@ pub fn execute(ctx: &mut LiveContext, pending: &mut PendingRequests, command: Co
         }
         let lookup = ctx.state.requests().look_up(key, ctx.proposer.last_time().max(ctx.now));
         if let Some(outcome) = pending.known_outcome(key, lookup) {
-            let is_fence = matches!(action, Action::ChangeProducer(Producer { is_removed: false, .. }));
+            let is_fence = matches!(&action, Action::ChangeProducer(producer) if starts_epoch(producer));
             let outcome =
                 outcome.map(|outcome| original_epoch(ctx, key).filter(|_| is_fence).unwrap_or(outcome));
             return respond_without_record(ctx, command, outcome);
@@ -73,7 +73,7 @@ pub fn execute(ctx: &mut LiveContext, pending: &mut PendingRequests, command: Co
 /// Returns the outcome of the command whose record has been read back.
 pub fn outcome_of(ctx: &LiveContext, validated: &ValidatedRecord) -> CommandResult {
     let Record { key, body, .. } = &*validated.record;
-    let is_fence = matches!(body, Body::Producer(Producer { is_removed: false, .. }));
+    let is_fence = matches!(body, Body::Producer(producer) if starts_epoch(producer));
     let (refusal, success) = match validated.verdict {
         Verdict::Ignored(IgnoreReason::DuplicateRequest(refusal)) => {
             let epoch = key.request.filter(|_| is_fence).and_then(|key| original_epoch(ctx, &key));
@@ -90,6 +90,10 @@ pub fn outcome_of(ctx: &LiveContext, validated: &ValidatedRecord) -> CommandResu
         _ => (body.refusal(), CommandOutcome::Executed),
     };
     refusal.map_or(Ok(success), |refusal| Err(refusal.into()))
+}
+
+fn starts_epoch(producer: &Producer) -> bool {
+    !producer.is_removed
 }
 
 /// Returns the outcome for a retry of a request that started a producer's epoch. The outcome names that epoch

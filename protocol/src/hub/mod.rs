@@ -136,7 +136,7 @@ impl Shard {
             config,
             rate_limits: RateLimits::default(),
             budget,
-            state: HubState::default(),
+            state: HubState::new(boot),
             features: Features::new(&process_budget),
             scheduler: Scheduler::default(),
             role: Role::new(boot),

@@ -20,10 +20,10 @@
 //! The list of unconfirmed requests is part of the fold, so it survives a restart or a move to another
 //! gateway. Only the session's holder knows which of them are suspects.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 
-use super::{AttachId, Ping};
+use super::{Arrival, AttachId, Ping};
 use crate::log::{AckKey, Fingerprint, Offset, Time};
 use crate::wire::{AckId, Upstream};
 
@@ -147,7 +147,38 @@ impl RetryGuard {
         arrived_at: Time,
         period_ms: u64,
     ) -> Option<Offset> {
-        let list = self.list.as_mut().filter(|list| !list.unclaimed.is_empty())?;
+        let key = self.claimable(request, || ack.fingerprint, arrived_at, period_ms, &BTreeSet::new())?;
+        self.list.as_mut()?.unclaimed.remove(&key).map(|_| key.1)
+    }
+
+    /// Returns true if `request` will claim a suspect when its turn comes. `spoken_for` holds the suspects
+    /// that the requests ahead of it will claim, and gains this one.
+    pub fn will_claim(
+        &self,
+        request: &Upstream,
+        arrival: Arrival,
+        period_ms: u64,
+        spoken_for: &mut BTreeSet<Offset>,
+    ) -> bool {
+        self.is_serving(arrival.socket)
+            && request.ack_id().is_some()
+            && self
+                .claimable(request, || Fingerprint::of(request), arrival.time, period_ms, spoken_for)
+                .is_some_and(|(_, offset)| spoken_for.insert(offset))
+    }
+
+    /// Returns the key in `Unconfirmed::unclaimed` of the oldest suspect that `request` may claim, other than
+    /// those in `excluded`.
+    #[inline]
+    fn claimable(
+        &self,
+        request: &Upstream,
+        fingerprint: impl FnOnce() -> Fingerprint,
+        arrived_at: Time,
+        period_ms: u64,
+        excluded: &BTreeSet<Offset>,
+    ) -> Option<(Fingerprint, Offset)> {
+        let list = self.list.as_ref().filter(|list| !list.unclaimed.is_empty())?;
         if arrived_at > self.period_start.plus_ms(period_ms) {
             return None;
         }
@@ -156,11 +187,11 @@ impl RetryGuard {
         if let Upstream::SendToGroup { no_echo, .. } = &mut with_other_echo {
             *no_echo = !*no_echo;
         }
-        let fingerprints = [ack.fingerprint, Fingerprint::of(&with_other_echo)];
-        let matches =
-            fingerprints.into_iter().filter_map(|fingerprint| list.unclaimed_with(fingerprint).next());
-        let (key, _) = matches.min_by_key(|((_, offset), _)| *offset)?;
-        list.unclaimed.remove(&key).map(|_| key.1)
+        let oldest = |fingerprint| {
+            list.unclaimed_with(fingerprint).map(|(key, _)| key).find(|key| !excluded.contains(&key.1))
+        };
+        let fingerprints = [fingerprint(), Fingerprint::of(&with_other_echo)];
+        fingerprints.into_iter().filter_map(oldest).min_by_key(|(_, offset)| *offset)
     }
 
     /// Handles a request that was resent with its original ack id. No retry under a new id will follow, so

@@ -309,7 +309,7 @@ impl Session {
     /// Returns the arrival time of the oldest request that is delayed, queued or in flight, not counting
     /// invocations that have passed the rate limits.
     pub fn oldest_pending_arrival(&self) -> Option<Time> {
-        let delayed = self.throttle.as_ref().and_then(|throttle| throttle.oldest_arrival());
+        let delayed = self.throttle.as_ref().and_then(|throttle| Some(throttle.oldest_arrival()?.time));
         self.requests.oldest_arrival().map(|arrival| arrival.time).or(delayed)
     }
 

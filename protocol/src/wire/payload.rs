@@ -45,6 +45,11 @@ impl Payload {
         std::str::from_utf8(&text).is_ok().then_some(Self { kind: PayloadKind::Text, bytes: text })
     }
 
+    /// Returns the size of a message with this payload and `metadata`, in bytes.
+    pub fn content_bytes(&self, metadata: &Metadata) -> usize {
+        self.bytes.len() + metadata.bytes()
+    }
+
     /// Returns the payload of a message that was published with metadata only.
     pub(super) const fn empty_text() -> Self {
         Self { kind: PayloadKind::Text, bytes: Bytes::new() }
@@ -127,12 +132,20 @@ impl Metadata {
 
     /// Iterates over the entries, sorted by key.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.0.iter().flat_map(|block| block.entries())
+        let (text, ends): (&str, &[u16]) =
+            self.0.as_ref().map_or(("", &[]), |block| (&block.text, &block.ends));
+        let mut start = 0;
+        let mut next_part = move |end: u16| {
+            text.get(std::mem::replace(&mut start, end.into())..end.into()).unwrap_or_default()
+        };
+        ends.chunks_exact(2).map(move |ends| (next_part(ends[0]), next_part(ends[1])))
     }
 
     /// Returns the value of the first key, in key order, that equals `key` apart from ASCII case.
     pub fn get_ignoring_case(&self, key: &str) -> Option<&str> {
-        self.iter().find(|(candidate, _)| candidate.eq_ignore_ascii_case(key)).map(|(_, value)| value)
+        // The exact comparison is several times faster, and usually succeeds.
+        let is_match = |candidate: &str| candidate == key || candidate.eq_ignore_ascii_case(key);
+        self.iter().find(|(candidate, _)| is_match(candidate)).map(|(_, value)| value)
     }
 
     /// Returns the total length of the keys and values, in bytes.
@@ -148,18 +161,6 @@ impl Metadata {
                 + allocation_bytes(size_of_val::<[u16]>(&block.ends))
         };
         self.0.as_ref().map_or(0, block_bytes)
-    }
-}
-
-impl PackedEntries {
-    fn entries(&self) -> impl Iterator<Item = (&str, &str)> {
-        let mut start = 0;
-        let mut next_part = move |end: u16| {
-            let part = self.text.get(start..usize::from(end)).unwrap_or_default();
-            start = usize::from(end);
-            part
-        };
-        self.ends.chunks_exact(2).map(move |ends| (next_part(ends[0]), next_part(ends[1])))
     }
 }
 

@@ -80,9 +80,9 @@ pub struct LoggingArgs {
 /// The flags with which an administrative command connects to a cluster.
 #[derive(Debug, Args)]
 pub struct ClusterArgs {
-    /// Configuration file of a gateway, to read the NATS settings from
+    /// Configuration file of a gateway, to read the settings of its store from
     #[arg(long, value_name = "FILE", env = "ONCEWIRE_CONFIG")]
-    config: Option<PathBuf>,
+    pub config: Option<PathBuf>,
 
     #[command(flatten)]
     nats: NatsArgs,

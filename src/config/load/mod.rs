@@ -62,6 +62,15 @@ impl Config {
         Ok(config)
     }
 
+    /// Returns the data directory of the gateway that `file` configures, if it uses the disk store.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read or parsed.
+    pub fn load_data_dir(file: &Path) -> Result<Option<std::path::PathBuf>, ConfigError> {
+        let config = load_unchecked(Some(file), Overrides::default())?;
+        Ok((config.store == super::Store::Disk).then_some(config.data_dir))
+    }
+
     /// Fills in the unset keys whose defaults depend on other keys, so that the values in effect can be
     /// shown.
     pub fn with_derived_defaults(mut self) -> Self {

@@ -85,7 +85,7 @@ impl ClusterTask<'_> {
                 let config = self.engine.0.current_config.get();
                 let status = NodeStatus {
                     secret_fingerprint: Some(self.secret_fingerprint),
-                    rules_hash: Some(config.rules_hash()),
+                    rules_hash: Some(self.engine.0.current_config.rules_hash(&config)),
                     rules_differences: rules_differences(self.engine),
                     ..status
                 };

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use oncewire_protocol::cluster::HEARTBEAT_INTERVAL_MS;
+use oncewire_protocol::cluster::{HEARTBEAT_INTERVAL_MS, SILENT_HEARTBEATS};
 use oncewire_protocol::log::{Heartbeat, NodeName, NodeStatus, Time};
 
 use crate::engine::{Throughput, ThroughputMeter};
@@ -16,7 +16,7 @@ const FINGERPRINT_TTL_MS: u64 = 15 * HEARTBEAT_INTERVAL_MS;
 /// A gateway's feature level and rules count in `Roster::common_level_and_rules` for this many milliseconds
 /// after its last heartbeat, as measured by `Roster::listened_ms`. That is also the time after which a silent
 /// gateway is declared gone.
-const REPORT_VALID_MS: u64 = 10 * HEARTBEAT_INTERVAL_MS;
+const REPORT_VALID_MS: u64 = SILENT_HEARTBEATS * HEARTBEAT_INTERVAL_MS;
 /// A gateway is removed from the roster after this many milliseconds without a heartbeat, as measured by
 /// `Roster::listened_ms`.
 const REMOVE_AFTER_MS: u64 = 5 * 60 * 1000;

@@ -9,7 +9,7 @@ pub use commands::CommandTarget;
 pub use list::ScanThrottle;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -56,6 +56,9 @@ pub(super) struct HubState {
     pub costly_command_lock: Arc<tokio::sync::Mutex<()>>,
     /// The statistics that the hub's shards publish.
     pub counts: Arc<LiveCounts>,
+    /// True while the hub runs without the level or rules that it should have started with. Its shards then
+    /// append only the records that a full log accepts.
+    pub awaits_rules: Arc<AtomicBool>,
 }
 
 impl HubHandle {

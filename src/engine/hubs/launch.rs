@@ -3,7 +3,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Instant;
 
 use oncewire_protocol::hub::{PENDING_NOTIFICATIONS_MAX, RestoredHub, Shard};
@@ -30,6 +30,7 @@ type ShardReplies<T> = Vec<oneshot::Receiver<Result<T, StoreError>>>;
 struct StartingHub {
     inboxes: Vec<Inbox>,
     counts: Arc<LiveCounts>,
+    awaits_rules: Arc<AtomicBool>,
     /// Each shard replies with its session count once this boot's start record has taken effect.
     live_replies: ShardReplies<usize>,
     /// The end of the log as this gateway has seen it. A `NodeStarted` record carries it as `observed_end`.
@@ -56,7 +57,7 @@ impl Engine {
             _ => error.into(),
         })?;
         let (clock, empty_since) = (self.0.clock.hub_clock(name), log.empty_since());
-        let (StartingHub { inboxes, counts, live_replies, seen_offset }, summaries) =
+        let (StartingHub { inboxes, counts, awaits_rules, live_replies, seen_offset }, summaries) =
             self.restore_and_fold_with_retries(name, boot, &log, &clock).await?;
         let (summaries, nodes): (Vec<_>, Vec<_>) = summaries.into_iter().unzip();
         let pending_notifications: usize = summaries.iter().map(|shard| shard.pending_notifications).sum();
@@ -100,6 +101,7 @@ impl Engine {
             acked_offset: AtomicU64::new(0),
             costly_command_lock: Arc::default(),
             counts,
+            awaits_rules,
         }));
         if self.0.node.is_some() {
             tokio::spawn(self.clone().watch_peers(name.clone(), handle.clone()));
@@ -168,7 +170,8 @@ impl Engine {
             folded_replies.push(shard.folded_rx);
             live_replies.push(shard.live_rx);
         }
-        let starting = StartingHub { inboxes, counts: Arc::clone(&hub.counts), live_replies, seen_offset };
+        let (counts, awaits_rules) = (Arc::clone(&hub.counts), Arc::clone(&hub.awaits_rules));
+        let starting = StartingHub { inboxes, counts, awaits_rules, live_replies, seen_offset };
         Ok((starting, collect_replies(folded_replies).await?))
     }
 

@@ -18,6 +18,7 @@ use std::convert::Infallible;
 use std::future::poll_fn;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::future::{BoxFuture, FutureExt, OptionFuture};
@@ -26,7 +27,7 @@ use oncewire_protocol::driver::{AppendHandle, ReplaySummary, ShardDriver, ShardO
 use oncewire_protocol::hub::{
     self, Attachment, CommandError, CommandId, CommandOutcome, Input, OpenError, OpenId, Shard, SocketEnd,
 };
-use oncewire_protocol::log::{Disconnected, NodeCheckpoint, Offset, Record, Time};
+use oncewire_protocol::log::{Disconnected, FailureCertainty, NodeCheckpoint, Offset, Record, Time};
 use oncewire_protocol::wire::{HubName, UserId};
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -109,6 +110,8 @@ pub(super) struct HubContext {
     compactor: Arc<Compactor>,
     /// The hub's statistics.
     pub counts: Arc<LiveCounts>,
+    /// True while the hub runs without the level or rules that it should have started with.
+    pub awaits_rules: Arc<AtomicBool>,
     /// The end of the log as this boot has seen it. This boot joins a shared log with a `NodeStarted` record,
     /// which carries this offset. The fold ignores the record as *stale* if a gateway of the same name has
     /// joined or been declared gone since that offset. The offset then advances, which makes the starting hub
@@ -129,6 +132,7 @@ impl HubContext {
             clock: compactor.clock.clone(),
             compactor,
             counts: Arc::new(LiveCounts::new(engine.hubs.lock().totals(name))),
+            awaits_rules: Arc::default(),
             seen_offset: watch::Sender::new(end),
             session_ends: SessionEndReporter::new(name, engine),
             append_failure_throttle: LogThrottle::new("appends to the log failed", format!("hub {name}")),
@@ -477,6 +481,12 @@ impl ShardTask {
 
     /// Starts an append, then folds any records that the log has ready.
     fn append(&mut self, append_handle: AppendHandle, records: Vec<Arc<Record>>) -> Result<(), StoreError> {
+        if self.hub.awaits_rules.load(Ordering::Acquire) && !records.iter().all(|r| r.body.is_essential()) {
+            // Storage was too full for the rules. If space has been freed, a publish must not take it first,
+            // or its message id would go unchecked.
+            self.driver.append_done(self.hub.clock.now(), append_handle, Err(FailureCertainty::Definite));
+            return Ok(());
+        }
         let timing = self.metrics.on_append_start(&records);
         let mut append = self.hub.log.append(records);
         let outcome = append.as_mut().now_or_never();

@@ -243,7 +243,7 @@ impl Interceptor for FullStore {
         log: &Arc<dyn Log>,
         records: Vec<Arc<Record>>,
     ) -> BoxFuture<'static, Result<(), StoreError>> {
-        assert!(records.iter().all(|record| record.body.is_essential()));
+        assert!(records.iter().all(|record| record.version() < 3 || record.body.is_essential()));
         if !self.0.1.load(Ordering::Relaxed) || records[0].version() < 3 {
             return log.append(records);
         }
@@ -282,6 +282,26 @@ async fn a_hub_starts_on_a_full_store_and_gets_its_rules_from_the_first_free_spa
     store.0.1.store(false, Ordering::Relaxed);
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(engine.hub_rules()[0].1.rules, with_ids().rules("chat"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_hub_that_started_on_a_full_store_publishes_nothing_before_it_has_its_rules() {
+    let store = FullStore::default();
+    store.0.1.store(true, Ordering::Relaxed);
+    let engine = start(store.clone(), with_ids(), CLOSE_IMMEDIATELY, 0).await;
+    let hub = engine.get_or_create_hub(&hub_name()).await.unwrap();
+    store.0.1.store(false, Ordering::Relaxed);
+    assert_eq!(hub.execute(send_with("id", "1"), None).await, Err(CommandError::Unavailable));
+    engine.check_all_rules().await;
+    assert_eq!([is_duplicate(&engine).await, is_duplicate(&engine).await], [false, true]);
+}
+
+#[tokio::test]
+async fn a_limit_on_the_feature_level_that_comes_too_late_is_noticed() {
+    let engine = start(MemoryStore::default(), with_ids(), CLOSE_IMMEDIATELY, 0).await;
+    assert!(!is_duplicate(&engine).await && !engine.hub_rules()[0].1.exceeds_level_max);
+    reload(&engine, Config { feature_level_max: Some(2), ..with_ids() }).await;
+    assert!(engine.hub_rules()[0].1.exceeds_level_max);
 }
 
 #[tokio::test]

@@ -272,7 +272,8 @@ impl DataDirectory {
         if path.exists() { list_entries(&path) } else { Ok(Vec::new()) }
     }
 
-    /// Removes a hub's log, checkpoints and high-water mark, even if they are damaged. Normally works on a full disk.
+    /// Removes a hub's log, checkpoints and high-water mark, even if they are damaged. Normally works on a
+    /// full disk.
     ///
     /// If interrupted, the hub is either intact or counts as removed. In the latter case the next start, or
     /// the next use of the hub, deletes the remaining files.

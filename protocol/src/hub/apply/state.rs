@@ -34,10 +34,20 @@ pub struct HubState {
 }
 
 impl HubState {
+    /// Returns the state before the first record, for a shard of `boot`.
+    pub fn new(boot: BootId) -> Self {
+        Self { message_ids: MessageIds::restore(RequestPages::default(), boot), ..Self::default() }
+    }
+
     /// Restores the state from the hub part of a checkpoint taken at `applied`. `pages` holds the application
     /// requests and message ids that are remembered for deduplication. A checkpoint stores those separately,
     /// in runs called *pages*. Returns `None` if a page is missing or too short.
-    pub fn restore(applied: Offset, stored: &HubCheckpoint, pages: &StoredPages) -> Option<Self> {
+    pub fn restore(
+        applied: Offset,
+        stored: &HubCheckpoint,
+        pages: &StoredPages,
+        boot: BootId,
+    ) -> Option<Self> {
         let id_page = |number| pages.get(&RequestPage { kind: RequestKind::MessageId, number }).cloned();
         Some(Self {
             applied: Some(applied),
@@ -46,7 +56,10 @@ impl HubState {
             dedup: Dedup::restore(stored, pages)?,
             nodes: Nodes::restore(&stored.nodes),
             rules: stored.rules.clone().map(HubRules::restore).unwrap_or_default(),
-            message_ids: MessageIds::restore(RequestPages::restore(stored.requests.message_ids, id_page)?),
+            message_ids: MessageIds::restore(
+                RequestPages::restore(stored.requests.message_ids, id_page)?,
+                boot,
+            ),
             producers: Producers::restore(&stored.producers),
             counts: stored.counts,
         })
@@ -131,8 +144,13 @@ impl HubState {
             return Err(Rejection::BelowLevel);
         }
         let Some(rules) = self.rules.message_ids() else { return Ok(()) };
-        let Some(digest) = RequestDigest::of_message(body, &rules.metadata_key) else { return Ok(()) };
-        self.message_ids.check(digest, rules, now.max(self.time))?;
+        let Some(id) = RequestDigest::message_id(body, &rules.metadata_key) else { return Ok(()) };
+        // Most ids are new, and then the message need not be hashed.
+        if self.message_ids.find(id).is_some()
+            && let Some(digest) = RequestDigest::of_message(body, &rules.metadata_key)
+        {
+            self.message_ids.check(digest, rules, now.max(self.time))?;
+        }
         let replaces_oldest = self.message_ids.len() >= rules.messages_max as usize;
         let has_memory = budget.hub_state_bytes() < budget.message_id_bytes_max();
         if replaces_oldest || has_memory { Ok(()) } else { Err(Rejection::NoMemory) }

@@ -184,7 +184,7 @@ impl MessageResolver {
         let Self { mut shards, parts } = self;
         for (shard, _) in &mut shards {
             if let Some((applied, hub)) = &parts.hub {
-                let state = HubState::restore(*applied, hub, &parts.requests);
+                let state = HubState::restore(*applied, hub, &parts.requests, shard.proposer.boot());
                 shard.state = state.ok_or(CheckpointError::Invalid("list of requests"))?;
             }
             shard.proposer.advance_time(shard.state.time());

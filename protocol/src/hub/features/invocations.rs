@@ -44,9 +44,9 @@ pub fn apply(ctx: &mut ApplyContext, invoked: &Invoked) {
     });
 }
 
-/// Answers or starts the session's waiting invocations in order, up to the limit in flight. Does nothing
-/// unless this gateway holds and owns the session, and the `Attached` record of the session's socket has been
-/// applied (R6).
+/// Answers or starts the session's waiting invocations in order, up to the limit in flight. A known id needs
+/// no call, so it does not wait for that limit. Does nothing unless this gateway holds and owns the session,
+/// and the `Attached` record of the session's socket has been applied (R6).
 pub fn start_waiting(ctx: &mut LiveContext, key: SessionKey) {
     if !ctx.sessions.get(key).is_some_and(|session| session.ownership.is_held_and_owned_by(ctx.boot))
         || ctx.is_unconfirmed(key)
@@ -55,8 +55,17 @@ pub fn start_waiting(ctx: &mut LiveContext, key: SessionKey) {
     }
     while let Some(request) = ctx.sessions[key].requests.invocations.pop_front() {
         if let Some(request) = start(ctx, key, request) {
-            return ctx.sessions[key].requests.invocations.push_front(request);
+            ctx.sessions[key].requests.invocations.push_front(request);
+            break;
         }
+    }
+    // Look at each waiting invocation only once, not whenever a call ends (R15).
+    let requests = &mut ctx.sessions[key].requests;
+    let unchecked = std::mem::take(&mut requests.unchecked_invocations) as usize;
+    let first_unchecked = requests.invocations.len().saturating_sub(unchecked);
+    for request in requests.invocations.drain(first_unchecked..).collect::<Vec<_>>() {
+        let waiting = start(ctx, key, request);
+        ctx.sessions[key].requests.invocations.extend(waiting);
     }
 }
 

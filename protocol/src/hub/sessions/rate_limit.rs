@@ -1,11 +1,13 @@
 //! Rate limiting. Requests are delayed before they are validated or appended (R4). A session whose *backlog*,
 //! its queue of delayed requests, grows too long is ended.
 
+use std::collections::BTreeSet;
+
 use super::end;
 use crate::hub::features::invocations;
 use crate::hub::{LiveContext, SessionKey, Timer};
 use crate::session::{Arrival, Backlog, CloseRequest, Request, Session, Throttle};
-use crate::wire::Close;
+use crate::wire::{Close, Upstream};
 
 /// Queues a session's requests for execution, in order. Those over the rate limits go to the backlog.
 pub fn queue_requests(ctx: &mut LiveContext, key: SessionKey, arrival: Arrival, requests: Vec<Request>) {
@@ -23,13 +25,22 @@ pub fn queue_requests(ctx: &mut LiveContext, key: SessionKey, arrival: Arrival, 
 /// Moves the delayed requests that the limits now allow to the session's queue, and returns the state of the
 /// backlog. Sets a timer for the remaining requests, unless the backlog is too long.
 pub fn release_throttled(ctx: &mut LiveContext, key: SessionKey) -> Backlog {
-    let Some(Session { throttle: Some(throttle), ack_window, requests, .. }) = ctx.sessions.get_mut(key)
+    let is_unconfirmed = ctx.is_unconfirmed(key);
+    let Some(Session { throttle: Some(throttle), ack_window, requests, retry_guard, ownership, .. }) =
+        ctx.sessions.get_mut(key)
     else {
         return Backlog::Empty;
     };
+    if requests.is_empty() && ownership.is_held_and_owned_by(ctx.boot) && !is_unconfirmed {
+        // The next batch would do this, but the guard must know its suspects before the requests are charged.
+        throttle.oldest_arrival().iter().for_each(|arrival| retry_guard.switch_socket(arrival.socket));
+    }
+    let (period_ms, mut spoken_for) = (ctx.state.rules().guard_period_ms(), BTreeSet::new());
+    let is_retry =
+        |request: &Upstream, arrival| retry_guard.will_claim(request, arrival, period_ms, &mut spoken_for);
     let retention_ms = u64::from(ctx.config.session_retention_seconds) * 1_000;
     let rates = (ctx.rate_limits, &*ctx.config.sessions.user_rates, retention_ms);
-    let backlog = throttle.release(ctx.now, rates, ctx.config.requests, ack_window, requests);
+    let backlog = throttle.release(ctx.now, rates, ctx.config.requests, (ack_window, is_retry), requests);
     if let Backlog::Until(deadline) = backlog {
         ctx.timers.set(deadline, Timer::RateLimit(key));
     }

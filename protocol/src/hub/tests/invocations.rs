@@ -176,6 +176,20 @@ fn a_cancel_after_the_answer_of_the_handler_changes_nothing() {
 }
 
 #[test]
+fn a_known_id_does_not_wait_behind_invocations_that_wait_for_a_call() {
+    let (mut world, alice) = world();
+    call(&mut world, &alice, "known", "r");
+    world.send(&alice, (0..=RUNNING_INVOCATIONS_MAX).map(|n| invoke(&n.to_string(), "a")));
+    world.send(&alice, [invoke("known", "a"), invoke("new", "b"), invoke("0", "other")]);
+    assert_eq!(world.read_frames(&alice), ["replay known r", "response 0 PayloadMismatch"]);
+    for next in ["a", "b"] {
+        world.reply_to_call("r");
+        world.commit_all();
+        assert_eq!(world.calls.back().unwrap().1.payload, text_payload(next));
+    }
+}
+
+#[test]
 fn a_cancel_removes_a_waiting_invocation_and_frees_a_place_for_the_next() {
     let (mut world, alice) = world();
     world.send(&alice, (0..RUNNING_INVOCATIONS_MAX).map(|n| invoke(&n.to_string(), "a")));

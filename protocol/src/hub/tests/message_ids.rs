@@ -212,8 +212,8 @@ fn at_the_count_limit_a_new_id_needs_no_memory() {
 
 #[test]
 fn a_hundred_thousand_ids_fit_in_10_mib_of_memory_and_4_mib_of_checkpoint() {
-    /// An entry of 12 bytes in a B-tree that is two-thirds full, with its share of the nodes' headers.
-    const INDEX_BYTES: usize = 24;
+    /// An entry of 8 bytes and a bucket of 4, in an index that is three quarters full.
+    const INDEX_BYTES: usize = 16;
     let (rules, mut ids) = (id_rules(300, 100_000).message_ids.unwrap(), MessageIds::default());
     let digest = |n: u64| RequestDigest { id: xxhash_rust::xxh3::xxh3_128(&n.to_le_bytes()), fingerprint: 1 };
     (0..=100_000).for_each(|n| ids.insert(digest(n), &rules, Offset(1_000 * n), Time(2 * n)));

@@ -72,6 +72,23 @@ fn a_retry_after_a_lost_ack_is_a_duplicate_and_each_suspect_absorbs_one() {
 }
 
 #[test]
+fn a_suppressed_retry_does_not_use_the_rate_but_a_further_equal_message_does() {
+    let (mut world, alice) = guarded_world();
+    let session = RatesPerSecond { messages: 1, ..RatesPerSecond::default() };
+    let limits = RateLimits { session, burst_seconds: 2, ..RateLimits::default() };
+    world.handle(Input::SetRateLimits(Box::new(limits)));
+    world.send(&alice, [publish(1, "g", "a"), publish(2, "g", "a")]);
+    world.commit_all();
+    let alice = world.resume(&alice);
+    world.send(&alice, (3..=5).map(|ack_id| publish(ack_id, "g", "a")));
+    world.commit_all();
+    assert_eq!(world.read_frames(&alice), ["ack 3 Duplicate", "ack 4 Duplicate"]);
+    world.wait_ms(1_000);
+    world.commit_all();
+    assert_eq!(world.outbox_of("bob"), ["a"; 3]);
+}
+
+#[test]
 fn without_the_guard_a_retry_is_published_again_and_no_ping_is_sent() {
     let (mut world, alice) = guarded_world();
     world.configure(guard_rules(0));

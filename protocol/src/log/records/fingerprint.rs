@@ -22,7 +22,7 @@
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128, xxh3_128_with_seed};
 
-use super::{Audience, Body, RequestDigest, Selection};
+use super::{Audience, Body, Published, RequestDigest, Selection, Sent};
 use crate::wire::{GroupName, Metadata, Payload, PayloadKind, Upstream};
 
 /// An XXH3-64 hash of all fields that affect the execution of a request. Requests that are never
@@ -86,6 +86,14 @@ impl Fingerprint {
 }
 
 impl RequestDigest {
+    /// Returns only the `id` of the digest that [`of_message`](Self::of_message) returns.
+    pub fn message_id(body: &Body, id_key: &str) -> Option<u128> {
+        let (Body::Published(Published { metadata, .. }) | Body::Sent(Sent { metadata, .. })) = body else {
+            return None;
+        };
+        metadata.get_ignoring_case(id_key).filter(|id| !id.is_empty()).map(|id| xxh3_128(id.as_bytes()))
+    }
+
     /// Returns the digest of the message that a `Published` or `Sent` record carries, if its metadata has a
     /// message id under the key `id_key`. Returns `None` for other records, and for an empty id.
     ///
@@ -94,6 +102,7 @@ impl RequestDigest {
     /// out the sender, `no_echo` and the time-to-live, so a client and the application can publish the same
     /// message. The fold depends on both hashes, so they never change within a record version.
     pub fn of_message(body: &Body, id_key: &str) -> Option<Self> {
+        let id = Self::message_id(body, id_key)?;
         let mut head = Head(Vec::with_capacity(128));
         let (payload, metadata) = if let Body::Published(published) = body {
             published.groups.iter().for_each(|group| _ = head.tag(1).text(group.as_str()));
@@ -104,17 +113,18 @@ impl RequestDigest {
         } else {
             return None;
         };
-        let id = metadata.get_ignoring_case(id_key).filter(|id| !id.is_empty())?;
-        // Ignore the case of metadata keys. The REST API receives them as HTTP header names, which lose their
-        // case.
-        let others = metadata.iter().filter(|(key, _)| !key.eq_ignore_ascii_case(id_key));
-        let mut others: Vec<_> = others.map(|(key, value)| (key.to_ascii_lowercase(), value)).collect();
-        others.sort_unstable();
-        for (key, value) in others {
-            head.tag(7).text(&key).text(value);
+        if metadata.len() > 1 {
+            // Ignore the case of metadata keys. The REST API receives them as HTTP header names, which lose
+            // their case.
+            let others = metadata.iter().filter(|(key, _)| !key.eq_ignore_ascii_case(id_key));
+            let mut others: Vec<_> = others.map(|(key, value)| (key.to_ascii_lowercase(), value)).collect();
+            others.sort_unstable();
+            for (key, value) in others {
+                head.tag(7).text(&key).text(value);
+            }
         }
         let seed = xxh3_64(&head.payload_kind(payload).0);
-        Some(Self { id: xxh3_128(id.as_bytes()), fingerprint: xxh3_128_with_seed(&payload.bytes, seed) })
+        Some(Self { id, fingerprint: xxh3_128_with_seed(&payload.bytes, seed) })
     }
 }
 
@@ -190,7 +200,7 @@ impl Head {
 mod tests {
     use super::*;
     use crate::filter::Filter;
-    use crate::log::{MessageIdRules, ProducerName, Rules, Sent};
+    use crate::log::{MessageIdRules, ProducerName, Rules};
     use crate::wire::{ConnectionId, EventName, GroupName, TransactionMessage, UserId};
     use bytes::Bytes;
 

@@ -83,7 +83,7 @@ pub struct Sent {
 impl Sent {
     /// Returns the size of payload and metadata, in bytes.
     pub fn content_bytes(&self) -> usize {
-        self.payload.bytes.len() + self.metadata.bytes()
+        self.payload.content_bytes(&self.metadata)
     }
 
     pub(super) fn size(&self) -> Size {

@@ -385,8 +385,8 @@ impl Body {
     /// publishes with this record. Returns `None` for other records.
     pub fn published(&self) -> Option<(usize, usize)> {
         match self {
-            Self::Published(Published { payload, metadata, .. })
-            | Self::Sent(Sent { payload, metadata, .. }) => Some((1, payload.bytes.len() + metadata.bytes())),
+            Self::Published(published) => Some((1, published.payload.content_bytes(&published.metadata))),
+            Self::Sent(sent) => Some((1, sent.content_bytes())),
             Self::Transaction(Transaction { items, .. }) => {
                 Some((items.len(), items.iter().map(|item| item.message.content_bytes()).sum()))
             }

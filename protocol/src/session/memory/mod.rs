@@ -182,7 +182,13 @@ impl MemoryBudget {
     /// Returns the size of hub-wide state at which new message ids are refused, in bytes. It is three
     /// quarters of the memory for hub-wide state, so that ids leave space for producers.
     pub fn message_id_bytes_max(&self) -> usize {
-        (self.bytes_max / HUB_STATE_DIVISOR).max(HUB_STATE_BYTES_MIN) / 4 * 3
+        self.hub_state_bytes_max() / 4 * 3
+    }
+
+    /// Returns the memory for hub-wide state, in bytes. Records of other gateways, or of an earlier boot, can
+    /// exceed it, because applying a record enforces no limit (R5).
+    pub fn hub_state_bytes_max(&self) -> usize {
+        (self.bytes_max / HUB_STATE_DIVISOR).max(HUB_STATE_BYTES_MIN)
     }
 
     /// Adjusts the bytes of hub-wide state.

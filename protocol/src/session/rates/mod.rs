@@ -102,9 +102,9 @@ impl Throttle {
         self.delayed.len()
     }
 
-    /// Returns the arrival time of the oldest delayed request.
-    pub fn oldest_arrival(&self) -> Option<Time> {
-        self.delayed.front().map(|(arrival, _)| arrival.time)
+    /// Returns the arrival of the oldest delayed request.
+    pub fn oldest_arrival(&self) -> Option<Arrival> {
+        self.delayed.front().map(|(arrival, _)| *arrival)
     }
 
     /// Removes the delayed requests for which `keep` returns false.
@@ -124,13 +124,14 @@ impl Throttle {
 
     /// Moves the requests that the rate limits now allow to `requests`, in order. `users` holds the buckets
     /// of the hub's users. A session saves the tokens that it does not use while its client is offline, but
-    /// for at most `retention_ms`.
+    /// for at most `retention_ms`. `is_retry` is asked about the leading requests in order, and returns true
+    /// for one that the retry guard will suppress. Such a request counts as a duplicate.
     pub fn release(
         &mut self,
         now: Time,
         (limits, users, retention_ms): (&RateLimits, &UserRates, u64),
         request_limits: RequestLimits,
-        window: &AckWindow,
+        (window, mut is_retry): (&AckWindow, impl FnMut(&Upstream, Arrival) -> bool),
         requests: &mut RequestQueue,
     ) -> Backlog {
         // A duplicate is not charged, because it won't be executed. That is certain only if no request ahead
@@ -139,7 +140,8 @@ impl Throttle {
         while let Some(&(arrival, ref request)) = self.delayed.front() {
             is_free = is_free
                 && self.free_duplicates < request_limits.requests_max
-                && ack_id_status(request, window) == AckIdStatus::Duplicate;
+                && (is_retry(&request.message, arrival)
+                    || ack_id_status(request, window) == AckIdStatus::Duplicate);
             if is_free {
                 self.free_duplicates += 1;
             } else {

@@ -127,6 +127,8 @@ pub struct RequestQueue {
     queue: VecDeque<(Arrival, Request)>,
     /// The invocations that have not started, oldest first.
     pub invocations: VecDeque<Request>,
+    /// The number of invocations pushed since the shard last looked for known ids among them.
+    pub unchecked_invocations: u32,
     /// The slots of the batch in flight, each with the size of its request on the wire, in bytes.
     batch: VecDeque<(Slot, usize)>,
     batch_number: u64,
@@ -147,7 +149,10 @@ impl RequestQueue {
     /// Adds a request to the end of its queue.
     pub fn push(&mut self, arrival: Arrival, request: Request) {
         match request.message {
-            Upstream::Invoke { .. } => self.invocations.push_back(request),
+            Upstream::Invoke { .. } => {
+                self.invocations.push_back(request);
+                self.unchecked_invocations = self.unchecked_invocations.saturating_add(1);
+            }
             _ => self.queue.push_back((arrival, request)),
         }
     }

@@ -3,6 +3,7 @@
 //! A record has no field for the id. The hub's rules name the metadata key, and since they are in the log,
 //! every fold finds the same id in the same record. An id *expires* after a time that the rules also set.
 
+mod index;
 pub mod window;
 
 use std::sync::Arc;

@@ -1,10 +1,9 @@
 //! The message ids that a hub remembers. An id *expires* `MessageIdRules::window_seconds` after its message
 //! was published.
 
-use std::collections::BTreeMap;
-
+use super::index::QueueIndex;
 use crate::hub::features::dedup::pages::RequestPages;
-use crate::log::{MessageIdRules, Offset, RememberedRequest, RequestDigest, Time};
+use crate::log::{BootId, MessageIdRules, Offset, RememberedRequest, RequestDigest, Time};
 use crate::session::Rejection;
 
 /// The approximate memory of a remembered id, in bytes, in each shard.
@@ -20,17 +19,18 @@ pub struct MessageIds {
     /// The ids, numbered in order of publication. They use the same storage as remembered application
     /// requests, which a checkpoint saves in runs called *pages*.
     pages: RequestPages,
-    /// Maps the low 64 bits of an id's hash to the low 32 bits of its entry's number in `pages`. Full values
-    /// would double the size of the index.
-    index: BTreeMap<u64, u32>,
+    /// Finds an entry of `pages` by the low 64 bits of its id's hash.
+    index: QueueIndex,
     /// The number of ids that were evicted before they expired, to stay within
     /// `MessageIdRules::messages_max`. Not stored in checkpoints.
     pub(super) evicted_early: u64,
 }
 
 impl MessageIds {
-    pub fn restore(pages: RequestPages) -> Self {
-        let index = pages.iter().map(|(number, entry)| (entry.digest.id as u64, number as u32)).collect();
+    /// Indexes the ids in `pages`. `boot` seeds the index, because it is random and clients never see it.
+    pub fn restore(pages: RequestPages, boot: BootId) -> Self {
+        let mut index = QueueIndex::new(boot.0 as u64);
+        pages.iter().for_each(|(_, entry)| index.push(entry.digest.id as u64));
         Self { pages, index, evicted_early: 0 }
     }
 
@@ -49,13 +49,17 @@ impl MessageIds {
         Some(expiry(self.pages.get(self.pages.numbers().first + last)?, rules))
     }
 
+    /// Returns the newest entry, even an expired one, whose id hash has the same low 64 bits as `id`.
+    pub fn find(&self, id: u128) -> Option<&RememberedRequest> {
+        let entry_at = |position| self.pages.get(self.pages.numbers().first + position as u64);
+        let mut entries = self.index.candidates(id as u64).filter_map(entry_at);
+        entries.find(|entry| entry.digest.id as u64 == id as u64)
+    }
+
     /// Fails if a message's id is remembered and has not expired by `time`. `digest` holds the hashes of the
     /// message's id and content. The error says whether the earlier message had the same content.
     pub fn check(&self, digest: RequestDigest, rules: &MessageIdRules, time: Time) -> Result<(), Rejection> {
-        let first = self.pages.numbers().first;
-        let number =
-            self.index.get(&(digest.id as u64)).map(|low| first + u64::from(low.wrapping_sub(first as u32)));
-        match number.and_then(|number| self.pages.get(number)) {
+        match self.find(digest.id) {
             Some(entry) if entry.digest.id != digest.id || expiry(entry, rules) <= time => Ok(()),
             Some(entry) if entry.digest == digest => Err(Rejection::DuplicateMessage),
             Some(_) => Err(Rejection::MessageIdConflict),
@@ -65,9 +69,8 @@ impl MessageIds {
 
     /// Remembers the id of the message that the record at `offset` publishes.
     pub fn insert(&mut self, digest: RequestDigest, rules: &MessageIdRules, offset: Offset, time: Time) {
-        let number =
-            self.pages.push(RememberedRequest { digest, time, first_sent_at: None, refusal: None, offset });
-        self.index.insert(digest.id as u64, number as u32);
+        self.pages.push(RememberedRequest { digest, time, first_sent_at: None, refusal: None, offset });
+        self.index.push(digest.id as u64);
         self.remove_expired(rules, time, EXPIRED_PER_INSERT_MAX);
         while self.len() > rules.messages_max as usize {
             self.evicted_early += u64::from(self.first_expiry(rules) > Some(time));
@@ -83,8 +86,7 @@ impl MessageIds {
     /// Forgets all ids. Later entries do not reuse their numbers, because an entry in a stored checkpoint
     /// page must never change.
     pub fn clear(&mut self) {
-        self.index.clear();
-        while self.pages.pop_first().is_some() {}
+        (0..self.len()).for_each(|_| self.pop_oldest());
     }
 
     fn remove_expired(&mut self, rules: &MessageIdRules, time: Time, count_max: usize) {
@@ -102,11 +104,8 @@ impl MessageIds {
     }
 
     fn pop_oldest(&mut self) {
-        // The index may point to a newer entry, if the id was published again after it had expired.
-        if let Some((number, entry)) = self.pages.pop_first()
-            && self.index.get(&(entry.digest.id as u64)) == Some(&(number as u32))
-        {
-            self.index.remove(&(entry.digest.id as u64));
+        if self.pages.pop_first().is_some() {
+            self.index.pop();
         }
     }
 }

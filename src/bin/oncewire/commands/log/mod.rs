@@ -7,7 +7,7 @@ mod fold;
 mod nats;
 mod record_kinds;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use oncewire::config::{ClusterConfigError, Config, ConfigError};
@@ -91,7 +91,7 @@ pub struct RemoveArgs {
 #[derive(Debug, Args)]
 struct LocationArgs {
     /// Directory of the disk store. No gateway may be using it [default: NATS if it is configured, else
-    /// ONCEWIRE_DATA_DIR]
+    /// ONCEWIRE_DATA_DIR, else data_dir from --config]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
 
@@ -104,21 +104,25 @@ struct LocationArgs {
 }
 
 /// The location of the logs.
-enum Location<'a> {
-    Disk(&'a Path),
+enum Location {
+    Disk(PathBuf),
     Nats(Box<Config>),
 }
 
 impl LocationArgs {
-    /// Returns `--data-dir` if it is given, else NATS if it is configured, else `ONCEWIRE_DATA_DIR`.
-    fn resolve(&self) -> Result<Location<'_>, Failure> {
+    /// Returns `--data-dir` if it is given, else NATS if it is configured, else `ONCEWIRE_DATA_DIR`, else
+    /// the data directory in the configuration file.
+    fn resolve(&self) -> Result<Location, Failure> {
         if let Some(path) = &self.data_dir {
-            return Ok(Location::Disk(path));
+            return Ok(Location::Disk(path.clone()));
         }
         match self.cluster.load_config() {
             Err(ConfigError::Cluster(ClusterConfigError::NoServers)) => {
-                let message = "no store is specified: use --data-dir, --nats-url, or --config with nats_urls";
-                self.default_data_dir.as_deref().map(Location::Disk).ok_or_else(|| usage_failure(message))
+                let in_file = self.cluster.config.as_deref().map(Config::load_data_dir);
+                let in_file = in_file.transpose().map_err(usage_failure)?.flatten();
+                let message = "no store is specified: use --data-dir, --nats-url, or --config";
+                let directory = self.default_data_dir.clone().or(in_file);
+                directory.map(Location::Disk).ok_or_else(|| usage_failure(message))
             }
             config => Ok(Location::Nats(Box::new(config.map_err(usage_failure)?))),
         }
@@ -142,7 +146,7 @@ enum Operation {
 pub fn audit(HubsArgs { location, hub_filter }: &HubsArgs) -> Result<(), Failure> {
     telemetry::init(LogFormat::Text, "warn").map_err(usage_failure)?;
     match location.resolve()? {
-        Location::Disk(directory) => audit::on_disk(directory, hub_filter.as_ref()),
+        Location::Disk(directory) => audit::on_disk(&directory, hub_filter.as_ref()),
         Location::Nats(config) => block_on(audit::in_nats(&config, hub_filter.as_ref())),
     }
 }
@@ -161,7 +165,7 @@ pub fn run(command: &LogCommand) -> Result<(), Failure> {
         LogCommand::Backup(args) => return disk::back_up(&args.data_dir, &args.destination),
     };
     match location.resolve()? {
-        Location::Disk(directory) => disk::run(directory, hub_filter, operation),
+        Location::Disk(directory) => disk::run(&directory, hub_filter, operation),
         Location::Nats(config) => block_on(nats::run(&config, hub_filter, operation)),
     }
 }
