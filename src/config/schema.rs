@@ -55,7 +55,7 @@ mod tests {
     const HANDLER: &str = "[[hubs.chat.event_handlers]]\nurl_template = 'http://a/'";
 
     /// Returns each table's schema, with the TOML that opens the table and sets its required keys.
-    fn tables() -> [(&'static str, &'static Value); 8] {
+    fn tables() -> [(&'static str, &'static Value); 9] {
         let general = &Config::schema()["properties"];
         let hub = &general["hubs"]["additionalProperties"];
         [
@@ -64,6 +64,7 @@ mod tests {
             ("[[oidc]]\nissuer = 'https://a'", &general["oidc"]["items"]),
             ("[[history]]\ngroups = 'a'", &general["history"]["items"]),
             ("[[hubs.chat.history]]\ngroups = 'a'", &hub["properties"]["history"]["items"]),
+            ("[[hubs.chat.presence]]\ngroups = 'a'", &hub["properties"]["presence"]["items"]),
             ("[hubs.chat]", hub),
             ("[hubs.chat.rates]", &hub["properties"]["rates"]),
             (HANDLER, &hub["properties"]["event_handlers"]["items"]),

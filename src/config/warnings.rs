@@ -213,5 +213,12 @@ fn receives_any_event(handler: &EventHandler, earlier_handlers: &[EventHandler])
             names.iter().any(|name| !patterns().any(|pattern| pattern.matches(name)))
         }
     };
-    receives_user_event || handler.system_events.iter().any(receives_system_event)
+    let receives_presence_event = |event| {
+        let covers_groups = |groups: &str| groups == "**" || groups == handler.group_presence_groups;
+        let mut others = earlier_handlers.iter().filter(|other| covers_groups(&other.group_presence_groups));
+        !others.any(|other| other.group_presence_events.contains(event))
+    };
+    receives_user_event
+        || handler.system_events.iter().any(receives_system_event)
+        || handler.group_presence_events.iter().any(receives_presence_event)
 }

@@ -2,7 +2,7 @@
 
 use futures_util::future::{BoxFuture, FutureExt, ready};
 use oncewire_protocol::hub::{ConnectedEvent, EventError, HandlerResponse, UserEvent};
-use oncewire_protocol::log::{Disconnected, HandlerState};
+use oncewire_protocol::log::{Disconnected, HandlerState, PresenceNotification};
 use oncewire_protocol::wire::{ConnectionId, GroupName, HubName, UserId};
 use tokio::sync::watch;
 
@@ -33,6 +33,10 @@ pub trait EventHandlers: Send + Sync + 'static {
 
     /// Makes one attempt to notify the handler that a session has ended. Returns false if it must be retried.
     fn disconnected(&self, hub: &HubName, disconnected: Disconnected) -> BoxFuture<'static, bool>;
+
+    /// Makes one attempt to notify the handler that a session has joined or left a group. Returns false if it
+    /// must be retried.
+    fn presence_event(&self, hub: &HubName, event: PresenceNotification) -> BoxFuture<'static, bool>;
 }
 
 /// The `connect` event of a client that requests a new session. Its access token, if it has one, has been
@@ -145,6 +149,10 @@ impl EventHandlers for NoEventHandlers {
     }
 
     fn disconnected(&self, _: &HubName, _: Disconnected) -> BoxFuture<'static, bool> {
+        ready(true).boxed()
+    }
+
+    fn presence_event(&self, _: &HubName, _: PresenceNotification) -> BoxFuture<'static, bool> {
         ready(true).boxed()
     }
 }

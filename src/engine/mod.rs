@@ -271,6 +271,7 @@ pub fn shard_config(config: &Config, name: &HubName) -> ShardConfig {
         },
         ack_window_ids: saturating_u32(hub_config.ack_window_ids as u64),
         session_retention_seconds: saturating_u32(hub_config.session_retention_seconds),
+        retention_after_close_seconds: saturating_u32(hub_config.session_retention_after_close_seconds),
         sessions: SessionLimits {
             sessions_max: config.sessions_max.unwrap_or(usize::MAX),
             per_user: config.sessions_per_user_max.map(UserSessions::new),

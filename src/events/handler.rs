@@ -1,5 +1,5 @@
 //! Delivers events to one event handler, with concurrency limits, retries and a timeout. A *notification* is
-//! an event that no client waits for: `connected` or `disconnected`.
+//! an event that no client waits for: `connected`, `disconnected`, `joined` or `left`.
 
 use std::fmt;
 use std::sync::Arc;
@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use axum::http::header::{AUTHORIZATION, COOKIE};
 use axum::http::{HeaderValue, Method, Request, Uri};
+use oncewire_protocol::log::PresenceNotification;
 use oncewire_protocol::wire::HubName;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -27,8 +28,8 @@ use crate::traces::SpanIds;
 /// The event name in the URL of the validation request, which asks a handler for permission to send events.
 const VALIDATION_EVENT: &str = "validate";
 /// The maximum number of `connected` notifications in flight per handler, and likewise of `disconnected`
-/// ones, unless the handler's `requests_max` setting is lower. Notifications have their own limits so that
-/// they don't delay events that clients wait for.
+/// ones and of presence events, unless the handler's `requests_max` setting is lower. Notifications have
+/// their own limits so that they don't delay events that clients wait for.
 const NOTIFICATIONS_IN_FLIGHT_MAX: usize = 128;
 /// The maximum number of pending `connected` notifications. Further ones are dropped.
 const CONNECTED_PENDING_MAX: usize = 10_000;
@@ -58,6 +59,8 @@ pub(super) struct Handler {
     connected_permits: Semaphore,
     /// Limits the `disconnected` notifications in flight.
     disconnected_permits: Semaphore,
+    /// Limits the `joined` and `left` notifications in flight.
+    presence_permits: Semaphore,
     /// Limits the warnings about failed events.
     failure_throttle: LogThrottle,
 }
@@ -143,6 +146,7 @@ impl Handler {
             connected_queue_permits: Arc::new(Semaphore::new(CONNECTED_PENDING_MAX)),
             connected_permits: Semaphore::new(notifications_max),
             disconnected_permits: Semaphore::new(notifications_max),
+            presence_permits: Semaphore::new(notifications_max),
             failure_throttle,
         })
     }
@@ -160,6 +164,11 @@ impl Handler {
     /// Returns true if the handler accepts this system event.
     pub(super) fn accepts_system_event(&self, event: SystemEvent) -> bool {
         self.settings.system_events.contains(&event)
+    }
+
+    /// Returns true if the handler accepts this presence event.
+    pub(super) fn accepts_presence_event(&self, event: &PresenceNotification) -> bool {
+        self.settings.accepts_presence_event(event.kind, event.group.as_str())
     }
 
     /// Reserves capacity for an event of size `bytes` that a client waits for. Reports a failure and returns
@@ -227,6 +236,11 @@ impl Handler {
     /// and block it. The hub already limits the number of pending `disconnected` notifications.
     pub(super) async fn notify_disconnected(&self, event: &Event<'_>) -> bool {
         self.notify(event, &self.disconnected_permits, &[]).await
+    }
+
+    /// Like `notify_disconnected`, for a `joined` or `left` notification.
+    pub(super) async fn notify_presence(&self, event: &Event<'_>) -> bool {
+        self.notify(event, &self.presence_permits, &[]).await
     }
 
     /// Waits for one of `permits`, sends a notification, and reports it if it fails. Returns false if it

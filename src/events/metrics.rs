@@ -22,6 +22,7 @@ impl CallMetrics {
     pub(super) fn start(event: &Event<'_>) -> Self {
         let label = match event.kind {
             EventKind::System(event) => event.name(),
+            EventKind::Presence(kind) => kind.name(),
             EventKind::User(_) => "user",
         };
         let span = traces::tracer()

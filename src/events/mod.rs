@@ -33,7 +33,7 @@ use std::time::Instant;
 use axum::http::{HeaderValue, StatusCode};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt};
-use oncewire_protocol::log::{Disconnected, EventId};
+use oncewire_protocol::log::{Disconnected, EventId, PresenceNotification};
 use oncewire_protocol::wire::HubName;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
@@ -248,6 +248,21 @@ impl EventHandlers for Webhooks {
             }
             webhooks.0.context.jars.remove(&(hub, disconnected.subject.identity.connection_id));
             true
+        }
+        .boxed()
+    }
+
+    fn presence_event(&self, hub: &HubName, event: PresenceNotification) -> BoxFuture<'static, bool> {
+        let Some(handler) = self.routes().presence_handler(hub, &event) else {
+            self.0.context.counters.events_failed.inc(EventFailure::NoHandler);
+            return ready(true).boxed();
+        };
+        let hub = hub.clone();
+        async move {
+            let body =
+                (request::JSON, serde_json::json!({ "group": event.group.as_str() }).to_string().into());
+            let (kind, id_and_time) = (EventKind::Presence(event.kind), (event.event_id(), event.time));
+            handler.notify_presence(&Event::for_session(kind, &hub, &event.subject, id_and_time, body)).await
         }
         .boxed()
     }

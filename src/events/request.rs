@@ -8,7 +8,7 @@ use std::sync::Arc;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use bytes::Bytes;
-use oncewire_protocol::log::{EventId, EventSubject, HandlerState, Time};
+use oncewire_protocol::log::{EventId, EventSubject, HandlerState, PresenceKind, Time};
 use oncewire_protocol::wire::{ConnectionId, EventName, HubName, Metadata, PayloadKind, UserId};
 use time::OffsetDateTime;
 use uuid::Uuid;
@@ -47,6 +47,8 @@ const PROTOBUF: &str = "application/x-protobuf";
 pub(super) enum EventKind<'a> {
     /// An event that the gateway raises: `connect`, `connected` or `disconnected`.
     System(SystemEvent),
+    /// A session has joined or left a group.
+    Presence(PresenceKind),
     /// An event that a client has sent.
     User(&'a EventName),
 }
@@ -101,10 +103,11 @@ impl SystemEvent {
 }
 
 impl<'a> EventKind<'a> {
-    /// Returns the event's name without the `azure.webpubsub.sys.` or `azure.webpubsub.user.` prefix.
+    /// Returns the event's name without the prefix of its type, such as `azure.webpubsub.sys.`.
     pub(super) fn name(self) -> &'a str {
         match self {
             Self::System(event) => event.name(),
+            Self::Presence(kind) => kind.name(),
             Self::User(name) => name.as_str(),
         }
     }
@@ -142,6 +145,7 @@ impl<'a> Event<'a> {
         let connection_id = self.connection_id.as_str();
         let event_type = match self.kind {
             EventKind::System(event) => format!("azure.webpubsub.sys.{}", event.name()),
+            EventKind::Presence(kind) => format!("azure.webpubsub.gp.{}", kind.name()),
             EventKind::User(name) => format!("azure.webpubsub.user.{name}"),
         };
         let mut headers = HeaderMap::with_capacity(HEADERS_CAPACITY);
@@ -195,6 +199,10 @@ impl<'a> Event<'a> {
             EventId::FromCounter(number) => (0, number),
             EventId::FromAckId(number) => (1, number),
             EventId::FromInvocation(number) => (2, number),
+            EventId::FromNotification(offset, index) => {
+                hash.update(&index.to_le_bytes());
+                (3, offset.0)
+            }
         };
         hash.update(&[kind]);
         hash.update(&number.to_le_bytes());

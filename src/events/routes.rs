@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use oncewire_protocol::log::PresenceNotification;
 use oncewire_protocol::wire::HubName;
 
 use super::WebhookConfigError;
@@ -63,6 +64,15 @@ impl Routes {
     /// Returns the first handler that accepts this system event.
     pub(super) fn system_event_handler(&self, hub: &HubName, event: SystemEvent) -> Option<Arc<Handler>> {
         self.handlers_of(hub).iter().find(|handler| handler.accepts_system_event(event)).cloned()
+    }
+
+    /// Returns the first handler that accepts this presence event.
+    pub(super) fn presence_handler(
+        &self,
+        hub: &HubName,
+        event: &PresenceNotification,
+    ) -> Option<Arc<Handler>> {
+        self.handlers_of(hub).iter().find(|handler| handler.accepts_presence_event(event)).cloned()
     }
 
     /// Returns true if the hub has at least one handler.

@@ -3,6 +3,7 @@
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 
@@ -66,6 +67,14 @@ metrics! {
     transactions: Counter = Counter::default() => "transactions",
     /// Publishes and transactions refused because their producer was replaced or removed.
     publishes_fenced: Counter = Counter::default() => "publishes_fenced",
+    /// Presence messages that this gateway sent to companion groups as a hub's leader.
+    presence_messages: Counter = Counter::default() => "presence_messages",
+    /// Groups whose presence messages this gateway suspended because they had too many members.
+    presence_suspensions: Counter = Counter::default() => "presence_suspensions",
+    /// Joined and left events that have not reached an event handler yet.
+    presence_events_pending: Gauge = Gauge::default() => "presence_events_pending",
+    /// Joined and left events that were dropped because too many were pending.
+    presence_events_dropped: Counter = Counter::default() => "presence_events_dropped",
     /// Client requests delayed by a rate limit.
     throttled: Counter = Counter::default() => "requests_throttled",
     /// Sessions ended for exceeding a rate limit.

@@ -63,6 +63,7 @@ impl Handlers {
                 let is_stored = session.is_some_and(|session| session.invocations.contains(&hash));
                 assert!(!is_stored, "{name}: an invocation is called after its response was stored");
             }
+            EventId::FromNotification(..) => unreachable!("a client's event has the id of a presence event"),
             EventId::FromCounter(_) => self.count(name, event.id),
             EventId::FromAckId(ack_id) => {
                 let is_executed = session.is_some_and(|session| session.has_in_window(ack_id));

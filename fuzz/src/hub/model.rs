@@ -203,6 +203,7 @@ impl Model {
                 self.producer_epoch = (!producer.is_removed).then_some(self.log[index].0.0)
             }
             Body::Level(_) | Body::Configured { .. } | Body::Report(_) | Body::RetrySuppressed { .. } => {}
+            Body::NotificationsSent(_) => unreachable!("the hub has no presence rules"),
             Body::Invoked(invoked) => {
                 let stored = self.sessions.get_mut(&name).map(|session| &mut session.invocations);
                 assert!(

@@ -138,6 +138,7 @@ pub fn outcome(hub: &mut Shard, names: &[(String, Subprotocol)]) -> Outcome {
                 | Output::Call { .. }
                 | Output::Connected(_)
                 | Output::Disconnected(_)
+                | Output::PresenceEvent(_)
                 | Output::StartRecordStale
                 | Output::Fenced
                 | Output::Ended(_) => {}

@@ -16,7 +16,9 @@ use crate::hub::{
     AppendId, Attachment, CallId, CheckpointStep, CommandError, CommandId, CommandOutcome, ConnectedEvent,
     Input, OpenError, OpenId, Output, SessionEnded, Shard, Stats, UserEvent,
 };
-use crate::log::{Body, CheckpointChange, Disconnected, FailureCertainty, Offset, Record, Time};
+use crate::log::{
+    Body, CheckpointChange, Disconnected, FailureCertainty, Offset, PresenceNotification, Record, Time,
+};
 
 /// Owns a shard and orders its inputs, appends, checkpoint steps, startup and shutdown.
 #[derive(Debug)]
@@ -125,6 +127,9 @@ pub enum ShardOutput {
     Connected(Box<ConnectedEvent>),
     /// Notify the application that a session has ended, and eventually confirm with [`Input::Notified`].
     Disconnected(Box<Disconnected>),
+    /// Notify the application that a session has joined or left a group, and eventually confirm with
+    /// [`Input::PresenceEventsDone`].
+    PresenceEvent(Box<PresenceNotification>),
     /// Report the end of a session to logs and metrics.
     Ended(Box<SessionEnded>),
     /// This boot's start record had no effect, because it was out of date. The record's `observed_end` is the
@@ -238,6 +243,7 @@ impl ShardDriver {
                 Output::AbortCall(call) => ShardOutput::AbortCall(call),
                 Output::Connected(connected) => ShardOutput::Connected(connected),
                 Output::Disconnected(disconnected) => ShardOutput::Disconnected(disconnected),
+                Output::PresenceEvent(event) => ShardOutput::PresenceEvent(event),
                 Output::Ended(ended) => ShardOutput::Ended(ended),
                 Output::StartRecordStale => ShardOutput::StartRecordStale,
                 Output::Fenced => ShardOutput::Fenced,
@@ -334,8 +340,9 @@ impl ShardDriver {
 
     /// Returns true once the work outstanding at [`ShardDriver::drain`] is complete and the process may exit.
     pub fn is_drained(&self) -> bool {
-        // If the log does not persist, no later boot can send the pending `disconnected` notifications.
-        let are_notifications_done = self.is_log_persistent || self.shard.pending_notifications() == 0;
+        // If the log does not persist, no later boot can send the pending events to handlers.
+        let pending_events = self.shard.pending_notifications() + self.shard.pending_presence_events();
+        let are_notifications_done = self.is_log_persistent || pending_events == 0;
         self.is_draining
             && self.appends_in_flight == 0
             && !self.shard.has_pending_records()

@@ -40,6 +40,8 @@ pub struct ShardConfig {
     pub ack_window_ids: u32,
     /// The time that a new session waits for its client after losing its socket, in seconds.
     pub session_retention_seconds: u32,
+    /// The limit on that time after the client has sent a close frame without a code, in seconds.
+    pub retention_after_close_seconds: u32,
     /// Limits on the number of sessions.
     pub sessions: SessionLimits,
     /// The number of groups per session at which a client's joins are refused. The application may add a
@@ -48,8 +50,8 @@ pub struct ShardConfig {
     /// If true, a session ends when the event handler fails to handle an event that its client sent. A raw
     /// client's session always ends in that case.
     pub closes_on_event_failure: bool,
-    /// The largest payload of an invocation's response that is stored, in bytes. The record that stores it
-    /// must not exceed the log's limit on a record's size.
+    /// The largest payload of an invocation's response or a presence message that is stored, in bytes. The
+    /// record that stores it must not exceed the log's limit on a record's size.
     pub response_bytes_max: usize,
 }
 
@@ -64,6 +66,7 @@ impl Default for ShardConfig {
             },
             ack_window_ids: 10_000,
             session_retention_seconds: 60,
+            retention_after_close_seconds: 10,
             sessions: SessionLimits::default(),
             groups_per_session_max: 10_000,
             closes_on_event_failure: false,

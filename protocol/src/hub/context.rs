@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::task::Waker;
 
 use super::apply::messages::MessageSource;
+use super::features::presence::suspended::SuspendedGroups;
 use super::features::reports::pending::Reports;
 use super::features::rules::HubRules;
 use super::proposals::Proposal;
@@ -68,6 +69,11 @@ impl<'a> ApplyContext<'a> {
     /// Returns the hub's feature level and rules.
     pub fn rules(&self) -> &HubRules {
         self.state.rules()
+    }
+
+    /// Returns the groups whose presence messages are suspended.
+    pub fn suspended_groups(&self) -> &SuspendedGroups {
+        self.state.suspended_groups()
     }
 
     /// Builds one of the record's messages. A record may contain several, and `part` is the index of this

@@ -9,7 +9,7 @@ use super::{
     AppendId, Change, CommandError, Eviction, Expiry, Features, IgnoreReason, LiveContext, OpenError,
     Purpose, Timer, ValidatedRecord, Verdict, commands, handoff, resume,
 };
-use crate::log::FailureCertainty;
+use crate::log::{FailureCertainty, Offset};
 
 /// Passes a shard's events to the components of the live side, each with the [`LiveContext`].
 pub struct Dispatcher<'a> {
@@ -59,14 +59,14 @@ impl Dispatcher<'_> {
     }
 
     /// Called after a batch of records from the log has been applied. Ends overflowed and expired sessions,
-    /// starts an eviction round if the process is over its memory budget, and updates the memory charge for
-    /// message ids.
+    /// starts an eviction round if the process is over its memory budget, and lets the features react.
+    /// `applied` is the offset of the last record that has been applied completely.
     ///
     /// `was_live` is true if the shard already accepted sockets before those records. If it has only now
     /// begun to, it first completes its startup. It joins the eviction rounds, and raises the memory budget
     /// by the size of the restored messages (R14). It also proposes the `Ended` records that an earlier boot
     /// did not get into the log.
-    pub fn after_batch(&mut self, was_live: bool) {
+    pub fn after_batch(&mut self, was_live: bool, applied: Option<Offset>) {
         let Self { ctx, features, expiry, eviction, .. } = self;
         if ctx.role.is_live() && !was_live {
             eviction.start(ctx, features.ack_floors.queue());
@@ -74,6 +74,7 @@ impl Dispatcher<'_> {
         }
         eviction.end_overflowed(ctx);
         expiry.end_expired(ctx);
+        features.presence.after_batch(ctx, applied);
         features.message_ids.after_batch(ctx, was_live);
     }
 

@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use super::SessionKey;
 use crate::log::{
-    BootId, FailureCertainty, HandlerReply, HandlerState, IdempotencyKey, Offset, Permission, Producer,
-    ProducerEpoch, Record, Refusal, Rules, Selection, Sent, SessionIdentity, TransactionItem,
+    BootId, FailureCertainty, HandlerReply, HandlerState, IdempotencyKey, NotificationKey, Offset,
+    Permission, Producer, ProducerEpoch, Record, Refusal, Rules, Selection, Sent, SessionIdentity,
+    TransactionItem,
 };
 use crate::session::{AttachId, Ping, RateLimits, Request};
 use crate::wire::{Close, ConnectionId, GroupName, ReconnectionToken, Subprotocol};
@@ -52,6 +53,8 @@ pub enum Input {
     Evict(ConnectionId),
     /// The `disconnected` notifications for these sessions are complete.
     Notified(Vec<ConnectionId>),
+    /// These events from [`Output::PresenceEvent`](super::Output::PresenceEvent) need no further attempt.
+    PresenceEventsDone(Vec<NotificationKey>),
     /// Sets whether the application has a handler for `disconnected` events.
     SetNotifyDisconnected(bool),
     /// Sets the clients' rate limits.
@@ -172,8 +175,10 @@ pub struct ResumeRequest {
 pub enum SocketEnd {
     /// The network connection dropped or timed out. The client may resume.
     Lost,
-    /// The client closed with a code other than 1000, or with none. It may resume.
+    /// The client closed with a code other than 1000. It may resume.
     Closed,
+    /// The client sent a close frame without a code. It may resume, but has probably stopped.
+    ClosedWithoutCode,
     /// The client closed with code 1000, which ends the session.
     ClosedNormally,
     /// The client violated the protocol. The socket must be closed with this code and reason.

@@ -48,6 +48,7 @@ pub use config::{ShardConfig, ShardId};
 pub use features::ack_floor::{ACK_FLOOR_DELAY_MS, ACK_FLOORS_PER_RECORD_MAX};
 pub use features::invocations::RUNNING_INVOCATIONS_MAX;
 pub use features::message_ids::window::MESSAGE_ID_BYTES;
+pub use features::presence::events::{PENDING_PRESENCE_EVENTS_MAX, PRESENCE_EVENTS_IN_FLIGHT_MAX};
 pub use features::producers::PRODUCERS_MAX;
 pub use features::reports::REPORT_DELAY_MS;
 pub use features::retry_guard::GUARD_PING_INTERVAL_MS;
@@ -221,6 +222,7 @@ impl Shard {
             },
             Input::Evict(connection_id) => sessions::expiry::expire_early(ctx, &connection_id),
             Input::Notified(connection_ids) => webhooks::propose_notified(ctx, connection_ids),
+            Input::PresenceEventsDone(keys) => features.presence.on_events_done(ctx, keys),
             Input::SetNotifyDisconnected(is_enabled) => features.notifications.set_enabled(is_enabled),
             Input::SetRateLimits(rate_limits) => self.rate_limits = *rate_limits,
             Input::Wakeup => features.ack_floors.schedule(ctx),
@@ -285,12 +287,13 @@ impl Shard {
             if let Some(mut bulk) = self.scheduler.bulk.take() {
                 let (mut ctx, features) = self.apply_context(&bulk.validated);
                 let is_done = bulk.progress.advance(&mut ctx, &mut steps);
-                features.apply_session_ends(&ctx);
+                features.apply_session_changes(&mut ctx);
                 if !is_done {
                     self.dispatcher(now).react_to_changes();
                     self.scheduler.bulk = Some(bulk);
                     break;
                 }
+                features.presence.finish_bulk(&ctx);
                 apply::finish_record(&mut ctx);
                 self.dispatcher(now).after_apply(&bulk.validated);
             } else {
@@ -304,7 +307,8 @@ impl Shard {
             has_applied |= self.scheduler.bulk.is_none();
         }
         if has_applied {
-            self.dispatcher(now).after_batch(was_live);
+            let applied = self.applied_offset();
+            self.dispatcher(now).after_batch(was_live, applied);
         }
     }
 

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use super::{AppendId, CallId, CommandId, MEMBERSHIPS_PER_REQUEST_MAX, OpenId, PRODUCERS_MAX, SessionHandle};
-use crate::log::{Disconnected, EndReason, EventId, EventSubject, Offset, Record, Refusal, Time};
+use crate::log::{
+    Disconnected, EndReason, EventId, EventSubject, Offset, PresenceNotification, Record, Refusal, Time,
+};
 use crate::session::{PermissionError, Ping, Rejection, SharedOutbox};
 use crate::wire::{ConnectionId, EventName, Metadata, Payload, Upstream, UserId};
 
@@ -39,6 +41,9 @@ pub enum Output {
     /// Notify the application that a session has ended, and eventually confirm with
     /// [`Input::Notified`](super::Input::Notified).
     Disconnected(Box<Disconnected>),
+    /// Notify the application that a session has joined or left a group, and eventually confirm with
+    /// [`Input::PresenceEventsDone`](super::Input::PresenceEventsDone).
+    PresenceEvent(Box<PresenceNotification>),
     /// This boot's start record had no effect, because another boot with the same gateway name started or
     /// ended after the record's `observed_end`, the end of the log as the driver saw it before the append.
     /// The driver must append a new one with a later `observed_end`.

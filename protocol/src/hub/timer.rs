@@ -36,6 +36,8 @@ pub enum FeatureTimer {
     /// A session with unconfirmed requests may be due for a WebSocket ping. The pong proves that their acks
     /// have reached the client.
     Ping(SessionKey),
+    /// The hub's other shards may have caught up with the presence messages that this one is to send.
+    Presence,
     /// The shard's next `Report` record is due.
     Report,
 }

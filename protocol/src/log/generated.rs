@@ -20,7 +20,7 @@ pub struct Record {
     /// Required.
     #[prost(
         oneof = "record::Body",
-        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 30, 31, 32, 33, 40, 41, 43, 46, 51"
+        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 30, 31, 32, 33, 40, 41, 43, 44, 46, 51"
     )]
     pub body: ::core::option::Option<record::Body>,
 }
@@ -81,6 +81,8 @@ pub mod record {
         Invoked(super::Invoked),
         #[prost(message, tag = "43")]
         Transaction(super::Transaction),
+        #[prost(message, tag = "44")]
+        NotificationsSent(super::NotificationsSent),
         #[prost(message, tag = "46")]
         ProducerChanged(super::Producer),
         #[prost(message, tag = "51")]
@@ -469,6 +471,9 @@ pub struct Rules {
     /// The groups whose members are reported in presence messages. The first rule that matches applies.
     #[prost(message, repeated, tag = "6")]
     pub presence: ::prost::alloc::vec::Vec<PresenceRule>,
+    /// The changes of membership that event handlers are notified of. Any rule that matches applies.
+    #[prost(message, repeated, tag = "7")]
+    pub presence_events: ::prost::alloc::vec::Vec<PresenceEventRule>,
 }
 /// The amount of history that some groups keep.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -508,6 +513,19 @@ pub struct PresenceRule {
     /// Reporting is suspended while a watched group has more members than this.
     #[prost(uint32, tag = "3")]
     pub members_max: u32,
+}
+/// Notifies the application's event handlers when sessions join or leave some groups.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PresenceEventRule {
+    /// A wildcard pattern for the names of the groups.
+    #[prost(string, tag = "1")]
+    pub groups: ::prost::alloc::string::String,
+    /// True if handlers are notified of joins.
+    #[prost(bool, tag = "2")]
+    pub joined: bool,
+    /// True if handlers are notified of leaves.
+    #[prost(bool, tag = "3")]
+    pub left: bool,
 }
 /// The settings for deduplicating messages by id.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -613,6 +631,43 @@ pub struct TransactionItem {
     #[prost(bool, tag = "2")]
     pub no_echo: bool,
 }
+/// Delivers presence messages, and removes presence notifications.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NotificationsSent {
+    #[prost(message, repeated, tag = "1")]
+    pub messages: ::prost::alloc::vec::Vec<PresenceMessage>,
+    #[prost(bool, tag = "2")]
+    pub changes_suspension: bool,
+    #[prost(message, repeated, tag = "3")]
+    pub for_messages: ::prost::alloc::vec::Vec<NotificationKey>,
+    #[prost(message, repeated, tag = "4")]
+    pub for_handlers: ::prost::alloc::vec::Vec<NotificationKey>,
+}
+/// A message to a companion group.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PresenceMessage {
+    #[prost(string, tag = "1")]
+    pub group: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub companion: ::prost::alloc::string::String,
+    /// Connection ids.
+    #[prost(string, repeated, tag = "3")]
+    pub recipients: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(bool, tag = "4")]
+    pub is_suspended: bool,
+    #[prost(bytes = "bytes", tag = "5")]
+    pub json: ::prost::bytes::Bytes,
+}
+/// Identifies a presence notification.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NotificationKey {
+    #[prost(string, tag = "1")]
+    pub connection_id: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub offset: u64,
+    #[prost(uint32, tag = "3")]
+    pub index: u32,
+}
 /// The part with the key `hub`: the state that belongs to no session.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct HubPart {
@@ -654,6 +709,9 @@ pub struct HubPart {
     pub producers: ::prost::alloc::vec::Vec<ProducerEpoch>,
     #[prost(message, optional, tag = "15")]
     pub counts: ::core::option::Option<PublishCounts>,
+    /// The groups whose presence messages are suspended, sorted. Requires checkpoint version 4.
+    #[prost(string, repeated, tag = "26")]
+    pub suspended_groups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// A hub's feature level and rules.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -754,6 +812,12 @@ pub struct ChunkPart {
     /// The sums over the chunk's ended sessions. Requires checkpoint version 3.
     #[prost(message, optional, tag = "4")]
     pub ended_counts: ::core::option::Option<DeliveryCounts>,
+    /// The notifications for companion groups. This field and the next require checkpoint version 4.
+    #[prost(message, repeated, tag = "5")]
+    pub presence_messages: ::prost::alloc::vec::Vec<PresenceNotification>,
+    /// The notifications for event handlers.
+    #[prost(message, repeated, tag = "6")]
+    pub presence_events: ::prost::alloc::vec::Vec<PresenceNotification>,
 }
 /// The state of one session.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -881,6 +945,31 @@ pub struct Disconnected {
     pub time: u64,
     #[prost(string, tag = "8")]
     pub reason: ::prost::alloc::string::String,
+}
+/// A presence notification that has not been sent.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PresenceNotification {
+    #[prost(string, tag = "1")]
+    pub connection_id: ::prost::alloc::string::String,
+    #[prost(string, optional, tag = "2")]
+    pub user_id: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(enumeration = "Subprotocol", tag = "3")]
+    pub subprotocol: i32,
+    #[prost(string, optional, tag = "4")]
+    pub custom_subprotocol: ::core::option::Option<::prost::alloc::string::String>,
+    /// The connection state set by event handlers.
+    #[prost(bytes = "bytes", optional, tag = "5")]
+    pub state: ::core::option::Option<::prost::bytes::Bytes>,
+    #[prost(uint64, tag = "6")]
+    pub offset: u64,
+    #[prost(uint32, tag = "7")]
+    pub index: u32,
+    #[prost(uint64, tag = "8")]
+    pub time: u64,
+    #[prost(enumeration = "PresenceKind", tag = "9")]
+    pub kind: i32,
+    #[prost(string, tag = "10")]
+    pub group: ::prost::alloc::string::String,
 }
 /// A part with the key `requests/<kind>/<page>`: a page of remembered application requests or message ids.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1100,6 +1189,42 @@ impl PayloadKind {
             "PAYLOAD_KIND_JSON" => Some(Self::Json),
             "PAYLOAD_KIND_BINARY" => Some(Self::Binary),
             "PAYLOAD_KIND_ANY" => Some(Self::Any),
+            _ => None,
+        }
+    }
+}
+/// The subject of a presence notification.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum PresenceKind {
+    Unspecified = 0,
+    Joined = 1,
+    Left = 2,
+    Present = 3,
+    Suspended = 4,
+}
+impl PresenceKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "PRESENCE_KIND_UNSPECIFIED",
+            Self::Joined => "PRESENCE_KIND_JOINED",
+            Self::Left => "PRESENCE_KIND_LEFT",
+            Self::Present => "PRESENCE_KIND_PRESENT",
+            Self::Suspended => "PRESENCE_KIND_SUSPENDED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "PRESENCE_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "PRESENCE_KIND_JOINED" => Some(Self::Joined),
+            "PRESENCE_KIND_LEFT" => Some(Self::Left),
+            "PRESENCE_KIND_PRESENT" => Some(Self::Present),
+            "PRESENCE_KIND_SUSPENDED" => Some(Self::Suspended),
             _ => None,
         }
     }

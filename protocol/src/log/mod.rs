@@ -22,8 +22,8 @@ pub use checkpoint::{
 };
 pub(crate) use counter_set::CounterSet;
 pub use generated::{
-    Confirmation, DeliveryCounts, HistoryRule, LogRetention, MessageIdRules, NodeStatus, PresenceRule,
-    Producer, ProducerEpoch, PublishCounts, Report, Rules, RulesCheckpoint,
+    Confirmation, DeliveryCounts, HistoryRule, LogRetention, MessageIdRules, NodeStatus, PresenceEventRule,
+    PresenceRule, Producer, ProducerEpoch, PublishCounts, Report, Rules, RulesCheckpoint,
 };
 pub use hub_time::HubTime;
 pub use ownership::Ownership;
@@ -32,8 +32,9 @@ pub use proposer::Proposer;
 pub use records::{
     AckFloor, AckKey, AppendKey, Audience, Body, BodyInfo, Disconnected, EndReason, EventId, EventSubject,
     Fingerprint, HandlerReply, HandlerState, Heartbeat, IdempotencyKey, Invoked, Key, LEVEL_MIN, NodeGone,
-    NodeName, NodeNameError, NodeStarted, Opened, Permission, ProducerName, Published, RECORD_VERSION,
-    Record, RecordError, Refusal, Release, RequestDigest, RequestParts, ReserveClass, Selection, Sent,
+    NodeName, NodeNameError, NodeStarted, NotificationKey, NotificationsSent, Opened, Permission,
+    PresenceKind, PresenceMessage, PresenceNotification, ProducerName, Published, RECORD_VERSION, Record,
+    RecordError, Refusal, Release, RequestDigest, RequestParts, ReserveClass, Selection, Sent,
     SessionIdentity, Transaction, TransactionItem,
 };
 

@@ -215,7 +215,7 @@ fn register_memory(registry: &mut Registry, budget: &MemoryBudget, bytes_max: u6
     registry.register("memory_charged_bytes", "Memory that counts against the limit", charged);
     let limit = ConstGauge::new(bytes_max as f64);
     registry.register("memory_limit_bytes", "Value of the setting message_memory_bytes_max", limit);
-    let help = "Memory of message ids and producers, which does not count against the limit";
+    let help = "Memory of hub state, such as message ids, which does not count against the limit";
     registry.register("hub_state_bytes", help, ConstGauge::new(budget.hub_state_bytes()));
     let help = "Size of the hub state at which new message ids are refused";
     registry.register("hub_state_limit_bytes", help, ConstGauge::new(budget.message_id_bytes_max()));

@@ -7,13 +7,17 @@ use schemars::JsonSchema;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use super::PresenceEvent;
+use super::history::deserialize_group_pattern;
 use crate::config::{Secret, UrlTemplate};
 
 /// One event handler of a hub.
 // Not declared with `table!`, which needs a default for every key.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, Serialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(extend("x-order" = ["url_template", "user_event_pattern", "system_events"]))]
+#[schemars(extend("x-order" = [
+    "url_template", "user_event_pattern", "system_events", "group_presence_events", "group_presence_groups"
+]))]
 pub struct EventHandler {
     /// The handler's absolute `http` or `https` URL. Its path and query may contain placeholders: `{hub}` for
     /// the hub, `{event}` for the event name, and `{file:PATH}`, `{env:NAME}` or `{credential:NAME}` for a
@@ -38,6 +42,18 @@ pub struct EventHandler {
     /// Cost: with `connect`, each new session waits for the handler.
     #[serde(default)]
     pub system_events: Vec<SystemEvent>,
+
+    /// The changes of group membership that the handler receives. This key and `group_presence_groups` are hub
+    /// rules.
+    ///
+    /// Cost: each event is stored until the handler has received it.
+    #[serde(default)]
+    pub group_presence_events: Vec<PresenceEvent>,
+
+    /// The groups for which the handler receives `group_presence_events`: a name, or a pattern as in roles.
+    /// `**` matches all groups.
+    #[serde(default = "default_group_presence_groups", deserialize_with = "deserialize_group_pattern")]
+    pub group_presence_groups: String,
 
     /// Checks that the handler accepts events from this gateway (`WebHook-Allowed-Origin`), before the first
     /// event and then once a minute.
@@ -160,6 +176,10 @@ impl TryFrom<String> for UserEventPattern {
         };
         text.split(',').map(|item| parse_name(item.trim())).collect::<Result<_, _>>().map(Self::Names)
     }
+}
+
+fn default_group_presence_groups() -> String {
+    "**".to_owned()
 }
 
 fn default_abuse_protection() -> bool {

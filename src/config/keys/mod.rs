@@ -27,6 +27,7 @@ mod history;
 mod macros;
 mod memory;
 mod oidc;
+mod presence;
 mod rates;
 mod rules;
 
@@ -45,6 +46,7 @@ pub(super) use macros::Table;
 use macros::{config_tables, record_key_order, table};
 pub use memory::machine_memory_bytes;
 pub use oidc::{Oidc, TokenUse};
+pub use presence::{Presence, PresenceEvent};
 pub(super) use rates::DEFAULT_BURST_SECONDS;
 pub use rates::Rates;
 pub use rules::{DEMO_GUARD_HUBS, DEMO_HUB, RETRY_GUARD_FLAG_SECONDS, describe_rule_changes};
@@ -524,6 +526,13 @@ config_tables! {
         /// Cost: the session and its outbox stay in memory, even if the client never returns.
         session_retention_seconds: u64 = 60, range: 1..=WEEK_SECONDS;
 
+        /// Time for which a session waits for its client after a close frame without a code, in seconds, if
+        /// that is less than `session_retention_seconds`. The JavaScript SDK's `stop()` closes in this way, and
+        /// so does a browser's `close()`. Others learn that the client has left only when its session ends.
+        ///
+        /// Danger: a client that closes without a code and resumes later than this has lost its session.
+        session_retention_after_close_seconds: u64 = 10, range: 1..=WEEK_SECONDS;
+
         /// Maximum number of unacknowledged messages per session. After a restart, the limit is doubled until
         /// the client has caught up.
         ///
@@ -635,6 +644,11 @@ config_tables! {
         /// to the first handler that matches it. When the handlers are reloaded, events in flight stay with
         /// the old ones.
         event_handlers: Vec<EventHandler> = Vec::new(), reloadable: true;
+
+        /// The groups whose members are reported to clients, one `[[hubs."name".presence]]` section for each
+        /// pattern. The first section that matches a group applies. These are hub rules.
+        #[schemars(length(max = 100))]
+        presence: Vec<Presence> = Vec::new(), reloadable: true;
 
         /// Rate limits for this hub's clients. Each key overrides the same key of `[rates]`.
         rates: Rates = Rates::default(), reloadable: true;

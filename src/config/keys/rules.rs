@@ -2,7 +2,9 @@
 //! take effect only once they are written to the hub's log. The *general* rules are those of a hub without a
 //! `[hubs."name"]` section in the configuration file.
 
-use oncewire_protocol::log::{HistoryRule, MessageIdRules, PresenceRule, RECORD_VERSION, Rules};
+use oncewire_protocol::log::{
+    HistoryRule, MessageIdRules, PresenceEventRule, PresenceRule, RECORD_VERSION, Rules,
+};
 use sha2::{Digest, Sha256};
 
 use super::Config;
@@ -42,7 +44,8 @@ impl Config {
             history_bytes_max: if history.is_empty() { 0 } else { settings.history_bytes_max },
             history,
             log_retention: self.log_retention(hub),
-            presence: Vec::new(),
+            presence: self.presence_rules(hub),
+            presence_events: self.presence_event_rules(hub),
         };
         if self.hubs_with_demo_rules().any(|name| name.eq_ignore_ascii_case(hub)) {
             self.add_demo_rules(&mut rules, settings.history_bytes_max);
@@ -110,8 +113,15 @@ pub fn describe_rule_changes(old: &Rules, new: &Rules) -> String {
 
 /// Returns the configuration keys that `rules` stand for, with their values. Features that are off have none.
 fn keys_in_effect(rules: &Rules) -> Vec<(String, String)> {
-    let Rules { retry_guard_seconds, message_ids, history, history_bytes_max, log_retention, presence } =
-        rules;
+    let Rules {
+        retry_guard_seconds,
+        message_ids,
+        history,
+        history_bytes_max,
+        log_retention,
+        presence,
+        presence_events,
+    } = rules;
     let mut keys = Vec::new();
     let mut add = |key: &str, value: &dyn ToString| keys.push((key.to_owned(), value.to_string()));
     add("retry_guard_seconds", retry_guard_seconds);
@@ -139,6 +149,13 @@ fn keys_in_effect(rules: &Rules) -> Vec<(String, String)> {
         add(&format!("presence[{index}].groups"), &rule.groups);
         add(&format!("presence[{index}].suffix"), &rule.suffix);
         add(&format!("presence[{index}].members_max"), &rule.members_max);
+    }
+    if !presence_events.is_empty() {
+        let describe = |rule: &PresenceEventRule| {
+            let events = [rule.joined.then_some("joined"), rule.left.then_some("left")];
+            format!("{} in {}", Vec::from_iter(events.into_iter().flatten()).join(" and "), rule.groups)
+        };
+        add("group_presence_events", &Vec::from_iter(presence_events.iter().map(describe)).join("; "));
     }
     keys
 }

@@ -1,32 +1,33 @@
-//! A shard's calls to the application's event handlers, and its queue of `disconnected` notifications.
+//! A shard's calls to the application's event handlers, and its queues of *notifications*: `disconnected`
+//! events, and presence events.
 //!
 //! Each call whose result is awaited runs in its own task, so that no handler blocks the shard. A failed
-//! notification moves to the back of the queue, so that it does not block others. No further notification is
-//! then started until a delay, the *backoff*, has passed.
+//! notification moves to the back of its queue, so that it does not block others. No further notification of
+//! that queue is then started until a delay, the *backoff*, has passed.
 
 use std::collections::{HashMap, VecDeque};
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::FutureExt;
+use futures_util::future::{BoxFuture, FutureExt};
 use oncewire_protocol::hub::{CallId, ConnectedEvent, EventError, HandlerResponse, Input, UserEvent};
-use oncewire_protocol::log::Disconnected;
-use oncewire_protocol::wire::{ConnectionId, HubName};
+use oncewire_protocol::log::{Disconnected, PresenceNotification};
+use oncewire_protocol::wire::HubName;
 use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use crate::engine::EventHandlers;
 
-/// The maximum number of `disconnected` notifications in flight. The rest are queued without a task.
+/// The maximum number of notifications in flight from one queue. The rest wait without a task.
 pub(crate) const NOTIFICATIONS_IN_FLIGHT_MAX: usize = 256;
 /// The backoff after a failed notification. It doubles with each further failure.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 /// The maximum backoff.
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
-/// The in-flight event handler calls and queued `disconnected` notifications of one shard.
+/// The in-flight event handler calls and queued notifications of one shard.
 pub(super) struct HandlerCalls {
     hub: HubName,
     handlers: Arc<dyn EventHandlers>,
@@ -34,10 +35,9 @@ pub(super) struct HandlerCalls {
     config_changes: watch::Receiver<u64>,
     /// The tasks of the events and invocations in flight.
     user_calls: HashMap<CallId, AbortHandle>,
-    queued_notifications: VecDeque<Disconnected>,
-    notifications_in_flight: usize,
-    /// The current backoff's length and end. Set after a failed notification.
-    backoff: Option<(Duration, Instant)>,
+    disconnected: NotificationQueue<Disconnected>,
+    /// A separate queue, because presence events may go to another handler, which may fail alone.
+    presence_events: NotificationQueue<PresenceNotification>,
     /// Results of finished tasks. Each task sends only one, so the number of tasks limits the length of this
     /// unbounded channel.
     results_rx: mpsc::UnboundedReceiver<CallResult>,
@@ -48,10 +48,10 @@ pub(super) struct HandlerCalls {
 pub(super) enum CallResult {
     /// The handler's response to a client's event or invocation.
     UserEvent(CallId, Result<HandlerResponse, EventError>),
-    /// The `disconnected` notification of this session needs no further attempt.
-    Notified(ConnectionId),
-    /// This notification must be retried.
-    NotificationFailed(Box<Disconnected>),
+    /// An attempt to send a `disconnected` event has ended. It must be retried if the flag is false.
+    Disconnected(Box<Disconnected>, bool),
+    /// The same for a presence event.
+    PresenceEvent(Box<PresenceNotification>, bool),
 }
 
 impl HandlerCalls {
@@ -65,9 +65,8 @@ impl HandlerCalls {
             handlers,
             config_changes,
             user_calls: HashMap::new(),
-            queued_notifications: VecDeque::new(),
-            notifications_in_flight: 0,
-            backoff: None,
+            disconnected: NotificationQueue::new(),
+            presence_events: NotificationQueue::new(),
             results_rx,
             results_tx,
         }
@@ -75,7 +74,7 @@ impl HandlerCalls {
 
     /// Waits for task results or the end of the backoff. Appends up to `count_max` results to `results`.
     pub(super) async fn wait(&mut self, results: &mut Vec<CallResult>, count_max: usize) {
-        let retry_at = self.backoff.map(|(_, until)| until).filter(|_| !self.queued_notifications.is_empty());
+        let retry_at = self.disconnected.retry_at().into_iter().chain(self.presence_events.retry_at()).min();
         let received = self.results_rx.recv_many(results, count_max);
         if let Some(retry_at) = retry_at {
             let _ = tokio::time::timeout_at(retry_at, received).await;
@@ -91,12 +90,11 @@ impl HandlerCalls {
             return None;
         }
         self.config_changes.mark_unchanged();
-        self.backoff = None;
+        (self.disconnected.backoff, self.presence_events.backoff) = (None, None);
         Some(Input::SetNotifyDisconnected(self.handlers.has_disconnected_handler(&self.hub)))
     }
 
-    /// Converts up to `count_max` task results into shard inputs, and starts queued notifications. A failed
-    /// notification is queued again and increases the backoff. A successful one ends the backoff.
+    /// Converts up to `count_max` task results into shard inputs, and starts queued notifications.
     pub(super) fn take_inputs(&mut self, results: &mut Vec<CallResult>, count_max: usize) -> Vec<Input> {
         // Check for results here as well as in `wait`. Otherwise a shard whose inbox is never empty would
         // never see them.
@@ -106,42 +104,31 @@ impl HandlerCalls {
             results.push(result);
         }
         let mut inputs = Vec::new();
-        let mut notified_ids = Vec::new();
+        let (mut notified_ids, mut presence_keys) = (Vec::new(), Vec::new());
         for result in results.drain(..) {
             match result {
                 CallResult::UserEvent(call, response) => {
                     self.user_calls.remove(&call);
                     inputs.push(Input::CallDone { call, response });
                 }
-                CallResult::Notified(connection_id) => {
-                    self.notifications_in_flight -= 1;
-                    self.backoff = None;
-                    notified_ids.push(connection_id);
+                CallResult::Disconnected(event, is_done) => {
+                    let done = self.disconnected.finish(*event, is_done);
+                    notified_ids.extend(done.map(|event| event.subject.identity.connection_id));
                 }
-                CallResult::NotificationFailed(disconnected) => {
-                    self.notifications_in_flight -= 1;
-                    self.queued_notifications.push_back(*disconnected);
-                    self.increase_backoff();
+                CallResult::PresenceEvent(event, is_done) => {
+                    presence_keys
+                        .extend(self.presence_events.finish(*event, is_done).map(|event| event.key()));
                 }
             }
         }
         if !notified_ids.is_empty() {
             inputs.push(Input::Notified(notified_ids));
         }
+        if !presence_keys.is_empty() {
+            inputs.push(Input::PresenceEventsDone(presence_keys));
+        }
         self.start_notifications();
         inputs
-    }
-
-    /// Starts or doubles the backoff. Failures during a backoff don't extend it, so concurrent attempts count
-    /// as one.
-    fn increase_backoff(&mut self) {
-        let now = Instant::now();
-        let delay = match self.backoff {
-            Some((_, until)) if now < until => return,
-            Some((last_delay, _)) => (last_delay * 2).min(BACKOFF_MAX),
-            None => BACKOFF_MIN,
-        };
-        self.backoff = Some((delay, now + delay));
     }
 
     pub(super) fn send_user_event(&mut self, call: CallId, event: UserEvent) {
@@ -165,30 +152,94 @@ impl HandlerCalls {
     }
 
     pub(super) fn queue_disconnected(&mut self, disconnected: Disconnected) {
-        self.queued_notifications.push_back(disconnected);
+        self.disconnected.waiting.push_back(disconnected);
         self.start_notifications();
     }
 
-    /// Starts queued notifications up to the limit in flight, unless a backoff is running.
+    pub(super) fn queue_presence_event(&mut self, event: PresenceNotification) {
+        self.presence_events.waiting.push_back(event);
+        self.start_notifications();
+    }
+
+    /// Starts the queued notifications that may be sent now.
     fn start_notifications(&mut self) {
-        if self.backoff.is_some_and(|(_, until)| Instant::now() < until) {
-            return;
+        while let Some(event) = self.disconnected.start_next() {
+            let attempt = self.handlers.disconnected(&self.hub, event.clone());
+            self.spawn_attempt(attempt, |is_done| CallResult::Disconnected(Box::new(event), is_done));
         }
-        while self.notifications_in_flight < NOTIFICATIONS_IN_FLIGHT_MAX
-            && let Some(disconnected) = self.queued_notifications.pop_front()
-        {
-            self.notifications_in_flight += 1;
-            let notification = self.handlers.disconnected(&self.hub, disconnected.clone());
-            let notification = AssertUnwindSafe(notification).catch_unwind();
-            let results_tx = self.results_tx.clone();
-            tokio::spawn(async move {
-                let result = if notification.await.unwrap_or(false) {
-                    CallResult::Notified(disconnected.subject.identity.connection_id)
-                } else {
-                    CallResult::NotificationFailed(Box::new(disconnected))
-                };
-                let _ = results_tx.send(result);
-            });
+        while let Some(event) = self.presence_events.start_next() {
+            let attempt = self.handlers.presence_event(&self.hub, event.clone());
+            self.spawn_attempt(attempt, |is_done| CallResult::PresenceEvent(Box::new(event), is_done));
         }
+    }
+
+    /// Runs one attempt to send a notification in a task. A panic counts as a failure.
+    fn spawn_attempt(
+        &self,
+        attempt: BoxFuture<'static, bool>,
+        to_result: impl FnOnce(bool) -> CallResult + Send + 'static,
+    ) {
+        let results_tx = self.results_tx.clone();
+        tokio::spawn(async move {
+            let is_done = AssertUnwindSafe(attempt).catch_unwind().await.unwrap_or(false);
+            let _ = results_tx.send(to_result(is_done));
+        });
+    }
+}
+
+/// The notifications of one kind, which are retried until they need no further attempt.
+struct NotificationQueue<T> {
+    waiting: VecDeque<T>,
+    in_flight: usize,
+    /// The current backoff's length and end. Set after a failed attempt.
+    backoff: Option<(Duration, Instant)>,
+}
+
+impl<T> NotificationQueue<T> {
+    fn new() -> Self {
+        Self { waiting: VecDeque::new(), in_flight: 0, backoff: None }
+    }
+
+    /// Returns the end of the backoff, if notifications wait for it.
+    fn retry_at(&self) -> Option<Instant> {
+        self.backoff.map(|(_, until)| until).filter(|_| self.can_start())
+    }
+
+    fn can_start(&self) -> bool {
+        !self.waiting.is_empty() && self.in_flight < NOTIFICATIONS_IN_FLIGHT_MAX
+    }
+
+    /// Returns the next notification to send, unless the limit in flight is reached or a backoff is running.
+    fn start_next(&mut self) -> Option<T> {
+        if !self.can_start() || self.backoff.is_some_and(|(_, until)| Instant::now() < until) {
+            return None;
+        }
+        self.in_flight += 1;
+        self.waiting.pop_front()
+    }
+
+    /// Ends an attempt. If the notification is done, ends the backoff and returns the notification. Otherwise
+    /// queues it again and increases the backoff.
+    fn finish(&mut self, notification: T, is_done: bool) -> Option<T> {
+        self.in_flight -= 1;
+        if is_done {
+            self.backoff = None;
+            return Some(notification);
+        }
+        self.waiting.push_back(notification);
+        self.increase_backoff();
+        None
+    }
+
+    /// Starts or doubles the backoff. Failures during a backoff don't extend it, so concurrent attempts count
+    /// as one.
+    fn increase_backoff(&mut self) {
+        let now = Instant::now();
+        let delay = match self.backoff {
+            Some((_, until)) if now < until => return,
+            Some((last_delay, _)) => (last_delay * 2).min(BACKOFF_MAX),
+            None => BACKOFF_MIN,
+        };
+        self.backoff = Some((delay, now + delay));
     }
 }

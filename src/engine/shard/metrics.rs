@@ -20,6 +20,8 @@ pub(super) struct ShardMetrics {
     hub: Arc<HubContext>,
     /// The number of records in the appends that are in flight.
     queued_records: usize,
+    /// This shard's share of the gauge of pending presence events.
+    pending_presence_events: usize,
 }
 
 /// The start time and size of an append in flight.
@@ -32,7 +34,7 @@ pub(super) struct TimedAppend {
 
 impl ShardMetrics {
     pub(super) fn new(counters: Arc<Counters>, hub: Arc<HubContext>) -> Self {
-        Self { counters, hub, queued_records: 0 }
+        Self { counters, hub, queued_records: 0, pending_presence_events: 0 }
     }
 
     /// Links the record that the shard has just created for `command` to the trace span of the application's
@@ -75,6 +77,13 @@ impl ShardMetrics {
         }
     }
 
+    pub(super) fn set_pending_presence_events(&mut self, count: usize) {
+        let old_count = std::mem::replace(&mut self.pending_presence_events, count);
+        if count != old_count {
+            self.counters.metrics.presence_events_pending.inc_by(count as i64 - old_count as i64);
+        }
+    }
+
     /// Adds the statistics that the shard collected during a turn to the metrics.
     pub(super) fn on_turn_end(&self, stats: Stats) {
         if stats == Stats::default() {
@@ -95,6 +104,9 @@ impl ShardMetrics {
             message_id_conflicts,
             message_ids_evicted_early,
             publishes_fenced,
+            presence_messages,
+            presence_suspensions,
+            presence_events_dropped,
             transactions,
             invocations_executed,
             invocations_replayed,
@@ -115,6 +127,11 @@ impl ShardMetrics {
         for (error, count) in acks_failed {
             acks.add(ack_result(error), count);
         }
+        if presence_messages + presence_events_dropped > 0 {
+            metrics.presence_messages.inc_by(presence_messages);
+            metrics.presence_suspensions.inc_by(presence_suspensions);
+            metrics.presence_events_dropped.inc_by(presence_events_dropped);
+        }
         let message_id_events = message_id_duplicates + message_id_conflicts + message_ids_evicted_early;
         let answered = invocations_executed + invocations_replayed + invocations_failed;
         // All shards share the counters, so most turns should not write to the rarely used ones.
@@ -130,6 +147,12 @@ impl ShardMetrics {
         invocations.add(InvocationResult::Executed, invocations_executed);
         invocations.add(InvocationResult::Replayed, invocations_replayed);
         invocations.add(InvocationResult::Failed, invocations_failed);
+    }
+}
+
+impl Drop for ShardMetrics {
+    fn drop(&mut self) {
+        self.set_pending_presence_events(0);
     }
 }
 

@@ -120,6 +120,7 @@ pub(super) struct HubContext {
     session_ends: SessionEndReporter,
     append_failure_throttle: LogThrottle,
     evicted_ids_throttle: LogThrottle,
+    dropped_presence_throttle: LogThrottle,
     traces: Option<MessageTracer>,
 }
 
@@ -137,6 +138,10 @@ impl HubContext {
             session_ends: SessionEndReporter::new(name, engine),
             append_failure_throttle: LogThrottle::new("appends to the log failed", format!("hub {name}")),
             evicted_ids_throttle: LogThrottle::new("message ids were forgotten early", format!("hub {name}")),
+            dropped_presence_throttle: LogThrottle::new(
+                "presence events were dropped",
+                format!("hub {name}"),
+            ),
             traces: traces::tracer().map(|tracer| MessageTracer::new(tracer, name)),
         }
     }
@@ -313,6 +318,14 @@ impl ShardTask {
             if stats.ended_for_rollback > 0 {
                 self.hub.session_ends.warn_of_rollback();
             }
+            if stats.presence_events_dropped > 0
+                && self.hub.dropped_presence_throttle.should_log(Instant::now())
+            {
+                tracing::warn!(
+                    hub = %self.hub.name,
+                    "too many `joined` and `left` events are waiting for the event handler: the oldest are dropped"
+                );
+            }
             if stats.message_ids_evicted_early > 0 && self.hub.evicted_ids_throttle.should_log(Instant::now())
             {
                 tracing::warn!(
@@ -322,6 +335,7 @@ impl ShardTask {
                 );
             }
             self.metrics.on_turn_end(stats);
+            self.metrics.set_pending_presence_events(self.driver.shard().pending_presence_events());
             self.step_checkpoint();
             if self.driver.is_drained() {
                 for drained_tx in self.drain_waiters.drain(..) {
@@ -445,6 +459,7 @@ impl ShardTask {
                 ShardOutput::AbortCall(call) => self.calls.abort(call),
                 ShardOutput::Connected(connected) => self.calls.notify_connected(*connected),
                 ShardOutput::Disconnected(disconnected) => self.on_disconnected(*disconnected),
+                ShardOutput::PresenceEvent(event) => self.calls.queue_presence_event(*event),
                 ShardOutput::Ended(ended) => self.hub.session_ends.report(&ended),
                 ShardOutput::CommandDone(command, outcome) => {
                     if let Some(reply) = self.pending_commands.remove(&command) {

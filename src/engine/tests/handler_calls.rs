@@ -4,6 +4,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use oncewire_protocol::hub::{ConnectedEvent, EventError, HandlerResponse, UserEvent};
+use oncewire_protocol::log::PresenceNotification;
 use oncewire_protocol::log::{Disconnected, HandlerReply};
 use oncewire_protocol::wire::EventName;
 use tokio::sync::watch;
@@ -48,6 +49,10 @@ impl EventHandlers for ScriptedHandlers {
 
     fn connected(&self, _: &HubName, connected: ConnectedEvent) {
         let _ = self.calls.send(HandlerCall::Connected(connected));
+    }
+
+    fn presence_event(&self, _: &HubName, _: PresenceNotification) -> BoxFuture<'static, bool> {
+        std::future::ready(true).boxed()
     }
 
     fn user_event(

@@ -233,6 +233,7 @@ pub(crate) fn summary(records: &[Arc<Record>]) -> String {
             Body::Level(_)
             | Body::Configured { .. }
             | Body::Producer(_)
+            | Body::NotificationsSent(_)
             | Body::Report(_)
             | Body::RetrySuppressed { .. }
             | Body::Invoked(_)

@@ -329,7 +329,7 @@ impl World {
                 ShardOutput::Call(call, event) => self.call_handler(at, shard, call, *event),
                 ShardOutput::Connected(connected) => self.connected(*connected),
                 ShardOutput::Disconnected(disconnected) => self.disconnected(at, shard, &disconnected),
-                ShardOutput::Ended(_) => {}
+                ShardOutput::Ended(_) | ShardOutput::PresenceEvent(_) => {}
                 ShardOutput::StartRecordStale if shard == 0 => {
                     self.cover(Path::StartTooLate);
                     self.append_node_started(at);

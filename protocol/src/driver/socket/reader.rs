@@ -109,8 +109,11 @@ impl ReadEnd {
                     // Some clients reply to every close with 1000. Such a reply must not end the session.
                     return (SocketEnd::Lost, NotifyOrder::Immediately);
                 }
-                let is_normal_close = close.0 == Some(CloseCode::Normal as u16);
-                let end = if is_normal_close { SocketEnd::ClosedNormally } else { SocketEnd::Closed };
+                let end = match close.0 {
+                    None => SocketEnd::ClosedWithoutCode,
+                    Some(code) if code == CloseCode::Normal as u16 => SocketEnd::ClosedNormally,
+                    Some(_) => SocketEnd::Closed,
+                };
                 // Notify the shard before replying, so that a client that has received the reply cannot find
                 // its session still open.
                 (end, NotifyOrder::Immediately)

@@ -5,7 +5,9 @@
 
 use std::sync::Arc;
 
-use crate::log::{Audience, HandlerReply, MessageRef, Published, Selection, Sent, Time, Transaction};
+use crate::log::{
+    Audience, HandlerReply, MessageRef, PresenceMessage, Published, Selection, Sent, Time, Transaction,
+};
 use crate::session::{MemoryBudget, SharedMessage};
 use crate::wire::{GroupName, Message, Sender, UserId};
 
@@ -16,6 +18,8 @@ pub enum MessageSource<'a> {
     Published(&'a Published),
     /// A message from the application.
     Sent(&'a Sent),
+    /// Presence messages.
+    Presence(&'a [PresenceMessage]),
     /// An event handler's reply.
     Reply(&'a HandlerReply),
     /// A transaction, which has one message for each of its items.
@@ -44,6 +48,7 @@ impl<'a> MessageSource<'a> {
                 let group = groups.get(part as usize)?.clone();
                 (Sender::Group { group, user_id: user_id.clone() }, payload, metadata, *ttl_seconds)
             }
+            Self::Presence(messages) => return Some((messages.get(part as usize)?.to_message(), None)),
             Self::Sent(_) | Self::Reply(_) if part != 0 => return None,
             Self::Sent(sent) => (sender_of(sent, None), &sent.payload, &sent.metadata, sent.ttl_seconds),
             Self::Transaction(Transaction { items, user_id, .. }) => {
@@ -63,14 +68,14 @@ impl<'a> MessageSource<'a> {
             Self::Published(published) => published.groups.len(),
             Self::Transaction(transaction) => transaction.items.len(),
             Self::Sent(_) => 1,
-            Self::Reply(_) => 0,
+            Self::Reply(_) | Self::Presence(_) => 0,
         };
         (0..count).filter_map(move |part| {
             let group = match self {
                 Self::Published(published) => published.groups.get(part),
                 Self::Transaction(transaction) => whole_group(&transaction.items.get(part)?.message),
                 Self::Sent(sent) => whole_group(sent),
-                Self::Reply(_) => None,
+                Self::Reply(_) | Self::Presence(_) => None,
             };
             Some((part as u32, group?))
         })

@@ -72,7 +72,7 @@ fn validate_for_session(record: &Record, session: Option<&Session>) -> Verdict {
 pub fn apply_record(ctx: &mut ApplyContext, features: &mut Features) {
     apply_ack_floor(ctx);
     features.apply(ctx);
-    features.apply_session_ends(ctx);
+    features.apply_session_changes(ctx);
     finish_record(ctx);
 }
 

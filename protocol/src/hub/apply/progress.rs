@@ -3,7 +3,7 @@
 
 use super::bulk::BulkProgress;
 use super::messages::MessageSource;
-use crate::hub::features::transactions;
+use crate::hub::features::{presence, transactions};
 use crate::hub::{ApplyContext, RecordClass, ValidatedRecord};
 use crate::log::Offset;
 
@@ -24,6 +24,8 @@ pub enum Progress {
     Selection(BulkProgress),
     /// The record is a transaction, and this is the index of the next message to deliver.
     Transaction(u32),
+    /// The record holds presence messages, and this is the index of the next one to deliver.
+    Presence(u32),
 }
 
 impl Progress {
@@ -32,6 +34,7 @@ impl Progress {
         match class {
             RecordClass::Bulk(_, change) => Some(Self::Selection(change.start())),
             RecordClass::Delivery(MessageSource::Transaction(_)) => Some(Self::Transaction(0)),
+            RecordClass::Delivery(MessageSource::Presence(_)) => Some(Self::Presence(0)),
             _ => None,
         }
     }
@@ -42,6 +45,7 @@ impl Progress {
         match self {
             Self::Selection(progress) => progress.advance(ctx, steps),
             Self::Transaction(next_part) => transactions::advance(ctx, next_part, steps),
+            Self::Presence(next_part) => presence::delivery::advance(ctx, next_part, steps),
         }
     }
 }

@@ -8,6 +8,7 @@ use crate::hub::features::dedup::pages::RequestPages;
 use crate::hub::features::dedup::window::RequestWindow;
 use crate::hub::features::dedup::{Dedup, StoredPages};
 use crate::hub::features::message_ids::window::MessageIds;
+use crate::hub::features::presence::suspended::SuspendedGroups;
 use crate::hub::features::producers::Producers;
 use crate::hub::features::rules::HubRules;
 use crate::hub::ownership::nodes::Nodes;
@@ -15,6 +16,7 @@ use crate::log::{
     Body, BootId, HubCheckpoint, Offset, PublishCounts, Record, RequestDigest, RequestKind, RequestPage, Time,
 };
 use crate::session::{MemoryBudget, Rejection};
+use crate::wire::GroupName;
 
 /// The hub-wide part of the fold.
 #[derive(Debug, Default)]
@@ -28,6 +30,7 @@ pub struct HubState {
     nodes: Nodes,
     rules: HubRules,
     message_ids: MessageIds,
+    suspended_groups: SuspendedGroups,
     producers: Producers,
     /// The hub-wide counts of the delivery audit. Counting starts when the hub reaches feature level 3.
     counts: PublishCounts,
@@ -60,6 +63,7 @@ impl HubState {
                 RequestPages::restore(stored.requests.message_ids, id_page)?,
                 boot,
             ),
+            suspended_groups: stored.suspended_groups.iter().collect(),
             producers: Producers::restore(&stored.producers),
             counts: stored.counts,
         })
@@ -76,6 +80,7 @@ impl HubState {
             requests,
             nodes: self.nodes.to_checkpoint(),
             rules: self.rules.to_checkpoint(),
+            suspended_groups: self.suspended_groups.iter().cloned().collect(),
             producers: self.producers.to_checkpoint(),
             counts: self.counts,
             ..HubCheckpoint::default()
@@ -122,6 +127,10 @@ impl HubState {
         &self.message_ids
     }
 
+    pub fn suspended_groups(&self) -> &SuspendedGroups {
+        &self.suspended_groups
+    }
+
     pub fn producers(&self) -> &Producers {
         &self.producers
     }
@@ -137,11 +146,19 @@ impl HubState {
     }
 
     /// Checks a request's record before it is appended (R4). It fails if the feature level is too low, if the
-    /// message's id is known and has not expired by `now`, or if there is no memory for a new id. The fold
-    /// checks the id again, because another shard or gateway may be appending it too.
+    /// message's id is known and has not expired by `now`, or if there is no memory for a new id or for the
+    /// presence messages of a join. The fold checks the id again, because another shard or gateway may be
+    /// appending it too.
     pub fn check_proposal(&self, body: &Body, now: Time, budget: &MemoryBudget) -> Result<(), Rejection> {
         if !self.rules.has_history_features() && !self.may_write(body.info().version, body) {
             return Err(Rejection::BelowLevel);
+        }
+        // Presence messages are never dropped, so joins must not outrun the leader that sends them.
+        if !self.rules.current().presence.is_empty()
+            && matches!(body, Body::Joined { .. } | Body::Added { .. })
+            && budget.hub_state_bytes() >= budget.hub_state_bytes_max()
+        {
+            return Err(Rejection::NoMemory);
         }
         let Some(rules) = self.rules.message_ids() else { return Ok(()) };
         let Some(id) = RequestDigest::message_id(body, &rules.metadata_key) else { return Ok(()) };
@@ -228,10 +245,13 @@ impl HubState {
             Body::Level(level) => self.rules.raise_level(*level, self.nodes.lowest_record_version())?,
             Body::Configured { rules, previous } => {
                 let old_rules = self.rules.configure(offset, rules, *previous)?;
+                let is_watched = |group: &&GroupName| self.rules.presence_rule(group.as_str()).is_some();
+                self.suspended_groups = self.suspended_groups.iter().filter(is_watched).collect();
                 if old_rules.message_id_key() != rules.message_id_key() {
                     self.message_ids.clear();
                 }
             }
+            Body::NotificationsSent(sent) => self.suspended_groups.apply(sent)?,
             Body::Producer(producer) => self.producers.apply(offset, *producer)?,
             Body::RetrySuppressed { .. } => self.count(0, 1),
             Body::Report(report) => {

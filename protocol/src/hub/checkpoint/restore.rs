@@ -18,6 +18,7 @@ use bytes::Bytes;
 
 use super::inventory::{Inventory, StoredChunk};
 use crate::hub::features::dedup::StoredPages;
+use crate::hub::features::presence::directory::Directory;
 use crate::hub::sessions::table::Coverage;
 use crate::hub::{
     Change, CheckpointConfig, Checkpointer, HubState, RecordClass, Shard, ShardConfig, ShardId, classify,
@@ -191,6 +192,9 @@ impl MessageResolver {
             shard.sessions.set_coverage(parts.coverage());
         }
         let shard_count = shards.len();
+        for ((shard, _), directory) in shards.iter_mut().zip(Directory::for_shards(shard_count)) {
+            shard.features.presence.set_directory(directory);
+        }
         for (chunk, (_, checkpoint)) in parts.chunks {
             let (shard, needed) = &mut shards[usize::from(chunk) % shard_count];
             restore_chunk(shard, chunk, checkpoint, needed);

@@ -17,6 +17,7 @@ pub mod audit;
 pub mod dedup;
 pub mod invocations;
 pub mod message_ids;
+pub mod presence;
 pub mod producers;
 pub mod reports;
 pub mod retry_guard;
@@ -38,6 +39,7 @@ use ack_floor::AckFloors;
 use audit::EndedCounts;
 use dedup::pending::PendingRequests;
 use message_ids::MessageIdUpkeep;
+use presence::Presence;
 use webhooks::Notifications;
 
 /// The special treatment that the fold gives a kind of record.
@@ -62,7 +64,10 @@ impl<'a> RecordClass<'a> {
             Self::Delivery(MessageSource::Sent(sent)) => Some(&sent.selection),
             Self::Bulk(selection, _) => Some(selection),
             Self::Delivery(
-                MessageSource::Published(_) | MessageSource::Reply(_) | MessageSource::Transaction(_),
+                MessageSource::Published(_)
+                | MessageSource::Reply(_)
+                | MessageSource::Transaction(_)
+                | MessageSource::Presence(_),
             ) => None,
             Self::Plain | Self::Conditional(_) => None,
         }
@@ -79,6 +84,7 @@ pub fn classify(body: &Body) -> RecordClass<'_> {
         Body::Handled { reply: Some(reply), .. } | Body::Invoked(Invoked { reply: Some(reply), .. }) => {
             Delivery(MessageSource::Reply(reply))
         }
+        Body::NotificationsSent(sent) => Delivery(MessageSource::Presence(&sent.messages)),
         Body::Attached { subprotocol, .. } => Conditional(Condition::ResumableWith(*subprotocol)),
         Body::Ended { attach_offset: Some(offset), .. } => Conditional(Condition::AttachedAt(*offset)),
         Body::Added { selection, groups } => Bulk(selection, BulkChange::Join(groups)),
@@ -105,6 +111,8 @@ pub struct Features {
     pub ack_floors: AckFloors,
     /// The `disconnected` notifications that are not complete yet.
     pub notifications: Notifications,
+    /// The presence notifications that have not been sent yet.
+    pub presence: Presence,
     /// Tracks the application requests in flight, for deduplication.
     pub pending_requests: PendingRequests,
     /// The delivery audit's sums over ended sessions.
@@ -118,6 +126,7 @@ impl Features {
         Self {
             ack_floors: AckFloors::default(),
             notifications: Notifications::new(budget),
+            presence: Presence::new(budget),
             pending_requests: PendingRequests::default(),
             ended_counts: EndedCounts::default(),
             message_ids: MessageIdUpkeep::new(budget),
@@ -160,6 +169,7 @@ impl Features {
                 webhooks::apply_handled(ctx, reply.as_ref(), state.as_ref())
             }
             Body::Notified { connection_ids } => self.notifications.apply(ctx, connection_ids),
+            Body::Configured { .. } => self.presence.apply_configured(ctx),
             Body::Invoked(invoked) => invocations::apply(ctx, invoked),
             Body::Report(report) => retry_guard::apply_confirmations(ctx, &report.confirmations),
             Body::Level(rules::LEVEL_EXACTLY_ONCE) => self.ended_counts.start_audit(ctx),
@@ -168,18 +178,17 @@ impl Features {
             Body::RetrySuppressed { .. } => {}
             // These are applied in batches: see `BulkApply`.
             Body::Added { .. } | Body::Removed { .. } | Body::Closed { .. } | Body::Transaction(_) => {}
+            Body::NotificationsSent(_) => {}
             // These change no session. `HubState::validate` has already applied their effect on the hub-wide
             // state.
-            Body::Refused(_)
-            | Body::Heartbeat(_)
-            | Body::Level(_)
-            | Body::Configured { .. }
-            | Body::Producer(_) => {}
+            Body::Refused(_) | Body::Heartbeat(_) | Body::Level(_) | Body::Producer(_) => {}
         }
     }
 
-    /// Updates the features' per-chunk state for the sessions that a record has just ended.
-    pub fn apply_session_ends(&mut self, ctx: &ApplyContext) {
+    /// Updates the features' per-chunk state for the sessions that a record has just opened or ended, or whose
+    /// groups it has changed.
+    pub fn apply_session_changes(&mut self, ctx: &mut ApplyContext) {
+        self.presence.apply_memberships(ctx);
         for change in ctx.changes() {
             if let Change::Ended(ended) = change {
                 self.notifications.on_session_removed(ended);
@@ -205,6 +214,7 @@ impl Features {
     /// stored the record twice, only the first copy counts.
     pub fn on_resolved(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
         self.ack_floors.on_resolved(ctx, validated);
+        self.presence.on_resolved(ctx, validated);
     }
 
     /// Handles an expired timer.
@@ -213,29 +223,32 @@ impl Features {
             FeatureTimer::AckFloors => self.ack_floors.on_timer(ctx),
             FeatureTimer::MessageIds => self.message_ids.on_timer(ctx),
             FeatureTimer::Ping(key) => retry_guard::on_timer(ctx, key),
+            FeatureTimer::Presence => self.presence.on_timer(ctx),
             FeatureTimer::Report => reports::on_timer(ctx),
         }
     }
 
     /// Returns true if no feature has work that prevents closing the hub.
     pub fn is_idle(&self) -> bool {
-        self.notifications.len() == 0
+        self.notifications.len() == 0 && self.presence.is_idle()
     }
 
     /// Returns the chunks in which a feature has state that all gateways agree on. A chunk may be repeated.
     pub fn chunks(&self) -> impl Iterator<Item = u16> {
-        self.notifications.chunks()
+        self.notifications.chunks().chain(self.presence.chunks())
     }
 
     /// Adds the features' state in `chunk` to that chunk's checkpoint.
     pub fn checkpoint(&self, chunk: u16, checkpoint: &mut ChunkCheckpoint) {
         checkpoint.pending_notifications = self.notifications.in_chunk(chunk).cloned().collect();
         checkpoint.ended_counts = self.ended_counts.in_chunk(chunk);
+        self.presence.checkpoint(chunk, checkpoint);
     }
 
     /// Takes the features' state out of a chunk's checkpoint.
     pub fn restore(&mut self, chunk: u16, checkpoint: &mut ChunkCheckpoint) {
         self.ended_counts.restore(chunk, checkpoint.ended_counts);
+        self.presence.restore(checkpoint);
         self.notifications.restore(std::mem::take(&mut checkpoint.pending_notifications));
     }
 }

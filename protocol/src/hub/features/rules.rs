@@ -31,6 +31,8 @@ pub struct HubRules {
     history_patterns: Vec<Option<GroupPattern>>,
     /// The same for each presence rule.
     presence_patterns: Vec<Option<GroupPattern>>,
+    /// The same for each rule for presence events.
+    presence_event_patterns: Vec<Option<GroupPattern>>,
     /// The offset of the `Configured` record that set `rules`, if any.
     configured_offset: Option<Offset>,
     /// The retry guard's last period other than 0, in seconds. After the guard is turned off, this period
@@ -45,6 +47,7 @@ impl Default for HubRules {
             rules: Rules::default(),
             history_patterns: Vec::new(),
             presence_patterns: Vec::new(),
+            presence_event_patterns: Vec::new(),
             configured_offset: None,
             last_retry_guard_seconds: 0,
         }
@@ -68,6 +71,8 @@ impl HubRules {
         self.history_patterns = rules.history.iter().map(|rule| GroupPattern::parse(&rule.groups)).collect();
         self.presence_patterns =
             rules.presence.iter().map(|rule| GroupPattern::parse(&rule.groups)).collect();
+        self.presence_event_patterns =
+            rules.presence_events.iter().map(|rule| GroupPattern::parse(&rule.groups)).collect();
         std::mem::replace(&mut self.rules, rules)
     }
 
@@ -112,6 +117,22 @@ impl HubRules {
     pub fn presence_rule(&self, group: &str) -> Option<&PresenceRule> {
         first_match(&self.presence_patterns, &self.rules.presence, group)
             .filter(|_| !self.is_companion(group))
+    }
+
+    /// Returns true if any group has presence messages or presence events.
+    pub fn has_presence(&self) -> bool {
+        !self.rules.presence.is_empty() || !self.rules.presence_events.is_empty()
+    }
+
+    /// Returns true if event handlers are notified when a session joins `group`, or, if `is_join` is false,
+    /// when one leaves it.
+    pub fn has_presence_event(&self, group: &str, is_join: bool) -> bool {
+        let mut rules = self.rules.presence_events.iter().zip(&self.presence_event_patterns);
+        let is_wanted = rules.any(|(rule, pattern)| {
+            let has_event = if is_join { rule.joined } else { rule.left };
+            has_event && pattern.as_ref().is_some_and(|pattern| pattern.matches_name(group))
+        });
+        is_wanted && !self.is_companion(group)
     }
 
     /// Returns the group whose members are reported to `companion`, if any.

@@ -193,6 +193,11 @@ impl Shard {
         self.features.notifications.len()
     }
 
+    /// Returns the number of `joined` and `left` events that have yet to reach an event handler.
+    pub fn pending_presence_events(&self) -> usize {
+        self.features.presence.pending_events()
+    }
+
     /// Returns true if there is capacity for another `disconnected` notification.
     pub fn has_notification_capacity(&self) -> bool {
         self.features.notifications.has_capacity()

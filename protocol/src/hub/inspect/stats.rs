@@ -57,6 +57,12 @@ pub struct Stats {
     pub message_ids_evicted_early: u64,
     /// Publishes and transactions that were refused because their producer epoch was not the current one.
     pub publishes_fenced: u64,
+    /// Messages that were sent to companion groups.
+    pub presence_messages: u64,
+    /// Suspensions of a group's presence messages.
+    pub presence_suspensions: u64,
+    /// Presence events that were dropped because too many were waiting for event handlers.
+    pub presence_events_dropped: u64,
     /// Transactions that took effect.
     pub transactions: u64,
     /// Invocations that were answered with the response of their own handler call.

@@ -87,6 +87,17 @@ pub fn start_retention(ctx: &mut LiveContext, key: SessionKey, since: Time) {
     set_deadline(ctx, key, ctx.is_responsible_for(key).then_some(deadline));
 }
 
+/// Starts the retention of a session whose client has sent a close frame without a code. The JavaScript SDK
+/// does that when it is stopped, and after its keep-alive timeout, when it resumes at once.
+///
+/// The close is not in the log. So a restart, a takeover or the end of an isolation, any of which may have kept
+/// the client from resuming, starts the full retention.
+pub fn start_short_retention(ctx: &mut LiveContext, key: SessionKey) {
+    let seconds = ctx.sessions[key].retention_seconds.min(ctx.config.retention_after_close_seconds);
+    let deadline = ctx.now.plus_seconds(u64::from(seconds));
+    set_deadline(ctx, key, ctx.is_responsible_for(key).then_some(deadline));
+}
+
 /// Replaces the session's retention timer, or cancels it if `deadline` is `None`.
 pub fn set_deadline(ctx: &mut LiveContext, key: SessionKey, deadline: Option<Time>) {
     if let Some(old_deadline) = std::mem::replace(&mut ctx.sessions[key].expires_at, deadline) {

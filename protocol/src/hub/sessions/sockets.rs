@@ -141,13 +141,19 @@ pub fn on_closed(ctx: &mut LiveContext, handle: SessionHandle, end: SocketEnd) {
     if session.phase != Phase::Live {
         return;
     }
+    let is_reliable = session.identity.subprotocol.is_reliable();
     let reason = match end {
-        SocketEnd::Lost | SocketEnd::Closed if session.identity.subprotocol.is_reliable() => {
-            on_detached(ctx, key, end == SocketEnd::Closed);
+        SocketEnd::Lost | SocketEnd::Closed | SocketEnd::ClosedWithoutCode if is_reliable => {
+            on_detached(ctx, key, end != SocketEnd::Lost);
             expiry::report_lost_socket(ctx, key);
+            if end == SocketEnd::ClosedWithoutCode {
+                return expiry::start_short_retention(ctx, key);
+            }
             return expiry::start_retention(ctx, key, ctx.now);
         }
-        SocketEnd::Lost | SocketEnd::Closed | SocketEnd::ClosedNormally => EndReason::ClientClosed,
+        SocketEnd::Lost | SocketEnd::Closed | SocketEnd::ClosedWithoutCode | SocketEnd::ClosedNormally => {
+            EndReason::ClientClosed
+        }
         SocketEnd::Violation(_) => EndReason::ProtocolViolation,
     };
     session.phase = Phase::Finishing(reason);

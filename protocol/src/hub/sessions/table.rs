@@ -15,7 +15,8 @@ use slotmap::SlotMap;
 use crate::hub::ownership::counts::OwnershipTracker;
 use crate::hub::{SessionKey, ShardConfig, ShardId};
 use crate::log::{
-    Audience, BootId, CHUNKS, MessageRef, Offset, Opened, Ownership, SessionCheckpoint, chunk_of,
+    Audience, BootId, CHUNKS, EventSubject, MessageRef, Offset, Opened, Ownership, PresenceKind,
+    SessionCheckpoint, chunk_of,
 };
 use crate::session::{
     MemoryBudget, OutboxLimits, Phase, RequestLimits, Session, SharedMessage, SharedOutbox,
@@ -33,6 +34,9 @@ const PREFETCH_OUTBOXES: usize = 32;
 /// A group's members, in the order in which a *fan-out* delivers a message to them all. Each entry has the
 /// outbox, so a fan-out needs no session lookup.
 pub type Members = IndexMap<SessionKey, SharedOutbox, BuildHasherDefault<DefaultHasher>>;
+
+/// A session, a group, and `Joined` or `Left`.
+pub type MembershipChange = (EventSubject, GroupName, PresenceKind);
 
 /// A group that has members in this shard.
 #[derive(Debug, Default)]
@@ -65,6 +69,9 @@ pub struct SessionTable {
     coverage: Option<Coverage>,
     /// The steps used since the last `take_steps`. See `INDEXING_STEPS` for the unit.
     steps_used: usize,
+    /// The joins and leaves since the last `take_membership_changes`. The groups of a session that starts or
+    /// ends are not among them.
+    membership_changes: Vec<MembershipChange>,
     /// The limits and the budget that each new session's outbox is created with.
     limits: (OutboxLimits, RequestLimits),
     budget: Arc<MemoryBudget>,
@@ -89,6 +96,7 @@ impl SessionTable {
             ownership: OwnershipTracker::new(boot),
             coverage: None,
             steps_used: 0,
+            membership_changes: Vec::new(),
             limits: (config.outbox, config.requests),
             budget: Arc::clone(budget),
         }
@@ -320,6 +328,25 @@ impl UncoveredSessions<'_> {
         self.contains_chunk(self.table.get(key)?.chunk).then_some(SessionMut { table: self.table, key })
     }
 
+    /// Like `get`, for reading.
+    pub fn peek(&self, key: SessionKey) -> Option<&Session> {
+        self.table.get(key).filter(|session| self.contains_chunk(session.chunk))
+    }
+
+    /// Returns the groups that have members, including covered ones, sorted by name.
+    pub fn group_names(&self) -> impl Iterator<Item = &GroupName> {
+        self.table.indexes.by_group.keys()
+    }
+
+    pub fn has_membership_changes(&self) -> bool {
+        !self.table.membership_changes.is_empty()
+    }
+
+    /// Returns the joins and leaves since the last call, in order.
+    pub fn take_membership_changes(&mut self) -> Vec<MembershipChange> {
+        std::mem::take(&mut self.table.membership_changes)
+    }
+
     pub fn find(&mut self, connection_id: &ConnectionId) -> Option<SessionMut<'_>> {
         self.get(self.table.key_of(connection_id)?)
     }
@@ -424,6 +451,7 @@ impl SessionMut<'_> {
             self.charge_state();
             let Session { outbox, owed, .. } = &mut self.table.sessions[self.key];
             self.table.indexes.add_member(group, self.key, outbox, owed);
+            self.note_change(group, PresenceKind::Joined);
             self.table.steps_used += INDEXING_STEPS;
         }
     }
@@ -432,8 +460,14 @@ impl SessionMut<'_> {
         if self.groups.remove(group) {
             self.charge_state();
             self.table.indexes.remove_member(group, self.key, &mut self.table.sessions[self.key].owed);
+            self.note_change(group, PresenceKind::Left);
             self.table.steps_used += INDEXING_STEPS;
         }
+    }
+
+    fn note_change(&mut self, group: &GroupName, kind: PresenceKind) {
+        let change = (self.event_subject(), group.clone(), kind);
+        self.table.membership_changes.push(change);
     }
 
     /// Resets the delivery audit's counts, so that only the messages now in the outbox count.

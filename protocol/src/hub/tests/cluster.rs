@@ -4,6 +4,7 @@ use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 
 use super::harness::*;
+use crate::hub::features::presence::directory::Directory;
 use crate::hub::{
     Action, Attachment, CommandResult, Input, LEVEL_EXACTLY_ONCE, NewSession, OpenId, Shard, ShardConfig,
     ShardId,
@@ -56,13 +57,14 @@ impl Cluster {
     /// Creates a single gateway with two shards, each of which is a node here. `alice` belongs to the first and
     /// `bob` to the second.
     pub fn with_two_shards() -> Self {
-        let node = |index| {
+        let node = |(index, directory)| {
             let mut world = World::before_first_start(settings(), usize::MAX);
             world.shard_id = ShardId { index, count: 2 };
             world.start();
+            world.shard.features.presence.set_directory(directory);
             world
         };
-        let nodes = vec![node(0), node(1)];
+        let nodes: Vec<_> = (0..).zip(Directory::for_shards(2)).map(node).collect();
         let log = vec![Arc::new(Shard::booted_record(nodes[0].shard_boot(), START, false))];
         let mut cluster = Self { nodes, log, boots: 1 };
         cluster.commit_all();

@@ -405,6 +405,7 @@ fn model_fold(log: &Log) -> Outcome {
                     .entry(name)
                     .and_modify(|session| session.acknowledge(transaction.sequence_id.unwrap_or(0)));
             }
+            Body::NotificationsSent(_) => unreachable!("the random logs have no presence"),
             Body::Notified { connection_ids } => {
                 for id in connection_ids {
                     notifications.remove(&format!("pending notification {id}"));

@@ -12,8 +12,8 @@ use super::super::*;
 use crate::hub::checkpoint::inventory::Inventory;
 use crate::log::{
     Audience, Body, CheckpointChange, DeliveryCounts, Disconnected, EndReason, FailureCertainty,
-    HandlerReply, IdempotencyKey, MessageIdRules, Permission, ProducerEpoch, Record, RequestDigest, Rules,
-    Selection, Sent, SessionIdentity,
+    HandlerReply, IdempotencyKey, MessageIdRules, Permission, PresenceNotification, ProducerEpoch, Record,
+    RequestDigest, Rules, Selection, Sent, SessionIdentity,
 };
 use crate::session::testing::drain;
 use crate::session::{OutboxLimits, Ping, Request, TransmitStatus};
@@ -70,6 +70,8 @@ pub(super) struct World {
     pub aborted_calls: Vec<CallId>,
     pub connected: Vec<ConnectedEvent>,
     pub disconnected: Vec<Disconnected>,
+    /// Presence events that the test has not completed, oldest first.
+    pub presence_events: Vec<PresenceNotification>,
     pub ended: Vec<SessionEnded>,
     /// Set once the log has declared this boot gone.
     pub is_fenced: bool,
@@ -136,6 +138,7 @@ impl World {
             checkpointer: None,
             connected: Vec::new(),
             disconnected: Vec::new(),
+            presence_events: Vec::new(),
             ended: Vec::new(),
             is_fenced: false,
             stale_start_records: 0,
@@ -200,6 +203,7 @@ impl World {
         self.appends.clear();
         self.calls.clear();
         self.disconnected.clear();
+        self.presence_events.clear();
         self.ended.clear();
         self.applied = 0;
         let budget = Arc::clone(&self.budget);
@@ -236,6 +240,7 @@ impl World {
                 Output::Call { call, event } => self.calls.push_back((call, *event)),
                 Output::Connected(connected) => self.connected.push(*connected),
                 Output::Disconnected(disconnected) => self.disconnected.push(*disconnected),
+                Output::PresenceEvent(event) => self.presence_events.push(*event),
                 Output::Ended(ended) => self.ended.push(*ended),
                 Output::StartRecordStale => self.stale_start_records += 1,
                 Output::AbortCall(call) => self.aborted_calls.push(call),
@@ -698,6 +703,7 @@ pub(super) fn record_summary(record: &Record) -> String {
         }
         Body::Acked { ack_floors } => format!("acked {}", ack_floors.len()),
         Body::Notified { connection_ids } => format!("notified {}", connection_ids[0]),
+        Body::NotificationsSent(sent) => format!("presence {}", sent.messages.len()),
         Body::NodeStarted(started) => format!("started {}", started.node),
         Body::Heartbeat(_) => "heartbeat".to_owned(),
         Body::NodeGone(gone) => format!("gone {}", gone.boot.0),

@@ -10,7 +10,8 @@ use super::{CheckpointError, MessageRef, decode_part, encode_part};
 use crate::log::records::fields::{StoredEnum, decode_groups, delta_decode, delta_encode, encode_names};
 use crate::log::{
     AckKey, BootId, DeliveryCounts, Disconnected, EndReason, EventId, EventSubject, Fingerprint,
-    HandlerState, Offset, Ownership, ProducerEpoch, SessionIdentity, Time, generated as stored,
+    HandlerState, Offset, Ownership, PresenceNotification, ProducerEpoch, SessionIdentity, Time,
+    generated as stored,
 };
 use crate::wire::{GroupName, SequenceId};
 
@@ -23,6 +24,10 @@ pub struct ChunkCheckpoint {
     pub pending_notifications: Vec<Disconnected>,
     /// The delivery audit's sums over the chunk's ended sessions, if there are any.
     pub ended_counts: Option<DeliveryCounts>,
+    /// The unsent presence notifications for companion groups, sorted by key.
+    pub presence_messages: Vec<PresenceNotification>,
+    /// The unsent presence notifications for event handlers, sorted by key.
+    pub presence_events: Vec<PresenceNotification>,
 }
 
 /// The stored state of a session.
@@ -114,7 +119,12 @@ impl ChunkCheckpoint {
             pending_notifications: self.pending_notifications.iter().map(stored::Disconnected::new).collect(),
             boots: boots.0.iter().map(|boot| Bytes::copy_from_slice(&boot.0.to_be_bytes())).collect(),
             ended_counts: self.ended_counts,
+            presence_messages: self.presence_messages.iter().map(Into::into).collect(),
+            presence_events: self.presence_events.iter().map(Into::into).collect(),
         };
+        if !self.presence_messages.is_empty() || !self.presence_events.is_empty() {
+            return encode_part(4, &chunk);
+        }
         let has_counts = self.ended_counts.is_some() || self.sessions.iter().any(|s| s.counts.is_some());
         encode_part(if has_counts { 3 } else { 1 }, &chunk)
     }
@@ -128,10 +138,15 @@ impl ChunkCheckpoint {
         let boots = BootTable::from_stored(&chunk.boots)?;
         let sessions = chunk.sessions.into_iter().map(|session| session.into_checkpoint(&boots));
         let pending_notifications = chunk.pending_notifications.into_iter().map(Disconnected::try_from);
+        let decode_presence = |list: Vec<stored::PresenceNotification>| {
+            list.into_iter().map(PresenceNotification::try_from).collect::<Result<_, _>>()
+        };
         Ok(Self {
             sessions: sessions.collect::<Result<_, _>>()?,
             pending_notifications: pending_notifications.collect::<Result<_, _>>()?,
             ended_counts: chunk.ended_counts,
+            presence_messages: decode_presence(chunk.presence_messages)?,
+            presence_events: decode_presence(chunk.presence_events)?,
         })
     }
 }

@@ -3,12 +3,15 @@
 use bytes::Bytes;
 
 use super::{CHUNKS, CheckpointError, RequestRange, RequestsCheckpoint, decode_part, encode_part};
-use crate::log::records::fields::{delta_decode, delta_encode, join_u128, split_u128};
+use crate::log::records::fields::{
+    decode_groups, delta_decode, delta_encode, encode_names, join_u128, split_u128,
+};
 use crate::log::records::{decode_node_name, decode_record_version};
 use crate::log::{
     BootId, CHECKPOINT_VERSION, NodeName, Offset, ProducerEpoch, PublishCounts, RECORD_VERSION,
     RulesCheckpoint, Time, generated as stored,
 };
+use crate::wire::GroupName;
 
 /// The hub part of a checkpoint: the state that belongs to no session.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -28,6 +31,8 @@ pub struct HubCheckpoint {
     pub chunk_hashes: Vec<u64>,
     /// The gateways that share the log or once did, sorted by name. Empty unless the log is shared.
     pub nodes: Vec<NodeCheckpoint>,
+    /// The groups whose presence messages are suspended, sorted.
+    pub suspended_groups: Vec<GroupName>,
     /// The feature level and the rules. `None` at level 2, the lowest, which has no rules.
     pub rules: Option<RulesCheckpoint>,
     /// The current epoch of each producer, sorted by the hash of its name.
@@ -53,6 +58,7 @@ impl HubCheckpoint {
             chunk_offsets: self.chunk_offsets.iter().map(|offset| offset.0.wrapping_sub(applied.0)).collect(),
             chunk_hashes: self.chunk_hashes.clone(),
             nodes: self.nodes.iter().map(Into::into).collect(),
+            suspended_groups: encode_names(&self.suspended_groups),
             rules: self.rules.clone(),
             message_id_first: message_ids.first,
             message_id_next: message_ids.next,
@@ -89,6 +95,7 @@ impl HubCheckpoint {
             },
             chunk_offsets: chunk_offsets.collect(),
             chunk_hashes: hub.chunk_hashes,
+            suspended_groups: decode_groups(&hub.suspended_groups)?,
             rules: hub.rules,
             producers: hub.producers,
             counts: hub.counts.unwrap_or_default(),

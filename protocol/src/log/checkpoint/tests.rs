@@ -17,7 +17,7 @@ use crate::wire::{
 proptest! {
     #[test]
     fn chunks_round_trip(sessions in vec(session(), 0..4), pending_notifications in vec(disconnected_event(), 0..2)) {
-        let chunk = ChunkCheckpoint { sessions, pending_notifications, ended_counts: None };
+        let chunk = ChunkCheckpoint { sessions, pending_notifications, ..Default::default() };
         prop_assert_eq!(ChunkCheckpoint::decode(chunk.encode()), Ok(chunk));
     }
 
@@ -233,6 +233,7 @@ fn hub() -> impl Strategy<Value = HubCheckpoint> {
         requests,
         chunk_offsets,
         nodes,
+        suspended_groups: Vec::new(),
         counts: Default::default(),
         producers: Default::default(),
         rules: None,
@@ -338,11 +339,7 @@ fn session_encoding_is_stable() {
     let boots = [0x1a, 16, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 5];
     let fields = fields.concat();
     let expected = [&[1, 0x0a, fields.len() as u8][..], &fields, &boots].concat();
-    assert_eq!(
-        ChunkCheckpoint { sessions: vec![session], pending_notifications: vec![], ended_counts: None }
-            .encode(),
-        expected
-    );
+    assert_eq!(ChunkCheckpoint { sessions: vec![session], ..Default::default() }.encode(), expected);
 }
 
 #[test]
@@ -374,7 +371,7 @@ fn inconsistent_checkpoints_are_rejected() {
                 sessions: vec![session],
                 pending_notifications: vec![],
                 boots: vec![Bytes::from_static(&[0; 16])],
-                ended_counts: None,
+                ..Default::default()
             },
         ))
     };
@@ -423,6 +420,7 @@ fn hub_encoding_is_stable() {
         chunk_hashes: Vec::new(),
         chunk_offsets: vec![Offset(7); usize::from(CHUNKS)],
         nodes: Vec::new(),
+        suspended_groups: Vec::new(),
         counts: Default::default(),
         producers: Default::default(),
         rules: None,
@@ -481,7 +479,7 @@ fn event_handler_data_encoding_is_stable() {
     let chunk = ChunkCheckpoint {
         sessions: vec![session],
         pending_notifications: vec![disconnected],
-        ended_counts: None,
+        ..Default::default()
     };
     assert_eq!(chunk.encode(), expected.concat());
 }
@@ -628,7 +626,7 @@ fn version_3_chunk_encoding_is_stable() {
         &[0x22, 4, 0x30, 6, 0x38, 7],
     ];
     let ended_counts = Some(DeliveryCounts { ended_unacknowledged: 6, imbalance: 7, ..Default::default() });
-    let chunk = ChunkCheckpoint { sessions: vec![session], pending_notifications: Vec::new(), ended_counts };
+    let chunk = ChunkCheckpoint { sessions: vec![session], ended_counts, ..Default::default() };
     assert_eq!(chunk.encode(), expected.concat());
     assert_eq!(ChunkCheckpoint::decode(chunk.encode()), Ok(chunk));
 }
@@ -667,6 +665,31 @@ fn version_3_hub_encoding_is_stable_and_a_higher_level_is_refused() {
         HubCheckpoint::decode(newer.encode(Offset(7)), Offset(7)),
         Err(CheckpointError::UnknownVersion(4))
     );
+}
+
+#[test]
+fn the_encoding_of_presence_state_is_stable() {
+    use crate::log::{PresenceKind, PresenceNotification};
+    let group = GroupName::new("g").unwrap();
+    let identity = SessionIdentity {
+        connection_id: crate::wire::ConnectionId::new("c"),
+        user_id: Some(UserId::new("u")),
+        subprotocol: Subprotocol::Json,
+        custom_subprotocol: Some("p".to_owned()),
+    };
+    let subject = EventSubject { identity, state: Some(HandlerState(Bytes::from_static(b"s"))) };
+    let (offset, time, kind) = (Offset(6), Time(8), PresenceKind::Left);
+    let list = vec![PresenceNotification { subject, offset, index: 7, time, kind, group: group.clone() }];
+    let chunk =
+        ChunkCheckpoint { presence_messages: list.clone(), presence_events: list, ..Default::default() };
+    let fields = b"\x0a\x01c\x12\x01u\x18\x01\x22\x01p\x2a\x01s\x30\x06\x38\x07\x40\x08\x48\x02\x52\x01g";
+    assert_eq!(chunk.encode(), [&[4, 0x2a, 25][..], fields, &[0x32, 25], fields].concat());
+    assert_eq!(ChunkCheckpoint::decode(chunk.encode()), Ok(chunk));
+
+    let chunk_offsets = vec![Offset(7); usize::from(CHUNKS)];
+    let hub = HubCheckpoint { chunk_offsets, suspended_groups: vec![group], ..HubCheckpoint::default() };
+    assert!(hub.encode(Offset(7)).ends_with(&[0xd2, 0x01, 1, b'g']));
+    assert_eq!(HubCheckpoint::decode(hub.encode(Offset(7)), Offset(7)), Ok(hub));
 }
 
 #[test]

@@ -24,6 +24,7 @@ mod idempotency_key;
 mod identity;
 mod key;
 mod message;
+mod presence;
 mod producer;
 mod selection;
 mod session;
@@ -41,6 +42,7 @@ pub use idempotency_key::{IdempotencyKey, Refusal, RequestDigest, RequestParts};
 pub use identity::SessionIdentity;
 pub use key::{AckKey, AppendKey, Key};
 pub use message::{Published, Sent};
+pub use presence::{NotificationKey, NotificationsSent, PresenceKind, PresenceMessage, PresenceNotification};
 pub use producer::ProducerName;
 pub use selection::{Audience, Selection};
 pub use session::{EndReason, Opened, Permission};
@@ -254,6 +256,8 @@ pub enum Body {
         /// The new ack floors, at least one, sorted by session.
         ack_floors: Vec<AckFloor>,
     },
+    /// The leader delivers presence messages, and removes the presence notifications that it has sent.
+    NotificationsSent(NotificationsSent),
     /// The application has been notified that sessions have ended.
     Notified {
         /// The sessions, at least one.
@@ -359,6 +363,10 @@ impl Body {
             Self::Handled { .. } => ("events handled", 1, Ordinary),
             Self::Acked { .. } => ("sequence acks", 1, Essential),
             Self::Notified { .. } => ("disconnect notifications", 1, Essential),
+            Self::NotificationsSent(sent) if sent.messages.is_empty() => {
+                ("presence notifications", 4, Essential)
+            }
+            Self::NotificationsSent(_) => ("presence notifications", 4, Ordinary),
             Self::NodeStarted(_) => ("gateways started", 2, Unconditional),
             Self::NodeGone(_) => ("gateways gone", 2, Unconditional),
             Self::Heartbeat(_) => ("heartbeats", 2, Ordinary),
@@ -403,6 +411,7 @@ impl Body {
             | Self::Handled { .. }
             | Self::Acked { .. }
             | Self::Notified { .. }
+            | Self::NotificationsSent(_)
             | Self::NodeStarted(_)
             | Self::NodeGone(_)
             | Self::Heartbeat(_)
@@ -433,6 +442,7 @@ impl Body {
             | Self::Closed { .. }
             | Self::Acked { .. }
             | Self::Notified { .. }
+            | Self::NotificationsSent(_)
             | Self::NodeStarted(_)
             | Self::NodeGone(_)
             | Self::Heartbeat(_)
@@ -481,6 +491,7 @@ impl Body {
             }
             Self::Acked { ack_floors } => ack_floor::ack_floors_size(ack_floors),
             Self::Notified { connection_ids } => Size::default().add_connection_ids(connection_ids),
+            Self::NotificationsSent(sent) => sent.size(),
             Self::NodeStarted(started) => Size::of(started.node.as_str()),
             Self::Heartbeat(heartbeat) => heartbeat.size(),
             Self::Released { releases } => cluster::releases_size(releases),
@@ -537,6 +548,7 @@ impl Body {
             }
             Self::Acked { ack_floors } => StoredBody::Acked(stored::Acked::new(ack_floors)),
             Self::Notified { connection_ids } => StoredBody::Notified(stored::Notified::new(connection_ids)),
+            Self::NotificationsSent(sent) => StoredBody::NotificationsSent(sent.into()),
             Self::NodeStarted(started) => StoredBody::NodeStarted(started.into()),
             Self::NodeGone(gone) => StoredBody::NodeGone(gone.into()),
             Self::Heartbeat(heartbeat) => StoredBody::Heartbeat(heartbeat.as_ref().into()),
@@ -580,6 +592,7 @@ impl Body {
             StoredBody::Handled(handled) => handled.into_body(),
             StoredBody::Acked(acked) => acked.into_body(),
             StoredBody::Notified(notified) => Ok(notified.into_body()),
+            StoredBody::NotificationsSent(sent) => sent.try_into().map(Self::NotificationsSent),
             StoredBody::NodeStarted(started) => started.try_into().map(Self::NodeStarted),
             StoredBody::NodeGone(gone) => Ok(Self::NodeGone(gone.into())),
             StoredBody::Heartbeat(heartbeat) => Ok(Self::Heartbeat(Box::new(heartbeat.try_into()?))),

@@ -9,7 +9,7 @@ use super::fields::{
 };
 use super::size::Size;
 use super::{AckKey, Body, RecordError, SessionIdentity};
-use crate::log::{Time, generated as stored};
+use crate::log::{Offset, Time, generated as stored};
 use crate::wire::{AckId, ConnectionId, Metadata, Payload};
 
 /// The connection state that an event handler has set for a session (the HTTP header `ce-connectionState`).
@@ -34,6 +34,8 @@ pub enum EventId {
     FromAckId(AckId),
     /// An id derived from the XXH3-64 of an invocation id, so a repeated call has the same id.
     FromInvocation(u64),
+    /// An id derived from the offset and index of a presence notification.
+    FromNotification(Offset, u32),
 }
 
 impl EventId {
@@ -47,6 +49,10 @@ impl EventId {
     /// The number that is added to the hash of an invocation id. The resulting event ids are above all those
     /// that are derived from ack ids.
     pub const INVOCATION_BASE: u128 = 100_000_000_000_000_000_000;
+    /// The lowest id of a presence event, above all those that are derived from invocation ids.
+    const NOTIFICATION_BASE: u128 = 1_000_000_000_000_000_000_000;
+    /// The number of ids of presence events that each offset has in one multiple of `NOTIFICATION_BASE`.
+    const IDS_PER_OFFSET: u128 = 65_536;
     /// The cap on the counted number of times that a session has passed to another boot. Each boot has its
     /// own range of event ids, but boots beyond the cap share the last range.
     pub const BOOTS_MAX: u32 = 999_999;
@@ -75,6 +81,17 @@ impl fmt::Display for EventId {
             Self::FromCounter(number) => write!(f, "{number}"),
             Self::FromAckId(ack_id) => write!(f, "{}", u128::from(Self::ACK_ID_BASE) + u128::from(*ack_id)),
             Self::FromInvocation(hash) => write!(f, "{}", Self::INVOCATION_BASE + u128::from(*hash)),
+            Self::FromNotification(offset, index) => {
+                // An index beyond the offset's ids continues at the next multiple of the base. Offsets stay
+                // below 2^53, so the multiples don't overlap.
+                let index = u128::from(*index);
+                let base = Self::NOTIFICATION_BASE * (1 + index / Self::IDS_PER_OFFSET);
+                write!(
+                    f,
+                    "{}",
+                    base + Self::IDS_PER_OFFSET * u128::from(offset.0) + index % Self::IDS_PER_OFFSET
+                )
+            }
         }
     }
 }
@@ -233,6 +250,8 @@ mod tests {
         assert_eq!(EventId::FromAckId(0).to_string(), "1000000000000000");
         assert_eq!(EventId::FromAckId(7).to_string(), "1000000000000007");
         assert_eq!(EventId::FromAckId(u64::MAX).to_string(), "18447744073709551615");
+        assert_eq!(EventId::FromNotification(Offset(2), 3).to_string(), "1000000000000000131075");
+        assert_eq!(EventId::FromNotification(Offset(2), 65_539).to_string(), "2000000000000000131075");
         let boundary_numbers = [EventId::number(0, 1), EventId::last_number(0), EventId::number(1, 0)];
         assert_eq!(boundary_numbers, [1, 999_999_999, 1_000_000_000]);
         assert_ne!(EventId::number(0, u64::MAX), EventId::last_number(0));

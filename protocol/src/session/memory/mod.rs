@@ -174,7 +174,7 @@ impl MemoryBudget {
         root.notification_bytes.load(Ordering::Relaxed) < bytes_max
     }
 
-    /// Returns the bytes of hub-wide state in the process: message ids and producers.
+    /// Returns the bytes of hub-wide state in the process, such as message ids and unsent presence messages.
     pub fn hub_state_bytes(&self) -> usize {
         self.process.hub_state_bytes.load(Ordering::Relaxed)
     }

@@ -26,7 +26,8 @@ pub enum Rejection {
     MessageIdConflict,
     /// The publisher's producer epoch is not the current one.
     Fenced,
-    /// There is no memory for another message id. This is checked only before the append.
+    /// There is no memory for another message id, or for the presence messages of a join. This is checked
+    /// only before the append.
     NoMemory,
     /// The hub's feature level is too low for the request's record. This is checked only before the append.
     BelowLevel,
@@ -48,7 +49,7 @@ impl Rejection {
             }
             Self::NoMemory => (
                 ErrorName::InternalServerError,
-                "The gateway has no memory for more message ids. The message may be sent again.",
+                "The gateway has no memory for this request now. It may be sent again.",
             ),
             Self::BelowLevel => {
                 (ErrorName::BadRequest, "This request needs feature level 3, which the hub has not reached.")

@@ -1,5 +1,6 @@
 use futures_util::future::{BoxFuture, FutureExt};
 use oncewire_protocol::log::BootId;
+use oncewire_protocol::log::PresenceNotification;
 use oncewire_protocol::wire::{GroupName, UserId};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -44,6 +45,10 @@ impl EventHandlers for FakeHandlers {
     }
 
     fn connected(&self, _: &HubName, _: ConnectedEvent) {}
+
+    fn presence_event(&self, _: &HubName, _: PresenceNotification) -> BoxFuture<'static, bool> {
+        std::future::ready(true).boxed()
+    }
 
     fn user_event(
         &self,

@@ -364,6 +364,33 @@ test("a request with the two repeatability headers is executed once", async (t) 
   assert.deepEqual(statuses.slice(-2), ["202 accepted", "202 accepted"]);
 });
 
+test("the presence guide's client lists the members, also after the gateway is killed", async (t) => {
+  const [reader, guide] = [await Reader.start(t), page("docs/presence.md")];
+  await reader.run(JAVASCRIPT.block("sh", "npm install")).done();
+  await reader.paste("who.mjs", guide.block("js", "new WebPubSubClient"));
+  const gateway = await dev(reader, guide.block("sh", "oncewire dev").replace("oncewire dev", "").trimEnd());
+  const start = (user) => reader.run(guide.block("sh", "node who.mjs").replace("ada", user));
+  const clients = [start("ada"), start("bob")];
+  for (const client of clients) await client.printed(/^here: ada, bob$/);
+  await reader.runPrinted(gateway.kill).done();
+  await until("the restart", () => gateway.lines.filter((line) => line.startsWith("kill -9")).length > 1);
+  for (const client of [start("cy"), ...clients]) await client.printed(/^here: ada, bob, cy$/);
+});
+
+test("the presence guide's handler gets joined and left", async (t) => {
+  const [reader, guide] = [await Reader.start(t), page("docs/presence.md")];
+  await reader.run(JAVASCRIPT.block("sh", "npm install")).done();
+  const program = guide.block("js", "onGroupJoined").replace("@azure/web-pubsub-express", "web-pubsub-express-1.1");
+  await reader.paste("handler.mjs", program.replace("3000", reader.port));
+  const handler = reader.run("node handler.mjs");
+  await handler.printed(/^listening$/);
+  const gateway = await Gateway.start(t, { toml: guide.block("toml", "group_presence_events").replace("3000", reader.port) });
+  const client = await Client.connect(t, gateway, { token: { userId: "ada", groups: ["lobby", "room.7"] } });
+  await client.leave("room.7");
+  await handler.printed(/left/);
+  assert.deepEqual(handler.lines, ["listening", "ada joined room.7", "ada left room.7"]);
+});
+
 test("the documented repository commands exist", async () => {
   const { stdout } = await promisify(execFile)(repositoryFile(README.block("sh", "tests/run").trim()), ["--list"]);
   assert.match(stdout, /^sdk-js$/m);

@@ -24,6 +24,7 @@ pub(super) fn expected_records() -> Vec<(&'static str, Record)> {
         event_handler_records(),
         other_records(),
         node_records(),
+        presence_records(),
         version_3_records(),
     ]
     .concat()
@@ -397,6 +398,30 @@ fn version_3_records() -> Vec<(&'static str, Record)> {
         ("transaction", acked_record(Body::Transaction(transaction))),
         ("sent-by-producer", Record { producer, ..plain_record(Body::Sent(sent(Audience::All))) }),
         ("acked-expired", plain_record(Body::Acked { ack_floors: vec![ack_floor(3, 0), ack_floor(4, 5)] })),
+    ]
+}
+
+fn presence_records() -> Vec<(&'static str, Record)> {
+    let c1 = || ConnectionId::new("c1");
+    let plain_record = |body| fixture_record(2, 1, None, None, body);
+    let keys = vec![NotificationKey { connection_id: c1(), offset: Offset(300), index: 1 }];
+    let message = PresenceMessage {
+        group: group_name("g"),
+        companion: group_name("g!"),
+        recipients: vec![c1()],
+        is_suspended: true,
+        json: Bytes::from_static(b"{}"),
+    };
+    let messages = NotificationsSent {
+        messages: vec![message],
+        changes_suspension: true,
+        for_messages: keys.clone(),
+        for_handlers: Vec::new(),
+    };
+    let events = NotificationsSent { for_handlers: keys, ..NotificationsSent::default() };
+    vec![
+        ("presence-messages", plain_record(Body::NotificationsSent(messages))),
+        ("presence-events", plain_record(Body::NotificationsSent(events))),
     ]
 }
 

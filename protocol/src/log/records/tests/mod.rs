@@ -148,6 +148,7 @@ fn a_full_log_accepts_only_the_listed_records() {
         "changes of rules",
         "closes by the application",
         "feature levels",
+        "presence notifications",
         "producer epochs",
         "reports",
         "disconnect notifications",

@@ -1,0 +1,34 @@
+//! Delivers the messages of a `NotificationsSent` record. It may hold many messages for large groups, so it
+//! is applied in batches (R15).
+
+use crate::hub::ApplyContext;
+use crate::hub::apply::messages::MessageSource;
+use crate::log::Body;
+
+/// Delivers the record's messages from number `next_part` on, until `steps`, the work left in this batch,
+/// runs out. Returns true when all are delivered.
+pub fn advance(ctx: &mut ApplyContext, next_part: &mut u32, steps: &mut usize) -> bool {
+    let Body::NotificationsSent(sent) = &ctx.record.body else { return true };
+    let source = MessageSource::Presence(&sent.messages);
+    while let Some(message) = sent.messages.get(*next_part as usize) {
+        if *steps == 0 {
+            return false;
+        }
+        // Another shard may have suspended or resumed the group since this record was proposed. Skipping the
+        // message loses nothing, because every watcher gets a new list when the group is resumed.
+        let is_current = message.is_suspended == ctx.suspended_groups().contains(&message.group);
+        if is_current && message.recipients.is_empty() {
+            ctx.fan_out(source, *next_part, &message.companion, None);
+        } else if is_current {
+            let watchers = message.recipients.iter().filter_map(|id| {
+                let session = ctx.sessions.find(id)?;
+                session.groups.contains(&message.companion).then(|| session.key())
+            });
+            let watchers: Vec<_> = watchers.collect();
+            ctx.deliver(source, *next_part, &watchers);
+        }
+        *next_part += 1;
+        *steps = steps.saturating_sub(1 + ctx.sessions.take_steps());
+    }
+    true
+}

@@ -1,0 +1,100 @@
+//! Sends notifications to the application's event handlers, as `joined` and `left` events. Runs on the
+//! leader.
+//!
+//! A session has at most one event in flight, which keeps its events in order. A notification is removed only
+//! after its event has arrived, so a new leader may repeat the last events.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::queue::{Entry, Queue};
+use crate::hub::{LiveContext, Output, Purpose};
+use crate::log::{Body, NotificationKey, NotificationsSent};
+use crate::wire::ConnectionId;
+
+/// The limit on a shard's notifications for event handlers. Above it, the oldest are dropped.
+pub const PENDING_PRESENCE_EVENTS_MAX: usize = 100_000;
+/// The maximum number of events that a shard has passed to its driver, and that are not done.
+pub const PRESENCE_EVENTS_IN_FLIGHT_MAX: usize = 4_096;
+/// The maximum number of notifications that one record removes.
+const NOTIFICATIONS_PER_RECORD_MAX: usize = 1_000;
+/// While the memory for notifications is full, each record drops the waiting ones divided by this number.
+const DROP_DIVISOR: usize = 8;
+
+/// One shard's state for sending presence events.
+#[derive(Debug, Default)]
+pub struct EventSender {
+    /// Each notification below this number in the queue is done, is in flight, or waits behind an event of its
+    /// session that is in flight.
+    next_number: u64,
+    /// The notification of each session that has an event in flight.
+    in_flight: BTreeMap<ConnectionId, NotificationKey>,
+    /// The notifications whose events have arrived, and that the next record removes.
+    done: BTreeSet<NotificationKey>,
+    is_appending: bool,
+}
+
+impl EventSender {
+    /// Starts the events that may be sent now. Then proposes the removal of the notifications that are done
+    /// or must be dropped, unless such a record is in flight.
+    pub fn send(&mut self, ctx: &mut LiveContext, queue: &Queue) {
+        for (number, entry) in queue.iter_from(self.next_number) {
+            if self.in_flight.len() >= PRESENCE_EVENTS_IN_FLIGHT_MAX {
+                break;
+            }
+            self.next_number = number + 1;
+            if !self.in_flight.contains_key(&entry.notification.subject.identity.connection_id) {
+                self.start(ctx, entry);
+            }
+        }
+        if self.is_appending {
+            return;
+        }
+        let mut for_handlers = self.take_dropped(ctx, queue);
+        let room = NOTIFICATIONS_PER_RECORD_MAX - for_handlers.len();
+        for_handlers.extend(std::iter::from_fn(|| self.done.pop_first()).take(room));
+        if !for_handlers.is_empty() {
+            self.is_appending = true;
+            let sent = NotificationsSent { for_handlers, ..NotificationsSent::default() };
+            ctx.propose(Body::NotificationsSent(sent), Purpose::Background);
+        }
+    }
+
+    /// Notes that an event has arrived, and starts the session's next one if `send` has passed over it.
+    pub fn on_done(&mut self, ctx: &mut LiveContext, queue: &Queue, key: NotificationKey) {
+        if self.in_flight.get(&key.connection_id) != Some(&key) {
+            return;
+        }
+        self.in_flight.remove(&key.connection_id);
+        if let Some((_, next)) = queue.next_of_session(&key).filter(|(number, _)| *number < self.next_number)
+        {
+            self.start(ctx, next);
+        }
+        self.done.insert(key);
+    }
+
+    pub fn on_resolved(&mut self) {
+        self.is_appending = false;
+    }
+
+    fn start(&mut self, ctx: &mut LiveContext, entry: &Entry) {
+        let key = entry.notification.key();
+        self.in_flight.insert(key.connection_id.clone(), key);
+        ctx.outputs.push_back(Output::PresenceEvent(Box::new(entry.notification.clone())));
+    }
+
+    /// Returns the oldest waiting notifications if there are too many or their memory is full, and counts them
+    /// as dropped.
+    fn take_dropped(&self, ctx: &mut LiveContext, queue: &Queue) -> Vec<NotificationKey> {
+        let pending = queue.len().saturating_sub(self.done.len());
+        let mut count = pending.saturating_sub(PENDING_PRESENCE_EVENTS_MAX);
+        if pending > self.in_flight.len() && !ctx.budget.has_capacity_for_notification() {
+            count = count.max((pending - self.in_flight.len()).div_ceil(DROP_DIVISOR));
+        }
+        let keys = queue.iter_from(0).map(|(_, entry)| entry.notification.key());
+        let waiting = keys
+            .filter(|key| !self.done.contains(key) && self.in_flight.get(&key.connection_id) != Some(key));
+        let dropped: Vec<_> = waiting.take(count.min(NOTIFICATIONS_PER_RECORD_MAX)).collect();
+        ctx.stats.presence_events_dropped += dropped.len() as u64;
+        dropped
+    }
+}

@@ -1,0 +1,271 @@
+//! Presence: tells a group's *watchers*, the members of its companion group, and the application's event
+//! handlers who joins and leaves the group.
+//!
+//! ```text
+//! a membership changes --> notification --> leader --> `NotificationsSent` --> message to the watchers
+//!                      `-> notification --> leader --> handler --> `NotificationsSent`
+//! ```
+//! Applying a record makes a *notification* for each change that the hub's rules ask about. Notifications are
+//! per-chunk state, so all gateways have the same ones, and a new leader continues with those that are left.
+//! Only the leader sends them.
+//!
+//! * `queue`: the notifications for one destination.
+//! * `messages`: sends them to companion groups, and suspends and resumes groups.
+//! * `events`: sends them to event handlers.
+//! * `directory`: the members of the watched groups, across all shards.
+//! * `suspended`: the groups that are too large for presence messages.
+//! * `delivery`: applies the messages of a `NotificationsSent` record.
+
+pub mod delivery;
+pub mod directory;
+pub mod events;
+mod messages;
+mod queue;
+pub mod suspended;
+
+use std::sync::Arc;
+
+use crate::hub::{ApplyContext, Change, LiveContext, ValidatedRecord};
+use crate::log::{
+    Audience, Body, ChunkCheckpoint, EventSubject, NotificationKey, Offset, PresenceKind,
+    PresenceNotification,
+};
+use crate::session::{MemoryBudget, Session};
+use crate::wire::GroupName;
+use directory::Directory;
+use events::EventSender;
+use messages::MessageSender;
+use queue::Queue;
+
+/// A shard's presence notifications, and the state of sending them.
+#[derive(Debug)]
+pub struct Presence {
+    /// The notifications for companion groups.
+    for_messages: Queue,
+    /// The notifications for event handlers.
+    for_handlers: Queue,
+    message_sender: MessageSender,
+    event_sender: EventSender,
+    /// Set once the shard has had a notification. Until then, a hub without presence rules skips all work.
+    is_used: bool,
+    budget: Arc<MemoryBudget>,
+    /// The bytes charged to the memory for hub-wide state, and to the memory for pending notifications.
+    charged_bytes: (usize, usize),
+}
+
+impl Presence {
+    pub fn new(budget: &Arc<MemoryBudget>) -> Self {
+        Self {
+            for_messages: Queue::default(),
+            for_handlers: Queue::default(),
+            message_sender: MessageSender::default(),
+            event_sender: EventSender::default(),
+            is_used: false,
+            budget: Arc::clone(budget),
+            charged_bytes: (0, 0),
+        }
+    }
+
+    /// Sets the directory that this shard shares with the hub's other shards.
+    pub fn set_directory(&mut self, directory: Directory) {
+        self.message_sender = MessageSender::new(directory);
+    }
+
+    /// Returns the number of notifications for event handlers.
+    pub fn pending_events(&self) -> usize {
+        self.for_handlers.len()
+    }
+
+    pub fn is_idle(&self) -> bool {
+        self.for_messages.len() + self.for_handlers.len() == 0
+    }
+
+    /// Makes the notifications for the joins and leaves of a record, and for the sessions that it has opened
+    /// or ended.
+    #[inline]
+    pub fn apply_memberships(&mut self, ctx: &mut ApplyContext) {
+        if ctx.sessions.has_membership_changes() || !ctx.changes().is_empty() {
+            self.notify_of_memberships(ctx);
+        }
+    }
+
+    fn notify_of_memberships(&mut self, ctx: &mut ApplyContext) {
+        let changes = ctx.sessions.take_membership_changes();
+        if !ctx.rules().has_presence() {
+            return;
+        }
+        for (subject, group, kind) in changes {
+            self.notify(ctx, &subject, &group, kind);
+        }
+        for change in ctx.changes() {
+            let (session, kind) = match change {
+                Change::Added(key) => (ctx.sessions.peek(*key), PresenceKind::Joined),
+                Change::Ended(ended) => (Some(&ended.session), PresenceKind::Left),
+                _ => continue,
+            };
+            let Some(session) = session else { continue };
+            let subject = session.event_subject();
+            session.groups.iter().for_each(|group| self.notify(ctx, &subject, group, kind));
+        }
+    }
+
+    /// Makes the notifications for one session that has joined or left one group.
+    fn notify(&mut self, ctx: &ApplyContext, subject: &EventSubject, group: &GroupName, kind: PresenceKind) {
+        let (rules, is_join) = (ctx.rules(), kind == PresenceKind::Joined);
+        if rules.has_presence_event(group.as_str(), is_join) {
+            self.for_handlers.push(notification(ctx, subject.clone(), group, kind), None);
+            self.is_used = true;
+        }
+        if rules.presence_rule(group.as_str()).is_some() {
+            let is_suspended = ctx.suspended_groups().contains(group);
+            let members = self.message_sender.on_membership(group, &subject.identity, is_join, is_suspended);
+            if !is_suspended {
+                self.push_for_message(ctx, subject, group, kind, members);
+            }
+        } else if is_join && let Some(watched) = watched_by(ctx, group) {
+            let is_suspended = ctx.suspended_groups().contains(&watched);
+            let kind = if is_suspended { PresenceKind::Suspended } else { PresenceKind::Present };
+            self.push_for_message(ctx, subject, &watched, kind, None);
+        }
+    }
+
+    fn push_for_message(
+        &mut self,
+        ctx: &ApplyContext,
+        subject: &EventSubject,
+        group: &GroupName,
+        kind: PresenceKind,
+        members: Option<usize>,
+    ) {
+        // Messages don't use the connection state, which may be large.
+        let subject = EventSubject { identity: subject.identity.clone(), state: None };
+        self.for_messages.push(notification(ctx, subject, group, kind), members);
+        self.is_used = true;
+    }
+
+    /// Makes a notification for each watcher in `companion`, so that it gets a new list of members.
+    fn refresh_watchers(&mut self, ctx: &ApplyContext, companion: &GroupName) {
+        let Some(watched) = watched_by(ctx, companion) else { return };
+        let watchers = ctx.sessions.keys_in(&Audience::Group(companion.clone()));
+        for subject in watchers.iter().filter_map(|key| ctx.sessions.peek(*key)).map(Session::event_subject) {
+            self.push_for_message(ctx, &subject, &watched, PresenceKind::Present, None);
+        }
+    }
+
+    /// Applies a change of rules. It may have turned groups into companion groups, whose members then lack a
+    /// list.
+    pub fn apply_configured(&mut self, ctx: &ApplyContext) {
+        self.message_sender.on_configured();
+        if !ctx.rules().current().presence.is_empty() {
+            ctx.sessions.group_names().for_each(|group| self.refresh_watchers(ctx, group));
+        }
+    }
+
+    /// Completes a record that was applied in batches. If it is a `NotificationsSent` record, removes its
+    /// notifications. The watchers of a group that it resumes have missed changes, and get a new list.
+    pub fn finish_bulk(&mut self, ctx: &ApplyContext) {
+        let Body::NotificationsSent(sent) = &ctx.record.body else { return };
+        sent.for_messages.iter().for_each(|key| self.for_messages.remove(key));
+        sent.for_handlers.iter().for_each(|key| self.for_handlers.remove(key));
+        match sent.messages.first().filter(|_| sent.changes_suspension) {
+            // Members may have left while the record was in flight.
+            Some(message) if message.is_suspended => self.message_sender.consider_resuming(&message.group),
+            Some(message) => self.refresh_watchers(ctx, &message.companion),
+            None => {}
+        }
+    }
+
+    /// Updates the memory charge and sends notifications. `applied` is the offset of the last record that has
+    /// been applied completely.
+    #[inline]
+    pub fn after_batch(&mut self, ctx: &mut LiveContext, applied: Option<Offset>) {
+        if self.is_used || !ctx.state.rules().current().presence.is_empty() {
+            self.charge_and_send(ctx, applied);
+        }
+    }
+
+    fn charge_and_send(&mut self, ctx: &mut LiveContext, applied: Option<Offset>) {
+        self.is_used = true;
+        let hub_state_bytes = self.for_messages.bytes() + ctx.state.suspended_groups().memory_bytes();
+        self.set_charge((hub_state_bytes, self.for_handlers.bytes()));
+        if let Some(applied) = applied.filter(|_| ctx.role.leads(ctx.state)) {
+            self.message_sender.on_applied(ctx, applied);
+            self.message_sender.send(ctx, &self.for_messages);
+            self.event_sender.send(ctx, &self.for_handlers);
+        }
+    }
+
+    /// Sends the messages that had to wait for the hub's other shards.
+    pub fn on_timer(&mut self, ctx: &mut LiveContext) {
+        self.message_sender.on_timer(ctx, &self.for_messages);
+    }
+
+    /// Continues after the events of these notifications have reached their handlers.
+    pub fn on_events_done(&mut self, ctx: &mut LiveContext, keys: Vec<NotificationKey>) {
+        if ctx.role.leads(ctx.state) {
+            keys.into_iter().for_each(|key| self.event_sender.on_done(ctx, &self.for_handlers, key));
+            self.event_sender.send(ctx, &self.for_handlers);
+        }
+    }
+
+    /// Allows the next record for a destination, once this shard's previous one has been read back.
+    #[inline]
+    pub fn on_resolved(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
+        let Body::NotificationsSent(sent) = &validated.record.body else { return };
+        if !sent.for_handlers.is_empty() {
+            return self.event_sender.on_resolved();
+        }
+        self.message_sender.on_resolved();
+        if validated.takes_effect() {
+            ctx.stats.presence_messages += sent.messages.len() as u64;
+            ctx.stats.presence_suspensions += u64::from(matches!(sent.suspension(), Some((_, true))));
+        }
+    }
+
+    /// Returns the chunks that have notifications. A chunk may be repeated.
+    pub fn chunks(&self) -> impl Iterator<Item = u16> {
+        self.for_messages.chunks().chain(self.for_handlers.chunks())
+    }
+
+    /// Adds the notifications in `chunk` to that chunk's checkpoint.
+    pub fn checkpoint(&self, chunk: u16, checkpoint: &mut ChunkCheckpoint) {
+        checkpoint.presence_messages = self.for_messages.in_chunk(chunk).cloned().collect();
+        checkpoint.presence_events = self.for_handlers.in_chunk(chunk).cloned().collect();
+    }
+
+    /// Takes the notifications out of a chunk's checkpoint.
+    pub fn restore(&mut self, checkpoint: &mut ChunkCheckpoint) {
+        checkpoint.presence_messages.drain(..).for_each(|stored| self.for_messages.insert(stored, None));
+        checkpoint.presence_events.drain(..).for_each(|stored| self.for_handlers.insert(stored, None));
+        self.is_used |= !self.is_idle();
+    }
+
+    fn set_charge(&mut self, bytes: (usize, usize)) {
+        let old_bytes = std::mem::replace(&mut self.charged_bytes, bytes);
+        if bytes != old_bytes {
+            self.budget.adjust_hub_state_bytes(bytes.0 as isize - old_bytes.0 as isize);
+            self.budget.adjust_notification_bytes(bytes.1 as isize - old_bytes.1 as isize);
+        }
+    }
+}
+
+impl Drop for Presence {
+    fn drop(&mut self) {
+        self.set_charge((0, 0));
+    }
+}
+
+/// Returns a notification of the record that is being applied. The queue assigns its index.
+fn notification(
+    ctx: &ApplyContext,
+    subject: EventSubject,
+    group: &GroupName,
+    kind: PresenceKind,
+) -> PresenceNotification {
+    PresenceNotification { subject, offset: ctx.offset, index: 0, time: ctx.time, kind, group: group.clone() }
+}
+
+/// Returns the group that `companion` is the companion group of, if any.
+fn watched_by(ctx: &ApplyContext, companion: &GroupName) -> Option<GroupName> {
+    GroupName::new(ctx.rules().watched_by(companion.as_str())?).ok()
+}

@@ -1,0 +1,107 @@
+//! The presence notifications of one shard for one destination.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+use crate::log::{NotificationKey, Offset, PresenceNotification, chunk_of};
+use crate::wire::ConnectionId;
+
+/// The approximate memory per notification, in bytes, without its names and connection state.
+const ENTRY_BYTES: usize = 2 * (size_of::<Entry>() + size_of::<(Place, u64)>());
+
+/// A notification's chunk and key. Sorting by it keeps a chunk's notifications together, and within the chunk
+/// a session's.
+type Place = (u16, NotificationKey);
+
+/// Notifications, numbered in the order of their arrival. A session's notifications are always in the order
+/// of the log. Those of different sessions may not be after a restore.
+#[derive(Debug, Default)]
+pub struct Queue {
+    by_number: BTreeMap<u64, Entry>,
+    numbers: BTreeMap<Place, u64>,
+    next_number: u64,
+    bytes: usize,
+}
+
+/// A queued notification.
+#[derive(Debug)]
+pub struct Entry {
+    pub notification: PresenceNotification,
+    /// The group's number of members after the change, if this gateway was counting them. It is not part of
+    /// the fold.
+    pub members: Option<usize>,
+}
+
+impl Queue {
+    pub fn len(&self) -> usize {
+        self.by_number.len()
+    }
+
+    /// Returns the approximate memory of all notifications, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Adds a new notification, and gives it the next free index for its session and offset.
+    pub fn push(&mut self, mut notification: PresenceNotification, members: Option<usize>) {
+        let first = place(NotificationKey { index: 0, ..notification.key() });
+        let last = (first.0, NotificationKey { index: u32::MAX, ..notification.key() });
+        let previous = self.numbers.range(first..=last).next_back();
+        notification.index = previous.map_or(0, |((_, key), _)| key.index.saturating_add(1));
+        self.insert(notification, members);
+    }
+
+    /// Adds a notification that already has its index.
+    pub fn insert(&mut self, notification: PresenceNotification, members: Option<usize>) {
+        self.bytes += memory_bytes(&notification);
+        let replaced = self.numbers.insert(place(notification.key()), self.next_number);
+        self.remove_entry(replaced);
+        self.by_number.insert(self.next_number, Entry { notification, members });
+        self.next_number += 1;
+    }
+
+    /// Removes a notification, if it is in the queue.
+    pub fn remove(&mut self, key: &NotificationKey) {
+        let number = self.numbers.remove(&place(key.clone()));
+        self.remove_entry(number);
+    }
+
+    fn remove_entry(&mut self, number: Option<u64>) {
+        if let Some(entry) = number.and_then(|number| self.by_number.remove(&number)) {
+            self.bytes -= memory_bytes(&entry.notification);
+        }
+    }
+
+    /// Iterates over the notifications from number `first` on, each with its number.
+    pub fn iter_from(&self, first: u64) -> impl Iterator<Item = (u64, &Entry)> {
+        self.by_number.range(first..).map(|(number, entry)| (*number, entry))
+    }
+
+    /// Returns the session's next notification after `key`, with its number.
+    pub fn next_of_session(&self, key: &NotificationKey) -> Option<(u64, &Entry)> {
+        let mut later = self.numbers.range((Bound::Excluded(place(key.clone())), Bound::Unbounded));
+        let (_, number) = later.next().filter(|((_, next), _)| next.connection_id == key.connection_id)?;
+        Some((*number, self.by_number.get(number)?))
+    }
+
+    /// Returns the chunk of each notification.
+    pub fn chunks(&self) -> impl Iterator<Item = u16> {
+        self.numbers.keys().map(|(chunk, _)| *chunk)
+    }
+
+    /// Returns a chunk's notifications, sorted by key.
+    pub fn in_chunk(&self, chunk: u16) -> impl Iterator<Item = &PresenceNotification> {
+        let lowest = NotificationKey { connection_id: ConnectionId::new(""), offset: Offset(0), index: 0 };
+        let numbers =
+            self.numbers.range((chunk, lowest)..).take_while(move |((other, _), _)| *other == chunk);
+        numbers.filter_map(|(_, number)| Some(&self.by_number.get(number)?.notification))
+    }
+}
+
+fn place(key: NotificationKey) -> Place {
+    (chunk_of(&key.connection_id), key)
+}
+
+fn memory_bytes(notification: &PresenceNotification) -> usize {
+    ENTRY_BYTES + notification.subject.size_bytes() + notification.group.as_str().len()
+}

@@ -1,0 +1,79 @@
+//! The short retention after a close frame without a code.
+
+use super::cluster::*;
+use super::harness::*;
+use crate::hub::{Input, ShardConfig, SocketEnd};
+
+const SHORT_RETENTION_MS: u64 = 10_000;
+
+/// Asserts that the hub's only session ends exactly `ms` from now.
+#[track_caller]
+fn assert_ends_after(world: &mut World, ms: u64) {
+    for (wait_ms, sessions) in [(ms - 1, 1), (1, 0)] {
+        world.wait_ms(wait_ms);
+        world.commit_all();
+        assert_eq!(world.shard.session_count(), sessions);
+    }
+}
+
+#[test]
+fn only_a_close_without_a_code_shortens_the_retention() {
+    for (end, ms) in [
+        (SocketEnd::ClosedWithoutCode, SHORT_RETENTION_MS),
+        (SocketEnd::Closed, RETENTION_MS),
+        (SocketEnd::Lost, RETENTION_MS),
+    ] {
+        let mut world = World::new();
+        let alice = world.open("alice");
+        world.close(&alice, end);
+        assert_ends_after(&mut world, ms);
+    }
+}
+
+#[test]
+fn a_close_without_a_code_never_lengthens_the_retention() {
+    let mut world =
+        World::with_config(ShardConfig { session_retention_seconds: 3, ..settings() }, usize::MAX);
+    let alice = world.open("alice");
+    world.close(&alice, SocketEnd::ClosedWithoutCode);
+    assert_ends_after(&mut world, 3_000);
+}
+
+#[test]
+fn a_client_that_resumes_in_time_loses_nothing_and_has_the_full_retention_again() {
+    let mut world = World::new();
+    let alice = world.open_in("alice", &["g"]);
+    world.close(&alice, SocketEnd::ClosedWithoutCode);
+    world.send_from_app(to_group("g"), "a");
+    world.wait_ms(SHORT_RETENTION_MS - 1);
+    let alice = world.resume(&alice);
+    assert_eq!(world.read_frames(&alice), ["1 a"]);
+    world.lose_socket(&alice);
+    assert_ends_after(&mut world, RETENTION_MS);
+}
+
+#[test]
+fn a_restart_or_an_isolation_restores_the_full_retention() {
+    let isolate = |world: &mut World| {
+        world.handle(Input::SetIsolated(true));
+        world.wait_ms(SHORT_RETENTION_MS);
+        world.handle(Input::SetIsolated(false));
+    };
+    for interrupt in [World::restart, World::restart_from_checkpoint, isolate] {
+        let mut world = World::new();
+        let alice = world.open("alice");
+        world.close(&alice, SocketEnd::ClosedWithoutCode);
+        interrupt(&mut world);
+        assert_ends_after(&mut world, RETENTION_MS);
+    }
+}
+
+#[test]
+fn a_session_whose_gateway_is_gone_has_the_full_retention() {
+    let mut cluster = Cluster::new(2);
+    let alice = cluster.open(B, "alice");
+    cluster[B].close(&alice, SocketEnd::ClosedWithoutCode);
+    cluster.declare_gone(A, B);
+    cluster.commit_all();
+    assert_ends_after(&mut cluster[A], RETENTION_MS);
+}

@@ -1,0 +1,156 @@
+//! Settings for presence: messages to companion groups, and events to handlers.
+
+use oncewire_protocol::log::{PresenceEventRule, PresenceKind, PresenceRule};
+use oncewire_protocol::session::GroupPattern;
+use schemars::JsonSchema;
+use serde::de::Error;
+use serde::{Deserialize, Deserializer, Serialize};
+
+use super::history::deserialize_group_pattern;
+use super::{Config, EventHandler};
+
+/// The maximum length of a companion group's suffix, in bytes.
+const SUFFIX_BYTES_MAX: usize = 64;
+
+/// One presence rule.
+// Not declared with `table!`, which needs a default for every key.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, Serialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[schemars(extend("x-order" = ["groups", "suffix", "members_max"]))]
+pub struct Presence {
+    /// The groups whose members are reported: a name, or a pattern as in roles. `?` matches one character and
+    /// `*` any number of characters, except dots. `**` matches dots too.
+    #[serde(deserialize_with = "deserialize_group_pattern")]
+    #[schemars(example = &"room.**")]
+    pub groups: String,
+
+    /// The text that is appended to a group's name to get the name of its companion group, 1 to 64 bytes. A
+    /// group whose name ends in it has no presence and no history itself.
+    ///
+    /// Danger: anyone who may join a companion group learns the user ids of the group's members.
+    #[serde(default = "default_suffix", deserialize_with = "deserialize_suffix")]
+    pub suffix: String,
+
+    /// Maximum number of members for which a group has presence messages. Above it, they are suspended. They
+    /// are also suspended while the list of members exceeds 1 MiB, or half of `outbox_bytes_max`.
+    ///
+    /// Cost: each join and leave is a message to every member of the companion group.
+    #[serde(default = "default_members_max")]
+    #[schemars(range(min = 1, max = 100_000))]
+    pub members_max: u32,
+}
+
+/// A change of a group's members that a handler can receive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, Serialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum PresenceEvent {
+    /// A session has joined a group.
+    Joined,
+    /// A session has left a group, or has ended.
+    Left,
+}
+
+impl Config {
+    /// Returns the presence rules that the file gives a hub.
+    pub(super) fn presence_rules(&self, hub: &str) -> Vec<PresenceRule> {
+        let sections = self.hubs.get(&hub.to_ascii_lowercase()).into_iter().flat_map(|hub| &hub.presence);
+        let to_rule = |Presence { groups, suffix, members_max }| PresenceRule { groups, suffix, members_max };
+        sections.cloned().map(to_rule).collect()
+    }
+
+    /// Returns the rules that make a hub store the presence events that its handlers ask for.
+    pub(super) fn presence_event_rules(&self, hub: &str) -> Vec<PresenceEventRule> {
+        let handlers =
+            self.hubs.get(&hub.to_ascii_lowercase()).into_iter().flat_map(|hub| &hub.event_handlers);
+        let rules = handlers.map(|handler| PresenceEventRule {
+            groups: handler.group_presence_groups.clone(),
+            joined: handler.group_presence_events.contains(&PresenceEvent::Joined),
+            left: handler.group_presence_events.contains(&PresenceEvent::Left),
+        });
+        rules.filter(|rule| rule.joined || rule.left).collect()
+    }
+}
+
+impl EventHandler {
+    /// Returns true if the handler receives presence events of this kind for `group`.
+    pub fn accepts_presence_event(&self, kind: PresenceKind, group: &str) -> bool {
+        let event = if kind == PresenceKind::Joined { PresenceEvent::Joined } else { PresenceEvent::Left };
+        self.group_presence_events.contains(&event)
+            && GroupPattern::parse(&self.group_presence_groups)
+                .is_some_and(|pattern| pattern.matches_name(group))
+    }
+}
+
+fn default_suffix() -> String {
+    "!presence".to_owned()
+}
+
+fn default_members_max() -> u32 {
+    1000
+}
+
+fn deserialize_suffix<'de, D: Deserializer<'de>>(input: D) -> Result<String, D::Error> {
+    let suffix = String::deserialize(input)?;
+    if (1..=SUFFIX_BYTES_MAX).contains(&suffix.len()) {
+        return Ok(suffix);
+    }
+    Err(D::Error::custom(format!("must be 1 to {SUFFIX_BYTES_MAX} bytes long")))
+}
+
+#[cfg(test)]
+mod tests {
+    use oncewire_protocol::log::Rules;
+
+    use super::*;
+    use crate::config::{Overrides, describe_rule_changes};
+
+    const HANDLER: &str = "[[hubs.chat.event_handlers]]\nurl_template = 'http://127.0.0.1/'";
+
+    fn load(text: &str) -> Result<Config, String> {
+        Config::from_toml(text, Overrides::default()).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn presence_sections_and_handlers_become_rules_that_need_no_confirmation() {
+        let config = load(&format!(
+            "[[hubs.chat.presence]]\ngroups = 'room.**'\n\
+             {HANDLER}\nsystem_events = ['connect']\n\
+             {HANDLER}\ngroup_presence_events = ['left']\ngroup_presence_groups = 'a*'\n\
+             {HANDLER}\ngroup_presence_events = ['joined', 'left']"
+        ))
+        .unwrap();
+        assert_eq!(
+            describe_rule_changes(&Rules::default(), &config.rules("CHAT")),
+            "presence[0].groups: (off) -> room.**, presence[0].suffix: (off) -> !presence, \
+             presence[0].members_max: (off) -> 1000, \
+             group_presence_events: (off) -> left in a*; joined and left in **"
+        );
+        assert_eq!((config.rules("other"), config.warnings()), (Rules::default(), Vec::new()));
+        assert!(!config.rules("chat").loses_data_to(&Rules::default()));
+        let handler = &config.hubs["chat"].event_handlers[1];
+        let events = [(PresenceKind::Left, "ab"), (PresenceKind::Left, "b"), (PresenceKind::Joined, "ab")];
+        assert_eq!(
+            events.map(|(kind, group)| handler.accepts_presence_event(kind, group)),
+            [true, false, false]
+        );
+    }
+
+    #[test]
+    fn invalid_values_are_refused_by_their_key() {
+        let section = "[[hubs.chat.presence]]";
+        let suffix = |bytes| format!("groups = 'a'\nsuffix = '{}'", "s".repeat(bytes));
+        assert!(load(&format!("{section}\n{}", suffix(SUFFIX_BYTES_MAX))).is_ok());
+        for (table, keys, expected) in [
+            (section, "", "missing field `groups`"),
+            (section, "groups = ''", "presence[0].groups: must be"),
+            (section, &suffix(0), "presence[0].suffix: must be"),
+            (section, &suffix(SUFFIX_BYTES_MAX + 1), "presence[0].suffix: must be"),
+            (section, "groups = 'a'\nmembers_max = 0", "presence[0].members_max = 0 is out of range"),
+            (HANDLER, "group_presence_events = ['present']", "event_handlers[0].group_presence_events"),
+            (HANDLER, "group_presence_groups = '******'", "event_handlers[0].group_presence_groups: must be"),
+        ] {
+            let message = load(&format!("{table}\n{keys}")).unwrap_err();
+            assert!(message.contains(expected), "{keys}: {message}");
+        }
+    }
+}
