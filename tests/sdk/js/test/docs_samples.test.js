@@ -373,7 +373,7 @@ test("the presence guide's client lists the members, also after the gateway is k
   const clients = [start("ada"), start("bob")];
   for (const client of clients) await client.printed(/^here: ada, bob$/);
   await reader.runPrinted(gateway.kill).done();
-  await until("the restart", () => gateway.lines.filter((line) => line.startsWith("kill -9")).length > 1);
+  await until("the restart", () => fetch(`http://127.0.0.1:${reader.port}/api/health`).then(({ ok }) => ok, () => false));
   for (const client of [start("cy"), ...clients]) await client.printed(/^here: ada, bob, cy$/);
 });
 

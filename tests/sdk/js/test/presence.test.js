@@ -25,7 +25,7 @@ const MEMBERS_MAX = 12;
 
 /** Starts the official middleware. It records each `joined` and `left` with its `ce-id`, and the sessions that have ended. */
 async function startApplication(t) {
-  const [application, request] = [{ events: [], ended: new Set(), isLosingResponses: false }, new AsyncLocalStorage()];
+  const [application, request] = [{ events: [], ended: new Set(), isLosingResponses: false, failuresLeft: 0 }, new AsyncLocalStorage()];
   const record = ({ context, group }) => {
     const { connectionId, userId, eventName } = context;
     application.events.push({ id: request.getStore(), connectionId, userId, change: `${eventName} ${group}` });
@@ -33,6 +33,7 @@ async function startApplication(t) {
   const onDisconnected = ({ context }) => application.ended.add(context.connectionId);
   const handler = new WebPubSubEventHandler("chat", { path: "/", onGroupJoined: record, onGroupLeft: record, onDisconnected });
   const app = express().use((incoming, response, next) => {
+    if (incoming.method === "POST" && application.failuresLeft-- > 0) return response.status(503).end();
     if (application.isLosingResponses && incoming.headers["ce-type"]?.includes(".gp.")) response.end = () => {};
     request.run(incoming.headers["ce-id"], next);
   });
@@ -183,6 +184,20 @@ describe("presence", { concurrency: 3 }, () => {
       assert.ok(repeats > 0, "no kill has interrupted an event");
     });
   }
+
+  test("events go to the first handler for their group, wait for a failing one, and are sent before a memory store stops", async (t) => {
+    const [first, second] = [await startApplication(t), await startApplication(t)];
+    const gateway = await Gateway.start(t, { toml: `${first.toml.replace("room.**", "room.1")}\n${second.toml}` });
+    second.failuresLeft = 1;
+    const client = await Client.connect(t, gateway, { token: { groups: ["room.2"] } });
+    await client.leave("room.2");
+    await client.join("room.1");
+    await until("the events", () => first.events.length > 0);
+    const changes = () => [first, second].map(({ events }) => events.map(({ change }) => change));
+    await untilEqual("the earlier events", () => changes()[1], ["joined room.2", "left room.2"]);
+    await gateway.stop();
+    await untilEqual("the last event", () => changes()[0], ["joined room.1", "left room.1"]);
+  });
 
   test("stop() of the official client is reported after the short retention, in protobuf too", async (t) => {
     const toml = `metrics = true
