@@ -87,7 +87,7 @@ pub fn decode_frames(encoding: Encoding, sent: &[u8]) -> Vec<ClientFrame> {
                 id,
                 text: String::from_utf8_lossy(&message.payload.bytes).into_owned(),
             },
-            Ok(ServerMessage::Control(Downstream::Ack { ack_id, error })) => {
+            Ok(ServerMessage::Control(Downstream::Ack { ack_id, error, .. })) => {
                 ClientFrame::Ack { ack_id, error: error.map(|error| error.name) }
             }
             Ok(ServerMessage::Control(_)) => ClientFrame::Other,

@@ -70,6 +70,7 @@
 //!
 //! * Its key or its message id has been used, or its request is too old for the hub to tell (R8).
 //! * It presents a producer epoch that is not the current one.
+//! * It is a join that rewinds from a position which the log has not reached.
 //! * Its session has ended.
 //! * In a shared log, the gateway that wrote it is gone, or is too old for the hub's feature level.
 //! * It carries a condition that no longer holds.

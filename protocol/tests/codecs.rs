@@ -324,7 +324,7 @@ fn transaction_message() -> impl Strategy<Value = TransactionMessage> {
 
 fn upstream() -> impl Strategy<Value = Upstream> {
     prop_oneof![
-        (group(), ack_id()).prop_map(|(group, ack_id)| Upstream::JoinGroup { group, ack_id }),
+        (group(), ack_id()).prop_map(|(group, ack_id)| Upstream::JoinGroup { group, ack_id, rewind: None }),
         (group(), ack_id()).prop_map(|(group, ack_id)| Upstream::LeaveGroup { group, ack_id }),
         (group(), payload(), metadata(), ack_id(), any::<bool>(), 0..=TTL_SECONDS_MAX as u16).prop_map(
             |(group, payload, metadata, ack_id, no_echo, ttl_seconds)| Upstream::SendToGroup {
@@ -378,6 +378,7 @@ fn ack_error() -> impl Strategy<Value = AckError> {
         ErrorName::Stale,
         ErrorName::NotKept,
         ErrorName::Cancelled,
+        ErrorName::Compacted,
     ]);
     (name, any::<String>()).prop_map(|(name, message)| AckError { name, message })
 }
@@ -389,11 +390,15 @@ fn downstream() -> impl Strategy<Value = Downstream> {
                 connection_id: ConnectionId::new(&id),
                 user_id,
                 reconnection_token: token.map(ReconnectionToken),
+                position: None,
             }
         }),
         any::<String>().prop_map(|message| Downstream::Disconnected { message }),
-        (any::<AckId>(), option::of(ack_error()))
-            .prop_map(|(ack_id, error)| Downstream::Ack { ack_id, error }),
+        (any::<AckId>(), option::of(ack_error())).prop_map(|(ack_id, error)| Downstream::Ack {
+            ack_id,
+            error,
+            position: None
+        }),
         Just(Downstream::Pong),
         (operation_id(), option::of(payload()), metadata(), any::<bool>()).prop_map(
             |(invocation_id, payload, metadata, is_duplicate)| {

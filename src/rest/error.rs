@@ -220,6 +220,9 @@ impl From<CommandError> for RestError {
                     "The hub has {PRODUCERS_MAX} producers already. Remove those that are no longer used."
                 ),
             ),
+            CommandError::Rewind(error) => {
+                Self::new(StatusCode::BAD_REQUEST, "Error.BadRequest", "Request", error.to_string())
+            }
             CommandError::BelowLevel => {
                 let message = "The hub's feature level is too low for this request. It rises when all gateways are \
                                upgraded, unless feature_level_max holds it back.";

@@ -32,7 +32,9 @@ pub(super) async fn run(
             selection: Selection { excluded: query.excluded(), ..selection() },
             reason: query.get("reason")?.unwrap_or_default().to_owned(),
         },
-        OperationKind::AddToGroup => Action::Add { selection: selection(), groups: vec![call.group()?] },
+        OperationKind::AddToGroup => {
+            Action::Add { selection: selection(), groups: vec![call.group()?], rewind: None }
+        }
         OperationKind::RemoveFromGroup => {
             Action::Remove { selection: selection(), groups: vec![call.group()?] }
         }
@@ -125,7 +127,7 @@ async fn change_groups_in_bulk(
     let selection = Selection { filter, ..Selection::unfiltered(Audience::All) };
     let _charge = charge_selection(api, &request.call, &selection)?;
     let action = match request.call.kind {
-        OperationKind::BulkAddToGroups => Action::Add { selection, groups },
+        OperationKind::BulkAddToGroups => Action::Add { selection, groups, rewind: None },
         _ => Action::Remove { selection, groups },
     };
     build_response(request, execute(api, request, action, &body.bytes).await?)
@@ -225,6 +227,7 @@ async fn execute(
     let (mut is_duplicate, offset) = match target.execute_as(producer, action, key).await {
         Ok(CommandOutcome::Executed) => (false, None),
         Ok(CommandOutcome::Duplicate) => (true, None),
+        Ok(CommandOutcome::Positioned { is_duplicate, .. }) => (is_duplicate, None),
         Ok(CommandOutcome::NewEpoch { offset, is_duplicate }) => (is_duplicate, Some(offset)),
         Err(error) => return Ok(Err(error)),
     };

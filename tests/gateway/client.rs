@@ -30,7 +30,7 @@ async fn member(connector: Connector, proxy: &Proxy, user: &str, settings: Clien
     let connector = connector.token(&Token::user(user)).via(proxy.address());
     let mut driver = Driver::start(connector, settings);
     let ack_id = driver.fresh_ack_id();
-    driver.request(Upstream::JoinGroup { group: group(), ack_id: Some(ack_id) }).unwrap();
+    driver.request(Upstream::JoinGroup { group: group(), ack_id: Some(ack_id), rewind: None }).unwrap();
     loop {
         match driver.next().await {
             Output::Outcome { outcome: Outcome::Done | Outcome::Duplicate, .. } => return driver,

@@ -298,7 +298,7 @@ impl Model {
                     |session| wants_disconnected.then(|| EventId::last_number(session.boots)),
                 );
             }
-            Body::Added { selection, groups } => {
+            Body::Added { selection, groups, .. } => {
                 for session in self.selected(selection) {
                     session.is_added = true;
                     session.groups.extend(groups.iter().map(ToString::to_string));
@@ -311,7 +311,7 @@ impl Model {
                     });
                 }
             }
-            Body::Refused(_) => {}
+            Body::Refused(_) | Body::HistoryDeleted(_) => {}
             // These records occur only in clusters.
             Body::NodeStarted(_)
             | Body::NodeGone(_)

@@ -160,7 +160,7 @@ impl World {
                 let selection = whose.selection(name, group_of(session));
                 let groups = group.map(group_of).into_iter().collect();
                 self.command(if add {
-                    Action::Add { selection, groups }
+                    Action::Add { selection, groups, rewind: None }
                 } else {
                     Action::Remove { selection, groups }
                 });
@@ -438,7 +438,7 @@ impl World {
         };
         let open = OpenId(self.id());
         self.pending_attaches.insert(open, PendingAttach::Open { name, subprotocol });
-        self.handle(OpenRequest { open_id: open, session }.into());
+        self.handle(OpenRequest { open_id: open, session, rewind: None }.into());
     }
 
     fn resume(&mut self, name: String, subprotocol: Subprotocol) {
@@ -542,7 +542,7 @@ impl World {
             |ack_id: Option<u8>| ack_id.filter(|_| !is_raw).map(|id| AckId::from(id) + 256 * again as u64);
         Some(match *ask {
             ClientRequest::Join { group, ack_id: id } => {
-                Upstream::JoinGroup { group: group_of(group), ack_id: ack_id(id) }
+                Upstream::JoinGroup { group: group_of(group), ack_id: ack_id(id), rewind: None }
             }
             ClientRequest::Leave { group, ack_id: id } => {
                 Upstream::LeaveGroup { group: group_of(group), ack_id: ack_id(id) }

@@ -170,10 +170,15 @@ impl Client {
                     self.send_sequence_ack();
                 }
             }
-            ServerMessage::Control(Downstream::Connected { connection_id, user_id, reconnection_token }) => {
+            ServerMessage::Control(Downstream::Connected {
+                connection_id,
+                user_id,
+                reconnection_token,
+                ..
+            }) => {
                 self.on_connected(now, connection_id, user_id, reconnection_token);
             }
-            ServerMessage::Control(Downstream::Ack { ack_id, error }) => self.on_ack(now, ack_id, error),
+            ServerMessage::Control(Downstream::Ack { ack_id, error, .. }) => self.on_ack(now, ack_id, error),
             ServerMessage::Control(Downstream::Disconnected { message }) => {
                 self.outputs.push_back(Output::Disconnected { message });
             }

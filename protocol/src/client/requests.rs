@@ -238,7 +238,7 @@ impl Client {
             }
             for group in self.groups.clone() {
                 let ack_id = self.allocate_ack_id();
-                let join = Upstream::JoinGroup { group: group.clone(), ack_id: Some(ack_id) };
+                let join = Upstream::JoinGroup { group: group.clone(), ack_id: Some(ack_id), rewind: None };
                 let frame = self.encode(&join);
                 self.requests.push(PendingRequest::new(ack_id, frame, MembershipChange::Join(group), true));
             }
@@ -276,6 +276,7 @@ impl Client {
                 | ErrorName::Stale
                 | ErrorName::NotKept
                 | ErrorName::Cancelled
+                | ErrorName::Compacted
                 | ErrorName::BadRequest => Outcome::Refused { error, may_have_happened },
             },
         };

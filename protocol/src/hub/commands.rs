@@ -14,12 +14,16 @@ use std::collections::BTreeSet;
 use super::apply::recipients::{candidates, selected_where};
 use super::context::RecordOptions;
 use super::features::dedup::pending::PendingRequests;
+use super::features::history::{positions, rewind};
 use super::features::reports;
 use super::{
     Action, Command, CommandError, CommandId, CommandOutcome, CommandResult, IgnoreReason, LiveContext,
     MEMBERSHIPS_PER_REQUEST_MAX, Output, Purpose, SessionTable, ShardConfig, ValidatedRecord, Verdict,
 };
-use crate::log::{Audience, Body, IdempotencyKey, Producer, Record, Refusal, Selection, Transaction};
+use crate::log::{
+    Audience, Body, IdempotencyKey, Producer, Record, Refusal, RewindError, RewindPlan, Selection,
+    Transaction,
+};
 use crate::session::{
     Account, MemoryBudget, PermissionError, Principal, Rejection, Reservation, Session, group_name_bytes,
     membership_bytes, rule_bytes,
@@ -40,9 +44,7 @@ pub fn execute(ctx: &mut LiveContext, pending: &mut PendingRequests, command: Co
         }
         let lookup = ctx.state.requests().look_up(key, ctx.proposer.last_time().max(ctx.now));
         if let Some(outcome) = pending.known_outcome(key, lookup) {
-            let is_fence = matches!(&action, Action::ChangeProducer(producer) if starts_epoch(producer));
-            let outcome =
-                outcome.map(|outcome| original_epoch(ctx, key).filter(|_| is_fence).unwrap_or(outcome));
+            let outcome = outcome.map(|_| duplicate_outcome(ctx, &into_body(action, None, false), Some(key)));
             return respond_without_record(ctx, command, outcome);
         }
     }
@@ -51,7 +53,10 @@ pub fn execute(ctx: &mut LiveContext, pending: &mut PendingRequests, command: Co
         Err(error) => return respond(ctx, command, Err(error)),
     };
     let body = match validate(ctx, &action) {
-        Ok(()) => into_body(action, ctx.notify_disconnected),
+        Ok(()) => match plan_rewind(ctx, &action) {
+            Ok(plan) => into_body(action, plan, ctx.notify_disconnected),
+            Err(error) => return respond(ctx, command, Err(CommandError::Rewind(error))),
+        },
         Err(refusal) if idempotency_key.is_some_and(|key| key.is_repeatable()) => Body::Refused(refusal),
         Err(refusal) => return respond(ctx, command, Err(refusal.into())),
     };
@@ -61,7 +66,7 @@ pub fn execute(ctx: &mut LiveContext, pending: &mut PendingRequests, command: Co
     }
     if let Err(rejection) = ctx.state.check_proposal(&body, ctx.now, ctx.budget) {
         ctx.stats.record_rejection(rejection);
-        return respond_without_record(ctx, command, rejection.into());
+        return respond_without_record(ctx, command, rejection_outcome(ctx, &body, rejection));
     }
     if let Some(key) = &idempotency_key {
         pending.insert(key);
@@ -72,22 +77,26 @@ pub fn execute(ctx: &mut LiveContext, pending: &mut PendingRequests, command: Co
 
 /// Returns the outcome of the command whose record has been read back.
 pub fn outcome_of(ctx: &LiveContext, validated: &ValidatedRecord) -> CommandResult {
+    if let Some(error) = rewind::refusal(ctx, validated) {
+        return Err(CommandError::Rewind(error));
+    }
     let Record { key, body, .. } = &*validated.record;
     let is_fence = matches!(body, Body::Producer(producer) if starts_epoch(producer));
     let (refusal, success) = match validated.verdict {
         Verdict::Ignored(IgnoreReason::DuplicateRequest(refusal)) => {
-            let epoch = key.request.filter(|_| is_fence).and_then(|key| original_epoch(ctx, &key));
-            (refusal, epoch.unwrap_or(CommandOutcome::Duplicate))
+            (refusal, duplicate_outcome(ctx, body, key.request.as_ref()))
         }
         Verdict::Ignored(IgnoreReason::IdConflict) => return Err(CommandError::IdConflict),
         Verdict::Ignored(IgnoreReason::OutcomeUnknown) => return Err(CommandError::OutcomeUnknown),
-        Verdict::Ignored(IgnoreReason::Rejected(rejection)) => return rejection.into(),
+        Verdict::Ignored(IgnoreReason::Rejected(rejection)) => {
+            return rejection_outcome(ctx, body, rejection);
+        }
         Verdict::Ignored(IgnoreReason::ConditionFailed) if is_fence => {
             return Err(CommandError::TooManyProducers);
         }
         Verdict::Ignored(IgnoreReason::ConditionFailed) => return Err(CommandError::Outdated),
         _ if is_fence => (None, CommandOutcome::NewEpoch { offset: validated.offset, is_duplicate: false }),
-        _ => (body.refusal(), CommandOutcome::Executed),
+        _ => (body.refusal(), positions::outcome(ctx, body, validated.offset)),
     };
     refusal.map_or(Ok(success), |refusal| Err(refusal.into()))
 }
@@ -96,10 +105,35 @@ fn starts_epoch(producer: &Producer) -> bool {
     !producer.is_removed
 }
 
-/// Returns the outcome for a retry of a request that started a producer's epoch. The outcome names that epoch
-/// and not the current one, which may belong to a newer instance of the producer.
-fn original_epoch(ctx: &LiveContext, key: &IdempotencyKey) -> Option<CommandOutcome> {
-    Some(CommandOutcome::NewEpoch { offset: ctx.state.requests().offset_of(key)?, is_duplicate: true })
+/// Returns the outcome of a command that repeats an earlier one, by its `request` id or by its message id. It
+/// names the original's record. So the retry of a request that started a producer's epoch gets that epoch and
+/// not the current one, which may belong to a newer instance of the producer.
+fn duplicate_outcome(ctx: &LiveContext, body: &Body, request: Option<&IdempotencyKey>) -> CommandOutcome {
+    let offset = request.and_then(|key| ctx.state.requests().offset_of(key));
+    match offset.or_else(|| ctx.state.offset_of_message_id(body)).filter(|offset| offset.0 > 0) {
+        Some(offset) if matches!(body, Body::Producer(producer) if starts_epoch(producer)) => {
+            CommandOutcome::NewEpoch { offset, is_duplicate: true }
+        }
+        Some(offset) => positions::outcome(ctx, body, offset).as_duplicate(),
+        None => CommandOutcome::Duplicate,
+    }
+}
+
+/// Returns the outcome of a command that is not executed because of `rejection`.
+fn rejection_outcome(ctx: &LiveContext, body: &Body, rejection: Rejection) -> CommandResult {
+    CommandResult::from(rejection).map(|_| duplicate_outcome(ctx, body, None))
+}
+
+/// Checks the rewind of an action that adds sessions to groups. If it adds many, their outboxes count as
+/// empty.
+fn plan_rewind(ctx: &LiveContext, action: &Action) -> Result<Option<Box<RewindPlan>>, RewindError> {
+    let Action::Add { selection, groups, rewind } = action else { return Ok(None) };
+    let session =
+        if let Audience::Connection(id) = &selection.audience { ctx.sessions.find_live(id) } else { None };
+    let is_new = |group: &GroupName| session.is_none_or(|session| !session.groups.contains(group));
+    let free = || session.map_or(ctx.config.outbox, |session| session.outbox.lock().free_capacity());
+    let plan = ctx.rewind_check().plan(*rewind, groups, is_new, free)?;
+    Ok(plan.filter(|plan| plan.is_wanted() || session.is_some()))
 }
 
 /// Answers a command, and any duplicates waiting for it, after its record was read back or definitely failed
@@ -135,6 +169,8 @@ fn respond_without_record(ctx: &mut LiveContext, command: CommandId, outcome: Co
 }
 
 fn respond(ctx: &mut LiveContext, command: CommandId, outcome: CommandResult) {
+    ctx.stats.rewinds_compacted +=
+        u64::from(matches!(outcome, Err(CommandError::Rewind(RewindError::Compacted(_)))));
     ctx.outputs.push_back(Output::CommandDone { command, outcome });
 }
 
@@ -143,7 +179,7 @@ fn respond(ctx: &mut LiveContext, command: CommandId, outcome: CommandResult) {
 /// nothing.
 fn reserve_memory(ctx: &LiveContext, action: &Action) -> Result<Option<Reservation>, CommandError> {
     let (audience, bytes) = match action {
-        Action::Add { selection, groups } => {
+        Action::Add { selection, groups, .. } => {
             (&selection.audience, check_memberships(ctx.sessions, ctx.budget, selection, groups)?)
         }
         Action::ChangeRule { connection_id, group, allow: true, .. } => {
@@ -169,7 +205,7 @@ fn account_for(sessions: &SessionTable, budget: &MemoryBudget, audience: &Audien
 /// Validates an action against the applied state (R4). Only this shard's sessions are considered.
 fn validate(ctx: &LiveContext, action: &Action) -> Result<(), Refusal> {
     match action {
-        Action::Add { selection, groups } => {
+        Action::Add { selection, groups, .. } => {
             if let Audience::Connection(id) = &selection.audience {
                 ctx.sessions.find_live(id).ok_or(Refusal::UnknownConnection)?;
             }
@@ -188,6 +224,7 @@ fn validate(ctx: &LiveContext, action: &Action) -> Result<(), Refusal> {
         }
         Action::Refuse(refusal) => Err(*refusal),
         Action::Send(_) | Action::Transact(_) | Action::Remove { .. } | Action::Close { .. } => Ok(()),
+        Action::DeleteHistory(_) => Ok(()),
         // These actions depend on hub-wide state, which the fold checks when it reads their records.
         Action::ChangeProducer(_) | Action::RaiseLevel(_) | Action::Configure { .. } => Ok(()),
     }
@@ -255,14 +292,15 @@ pub fn check_memberships(
     }
 }
 
-fn into_body(action: Action, notify_disconnected: bool) -> Body {
+fn into_body(action: Action, rewind: Option<Box<RewindPlan>>, notify_disconnected: bool) -> Body {
     match action {
         Action::Send(sent) => Body::Sent(sent),
         Action::Transact(items) => Body::Transaction(Transaction { items, ..Transaction::default() }),
         Action::ChangeProducer(producer) => Body::Producer(producer),
         Action::RaiseLevel(level) => Body::Level(level),
         Action::Configure { rules, previous } => Body::Configured { rules, previous },
-        Action::Add { selection, groups } => Body::Added { selection, groups },
+        Action::Add { selection, groups, .. } => Body::Added { selection, groups, rewind },
+        Action::DeleteHistory(group) => Body::HistoryDeleted(group),
         Action::Remove { selection, groups } => Body::Removed { selection, groups },
         Action::Close { selection, reason } => Body::Closed { selection, reason, notify_disconnected },
         Action::ChangeRule { connection_id, permission, group, allow: true } => {

@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::task::Waker;
 
 use super::apply::messages::MessageSource;
+use super::features::history::cache::RewindCache;
+use super::features::history::rewind::RewindCheck;
 use super::features::presence::suspended::SuspendedGroups;
 use super::features::reports::pending::Reports;
 use super::features::rules::HubRules;
@@ -19,10 +21,11 @@ use super::{
     SessionTable, ShardConfig, Stats, Timers, ValidatedRecord,
 };
 use crate::log::{
-    Body, BootId, EndReason, IdempotencyKey, Key, MessageRef, Offset, ProducerEpoch, Proposer, Record, Time,
+    Body, BootId, EndReason, HistoryMessage, IdempotencyKey, Key, LogEpoch, MessageRef, Offset,
+    ProducerEpoch, Proposer, Record, RewindError, Time,
 };
 use crate::session::{MemoryBudget, RateLimits, Session, SharedMessage, SharedOutbox};
-use crate::wire::{GroupName, SequenceId};
+use crate::wire::{GroupName, RewindOutcome, SequenceId};
 
 /// The view of a shard for applying one record.
 pub struct ApplyContext<'a> {
@@ -41,6 +44,8 @@ pub struct ApplyContext<'a> {
     pub recipients: &'a [SessionKey],
     /// The boot that the record removes from the hub's live gateways, if any. Only in a shared log.
     pub gone_boot: Option<BootId>,
+    /// The outcome of the record's rewind, once that has been delivered.
+    pub rewind_outcome: Option<RewindOutcome>,
     state: &'a HubState,
     budget: &'a Arc<MemoryBudget>,
     effects: &'a mut Effects,
@@ -56,7 +61,19 @@ impl<'a> ApplyContext<'a> {
     ) -> Self {
         let ValidatedRecord { offset, ref record, session, ref recipients, gone_boot, .. } = *validated;
         let (time, sessions) = (state.time(), table.uncovered_at(offset));
-        Self { record, offset, time, sessions, session, recipients, gone_boot, state, budget, effects }
+        Self {
+            record,
+            offset,
+            time,
+            sessions,
+            session,
+            recipients,
+            gone_boot,
+            rewind_outcome: None,
+            state,
+            budget,
+            effects,
+        }
     }
 
     /// Changes the session that the record names, if it is among `sessions`.
@@ -76,10 +93,16 @@ impl<'a> ApplyContext<'a> {
         self.state.suspended_groups()
     }
 
+    /// Returns the hub-wide state, which already includes the record.
+    pub fn hub_state(&self) -> &'a HubState {
+        self.state
+    }
+
     /// Builds one of the record's messages. A record may contain several, and `part` is the index of this
     /// one. `source` is the part of the record's body that holds them.
     pub fn build_message(&self, source: MessageSource<'_>, part: u32) -> Option<Arc<SharedMessage>> {
-        source.build(MessageRef { offset: self.offset, part }, self.record.time, self.budget)
+        let has_history = |group: &GroupName| self.rules().history_rule(group.as_str()).is_some();
+        source.build(MessageRef { offset: self.offset, part }, self.record.time, has_history, self.budget)
     }
 
     /// Delivers the record's message number `part` to `recipients`.
@@ -100,11 +123,18 @@ impl<'a> ApplyContext<'a> {
         excluded: Option<SessionKey>,
     ) {
         let message_ref = MessageRef { offset: self.offset, part };
+        let has_history = |group: &GroupName| self.state.rules().history_rule(group.as_str()).is_some();
         if let Some(outboxes) = self.sessions.group_outboxes(group, excluded)
-            && let Some(message) = source.build(message_ref, self.record.time, self.budget)
+            && let Some(message) = source.build(message_ref, self.record.time, has_history, self.budget)
         {
             self.effects.deliver(&message, outboxes.filter(|(key, _)| Some(*key) != excluded));
         }
+    }
+
+    /// Delivers a message from a history buffer to one session.
+    pub fn deliver_from_history(&mut self, kept: &HistoryMessage, key: SessionKey) {
+        let message = self.effects.rewound.share(kept, self.budget);
+        self.effects.deliver(&message, self.sessions.outboxes(&[key]));
     }
 
     /// Removes a session permanently.
@@ -140,6 +170,9 @@ pub enum Change {
     Orphaned { key: SessionKey, gone_boot: BootId },
     /// A single gateway's new boot has taken over a session of an earlier boot.
     TakenOver(SessionKey),
+    /// A join has rewound messages, or has looked for some. `is_by_client` is false if the application added
+    /// the session.
+    Rewound { key: SessionKey, outcome: RewindOutcome, is_by_client: bool },
     /// A boot has started, a boot is gone, or a new boot has replaced an old one. Reported after the changes
     /// to the affected sessions.
     BootsChanged { gone_boot: Option<BootId> },
@@ -183,6 +216,7 @@ pub struct Effects {
     /// Sessions whose outbox may be over its limits. The live side decides whether they end (R5).
     pub overflowed: Vec<SessionKey>,
     pub stats: Stats,
+    rewound: RewindCache,
 }
 
 impl Effects {
@@ -217,6 +251,8 @@ pub struct LiveContext<'a> {
     pub notify_disconnected: bool,
     pub config: &'a ShardConfig,
     pub rate_limits: &'a RateLimits,
+    /// The epoch of the hub's log, for positions.
+    pub epoch: &'a LogEpoch,
     pub budget: &'a Arc<MemoryBudget>,
     /// The hub-wide state that the records so far have produced.
     pub state: &'a HubState,
@@ -252,7 +288,12 @@ pub struct RecordOptions {
     pub sequence_ack: Option<SequenceId>,
 }
 
-impl LiveContext<'_> {
+impl<'a> LiveContext<'a> {
+    /// Returns the means to check rewinds against the current state.
+    pub fn rewind_check(&self) -> RewindCheck<'a> {
+        RewindCheck { state: self.state, epoch: self.epoch, now: self.now }
+    }
+
     /// Asks the driver to append a record, and tracks the record until it is *resolved*: read back from the
     /// log, or given up after a failure. `purpose` says who waits for the result.
     pub fn propose(&mut self, body: Body, purpose: Purpose) {
@@ -281,6 +322,8 @@ impl LiveContext<'_> {
 
     /// Refuses a socket that waits to be attached.
     pub fn refuse_open(&mut self, open_id: OpenId, error: OpenError) {
+        self.stats.rewinds_compacted +=
+            u64::from(matches!(error, OpenError::Rewind(RewindError::Compacted(_))));
         self.outputs.push_back(Output::Opened { open_id, outcome: Err(error) });
     }
 

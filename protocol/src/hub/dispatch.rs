@@ -1,7 +1,7 @@
 //! Routes events to the live side, which makes this gateway's decisions: the changes that records cause, the
 //! outcomes of appends, and timers.
 
-use super::features::{invocations, retry_guard};
+use super::features::{history, invocations, retry_guard};
 use super::proposals::Proposal;
 use super::sessions::{end, rate_limit, requests, sockets};
 use super::timer::APPEND_RETRY_MS;
@@ -52,6 +52,7 @@ impl Dispatcher<'_> {
         if validated.resolves_append_of(self.ctx.proposer) {
             self.resolve_append(validated);
         }
+        history::release_rewound(&mut self.ctx, validated);
         validated.session.into_iter().for_each(|key| retry_guard::schedule_ping(&mut self.ctx, key));
         if self.ctx.state.is_shared() {
             handoff::process_ownership_changes(&mut self.ctx);
@@ -76,6 +77,7 @@ impl Dispatcher<'_> {
         expiry.end_expired(ctx);
         features.presence.after_batch(ctx, applied);
         features.message_ids.after_batch(ctx, was_live);
+        features.history.after_batch(ctx, was_live);
     }
 
     /// Reacts to the changes that the apply side has reported, in order.
@@ -97,7 +99,7 @@ impl Dispatcher<'_> {
                 Change::Orphaned { key, gone_boot } => handoff::on_orphaned(ctx, key, gone_boot),
                 Change::TakenOver(key) => handoff::on_taken_over(ctx, key),
                 Change::BootsChanged { gone_boot: Some(boot) } => ctx.role.remove_concurrent_boot(boot),
-                Change::BootsChanged { gone_boot: None } => {}
+                Change::BootsChanged { gone_boot: None } | Change::Rewound { .. } => {}
             }
         }
     }
@@ -195,7 +197,10 @@ impl Dispatcher<'_> {
         match proposal.purpose {
             Purpose::Open { open_id, token, .. } => match record.body.connection_id() {
                 Some(id) if takes_effect => sockets::attach_first(ctx, id, open_id, token),
-                _ => ctx.refuse_open(open_id, OpenError::Unavailable),
+                _ => {
+                    let error = history::rewind::refusal(ctx, validated);
+                    ctx.refuse_open(open_id, error.map_or(OpenError::Unavailable, OpenError::Rewind));
+                }
             },
             Purpose::Attach(connection_id) => {
                 // If the record was ignored, refuse the resume for good (R10): no later record can revive the

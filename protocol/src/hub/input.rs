@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use super::SessionKey;
 use crate::log::{
-    BootId, FailureCertainty, HandlerReply, HandlerState, IdempotencyKey, NotificationKey, Offset,
-    Permission, Producer, ProducerEpoch, Record, Refusal, Rules, Selection, Sent, SessionIdentity,
+    BootId, FailureCertainty, HandlerReply, HandlerState, IdempotencyKey, LogEpoch, NotificationKey, Offset,
+    Permission, Producer, ProducerEpoch, Record, Refusal, Rewind, Rules, Selection, Sent, SessionIdentity,
     TransactionItem,
 };
 use crate::session::{AttachId, Ping, RateLimits, Request};
@@ -59,6 +59,8 @@ pub enum Input {
     SetNotifyDisconnected(bool),
     /// Sets the clients' rate limits.
     SetRateLimits(Box<RateLimits>),
+    /// Sets the epoch of the hub's log, which positions name. Pass it before any socket or command.
+    SetEpoch(LogEpoch),
     /// Sequence acks or eviction work are waiting:
     /// [`Shard::poll_wakeup`](super::Shard::poll_wakeup) has completed.
     Wakeup,
@@ -136,6 +138,8 @@ pub struct OpenRequest {
     pub open_id: OpenId,
     /// The session to create.
     pub session: NewSession,
+    /// The earlier messages to deliver from the session's initial groups. If `None`, their rules decide.
+    pub rewind: Option<Rewind>,
 }
 
 /// The initial state of a new session.
@@ -223,7 +227,11 @@ pub enum Action {
         selection: Selection,
         /// The groups to join. Not empty.
         groups: Vec<GroupName>,
+        /// The earlier messages to deliver. If `None`, the rules of the groups decide.
+        rewind: Option<Rewind>,
     },
+    /// Empty a group's history buffer.
+    DeleteHistory(GroupName),
     /// Remove sessions from groups.
     Remove {
         /// The sessions.

@@ -46,6 +46,7 @@ pub use checkpoint::config::{CheckpointConfig, StoragePressure};
 pub use checkpoint::restore::{CheckpointLoader, MessageResolver, RestoredHub};
 pub use config::{ShardConfig, ShardId};
 pub use features::ack_floor::{ACK_FLOOR_DELAY_MS, ACK_FLOORS_PER_RECORD_MAX};
+pub use features::history::buffers::{HISTORY_MESSAGE_BYTES, HistorySize, HistoryView};
 pub use features::invocations::RUNNING_INVOCATIONS_MAX;
 pub use features::message_ids::window::MESSAGE_ID_BYTES;
 pub use features::presence::events::{PENDING_PRESENCE_EVENTS_MAX, PRESENCE_EVENTS_IN_FLIGHT_MAX};
@@ -67,10 +68,14 @@ pub use output::{
 pub use ownership::counts::HolderCounts;
 pub use sessions::SessionKey;
 
+pub use crate::log::HistoryMessage;
+
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-use crate::log::{Body, BootId, NodeName, NodeStarted, Offset, Proposer, RECORD_VERSION, Record, Time};
+use crate::log::{
+    Body, BootId, LogEpoch, NodeName, NodeStarted, Offset, Proposer, RECORD_VERSION, Record, Time,
+};
 use crate::session::{CloseRequest, MemoryBudget, RateLimits};
 use crate::wire::Close;
 use apply::progress::{BulkApply, Progress};
@@ -97,6 +102,8 @@ use timer::{Timer, Timers};
 pub struct Shard {
     config: ShardConfig,
     rate_limits: RateLimits,
+    /// The epoch of the hub's log, for positions.
+    epoch: LogEpoch,
     budget: Arc<MemoryBudget>,
     /// The hub-wide state, which is the same in all shards.
     state: HubState,
@@ -136,6 +143,7 @@ impl Shard {
             sessions: SessionTable::new(id, boot, &config, &budget),
             config,
             rate_limits: RateLimits::default(),
+            epoch: LogEpoch(0),
             budget,
             state: HubState::new(boot),
             features: Features::new(&process_budget),
@@ -225,6 +233,7 @@ impl Shard {
             Input::PresenceEventsDone(keys) => features.presence.on_events_done(ctx, keys),
             Input::SetNotifyDisconnected(is_enabled) => features.notifications.set_enabled(is_enabled),
             Input::SetRateLimits(rate_limits) => self.rate_limits = *rate_limits,
+            Input::SetEpoch(epoch) => self.epoch = epoch,
             Input::Wakeup => features.ack_floors.schedule(ctx),
             Input::EndAllSessions => end::end_all_sessions(ctx),
             Input::FlushAckFloors => {
@@ -296,13 +305,16 @@ impl Shard {
                 features.presence.finish_bulk(&ctx);
                 apply::finish_record(&mut ctx);
                 self.dispatcher(now).after_apply(&bulk.validated);
+            } else if self.state.needs_pruning() {
+                steps = steps.saturating_sub(self.state.prune_history());
             } else {
                 let next = self.scheduler.next_record(&self.state, &self.sessions, &mut steps);
                 let Some((offset, record, recipients)) = next else { break };
                 if !self.state.is_validated(offset) {
                     self.fold_record(now, offset, record, recipients);
                 }
-                steps = steps.saturating_sub(RECORD_STEPS + self.sessions.take_steps());
+                steps =
+                    steps.saturating_sub(RECORD_STEPS + self.sessions.take_steps() + self.state.take_steps());
             }
             has_applied |= self.scheduler.bulk.is_none();
         }
@@ -348,13 +360,14 @@ impl Shard {
     #[inline]
     fn dispatcher(&mut self, now: Time) -> Dispatcher<'_> {
         let Self { config, rate_limits, budget, state, sessions, features, expiry, eviction, .. } = self;
-        let Effects { outputs, wakers, changes, overflowed, stats } = &mut self.effects;
+        let Effects { outputs, wakers, changes, overflowed, stats, .. } = &mut self.effects;
         let ctx = LiveContext {
             now,
             boot: self.proposer.boot(),
             notify_disconnected: features.notifications.should_notify(),
             config,
             rate_limits,
+            epoch: &self.epoch,
             budget,
             state,
             sessions,

@@ -4,10 +4,11 @@ use std::sync::Arc;
 
 use super::{AppendId, CallId, CommandId, MEMBERSHIPS_PER_REQUEST_MAX, OpenId, PRODUCERS_MAX, SessionHandle};
 use crate::log::{
-    Disconnected, EndReason, EventId, EventSubject, Offset, PresenceNotification, Record, Refusal, Time,
+    Disconnected, EndReason, EventId, EventSubject, Offset, Position, PresenceNotification, Record, Refusal,
+    RewindError, Time,
 };
 use crate::session::{PermissionError, Ping, Rejection, SharedOutbox};
-use crate::wire::{ConnectionId, EventName, Metadata, Payload, Upstream, UserId};
+use crate::wire::{ConnectionId, EventName, Metadata, Payload, RewindOutcome, Upstream, UserId};
 
 /// An action or event for the driver.
 #[derive(Debug)]
@@ -134,6 +135,9 @@ pub enum OpenError {
     /// The initial groups exceed the limit on their number or on the total length of their names.
     #[error("too many groups")]
     TooManyGroups,
+    /// The rewind that the client asked for can't be delivered.
+    #[error(transparent)]
+    Rewind(RewindError),
 }
 
 /// The response to a command.
@@ -153,6 +157,16 @@ pub enum CommandOutcome {
         /// True if the command repeated the one that started the epoch.
         is_duplicate: bool,
     },
+    /// The command published a message that can be read again, or added one session to a group with history.
+    Positioned {
+        /// The position of the command's record.
+        position: Position,
+        /// The outcome of the rewind, for a command that added a session. A duplicate has it as long as the
+        /// session remembers it.
+        rewind: Option<RewindOutcome>,
+        /// True if the command repeated the one that has this position.
+        is_duplicate: bool,
+    },
 }
 
 impl CommandOutcome {
@@ -161,6 +175,9 @@ impl CommandOutcome {
         match self {
             Self::Executed | Self::Duplicate => Self::Duplicate,
             Self::NewEpoch { offset, .. } => Self::NewEpoch { offset, is_duplicate: true },
+            Self::Positioned { position, rewind, .. } => {
+                Self::Positioned { position, rewind, is_duplicate: true }
+            }
         }
     }
 }
@@ -198,6 +215,9 @@ pub enum CommandError {
     /// The hub already has `PRODUCERS_MAX` producers.
     #[error("the hub already has {PRODUCERS_MAX} producers")]
     TooManyProducers,
+    /// The rewind that the command asked for can't be delivered.
+    #[error(transparent)]
+    Rewind(RewindError),
     /// The hub's feature level is too low for the command. The command may be retried once the level has
     /// risen.
     #[error("the hub has not reached the feature level that this request needs")]

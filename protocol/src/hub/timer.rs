@@ -31,6 +31,8 @@ pub enum Timer {
 pub enum FeatureTimer {
     /// Ack floors are due to be written to the log.
     AckFloors,
+    /// A message in a history buffer may be overdue for pruning.
+    History,
     /// An expired message id may be due for removal.
     MessageIds,
     /// A session with unconfirmed requests may be due for a WebSocket ping. The pong proves that their acks

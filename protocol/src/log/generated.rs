@@ -20,7 +20,7 @@ pub struct Record {
     /// Required.
     #[prost(
         oneof = "record::Body",
-        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 30, 31, 32, 33, 40, 41, 43, 44, 46, 51"
+        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 30, 31, 32, 33, 40, 41, 43, 44, 46, 51, 53"
     )]
     pub body: ::core::option::Option<record::Body>,
 }
@@ -87,6 +87,8 @@ pub mod record {
         ProducerChanged(super::Producer),
         #[prost(message, tag = "51")]
         Configured(super::Configured),
+        #[prost(message, tag = "53")]
+        HistoryDeleted(super::HistoryDeleted),
     }
 }
 /// Identifies a client request that has an ack id.
@@ -187,6 +189,8 @@ pub struct Opened {
     pub state: ::core::option::Option<::prost::bytes::Bytes>,
     #[prost(string, optional, tag = "9")]
     pub custom_subprotocol: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(message, optional, tag = "10")]
+    pub rewind: ::core::option::Option<RewindPlan>,
 }
 /// A session joins or leaves groups.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -195,6 +199,9 @@ pub struct Membership {
     pub connection_id: ::prost::alloc::string::String,
     #[prost(string, repeated, tag = "2")]
     pub groups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Only in a join.
+    #[prost(message, optional, tag = "3")]
+    pub rewind: ::core::option::Option<RewindPlan>,
 }
 /// The application adds sessions to groups, or removes them.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -204,6 +211,42 @@ pub struct BulkMembership {
     pub selection: ::core::option::Option<Selection>,
     #[prost(string, repeated, tag = "2")]
     pub groups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Only in an addition.
+    #[prost(message, optional, tag = "3")]
+    pub rewind: ::core::option::Option<RewindPlan>,
+}
+/// The earlier messages that sessions get when they join groups. Requires record version 4.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RewindPlan {
+    #[prost(uint32, tag = "4")]
+    pub group_count: u32,
+    #[prost(uint32, tag = "5")]
+    pub messages_max: u32,
+    #[prost(uint64, tag = "6")]
+    pub bytes_max: u64,
+    /// Absent if each group uses the `rewind_on_join` of its rule.
+    #[prost(oneof = "rewind_plan::Start", tags = "1, 2, 3")]
+    pub start: ::core::option::Option<rewind_plan::Start>,
+}
+/// Nested message and enum types in `RewindPlan`.
+pub mod rewind_plan {
+    /// Absent if each group uses the `rewind_on_join` of its rule.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Start {
+        #[prost(uint32, tag = "1")]
+        Last(u32),
+        #[prost(uint32, tag = "2")]
+        SinceSeconds(u32),
+        /// An offset.
+        #[prost(uint64, tag = "3")]
+        After(u64),
+    }
+}
+/// The application deletes a group's history. Requires record version 4.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HistoryDeleted {
+    #[prost(string, tag = "1")]
+    pub group: ::prost::alloc::string::String,
 }
 /// A session gains or loses a permission for one group.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -709,9 +752,64 @@ pub struct HubPart {
     pub producers: ::prost::alloc::vec::Vec<ProducerEpoch>,
     #[prost(message, optional, tag = "15")]
     pub counts: ::core::option::Option<PublishCounts>,
+    /// Requires checkpoint version 4.
+    #[prost(message, optional, tag = "16")]
+    pub history: ::core::option::Option<History>,
     /// The groups whose presence messages are suspended, sorted. Requires checkpoint version 4.
     #[prost(string, repeated, tag = "26")]
     pub suspended_groups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// The state of a hub's history, apart from the items of its pages.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct History {
+    #[prost(message, optional, tag = "1")]
+    pub floor: ::core::option::Option<Mark>,
+    #[prost(message, optional, tag = "2")]
+    pub last_message: ::core::option::Option<Mark>,
+    #[prost(uint64, tag = "3")]
+    pub evicted_through: u64,
+    /// The pages in use, oldest first.
+    #[prost(uint64, repeated, tag = "4")]
+    pub page_ids: ::prost::alloc::vec::Vec<u64>,
+    /// One bitmap per page.
+    #[prost(bytes = "bytes", repeated, tag = "5")]
+    pub removed_items: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+/// The offset and the hub time of a message.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Mark {
+    #[prost(uint64, tag = "1")]
+    pub offset: u64,
+    #[prost(uint64, tag = "2")]
+    pub time: u64,
+}
+/// A part with the key `history/<id>`: a page of a hub's history.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HistoryPart {
+    #[prost(message, repeated, tag = "1")]
+    pub items: ::prost::alloc::vec::Vec<HistoryItem>,
+}
+/// A kept message, an empty history buffer or, with neither field set, the place of a removed item.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HistoryItem {
+    #[prost(message, optional, tag = "1")]
+    pub message: ::core::option::Option<MessagePart>,
+    /// The group of an empty history buffer.
+    #[prost(string, optional, tag = "2")]
+    pub empty_group: ::core::option::Option<::prost::alloc::string::String>,
+    /// The mark of the message before this one in its group, or of an empty buffer's last message.
+    #[prost(message, optional, tag = "3")]
+    pub previous: ::core::option::Option<Mark>,
+    #[prost(uint64, tag = "4")]
+    pub offset: u64,
+    #[prost(uint32, tag = "5")]
+    pub part: u32,
+    /// The hub's time at the message's record.
+    #[prost(uint64, tag = "6")]
+    pub time: u64,
+    /// `time` minus the record's own timestamp.
+    #[prost(uint64, tag = "7")]
+    pub lag_ms: u64,
 }
 /// A hub's feature level and rules.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -902,6 +1000,25 @@ pub struct Session {
     /// The stored responses to invocations, oldest first.
     #[prost(message, repeated, tag = "31")]
     pub responses: ::prost::alloc::vec::Vec<InvocationResponse>,
+    /// One per unacknowledged message: true if it has a revision. Empty if none has. This field and the next
+    /// require checkpoint version 4.
+    #[prost(bool, repeated, tag = "32")]
+    pub has_revision: ::prost::alloc::vec::Vec<bool>,
+    #[prost(message, optional, tag = "33")]
+    pub receipts: ::core::option::Option<Receipts>,
+}
+/// The outcomes of a session's requests in groups with history. Those with an ack id come first.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Receipts {
+    /// One per request with an ack id: its index in `executed_ack_ids`, delta-encoded.
+    #[prost(uint64, repeated, tag = "1")]
+    pub ack_indexes: ::prost::alloc::vec::Vec<u64>,
+    /// One per request, delta-encoded.
+    #[prost(uint64, repeated, tag = "2")]
+    pub offsets: ::prost::alloc::vec::Vec<u64>,
+    /// One per request. 0 for a publish. For a join: 1, plus twice the rewound messages, plus 1 if complete.
+    #[prost(uint64, repeated, tag = "3")]
+    pub rewinds: ::prost::alloc::vec::Vec<u64>,
 }
 /// The stored response to an invocation.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1006,6 +1123,9 @@ pub struct MessagePart {
     pub metadata: ::prost::alloc::vec::Vec<MetadataEntry>,
     #[prost(uint64, optional, tag = "6")]
     pub expires_at: ::core::option::Option<u64>,
+    /// Requires checkpoint version 4.
+    #[prost(uint64, optional, tag = "7")]
+    pub revision: ::core::option::Option<u64>,
 }
 /// The reason why a repeatable request was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

@@ -13,12 +13,14 @@ mod ownership;
 mod position;
 mod proposer;
 mod records;
+mod rewind;
 
 pub use checkpoint::{
     AppliedAppends, CHECKPOINT_VERSION, CHUNKS, CheckpointChange, CheckpointError, CheckpointKey,
-    ChunkCheckpoint, HubCheckpoint, MessageCheckpoint, MessageRef, NodeCheckpoint, PermissionRulesCheckpoint,
-    REQUESTS_PER_PAGE, RememberedRequest, RequestKind, RequestPage, RequestRange, RequestsCheckpoint,
-    SequenceIdsCheckpoint, SessionCheckpoint, chunk_of, decode_requests, encode_requests,
+    ChunkCheckpoint, HistoryCheckpoint, HistoryItem, HistoryMessage, HubCheckpoint, Mark, MessageCheckpoint,
+    MessageRef, NodeCheckpoint, PermissionRulesCheckpoint, REQUESTS_PER_PAGE, Receipt, ReceiptsCheckpoint,
+    RememberedRequest, RequestKind, RequestPage, RequestRange, RequestsCheckpoint, SequenceIdsCheckpoint,
+    SessionCheckpoint, chunk_of, decode_history_page, decode_requests, encode_history_page, encode_requests,
 };
 pub(crate) use counter_set::CounterSet;
 pub use generated::{
@@ -34,9 +36,10 @@ pub use records::{
     Fingerprint, HandlerReply, HandlerState, Heartbeat, IdempotencyKey, Invoked, Key, LEVEL_MIN, NodeGone,
     NodeName, NodeNameError, NodeStarted, NotificationKey, NotificationsSent, Opened, Permission,
     PresenceKind, PresenceMessage, PresenceNotification, ProducerName, Published, RECORD_VERSION, Record,
-    RecordError, Refusal, Release, RequestDigest, RequestParts, ReserveClass, Selection, Sent,
-    SessionIdentity, Transaction, TransactionItem,
+    RecordError, Refusal, Release, RequestDigest, RequestParts, ReserveClass, RewindPlan, RewindStart,
+    Selection, Sent, SessionIdentity, Transaction, TransactionItem,
 };
+pub use rewind::{REWIND_MESSAGES_MAX, Rewind, RewindError};
 
 use std::fmt;
 

@@ -7,6 +7,7 @@
 //! * `memberships` and `permissions`: the session's groups, and the groups that it may use.
 //! * `events`: the session's state for the application's event handlers.
 //! * `invocations`: executed invocations and their responses.
+//! * `receipts`: the positions of joins and publishes in groups with history.
 //! * `retry_guard`: the requests that the client may retry under a new ack id.
 //! * `rates`, `reconnect_loop` and `user_sessions`: limits on request rates, resumes and sessions per user.
 //! * `memory`: the process-wide memory budget, and eviction.
@@ -20,6 +21,7 @@ mod memory;
 mod outbox;
 mod permissions;
 mod rates;
+mod receipts;
 mod reconnect_loop;
 mod requests;
 mod retry_guard;
@@ -37,7 +39,8 @@ pub use limits::{OutboxLimits, RequestLimits};
 pub use memberships::{Memberships, group_name_bytes, is_within_group_limits, membership_bytes};
 pub use memory::{
     Abort, Account, EvictionCandidate, EvictionParticipant, EvictionWork, HubId, MemoryBudget, MemoryCharge,
-    PartialCharge, Principal, Reservation, SessionCharge, Usage, UsageReport, tagged_connection_id,
+    PartialCharge, Principal, Reservation, SessionCharge, Usage, UsageReport, history_share_bytes,
+    tagged_connection_id,
 };
 pub use outbox::{
     AttachId, CloseRequest, DeliveryObserver, FIRST_ACK_WAIT_MS, OBSERVED_DELIVERIES_MAX, Outbox, Ping,
@@ -45,9 +48,10 @@ pub use outbox::{
 };
 pub use permissions::{GroupPattern, PermissionError, Permissions, rule_bytes};
 pub use rates::{Backlog, RATE_WAIT_MS_MAX, RateLimits, RatesPerSecond, Throttle, UserRates};
+pub use receipts::Receipts;
 pub use reconnect_loop::ReconnectLoopDetector;
 pub use requests::{
-    AckIdStatus, AckWindow, AppendOutcome, Arrival, BatchWork, HubChecks, JoinLimits, RETRIES_MAX,
+    AckIdStatus, AckWindow, AppendOutcome, Arrival, BatchWork, HubChecks, Join, JoinLimits, RETRIES_MAX,
     RETRY_WAIT_MS, Rejection, Request, RequestQueue, ResolvedRequest, Slot, ack_for_applied,
 };
 pub use retry_guard::{RetryGuard, UNCONFIRMED_MAX};

@@ -5,18 +5,19 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::requests::retry_order::{Attempt, RetryOrder};
+use super::requests::rewind_refusal;
 use super::requests::validation::{
     PendingGroups, RequestValidator, out_of_order_error, raw_refusal_close, refusal,
 };
 use super::{
-    AckWindow, AppendOutcome, AttachId, BatchWork, CallOutcome, EventCall, HubChecks, Invocations,
+    AckWindow, AppendOutcome, AttachId, BatchWork, CallOutcome, EventCall, HubChecks, Invocations, Join,
     JoinLimits, Memberships, MemoryBudget, Outbox, OutboxLimits, Permissions, Principal, RateLimits,
-    ReconnectLoopDetector, Rejection, RequestLimits, RequestQueue, RetryGuard, SessionCharge, SessionEvents,
-    SessionLimits, SharedMessage, SharedOutbox, Slot, Throttle, UserPermit, membership_bytes,
+    Receipts, ReconnectLoopDetector, Rejection, RequestLimits, RequestQueue, RetryGuard, SessionCharge,
+    SessionEvents, SessionLimits, SharedMessage, SharedOutbox, Slot, Throttle, UserPermit, membership_bytes,
 };
 use crate::log::{
     AckKey, Body, DeliveryCounts, Disconnected, EndReason, EventSubject, Fingerprint, HandlerReply,
-    HandlerState, MessageRef, Offset, Opened, Ownership, Permission, ProducerEpoch, Proposer, Record,
+    HandlerState, MessageRef, Offset, Opened, Ownership, Permission, ProducerEpoch, Proposer, Record, Rewind,
     SessionCheckpoint, SessionIdentity, Time, chunk_of,
 };
 use crate::wire::{AckError, Close, Downstream, Encoding, Upstream};
@@ -39,6 +40,8 @@ pub struct Session {
     pub groups: Memberships,
     /// The ack ids of recently executed requests, for detecting duplicates.
     pub ack_window: AckWindow,
+    /// The outcomes of the session's joins and publishes in groups with history. Created by the first one.
+    pub receipts: Option<Box<Receipts>>,
     /// Requests that are queued or being appended.
     pub requests: RequestQueue,
     /// Messages and replies queued for the client.
@@ -128,6 +131,7 @@ impl Session {
             permissions: Permissions::from_roles(&opened.roles),
             groups: opened.groups.iter().cloned().collect(),
             ack_window: AckWindow::new(opened.ack_window_size as usize),
+            receipts: None,
             requests: RequestQueue::default(),
             outbox: Arc::new(Mutex::new(outbox)),
             retention_seconds: opened.retention_seconds,
@@ -158,6 +162,7 @@ impl Session {
         let bytes = self.groups.memory_bytes()
             + self.permissions.memory_bytes()
             + self.ack_window.memory_bytes()
+            + self.receipts.as_ref().map_or(0, |receipts| receipts.memory_bytes())
             + self.retry_guard.memory_bytes()
             + self.invocations.as_ref().map_or(0, |invocations| invocations.memory_bytes())
             + self.retry_order.as_ref().map_or(0, |order| order.memory_bytes())
@@ -198,6 +203,10 @@ impl Session {
         let outbox = self.outbox.lock();
         let messages = outbox.unacknowledged().filter(|_| is_reliable);
         let unacknowledged: Vec<_> = messages.map(|(id, message)| (id, message.message_ref())).collect();
+        let has_revision =
+            || outbox.unacknowledged().map(|(_, message)| message.message().revision.is_some());
+        let has_any_revision = is_reliable && has_revision().any(|has_revision| has_revision);
+        let receipts = self.receipts.as_ref().map(|receipts| receipts.to_checkpoint(&self.ack_window));
         let counts = owed.map(|owed| {
             let mut counts = DeliveryCounts { owed, ..outbox.counts() };
             let omitted = std::mem::take(&mut counts.waiting) - unacknowledged.len() as u64;
@@ -230,6 +239,8 @@ impl Session {
             unconfirmed: self.retry_guard.to_checkpoint(),
             invocations,
             responses,
+            has_revision: if has_any_revision { has_revision().collect() } else { Vec::new() },
+            receipts: receipts.unwrap_or_default(),
         }
     }
 
@@ -269,6 +280,7 @@ impl Session {
             permissions: Permissions::restore(stored.join_leave, stored.send),
             groups: groups.into_iter().collect(),
             ack_window: AckWindow::restore(stored.ack_window_size as usize, &stored.executed_acks),
+            receipts: Receipts::restore(stored.receipts),
             requests: RequestQueue::default(),
             outbox: Arc::new(Mutex::new(outbox)),
             retention_seconds,
@@ -440,7 +452,7 @@ impl Session {
                 if is_event {
                     return Slot::Call(ack);
                 }
-                let body = match validator.build_body(message) {
+                let mut body = match validator.build_body(message) {
                     Ok(body) => body,
                     Err(response) => {
                         close = is_raw.then(|| raw_refusal_close(message));
@@ -448,7 +460,17 @@ impl Session {
                     }
                 };
                 match message {
-                    Upstream::JoinGroup { group, .. } => {
+                    Upstream::JoinGroup { group, rewind, ack_id } => {
+                        let is_new = !pending_groups.contains(group);
+                        let plan = (rewind.as_deref().map(Rewind::parse).transpose())
+                            .and_then(|rewind| (hub.plan_rewind)(Join { group, rewind, is_new, outbox }));
+                        match (plan, &mut body) {
+                            (Ok(plan), Body::Joined { rewind, .. }) => *rewind = plan,
+                            (Ok(_), _) => {}
+                            (Err(error), _) => {
+                                return Slot::Response(ack_id.map(|id| rewind_refusal(id, error)));
+                            }
+                        }
                         if let Err(error) = pending_groups.join(group, join_limits) {
                             return Slot::Response(refusal(message, error));
                         }
@@ -519,7 +541,11 @@ impl Session {
                     (Slot::Append { record, outcome: AppendOutcome::Pending }, append)
                 }
                 Err(error) => {
-                    let refusal = |AckKey { ack_id, .. }| Downstream::Ack { ack_id, error: Some(error) };
+                    let refusal = |AckKey { ack_id, .. }| Downstream::Ack {
+                        ack_id,
+                        error: Some(error),
+                        position: None,
+                    };
                     (Slot::Response(ack.map(refusal)), CallOutcome::Failed)
                 }
             };

@@ -9,8 +9,8 @@ use super::{AttachId, MemoryBudget, Outbox, Ping, SharedMessage, TransmitStatus}
 use crate::log::{MessageRef, Time};
 use crate::wire::limits::FRAME_PAYLOAD_BYTES_MAX;
 use crate::wire::{
-    Downstream, Encoding, FrameKind, GroupName, Message, Metadata, Payload, PayloadKind, Sender,
-    ServerMessage, decode_downstream,
+    Downstream, Encoding, FrameKind, GroupName, Message, Metadata, Payload, PayloadKind, PositionFields,
+    Sender, ServerMessage, decode_downstream,
 };
 
 /// Returns a text message to the group `g`.
@@ -66,7 +66,8 @@ pub(crate) fn read_until_idle(outbox: &mut Outbox, attach_id: AttachId, now: Tim
 
 /// Decodes complete frames into summaries: `7 hi` for a message with sequence id 7, `hi` for one without,
 /// `ack 3`, `ack 3 Forbidden`, `pong`, `connected`, `response id hi`, `replay id hi`, `response id NotKept`,
-/// and `ping <offset> <time>` for a WebSocket ping.
+/// and `ping <offset> <time>` for a WebSocket ping. A revision or the offset of a position follows after
+/// `@`, and the number of rewound messages after `+`.
 pub(crate) fn read_frames(mut bytes: &[u8]) -> Vec<String> {
     let mut received = Vec::new();
     while !bytes.is_empty() {
@@ -113,10 +114,12 @@ fn summarize(kind: FrameKind, payload: &[u8]) -> String {
     match decode_downstream(Encoding::Json, kind, &Bytes::copy_from_slice(payload)).unwrap() {
         ServerMessage::Message { message, sequence_id } => {
             let text = String::from_utf8_lossy(&message.payload.bytes).into_owned();
+            let text = message.revision.map_or(text.clone(), |revision| format!("{text}@{revision}"));
             sequence_id.map_or(text.clone(), |id| format!("{id} {text}"))
         }
-        ServerMessage::Control(Downstream::Ack { ack_id, error }) => {
-            error.map_or(format!("ack {ack_id}"), |error| format!("ack {ack_id} {}", error.name.as_str()))
+        ServerMessage::Control(Downstream::Ack { ack_id, error, position }) => {
+            let error = error.map_or(String::new(), |error| format!(" {}", error.name.as_str()));
+            format!("ack {ack_id}{error}{}", summarize_position(position.as_deref()))
         }
         ServerMessage::Control(Downstream::InvokeResponse(response)) => {
             let kind = if response.is_duplicate { "replay" } else { "response" };
@@ -128,10 +131,20 @@ fn summarize(kind: FrameKind, payload: &[u8]) -> String {
             format!("response {invocation_id} {}", error.name.as_str())
         }
         ServerMessage::Control(Downstream::Pong) => "pong".to_owned(),
-        ServerMessage::Control(Downstream::Connected { .. }) => "connected".to_owned(),
+        ServerMessage::Control(Downstream::Connected { position, .. }) => {
+            format!("connected{}", summarize_position(position.as_deref()))
+        }
         ServerMessage::Control(Downstream::Disconnected { message }) => format!("disconnected {message}"),
         other => format!("{other:?}"),
     }
+}
+
+fn summarize_position(fields: Option<&PositionFields>) -> String {
+    let Some(PositionFields { position, rewind }) = fields else { return String::new() };
+    let rewind = rewind.map_or(String::new(), |rewind| {
+        format!(" +{}{}", rewind.rewound, if rewind.is_complete { "" } else { " incomplete" })
+    });
+    format!(" @{}{rewind}", position.split_once('.').unwrap().1)
 }
 
 /// A waker that counts its wakeups.

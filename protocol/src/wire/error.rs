@@ -29,6 +29,9 @@ pub enum ErrorName {
     /// The request had the id of an invocation in progress and waited for its response, but that invocation
     /// was cancelled. An Oncewire extension.
     Cancelled,
+    /// A join asked to rewind from a position that is older than the group's history, or is not from this
+    /// log. The group was not joined. An Oncewire extension.
+    Compacted,
 }
 
 impl ErrorName {
@@ -44,6 +47,7 @@ impl ErrorName {
             Self::Stale => "Stale",
             Self::NotKept => "NotKept",
             Self::Cancelled => "Cancelled",
+            Self::Compacted => "Compacted",
         }
     }
 
@@ -59,6 +63,7 @@ impl ErrorName {
             Self::Stale,
             Self::NotKept,
             Self::Cancelled,
+            Self::Compacted,
         ]
         .into_iter()
         .find(|candidate| candidate.as_str() == name)

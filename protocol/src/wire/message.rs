@@ -18,6 +18,9 @@ pub enum Upstream {
         group: GroupName,
         /// Set if the client wants an ack.
         ack_id: Option<AckId>,
+        /// The text that says which earlier messages the client wants. It is parsed only when the request is
+        /// validated, so that an invalid one does not end the session. An Oncewire extension.
+        rewind: Option<Box<str>>,
     },
     /// Leaves a group.
     LeaveGroup {
@@ -155,6 +158,8 @@ pub enum Downstream {
         user_id: Option<UserId>,
         /// The secret needed to resume the session. Set only on reliable subprotocols.
         reconnection_token: Option<ReconnectionToken>,
+        /// Set if the client's URL asked for a rewind.
+        position: Option<Box<PositionFields>>,
     },
     /// Announces that the gateway is about to close the connection.
     Disconnected {
@@ -167,6 +172,8 @@ pub enum Downstream {
         ack_id: AckId,
         /// The error, or `None` on success.
         error: Option<AckError>,
+        /// Set for a join or a publish in a group with history, and with the error `Compacted`.
+        position: Option<Box<PositionFields>>,
     },
     /// The response to a ping.
     Pong,
@@ -186,6 +193,37 @@ pub enum Downstream {
         /// The reason why the stream is closed.
         error: AckError,
     },
+}
+
+/// The fields that an ack or a `connected` message has in groups with history. An Oncewire extension.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PositionFields {
+    /// The position of the request's record. With the error `Compacted`, it is the position right before the
+    /// oldest message that is kept.
+    pub position: String,
+    /// Set for a join.
+    pub rewind: Option<RewindOutcome>,
+}
+
+impl PositionFields {
+    /// Combines the fields as they are decoded from the wire. Returns `None` if there is no position.
+    pub(super) fn decode(
+        position: Option<String>,
+        rewound: Option<u32>,
+        complete: Option<bool>,
+    ) -> Option<Box<Self>> {
+        let rewind = rewound.map(|rewound| RewindOutcome { rewound, is_complete: complete == Some(true) });
+        Some(Box::new(Self { position: position?, rewind }))
+    }
+}
+
+/// The earlier messages that a join has delivered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RewindOutcome {
+    /// The number of messages.
+    pub rewound: u32,
+    /// False if messages of the wanted range may be missing.
+    pub is_complete: bool,
 }
 
 /// The event handler's response to an invocation.
@@ -255,6 +293,18 @@ impl Message {
     /// Creates a message that has no revision and is not part of a stream.
     pub fn new(sender: Sender, payload: Payload, metadata: Metadata) -> Self {
         Self { sender, payload, metadata, revision: None, stream: None }
+    }
+
+    /// Returns the size of payload and metadata, in bytes.
+    pub fn content_bytes(&self) -> usize {
+        self.payload.bytes.len() + self.metadata.bytes()
+    }
+
+    /// Returns the size of the message's other texts, such as the names of its group and user, in bytes.
+    pub fn name_bytes(&self) -> usize {
+        let stream_bytes = self.stream.as_ref().map_or(0, |part| part.stream_id.len());
+        let Sender::Group { group, user_id } = &self.sender else { return stream_bytes };
+        group.as_str().len() + user_id.as_ref().map_or(0, |user_id| user_id.as_str().len()) + stream_bytes
     }
 }
 

@@ -30,8 +30,8 @@ pub use frame::{FrameKind, Opcode, frame_header_bytes, write_frame_header};
 pub use json::decode_json_content;
 pub use memory::allocation_bytes;
 pub use message::{
-    AckId, Downstream, InvokeResponse, Message, ReconnectionToken, Sender, SequenceId, ServerMessage,
-    StreamPart, TransactionMessage, Upstream,
+    AckId, Downstream, InvokeResponse, Message, PositionFields, ReconnectionToken, RewindOutcome, Sender,
+    SequenceId, ServerMessage, StreamPart, TransactionMessage, Upstream,
 };
 #[cfg(test)]
 pub use names::name_read_count;

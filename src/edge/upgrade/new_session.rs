@@ -213,7 +213,10 @@ impl PendingSession {
         let socket = result.map_err(|error| match error {
             OpenError::TooManyGroups => too_many_groups,
             OpenError::AtCapacity | OpenError::UserAtCapacity => Refusal::AtCapacity,
-            OpenError::Refused | OpenError::TooEarly { .. } | OpenError::Unavailable => Refusal::Unavailable,
+            OpenError::Rewind(_)
+            | OpenError::Refused
+            | OpenError::TooEarly { .. }
+            | OpenError::Unavailable => Refusal::Unavailable,
         })?;
         let raw_target = raw_target.filter(|_| selection.subprotocol == Subprotocol::Raw);
         Ok(AttachedClient { hub, connection_id, selection, raw_target, socket, slot })

@@ -109,6 +109,8 @@ async fn try_resume(
         Err(OpenError::Unavailable | OpenError::AtCapacity | OpenError::UserAtCapacity) => {
             Err(Refusal::Unavailable)
         }
-        Err(OpenError::Refused | OpenError::TooManyGroups) => refuse(RecoveryRefusal::UnknownSession),
+        Err(OpenError::Refused | OpenError::TooManyGroups | OpenError::Rewind(_)) => {
+            refuse(RecoveryRefusal::UnknownSession)
+        }
     }
 }

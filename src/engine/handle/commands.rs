@@ -69,6 +69,7 @@ fn result_without_sessions(action: &Action) -> Result<CommandOutcome, CommandErr
         Action::Send(_) | Action::Transact(_) | Action::Remove { .. } | Action::Close { .. } => {
             Ok(CommandOutcome::Executed)
         }
+        Action::DeleteHistory(_) => Ok(CommandOutcome::Executed),
         Action::ChangeProducer(producer) if producer.is_removed => Ok(CommandOutcome::Executed),
         Action::ChangeProducer(_) | Action::RaiseLevel(_) | Action::Configure { .. } => {
             Err(CommandError::Unavailable)
@@ -143,7 +144,7 @@ impl HubHandle {
             self.query_shard(shard, |_| ()).await?;
         }
         let action = match &action {
-            Action::Add { selection, groups } => match self.check_add(selection, groups).await {
+            Action::Add { selection, groups, .. } => match self.check_add(selection, groups).await {
                 Ok(None) => action,
                 // Pass the refusal to the shard instead of returning it: the command may be a duplicate,
                 // which must get the original response, and only the shard can detect duplicates.
@@ -262,7 +263,7 @@ impl HubHandle {
             | Action::Remove { selection, .. }
             | Action::Close { selection, .. } => connection_of(selection),
             Action::Refuse(_) | Action::Transact(_) | Action::ChangeProducer(_) => None,
-            Action::RaiseLevel(_) | Action::Configure { .. } => None,
+            Action::RaiseLevel(_) | Action::Configure { .. } | Action::DeleteHistory(_) => None,
         };
         if let Some(connection_id) = connection_id {
             return self.shard_of(connection_id);
@@ -283,11 +284,13 @@ fn is_costly(action: &Action) -> bool {
     let (selection, group_count) = match action {
         Action::Send(message) => (&message.selection, 0),
         Action::Close { selection, .. } => (selection, 0),
-        Action::Add { selection, groups } | Action::Remove { selection, groups } => (selection, groups.len()),
+        Action::Add { selection, groups, .. } | Action::Remove { selection, groups } => {
+            (selection, groups.len())
+        }
         Action::ChangeRule { .. } | Action::Refuse(_) | Action::Transact(_) | Action::ChangeProducer(_) => {
             return false;
         }
-        Action::RaiseLevel(_) | Action::Configure { .. } => return false,
+        Action::RaiseLevel(_) | Action::Configure { .. } | Action::DeleteHistory(_) => return false,
     };
     let filter_cost = selection.filter.as_ref().map_or(0, |filter| filter.cost());
     filter_cost > CHEAP_FILTER_COST_MAX || group_count > CHEAP_GROUPS_MAX

@@ -104,7 +104,7 @@ impl HubHandle {
     async fn try_open(&self, session: NewSession) -> Result<AttachedSocket, OpenError> {
         let shard = self.shard_of(&session.identity.connection_id);
         let open_id = OpenId(self.next_id());
-        attach(shard, &self.0, open_id, Input::from(OpenRequest { open_id, session })).await
+        attach(shard, &self.0, open_id, Input::from(OpenRequest { open_id, session, rewind: None })).await
     }
 
     /// Attaches a socket to an existing session, disconnecting any previous socket (R6). The caller must have

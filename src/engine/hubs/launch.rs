@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Instant;
 
-use oncewire_protocol::hub::{PENDING_NOTIFICATIONS_MAX, RestoredHub, Shard};
+use oncewire_protocol::hub::{Input, PENDING_NOTIFICATIONS_MAX, RestoredHub, Shard};
 use oncewire_protocol::log::{BootId, Offset, Record, Time};
 use oncewire_protocol::session::HubId;
 use oncewire_protocol::wire::HubName;
@@ -14,7 +14,7 @@ use tokio::sync::{oneshot, watch};
 
 use crate::engine::compactor::Compactor;
 use crate::engine::handle::HubState;
-use crate::engine::shard::{HubContext, Inbox, ReplayedShard, ShardTask};
+use crate::engine::shard::{HubContext, Inbox, ReplayedShard, ShardMessage, ShardTask};
 use crate::engine::stats::LiveCounts;
 use crate::engine::{Engine, EngineState, HubClock, HubHandle, HubUnavailable, restore, shard_config};
 use crate::store::{Log, StoreError, StoreErrorCause};
@@ -90,6 +90,13 @@ impl Engine {
                 (log.epoch().await?, collect_replies(live_replies).await?)
             }
         };
+        for inbox in &inboxes {
+            // The epoch of a restored backup changes after the start record, so it is known only now.
+            inbox
+                .send(ShardMessage::Input(Input::SetEpoch(epoch)))
+                .await
+                .map_err(|_| HubUnavailable::Starting)?;
+        }
         let sessions: usize = session_counts.iter().sum();
         let handle = HubHandle(Arc::new(HubState {
             epoch,

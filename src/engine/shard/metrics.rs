@@ -111,6 +111,7 @@ impl ShardMetrics {
             invocations_executed,
             invocations_replayed,
             invocations_failed,
+            ..
         } = stats;
         let Counters { metrics, acks, message_ids, invocations, .. } = &*self.counters;
         self.hub.counts.add_messages(incoming.messages, outgoing.messages);
@@ -162,7 +163,7 @@ fn ack_result(error: ErrorName) -> AckResult {
         ErrorName::PayloadMismatch => AckResult::PayloadMismatch,
         ErrorName::Forbidden => AckResult::Forbidden,
         ErrorName::TooManyRequests => AckResult::TooManyRequests,
-        ErrorName::BadRequest => AckResult::BadRequest,
+        ErrorName::BadRequest | ErrorName::Compacted => AckResult::BadRequest,
         ErrorName::Stale => AckResult::Stale,
         // `NotKept` and `Cancelled` never occur in an ack, only in responses to invocations.
         ErrorName::InternalServerError | ErrorName::NotKept | ErrorName::Cancelled => {

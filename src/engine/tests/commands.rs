@@ -21,7 +21,7 @@ fn filtered_send(values: usize) -> Action {
 
 fn add_to_groups(groups: usize) -> Action {
     let groups = (0..groups).map(|n| group(&format!("{n:0>1000}"))).collect();
-    Action::Add { selection: Selection::unfiltered(Audience::All), groups }
+    Action::Add { selection: Selection::unfiltered(Audience::All), groups, rewind: None }
 }
 
 /// Four callers submit `action` while appends are blocked, then cancel. Returns the number of commands that

@@ -99,7 +99,11 @@ async fn commands_and_queries_do_not_create_a_hub() {
     let directory = TempDir::new().unwrap();
     let engine = engine(&directory, 1, config(), CLOSE_IMMEDIATELY).await;
     let (connection, user) = (Audience::Connection(ConnectionId::new("a")), Audience::User(UserId::new("u")));
-    let add = |audience| Action::Add { selection: Selection::unfiltered(audience), groups: vec![group("g")] };
+    let add = |audience| Action::Add {
+        selection: Selection::unfiltered(audience),
+        groups: vec![group("g")],
+        rewind: None,
+    };
     let rule = |allow| Action::ChangeRule {
         connection_id: ConnectionId::new("a"),
         permission: Permission::SendToGroup,

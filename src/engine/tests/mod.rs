@@ -236,7 +236,7 @@ fn text(received: &ServerMessage) -> (&str, SequenceId) {
 
 fn ack(received: &ServerMessage) -> (u64, Option<ErrorName>) {
     match received {
-        ServerMessage::Control(Downstream::Ack { ack_id, error }) => {
+        ServerMessage::Control(Downstream::Ack { ack_id, error, .. }) => {
             (*ack_id, error.as_ref().map(|AckError { name, .. }| *name))
         }
         other => panic!("{other:?}"),
@@ -392,7 +392,7 @@ async fn a_forbidden_request_can_be_retried_after_a_grant() {
     let fixture = TestEngine::new(1);
     let hub = fixture.hub().await;
     let client = open(&hub, "client", &[]).await;
-    let join = || Upstream::JoinGroup { group: group("ops"), ack_id: Some(7) };
+    let join = || Upstream::JoinGroup { group: group("ops"), ack_id: Some(7), rewind: None };
     submit(&client, join()).await;
     assert_eq!(ack(&transmit(&client).await[0]), (7, Some(ErrorName::Forbidden)));
     let id = || ConnectionId::new("client");

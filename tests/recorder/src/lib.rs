@@ -16,7 +16,7 @@ use oncewire_protocol::wire::{
 pub fn request(connection: &str, message: &Upstream, at_ms: Option<u64>) -> Option<Event> {
     let connection = connection.to_owned();
     Some(match message {
-        Upstream::JoinGroup { group, ack_id } => {
+        Upstream::JoinGroup { group, ack_id, .. } => {
             Event::Join(Membership { connection, group: group.to_string(), ack_id: *ack_id })
         }
         Upstream::LeaveGroup { group, ack_id } => {

@@ -234,6 +234,7 @@ pub(crate) fn summary(records: &[Arc<Record>]) -> String {
             | Body::Configured { .. }
             | Body::Producer(_)
             | Body::NotificationsSent(_)
+            | Body::HistoryDeleted(_)
             | Body::Report(_)
             | Body::RetrySuppressed { .. }
             | Body::Invoked(_)

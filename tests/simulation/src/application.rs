@@ -111,7 +111,7 @@ impl World {
             Selection { filter: Filter::parse(&filter).ok(), ..Selection::unfiltered(Audience::All) }
         };
         let action = if self.random.permille(600) {
-            Action::Add { selection, groups: vec![lounge] }
+            Action::Add { selection, groups: vec![lounge], rewind: None }
         } else {
             Action::Remove { selection, groups: vec![lounge] }
         };
@@ -259,7 +259,7 @@ impl World {
         let Some(pending) = self.application_requests.get_mut(&number) else { return };
         let answer = outcome.map(|_| ());
         match outcome {
-            Ok(CommandOutcome::NewEpoch { .. }) => {}
+            Ok(CommandOutcome::NewEpoch { .. } | CommandOutcome::Positioned { .. }) => {}
             Err(CommandError::Unavailable) => {
                 return self.schedule_in((20, 500), Event::RetryRequest { number });
             }

@@ -80,7 +80,7 @@ impl World {
                     state,
                     producer,
                 };
-                self.send(at, shard, OpenRequest { open_id: open, session }.into(), None);
+                self.send(at, shard, OpenRequest { open_id: open, session, rewind: None }.into(), None);
             }
             Upgrade::Resume { connection_id, token: proof, subprotocol } => {
                 let is_old = proof != token(&connection_id, epoch);
@@ -137,6 +137,7 @@ impl World {
                 | OpenError::AtCapacity
                 | OpenError::UserAtCapacity
                 | OpenError::TooEarly { .. }
+                | OpenError::Rewind(_)
                 | OpenError::TooManyGroups,
             ) => {
                 self.reply(conn, UpgradeResponse::Failed);

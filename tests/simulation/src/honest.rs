@@ -205,9 +205,14 @@ impl HonestClient {
                 world.check_ttl(self.hub, conn, &body.payload.bytes);
                 world.record(Seen::Received(message(&session, &as_published(body), sequence_id)));
             }
-            Ok(ServerMessage::Control(Downstream::Ack { ack_id, error })) => {
+            Ok(ServerMessage::Control(Downstream::Ack { ack_id, error, .. })) => {
                 world.cover(match error.as_ref().map(|error| error.name) {
-                    Some(name @ (ErrorName::Stale | ErrorName::NotKept | ErrorName::Cancelled)) => {
+                    Some(
+                        name @ (ErrorName::Stale
+                        | ErrorName::NotKept
+                        | ErrorName::Cancelled
+                        | ErrorName::Compacted),
+                    ) => {
                         return world
                             .fail(Failure::Driver(format!("{session}: {ack_id} was answered {name:?}")));
                     }
@@ -357,7 +362,7 @@ impl HonestClient {
         let ack_id = self.ack_id(world);
         let group = world.random_group();
         let request = if is_join {
-            Upstream::JoinGroup { group, ack_id }
+            Upstream::JoinGroup { group, ack_id, rewind: None }
         } else {
             Upstream::LeaveGroup { group, ack_id }
         };

@@ -154,7 +154,7 @@ impl MaliciousClient {
             Ok(ServerMessage::Control(Downstream::Connected { reconnection_token, .. })) => {
                 self.token = reconnection_token
             }
-            Ok(ServerMessage::Control(Downstream::Ack { ack_id, error })) => {
+            Ok(ServerMessage::Control(Downstream::Ack { ack_id, error, .. })) => {
                 match error.as_ref().map(|error| error.name) {
                     Some(ErrorName::Duplicate) => world.cover(Path::Duplicate),
                     Some(ErrorName::PayloadMismatch) => world.cover(Path::Mismatch),
@@ -277,7 +277,7 @@ impl MaliciousClient {
         let ack_id = Some(self.next_ack_id);
         self.next_ack_id += world.random.within((1, 3));
         match world.random.below(6) {
-            0 => Upstream::JoinGroup { group: world.random_group(), ack_id },
+            0 => Upstream::JoinGroup { group: world.random_group(), ack_id, rewind: None },
             1 => Upstream::LeaveGroup { group: world.random_group(), ack_id },
             2 => event(world, ack_id),
             _ => self.publish(world, ack_id),

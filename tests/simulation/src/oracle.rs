@@ -266,7 +266,7 @@ impl Oracle {
                 }
                 return Ok(transaction.publisher.is_none().then_some(Path::ApplicationTransaction));
             }
-            (Body::Added { selection, groups }, _) => {
+            (Body::Added { selection, groups, .. }, _) => {
                 self.selected(selection).for_each(|session| session.groups.extend(groups.iter().cloned()));
             }
             (Body::Removed { selection, groups }, _) => {

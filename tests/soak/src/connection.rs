@@ -283,7 +283,7 @@ impl Connection {
                 self.events.extend(sequence_id.map(ClientEvent::Received));
                 Event::Received(message(session, body, *sequence_id))
             }
-            ServerMessage::Control(Downstream::Ack { ack_id, error }) => {
+            ServerMessage::Control(Downstream::Ack { ack_id, error, .. }) => {
                 acked(session, *ack_id, error.as_ref())
             }
             ServerMessage::Control(Downstream::Pong) => {

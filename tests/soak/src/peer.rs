@@ -93,7 +93,11 @@ impl Peer {
                     connection.submit(|ack_id| Ok(to_ask(GroupName::new(group)?, ack_id)));
                 };
                 match self.random.random_range(0..20) {
-                    0..2 => ask(&mut self.connection, |group, ack_id| Upstream::JoinGroup { group, ack_id }),
+                    0..2 => ask(&mut self.connection, |group, ack_id| Upstream::JoinGroup {
+                        group,
+                        ack_id,
+                        rewind: None,
+                    }),
                     2 => ask(&mut self.connection, |group, ack_id| Upstream::LeaveGroup { group, ack_id }),
                     3..6 => self.publish(COMMON_GROUP),
                     _ => self.publish(group),

@@ -179,7 +179,7 @@ fn group(name: &str) -> GroupName {
 }
 
 fn join(name: &str, ack_id: AckId) -> Upstream {
-    Upstream::JoinGroup { group: group(name), ack_id: Some(ack_id) }
+    Upstream::JoinGroup { group: group(name), ack_id: Some(ack_id), rewind: None }
 }
 
 fn leave(name: &str, ack_id: AckId) -> Upstream {

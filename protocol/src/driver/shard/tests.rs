@@ -71,12 +71,13 @@ impl Fixture {
             state: None,
             producer: None,
         };
-        self.driver.handle(NOW, OpenRequest { open_id: OpenId(self.open_count), session }.into());
+        self.driver
+            .handle(NOW, OpenRequest { open_id: OpenId(self.open_count), session, rewind: None }.into());
     }
 
     fn join(&mut self, client: usize, ack_id: u64) {
         let group = GroupName::new("group").unwrap();
-        let message = Upstream::JoinGroup { group, ack_id: Some(ack_id) };
+        let message = Upstream::JoinGroup { group, ack_id: Some(ack_id), rewind: None };
         let session = self.attachments[client].session;
         let requests = vec![Request { message, bytes: 10 }];
         self.driver.handle(NOW, Input::Requests { session, requests });

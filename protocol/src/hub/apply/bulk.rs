@@ -7,6 +7,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::hub::features::history;
 use crate::hub::sessions::table::INDEXING_STEPS;
 use crate::hub::{ApplyContext, EndCause, SessionKey};
 use crate::session::Memberships;
@@ -66,7 +67,8 @@ impl BulkProgress {
                 self.next_recipient += 1;
                 let Some(session) = ctx.sessions.get(key) else { continue };
                 let groups = self.groups_to_change(&session.groups);
-                *steps = steps.saturating_sub(1 + LOOKUP_STEPS * groups.len());
+                history::rewind::apply(ctx, key);
+                *steps = steps.saturating_sub(1 + LOOKUP_STEPS * groups.len() + ctx.sessions.take_steps());
                 self.current = Some((key, groups.into_iter()));
                 continue;
             };

@@ -27,14 +27,19 @@ pub enum MessageSource<'a> {
 }
 
 impl<'a> MessageSource<'a> {
-    /// Builds the message `message_ref.part` of the record with timestamp `time`, for delivery.
+    /// Builds the message `message_ref.part` of the record with timestamp `time`, for delivery. It gets a
+    /// revision if it is sent to a group for which `has_history` returns true.
     pub fn build(
         self,
         message_ref: MessageRef,
         time: Time,
+        has_history: impl FnOnce(&GroupName) -> bool,
         budget: &Arc<MemoryBudget>,
     ) -> Option<Arc<SharedMessage>> {
-        let (message, expires_at) = self.message(message_ref.part, time)?;
+        let (mut message, expires_at) = self.message(message_ref.part, time)?;
+        if matches!(&message.sender, Sender::Group { group, .. } if has_history(group)) {
+            message.revision = Some(message_ref.offset.0);
+        }
         Some(SharedMessage::new(message_ref, message, expires_at, budget))
     }
 

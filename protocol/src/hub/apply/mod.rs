@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use super::features::retry_guard;
 use super::{ApplyContext, Features, RecordClass, SessionKey, SessionTable, classify};
-use crate::log::{Offset, Record};
+use crate::log::{Offset, Receipt, Record};
 use crate::session::Session;
 use state::HubState;
 use verdict::{IgnoreReason, ValidatedRecord, Verdict};
@@ -83,16 +83,21 @@ pub fn apply_ack_floor(ctx: &mut ApplyContext) {
     }
 }
 
-/// Remembers the ack id of a record whose body has been applied, and passes its request to the retry guard.
-/// Also charges the current size of the record's session to the memory budget. A record with an ack id counts
-/// as activity of that session.
+/// Remembers the ack id of a record whose body has been applied, with a receipt if history is involved, and
+/// passes its request to the retry guard. Also charges the current size of the record's session to the memory
+/// budget. A record with an ack id counts as activity of that session.
 pub fn finish_record(ctx: &mut ApplyContext) {
     retry_guard::apply_request(ctx);
-    let record = ctx.record;
+    let (record, offset, rewind) = (ctx.record, ctx.offset, ctx.rewind_outcome);
+    let has_receipt = rewind.is_some() || ctx.hub_state().history().has_kept_from(offset);
     ctx.update_session(|session| {
         if let Some(ack) = record.key.ack {
             session.ack_window.insert(ack.ack_id, ack.fingerprint);
             session.last_active_at = record.time;
+            if has_receipt {
+                let Session { receipts, ack_window, .. } = &mut **session;
+                receipts.get_or_insert_default().insert_for_ack(ack_window, Receipt { offset, rewind });
+            }
         }
         session.charge_state();
     });

@@ -1,6 +1,7 @@
 //! Applies the records that open sessions, publish to them, and move them from one boot to another.
 
 use super::messages::MessageSource;
+use crate::hub::features::history;
 use crate::hub::{ApplyContext, Change, EndCause};
 use crate::log::{Opened, Ownership, Published, Release};
 
@@ -11,6 +12,7 @@ pub fn apply_opened(ctx: &mut ApplyContext, opened: &Opened) {
     session.producer = ctx.record.producer;
     let key = session.key();
     ctx.report(Change::Added(key));
+    history::rewind::apply(ctx, key);
 }
 
 /// Delivers a publish to the members of each of its groups, except to the publisher if the publish has

@@ -7,13 +7,16 @@ use super::verdict::{IgnoreReason, Verdict};
 use crate::hub::features::dedup::pages::RequestPages;
 use crate::hub::features::dedup::window::RequestWindow;
 use crate::hub::features::dedup::{Dedup, StoredPages};
+use crate::hub::features::history::buffers::{History, HistoryView, StoredHistoryPages};
 use crate::hub::features::message_ids::window::MessageIds;
 use crate::hub::features::presence::suspended::SuspendedGroups;
 use crate::hub::features::producers::Producers;
 use crate::hub::features::rules::HubRules;
+use crate::hub::features::{RecordClass, classify};
 use crate::hub::ownership::nodes::Nodes;
 use crate::log::{
-    Body, BootId, HubCheckpoint, Offset, PublishCounts, Record, RequestDigest, RequestKind, RequestPage, Time,
+    Body, BootId, HubCheckpoint, Mark, Offset, PublishCounts, Record, RequestDigest, RequestKind,
+    RequestPage, RewindStart, Time,
 };
 use crate::session::{MemoryBudget, Rejection};
 use crate::wire::GroupName;
@@ -32,6 +35,7 @@ pub struct HubState {
     message_ids: MessageIds,
     suspended_groups: SuspendedGroups,
     producers: Producers,
+    history: History,
     /// The hub-wide counts of the delivery audit. Counting starts when the hub reaches feature level 3.
     counts: PublishCounts,
 }
@@ -44,13 +48,15 @@ impl HubState {
 
     /// Restores the state from the hub part of a checkpoint taken at `applied`. `pages` holds the application
     /// requests and message ids that are remembered for deduplication. A checkpoint stores those separately,
-    /// in runs called *pages*. Returns `None` if a page is missing or too short.
+    /// in runs called *pages*, as it does the history. Returns `None` if a page is missing or invalid.
     pub fn restore(
         applied: Offset,
         stored: &HubCheckpoint,
         pages: &StoredPages,
+        history_pages: &StoredHistoryPages,
         boot: BootId,
     ) -> Option<Self> {
+        let rules = stored.rules.clone().map(HubRules::restore).unwrap_or_default();
         let id_page = |number| pages.get(&RequestPage { kind: RequestKind::MessageId, number }).cloned();
         Some(Self {
             applied: Some(applied),
@@ -58,7 +64,8 @@ impl HubState {
             time: stored.time,
             dedup: Dedup::restore(stored, pages)?,
             nodes: Nodes::restore(&stored.nodes),
-            rules: stored.rules.clone().map(HubRules::restore).unwrap_or_default(),
+            history: History::restore(&stored.history, history_pages, &rules)?,
+            rules,
             message_ids: MessageIds::restore(
                 RequestPages::restore(stored.requests.message_ids, id_page)?,
                 boot,
@@ -83,6 +90,7 @@ impl HubState {
             suspended_groups: self.suspended_groups.iter().cloned().collect(),
             producers: self.producers.to_checkpoint(),
             counts: self.counts,
+            history: self.history.to_checkpoint(),
             ..HubCheckpoint::default()
         }
     }
@@ -133,6 +141,40 @@ impl HubState {
 
     pub fn producers(&self) -> &Producers {
         &self.producers
+    }
+
+    pub fn history(&self) -> &History {
+        &self.history
+    }
+
+    /// Returns a group's history without the messages that have expired by `time`, or `None` if the group has
+    /// no history rule.
+    pub fn history_view(&self, group: &GroupName, time: Time) -> Option<HistoryView<'_>> {
+        self.history.view(group, &self.rules, time)
+    }
+
+    /// Returns true if the history must be pruned before the next record is validated.
+    #[inline]
+    pub fn needs_pruning(&self) -> bool {
+        self.history.needs_pruning(&self.rules, self.time)
+    }
+
+    /// Does one piece of that pruning, and returns its cost in the scheduler's steps.
+    pub fn prune_history(&mut self) -> usize {
+        self.history.prune(&self.rules, self.time);
+        self.take_steps()
+    }
+
+    /// Returns the scheduler's steps that were spent on this state since the last call.
+    pub fn take_steps(&mut self) -> usize {
+        self.history.take_steps()
+    }
+
+    /// Returns the offset of the record that first published the message in `body`, if the message has an id
+    /// that is remembered.
+    pub fn offset_of_message_id(&self, body: &Body) -> Option<Offset> {
+        let digest = RequestDigest::of_message(body, &self.rules.message_ids()?.metadata_key)?;
+        self.message_ids.find(digest.id).filter(|entry| entry.digest == digest).map(|entry| entry.offset)
     }
 
     pub fn counts(&self) -> PublishCounts {
@@ -237,6 +279,15 @@ impl HubState {
         if let Some((messages, _)) = record.body.published() {
             self.apply_publish(offset, record).map_err(IgnoreReason::Rejected)?;
             self.count(messages as u64, 0);
+            if self.rules.has_history_features()
+                && let RecordClass::Delivery(source) = classify(&record.body)
+            {
+                self.history.insert(source, Mark { offset, time: self.time }, record.time, &self.rules);
+            }
+        } else if let Some((plan, _)) = record.body.rewind()
+            && matches!(plan.start, Some(RewindStart::After(after)) if after >= offset)
+        {
+            return Err(IgnoreReason::UnknownPosition);
         }
         match &record.body {
             Body::NodeGone(gone) if !self.nodes.end(offset, gone.boot) => {
@@ -250,8 +301,10 @@ impl HubState {
                 if old_rules.message_id_key() != rules.message_id_key() {
                     self.message_ids.clear();
                 }
+                self.history.on_rules_changed(&old_rules, rules);
             }
             Body::NotificationsSent(sent) => self.suspended_groups.apply(sent)?,
+            Body::HistoryDeleted(group) => self.history.delete(group),
             Body::Producer(producer) => self.producers.apply(offset, *producer)?,
             Body::RetrySuppressed { .. } => self.count(0, 1),
             Body::Report(report) => {

@@ -66,6 +66,8 @@ pub enum IgnoreReason {
     ConditionFailed,
     /// The record's message id has been used, or its producer epoch is not current.
     Rejected(Rejection),
+    /// The record is a join that rewinds from a position which the log has not reached.
+    UnknownPosition,
     /// The record is a `NodeStarted` from a gateway that can't read records of the hub's feature level.
     TooOld,
 }

@@ -14,12 +14,12 @@
 //! 1. Each shard snapshots the *hub part*, the state that belongs to no session. The snapshot with the lowest
 //!    offset, H(k), is used. This state is the same function of the log in every shard. It includes the
 //!    application requests that are remembered for deduplication. They are kept in runs called *request
-//!    pages*, which the snapshot shares rather than copies.
+//!    pages*, which the snapshot shares rather than copies. It shares the pages of the history likewise.
 //! 2. Each shard visits its chunks. It records the offset V of the visit, and writes the chunk unless the
 //!    store already has the same bytes. It also copies into the checkpoint any message up to H(k-1) that its
 //!    sessions still need and that has no copy yet.
-//! 3. Once all that is stored, message copies that no session needs are deleted, as are request pages that
-//!    the previous round's hub part does not use. New and grown pages are written.
+//! 3. Once all that is stored, message copies that no session needs are deleted, as are pages that the
+//!    previous round's hub part does not use. New and grown pages are written.
 //! 4. The hub part is written: the state at H(k), and each chunk's V. This completes the round. The log is
 //!    trimmed only up to H(k-1), so messages that are acknowledged promptly are never copied.
 //!
@@ -40,6 +40,10 @@
 //!   message.
 //! * *Requests.* A page only grows. The stored hub part says which of a page's requests existed at H, and
 //!   later ones are ignored. A page is deleted only when no stored part uses it.
+//! * *History.* A stored page never changes, and is deleted only when the stored hub part does not list it.
+//!   A rewind can put a message into an outbox long after its record was trimmed, and the chunk may be stored
+//!   before the message's copy. But a message that was rewound after H was in the history at H, or was
+//!   published after H. So a restore finds it in a history page or in the log.
 //! * *The log.* It is trimmed only up to the H of the round before, so replay finds every record after H.
 //!
 //! A write that fails, or whose result is unknown, aborts the round safely, because these guarantees hold
@@ -143,6 +147,10 @@ enum PendingWrite {
     },
     /// Request pages, each with its number of requests.
     Pages(Vec<(RequestPage, usize)>),
+    /// The ids of the history pages that are written.
+    History(Vec<u64>),
+    /// The ids of the history pages that are deleted.
+    HistoryDeletes(Vec<u64>),
     /// The hub part, as of this offset.
     Hub(Offset),
 }
@@ -247,6 +255,8 @@ impl Checkpointer {
             }
             PendingWrite::Deletes { messages, pages } => rounds.on_deleted(messages, pages, is_stored),
             PendingWrite::Pages(pages) => rounds.on_pages_written(pages, is_stored),
+            PendingWrite::History(ids) => rounds.on_history_written(ids, is_stored),
+            PendingWrite::HistoryDeletes(ids) => rounds.on_history_deleted(ids, is_stored),
             PendingWrite::Hub(applied) if is_stored => return rounds.complete(now, applied),
             PendingWrite::Hub(_) => {}
         }
@@ -333,7 +343,7 @@ impl WriteBuffer {
     }
 }
 
-/// Converts one of the round's final steps (deletes, request pages, the hub part) to a checkpoint step. A
+/// Converts one of the round's final steps (deletes, pages, the hub part) to a checkpoint step. A
 /// write is recorded as in flight.
 fn finish_round(next_step: FinalStep, shard_state: &mut ShardState) -> CheckpointStep {
     let (pending_write, changes) = match next_step {
@@ -352,6 +362,19 @@ fn finish_round(next_step: FinalStep, shard_state: &mut ShardState) -> Checkpoin
                 CheckpointChange::Save { key, covered_offset, bytes: encode_requests(requests) }
             });
             (PendingWrite::Pages(lengths.collect()), changes.collect())
+        }
+        FinalStep::DeleteHistory(ids) => {
+            let changes =
+                ids.iter().map(|id| CheckpointChange::Delete { key: CheckpointKey::History(*id) }).collect();
+            (PendingWrite::HistoryDeletes(ids), changes)
+        }
+        FinalStep::History(covered_offset, pages) => {
+            let changes = pages.iter().map(|page| CheckpointChange::Save {
+                key: CheckpointKey::History(page.id),
+                covered_offset,
+                bytes: page.encode(),
+            });
+            (PendingWrite::History(pages.iter().map(|page| page.id).collect()), changes.collect())
         }
         FinalStep::Hub(covered_offset, hub) => {
             let (key, bytes) = (CheckpointKey::Hub, hub.encode(covered_offset));

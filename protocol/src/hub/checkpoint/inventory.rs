@@ -1,8 +1,8 @@
 //! Tracks which parts of a hub's checkpoint are in the store: chunks of sessions, copies of messages that
-//! sessions still need, and pages of remembered application requests and message ids. The *hub part* holds
-//! the state that belongs to no session, and refers to the pages.
+//! sessions still need, and pages of remembered application requests, message ids and history. The *hub part*
+//! holds the state that belongs to no session, and refers to the pages.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -22,6 +22,11 @@ pub struct Inventory {
     /// requests, repeatable requests and message ids each have their own pages, and one entry here, in that
     /// order.
     pub first_needed_pages: [u64; 3],
+    /// The history pages, by id. The value is true if the page is known to be stored with the content that its
+    /// id stands for in this boot.
+    pub history_pages: BTreeMap<u64, bool>,
+    /// The history pages that the stored hub part may list. They must not be deleted.
+    pub listed_history_pages: BTreeSet<u64>,
 }
 
 /// The hash and size of a stored chunk.
@@ -37,7 +42,14 @@ impl Default for Inventory {
     fn default() -> Self {
         let empty_chunk = StoredChunk::from_bytes(&ChunkCheckpoint::default().encode());
         let chunks = vec![empty_chunk; usize::from(CHUNKS)];
-        Self { chunks, messages: BTreeMap::new(), pages: BTreeMap::new(), first_needed_pages: [0; 3] }
+        Self {
+            chunks,
+            messages: BTreeMap::new(),
+            pages: BTreeMap::new(),
+            first_needed_pages: [0; 3],
+            history_pages: BTreeMap::new(),
+            listed_history_pages: BTreeSet::new(),
+        }
     }
 }
 

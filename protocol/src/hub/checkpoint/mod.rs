@@ -28,10 +28,16 @@ impl Shard {
             chunk.ended_counts = None;
             for session in &mut chunk.sessions {
                 (session.unacknowledged, session.unconfirmed, session.counts) = Default::default();
+                session.has_revision.clear();
             }
             chunk
         });
-        self.is_at_single_offset().then(|| (self.state.to_checkpoint(), chunks.collect()))
+        self.is_at_single_offset().then(|| {
+            let mut hub = self.state.to_checkpoint();
+            // Gateways may divide the same history into different pages, so a hash takes their place.
+            hub.history.pages = vec![(self.state.history().digest(), Vec::new())];
+            (hub, chunks.collect())
+        })
     }
 
     /// Builds a chunk's checkpoint. Sessions are sorted by connection id, so equal state encodes to equal
@@ -63,7 +69,8 @@ impl Shard {
             let messages = outbox.unacknowledged().map(|(_, message)| message);
             let responses = session.invocations.iter().flat_map(|invocations| invocations.bodies());
             let is_old = |message: &&Arc<SharedMessage>| Some(message.message_ref().offset) <= up_to;
-            needed.extend(messages.take_while(is_old).chain(responses.take_while(is_old)).cloned());
+            // A rewind puts old messages behind newer ones, so the whole outbox must be searched.
+            needed.extend(messages.filter(is_old).chain(responses.take_while(is_old)).cloned());
         }
         needed
     }
@@ -85,8 +92,8 @@ impl Shard {
 
     /// Returns true if all sessions reflect the same offset. They don't after a restore, until the fold has
     /// passed the offset at which each chunk was saved. They also don't while a record that affects many
-    /// sessions is partly applied.
+    /// sessions is partly applied. Until the history is pruned, the last record counts as partly applied too.
     fn is_at_single_offset(&self) -> bool {
-        !self.sessions.is_catching_up() && self.scheduler.bulk.is_none()
+        !self.sessions.is_catching_up() && self.scheduler.bulk.is_none() && !self.state.needs_pruning()
     }
 }

@@ -18,14 +18,15 @@ use bytes::Bytes;
 
 use super::inventory::{Inventory, StoredChunk};
 use crate::hub::features::dedup::StoredPages;
+use crate::hub::features::history::buffers::StoredHistoryPages;
 use crate::hub::features::presence::directory::Directory;
 use crate::hub::sessions::table::Coverage;
 use crate::hub::{
     Change, CheckpointConfig, Checkpointer, HubState, RecordClass, Shard, ShardConfig, ShardId, classify,
 };
 use crate::log::{
-    BootId, CheckpointError, CheckpointKey, ChunkCheckpoint, HubCheckpoint, MessageCheckpoint, MessageRef,
-    Offset, Record, SessionCheckpoint, Time, decode_requests,
+    BootId, CheckpointError, CheckpointKey, ChunkCheckpoint, HistoryItem, HubCheckpoint, MessageCheckpoint,
+    MessageRef, Offset, Record, SessionCheckpoint, Time, decode_history_page, decode_requests,
 };
 use crate::session::{MemoryBudget, SharedMessage};
 
@@ -40,6 +41,7 @@ pub struct CheckpointLoader {
     messages: BTreeMap<MessageRef, Bytes>,
     /// The pages of application requests and message ids that are remembered for deduplication.
     requests: StoredPages,
+    history_pages: StoredHistoryPages,
     /// The list of the loaded parts, which tells the checkpointer what is already stored.
     stored: Inventory,
 }
@@ -74,6 +76,7 @@ impl CheckpointLoader {
                 let hub = HubCheckpoint::decode(bytes, covered_offset)?;
                 let ranges = [hub.requests.plain, hub.requests.repeatable, hub.requests.message_ids];
                 self.stored.first_needed_pages = ranges.map(|numbers| numbers.pages().start);
+                self.stored.listed_history_pages = hub.history.pages.iter().map(|(id, _)| *id).collect();
                 self.hub = Some((covered_offset, hub));
             }
             CheckpointKey::Chunk(chunk) => {
@@ -87,6 +90,7 @@ impl CheckpointLoader {
                 self.stored.pages.insert(page, Some(requests.len()));
                 self.requests.insert(page, Arc::new(requests));
             }
+            CheckpointKey::History(id) => _ = self.history_pages.insert(id, decode_history_page(bytes)?),
             CheckpointKey::Message(message_ref) => {
                 self.stored.messages.insert(message_ref, true);
                 self.messages.insert(message_ref, bytes);
@@ -110,6 +114,10 @@ impl CheckpointLoader {
         log_end: Offset,
     ) -> Result<MessageResolver, CheckpointError> {
         self.check_chunks()?;
+        // An unfinished round may have left other pages. This boot may use their ids for different content.
+        let Inventory { history_pages, listed_history_pages: listed, .. } = &mut self.stored;
+        *history_pages = self.history_pages.keys().map(|id| (*id, listed.contains(id))).collect();
+        self.history_pages.retain(|id, _| listed.contains(id));
         if self.hub.as_ref().is_some_and(|(_, hub)| !hub.nodes.is_empty()) {
             // In a shared log, each leader writes its own complete set of parts, so none of the loaded ones
             // counts as already stored.
@@ -124,11 +132,14 @@ impl CheckpointLoader {
             let shard = Shard::new(config.clone(), id, boot, Arc::clone(budget));
             let own_chunks = self.chunks.iter().filter(|(chunk, _)| id.owns_chunk(**chunk));
             let sessions = own_chunks.flat_map(|(_, (_, chunk))| &chunk.sessions);
-            let message_refs: Vec<MessageRef> = sessions.flat_map(SessionCheckpoint::message_refs).collect();
+            let message_refs: Vec<MessageRef> =
+                sessions.clone().flat_map(SessionCheckpoint::message_refs).collect();
             if message_refs.iter().any(|message_ref| message_ref.offset >= log_end) {
                 return Err(CheckpointError::AheadOfLog);
             }
-            let needed = NeededMessages::new(message_refs, &copies, &shard.budget)?;
+            let mut needed = NeededMessages::new(message_refs, &copies, &shard.budget)?;
+            needed.set_revisions(sessions.flat_map(SessionCheckpoint::refs_with_revision));
+            needed.read_history(&self.history_pages, &shard.budget);
             Ok((shard, needed))
         };
         let shards = (0..shards.max(1)).map(new_shard).collect::<Result<_, CheckpointError>>()?;
@@ -177,7 +188,7 @@ impl MessageResolver {
     /// Builds the shards, once all messages have been found.
     ///
     /// # Errors
-    /// Fails if a message or a page of requests is missing. The hub must not be used then.
+    /// Fails if a message or a page is missing. The hub must not be used then.
     pub fn finish(self, config: CheckpointConfig) -> Result<RestoredHub, CheckpointError> {
         if self.first_missing_offset().is_some() {
             return Err(CheckpointError::MissingMessage);
@@ -185,8 +196,14 @@ impl MessageResolver {
         let Self { mut shards, parts } = self;
         for (shard, _) in &mut shards {
             if let Some((applied, hub)) = &parts.hub {
-                let state = HubState::restore(*applied, hub, &parts.requests, shard.proposer.boot());
-                shard.state = state.ok_or(CheckpointError::Invalid("list of requests"))?;
+                let state = HubState::restore(
+                    *applied,
+                    hub,
+                    &parts.requests,
+                    &parts.history_pages,
+                    shard.proposer.boot(),
+                );
+                shard.state = state.ok_or(CheckpointError::Invalid("list of requests or history pages"))?;
             }
             shard.proposer.advance_time(shard.state.time());
             shard.sessions.set_coverage(parts.coverage());
@@ -225,6 +242,8 @@ struct NeededMessages {
     index: BucketIndex,
     /// The message for each reference, once it has been found.
     messages: Vec<Option<Arc<SharedMessage>>>,
+    /// For each reference, true if the message had a revision when it was delivered.
+    has_revision: Vec<bool>,
     /// The index of the first message that has not been found.
     first_missing_index: usize,
 }
@@ -244,13 +263,33 @@ impl NeededMessages {
         };
         let messages = message_refs.iter().map(decode_copy).collect::<Result<_, CheckpointError>>()?;
         let index = BucketIndex::new(&message_refs);
-        let mut needed = Self { message_refs, index, messages, first_missing_index: 0 };
+        let has_revision = vec![false; message_refs.len()];
+        let mut needed = Self { message_refs, index, messages, has_revision, first_missing_index: 0 };
         needed.skip_found();
         Ok(needed)
     }
 
     fn first_missing_offset(&self) -> Option<Offset> {
         self.message_refs.get(self.first_missing_index).map(|message_ref| message_ref.offset)
+    }
+
+    /// Notes the messages that have a revision.
+    fn set_revisions(&mut self, message_refs: impl Iterator<Item = MessageRef>) {
+        for message_ref in message_refs {
+            self.position(message_ref).into_iter().for_each(|position| self.has_revision[position] = true);
+        }
+    }
+
+    /// Takes the missing messages that the history has. The log may no longer have those that were rewound.
+    fn read_history(&mut self, pages: &StoredHistoryPages, budget: &Arc<MemoryBudget>) {
+        for item in pages.values().flatten().flatten() {
+            if let HistoryItem::Message(kept) = item
+                && let Some(position) = self.position(kept.message_ref)
+            {
+                self.messages[position].get_or_insert_with(|| SharedMessage::from_history(kept, budget));
+            }
+        }
+        self.skip_found();
     }
 
     /// Rebuilds the missing messages that the record at `offset` contains.
@@ -260,11 +299,11 @@ impl NeededMessages {
             return;
         }
         let start = self.message_refs.partition_point(|message_ref| message_ref.offset < offset);
-        let in_record =
-            self.message_refs[start..].iter().take_while(|message_ref| message_ref.offset == offset);
-        for (message_ref, message) in in_record.zip(&mut self.messages[start..]) {
-            if message.is_none() {
-                *message = source.build(*message_ref, record.time, budget);
+        let in_record = self.message_refs.iter().enumerate().skip(start);
+        for (position, message_ref) in in_record.take_while(|(_, message_ref)| message_ref.offset == offset) {
+            if self.messages[position].is_none() {
+                self.messages[position] =
+                    source.build(*message_ref, record.time, |_| self.has_revision[position], budget);
             }
         }
         self.skip_found();
@@ -278,9 +317,13 @@ impl NeededMessages {
     }
 
     fn get(&self, message_ref: MessageRef) -> Option<Arc<SharedMessage>> {
+        self.messages[self.position(message_ref)?].clone()
+    }
+
+    /// Returns the index of a reference in `message_refs`.
+    fn position(&self, message_ref: MessageRef) -> Option<usize> {
         let range = self.index.bucket_range(message_ref)?;
-        let position = range.start + self.message_refs.get(range)?.binary_search(&message_ref).ok()?;
-        self.messages[position].clone()
+        Some(range.start + self.message_refs.get(range)?.binary_search(&message_ref).ok()?)
     }
 }
 

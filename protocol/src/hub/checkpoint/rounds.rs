@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use super::inventory::Inventory;
 use crate::hub::features::dedup::pages::RequestPages;
+use crate::hub::features::history::pages::Page;
 use crate::hub::{CheckpointConfig, HubState, StoragePressure};
 use crate::log::{
     CHUNKS, HubCheckpoint, MessageRef, Offset, RememberedRequest, RequestKind, RequestPage, Time,
@@ -20,7 +21,7 @@ use crate::session::SharedMessage;
 
 /// The maximum number of message copies examined in one step, and so deleted in one write.
 const SCAN_COPIES_MAX: usize = 4096;
-/// The maximum number of request pages deleted in one write.
+/// The maximum number of request pages or history pages deleted in one write.
 const DELETE_PAGES_MAX: usize = 4096;
 /// The approximate size of a request in a page, in bytes.
 const REQUEST_BYTES: usize = 36;
@@ -82,6 +83,8 @@ struct Round {
     scanned_up_to: Option<MessageRef>,
     /// For each request kind, the first page that this round's hub part needs.
     first_needed_pages: [u64; 3],
+    /// The ids of the history pages that this round's hub part lists.
+    history_pages: BTreeSet<u64>,
 }
 
 /// A snapshot of the hub-wide state at an offset.
@@ -91,6 +94,8 @@ struct HubSnapshot {
     state: HubCheckpoint,
     /// The requests remembered for deduplication, in the order of `RequestKind::ALL`.
     pages: [RequestPages; 3],
+    /// The history pages that the round has yet to look at.
+    history_pages: Vec<Arc<Page>>,
 }
 
 /// The next step of a round, once all sessions are stored.
@@ -103,8 +108,37 @@ pub(super) enum FinalStep {
     Delete { messages: Vec<MessageRef>, pages: Vec<RequestPage> },
     /// Write these request pages, as of this offset.
     Pages(Offset, Vec<(RequestPage, Arc<Vec<RememberedRequest>>)>),
+    /// Delete the history pages with these ids.
+    DeleteHistory(Vec<u64>),
+    /// Write these history pages, as of this offset.
+    History(Offset, Vec<Arc<Page>>),
     /// Write the hub part, as of this offset.
     Hub(Offset, Box<HubCheckpoint>),
+}
+
+impl Round {
+    /// Returns the next write that the hub part's history needs, if any. Pages that neither this round's hub
+    /// part nor the stored one lists are deleted first, to make space.
+    fn next_history_step(&mut self, stored: &Inventory, write_bytes: usize) -> Option<FinalStep> {
+        let hub = self.hub.as_mut()?;
+        let is_unused =
+            |id: &u64| !self.history_pages.contains(id) && !stored.listed_history_pages.contains(id);
+        let unused: Vec<u64> =
+            stored.history_pages.keys().copied().filter(is_unused).take(DELETE_PAGES_MAX).collect();
+        if !unused.is_empty() {
+            return Some(FinalStep::DeleteHistory(unused));
+        }
+        let (mut pages, mut bytes) = (Vec::new(), 0);
+        while (pages.is_empty() || bytes < write_bytes)
+            && let Some(page) = hub.history_pages.pop()
+        {
+            if stored.history_pages.get(&page.id) != Some(&true) {
+                bytes += page.bytes;
+                pages.push(page);
+            }
+        }
+        (!pages.is_empty()).then_some(FinalStep::History(hub.applied, pages))
+    }
 }
 
 impl Rounds {
@@ -187,8 +221,9 @@ impl Rounds {
     pub fn snapshot_hub_state(&mut self, state: &HubState) {
         let (Some(round), Some(applied)) = (&mut self.round, state.applied()) else { return };
         if round.hub.as_ref().is_none_or(|lowest| applied < lowest.applied) {
-            let pages = state.pages();
-            round.hub = Some(HubSnapshot { applied, state: state.to_checkpoint(), pages });
+            let (pages, history_pages) = (state.pages(), state.history().pages());
+            round.history_pages = history_pages.iter().map(|page| page.id).collect();
+            round.hub = Some(HubSnapshot { applied, state: state.to_checkpoint(), pages, history_pages });
         }
     }
 
@@ -266,7 +301,13 @@ impl Rounds {
             self.writing_shards.insert(shard);
             return FinalStep::Pages(hub.applied, pages_to_write);
         }
-        let Some(HubSnapshot { applied, mut state, pages }) = round.hub.take() else {
+        if let Some(step) = round.next_history_step(&self.stored, write_bytes) {
+            self.writing_shards.insert(shard);
+            return step;
+        }
+        // Even a write that fails may replace the stored hub part.
+        self.stored.listed_history_pages.extend(&round.history_pages);
+        let Some(HubSnapshot { applied, mut state, pages, .. }) = round.hub.take() else {
             return FinalStep::Wait;
         };
         self.writing_shards.insert(shard);
@@ -317,11 +358,24 @@ impl Rounds {
         self.stored.pages.extend(pages.into_iter().map(|(page, len)| (page, is_stored.then_some(len))));
     }
 
+    pub fn on_history_written(&mut self, ids: Vec<u64>, is_stored: bool) {
+        self.stored.history_pages.extend(ids.into_iter().map(|id| (id, is_stored)));
+    }
+
+    /// Records the result of deleting history pages. After a failure, they may or may not still be stored.
+    pub fn on_history_deleted(&mut self, ids: Vec<u64>, is_deleted: bool) {
+        if !is_deleted {
+            return self.on_history_written(ids, false);
+        }
+        ids.iter().for_each(|id| _ = self.stored.history_pages.remove(id));
+    }
+
     /// Completes the round after the hub part is stored. Returns the offset before which the log may be
     /// trimmed, which follows the previous round's hub part, or `None` if there was no previous round.
     pub fn complete(&mut self, now: Time, applied: Offset) -> Option<Offset> {
         if let Some(round) = self.round.take() {
             self.stored.first_needed_pages = round.first_needed_pages;
+            self.stored.listed_history_pages = round.history_pages;
         }
         self.completed += 1;
         self.failed_at = None;

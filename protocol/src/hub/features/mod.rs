@@ -15,6 +15,7 @@
 pub mod ack_floor;
 pub mod audit;
 pub mod dedup;
+pub mod history;
 pub mod invocations;
 pub mod message_ids;
 pub mod presence;
@@ -38,6 +39,7 @@ use crate::session::MemoryBudget;
 use ack_floor::AckFloors;
 use audit::EndedCounts;
 use dedup::pending::PendingRequests;
+use history::HistoryUpkeep;
 use message_ids::MessageIdUpkeep;
 use presence::Presence;
 use webhooks::Notifications;
@@ -87,7 +89,7 @@ pub fn classify(body: &Body) -> RecordClass<'_> {
         Body::NotificationsSent(sent) => Delivery(MessageSource::Presence(&sent.messages)),
         Body::Attached { subprotocol, .. } => Conditional(Condition::ResumableWith(*subprotocol)),
         Body::Ended { attach_offset: Some(offset), .. } => Conditional(Condition::AttachedAt(*offset)),
-        Body::Added { selection, groups } => Bulk(selection, BulkChange::Join(groups)),
+        Body::Added { selection, groups, .. } => Bulk(selection, BulkChange::Join(groups)),
         Body::Removed { selection, groups } => Bulk(selection, BulkChange::Leave(groups)),
         Body::Closed { selection, reason, notify_disconnected } => {
             Bulk(selection, BulkChange::Close { reason, notify: *notify_disconnected })
@@ -100,7 +102,7 @@ pub fn classify(body: &Body) -> RecordClass<'_> {
         | Body::Invoked(Invoked { reply: None, .. })
         | Body::Notified { .. } => Plain,
         Body::Level(_) | Body::Configured { .. } | Body::Producer(_) => Plain,
-        Body::Report(_) | Body::RetrySuppressed { .. } => Plain,
+        Body::Report(_) | Body::RetrySuppressed { .. } | Body::HistoryDeleted(_) => Plain,
     }
 }
 
@@ -119,6 +121,8 @@ pub struct Features {
     pub ended_counts: EndedCounts,
     /// Accounts for the memory of message ids, and frees it.
     pub message_ids: MessageIdUpkeep,
+    /// Accounts for the memory of history, and frees it.
+    pub history: HistoryUpkeep,
 }
 
 impl Features {
@@ -130,6 +134,7 @@ impl Features {
             pending_requests: PendingRequests::default(),
             ended_counts: EndedCounts::default(),
             message_ids: MessageIdUpkeep::new(budget),
+            history: HistoryUpkeep::new(budget),
         }
     }
 
@@ -138,6 +143,7 @@ impl Features {
         match &ctx.record.body {
             Body::Opened(opened) => sessions::apply_opened(ctx, opened),
             Body::Joined { groups, .. } => {
+                ctx.session.into_iter().for_each(|key| history::rewind::apply(ctx, key));
                 ctx.update_session(|session| groups.iter().for_each(|group| session.join(group)));
             }
             Body::Left { groups, .. } => {
@@ -181,7 +187,11 @@ impl Features {
             Body::NotificationsSent(_) => {}
             // These change no session. `HubState::validate` has already applied their effect on the hub-wide
             // state.
-            Body::Refused(_) | Body::Heartbeat(_) | Body::Level(_) | Body::Producer(_) => {}
+            Body::Refused(_)
+            | Body::Heartbeat(_)
+            | Body::HistoryDeleted(_)
+            | Body::Level(_)
+            | Body::Producer(_) => {}
         }
     }
 
@@ -202,6 +212,9 @@ impl Features {
         match change {
             Change::Added(key) => self.ack_floors.on_session_added(&ctx.sessions[*key]),
             Change::Ended(ended) => webhooks::notify_disconnected(ctx, ended),
+            &Change::Rewound { key, outcome, is_by_client } => {
+                history::on_rewound(ctx, key, outcome, is_by_client)
+            }
             Change::BootsChanged { .. } => self.notifications.take_over_from_gone_notifiers(ctx),
             Change::Attached { .. }
             | Change::OwnerChanged(_)
@@ -221,6 +234,7 @@ impl Features {
     pub fn on_timer(&mut self, ctx: &mut LiveContext, timer: FeatureTimer) {
         match timer {
             FeatureTimer::AckFloors => self.ack_floors.on_timer(ctx),
+            FeatureTimer::History => self.history.on_timer(ctx),
             FeatureTimer::MessageIds => self.message_ids.on_timer(ctx),
             FeatureTimer::Ping(key) => retry_guard::on_timer(ctx, key),
             FeatureTimer::Presence => self.presence.on_timer(ctx),

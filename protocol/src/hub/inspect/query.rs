@@ -4,7 +4,8 @@ use crate::hub::features::audit;
 use crate::hub::features::dedup::window::Lookup;
 use crate::hub::sessions::expiry;
 use crate::hub::{
-    CommandError, CommandId, HolderCounts, Purpose, RulesStatus, SessionHandle, Shard, ShardId, commands,
+    CommandError, CommandId, HistorySize, HistoryView, HolderCounts, Purpose, RulesStatus, SessionHandle,
+    Shard, ShardId, commands,
 };
 use crate::log::{
     AppendKey, Audience, BootId, DeliveryCounts, IdempotencyKey, NodeCheckpoint, Offset, Permission,
@@ -31,16 +32,27 @@ impl Shard {
         let has_no_work = self.features.is_idle()
             && self.reports.is_empty()
             && self.proposals.is_empty()
-            && self.scheduler.is_idle();
+            && !self.has_pending_records();
         self.is_live() && self.session_count() == 0 && has_no_work
     }
 
-    /// Returns true if the hub has producers, or message ids that have not expired by `now`. Its log must not
-    /// be removed then, even if it has no sessions.
+    /// Returns true if the hub has producers, or message ids or history that have not expired by `now`. Its
+    /// log must not be removed then, even if it has no sessions.
     pub fn has_lasting_state(&self, now: Time) -> bool {
         let last_expiry =
             self.state.rules().message_ids().and_then(|rules| self.state.message_ids().last_expiry(rules));
-        self.producer_count() > 0 || last_expiry > Some(now)
+        self.producer_count() > 0 || last_expiry > Some(now) || self.state.history().outlasts(now)
+    }
+
+    /// Returns a group's history without the messages that have expired by `now`, or `None` if the group has
+    /// no history rule. It is the same in all shards.
+    pub fn history(&self, group: &GroupName, now: Time) -> Option<HistoryView<'_>> {
+        self.state.history_view(group, now.max(self.state.time()))
+    }
+
+    /// Returns the size of the hub's history, which is the same in all shards.
+    pub fn history_size(&self) -> HistorySize {
+        self.state.history().size()
     }
 
     /// Returns the hub's feature level and rules.
@@ -82,11 +94,11 @@ impl Shard {
         Some(audit::balance(session, self.sessions.owed_to(session)))
     }
 
-    /// Returns true if records are still waiting to be applied. The driver must then serve other work and
-    /// call [`Shard::handle`] with [`Input::Continue`](crate::hub::Input::Continue), and must supply no new
-    /// records meanwhile.
+    /// Returns true if records are still waiting to be applied, or history to be pruned. The driver must then
+    /// serve other work and call [`Shard::handle`] with [`Input::Continue`](crate::hub::Input::Continue), and
+    /// must supply no new records meanwhile.
     pub fn has_pending_records(&self) -> bool {
-        !self.scheduler.is_idle()
+        !self.scheduler.is_idle() || self.state.needs_pruning()
     }
 
     /// Returns the offset of the last fully applied record.

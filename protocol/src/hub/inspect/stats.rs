@@ -71,6 +71,16 @@ pub struct Stats {
     pub invocations_replayed: u64,
     /// Invocations that were answered with an error.
     pub invocations_failed: u64,
+    /// Joins with a rewind, whether it was asked for or a rule's default.
+    pub rewinds: u64,
+    /// Messages that those joins delivered from history.
+    pub rewound_messages: u64,
+    /// Those of the joins whose rewind was not complete.
+    pub rewinds_incomplete: u64,
+    /// Joins that were answered with `Compacted`.
+    pub rewinds_compacted: u64,
+    /// Messages that were pruned from history because of the hub's byte limit. Every gateway counts these.
+    pub history_evicted: u64,
 }
 
 impl Stats {
@@ -110,6 +120,8 @@ impl Stats {
             Downstream::InvokeFailed { .. } => return self.invocations_failed += 1,
             _ => return,
         };
+        self.rewinds_compacted +=
+            u64::from(error.as_ref().is_some_and(|error| error.name == ErrorName::Compacted));
         match error {
             None => self.acks_succeeded += 1,
             Some(error) => match self.acks_failed.iter_mut().find(|(name, _)| *name == error.name) {
@@ -117,11 +129,5 @@ impl Stats {
                 None => self.acks_failed.push((error.name, 1)),
             },
         }
-    }
-
-    /// Counts the outbox contents that are redelivered to a newly attached socket.
-    pub(in crate::hub) fn record_redelivery(&mut self, messages: usize, bytes: usize) {
-        self.redelivered += messages as u64;
-        self.outgoing.add(messages, bytes);
     }
 }

@@ -3,7 +3,7 @@
 //! After a move, the outbox runs a *resume check*: it tests the client's next sequence ack for an id that the
 //! log never assigned, which would reveal a rollback (R12).
 
-use crate::hub::features::{invocations, reports};
+use crate::hub::features::{history, invocations, reports};
 use crate::hub::sessions::{end, expiry, requests};
 use crate::hub::{LiveContext, Purpose, SessionKey, ValidatedRecord};
 use crate::log::{Body, BootId, NodeGone, Release};
@@ -117,7 +117,14 @@ pub fn after_apply(ctx: &mut LiveContext, validated: &ValidatedRecord) {
         && session.ownership.is_held_by(ctx.boot)
         && !ctx.handoffs.is_attaching(session)
     {
-        ctx.wakers.extend(session.outbox.lock().reply(ack_for_applied(ack.ack_id, &record.body)));
+        let mut response = ack_for_applied(ack.ack_id, &record.body);
+        history::positions::add_to_ack(
+            &mut response,
+            session.receipts.as_deref(),
+            &session.ack_window,
+            ctx.epoch,
+        );
+        ctx.wakers.extend(session.outbox.lock().reply(response));
     }
 }
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use super::end;
-use crate::hub::features::invocations;
+use crate::hub::features::{history, invocations};
 use crate::hub::{LiveContext, SessionKey, Timer};
 use crate::session::{Arrival, Backlog, CloseRequest, Request, Session, Throttle};
 use crate::wire::{Close, Upstream};
@@ -57,7 +57,7 @@ pub fn release_throttled(ctx: &mut LiveContext, key: SessionKey) -> Backlog {
 pub fn serve_throttled(ctx: &mut LiveContext, key: SessionKey) -> bool {
     let backlog = release_throttled(ctx, key);
     invocations::start_waiting(ctx, key);
-    let Session { throttle, ack_window, requests, outbox, .. } = &mut ctx.sessions[key];
+    let Session { throttle, ack_window, receipts, requests, outbox, .. } = &mut ctx.sessions[key];
     if !requests.is_empty() || backlog != Backlog::TooLong {
         // The backlog may now be empty although `requests` got nothing. That happens when it held only
         // invocations, which go to a queue of their own.
@@ -66,7 +66,8 @@ pub fn serve_throttled(ctx: &mut LiveContext, key: SessionKey) -> bool {
     while let Some(request) = throttle.as_mut().and_then(|throttle| throttle.pop()) {
         let mut outbox = outbox.lock();
         outbox.resolve_requests(1, request.bytes);
-        if let Some(response) = Throttle::refusal(&request, ack_window) {
+        if let Some(mut response) = Throttle::refusal(&request, ack_window) {
+            history::positions::add_to_ack(&mut response, receipts.as_deref(), ack_window, ctx.epoch);
             ctx.stats.record_response(&response);
             ctx.wakers.extend(outbox.reply(response));
         }

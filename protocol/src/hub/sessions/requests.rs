@@ -4,14 +4,14 @@
 //! expensive to validate, so that other sessions get their turn.
 
 use super::{end, rate_limit};
-use crate::hub::features::{invocations, reports};
+use crate::hub::features::{history, invocations, reports};
 use crate::hub::{
     AppendId, CallId, CallKind, Eviction, IgnoreReason, LiveContext, Output, SessionHandle, SessionKey,
     UserEvent, ValidatedRecord, Verdict,
 };
 use crate::log::{Body, FailureCertainty};
 use crate::session::{
-    AppendOutcome, Arrival, CloseRequest, EventCall, HubChecks, JoinLimits, NextBatch, Phase, Request,
+    AppendOutcome, Arrival, CloseRequest, EventCall, HubChecks, Join, JoinLimits, NextBatch, Phase, Request,
     Session,
 };
 use crate::wire::{Close, Downstream, Encoding, ErrorName};
@@ -68,6 +68,7 @@ pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
     if ctx.sessions.get(key).is_some_and(|session| !session.requests.invocations.is_empty()) {
         invocations::start_waiting(ctx, key);
     }
+    let rewinds = ctx.rewind_check();
     let Some(session) = ctx.sessions.get_mut(key) else { return };
     if session.requests.has_batch() || matches!(session.phase, Phase::Ending(_)) {
         return;
@@ -100,7 +101,14 @@ pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
             .check_proposal(body, ctx.now, ctx.budget)
             .inspect_err(|why| ctx.stats.record_rejection(*why))
     };
-    let hub = HubChecks { check: &mut check, guard_period_ms: ctx.state.rules().guard_period_ms() };
+    let plan_rewind = |Join { group, rewind, is_new, outbox }: Join<'_>| {
+        rewinds.plan(rewind, std::slice::from_ref(group), |_| is_new, || outbox.lock().free_capacity())
+    };
+    let hub = HubChecks {
+        check: &mut check,
+        plan_rewind: &plan_rewind,
+        guard_period_ms: ctx.state.rules().guard_period_ms(),
+    };
     let NextBatch { records, call, close } = session.next_batch(ctx.now, ctx.proposer, join_limits, hub);
     if session.requests.is_paused() {
         ctx.timers.set_pause(ctx.now, key);
@@ -134,16 +142,17 @@ pub fn end_pause(ctx: &mut LiveContext, key: SessionKey) {
 }
 
 /// Resolves the request whose record has been read back. The request fails if the fold rejected the record
-/// for its message id or producer epoch. If the fold ignored the record as a duplicate of an earlier one with
-/// the same ack id, the request has been executed and counts as applied.
+/// for its message id, producer epoch or rewind. If the fold ignored the record as a duplicate of an earlier
+/// one with the same ack id, the request has been executed and counts as applied.
 pub fn on_record_resolved(ctx: &mut LiveContext, validated: &ValidatedRecord) {
+    let rewind_error = history::rewind::refusal(ctx, validated);
     let Some((key, session)) = validated.session.and_then(|key| Some((key, ctx.sessions.get_mut(key)?)))
     else {
         return;
     };
     let outcome = match validated.verdict {
         Verdict::Ignored(IgnoreReason::Rejected(rejection)) => AppendOutcome::Rejected(rejection),
-        _ => AppendOutcome::Applied,
+        _ => rewind_error.map_or(AppendOutcome::Applied, AppendOutcome::RewindRefused),
     };
     if !session.requests.set_outcome(&validated.record.key.append, outcome) {
         return;
@@ -209,7 +218,13 @@ pub fn respond_to_resolved(ctx: &mut LiveContext, key: SessionKey) {
     let mut unlogged_duplicates = 0;
     while let Some(resolved) = session.requests.resolve_next(&session.ack_window) {
         outbox.resolve_requests(1, resolved.bytes);
-        if !is_unconfirmed && let Some(response) = resolved.response {
+        if !is_unconfirmed && let Some(mut response) = resolved.response {
+            history::positions::add_to_ack(
+                &mut response,
+                session.receipts.as_deref(),
+                &session.ack_window,
+                ctx.epoch,
+            );
             let is_duplicate = matches!(&response, Downstream::Ack { error: Some(error), .. } if error.name == ErrorName::Duplicate);
             unlogged_duplicates += usize::from(is_duplicate && !resolved.has_record);
             ctx.stats.record_response(&response);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::{expiry, rate_limit, requests};
 use crate::hub::context::RecordOptions;
-use crate::hub::features::retry_guard;
+use crate::hub::features::{history, retry_guard};
 use crate::hub::proposals::SessionReservation;
 use crate::hub::{
     Attachment, ConnectedEvent, LiveContext, NewSession, OpenError, OpenId, OpenRequest, Output, Purpose,
@@ -17,9 +17,10 @@ use crate::wire::{ConnectionId, Downstream, GroupName, ReconnectionToken};
 
 /// Reserves capacity for a new session and proposes its `Opened` record. Refuses the socket if the shard does
 /// not accept sockets now, or if a limit on groups, sessions or memory is reached. Also refuses it if the
-/// session is to publish as a producer, and the hub's feature level is too low for producers.
+/// session is to publish as a producer, and the hub's feature level is too low for producers, or if its
+/// rewind can't be delivered.
 pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
-    let OpenRequest { open_id, session } = request;
+    let OpenRequest { open_id, session, rewind } = request;
     let NewSession { identity, roles, groups, reconnection_token: token, state, producer } = session;
     if !ctx.role.is_live() || (producer.is_some() && !ctx.state.rules().has_exactly_once_features()) {
         return ctx.refuse_open(open_id, OpenError::Unavailable);
@@ -28,10 +29,14 @@ pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
     if !is_within_group_limits(groups.iter(), ctx.config.groups_per_session_max) {
         return ctx.refuse_open(open_id, OpenError::TooManyGroups);
     }
-    let groups = groups.into_iter().collect();
+    let groups: Vec<GroupName> = groups.into_iter().collect();
+    let rewind = match ctx.rewind_check().plan(rewind, &groups, |_| true, || ctx.config.outbox) {
+        Ok(plan) => plan.filter(|plan| plan.is_wanted()),
+        Err(error) => return ctx.refuse_open(open_id, OpenError::Rewind(error)),
+    };
     let ack_window_size = ctx.config.ack_window_ids;
     let retention_seconds = ctx.config.session_retention_seconds;
-    let opened = Opened { identity, roles, groups, ack_window_size, retention_seconds, state };
+    let opened = Opened { identity, roles, groups, ack_window_size, retention_seconds, state, rewind };
     let user_limit = ctx.config.sessions.per_user.as_ref().zip(opened.identity.user_id.as_ref());
     match reserve(ctx, &opened) {
         Some(_reservation) => {
@@ -83,11 +88,13 @@ pub fn attach_first(
     attach(ctx, key, open_id);
     let session = &mut ctx.sessions[key];
     let SessionIdentity { connection_id, user_id, .. } = session.identity.clone();
-    // `reply` returns the waker of the socket's writer, but that writer has not started yet.
-    let _ = session.outbox.lock().reply(Downstream::Connected {
+    let receipt = session.receipts.as_ref().and_then(|receipts| receipts.other_at(session.opened_offset));
+    // This returns the waker of the socket's writer, but that writer has not started yet.
+    let _ = session.outbox.lock().reply_first(Downstream::Connected {
         connection_id,
         user_id,
         reconnection_token: token,
+        position: receipt.map(|receipt| history::positions::to_fields(receipt, *ctx.epoch)),
     });
     let id = EventId::FromCounter(session.events.next_number());
     let connected = ConnectedEvent { subject: session.event_subject(), id, time: ctx.state.time() };
@@ -101,6 +108,7 @@ pub fn attach_resumed(ctx: &mut LiveContext, key: SessionKey, open_id: OpenId) {
     }
     attach(ctx, key, open_id);
     let session = &mut ctx.sessions[key];
+    ctx.stats.redelivered += session.outbox.lock().message_count() as u64;
     let first_unacked_id = session.outbox.lock().first_unacknowledged().map(|(id, _)| id);
     session.reconnect_loop.on_resume(ctx.now, first_unacked_id);
     session.on_resume(ctx.now, ctx.rate_limits);
@@ -114,7 +122,7 @@ fn attach(ctx: &mut LiveContext, key: SessionKey, open_id: OpenId) {
     let shared_outbox = &ctx.sessions[key].outbox;
     let mut outbox = shared_outbox.lock();
     let session = SessionHandle { key, attach_id: outbox.attach() };
-    ctx.stats.record_redelivery(outbox.message_count(), outbox.content_bytes());
+    ctx.stats.outgoing.add(outbox.message_count(), outbox.content_bytes());
     let attachment = Attachment { session, outbox: Arc::clone(shared_outbox) };
     ctx.outputs.push_back(Output::Opened { open_id, outcome: Ok(attachment) });
 }

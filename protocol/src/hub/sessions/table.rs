@@ -422,6 +422,11 @@ impl UncoveredSessions<'_> {
         }))
     }
 
+    /// Counts other work for the record, in the unit of `take_steps`.
+    pub fn add_steps(&mut self, steps: usize) {
+        self.table.steps_used += steps;
+    }
+
     /// Returns the steps spent on indexing and deliveries since the last call.
     pub fn take_steps(&mut self) -> usize {
         self.table.take_steps()

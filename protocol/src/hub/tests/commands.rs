@@ -36,7 +36,7 @@ fn excluding(selection: Selection, ids: &[&str]) -> Selection {
 }
 
 fn add(selection: Selection, names: &[&str]) -> Action {
-    Action::Add { selection, groups: names.iter().map(|name| group(name)).collect() }
+    Action::Add { selection, groups: names.iter().map(|name| group(name)).collect(), rewind: None }
 }
 
 fn remove(selection: Selection, names: &[&str]) -> Action {

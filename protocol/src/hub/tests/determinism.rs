@@ -354,7 +354,7 @@ fn model_fold(log: &Log) -> Outcome {
             | Body::Heartbeat(_)
             | Body::Attached { .. }
             | Body::Released { .. } => {}
-            Body::Refused(_) => {}
+            Body::Refused(_) | Body::HistoryDeleted(_) => {}
             Body::Level(_) if hub.has_level_3 => {}
             Body::Level(_) => {
                 let owed = sessions.values().map(ModelSession::waiting).sum();
@@ -416,7 +416,7 @@ fn model_fold(log: &Log) -> Outcome {
                     session.deliver(&sent.payload, &mut hub.owed)
                 });
             }
-            Body::Added { selection, groups } => {
+            Body::Added { selection, groups, .. } => {
                 for_each_selected(&mut sessions, selection, |session| {
                     session.groups.extend(groups.iter().cloned())
                 });

@@ -158,7 +158,7 @@ fn a_user_that_fills_the_budget_with_groups_does_not_lock_out_others() {
         hub.commit_all();
         assert_eq!(hub.read_frames(&client), ["connected", "ack 1", "1 hello", "ack 2"]);
         let selection = Selection::unfiltered(Audience::Connection(client.id));
-        let command = hub.command(Action::Add { selection, groups: vec![group("k")] });
+        let command = hub.command(Action::Add { selection, groups: vec![group("k")], rewind: None });
         hub.commit_all();
         assert_eq!(hub.command_results[&command], Ok(CommandOutcome::Executed));
     }

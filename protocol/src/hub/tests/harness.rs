@@ -325,7 +325,7 @@ impl World {
     /// Requests a new session without storing any append.
     pub fn request_open(&mut self, session: NewSession) -> OpenId {
         let open = self.next_id();
-        self.handle(OpenRequest { open_id: OpenId(open), session }.into());
+        self.handle(OpenRequest { open_id: OpenId(open), session, rewind: None }.into());
         OpenId(open)
     }
 
@@ -567,7 +567,7 @@ pub(super) fn group(name: &str) -> GroupName {
 }
 
 pub(super) fn join(ack_id: impl Into<Option<u64>>, name: &str) -> Upstream {
-    Upstream::JoinGroup { group: group(name), ack_id: ack_id.into() }
+    Upstream::JoinGroup { group: group(name), ack_id: ack_id.into(), rewind: None }
 }
 
 pub(super) fn leave(ack_id: impl Into<Option<u64>>, name: &str) -> Upstream {
@@ -716,6 +716,7 @@ pub(super) fn record_summary(record: &Record) -> String {
         Body::Report(_) => "report".to_owned(),
         Body::RetrySuppressed { .. } => "suppressed".to_owned(),
         Body::Invoked(_) => "invoked".to_owned(),
+        Body::HistoryDeleted(group) => format!("history deleted {group}"),
         Body::Transaction(transaction) => format!("transaction {}", transaction.items.len()),
     };
     match record.body.connection_id() {

@@ -466,8 +466,8 @@ fn nothing_grows_over_ten_thousand_sessions() {
         (world.budget.used_bytes(), shard.effects.wakers.len(), shard.effects.outputs.len()),
         (0, 0, 0)
     );
-    let largest = state_sizes.iter().max().unwrap();
-    assert!(*largest < 1_000, "{largest} characters about applied appends");
+    let largest = state_sizes.iter().max().unwrap() - format!("{:?}", crate::hub::HubState::default()).len();
+    assert!(largest < 300, "{largest} characters about applied appends");
     assert_eq!(shard.sessions.groups().keys().collect::<Vec<_>>(), [&GroupName::new("everybody").unwrap()]);
 }
 

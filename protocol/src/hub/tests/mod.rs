@@ -10,6 +10,7 @@ mod determinism;
 mod eviction;
 mod fold;
 mod harness;
+mod history;
 mod invocations;
 mod limits;
 mod list;

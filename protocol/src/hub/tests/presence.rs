@@ -122,7 +122,7 @@ fn every_way_into_and_out_of_a_group_is_reported() {
     unreliable.identity.subprotocol = Subprotocol::Json;
     let [a, b, _, _] = [session_in("a", "g"), session_in("b", "g"), session_in("c", "g"), unreliable]
         .map(|session| world.open_with(session));
-    world.execute(Action::Add { selection: everyone(), groups: vec![group("g")] }).unwrap();
+    world.execute(Action::Add { selection: everyone(), groups: vec![group("g")], rewind: None }).unwrap();
     assert_eq!(
         read(&world, &watcher),
         ["joined a 1", "joined b 2", "joined c 3", "joined d 4", "joined w 5"]
@@ -290,7 +290,7 @@ fn joins_are_refused_while_the_memory_for_presence_messages_is_full() {
     world.apply();
     let free_bytes = world.budget.hub_state_bytes_max() - world.budget.hub_state_bytes();
     world.budget.adjust_hub_state_bytes(free_bytes as isize);
-    let add = world.command(Action::Add { selection: everyone(), groups: vec![group("g2")] });
+    let add = world.command(Action::Add { selection: everyone(), groups: vec![group("g2")], rewind: None });
     assert_eq!(world.command_results[&add], Err(CommandError::Unavailable));
     assert_eq!(world.round_trip(&alice, join(2, "g2")), ["ack 1", "ack 2 InternalServerError"]);
     assert_eq!(world.round_trip(&alice, join(2, "g2")), ["ack 2"], "the first message has been sent");

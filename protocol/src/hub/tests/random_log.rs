@@ -268,11 +268,12 @@ impl LogWriter {
                         ack_window_size: self.ack_window_ids,
                         retention_seconds: 60,
                         state: None,
+                        rewind: None,
                     }),
                 )
             }
             Step::Join(name, names) => {
-                (true, Body::Joined { connection_id: id(name), groups: groups(names) })
+                (true, Body::Joined { connection_id: id(name), groups: groups(names), rewind: None })
             }
             Step::Leave(name, names) => (true, Body::Left { connection_id: id(name), groups: groups(names) }),
             Step::Publish(publisher, names, no_echo) => (
@@ -304,7 +305,7 @@ impl LogWriter {
                         payload: Payload { kind: PayloadKind::Text, bytes: format!("m{n}").into() },
                         metadata: Metadata::default(),
                     }),
-                    CommandKind::Add(names) => Body::Added { selection, groups: groups(names) },
+                    CommandKind::Add(names) => Body::Added { selection, groups: groups(names), rewind: None },
                     CommandKind::Remove(names) => Body::Removed { selection, groups: groups(names) },
                     CommandKind::Refused => Body::Refused(Refusal::UnknownUser),
                     CommandKind::Close => {
@@ -387,7 +388,8 @@ impl LogWriter {
                 return;
             }
         };
-        let fingerprint = Fingerprint::of(&Upstream::JoinGroup { group: group("g"), ack_id: Some(n) });
+        let fingerprint =
+            Fingerprint::of(&Upstream::JoinGroup { group: group("g"), ack_id: Some(n), rewind: None });
         let ack = ack.then_some(AckKey { ack_id: n, fingerprint });
         let proposer = &mut self.proposers[n as usize % 2];
         let (key, time) = proposer.next_key(Time(n * STEP_MS), ack);

@@ -17,11 +17,11 @@ fn groups(set: usize) -> Vec<GroupName> {
 }
 
 fn joins(set: usize) -> impl Iterator<Item = Upstream> {
-    groups(set).into_iter().map(|group| Upstream::JoinGroup { group, ack_id: None })
+    groups(set).into_iter().map(|group| Upstream::JoinGroup { group, ack_id: None, rewind: None })
 }
 
 fn add_all(set: usize) -> Action {
-    Action::Add { selection: Selection::unfiltered(Audience::All), groups: groups(set) }
+    Action::Add { selection: Selection::unfiltered(Audience::All), groups: groups(set), rewind: None }
 }
 
 fn expect_nothing_reserved(world: &World) {

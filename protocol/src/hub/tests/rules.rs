@@ -97,7 +97,7 @@ fn a_live_gateway_of_an_older_version_holds_the_level_until_it_is_gone() {
         assert_eq!(cluster.execute(A, action), Ok(CommandOutcome::Executed));
     }
     let status = cluster[B].shard.rules_status();
-    assert_eq!((status.level, status.rules), (3, guard_rules(10)));
+    assert_eq!((status.level, status.rules), (RECORD_VERSION, guard_rules(10)));
 }
 
 #[test]
@@ -107,7 +107,10 @@ fn an_old_gateway_that_starts_after_the_level_does_not_join() {
     start_old_gateway(&mut cluster);
     cluster.commit_all();
     assert_eq!(cluster[A].shard.nodes().len(), 3);
-    assert_eq!((cluster[A].shard.rules_status().readable_max, cluster[A].too_old_for), (Some(3), None));
+    assert_eq!(
+        (cluster[A].shard.rules_status().readable_max, cluster[A].too_old_for),
+        (Some(RECORD_VERSION), None)
+    );
 
     // The refused boot exits. It does not try again, as it would after a stale start record.
     cluster[C].start_as(99);
@@ -145,7 +148,7 @@ fn the_leader_raises_the_level_as_far_as_wanted_and_then_sets_the_first_rules_wi
     assert!(matches!(new_hub.next_action(&disputed), Some(Action::RaiseLevel(3))));
     let raised = RulesStatus { level: 3, ..new_hub };
     assert!(matches!(raised.next_action(&disputed), Some(Action::Configure { previous: None, .. })));
-    let alone = RulesStatus { readable_max: None, ..raised };
+    let alone = RulesStatus { level: RECORD_VERSION, readable_max: None, ..raised };
     assert!(alone.next_action(&wanted(Rules::default())).is_none(), "nobody waits for the default rules");
 }
 

@@ -90,8 +90,11 @@ fn a_record_selects_its_sessions_before_the_next_record_is_applied() {
     let mut world = World::new();
     let clients = open_clients(&mut world, 130);
     world.shard.set_fold_steps_max(1);
-    let add =
-        |filter: &str, name: &str| Action::Add { selection: filtered(filter), groups: vec![group(name)] };
+    let add = |filter: &str, name: &str| Action::Add {
+        selection: filtered(filter),
+        groups: vec![group(name)],
+        rewind: None,
+    };
     world.command(add("userId ne 'u5'", "g"));
     world.command(add("not ('g' in groups)", "h"));
     world.command(send_action(filtered("'g' in groups and length(groups) eq 1 or 'h' in groups"), "all"));
@@ -237,7 +240,7 @@ fn a_bulk_request_is_applied_in_batches() {
     let clients = open_clients(&mut world, 20);
     let everybody = || Selection::unfiltered(Audience::All);
     for (action, memberships, sessions) in [
-        (Action::Add { selection: everybody(), groups: groups.clone() }, 60_000, 20),
+        (Action::Add { selection: everybody(), groups: groups.clone(), rewind: None }, 60_000, 20),
         (Action::Remove { selection: everybody(), groups: groups[..2_000].to_vec() }, 20_000, 20),
         (Action::Close { selection: everybody(), reason: String::new() }, 0, 0),
     ] {

@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 
-use super::{CheckpointError, MessageRef, decode_part, encode_part};
+use super::{CheckpointError, MessageRef, ReceiptsCheckpoint, decode_part, encode_part};
 use crate::log::records::fields::{StoredEnum, decode_groups, delta_decode, delta_encode, encode_names};
 use crate::log::{
     AckKey, BootId, DeliveryCounts, Disconnected, EndReason, EventId, EventSubject, Fingerprint,
@@ -75,6 +75,11 @@ pub struct SessionCheckpoint {
     /// The stored responses to invocations, oldest first: the hash of the invocation id, and the location of
     /// the body if there is one.
     pub responses: Vec<(u64, Option<MessageRef>)>,
+    /// For each unacknowledged message, true if it has a revision. Empty if none has. The message's record
+    /// does not say, and the history rules may have changed since.
+    pub has_revision: Vec<bool>,
+    /// The outcomes of the session's joins and publishes in groups with history.
+    pub receipts: ReceiptsCheckpoint,
 }
 
 impl SessionCheckpoint {
@@ -82,6 +87,12 @@ impl SessionCheckpoint {
     pub fn message_refs(&self) -> impl Iterator<Item = MessageRef> {
         let unacknowledged = self.unacknowledged.iter().map(|(_, message)| *message);
         unacknowledged.chain(self.responses.iter().filter_map(|(_, body)| *body))
+    }
+
+    /// Iterates over the unacknowledged messages that have a revision.
+    pub fn refs_with_revision(&self) -> impl Iterator<Item = MessageRef> {
+        let messages = self.unacknowledged.iter().zip(&self.has_revision);
+        messages.filter(|(_, has_revision)| **has_revision).map(|((_, message), _)| *message)
     }
 }
 
@@ -126,7 +137,9 @@ impl ChunkCheckpoint {
             return encode_part(4, &chunk);
         }
         let has_counts = self.ended_counts.is_some() || self.sessions.iter().any(|s| s.counts.is_some());
-        encode_part(if has_counts { 3 } else { 1 }, &chunk)
+        let has_history = chunk.sessions.iter().any(|s| s.receipts.is_some() || !s.has_revision.is_empty());
+        let version = if has_counts { 3 } else { 1 };
+        encode_part(if has_history { 4 } else { version }, &chunk)
     }
 
     /// Decodes a chunk.
@@ -194,6 +207,8 @@ impl stored::Session {
             unconfirmed_offsets: delta_encode(session.unconfirmed.iter().map(|(offset, _)| offset.0)),
             invocations: session.invocations.iter().copied().map(Into::into).collect(),
             responses: responses.collect(),
+            has_revision: session.has_revision.clone(),
+            receipts: session.receipts.to_stored(),
         }
     }
 
@@ -212,6 +227,8 @@ impl stored::Session {
         let unconfirmed_offsets = delta_decode(&self.unconfirmed_offsets).map(Offset);
         let body_at = |offset| MessageRef { offset: Offset(offset), part: 0 };
         Ok(SessionCheckpoint {
+            has_revision: self.has_revision,
+            receipts: ReceiptsCheckpoint::from_stored(self.receipts)?,
             counts: self.counts,
             producer: self.producer,
             unconfirmed: unconfirmed_offsets.zip(self.unconfirmed.into_iter().map(Into::into)).collect(),
@@ -263,8 +280,9 @@ impl stored::Session {
     /// Decodes the sequence ids and locations of the unacknowledged messages, oldest first.
     fn unacknowledged(&self) -> Result<Vec<(u64, MessageRef)>, CheckpointError> {
         let count = self.unacknowledged_ids.len();
-        let parts = self.unacknowledged_parts.len();
-        if self.unacknowledged_offsets.len() != count || (parts != 0 && parts != count) {
+        let optional = [self.unacknowledged_parts.len(), self.has_revision.len()];
+        if self.unacknowledged_offsets.len() != count || optional.iter().any(|len| ![0, count].contains(len))
+        {
             return Err(CheckpointError::Invalid("list of messages"));
         }
         let offsets = delta_decode(&self.unacknowledged_offsets);

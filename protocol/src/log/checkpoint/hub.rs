@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 
-use super::{CHUNKS, CheckpointError, RequestRange, RequestsCheckpoint, decode_part, encode_part};
+use super::{
+    CHUNKS, CheckpointError, HistoryCheckpoint, RequestRange, RequestsCheckpoint, decode_part, encode_part,
+};
 use crate::log::records::fields::{
     decode_groups, delta_decode, delta_encode, encode_names, join_u128, split_u128,
 };
@@ -39,6 +41,8 @@ pub struct HubCheckpoint {
     pub producers: Vec<ProducerEpoch>,
     /// The hub-wide counts of the delivery audit.
     pub counts: PublishCounts,
+    /// The groups' history. Its messages are in other parts of the checkpoint.
+    pub history: HistoryCheckpoint,
 }
 
 impl HubCheckpoint {
@@ -64,6 +68,7 @@ impl HubCheckpoint {
             message_id_next: message_ids.next,
             producers: self.producers.clone(),
             counts: Some(self.counts).filter(|counts| *counts != PublishCounts::default()),
+            history: self.history.to_stored(),
         };
         let version_at_level_2 = if self.nodes.is_empty() { 1 } else { 2 };
         let level = self.rules.as_ref().map(|rules| rules.level.min(CHECKPOINT_VERSION.into()) as u8);
@@ -99,6 +104,7 @@ impl HubCheckpoint {
             rules: hub.rules,
             producers: hub.producers,
             counts: hub.counts.unwrap_or_default(),
+            history: HistoryCheckpoint::from_stored(hub.history)?,
             nodes: hub.nodes.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
         })
     }

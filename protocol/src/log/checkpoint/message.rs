@@ -21,20 +21,8 @@ pub struct MessageCheckpoint {
 impl MessageCheckpoint {
     /// Encodes the message.
     pub fn encode(&self) -> Bytes {
-        let Message { sender, payload, metadata, .. } = &self.message;
-        let (group, user_id) = match sender {
-            Sender::Group { group, user_id } => (Some(group.to_string()), user_id.as_ref()),
-            Sender::Server => (None, None),
-        };
-        let part = stored::MessagePart {
-            group,
-            user_id: user_id.map(ToString::to_string),
-            payload_kind: payload.kind.to_stored(),
-            payload: payload.bytes.clone(),
-            metadata: encode_metadata(metadata),
-            expires_at: self.expires_at.map(|time| time.0),
-        };
-        encode_part(1, &part)
+        let version = if self.message.revision.is_some() { 4 } else { 1 };
+        encode_part(version, &stored::MessagePart::new(&self.message, self.expires_at))
     }
 
     /// Decodes a message. The payload shares its buffer with `bytes`.
@@ -42,7 +30,33 @@ impl MessageCheckpoint {
     /// # Errors
     /// Fails if the bytes are empty, of an unknown version, damaged or contain an invalid value.
     pub fn decode(bytes: Bytes) -> Result<Self, CheckpointError> {
-        let part: stored::MessagePart = decode_part(bytes)?;
+        decode_part::<stored::MessagePart>(bytes)?.try_into()
+    }
+}
+
+impl stored::MessagePart {
+    pub(super) fn new(message: &Message, expires_at: Option<Time>) -> Self {
+        let Message { sender, payload, metadata, revision, .. } = message;
+        let (group, user_id) = match sender {
+            Sender::Group { group, user_id } => (Some(group.to_string()), user_id.as_ref()),
+            Sender::Server => (None, None),
+        };
+        Self {
+            group,
+            user_id: user_id.map(ToString::to_string),
+            payload_kind: payload.kind.to_stored(),
+            payload: payload.bytes.clone(),
+            metadata: encode_metadata(metadata),
+            expires_at: expires_at.map(|time| time.0),
+            revision: *revision,
+        }
+    }
+}
+
+impl TryFrom<stored::MessagePart> for MessageCheckpoint {
+    type Error = CheckpointError;
+
+    fn try_from(part: stored::MessagePart) -> Result<Self, CheckpointError> {
         let user_id = part.user_id.as_deref().map(UserId::new);
         let sender = match &part.group {
             Some(group) => Sender::Group { group: decode_group(group)?, user_id },
@@ -53,7 +67,7 @@ impl MessageCheckpoint {
             sender,
             payload,
             metadata: decode_metadata(&part.metadata)?,
-            revision: None,
+            revision: part.revision,
             stream: None,
         };
         Ok(Self { message, expires_at: part.expires_at.map(Time) })

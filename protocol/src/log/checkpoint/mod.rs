@@ -5,6 +5,7 @@
 //! hub                        the "hub part": hub-wide state, and the offset that each chunk covers
 //! chunk/0000 .. chunk/1023   the sessions whose connection ids hash to this chunk
 //! requests/<kind>/<page>     a page of remembered application requests or message ids
+//! history/<id>               a page of the messages that groups keep as history
 //! message/<offset>.<part>    a copy of a message that a session needs and that may be trimmed from the log;
 //!                            both numbers are decimal, the offset with 20 digits
 //! ```
@@ -19,15 +20,21 @@
 //! (R1).
 
 mod chunk;
+mod history;
 mod hub;
 mod message;
+mod receipts;
 mod requests;
 #[cfg(test)]
 mod tests;
 
 pub use chunk::{ChunkCheckpoint, PermissionRulesCheckpoint, SequenceIdsCheckpoint, SessionCheckpoint};
+pub use history::{
+    HistoryCheckpoint, HistoryItem, HistoryMessage, Mark, decode_history_page, encode_history_page,
+};
 pub use hub::{AppliedAppends, HubCheckpoint, NodeCheckpoint};
 pub use message::MessageCheckpoint;
+pub use receipts::{Receipt, ReceiptsCheckpoint};
 pub use requests::{
     REQUESTS_PER_PAGE, RememberedRequest, RequestKind, RequestPage, RequestRange, RequestsCheckpoint,
     decode_requests, encode_requests,
@@ -108,6 +115,8 @@ pub enum CheckpointKey {
     Requests(RequestPage),
     /// A copy of a message.
     Message(MessageRef),
+    /// The page of the hub's history with this id.
+    History(u64),
 }
 
 impl CheckpointKey {
@@ -128,6 +137,9 @@ impl CheckpointKey {
             let kind = RequestKind::ALL.into_iter().find(|candidate| candidate.name() == kind)?;
             return Some(Self::Requests(RequestPage { kind, number: parse_number(page, 20)? }));
         }
+        if let Some(id) = key.strip_prefix("history/") {
+            return parse_number(id, 20).map(Self::History);
+        }
         let (offset, part) = key.strip_prefix("message/")?.split_once('.')?;
         let part = u32::try_from(parse_number(part, 1)?).ok()?;
         Some(Self::Message(MessageRef { offset: Offset(parse_number(offset, 20)?), part }))
@@ -142,6 +154,7 @@ impl std::fmt::Display for CheckpointKey {
             Self::Requests(RequestPage { kind, number }) => {
                 write!(f, "requests/{}/{number:020}", kind.name())
             }
+            Self::History(id) => write!(f, "history/{id:020}"),
             Self::Message(MessageRef { offset, part }) => write!(f, "message/{:020}.{part}", offset.0),
         }
     }

@@ -134,11 +134,14 @@ fn session() -> impl Strategy<Value = SessionCheckpoint> {
                 let unacknowledged: Vec<_> = unacknowledged.collect();
                 let executed = ack_ids.into_iter().map(|(ack_id, group_number)| {
                     let group = GroupName::new(&format!("g{group_number}")).unwrap();
-                    let fingerprint = Fingerprint::of(&Upstream::JoinGroup { group, ack_id: None });
+                    let fingerprint =
+                        Fingerprint::of(&Upstream::JoinGroup { group, ack_id: None, rewind: None });
                     AckKey { ack_id, fingerprint }
                 });
                 let (deliveries, retention_seconds, payload_bytes) = numbers;
                 SessionCheckpoint {
+                    has_revision: Vec::new(),
+                    receipts: ReceiptsCheckpoint::default(),
                     identity: SessionIdentity {
                         connection_id: ConnectionId::new(&id),
                         user_id: user_id.as_deref().map(UserId::new),
@@ -227,6 +230,7 @@ fn hub() -> impl Strategy<Value = HubCheckpoint> {
     );
     let parts = (any::<u64>(), vec(proposer, 0..3), requests, chunk_offsets, vec(node(), 0..3));
     parts.prop_map(|(time, proposers, requests, chunk_offsets, nodes)| HubCheckpoint {
+        history: HistoryCheckpoint::default(),
         chunk_hashes: (0..u64::from(CHUNKS)).filter(|_| !nodes.is_empty()).collect(),
         time: Time(time),
         proposers,
@@ -282,6 +286,8 @@ fn message() -> impl Strategy<Value = MessageCheckpoint> {
 fn session_encoding_is_stable() {
     let group = |name: &str| GroupName::new(name).unwrap();
     let session = SessionCheckpoint {
+        has_revision: Vec::new(),
+        receipts: ReceiptsCheckpoint::default(),
         identity: SessionIdentity {
             connection_id: ConnectionId::new("c1"),
             user_id: Some(UserId::new("u")),
@@ -409,6 +415,7 @@ fn inconsistent_checkpoints_are_rejected() {
 #[test]
 fn hub_encoding_is_stable() {
     let hub = HubCheckpoint {
+        history: HistoryCheckpoint::default(),
         time: Time(5),
         proposers: Vec::new(),
         requests: RequestsCheckpoint {
@@ -490,6 +497,7 @@ fn keys_round_trip_and_their_strings_sort_numerically() {
     let keys = [
         (CheckpointKey::Chunk(7), "chunk/0007"),
         (CheckpointKey::Chunk(1023), "chunk/1023"),
+        (CheckpointKey::History(12), "history/00000000000000000012"),
         (CheckpointKey::Hub, "hub"),
         (message(12, 0), "message/00000000000000000012.0"),
         (message(u64::MAX, 11), "message/18446744073709551615.11"),
@@ -660,10 +668,13 @@ fn version_3_hub_encoding_is_stable_and_a_higher_level_is_refused() {
     ];
     assert_eq!(hub.encode(Offset(7)), expected.concat());
     assert_eq!(HubCheckpoint::decode(hub.encode(Offset(7)), Offset(7)), Ok(hub.clone()));
-    let newer = HubCheckpoint { rules: Some(RulesCheckpoint { level: 4, ..rules }), ..hub };
+    let newer = HubCheckpoint {
+        rules: Some(RulesCheckpoint { level: u32::from(CHECKPOINT_VERSION) + 1, ..rules }),
+        ..hub
+    };
     assert_eq!(
         HubCheckpoint::decode(newer.encode(Offset(7)), Offset(7)),
-        Err(CheckpointError::UnknownVersion(4))
+        Err(CheckpointError::UnknownVersion(CHECKPOINT_VERSION + 1))
     );
 }
 

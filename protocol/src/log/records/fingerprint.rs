@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! request  tag     fields
-//! join     1       group
+//! join     1       group, and the rewind if there is one
 //! leave    2       group
 //! send     3       group, no_echo, ttl_seconds, metadata, payload kind (one byte)
 //! event    4       event name, metadata, payload kind (one byte)
@@ -39,7 +39,11 @@ impl Fingerprint {
     pub fn of(request: &Upstream) -> Self {
         let mut head = Head(Vec::with_capacity(64));
         match request {
-            Upstream::JoinGroup { group, ack_id: _ } => head.tag(1).text(group.as_str()).finish(&[]),
+            Upstream::JoinGroup { group, rewind, ack_id: _ } => {
+                head.tag(1).text(group.as_str());
+                rewind.iter().for_each(|rewind| _ = head.text(rewind));
+                head.finish(&[])
+            }
             Upstream::LeaveGroup { group, ack_id: _ } => head.tag(2).text(group.as_str()).finish(&[]),
             Upstream::SendToGroup { group, payload, metadata, ack_id: _, no_echo, ttl_seconds } => {
                 head.send(group, *no_echo, *ttl_seconds, metadata).payload(payload)
@@ -255,7 +259,7 @@ mod tests {
             with_metadata(&[("k", "v")]),
             with_metadata(&[("kv", "")]),
             with_metadata(&[("k", "v"), ("l", "w")]),
-            Upstream::JoinGroup { group: GroupName::new("a").unwrap(), ack_id: Some(1) },
+            Upstream::JoinGroup { group: GroupName::new("a").unwrap(), ack_id: Some(1), rewind: None },
             Upstream::LeaveGroup { group: GroupName::new("a").unwrap(), ack_id: Some(1) },
             Upstream::Event {
                 event: EventName::new("a").unwrap(),
@@ -306,7 +310,10 @@ mod tests {
             (send("a", b"hi"), 3_803_193_893_736_101_364),
             (full, 10_333_937_812_295_650_247),
             (event, 3_050_133_286_316_101_736),
-            (Upstream::JoinGroup { group: group(), ack_id: Some(1) }, 5_303_627_302_998_628_397),
+            (
+                Upstream::JoinGroup { group: group(), ack_id: Some(1), rewind: None },
+                5_303_627_302_998_628_397,
+            ),
             (Upstream::LeaveGroup { group: group(), ack_id: Some(1) }, 16_155_184_422_736_365_604),
         ] {
             assert_eq!(Fingerprint::of(&request).to_stored(), expected, "{request:?}");

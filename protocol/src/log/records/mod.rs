@@ -26,6 +26,7 @@ mod key;
 mod message;
 mod presence;
 mod producer;
+mod rewind;
 mod selection;
 mod session;
 mod size;
@@ -44,6 +45,7 @@ pub use key::{AckKey, AppendKey, Key};
 pub use message::{Published, Sent};
 pub use presence::{NotificationKey, NotificationsSent, PresenceKind, PresenceMessage, PresenceNotification};
 pub use producer::ProducerName;
+pub use rewind::{RewindPlan, RewindStart};
 pub use selection::{Audience, Selection};
 pub use session::{EndReason, Opened, Permission};
 pub use transaction::{Transaction, TransactionItem};
@@ -176,6 +178,8 @@ pub enum Body {
         connection_id: ConnectionId,
         /// The groups to join, at least one.
         groups: Vec<GroupName>,
+        /// The earlier messages to deliver, if any of the groups keeps history.
+        rewind: Option<Box<RewindPlan>>,
     },
     /// A session leaves groups.
     Left {
@@ -225,6 +229,8 @@ pub enum Body {
         selection: Selection,
         /// The groups to join, at least one.
         groups: Vec<GroupName>,
+        /// The earlier messages to deliver, if any of the groups keeps history.
+        rewind: Option<Box<RewindPlan>>,
     },
     /// The application removes sessions from groups.
     Removed {
@@ -315,6 +321,8 @@ pub enum Body {
     Invoked(Invoked),
     /// A client or the application publishes several messages, all or nothing.
     Transaction(Transaction),
+    /// The application deletes a group's history.
+    HistoryDeleted(GroupName),
 }
 
 /// The properties of a kind of record that code outside the fold needs. See [`Body::info`].
@@ -346,10 +354,11 @@ impl Body {
     #[inline]
     pub fn info(&self) -> BodyInfo {
         use ReserveClass::{Essential, Ordinary, Unconditional};
+        let join_version = |rewind: &Option<Box<RewindPlan>>| if rewind.is_some() { 4 } else { 1 };
         let (name, version, class) = match self {
             Self::Booted { .. } => ("boots", 1, Essential),
-            Self::Opened(_) => ("sessions opened", 1, Ordinary),
-            Self::Joined { .. } => ("joins", 1, Ordinary),
+            Self::Opened(opened) => ("sessions opened", join_version(&opened.rewind), Ordinary),
+            Self::Joined { rewind, .. } => ("joins", join_version(rewind), Ordinary),
             Self::Left { .. } => ("leaves", 1, Ordinary),
             Self::Published(_) => ("publishes", 1, Ordinary),
             Self::Granted { .. } => ("permissions granted", 1, Ordinary),
@@ -357,7 +366,7 @@ impl Body {
             Self::Ended { attach_offset: None, .. } => ("sessions ended", 1, Essential),
             Self::Ended { attach_offset: Some(_), .. } => ("sessions ended", 2, Essential),
             Self::Sent(_) => ("application messages", 1, Ordinary),
-            Self::Added { .. } => ("additions to groups", 1, Ordinary),
+            Self::Added { rewind, .. } => ("additions to groups", join_version(rewind), Ordinary),
             Self::Removed { .. } => ("removals from groups", 1, Ordinary),
             Self::Closed { .. } => ("closes by the application", 1, Essential),
             Self::Handled { .. } => ("events handled", 1, Ordinary),
@@ -380,6 +389,7 @@ impl Body {
             Self::RetrySuppressed { .. } => ("retries suppressed", 3, Ordinary),
             Self::Invoked(_) => ("invocations", 3, Ordinary),
             Self::Transaction(_) => ("transactions", 3, Ordinary),
+            Self::HistoryDeleted(_) => ("deletions of history", 4, Essential),
         };
         BodyInfo { name, version, class }
     }
@@ -418,6 +428,7 @@ impl Body {
             | Self::Attached { .. }
             | Self::Released { .. }
             | Self::Refused(_)
+            | Self::HistoryDeleted(_)
             | Self::Level(_)
             | Self::Configured { .. }
             | Self::Producer(_)
@@ -425,6 +436,18 @@ impl Body {
             | Self::RetrySuppressed { .. }
             | Self::Invoked(_) => None,
         }
+    }
+
+    /// Returns the rewind of a record that makes sessions join groups, and those groups.
+    #[inline]
+    pub fn rewind(&self) -> Option<(&RewindPlan, &[GroupName])> {
+        let (Self::Opened(Opened { rewind, groups, .. })
+        | Self::Joined { rewind, groups, .. }
+        | Self::Added { rewind, groups, .. }) = self
+        else {
+            return None;
+        };
+        Some((rewind.as_deref()?, groups))
     }
 
     /// Returns the reason in a `Refused` record, or `None` for other records.
@@ -448,6 +471,7 @@ impl Body {
             | Self::Heartbeat(_)
             | Self::Released { .. }
             | Self::Refused(_)
+            | Self::HistoryDeleted(_)
             | Self::Level(_)
             | Self::Configured { .. }
             | Self::Producer(_)
@@ -471,7 +495,7 @@ impl Body {
         match self {
             Self::Booted { .. } | Self::NodeGone(_) | Self::Refused(_) => Size::default(),
             Self::Opened(opened) => opened.size(),
-            Self::Joined { connection_id, groups } | Self::Left { connection_id, groups } => {
+            Self::Joined { connection_id, groups, .. } | Self::Left { connection_id, groups } => {
                 Size::of(connection_id.as_str()).add_groups(groups)
             }
             Self::Published(published) => published.size(),
@@ -482,7 +506,7 @@ impl Body {
                 Size::of(connection_id.as_str())
             }
             Self::Sent(sent) => sent.size(),
-            Self::Added { selection, groups } | Self::Removed { selection, groups } => {
+            Self::Added { selection, groups, .. } | Self::Removed { selection, groups } => {
                 selection.size().add_groups(groups)
             }
             Self::Closed { selection, reason, .. } => selection.size().add_text(reason),
@@ -503,6 +527,7 @@ impl Body {
                 webhook::handled_size(connection_id, reply.as_ref(), state.as_ref())
             }
             Self::Transaction(transaction) => transaction.size(),
+            Self::HistoryDeleted(group) => Size::of(group.as_str()),
         }
     }
 
@@ -512,11 +537,11 @@ impl Body {
                 StoredBody::Booted(stored::Booted { notify_disconnected, ends_all_sessions })
             }
             Self::Opened(opened) => StoredBody::Opened(opened.into()),
-            Self::Joined { connection_id, groups } => {
-                StoredBody::Joined(stored::Membership::new(connection_id, groups))
+            Self::Joined { connection_id, groups, rewind } => {
+                StoredBody::Joined(stored::Membership::new(connection_id, groups, rewind.as_deref()))
             }
             Self::Left { connection_id, groups } => {
-                StoredBody::Left(stored::Membership::new(connection_id, groups))
+                StoredBody::Left(stored::Membership::new(connection_id, groups, None))
             }
             Self::Published(published) => StoredBody::Published(published.into()),
             Self::Granted { connection_id, permission, group } => {
@@ -534,11 +559,11 @@ impl Body {
                 ))
             }
             Self::Sent(sent) => StoredBody::Sent(sent.into()),
-            Self::Added { selection, groups } => {
-                StoredBody::Added(stored::BulkMembership::new(selection, groups))
+            Self::Added { selection, groups, rewind } => {
+                StoredBody::Added(stored::BulkMembership::new(selection, groups, rewind.as_deref()))
             }
             Self::Removed { selection, groups } => {
-                StoredBody::Removed(stored::BulkMembership::new(selection, groups))
+                StoredBody::Removed(stored::BulkMembership::new(selection, groups, None))
             }
             Self::Closed { selection, reason, notify_disconnected } => {
                 StoredBody::Closed(stored::Closed::new(selection, reason, *notify_disconnected))
@@ -570,6 +595,9 @@ impl Body {
             }
             Self::Invoked(invoked) => StoredBody::Invoked(invoked.into()),
             Self::Transaction(transaction) => StoredBody::Transaction(transaction.into()),
+            Self::HistoryDeleted(group) => {
+                StoredBody::HistoryDeleted(stored::HistoryDeleted { group: group.to_string() })
+            }
         }
     }
 
@@ -611,6 +639,9 @@ impl Body {
             }
             StoredBody::Invoked(invoked) => invoked.try_into().map(Self::Invoked),
             StoredBody::Transaction(transaction) => transaction.try_into().map(Self::Transaction),
+            StoredBody::HistoryDeleted(deleted) => {
+                fields::decode_group(&deleted.group).map(Self::HistoryDeleted)
+            }
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use super::fields::{StoredEnum, decode_group, decode_groups, encode_names, stored_enum};
 use super::size::Size;
-use super::{Body, HandlerState, RecordError, Selection, SessionIdentity};
+use super::{Body, HandlerState, RecordError, RewindPlan, Selection, SessionIdentity};
 use crate::log::{Offset, generated as stored};
 use crate::wire::{ConnectionId, GroupName, UserId};
 
@@ -23,6 +23,8 @@ pub struct Opened {
     pub retention_seconds: u32,
     /// The connection state set by the application's `connect` handler.
     pub state: Option<HandlerState>,
+    /// The earlier messages of the initial groups to deliver.
+    pub rewind: Option<Box<RewindPlan>>,
 }
 
 /// An operation that a session may be allowed to perform on a group.
@@ -87,6 +89,7 @@ impl From<&Opened> for stored::Opened {
             ack_window_size: opened.ack_window_size,
             retention_seconds: opened.retention_seconds,
             state: opened.state.as_ref().map(|state| state.0.clone()),
+            rewind: opened.rewind.as_deref().map(stored::RewindPlan::new),
         }
     }
 }
@@ -107,18 +110,25 @@ impl TryFrom<stored::Opened> for Opened {
             ack_window_size: opened.ack_window_size,
             retention_seconds: opened.retention_seconds,
             state: opened.state.map(HandlerState),
+            rewind: opened.rewind.map(stored::RewindPlan::into_plan),
         })
     }
 }
 
 impl stored::Membership {
-    pub(super) fn new(connection_id: &ConnectionId, groups: &[GroupName]) -> Self {
-        Self { connection_id: connection_id.to_string(), groups: encode_names(groups) }
+    pub(super) fn new(
+        connection_id: &ConnectionId,
+        groups: &[GroupName],
+        rewind: Option<&RewindPlan>,
+    ) -> Self {
+        let rewind = rewind.map(stored::RewindPlan::new);
+        Self { connection_id: connection_id.to_string(), groups: encode_names(groups), rewind }
     }
 
     pub(super) fn into_joined(self) -> Result<Body, RecordError> {
         let connection_id = ConnectionId::new(&self.connection_id);
-        Ok(Body::Joined { connection_id, groups: decode_groups(&self.groups)? })
+        let rewind = self.rewind.map(stored::RewindPlan::into_plan);
+        Ok(Body::Joined { connection_id, groups: decode_groups(&self.groups)?, rewind })
     }
 
     pub(super) fn into_left(self) -> Result<Body, RecordError> {
@@ -128,13 +138,15 @@ impl stored::Membership {
 }
 
 impl stored::BulkMembership {
-    pub(super) fn new(selection: &Selection, groups: &[GroupName]) -> Self {
-        Self { selection: Some(selection.to_stored()), groups: encode_names(groups) }
+    pub(super) fn new(selection: &Selection, groups: &[GroupName], rewind: Option<&RewindPlan>) -> Self {
+        let rewind = rewind.map(stored::RewindPlan::new);
+        Self { selection: Some(selection.to_stored()), groups: encode_names(groups), rewind }
     }
 
     pub(super) fn into_added(self) -> Result<Body, RecordError> {
         let selection = Selection::from_stored(self.selection)?;
-        Ok(Body::Added { selection, groups: decode_groups(&self.groups)? })
+        let rewind = self.rewind.map(stored::RewindPlan::into_plan);
+        Ok(Body::Added { selection, groups: decode_groups(&self.groups)?, rewind })
     }
 
     pub(super) fn into_removed(self) -> Result<Body, RecordError> {

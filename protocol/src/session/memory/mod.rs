@@ -5,8 +5,8 @@
 //! being received). Memory is charged to an *account*: a principal, or the application, in one hub. One
 //! account may use the whole budget. Once the budget is exceeded, the largest account is limited first: its
 //! joins and new sessions are refused, its partial messages are aborted, and its sessions are evicted. The
-//! `disconnected` notifications that the application has yet to receive, and hub-wide state, have separate
-//! limits, on top of the budget.
+//! `disconnected` notifications that the application has yet to receive, history, and other hub-wide state
+//! have separate limits, on top of the budget.
 //!
 //! Applying a record can't fail for lack of memory (R4), so a [`Reservation`] precedes proposing a record
 //! that adds session state. Otherwise, while the log is slow, many requests would count on the same free
@@ -56,6 +56,12 @@ const SMALL_RESPONSE_BYTES: usize = 4096;
 /// refused a join can't open a session instead.
 const SESSION_RESERVATION_BYTES_MIN: usize = 4096;
 
+/// Returns the memory for the history of all hubs and shards, in bytes, given the size of the budget. It
+/// comes on top of the budget. Only the hubs' rules limit history, so they must be configured to fit.
+pub fn history_share_bytes(budget_bytes: usize) -> usize {
+    budget_bytes / 2
+}
+
 /// The memory budget that all hubs of a process share, or one shard's part of it. Each shard charges its own
 /// part, and every charge also counts towards the process-wide budget, the *root*.
 #[derive(Debug)]
@@ -83,6 +89,8 @@ struct ProcessState {
     reserved_bytes: AtomicUsize,
     /// The message ids and producers of all shards, in bytes.
     hub_state_bytes: AtomicUsize,
+    /// The history buffers of all shards, in bytes.
+    history_bytes: AtomicUsize,
     /// Charged for each session on top of its state.
     session_overhead_bytes: usize,
     state_accounts: Mutex<StateAccounts>,
@@ -194,6 +202,21 @@ impl MemoryBudget {
     /// Adjusts the bytes of hub-wide state.
     pub fn adjust_hub_state_bytes(&self, delta: isize) {
         self.process.hub_state_bytes.fetch_add(delta as usize, Ordering::Relaxed);
+    }
+
+    /// Returns the bytes of all history buffers in the process.
+    pub fn history_bytes(&self) -> usize {
+        self.process.history_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the memory for history, in bytes. See [`history_share_bytes`].
+    pub fn history_bytes_max(&self) -> usize {
+        history_share_bytes(self.bytes_max)
+    }
+
+    /// Adjusts the bytes of history buffers.
+    pub fn adjust_history_bytes(&self, delta: isize) {
+        self.process.history_bytes.fetch_add(delta as usize, Ordering::Relaxed);
     }
 
     /// Returns true if an invocation's response of this many bytes may be stored. Responses stay for a long

@@ -91,6 +91,8 @@ enum ReplyContent {
     Message(Downstream),
     /// A WebSocket ping whose pong proves that the client has received the replies before it.
     Ping(Ping),
+    /// Stops the writer until it is removed. See [`Outbox::hold_messages`].
+    Hold,
 }
 
 impl Reply {
@@ -104,7 +106,11 @@ impl Reply {
                 let payload_bytes = response.payload.as_ref().map_or(0, |payload| payload.bytes.len());
                 response.invocation_id.len() + payload_bytes + response.metadata.bytes()
             }
-            Downstream::Ack { error, .. } => error.as_ref().map_or(0, |error| error.message.len()),
+            Downstream::Ack { error, position, .. } => {
+                let position_bytes =
+                    position.as_ref().map_or(0, |fields| size_of_val(&**fields) + fields.position.len());
+                error.as_ref().map_or(0, |error| error.message.len()) + position_bytes
+            }
             Downstream::InvokeFailed { invocation_id, error } => invocation_id.len() + error.message.len(),
             Downstream::StreamClosed { stream_id, error } => stream_id.len() + error.message.len(),
             Downstream::Disconnected { message } => message.len(),
@@ -333,7 +339,34 @@ impl Outbox {
     /// Queues a reply after all messages delivered so far. The reply is dropped if no socket is attached, or
     /// if the socket is closing or belongs to a raw client. Returns the writer to wake, if any.
     pub fn reply(&mut self, message: Downstream) -> Option<Waker> {
-        self.insert_reply(self.replies.len(), self.delivery_count, ReplyContent::Message(message))
+        let (index, after_deliveries) = match self.replies.back() {
+            Some(&Reply { after_deliveries, content: ReplyContent::Hold }) => {
+                (self.replies.len() - 1, after_deliveries)
+            }
+            _ => (self.replies.len(), self.delivery_count),
+        };
+        self.insert_reply(index, after_deliveries, ReplyContent::Message(message))
+    }
+
+    /// Like `reply`, but ahead of all messages and replies that have not been handed to the writer.
+    pub fn reply_first(&mut self, message: Downstream) -> Option<Waker> {
+        self.insert_reply(self.replies_sent, 0, ReplyContent::Message(message))
+    }
+
+    /// Keeps the messages that are delivered from now on from being sent, until `release_messages` is called.
+    /// Replies that are queued meanwhile go before them.
+    pub fn hold_messages(&mut self) {
+        // The writer has nothing new to send, so it keeps waiting.
+        let writer = self.writer_waker.take();
+        self.insert_reply(self.replies.len(), self.delivery_count, ReplyContent::Hold);
+        self.writer_waker = writer;
+    }
+
+    /// Ends the effect of `hold_messages`, if any. Returns the writer to wake.
+    pub fn release_messages(&mut self) -> Option<Waker> {
+        let index = self.replies.iter().rposition(|reply| matches!(reply.content, ReplyContent::Hold))?;
+        self.reply_bytes -= self.replies.remove(index)?.memory_bytes();
+        self.writer_waker.take()
     }
 
     /// Queues a WebSocket ping after all replies so far, unless the replies are at their limit. Returns the
@@ -356,6 +389,14 @@ impl Outbox {
         };
         // This runs twice per delivery, so the common case is checked first.
         is_over(1) && (self.restored_up_to.is_none() || is_over(2))
+    }
+
+    /// Returns the number and size of the messages that fit in addition to the queued ones.
+    pub fn free_capacity(&self) -> OutboxLimits {
+        OutboxLimits {
+            messages_max: self.limits.messages_max.saturating_sub(self.entries.len()),
+            bytes_max: self.limits.bytes_max.saturating_sub(self.content_bytes),
+        }
     }
 
     /// Returns the payload and metadata of the queued messages, in bytes.

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use crate::log::{MessageCheckpoint, MessageRef, Time};
+use crate::log::{HistoryMessage, MessageCheckpoint, MessageRef, Time};
 use crate::session::MemoryBudget;
 use crate::wire::{Encoding, Message, Sender, SharedBody, allocation_bytes, encode_message};
 
@@ -46,6 +46,11 @@ impl SharedMessage {
         shared
     }
 
+    /// Like `new`, for a message from a history buffer. The payload is shared with the buffer.
+    pub fn from_history(kept: &HistoryMessage, budget: &Arc<MemoryBudget>) -> Arc<Self> {
+        Self::new(kept.message_ref, kept.message.clone(), kept.expires_at, budget)
+    }
+
     /// Returns the message's location in the log.
     pub fn message_ref(&self) -> MessageRef {
         self.message_ref
@@ -63,7 +68,7 @@ impl SharedMessage {
 
     /// Returns the size of payload and metadata in bytes, which counts towards the outbox limit.
     pub fn content_bytes(&self) -> usize {
-        self.message.payload.bytes.len() + self.message.metadata.bytes()
+        self.message.content_bytes()
     }
 
     /// Returns the size of the payload in bytes, which determines when a receiver's sequence ids next skip

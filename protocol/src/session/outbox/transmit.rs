@@ -86,6 +86,7 @@ impl Outbox {
                         write_frame_header(Opcode::Ping, payload.len(), out);
                         out.extend_from_slice(&payload);
                     }
+                    ReplyContent::Hold => break,
                 }
                 self.replies_sent += 1;
                 sent.push(SentItem { end: out.len(), item: Item::Reply });

@@ -19,7 +19,7 @@ use super::requests::reused_ack_id_error;
 use super::{AckIdStatus, AckWindow, Arrival, Request, RequestLimits, RequestQueue};
 use crate::log::{Fingerprint, Time};
 use crate::wire::{AckError, Downstream, ErrorName, Upstream, UserId};
-use token_bucket::{Buckets, SessionRates};
+use token_bucket::{Buckets, Cost, SessionRates};
 
 /// The longest time that a rate limit may delay a request, in milliseconds. It is well below the 30 seconds
 /// after which the official Python client resends the request under a new ack id.
@@ -153,8 +153,9 @@ impl Throttle {
                 let outage_ms = outage.map(|outage| now.0.saturating_sub(outage.since.0));
                 let rates = SessionRates { limits, users, user: self.user.as_ref(), retention_ms, outage_ms };
                 let deadline = arrival.time.plus_ms(RATE_WAIT_MS_MAX).max(now);
-                self.ready_at =
-                    self.ready_at.or_else(|| rates.charge(&mut self.buckets, now, request, deadline));
+                self.ready_at = self
+                    .ready_at
+                    .or_else(|| rates.charge(&mut self.buckets, now, Cost::of(request), deadline));
                 let Some(ready_at) = self.ready_at else { return Backlog::TooLong };
                 if ready_at > now {
                     self.was_overfull = self.is_overfull(request_limits);
@@ -167,6 +168,26 @@ impl Throttle {
             }
         }
         Backlog::Empty
+    }
+
+    /// Charges `joins` more joins for a request that has already been executed. The other arguments are as
+    /// for `release`.
+    pub fn charge_joins(
+        &mut self,
+        now: Time,
+        (limits, users, retention_ms): (&RateLimits, &UserRates, u64),
+        joins: u64,
+    ) {
+        let outage = self.outage.filter(|outage| now <= outage.resumed_at.plus_ms(CATCH_UP_MS));
+        let outage_ms = outage.map(|outage| now.0.saturating_sub(outage.since.0));
+        let rates = SessionRates { limits, users, user: self.user.as_ref(), retention_ms, outage_ms };
+        // A debt beyond the longest delay is forgiven. It would end the session at its next join.
+        rates.charge(
+            &mut self.buckets,
+            now,
+            Cost { joins, ..Cost::default() },
+            now.plus_ms(RATE_WAIT_MS_MAX / 2),
+        );
     }
 
     /// Removes and returns the first delayed request.
@@ -206,7 +227,7 @@ impl Throttle {
             AckIdStatus::New => error,
             status => reused_ack_id_error(ack_id, status),
         };
-        Some(Downstream::Ack { ack_id, error: Some(error) })
+        Some(Downstream::Ack { ack_id, error: Some(error), position: None })
     }
 
     /// Returns true if several requests are delayed and they exceed half of a socket's limit on pending

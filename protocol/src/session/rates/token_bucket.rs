@@ -116,17 +116,31 @@ pub(super) struct Buckets {
     joins: Bucket,
 }
 
-impl Buckets {
-    /// Charges a request to the buckets, and returns the time at which it may proceed.
-    fn take(&mut self, now: Time, request: &Request, rates: RatesPerSecond, policy: BurstPolicy) -> Time {
+/// The tokens that a request takes from each bucket.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Cost {
+    pub messages: u64,
+    pub bytes: u64,
+    pub joins: u64,
+}
+
+impl Cost {
+    pub(super) fn of(request: &Request) -> Self {
         let (messages, joins) = match &request.message {
             Upstream::JoinGroup { .. } | Upstream::LeaveGroup { .. } => (0, 1),
             Upstream::Transaction { messages, .. } => (messages.len().max(1) as u64, 0),
             _ => (1, 0),
         };
-        let messages = self.messages.take(now, messages, rates.messages, policy);
-        let joins = self.joins.take(now, joins, rates.joins, policy);
-        self.bytes.take(now, request.bytes as u64, rates.bytes, policy).max(messages).max(joins)
+        Self { messages, bytes: request.bytes as u64, joins }
+    }
+}
+
+impl Buckets {
+    /// Charges a request to the buckets, and returns the time at which it may proceed.
+    fn take(&mut self, now: Time, cost: Cost, rates: RatesPerSecond, policy: BurstPolicy) -> Time {
+        let messages = self.messages.take(now, cost.messages, rates.messages, policy);
+        let joins = self.joins.take(now, cost.joins, rates.joins, policy);
+        self.bytes.take(now, cost.bytes, rates.bytes, policy).max(messages).max(joins)
     }
 
     /// Discards the saved allowance of all three buckets.
@@ -203,7 +217,7 @@ impl SessionRates<'_> {
         &self,
         session_buckets: &mut Buckets,
         now: Time,
-        request: &Request,
+        cost: Cost,
         deadline: Time,
     ) -> Option<Time> {
         let RateLimits { session, user: user_limits, burst_seconds } = *self.limits;
@@ -211,7 +225,7 @@ impl SessionRates<'_> {
         let policy =
             BurstPolicy { burst_seconds, saved_ms_max: self.retention_ms, outage_ms: self.outage_ms };
         let mut updated = *session_buckets;
-        let mut ready_at = within_deadline(updated.take(now, request, session, policy))?;
+        let mut ready_at = within_deadline(updated.take(now, cost, session, policy))?;
         if self.outage_ms.is_none() {
             // The client has not just resumed, so it has no offline requests to catch up on. The user's
             // savings stay, because another of the user's sessions may need them.
@@ -220,7 +234,7 @@ impl SessionRates<'_> {
         if let Some(user) = self.user.filter(|_| user_limits != RatesPerSecond::default()) {
             let mut users = self.users.0.lock();
             let mut user_buckets = users.buckets.get(user).copied().unwrap_or_default();
-            ready_at = ready_at.max(within_deadline(user_buckets.take(now, request, user_limits, policy))?);
+            ready_at = ready_at.max(within_deadline(user_buckets.take(now, cost, user_limits, policy))?);
             // Keep a user's full buckets for one retention period. A new bucket starts with savings for the
             // whole outage, so if they were dropped sooner, each resuming session of the user could claim
             // those savings again.

@@ -113,6 +113,16 @@ impl AckWindow {
         self.find(ack_id).is_some()
     }
 
+    /// Returns the number of ids that were inserted before `ack_id`, if the window contains it.
+    pub fn insertion_number(&self, ack_id: AckId) -> Option<u64> {
+        Some(self.find(ack_id)?.insertion_number)
+    }
+
+    /// Returns the insertion numbers of the ids in the window.
+    pub fn insertion_numbers(&self) -> std::ops::Range<u64> {
+        self.insertion_count - self.len() as u64..self.insertion_count
+    }
+
     fn find(&self, ack_id: AckId) -> Option<&Entry> {
         if self.in_order.back().is_none_or(|last| last.ack_id < ack_id) && self.out_of_order.is_none() {
             return None;
@@ -183,7 +193,7 @@ mod tests {
 
     fn fingerprint(variant: u8) -> Fingerprint {
         let group = GroupName::new(&format!("g{variant}")).unwrap();
-        Fingerprint::of(&Upstream::JoinGroup { group, ack_id: None })
+        Fingerprint::of(&Upstream::JoinGroup { group, ack_id: None, rewind: None })
     }
 
     #[test]

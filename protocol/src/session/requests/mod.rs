@@ -25,15 +25,15 @@ pub(super) mod validation;
 
 pub use ack_window::{AckIdStatus, AckWindow};
 pub use retry_order::{RETRIES_MAX, RETRY_WAIT_MS};
-pub use validation::{HubChecks, JoinLimits, Rejection};
+pub use validation::{HubChecks, Join, JoinLimits, Rejection};
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use super::limits::shrink_if_empty;
 use super::{AttachId, Reservation};
-use crate::log::{AckKey, AppendKey, Body, FailureCertainty, Record, Time};
-use crate::wire::{AckError, AckId, Downstream, ErrorName, Upstream};
+use crate::log::{AckKey, AppendKey, Body, FailureCertainty, Record, RewindError, Time};
+use crate::wire::{AckError, AckId, Downstream, ErrorName, PositionFields, Upstream};
 
 /// A request whose validation takes more than this many steps is *costly*, and its steps count towards
 /// `STEPS_BEFORE_PAUSE`. A step is a unit of work of about 5 nanoseconds.
@@ -97,6 +97,8 @@ pub enum AppendOutcome {
     Applied,
     /// The record was read back from the log, but the fold ignored it for this reason.
     Rejected(Rejection),
+    /// The record was read back from the log, but the fold ignored it because of its rewind.
+    RewindRefused(RewindError),
     /// The record is certainly not in the log.
     Failed,
 }
@@ -192,7 +194,8 @@ impl RequestQueue {
 
     /// Moves queued requests into the next batch, stopping at a user event or when the session must pause. It
     /// also stops at a request from another socket than the batch's first, because after a resume the client
-    /// may repeat a request that is in this batch.
+    /// may repeat a request that is in this batch. And it stops after a join with a rewind, because the next
+    /// rewind is limited by the space that this one leaves in the outbox.
     ///
     /// `steps` returns the cost of validating a request. `classify` returns a request's slot, given its
     /// arrival time and the ack ids of the records that are already in the batch.
@@ -226,7 +229,9 @@ impl RequestQueue {
                 break;
             }
             let Some((_, Request { message, bytes })) = self.queue.pop_front() else { break };
+            let mut is_rewind = false;
             if let Slot::Append { record, .. } = &slot {
+                is_rewind = record.body.rewind().is_some_and(|(plan, _)| plan.is_wanted());
                 // Most batches have one request, and then need no set.
                 ack_ids.extend(record.key.ack.filter(|_| !self.queue.is_empty()).map(|ack| ack.ack_id));
                 records.push(Arc::clone(record));
@@ -234,6 +239,8 @@ impl RequestQueue {
             self.batch.push_back((slot, bytes));
             if is_call {
                 call = Some(message);
+            }
+            if is_call || is_rewind {
                 break;
             }
         }
@@ -320,7 +327,7 @@ impl RequestQueue {
         for (slot, _) in &mut self.batch {
             if matches!(slot, Slot::Duplicate(duplicate) if *duplicate == ack) {
                 let error = Some(rejection.to_ack_error());
-                *slot = Slot::Response(Some(Downstream::Ack { ack_id: ack.ack_id, error }));
+                *slot = Slot::Response(Some(Downstream::Ack { ack_id: ack.ack_id, error, position: None }));
             }
         }
     }
@@ -340,13 +347,22 @@ impl RequestQueue {
             // Not reached: a pending call returns early above.
             Slot::Call(_) => None,
             Slot::Append { record, outcome } => record.key.ack.map(|AckKey { ack_id, .. }| match outcome {
-                AppendOutcome::Failed => Downstream::Ack { ack_id, error: Some(append_failed_error()) },
-                AppendOutcome::Rejected(why) => Downstream::Ack { ack_id, error: Some(why.to_ack_error()) },
+                AppendOutcome::Failed => {
+                    Downstream::Ack { ack_id, error: Some(append_failed_error()), position: None }
+                }
+                AppendOutcome::Rejected(why) => {
+                    Downstream::Ack { ack_id, error: Some(why.to_ack_error()), position: None }
+                }
+                AppendOutcome::RewindRefused(error) => rewind_refusal(ack_id, error),
                 AppendOutcome::Applied | AppendOutcome::Pending => ack_for_applied(ack_id, &record.body),
             }),
             Slot::Duplicate(AckKey { ack_id, fingerprint }) => {
                 let status = window.lookup(ack_id, fingerprint);
-                Some(Downstream::Ack { ack_id, error: Some(reused_ack_id_error(ack_id, status)) })
+                Some(Downstream::Ack {
+                    ack_id,
+                    error: Some(reused_ack_id_error(ack_id, status)),
+                    position: None,
+                })
             }
         };
         shrink_if_empty(&mut self.batch);
@@ -364,7 +380,20 @@ pub fn ack_for_applied(ack_id: AckId, body: &Body) -> Downstream {
         name: ErrorName::Duplicate,
         message: "The same request was already executed before the connection dropped.".to_owned(),
     });
-    Downstream::Ack { ack_id, error }
+    Downstream::Ack { ack_id, error, position: None }
+}
+
+/// Returns the ack for a join that is refused because of its rewind.
+pub(super) fn rewind_refusal(ack_id: AckId, error: RewindError) -> Downstream {
+    let (name, position) = match error {
+        RewindError::Compacted(first) => (
+            ErrorName::Compacted,
+            Some(Box::new(PositionFields { position: first.to_string(), rewind: None })),
+        ),
+        _ => (ErrorName::BadRequest, None),
+    };
+    let message = format!("The group was not joined: {error}.");
+    Downstream::Ack { ack_id, error: Some(AckError { name, message }), position }
 }
 
 /// Returns the error for a reused ack id. `AckIdStatus::New` means that the earlier request with this id

@@ -154,7 +154,7 @@ fn queue_memory_is_released_after_a_burst() {
 }
 
 fn join(ack_id: Option<AckId>) -> Upstream {
-    Upstream::JoinGroup { group: GroupName::new("g").unwrap(), ack_id }
+    Upstream::JoinGroup { group: GroupName::new("g").unwrap(), ack_id, rewind: None }
 }
 
 fn push(requests: &mut RequestQueue, ack_ids: impl IntoIterator<Item = Option<AckId>>) {
@@ -170,7 +170,7 @@ fn append_all() -> impl FnMut(&Upstream, Time, &BTreeSet<AckId>) -> Slot {
         counter += 1;
         let boot = AppendKey { boot: BootId(1), shard: 0, counter, resolved_below: 1 };
         let ack = message.ack_id().map(|ack_id| AckKey { ack_id, fingerprint: fingerprint(1) });
-        let body = Body::Joined { connection_id: ConnectionId::new("c"), groups: vec![] };
+        let body = Body::Joined { connection_id: ConnectionId::new("c"), groups: vec![], rewind: None };
         let record = Record {
             key: Key { append: boot, ack, request: None },
             time: Time(0),
@@ -186,6 +186,7 @@ fn fingerprint(variant: u8) -> Fingerprint {
     Fingerprint::of(&Upstream::JoinGroup {
         group: GroupName::new(&format!("g{variant}")).unwrap(),
         ack_id: None,
+        rewind: None,
     })
 }
 
@@ -196,8 +197,8 @@ fn resolve_all(requests: &mut RequestQueue) -> Vec<String> {
 
 fn summarize(response: Option<&Downstream>) -> String {
     match response {
-        Some(Downstream::Ack { ack_id, error: None }) => format!("ack {ack_id}"),
-        Some(Downstream::Ack { ack_id, error: Some(error) }) => {
+        Some(Downstream::Ack { ack_id, error: None, .. }) => format!("ack {ack_id}"),
+        Some(Downstream::Ack { ack_id, error: Some(error), .. }) => {
             format!("ack {ack_id} {}", error.name.as_str())
         }
         Some(Downstream::Pong) => "pong".to_owned(),

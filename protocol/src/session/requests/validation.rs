@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use super::{AckIdStatus, AckWindow, Slot, reused_ack_id_error};
 use crate::log::{
-    AckKey, Audience, Body, Permission, Published, Selection, Sent, SessionIdentity, Transaction,
-    TransactionItem,
+    AckKey, Audience, Body, Permission, Published, Rewind, RewindError, RewindPlan, Selection, Sent,
+    SessionIdentity, Transaction, TransactionItem,
 };
 use crate::session::{
     Memberships, MemoryBudget, Permissions, Principal, Reservation, SharedOutbox, membership_bytes,
@@ -65,6 +65,21 @@ pub struct HubChecks<'a> {
     pub check: &'a mut dyn FnMut(&Body) -> Result<(), Rejection>,
     /// The time after a resume in which the retry guard recognises retries, in milliseconds.
     pub guard_period_ms: u64,
+    /// Checks the rewind of a join, and returns it as the join's record needs it.
+    pub plan_rewind: &'a dyn Fn(Join<'_>) -> Result<Option<Box<RewindPlan>>, RewindError>,
+}
+
+/// A client's request to join a group.
+#[derive(Debug, Clone, Copy)]
+pub struct Join<'a> {
+    /// The group.
+    pub group: &'a GroupName,
+    /// The rewind that the client asks for, if any.
+    pub rewind: Option<Rewind>,
+    /// True unless the session is in the group already.
+    pub is_new: bool,
+    /// The session's outbox.
+    pub outbox: &'a SharedOutbox,
 }
 
 /// The limits that a session's joins are checked against.
@@ -130,7 +145,7 @@ impl<'a> PendingGroups<'a> {
         }
     }
 
-    fn contains(&self, group: &GroupName) -> bool {
+    pub fn contains(&self, group: &GroupName) -> bool {
         self.changes.get(group).copied().unwrap_or_else(|| self.applied.contains(group))
     }
 }
@@ -154,7 +169,7 @@ impl RequestValidator<'_> {
             AckIdStatus::New => None,
             status => {
                 let error = Some(reused_ack_id_error(ack_id, status));
-                Some(Slot::Response(Some(Downstream::Ack { ack_id, error })))
+                Some(Slot::Response(Some(Downstream::Ack { ack_id, error, position: None })))
             }
         }
     }
@@ -166,7 +181,7 @@ impl RequestValidator<'_> {
         match message {
             Upstream::JoinGroup { group, .. } => {
                 self.require_permission(message, Permission::JoinLeaveGroup, group, "join group")?;
-                Ok(Body::Joined { connection_id: connection_id(), groups: vec![group.clone()] })
+                Ok(Body::Joined { connection_id: connection_id(), groups: vec![group.clone()], rewind: None })
             }
             Upstream::LeaveGroup { group, .. } => {
                 self.require_permission(message, Permission::JoinLeaveGroup, group, "leave group")?;
@@ -266,7 +281,7 @@ fn into_item(message: TransactionMessage) -> TransactionItem {
 
 /// Returns an ack with this error, or `None` if the request has no ack id.
 pub fn refusal(message: &Upstream, error: AckError) -> Option<Downstream> {
-    message.ack_id().map(|ack_id| Downstream::Ack { ack_id, error: Some(error) })
+    message.ack_id().map(|ack_id| Downstream::Ack { ack_id, error: Some(error), position: None })
 }
 
 /// Returns the close frame that reports a refused request to a raw client, which receives no acks.

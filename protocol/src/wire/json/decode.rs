@@ -12,8 +12,8 @@ use crate::wire::limits::{CLIENT_OPERATION_ID_BYTES_MAX, TRANSACTION_MESSAGES_MA
 use crate::wire::payload::should_share_frame;
 use crate::wire::{
     AckError, ConnectionId, DecodeError, Downstream, ErrorName, EventName, GroupName, InvokeResponse,
-    Message, Metadata, Payload, PayloadKind, ReconnectionToken, Sender, ServerMessage, TransactionMessage,
-    Upstream, UserId,
+    Message, Metadata, Payload, PayloadKind, PositionFields, ReconnectionToken, Sender, ServerMessage,
+    TransactionMessage, Upstream, UserId,
 };
 
 /// Decodes a message from a client.
@@ -22,7 +22,9 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
     let kind = object.string(Property::Type).ok().flatten().ok_or(DecodeError::Malformed)?;
     match RequestKind::from_type(&kind).ok_or(DecodeError::UnknownType)? {
         RequestKind::JoinGroup => {
-            Ok(Upstream::JoinGroup { group: group(&object)?, ack_id: ack_id(&object)? })
+            // A value that is not a string becomes the empty text, which is refused like any invalid rewind.
+            let rewind = object.string(Property::Rewind).unwrap_or(Some("".into())).map(Into::into);
+            Ok(Upstream::JoinGroup { group: group(&object)?, ack_id: ack_id(&object)?, rewind })
         }
         RequestKind::LeaveGroup => {
             Ok(Upstream::LeaveGroup { group: group(&object)?, ack_id: ack_id(&object)? })
@@ -60,6 +62,7 @@ pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage,
         "ack" => Ok(ServerMessage::Control(Downstream::Ack {
             ack_id: object.required_integer(Property::AckId)?,
             error: if succeeded(&object)? { None } else { Some(required_error(&object)?) },
+            position: position(&object)?,
         })),
         "pong" => Ok(ServerMessage::Control(Downstream::Pong)),
         "invokeResponse" if !succeeded(&object)? => Ok(ServerMessage::Control(Downstream::InvokeFailed {
@@ -245,7 +248,7 @@ fn message(frame: &Bytes, object: &Object<'_>) -> Result<ServerMessage, DecodeEr
         sender,
         payload: payload(frame, object)?.ok_or(Property::Data.invalid())?,
         metadata: object.metadata(Property::Metadata)?.unwrap_or_default(),
-        revision: None,
+        revision: object.integer(Property::Revision)?,
         stream: None,
     };
     Ok(ServerMessage::Message { message, sequence_id: object.integer(Property::SequenceId)? })
@@ -260,6 +263,7 @@ fn system(object: &Object<'_>) -> Result<ServerMessage, DecodeError> {
             reconnection_token: object
                 .string(Property::ReconnectionToken)?
                 .map(|token| ReconnectionToken(token.into_owned())),
+            position: position(object)?,
         },
         "disconnected" => Downstream::Disconnected {
             message: object.string(Property::Message)?.unwrap_or_default().into_owned(),
@@ -267,6 +271,15 @@ fn system(object: &Object<'_>) -> Result<ServerMessage, DecodeError> {
         _ => return Ok(ServerMessage::Unknown),
     };
     Ok(ServerMessage::Control(message))
+}
+
+fn position(object: &Object<'_>) -> Result<Option<Box<PositionFields>>, DecodeError> {
+    let rewound = object.integer(Property::Rewound)?.map(u32::try_from).transpose();
+    Ok(PositionFields::decode(
+        object.string(Property::Position)?.map(Cow::into_owned),
+        rewound.map_err(|_| Property::Rewound.invalid())?,
+        object.boolean(Property::Complete)?,
+    ))
 }
 
 fn group(object: &Object<'_>) -> Result<GroupName, DecodeError> {

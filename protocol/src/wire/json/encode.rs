@@ -6,7 +6,8 @@ use bytes::Bytes;
 
 use super::data_type;
 use crate::wire::{
-    AckError, AckId, Downstream, Message, Metadata, Payload, PayloadKind, Sender, SharedBody, Upstream,
+    AckError, AckId, Downstream, Message, Metadata, Payload, PayloadKind, PositionFields, Sender, SharedBody,
+    Upstream,
 };
 
 /// Encodes the part of a published message that all receivers share, without a sequence id.
@@ -27,13 +28,16 @@ pub(in crate::wire) fn encode_message(message: &Message) -> SharedBody {
             object.string("from", "server");
         }
     }
+    if let Some(revision) = message.revision {
+        object.integer("revision", revision);
+    }
     SharedBody::json(object.payload(&message.payload).metadata(&message.metadata).finish())
 }
 
 /// Encodes a control message from the gateway, such as an ack.
 pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
     match message {
-        Downstream::Connected { connection_id, user_id, reconnection_token } => {
+        Downstream::Connected { connection_id, user_id, reconnection_token, position } => {
             let mut object = ObjectWriter::new("system", 0);
             object.string("event", "connected");
             match user_id {
@@ -44,14 +48,16 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
             if let Some(token) = reconnection_token {
                 object.string("reconnectionToken", &token.0);
             }
-            object.finish()
+            object.position(position.as_deref()).finish()
         }
         Downstream::Disconnected { message } => {
             ObjectWriter::new("system", 0).string("event", "disconnected").string("message", message).finish()
         }
-        Downstream::Ack { ack_id, error } => {
-            ObjectWriter::new("ack", 0).integer("ackId", *ack_id).outcome(error.as_ref()).finish()
-        }
+        Downstream::Ack { ack_id, error, position } => ObjectWriter::new("ack", 0)
+            .integer("ackId", *ack_id)
+            .outcome(error.as_ref())
+            .position(position.as_deref())
+            .finish(),
         Downstream::Pong => ObjectWriter::new("pong", 0).finish(),
         Downstream::InvokeResponse(response) => {
             let payload = response.wire_payload();
@@ -79,8 +85,13 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
 /// Encodes a request as a client sends it.
 pub(in crate::wire) fn encode_upstream(message: &Upstream) -> Bytes {
     match message {
-        Upstream::JoinGroup { group, ack_id } => {
-            ObjectWriter::new("joinGroup", 0).string("group", group.as_str()).ack_id(*ack_id).finish()
+        Upstream::JoinGroup { group, ack_id, rewind } => {
+            let mut object = ObjectWriter::new("joinGroup", 0);
+            object.string("group", group.as_str()).ack_id(*ack_id);
+            if let Some(rewind) = rewind {
+                object.string("rewind", rewind);
+            }
+            object.finish()
         }
         Upstream::LeaveGroup { group, ack_id } => {
             ObjectWriter::new("leaveGroup", 0).string("group", group.as_str()).ack_id(*ack_id).finish()
@@ -255,6 +266,14 @@ impl ObjectWriter {
             Some(error) => self.boolean("success", false).error(error),
             None => self.boolean("success", true),
         }
+    }
+
+    /// Writes `position`, and for a join also `rewound` and `complete`.
+    fn position(&mut self, fields: Option<&PositionFields>) -> &mut Self {
+        let Some(PositionFields { position, rewind }) = fields else { return self };
+        self.string("position", position);
+        let Some(rewind) = rewind else { return self };
+        self.integer("rewound", rewind.rewound.into()).boolean("complete", rewind.is_complete)
     }
 
     fn error(&mut self, error: &AckError) -> &mut Self {

@@ -44,6 +44,7 @@ macro_rules! properties {
 
 properties! {
     AckId = "ackId",
+    Complete = "complete",
     ConnectionId = "connectionId",
     Data = "data",
     DataType = "dataType",
@@ -62,7 +63,11 @@ properties! {
     Name = "name",
     NoEcho = "noEcho",
     Outcome = "outcome",
+    Position = "position",
     ReconnectionToken = "reconnectionToken",
+    Revision = "revision",
+    Rewind = "rewind",
+    Rewound = "rewound",
     SequenceId = "sequenceId",
     Settle = "settle",
     Stream = "stream",
@@ -83,8 +88,13 @@ impl Property {
 }
 
 /// The raw JSON text of each known property of one object.
-#[derive(Default)]
 pub(super) struct Object<'a>([Option<&'a str>; Property::COUNT]);
+
+impl Default for Object<'_> {
+    fn default() -> Self {
+        Self([None; Property::COUNT])
+    }
+}
 
 impl<'a> Object<'a> {
     /// Parses a whole message. Returns `None` if it is not a single JSON object, or is nested too deeply.

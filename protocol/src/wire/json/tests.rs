@@ -195,7 +195,7 @@ fn clients_treat_an_unknown_error_name_as_a_transient_failure() {
         decode_response(
             r#"{"type":"ack","ackId":1,"success":false,"error":{"name":"Timeout","message":"later"}}"#
         ),
-        Ok(ServerMessage::Control(Downstream::Ack { ack_id: 1, error: Some(error) }))
+        Ok(ServerMessage::Control(Downstream::Ack { ack_id: 1, error: Some(error), position: None }))
     );
 }
 

@@ -12,8 +12,8 @@ use crate::wire::limits::{CLIENT_OPERATION_ID_BYTES_MAX, TRANSACTION_MESSAGES_MA
 use crate::wire::payload::should_share_frame;
 use crate::wire::{
     AckError, AckId, ConnectionId, DecodeError, Downstream, ErrorName, EventName, GroupName, InvokeResponse,
-    Message, Metadata, Payload, PayloadKind, ReconnectionToken, Sender, ServerMessage, TransactionMessage,
-    Upstream, UserId, json,
+    Message, Metadata, Payload, PayloadKind, PositionFields, ReconnectionToken, Sender, ServerMessage,
+    TransactionMessage, Upstream, UserId, json,
 };
 
 /// The field number of `transaction` in `UpstreamMessage`.
@@ -53,9 +53,11 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
             settlements: items.settlements,
             ack_id: transaction.ack_id,
         }),
-        Request::JoinGroup(join) => {
-            Ok(Upstream::JoinGroup { group: GroupName::new(&join.group)?, ack_id: join.ack_id })
-        }
+        Request::JoinGroup(join) => Ok(Upstream::JoinGroup {
+            group: GroupName::new(&join.group)?,
+            ack_id: join.ack_id,
+            rewind: join.rewind.map(Into::into),
+        }),
         Request::LeaveGroup(leave) => {
             Ok(Upstream::LeaveGroup { group: GroupName::new(&leave.group)?, ack_id: leave.ack_id })
         }
@@ -189,6 +191,7 @@ pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage,
                 connection_id: ConnectionId::new(&connected.connection_id),
                 user_id,
                 reconnection_token: connected.reconnection_token.map(ReconnectionToken),
+                position: PositionFields::decode(connected.position, connected.rewound, connected.complete),
             }
         }
         Some(DownstreamKind::System(schema::SystemMessage {
@@ -197,6 +200,7 @@ pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage,
         Some(DownstreamKind::Ack(ack)) => Downstream::Ack {
             ack_id: ack.ack_id,
             error: if ack.success { None } else { Some(required_error(ack.error)?) },
+            position: PositionFields::decode(ack.position, ack.rewound, ack.complete),
         },
         Some(DownstreamKind::Pong(schema::Pong {})) => Downstream::Pong,
         Some(DownstreamKind::InvokeResponse(response)) if !response.success => Downstream::InvokeFailed {
@@ -257,7 +261,7 @@ fn message(frame: &Bytes, data: schema::DataMessage) -> Result<ServerMessage, De
         sender,
         payload: payload(frame, data.data)?.ok_or(DecodeError::Property("data"))?,
         metadata: metadata(&data.metadata)?,
-        revision: None,
+        revision: data.revision,
         stream: None,
     };
     Ok(ServerMessage::Message { message, sequence_id: data.sequence_id })

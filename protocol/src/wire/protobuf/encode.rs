@@ -8,8 +8,8 @@ use prost::Message as _;
 use super::generated::{self as schema, downstream_message, message_data, system_message, upstream_message};
 use super::is_any;
 use crate::wire::{
-    AckError, Downstream, Message, Metadata, Payload, PayloadKind, Sender, SharedBody, TransactionMessage,
-    Upstream,
+    AckError, Downstream, Message, Metadata, Payload, PayloadKind, PositionFields, Sender, SharedBody,
+    TransactionMessage, Upstream,
 };
 
 /// Encodes the part of a published message that all receivers share, without a sequence id. The protobuf
@@ -26,6 +26,7 @@ pub(in crate::wire) fn encode_message(message: &Message) -> SharedBody {
         sequence_id: None,
         metadata: metadata(&message.metadata),
         stream: None,
+        revision: message.revision,
     };
     SharedBody::protobuf(data.encode_to_vec().into())
 }
@@ -35,12 +36,16 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
     use downstream_message::Message as DownstreamKind;
     use system_message::Message as System;
     let downstream = match message {
-        Downstream::Connected { connection_id, user_id, reconnection_token } => {
+        Downstream::Connected { connection_id, user_id, reconnection_token, position } => {
+            let (position, rewound, complete) = position_fields(position.as_deref());
             DownstreamKind::System(schema::SystemMessage {
                 message: Some(System::Connected(schema::system_message::Connected {
                     connection_id: connection_id.to_string(),
                     user_id: user_id.as_ref().map(ToString::to_string).unwrap_or_default(),
                     reconnection_token: reconnection_token.as_ref().map(|token| token.0.clone()),
+                    position,
+                    rewound,
+                    complete,
                 })),
             })
         }
@@ -49,11 +54,11 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
                 reason: message.clone(),
             })),
         }),
-        Downstream::Ack { ack_id, error: ack_error } => DownstreamKind::Ack(schema::Ack {
-            ack_id: *ack_id,
-            success: ack_error.is_none(),
-            error: ack_error.as_ref().map(error),
-        }),
+        Downstream::Ack { ack_id, error: ack_error, position } => {
+            let (position, rewound, complete) = position_fields(position.as_deref());
+            let (success, error) = (ack_error.is_none(), ack_error.as_ref().map(error));
+            DownstreamKind::Ack(schema::Ack { ack_id: *ack_id, success, error, position, rewound, complete })
+        }
         Downstream::Pong => DownstreamKind::Pong(schema::Pong {}),
         Downstream::InvokeResponse(response) => DownstreamKind::InvokeResponse(schema::InvokeResponse {
             invocation_id: response.invocation_id.clone(),
@@ -88,9 +93,11 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
 pub(in crate::wire) fn encode_upstream(message: &Upstream) -> Bytes {
     use upstream_message::Message as Request;
     let request = match message {
-        Upstream::JoinGroup { group, ack_id } => {
-            Request::JoinGroup(schema::JoinGroup { group: group.to_string(), ack_id: *ack_id })
-        }
+        Upstream::JoinGroup { group, ack_id, rewind } => Request::JoinGroup(schema::JoinGroup {
+            group: group.to_string(),
+            ack_id: *ack_id,
+            rewind: rewind.as_deref().map(Into::into),
+        }),
         Upstream::LeaveGroup { group, ack_id } => {
             Request::LeaveGroup(schema::LeaveGroup { group: group.to_string(), ack_id: *ack_id })
         }
@@ -158,6 +165,12 @@ pub(in crate::wire) fn encode_upstream(message: &Upstream) -> Bytes {
         }),
     };
     schema::UpstreamMessage { message: Some(request) }.encode_to_vec().into()
+}
+
+/// Returns the values of the fields `position`, `rewound` and `complete`.
+fn position_fields(fields: Option<&PositionFields>) -> (Option<String>, Option<u32>, Option<bool>) {
+    let Some(PositionFields { position, rewind }) = fields else { return (None, None, None) };
+    (Some(position.clone()), rewind.map(|rewind| rewind.rewound), rewind.map(|rewind| rewind.is_complete))
 }
 
 fn transaction_item(message: &TransactionMessage) -> schema::transaction::Item {

@@ -86,6 +86,9 @@ pub struct JoinGroup {
     pub group: ::prost::alloc::string::String,
     #[prost(uint64, optional, tag = "2")]
     pub ack_id: ::core::option::Option<u64>,
+    /// The earlier messages to deliver first: a count, a time or a position. An Oncewire extension.
+    #[prost(string, optional, tag = "1001")]
+    pub rewind: ::core::option::Option<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeaveGroup {
@@ -321,6 +324,13 @@ pub struct Ack {
     pub success: bool,
     #[prost(message, optional, tag = "3")]
     pub error: ::core::option::Option<Error>,
+    /// Oncewire extensions for groups with history. Only the ack of a join has the last two.
+    #[prost(string, optional, tag = "1001")]
+    pub position: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(uint32, optional, tag = "1002")]
+    pub rewound: ::core::option::Option<u32>,
+    #[prost(bool, optional, tag = "1003")]
+    pub complete: ::core::option::Option<bool>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DataMessage {
@@ -341,6 +351,9 @@ pub struct DataMessage {
     >,
     #[prost(message, optional, tag = "6")]
     pub stream: ::core::option::Option<StreamPosition>,
+    /// Set in a group with history. An Oncewire extension.
+    #[prost(uint64, optional, tag = "1001")]
+    pub revision: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SystemMessage {
@@ -357,6 +370,13 @@ pub mod system_message {
         pub user_id: ::prost::alloc::string::String,
         #[prost(string, optional, tag = "3")]
         pub reconnection_token: ::core::option::Option<::prost::alloc::string::String>,
+        /// As in the ack of a join. Set if the URL asked for a rewind.
+        #[prost(string, optional, tag = "1001")]
+        pub position: ::core::option::Option<::prost::alloc::string::String>,
+        #[prost(uint32, optional, tag = "1002")]
+        pub rewound: ::core::option::Option<u32>,
+        #[prost(bool, optional, tag = "1003")]
+        pub complete: ::core::option::Option<bool>,
     }
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
     pub struct Disconnected {

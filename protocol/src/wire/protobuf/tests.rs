@@ -118,6 +118,6 @@ fn clients_treat_an_unknown_error_name_as_a_transient_failure() {
     let error = AckError { name: ErrorName::InternalServerError, message: "m".into() };
     assert_eq!(
         decode_downstream(&Bytes::from_static(b"\x0a\x0e\x08\x01\x1a\x0a\x0a\x05Later\x12\x01m")),
-        Ok(ServerMessage::Control(Downstream::Ack { ack_id: 1, error: Some(error) }))
+        Ok(ServerMessage::Control(Downstream::Ack { ack_id: 1, error: Some(error), position: None }))
     );
 }

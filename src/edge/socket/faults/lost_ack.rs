@@ -156,7 +156,7 @@ impl AckScanner {
     /// If the frame is an ack, returns its id and whether it reports success.
     fn parse_ack(&self, kind: FrameKind, payload: &[u8]) -> Option<(AckId, bool)> {
         match decode_downstream(self.encoding, kind, &Bytes::copy_from_slice(payload)).ok()? {
-            ServerMessage::Control(Downstream::Ack { ack_id, error }) => Some((ack_id, error.is_none())),
+            ServerMessage::Control(Downstream::Ack { ack_id, error, .. }) => Some((ack_id, error.is_none())),
             _ => None,
         }
     }

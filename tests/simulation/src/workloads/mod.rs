@@ -175,7 +175,7 @@ impl WorkloadClient {
             })) => {
                 link.session = reconnection_token.map(|token| (connection_id, token));
             }
-            Ok(ServerMessage::Control(Downstream::Ack { ack_id, error })) if link.is_pending(ack_id) => {
+            Ok(ServerMessage::Control(Downstream::Ack { ack_id, error, .. })) if link.is_pending(ack_id) => {
                 let error = error.map(|error| error.name);
                 if let Some(request) = link.on_ack(world, ack_id, error)? {
                     workload.on_outcome(link, world, request, error)?;

@@ -120,7 +120,7 @@ impl Workload for RetryingPublisher {
     }
 
     fn on_response(&mut self, link: &mut Link, world: &mut World, response: Downstream) -> Check {
-        let Downstream::Ack { ack_id, error } = response else { return Ok(()) };
+        let Downstream::Ack { ack_id, error, .. } = response else { return Ok(()) };
         let awaits = |message: &Message| {
             message.due_us.is_none() && message.attempts.last().is_some_and(|(last, _)| *last == ack_id)
         };

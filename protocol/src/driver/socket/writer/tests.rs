@@ -120,7 +120,7 @@ impl Fixture {
     }
 
     fn reply(&self, ack_id: u64) {
-        self.outbox.lock().reply(Downstream::Ack { ack_id, error: None });
+        self.outbox.lock().reply(Downstream::Ack { ack_id, error: None, position: None });
     }
 
     fn close(&self, closing: CloseRequest) {

@@ -26,6 +26,7 @@ pub(super) fn expected_records() -> Vec<(&'static str, Record)> {
         node_records(),
         presence_records(),
         version_3_records(),
+        history_records(),
     ]
     .concat()
 }
@@ -48,6 +49,7 @@ fn client_records() -> Vec<(&'static str, Record)> {
         ack_window_size: 10_000,
         retention_seconds: 60,
         state: None,
+        rewind: None,
     };
     let mut opened = fixture_record(300, 299, None, None, Body::Opened(opened));
     opened.key.append.shard = 3;
@@ -63,6 +65,7 @@ fn client_records() -> Vec<(&'static str, Record)> {
         ack_window_size: 0,
         retention_seconds: 0,
         state: None,
+        rewind: None,
     };
     let published = Published {
         publisher: Some(c1()),
@@ -103,7 +106,7 @@ fn client_records() -> Vec<(&'static str, Record)> {
                 1,
                 None,
                 Some((0, 0x1122_3344_5566_7788)),
-                Body::Joined { connection_id: c1(), groups: vec![lobby()] },
+                Body::Joined { connection_id: c1(), groups: vec![lobby()], rewind: None },
             ),
         ),
         (
@@ -113,7 +116,7 @@ fn client_records() -> Vec<(&'static str, Record)> {
                 1,
                 Some(17),
                 None,
-                Body::Joined { connection_id: c1(), groups: several_groups },
+                Body::Joined { connection_id: c1(), groups: several_groups, rewind: None },
             ),
         ),
         ("left", plain_record(Body::Left { connection_id: c1(), groups: vec![lobby()] })),
@@ -194,7 +197,7 @@ fn application_records() -> Vec<(&'static str, Record)> {
     vec![
         ("sent", sent),
         ("sent-bare", plain_record(Body::Sent(sent_bare))),
-        ("added", plain_record(Body::Added { selection: user(), groups: groups.clone() })),
+        ("added", plain_record(Body::Added { selection: user(), groups: groups.clone(), rewind: None })),
         ("removed", plain_record(Body::Removed { selection: connection(), groups })),
         ("removed-from-all", plain_record(Body::Removed { selection: user(), groups: Vec::new() })),
         (
@@ -226,6 +229,7 @@ fn event_handler_records() -> Vec<(&'static str, Record)> {
         ack_window_size: 10_000,
         retention_seconds: 60,
         state: state(),
+        rewind: None,
     };
     let reply = HandlerReply {
         payload: Payload { kind: PayloadKind::Json, bytes: Bytes::from_static(b"{\"n\": 1.0}") },
@@ -422,6 +426,45 @@ fn presence_records() -> Vec<(&'static str, Record)> {
     vec![
         ("presence-messages", plain_record(Body::NotificationsSent(messages))),
         ("presence-events", plain_record(Body::NotificationsSent(events))),
+    ]
+}
+
+/// Joins with a rewind, and the deletion of history.
+fn history_records() -> Vec<(&'static str, Record)> {
+    let plain_record = |body| fixture_record(2, 1, None, None, body);
+    let (connection_id, groups) = (|| ConnectionId::new("c-1"), || vec![group_name("lobby")]);
+    let plan =
+        |start| Some(Box::new(RewindPlan { start, group_count: 1, messages_max: 100, bytes_max: 1024 }));
+    let joined = |start| {
+        plain_record(Body::Joined {
+            connection_id: connection_id(),
+            groups: groups(),
+            rewind: plan(Some(start)),
+        })
+    };
+    let selection = Selection::unfiltered(Audience::All);
+    let identity = SessionIdentity {
+        connection_id: connection_id(),
+        user_id: None,
+        subprotocol: Subprotocol::Raw,
+        custom_subprotocol: None,
+    };
+    let opened = Opened {
+        identity,
+        roles: Vec::new(),
+        groups: groups(),
+        ack_window_size: 0,
+        retention_seconds: 0,
+        state: None,
+        rewind: plan(None),
+    };
+    vec![
+        ("joined-rewind-last", joined(RewindStart::Last(20))),
+        ("joined-rewind-since", joined(RewindStart::Since(90))),
+        ("joined-rewind-after", joined(RewindStart::After(Offset(7)))),
+        ("added-rewind", plain_record(Body::Added { selection, groups: groups(), rewind: plan(None) })),
+        ("opened-rewind", plain_record(Body::Opened(opened))),
+        ("history-deleted", plain_record(Body::HistoryDeleted(group_name("lobby")))),
     ]
 }
 

@@ -147,6 +147,7 @@ fn a_full_log_accepts_only_the_listed_records() {
         "boots",
         "changes of rules",
         "closes by the application",
+        "deletions of history",
         "feature levels",
         "presence notifications",
         "producer epochs",
@@ -511,8 +512,11 @@ fn body() -> impl Strategy<Value = Body> {
             ends_all_sessions
         }),
         opened().prop_map(Body::Opened),
-        (connection_id(), groups())
-            .prop_map(|(connection_id, groups)| Body::Joined { connection_id, groups }),
+        (connection_id(), groups()).prop_map(|(connection_id, groups)| Body::Joined {
+            connection_id,
+            groups,
+            rewind: None
+        }),
         (connection_id(), groups()).prop_map(|(connection_id, groups)| Body::Left { connection_id, groups }),
         published().prop_map(Body::Published),
         (connection_id(), any_permission(), group()).prop_map(|(connection_id, permission, group)| {
@@ -550,7 +554,11 @@ fn body() -> impl Strategy<Value = Body> {
             let Published { ttl_seconds, payload, metadata, .. } = published;
             Body::Sent(Sent { selection, ttl_seconds, payload, metadata })
         }),
-        (selection(), groups()).prop_map(|(selection, groups)| Body::Added { selection, groups }),
+        (selection(), groups()).prop_map(|(selection, groups)| Body::Added {
+            selection,
+            groups,
+            rewind: None
+        }),
         (selection(), groups()).prop_map(|(selection, groups)| Body::Removed { selection, groups }),
         (selection(), any::<String>(), any::<bool>()).prop_map(|(selection, reason, notify_disconnected)| {
             Body::Closed { selection, reason, notify_disconnected }
@@ -617,6 +625,7 @@ fn opened() -> impl Strategy<Value = Opened> {
             ack_window_size,
             retention_seconds,
             state,
+            rewind: None,
         },
     )
 }
@@ -656,7 +665,7 @@ fn size_estimates_include_names_and_metadata() {
         payload: Payload { kind: PayloadKind::Text, bytes: Bytes::new() },
         metadata: Metadata::new(keys.iter().map(|key| (key, ""))).unwrap(),
     };
-    let joined = Body::Joined { connection_id: ConnectionId::new(&long), groups };
+    let joined = Body::Joined { connection_id: ConnectionId::new(&long), groups, rewind: None };
     for body in [Body::Published(message), joined] {
         let record = fixtures::fixture_record(2, 1, None, None, body);
         let stored = record.encode().len();

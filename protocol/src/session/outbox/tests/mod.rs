@@ -270,7 +270,7 @@ fn the_text_of_a_reply_counts_towards_the_reply_limit() {
     let attach_id = outbox.attach();
     let message = "x".repeat(REQUEST_LIMITS.reply_bytes_max);
     let error = AckError { name: ErrorName::Forbidden, message };
-    let _ = outbox.reply(Downstream::Ack { ack_id: 1, error: Some(error) });
+    let _ = outbox.reply(Downstream::Ack { ack_id: 1, error: Some(error), position: None });
     assert!(!outbox.may_read(attach_id, Waker::noop()));
 }
 
@@ -539,9 +539,14 @@ fn transmit_bytes(outbox: &mut Outbox, attach_id: AttachId, now: Time) -> BytesM
 }
 
 fn ack(ack_id: u64) -> Downstream {
-    Downstream::Ack { ack_id, error: None }
+    Downstream::Ack { ack_id, error: None, position: None }
 }
 
 fn connected() -> Downstream {
-    Downstream::Connected { connection_id: ConnectionId::new("c"), user_id: None, reconnection_token: None }
+    Downstream::Connected {
+        connection_id: ConnectionId::new("c"),
+        user_id: None,
+        reconnection_token: None,
+        position: None,
+    }
 }

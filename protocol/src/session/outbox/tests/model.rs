@@ -134,7 +134,8 @@ impl World {
         };
         world.attach();
         let connection_id = ConnectionId::new("c");
-        let connected = Downstream::Connected { connection_id, user_id: None, reconnection_token: None };
+        let connected =
+            Downstream::Connected { connection_id, user_id: None, reconnection_token: None, position: None };
         let _ = world.outbox.reply(connected);
         world.queue.push_back(Item::Connected);
         world
@@ -147,7 +148,8 @@ impl World {
             }
             Step::Reply => {
                 self.acks += 1;
-                let woken = self.outbox.reply(Downstream::Ack { ack_id: self.acks, error: None });
+                let woken =
+                    self.outbox.reply(Downstream::Ack { ack_id: self.acks, error: None, position: None });
                 if self.is_attached {
                     self.queue.push_back(Item::Ack(self.acks));
                 }

@@ -75,7 +75,7 @@ pub fn parse(line: &str, next_ack_id: impl FnOnce() -> AckId) -> Result<Command,
         publish_request(GroupName::new(group)?, data_type, data, Metadata::default(), ack_id)
     };
     let request = match verb {
-        "join" => Upstream::JoinGroup { group: parse_group()?, ack_id: Some(next_ack_id()) },
+        "join" => Upstream::JoinGroup { group: parse_group()?, ack_id: Some(next_ack_id()), rewind: None },
         "leave" => Upstream::LeaveGroup { group: parse_group()?, ack_id: Some(next_ack_id()) },
         "send" => parse_publish(DataType::Text, next_ack_id())?,
         "json" => parse_publish(DataType::Json, next_ack_id())?,

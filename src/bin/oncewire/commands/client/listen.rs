@@ -68,7 +68,8 @@ async fn listen(
                 for group in groups {
                     let ack_id = session.next_ack_id();
                     pending_joins.insert(ack_id, group.as_str());
-                    let join = Upstream::JoinGroup { group: group.clone(), ack_id: Some(ack_id) };
+                    let join =
+                        Upstream::JoinGroup { group: group.clone(), ack_id: Some(ack_id), rewind: None };
                     session.request(join).map_err(usage_failure)?;
                 }
             }

@@ -1,0 +1,409 @@
+//! The history buffers of a hub: the last messages of each group that has a history rule.
+//!
+//! To *prune* is to remove a buffer's oldest message. A buffer is pruned by its rule's count when it takes a
+//! message. All other pruning may be much work, so the shard does it in batches between two records (R15).
+//! The next record and the next checkpoint wait for it, and so see the same buffers on every gateway.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque, vec_deque};
+use std::hash::{Hash, Hasher};
+use std::ops::Bound;
+use std::sync::Arc;
+
+use xxhash_rust::xxh3::Xxh3;
+
+use super::pages::{Page, Pages};
+use crate::hub::apply::messages::MessageSource;
+use crate::hub::features::rules::HubRules;
+use crate::log::{
+    HistoryCheckpoint, HistoryItem, HistoryMessage, HistoryRule, Mark, MessageRef, Offset, Rules, Time,
+};
+use crate::wire::{GroupName, Sender};
+
+/// The bytes that a message counts towards `history_bytes_max` on top of its payload and metadata. Like the
+/// next two constants, it decides what all gateways keep, so changing it needs a new record version.
+pub const HISTORY_MESSAGE_BYTES: usize = 300;
+/// The bytes of names, such as those of its group and user, that [`HISTORY_MESSAGE_BYTES`] includes. Clients
+/// choose these names, so longer ones must count too.
+const NAME_BYTES: usize = 128;
+/// The maximum total size of the empty buffers, in bytes. It allows 100,000 with names of ordinary length.
+const EMPTY_BYTES_MAX: usize = if cfg!(test) { 8 } else { 100_000 } * HISTORY_MESSAGE_BYTES;
+/// The cost of adding or pruning a message, in the scheduler's steps.
+const MESSAGE_STEPS: usize = 20;
+
+/// The items of each stored history page, by its id.
+pub type StoredHistoryPages = BTreeMap<u64, Vec<Option<HistoryItem>>>;
+
+/// A message, and its number in `Pages`.
+type Entry = (u64, Arc<HistoryMessage>);
+
+/// The history buffers. This is hub-wide state.
+#[derive(Debug, Default)]
+pub struct History {
+    /// The buffers that have messages.
+    buffers: BTreeMap<GroupName, Buffer>,
+    /// The same groups, by `Buffer::due_at`.
+    expiry_queue: BTreeSet<(Time, GroupName)>,
+    /// For each buffer whose messages have all been pruned, its number in `pages` and the last one's mark.
+    empty: BTreeMap<GroupName, (u64, Mark)>,
+    /// The same groups, by the offset in that mark.
+    empty_queue: BTreeSet<(Offset, GroupName)>,
+    empty_bytes: usize,
+    pages: Pages,
+    message_count: usize,
+    /// The size of the messages, as counted against `history_bytes_max`.
+    message_bytes: usize,
+    /// See the field of the same name in [`HistoryCheckpoint`], also for the next two.
+    floor: Mark,
+    last_message: Mark,
+    evicted_through: Offset,
+    /// After a change of rules, the group from which the buffers have yet to be adapted to them.
+    adapt_from: Option<Bound<GroupName>>,
+    /// The offset of the last record from which a message was kept. Not stored, nor are the next three.
+    last_kept: Option<Offset>,
+    /// No message stays longer than this.
+    last_expiry: Time,
+    /// The number of messages that were pruned to stay within `history_bytes_max`.
+    pub(super) evicted_count: u64,
+    steps_used: usize,
+}
+
+#[derive(Debug, Default)]
+struct Buffer {
+    /// The messages, oldest first.
+    entries: VecDeque<Entry>,
+    /// No message expires before this time. Pruning by count leaves it too early, which costs one needless
+    /// visit, but saves an update of the expiry queue for each publish.
+    due_at: Time,
+}
+
+/// The size of a hub's history.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct HistorySize {
+    /// The number of groups that have messages.
+    pub groups: usize,
+    /// The number of messages.
+    pub messages: usize,
+    /// The size of the messages as counted against `history_bytes_max`, in bytes.
+    pub bytes: usize,
+}
+
+/// A group's history at one time.
+#[derive(Debug, Clone)]
+pub struct HistoryView<'a> {
+    entries: vec_deque::Iter<'a, Entry>,
+    /// The mark of the newest message that may be missing.
+    pub(super) pruned: Mark,
+    /// True if that message may have been pruned for the hub's byte limit, and would otherwise still be here.
+    pub(super) has_evicted: bool,
+    pub(super) rule: &'a HistoryRule,
+}
+
+impl<'a> HistoryView<'a> {
+    /// Iterates over the messages, oldest first. Those past their time-to-live are included.
+    pub fn messages(
+        &self,
+    ) -> impl DoubleEndedIterator<Item = &'a Arc<HistoryMessage>> + ExactSizeIterator + use<'a> {
+        self.entries.clone().map(|(_, message)| message)
+    }
+
+    /// Returns the offset after which no message is missing. The view may still have later messages of the
+    /// record at that offset.
+    pub fn pruned(&self) -> Offset {
+        self.pruned.offset
+    }
+
+    /// Returns the offset right before the oldest record whose messages are all here.
+    pub fn first(&self) -> Offset {
+        let oldest = self.messages().next().map_or(0, |oldest| oldest.message_ref.offset.0);
+        self.pruned().max(Offset(oldest.saturating_sub(1)))
+    }
+}
+
+impl History {
+    /// Restores the history from a checkpoint. Returns `None` if a page is missing or inconsistent.
+    pub fn restore(stored: &HistoryCheckpoint, pages: &StoredHistoryPages, rules: &HubRules) -> Option<Self> {
+        let HistoryCheckpoint { floor, last_message, evicted_through, .. } = *stored;
+        let mut history = Self { floor, last_message, evicted_through, ..Self::default() };
+        for (id, removed) in &stored.pages {
+            let items = pages.get(id)?.iter().map(|item| (item.clone(), item.as_ref().map_or(0, item_bytes)));
+            for (number, item, bytes) in history.pages.restore(*id, removed, items)? {
+                let group = group_of(&item)?.clone();
+                let rule = rules.history_rule(group.as_str())?;
+                let is_empty_buffer = matches!(item, HistoryItem::EmptyBuffer(_));
+                if history.empty.contains_key(&group)
+                    || (is_empty_buffer && history.buffers.contains_key(&group))
+                {
+                    return None;
+                }
+                match item {
+                    HistoryItem::Message(message) => {
+                        history.index_message(&group, (number, message), bytes, rule)
+                    }
+                    HistoryItem::EmptyBuffer(empty) => history.index_empty(group, (number, empty.1), bytes),
+                }
+            }
+        }
+        Some(history)
+    }
+
+    /// Returns the state in checkpoint form, without the items of the pages.
+    pub fn to_checkpoint(&self) -> HistoryCheckpoint {
+        let Self { floor, last_message, evicted_through, .. } = *self;
+        HistoryCheckpoint { floor, last_message, evicted_through, pages: self.pages.to_checkpoint() }
+    }
+
+    /// Returns the pages, for a checkpoint to share.
+    pub fn pages(&self) -> Vec<Arc<Page>> {
+        self.pages.iter().cloned().collect()
+    }
+
+    /// Returns a hash of the buffers. Unlike their division into pages, it is equal on all gateways.
+    pub fn digest(&self) -> u64 {
+        let mut hasher = Xxh3::new();
+        self.empty.iter().for_each(|(group, (_, mark))| (group, mark).hash(&mut hasher));
+        for (group, buffer) in &self.buffers {
+            for (_, kept) in &buffer.entries {
+                (group, kept.message_ref, kept.time, kept.previous, kept.expires_at).hash(&mut hasher);
+                (&kept.message.payload.bytes, kept.message.revision).hash(&mut hasher);
+            }
+        }
+        hasher.finish()
+    }
+
+    pub fn size(&self) -> HistorySize {
+        HistorySize { groups: self.buffers.len(), messages: self.message_count, bytes: self.message_bytes }
+    }
+
+    /// Returns the approximate memory of all buffers, in bytes.
+    pub fn memory_bytes(&self) -> usize {
+        self.message_bytes + self.empty_bytes + self.buffers.len() * HISTORY_MESSAGE_BYTES
+    }
+
+    /// Returns true if a message was kept from the record at `offset`, the last one that was validated.
+    #[inline]
+    pub fn has_kept_from(&self, offset: Offset) -> bool {
+        self.last_kept == Some(offset)
+    }
+
+    /// Returns a time before which no message expires, or `None` if there is no message.
+    #[inline]
+    pub fn first_expiry(&self) -> Option<Time> {
+        self.expiry_queue.first().map(|(time, _)| *time)
+    }
+
+    /// Returns true if a message may outlast `now`.
+    pub fn outlasts(&self, now: Time) -> bool {
+        self.message_count > 0 && self.last_expiry > now
+    }
+
+    /// Returns the steps spent on adding and pruning messages since the last call.
+    pub fn take_steps(&mut self) -> usize {
+        std::mem::take(&mut self.steps_used)
+    }
+
+    /// Returns a group's history without the messages that have expired by `time`, or `None` if the group has
+    /// no history rule.
+    pub fn view<'a>(&'a self, group: &GroupName, rules: &'a HubRules, time: Time) -> Option<HistoryView<'a>> {
+        let rule = rules.history_rule(group.as_str())?;
+        let (entries, pruned) = match self.buffers.get(group) {
+            Some(Buffer { entries, .. }) => {
+                let expired = entries.partition_point(|(_, message)| expiry(message.time, rule) <= time);
+                let pruned = entries.get(expired).map(|(_, oldest)| oldest.previous);
+                (entries.range(expired..), pruned.or(entries.back().map(|(_, last)| last.mark()))?)
+            }
+            None => (vec_deque::Iter::default(), self.empty.get(group).map_or(self.floor, |(_, mark)| *mark)),
+        };
+        let has_evicted = (Offset(1)..=self.evicted_through).contains(&pruned.offset)
+            && expiry(pruned.time, rule) > time
+            && entries.len() < rule.messages_max as usize;
+        Some(HistoryView { entries, pruned, has_evicted, rule })
+    }
+
+    /// Keeps the messages of a record that takes effect, for the groups that have a history rule. `mark` has
+    /// the record's offset and the hub's time, and `published_at` is the record's own timestamp.
+    pub fn insert(&mut self, source: MessageSource<'_>, mark: Mark, published_at: Time, rules: &HubRules) {
+        self.last_message = mark;
+        if rules.current().history.is_empty() {
+            return;
+        }
+        for (part, group) in source.group_parts() {
+            self.steps_used += MESSAGE_STEPS;
+            let Some(rule) = rules.history_rule(group.as_str()) else { continue };
+            let Some((mut message, expires_at)) = source.message(part, published_at) else { continue };
+            message.revision = Some(mark.offset.0);
+            let (previous, count) = match self.buffers.get_key_value(group) {
+                Some((name, Buffer { entries, .. })) => {
+                    if let Sender::Group { group, .. } = &mut message.sender {
+                        // All messages of a buffer share one copy of the group's name.
+                        *group = name.clone();
+                    }
+                    (entries.back().map(|(_, last)| last.mark()), entries.len())
+                }
+                None => (self.remove_empty(group), 0),
+            };
+            let (message_ref, previous) =
+                (MessageRef { offset: mark.offset, part }, previous.unwrap_or(self.floor));
+            let kept =
+                HistoryMessage { message_ref, message, published_at, expires_at, time: mark.time, previous };
+            let kept = Arc::new(kept);
+            let item = HistoryItem::Message(Arc::clone(&kept));
+            let bytes = item_bytes(&item);
+            let number = self.pages.push(item, bytes);
+            self.index_message(group, (number, kept), bytes, rule);
+            if count >= rule.messages_max as usize {
+                self.prune_oldest(group, false);
+            }
+            self.last_kept = Some(mark.offset);
+        }
+    }
+
+    /// Applies a `HistoryDeleted` record.
+    pub fn delete(&mut self, group: &GroupName) {
+        while self.prune_oldest(group, true) {}
+    }
+
+    /// Applies a change of the hub's rules. The buffers are adapted by [`History::prune`].
+    pub fn on_rules_changed(&mut self, old: &Rules, new: &Rules) {
+        fn patterns(rules: &Rules) -> (Vec<&String>, Vec<&String>) {
+            let history = rules.history.iter().map(|rule| &rule.groups).collect();
+            (history, rules.presence.iter().map(|rule| &rule.suffix).collect())
+        }
+        if patterns(old) != patterns(new) {
+            // A group that gets a rule only now has lost all its messages so far.
+            self.floor = self.last_message;
+        }
+        if !self.buffers.is_empty() || !self.empty.is_empty() {
+            (self.adapt_from, self.last_expiry) = (Some(Bound::Unbounded), Time(0));
+        }
+    }
+
+    /// Returns true if [`History::prune`] has work at the hub's `time`.
+    #[inline]
+    pub fn needs_pruning(&self, rules: &HubRules, time: Time) -> bool {
+        self.adapt_from.is_some()
+            || self.first_expiry().is_some_and(|due_at| due_at <= time)
+            || self.message_bytes as u64 > rules.current().history_bytes_max
+            || self.empty_bytes > EMPTY_BYTES_MAX
+    }
+
+    /// Does one piece of the pruning that is due. The kinds of pruning have a fixed order, so the result does
+    /// not depend on where a batch ends.
+    pub fn prune(&mut self, rules: &HubRules, time: Time) {
+        self.steps_used += MESSAGE_STEPS;
+        if let Some(from) = self.adapt_from.take() {
+            let range = (from.as_ref(), Bound::Unbounded);
+            let with_messages = self.buffers.range::<GroupName, _>(range).next().map(|(group, _)| group);
+            let empty = self.empty.range::<GroupName, _>(range).next().map(|(group, _)| group);
+            let Some(group) = with_messages.into_iter().chain(empty).min().cloned() else { return };
+            self.enforce_rule(&group, rules, time);
+            self.adapt_from = Some(Bound::Excluded(group));
+        } else if let Some((_, group)) = self.expiry_queue.first().filter(|(due_at, _)| *due_at <= time) {
+            self.enforce_rule(&group.clone(), rules, time);
+        } else if self.message_bytes as u64 > rules.current().history_bytes_max {
+            let Some(oldest) = self.pages.oldest_message() else { return };
+            let Sender::Group { group, .. } = &oldest.message.sender else { return };
+            let group = group.clone();
+            self.evicted_through = oldest.message_ref.offset;
+            self.evicted_count += 1;
+            self.prune_oldest(&group, false);
+        } else if let Some((_, group)) = self.empty_queue.first().cloned()
+            && let Some(Mark { offset, time }) = self.remove_empty(&group)
+        {
+            self.floor = Mark { offset: self.floor.offset.max(offset), time: self.floor.time.max(time) };
+        }
+    }
+
+    /// Prunes a buffer to its rule's count and age, and schedules its next expiry. Removes the buffer if the
+    /// group has no rule.
+    fn enforce_rule(&mut self, group: &GroupName, rules: &HubRules, time: Time) {
+        let Some(rule) = rules.history_rule(group.as_str()) else {
+            self.delete(group);
+            self.remove_empty(group);
+            return;
+        };
+        while let Some(Buffer { entries, due_at }) = self.buffers.get_mut(group)
+            && let Some(((_, oldest), (_, newest))) = entries.front().zip(entries.back())
+        {
+            if entries.len() <= rule.messages_max as usize && expiry(oldest.time, rule) > time {
+                self.expiry_queue.remove(&(*due_at, group.clone()));
+                *due_at = expiry(oldest.time, rule);
+                self.expiry_queue.insert((*due_at, group.clone()));
+                self.last_expiry = self.last_expiry.max(expiry(newest.time, rule));
+                return;
+            }
+            self.prune_oldest(group, false);
+        }
+    }
+
+    /// Prunes a group's oldest message. Returns false if it has none. For `must_erase`, see `Pages::remove`.
+    fn prune_oldest(&mut self, group: &GroupName, must_erase: bool) -> bool {
+        let Some(Buffer { entries, due_at }) = self.buffers.get_mut(group) else { return false };
+        let Some((number, oldest)) = entries.pop_front() else { return false };
+        self.steps_used += MESSAGE_STEPS;
+        self.message_count -= 1;
+        self.message_bytes -= self.pages.remove(number, must_erase);
+        if entries.is_empty() {
+            self.expiry_queue.remove(&(*due_at, group.clone()));
+            self.buffers.remove(group);
+            let item = HistoryItem::EmptyBuffer(Arc::new((group.clone(), oldest.mark())));
+            let bytes = item_bytes(&item);
+            let number = self.pages.push(item, bytes);
+            self.index_empty(group.clone(), (number, oldest.mark()), bytes);
+        } else if entries.len() < entries.capacity() / 4 {
+            entries.shrink_to(2 * entries.len());
+        }
+        true
+    }
+
+    /// Adds a message that is in `pages` to its group's buffer.
+    fn index_message(&mut self, group: &GroupName, entry: Entry, bytes: usize, rule: &HistoryRule) {
+        let expires_at = expiry(entry.1.time, rule);
+        self.last_expiry = self.last_expiry.max(expires_at);
+        self.message_count += 1;
+        self.message_bytes += bytes;
+        if let Some(buffer) = self.buffers.get_mut(group) {
+            return buffer.entries.push_back(entry);
+        }
+        self.expiry_queue.insert((expires_at, group.clone()));
+        self.buffers.insert(group.clone(), Buffer { entries: [entry].into(), due_at: expires_at });
+    }
+
+    /// Adds an empty buffer that is in `pages` to the indexes.
+    fn index_empty(&mut self, group: GroupName, (number, mark): (u64, Mark), bytes: usize) {
+        self.empty_bytes += bytes;
+        self.empty_queue.insert((mark.offset, group.clone()));
+        self.empty.insert(group, (number, mark));
+    }
+
+    /// Forgets an empty buffer, and returns its mark.
+    fn remove_empty(&mut self, group: &GroupName) -> Option<Mark> {
+        let (group, (number, mark)) = self.empty.remove_entry(group)?;
+        self.empty_queue.remove(&(mark.offset, group));
+        self.empty_bytes -= self.pages.remove(number, false);
+        Some(mark)
+    }
+}
+
+/// Returns the time at which a message that was kept at `time` expires.
+fn expiry(time: Time, rule: &HistoryRule) -> Time {
+    time.plus_seconds(rule.seconds.into())
+}
+
+fn group_of(item: &HistoryItem) -> Option<&GroupName> {
+    match item {
+        HistoryItem::Message(kept) => match &kept.message.sender {
+            Sender::Group { group, .. } => Some(group),
+            Sender::Server => None,
+        },
+        HistoryItem::EmptyBuffer(empty) => Some(&empty.0),
+    }
+}
+
+/// Returns the size that an item counts against its limit, in bytes.
+fn item_bytes(item: &HistoryItem) -> usize {
+    let (content_bytes, name_bytes) = match item {
+        HistoryItem::Message(kept) => (kept.message.content_bytes(), kept.message.name_bytes()),
+        HistoryItem::EmptyBuffer(empty) => (0, empty.0.as_str().len()),
+    };
+    HISTORY_MESSAGE_BYTES + content_bytes + name_bytes.saturating_sub(NAME_BYTES)
+}

@@ -1,0 +1,35 @@
+//! Lets the sessions that rewind the same message share it, and so its encodings, while an outbox holds it.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use crate::log::{HistoryMessage, MessageRef};
+use crate::session::{MemoryBudget, SharedMessage};
+
+/// The number of entries at which those of freed messages are removed. An entry takes about 400 bytes until
+/// then, because a weak reference keeps its allocation.
+const ENTRIES_MAX: usize = 4_096;
+
+/// The messages that a shard has recently rewound.
+#[derive(Debug, Default)]
+pub struct RewindCache {
+    messages: BTreeMap<MessageRef, Weak<SharedMessage>>,
+    /// The number of entries that the last cleanup has left.
+    remaining: usize,
+}
+
+impl RewindCache {
+    /// Returns a kept message in the form that outboxes hold.
+    pub fn share(&mut self, kept: &HistoryMessage, budget: &Arc<MemoryBudget>) -> Arc<SharedMessage> {
+        if self.messages.len() >= ENTRIES_MAX.max(2 * self.remaining) {
+            self.messages.retain(|_, message| message.strong_count() > 0);
+            self.remaining = self.messages.len();
+        }
+        let entry = self.messages.entry(kept.message_ref).or_default();
+        entry.upgrade().unwrap_or_else(|| {
+            let message = SharedMessage::from_history(kept, budget);
+            *entry = Arc::downgrade(&message);
+            message
+        })
+    }
+}

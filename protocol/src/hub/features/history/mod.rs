@@ -1,0 +1,128 @@
+//! History and rewind: groups keep their last messages, and a session that joins can get them first.
+//!
+//! * `buffers`: the history buffers, which are hub-wide state. `pages` arranges them for checkpoints.
+//! * `rewind`: checks and delivers a rewind. `selection` chooses its messages, and `cache` shares them.
+//! * `positions`: the positions in responses.
+
+pub mod buffers;
+pub mod cache;
+pub mod pages;
+pub mod positions;
+pub mod rewind;
+mod selection;
+
+use std::sync::Arc;
+
+use crate::hub::timer::FeatureTimer;
+use crate::hub::{LiveContext, SessionKey, Timer, ValidatedRecord};
+use crate::log::{Body, Time};
+use crate::session::{MemoryBudget, Throttle};
+use crate::wire::RewindOutcome;
+
+/// The time from a message's expiry until the leader of an idle hub appends an empty `Report` record, in
+/// milliseconds. The hub's time advances only with records, so an idle hub would otherwise never prune.
+const PRUNE_DELAY_MS: u64 = 5_000;
+/// The minimum interval between two such records, in milliseconds.
+const PRUNE_INTERVAL_MS: u64 = 1_000;
+/// The number of rewound messages that count as one more join against the rate limits.
+const MESSAGES_PER_JOIN: u32 = 100;
+
+/// Charges a shard's history to the memory budget, and has an idle hub prune it.
+#[derive(Debug)]
+pub struct HistoryUpkeep {
+    budget: Arc<MemoryBudget>,
+    charged_bytes: usize,
+    /// The number of messages that the byte limit has pruned, as of the last update of the statistics.
+    reported_evictions: u64,
+    /// The deadline of the timer, if it is set.
+    timer: Option<Time>,
+}
+
+impl HistoryUpkeep {
+    pub fn new(budget: &Arc<MemoryBudget>) -> Self {
+        Self { budget: Arc::clone(budget), charged_bytes: 0, reported_evictions: 0, timer: None }
+    }
+
+    /// Updates the memory charge, the statistics and the timer after records have been applied. `was_live` is
+    /// false if those records were replayed at startup, in which case their evictions are not counted.
+    #[inline]
+    pub fn after_batch(&mut self, ctx: &mut LiveContext, was_live: bool) {
+        let history = ctx.state.history();
+        if history.memory_bytes() == 0 && self.charged_bytes == 0 {
+            return;
+        }
+        self.set_charge(history.memory_bytes());
+        if ctx.sessions.shard_id().index == 0 {
+            let reported = std::mem::replace(&mut self.reported_evictions, history.evicted_count);
+            ctx.stats.history_evicted += if was_live { history.evicted_count - reported } else { 0 };
+            self.set_timer(ctx);
+        }
+    }
+
+    /// Appends an empty report if this gateway leads the hub and a message is overdue for pruning.
+    pub fn on_timer(&mut self, ctx: &mut LiveContext) {
+        self.timer = None;
+        if ctx.role.leads(ctx.state) && prune_time(ctx).is_some_and(|time| time <= ctx.now) {
+            super::reports::propose_unless_in_flight(ctx);
+        }
+        self.set_timer(ctx);
+    }
+
+    /// Sets the timer, or moves it to an earlier time.
+    fn set_timer(&mut self, ctx: &mut LiveContext) {
+        let deadline = prune_time(ctx).map(|time| time.max(ctx.now.plus_ms(PRUNE_INTERVAL_MS)));
+        if let Some(deadline) = deadline.filter(|_| ctx.role.is_live())
+            && self.timer.is_none_or(|current| deadline < current)
+        {
+            let timer = Timer::Feature(FeatureTimer::History);
+            self.timer.replace(deadline).into_iter().for_each(|old| ctx.timers.cancel(old, timer));
+            ctx.timers.set(deadline, timer);
+        }
+    }
+
+    fn set_charge(&mut self, bytes: usize) {
+        self.budget.adjust_history_bytes(bytes as isize - self.charged_bytes as isize);
+        self.charged_bytes = bytes;
+    }
+}
+
+impl Drop for HistoryUpkeep {
+    fn drop(&mut self) {
+        self.set_charge(0);
+    }
+}
+
+/// Returns the time at which the oldest message may be overdue for pruning.
+fn prune_time(ctx: &LiveContext) -> Option<Time> {
+    Some(ctx.state.history().first_expiry()?.plus_ms(PRUNE_DELAY_MS))
+}
+
+/// Counts a rewind for a session that this gateway holds. If the client caused it, it is also charged to the
+/// rate limits. Its size is known only now, so the charge delays the client's later joins.
+pub fn on_rewound(ctx: &mut LiveContext, key: SessionKey, outcome: RewindOutcome, is_by_client: bool) {
+    let Some(session) = ctx.sessions.get_mut(key) else { return };
+    if !ctx.role.is_live() || !session.ownership.is_held_by(ctx.boot) {
+        return;
+    }
+    ctx.stats.rewinds += 1;
+    ctx.stats.rewound_messages += u64::from(outcome.rewound);
+    ctx.stats.rewinds_incomplete += u64::from(!outcome.is_complete);
+    let joins = outcome.rewound / MESSAGES_PER_JOIN;
+    if is_by_client && joins > 0 && !ctx.rate_limits.is_unlimited() {
+        let user = &session.identity.user_id;
+        let throttle = session.throttle.get_or_insert_with(|| Box::new(Throttle::new(user.clone())));
+        let retention_ms = u64::from(ctx.config.session_retention_seconds) * 1_000;
+        let rates = (ctx.rate_limits, &*ctx.config.sessions.user_rates, retention_ms);
+        throttle.charge_joins(ctx.now, rates, joins.into());
+    }
+}
+
+/// Lets the socket's writer send the messages that a join has rewound. Call it once the join's ack is queued.
+#[inline]
+pub fn release_rewound(ctx: &mut LiveContext, validated: &ValidatedRecord) {
+    if let Body::Joined { rewind: Some(_), .. } = validated.record.body
+        && let Some(session) = validated.session.and_then(|key| ctx.sessions.get(key))
+    {
+        ctx.wakers.extend(session.outbox.lock().release_messages());
+    }
+}

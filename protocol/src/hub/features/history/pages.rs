@@ -1,0 +1,184 @@
+//! Keeps the items of all history buffers in one sequence, in order of arrival, so that a checkpoint can
+//! store them cheaply.
+//!
+//! The sequence is divided into *pages*. A checkpoint shares the pages instead of copying them, and a page
+//! that changes meanwhile is copied on write. Each page has an id, under which it is stored once. Removing an
+//! item only sets a bit, which goes into the hub part. A page gets a new id, and so is stored again, when it
+//! grows or is compacted. It is compacted once half of its bytes are removed, so checkpoints write each byte
+//! about twice at most.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::log::{HistoryItem, HistoryMessage, encode_history_page};
+
+/// The size at which a page takes no further item, in bytes. This crate's tests use small pages, so that
+/// pages fill up, merge and are deleted.
+const PAGE_BYTES: usize = if cfg!(test) { 2_400 } else { 256 << 10 };
+
+/// A run of consecutive items.
+#[derive(Debug, Clone, Default)]
+pub struct Page {
+    pub id: u64,
+    slots: Vec<Slot>,
+    /// A bitmap of the slots whose item has been removed. See `HistoryCheckpoint::pages`.
+    removed: Vec<u8>,
+    /// The size of the remaining items, in bytes.
+    pub bytes: usize,
+    /// The size of the items that were removed since the page was last compacted, in bytes.
+    removed_bytes: usize,
+}
+
+#[derive(Debug, Clone)]
+struct Slot {
+    /// Identifies the item in memory. Numbers increase along the sequence.
+    number: u64,
+    bytes: usize,
+    item: Option<HistoryItem>,
+}
+
+impl Page {
+    /// Encodes the page as a part of a checkpoint.
+    pub fn encode(&self) -> Bytes {
+        encode_history_page(self.slots.iter().map(|slot| slot.item.as_ref()))
+    }
+
+    /// Removes the item at `index`, and returns its size in bytes.
+    fn remove(&mut self, index: usize) -> usize {
+        let Some(slot) = self.slots.get_mut(index) else { return 0 };
+        self.removed.resize(self.removed.len().max(index / 8 + 1), 0);
+        self.removed[index / 8] |= 1 << (index % 8);
+        let bytes = std::mem::take(&mut slot.bytes);
+        slot.item = None;
+        self.bytes -= bytes;
+        self.removed_bytes += bytes;
+        bytes
+    }
+}
+
+/// The sequence of items.
+#[derive(Debug, Default)]
+pub struct Pages {
+    /// The pages, each under a number that is at most that of its first slot.
+    pages: BTreeMap<u64, Arc<Page>>,
+    next_number: u64,
+    last_id: u64,
+    /// No message has a lower number. This spares the search for the oldest message from passing the same
+    /// empty buffers again and again.
+    oldest_message_number: u64,
+}
+
+impl Pages {
+    /// Iterates over the pages, oldest first.
+    pub fn iter(&self) -> impl Iterator<Item = &Arc<Page>> {
+        self.pages.values()
+    }
+
+    /// Returns the id of each page, and the bitmap of its removed items.
+    pub fn to_checkpoint(&self) -> Vec<(u64, Vec<u8>)> {
+        self.iter().map(|page| (page.id, page.removed.clone())).collect()
+    }
+
+    /// Appends a stored page, whose items come with their sizes in bytes. Returns the items that are not in
+    /// the bitmap `removed`, each with its number and size. Returns `None` if the page lacks one of them.
+    pub fn restore(
+        &mut self,
+        id: u64,
+        removed: &[u8],
+        items: impl Iterator<Item = (Option<HistoryItem>, usize)>,
+    ) -> Option<Vec<(u64, HistoryItem, usize)>> {
+        let (key, mut page) = (self.next_number, Page { id, ..Page::default() });
+        let mut remaining = Vec::new();
+        for (index, (item, bytes)) in items.enumerate() {
+            let number = key + index as u64;
+            page.slots.push(Slot { number, bytes, item: item.clone() });
+            page.bytes += bytes;
+            if removed.get(index / 8).is_some_and(|bits| bits & (1 << (index % 8)) != 0) {
+                page.remove(index);
+            } else {
+                remaining.push((number, item?, bytes));
+            }
+        }
+        self.next_number += page.slots.len() as u64;
+        self.last_id = self.last_id.max(id);
+        self.pages.insert(key, Arc::new(page));
+        Some(remaining)
+    }
+
+    /// Appends an item of `bytes` bytes, and returns its number.
+    pub fn push(&mut self, item: HistoryItem, bytes: usize) -> u64 {
+        let number = self.next_number;
+        self.next_number += 1;
+        self.last_id = self.last_id.wrapping_add(1);
+        let page = match self.pages.last_entry().filter(|last| last.get().bytes < PAGE_BYTES) {
+            Some(last) => last.into_mut(),
+            None => self.pages.entry(number).or_default(),
+        };
+        let page = Arc::make_mut(page);
+        page.id = self.last_id;
+        page.bytes += bytes;
+        page.slots.push(Slot { number, bytes, item: Some(item) });
+        if page.bytes >= PAGE_BYTES {
+            page.slots.shrink_to_fit();
+        }
+        number
+    }
+
+    /// Removes the item with this number, and returns its size in bytes. With `must_erase`, the next
+    /// checkpoint also replaces the stored page that holds the item.
+    pub fn remove(&mut self, number: u64, must_erase: bool) -> usize {
+        let Some((&key, page)) = self.pages.range_mut(..=number).next_back() else { return 0 };
+        let page = Arc::make_mut(page);
+        let Ok(index) = page.slots.binary_search_by_key(&number, |slot| slot.number) else { return 0 };
+        let bytes = page.remove(index);
+        if page.removed_bytes >= page.bytes {
+            self.compact(key);
+        } else if must_erase {
+            self.last_id = self.last_id.wrapping_add(1);
+            page.id = self.last_id;
+        }
+        bytes
+    }
+
+    /// Returns the oldest message of any group.
+    pub fn oldest_message(&mut self) -> Option<&Arc<HistoryMessage>> {
+        let from = self.oldest_message_number;
+        let first_key = self.pages.range(..=from).next_back().map_or(0, |(key, _)| *key);
+        let mut slots = self.pages.range(first_key..).flat_map(|(_, page)| {
+            page.slots.iter().skip(page.slots.partition_point(|slot| slot.number < from))
+        });
+        let (number, message) = slots.find_map(|slot| match &slot.item {
+            Some(HistoryItem::Message(message)) => Some((slot.number, message)),
+            _ => None,
+        })?;
+        self.oldest_message_number = number;
+        Some(message)
+    }
+
+    /// Rebuilds the page under `key` without the slots of removed items. It absorbs its neighbours while they
+    /// fit into half a page, so that the number of pages stays proportional to the size of the history.
+    fn compact(&mut self, key: u64) {
+        let mut bytes = self.pages.get(&key).map_or(0, |page| page.bytes);
+        let is_empty = bytes == 0;
+        let mut absorb = |(key, page): (&u64, &Arc<Page>)| {
+            let fits = !is_empty && bytes + page.bytes <= PAGE_BYTES / 2;
+            bytes += if fits { page.bytes } else { 0 };
+            fits.then_some(*key)
+        };
+        let previous = self.pages.range(..key).next_back().and_then(&mut absorb);
+        let next = self.pages.range(key + 1..).next().and_then(&mut absorb);
+        let mut slots = Vec::new();
+        for key in [previous, Some(key), next].into_iter().flatten() {
+            let page = Arc::unwrap_or_clone(self.pages.remove(&key).unwrap_or_default());
+            slots.extend(page.slots.into_iter().filter(|slot| slot.item.is_some()));
+        }
+        slots.shrink_to_fit();
+        if let Some(first_number) = slots.first().map(|slot| slot.number) {
+            self.last_id = self.last_id.wrapping_add(1);
+            let page = Page { id: self.last_id, slots, bytes, ..Page::default() };
+            self.pages.insert(first_number, Arc::new(page));
+        }
+    }
+}

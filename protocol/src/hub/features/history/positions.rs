@@ -1,0 +1,51 @@
+//! Adds positions and the outcomes of rewinds to the responses to clients and to the application.
+
+use crate::hub::{CommandOutcome, LiveContext, RecordClass, classify};
+use crate::log::{Audience, Body, LogEpoch, Offset, Position, Receipt};
+use crate::session::{AckWindow, Receipts};
+use crate::wire::{Downstream, ErrorName, GroupName, PositionFields};
+
+/// Returns a receipt as the fields of an ack or a `connected` message.
+pub fn to_fields(receipt: Receipt, epoch: LogEpoch) -> Box<PositionFields> {
+    let position = Position::new(epoch, receipt.offset).to_string();
+    Box::new(PositionFields { position, rewind: receipt.rewind })
+}
+
+/// Adds the request's receipt, if it has one, to an ack that reports success or a duplicate.
+#[inline]
+pub fn add_to_ack(
+    response: &mut Downstream,
+    receipts: Option<&Receipts>,
+    window: &AckWindow,
+    epoch: &LogEpoch,
+) {
+    if let Some(receipts) = receipts
+        && let Downstream::Ack { ack_id, error, position } = response
+        && error.as_ref().is_none_or(|error| error.name == ErrorName::Duplicate)
+    {
+        *position = receipts.for_ack(window, *ack_id).map(|receipt| to_fields(receipt, *epoch));
+    }
+}
+
+/// Returns the outcome of a command whose record `body` has taken effect at `offset`. It has a position if
+/// the record adds one session to a group with history, or has a message that can be read again.
+pub fn outcome(ctx: &LiveContext, body: &Body, offset: Offset) -> CommandOutcome {
+    let rules = ctx.state.rules();
+    let has_history = |group: &GroupName| rules.history_rule(group.as_str()).is_some();
+    let rewind = if let Body::Added { selection, groups, .. } = body
+        && let Audience::Connection(id) = &selection.audience
+        && groups.iter().any(has_history)
+    {
+        let receipts = ctx.sessions.key_of(id).and_then(|key| ctx.sessions[key].receipts.as_ref());
+        receipts.and_then(|receipts| receipts.other_at(offset)?.rewind)
+    } else if let RecordClass::Delivery(source) = classify(body)
+        && source
+            .group_parts()
+            .any(|(_, group)| rules.current().log_retention.is_some() || has_history(group))
+    {
+        None
+    } else {
+        return CommandOutcome::Executed;
+    };
+    CommandOutcome::Positioned { position: Position::new(*ctx.epoch, offset), rewind, is_duplicate: false }
+}

@@ -1,0 +1,145 @@
+//! Checks a rewind before the append, and delivers it when the join is applied.
+//!
+//! The messages enter the outbox in the same step as the join. No other record comes in between, so nothing
+//! is missed or repeated between the rewound messages and the live ones.
+
+use std::collections::BTreeSet;
+
+use super::buffers::HistoryView;
+use super::selection::select;
+use crate::hub::{
+    ApplyContext, Change, HubState, IgnoreReason, LiveContext, SessionKey, ValidatedRecord, Verdict,
+};
+use crate::log::{
+    Audience, Body, LogEpoch, Offset, Position, REWIND_MESSAGES_MAX, Receipt, Rewind, RewindError,
+    RewindPlan, RewindStart, Time,
+};
+use crate::session::OutboxLimits;
+use crate::wire::{GroupName, RewindOutcome};
+
+/// The cost of finding a group's history or of selecting one message, in the scheduler's steps.
+const SELECTION_STEPS: usize = 15;
+
+/// Checks the rewinds of joins against this gateway's fold (R4).
+#[derive(Clone, Copy)]
+pub struct RewindCheck<'a> {
+    pub state: &'a HubState,
+    pub epoch: &'a LogEpoch,
+    pub now: Time,
+}
+
+impl RewindCheck<'_> {
+    /// Returns the rewind for the record of a join, or `None` if no history is involved. `is_new` returns
+    /// true for a group that the session is not in yet, and `free` what is free in its outbox.
+    ///
+    /// A position ahead of the fold passes. The join's record gets a higher offset than any position that the
+    /// log has had, so the fold can tell a lagging gateway from a position that never existed.
+    pub fn plan(
+        self,
+        asked: Option<Rewind>,
+        groups: &[GroupName],
+        is_new: impl Fn(&GroupName) -> bool,
+        free: impl FnOnce() -> OutboxLimits,
+    ) -> Result<Option<Box<RewindPlan>>, RewindError> {
+        let time = self.now.max(self.state.time());
+        let views = views(self.state, groups, time, is_new);
+        if views.is_empty() && asked.is_none() {
+            return Ok(None);
+        }
+        if views.is_empty() && (!groups.is_empty() || self.state.rules().current().history.is_empty()) {
+            return Err(RewindError::NoHistory);
+        }
+        let start = asked.map(|asked| match asked {
+            Rewind::Last(count) if count > REWIND_MESSAGES_MAX => Err(RewindError::TooMany),
+            Rewind::Last(count) => Ok(RewindStart::Last(count)),
+            Rewind::Since(seconds) => Ok(RewindStart::Since(seconds)),
+            Rewind::After(position) => (position.offset_in(*self.epoch))
+                .filter(|after| views.iter().all(|(view, is_new)| !is_new || view.pruned() <= *after))
+                .map(RewindStart::After)
+                .ok_or_else(|| self.compacted(groups)),
+        });
+        let is_wanted = asked.is_some() || views.iter().any(|(view, _)| !view.rule.rewind_on_join.is_empty());
+        let free = if is_wanted { free() } else { OutboxLimits { messages_max: 0, bytes_max: 0 } };
+        let plan = RewindPlan {
+            start: start.transpose()?,
+            group_count: views.len() as u32,
+            messages_max: u32::try_from(free.messages_max / 2).unwrap_or(u32::MAX),
+            bytes_max: free.bytes_max as u64 / 2,
+        };
+        if asked.is_some() && select(&plan, &views, time).is_clipped {
+            return Err(RewindError::TooLarge);
+        }
+        Ok(Some(Box::new(plan)))
+    }
+
+    /// Returns the error for a position from which `groups` can't be rewound. It names one from which they can.
+    fn compacted(self, groups: &[GroupName]) -> RewindError {
+        let time = self.now.max(self.state.time());
+        let views = || groups.iter().filter_map(|group| self.state.history_view(group, time));
+        let first = views().map(|view| view.first()).min().max(views().map(|view| view.pruned()).max());
+        RewindError::Compacted(Position::new(*self.epoch, first.unwrap_or(Offset(0))))
+    }
+}
+
+/// Returns the history of each group that has a rule, with the result of `is_new`. A group that is named twice
+/// is rewound once.
+fn views<'a>(
+    state: &'a HubState,
+    groups: &[GroupName],
+    time: Time,
+    is_new: impl Fn(&GroupName) -> bool,
+) -> Vec<(HistoryView<'a>, bool)> {
+    let mut seen = BTreeSet::new();
+    let view = |group| Some((state.history_view(group, time).filter(|_| seen.insert(group))?, is_new(group)));
+    groups.iter().filter_map(view).collect()
+}
+
+/// Returns the error for a join that the fold has ignored because of its rewind, or `None` for other records.
+#[inline]
+pub fn refusal(ctx: &LiveContext, validated: &ValidatedRecord) -> Option<RewindError> {
+    if validated.verdict != Verdict::Ignored(IgnoreReason::UnknownPosition) {
+        return None;
+    }
+    Some(ctx.rewind_check().compacted(validated.record.body.rewind()?.1))
+}
+
+/// Delivers the record's rewind, if it has one, to a session. Call it right before the session joins the
+/// record's groups, or right after the record has opened it.
+#[inline]
+pub fn apply(ctx: &mut ApplyContext, key: SessionKey) {
+    if let Some((plan, groups)) = ctx.record.body.rewind() {
+        deliver(ctx, key, plan, groups);
+    }
+}
+
+fn deliver(ctx: &mut ApplyContext, key: SessionKey, plan: &RewindPlan, groups: &[GroupName]) {
+    let (state, record, offset, time) = (ctx.hub_state(), ctx.record, ctx.offset, ctx.time);
+    let Some(mut session) = ctx.sessions.get(key) else { return };
+    let is_opened = matches!(record.body, Body::Opened(_));
+    let views = views(state, groups, time, |group| is_opened || !session.groups.contains(group));
+    let selected = select(plan, &views, time);
+    let outcome =
+        RewindOutcome { rewound: selected.messages.len() as u32, is_complete: selected.is_complete };
+    let has_other_receipt = match &record.body {
+        Body::Added { selection, .. } => matches!(selection.audience, Audience::Connection(_)),
+        _ => is_opened && plan.start.is_some(),
+    };
+    if has_other_receipt {
+        session.receipts.get_or_insert_default().insert_other(Receipt { offset, rewind: Some(outcome) });
+        session.charge_state();
+    }
+    if record.key.ack.is_some() && outcome.rewound > 0 {
+        // The socket's writer may be running on another thread, and must not send the messages before the ack.
+        session.outbox.lock().hold_messages();
+    }
+    ctx.rewind_outcome = Some(outcome);
+    ctx.sessions.add_steps(SELECTION_STEPS * (groups.len() + selected.visited));
+    selected.messages.into_iter().for_each(|kept| ctx.deliver_from_history(kept, key));
+    if plan.is_wanted() {
+        ctx.report(Change::Rewound {
+            key,
+            outcome,
+            is_by_client: !matches!(record.body, Body::Added { .. }),
+        });
+    }
+}

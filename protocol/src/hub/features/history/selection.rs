@@ -1,0 +1,73 @@
+//! Selects the messages of a rewind. The check before the append and the fold share this code.
+
+use std::collections::BinaryHeap;
+use std::sync::Arc;
+
+use super::buffers::HistoryView;
+use crate::log::{HistoryMessage, REWIND_MESSAGES_MAX, RewindPlan, RewindStart, Time};
+
+/// The messages that a rewind delivers to one session.
+#[derive(Debug)]
+pub struct Selected<'a> {
+    /// The messages of all groups, in the order of the log.
+    pub messages: Vec<&'a Arc<HistoryMessage>>,
+    /// True if nothing is missing from the wanted range.
+    pub is_complete: bool,
+    /// True if the plan's limits have left out messages.
+    pub is_clipped: bool,
+    /// The number of messages that were looked at.
+    pub visited: usize,
+}
+
+/// Selects the newest wanted messages that fit the plan's limits. `views` has the history of each group at
+/// `time`, and true if the session is new in the group. It gets nothing from the other groups.
+pub fn select<'a>(plan: &RewindPlan, views: &[(HistoryView<'a>, bool)], time: Time) -> Selected<'a> {
+    let visited = std::cell::Cell::new(0);
+    let mut is_complete = views.len() >= plan.group_count as usize;
+    let mut candidates = Vec::new();
+    for (view, is_new) in views {
+        let Some(start) = plan.start.or_else(|| RewindStart::of_rule(&view.rule.rewind_on_join)) else {
+            continue;
+        };
+        let is_wanted = move |offset, kept_at: Time| match start {
+            RewindStart::Last(_) => true,
+            RewindStart::Since(seconds) => kept_at.plus_seconds(seconds.into()) > time,
+            RewindStart::After(after) => offset > after,
+        };
+        let (count, has_gap) = match start {
+            RewindStart::Last(count) => {
+                (count as usize, view.has_evicted && view.messages().len() < count as usize)
+            }
+            _ => (usize::MAX, view.pruned.offset.0 > 0 && is_wanted(view.pruned.offset, view.pruned.time)),
+        };
+        is_complete &= !has_gap;
+        let newest_first = (view.messages().rev())
+            .inspect(|_| visited.set(visited.get() + 1))
+            .take_while(move |kept| is_wanted(kept.message_ref.offset, kept.time))
+            .filter(move |kept| kept.expires_at.is_none_or(|expires_at| expires_at > time))
+            .take(if *is_new { count } else { 0 });
+        candidates.push(newest_first.zip(0..).peekable());
+    }
+    // Merge from the newest end, so that the work is bounded by the limits and not by the size of the buffers.
+    let groups = candidates.iter_mut().enumerate();
+    let mut heads: BinaryHeap<_> =
+        groups.filter_map(|(index, group)| Some((group.peek()?.0.message_ref, index))).collect();
+    let (mut messages, mut bytes, mut is_clipped) = (Vec::new(), 0, false);
+    while let Some((_, index)) = heads.pop()
+        && let Some((kept, newer_in_group)) = candidates[index].next()
+    {
+        if newer_in_group == REWIND_MESSAGES_MAX {
+            is_complete = false;
+            continue;
+        }
+        bytes += kept.message.content_bytes() as u64;
+        if messages.len() >= plan.messages_max as usize || bytes > plan.bytes_max {
+            (is_complete, is_clipped) = (false, true);
+            break;
+        }
+        messages.push(kept);
+        heads.extend(candidates[index].peek().map(|(kept, _)| (kept.message_ref, index)));
+    }
+    messages.reverse();
+    Selected { messages, is_complete, is_clipped, visited: visited.get() }
+}

@@ -1,0 +1,235 @@
+//! The contents of history buffers, and their pruning.
+
+use std::sync::Arc;
+
+use proptest::collection::vec;
+use proptest::prelude::*;
+
+use super::*;
+use crate::hub::{HISTORY_MESSAGE_BYTES, HistorySize, Input};
+use crate::log::{PresenceRule, Time};
+
+const GROUPS: [&str; 5] = ["g1", "g2", "g3", "h1", "other"];
+
+#[derive(Debug, Clone)]
+enum Step {
+    Send { group: usize, bytes: usize },
+    Wait { ms: u64 },
+    Delete { group: usize },
+    Configure(Rules),
+    Restore,
+}
+
+fn any_rules() -> impl Strategy<Value = Rules> {
+    (1..8_u32, 1..20_u32, 600..6_000_u64, any::<bool>()).prop_map(
+        |(count, seconds, history_bytes_max, has_h)| {
+            let history = [rule("g1", 12, 8), rule(if has_h { "??" } else { "g?" }, count, seconds)];
+            Rules { history_bytes_max, ..rules(history) }
+        },
+    )
+}
+
+fn any_step() -> impl Strategy<Value = Step> {
+    prop_oneof![
+        30 => (0..GROUPS.len(), 0..400_usize).prop_map(|(group, bytes)| Step::Send { group, bytes }),
+        5 => (0..4_000_u64).prop_map(|ms| Step::Wait { ms }),
+        1 => (0..GROUPS.len()).prop_map(|group| Step::Delete { group }),
+        1 => any_rules().prop_map(Step::Configure),
+        1 => Just(Step::Restore),
+    ]
+}
+
+/// A message in the naive model, which is one list of all messages that were ever sent.
+#[derive(Debug)]
+struct Sent {
+    group: &'static str,
+    offset: u64,
+    time: Time,
+    bytes: usize,
+    is_kept: bool,
+}
+
+/// Prunes the naive list by rule, age and count, and then by bytes.
+fn prune(list: &mut [Sent], world: &World) {
+    let rules = world.shard.state.rules();
+    for name in GROUPS {
+        let newest_first = list.iter_mut().rev().filter(|sent| sent.group == name && sent.is_kept);
+        for (sent, newer) in newest_first.zip(0..) {
+            sent.is_kept = rules.history_rule(name).is_some_and(|rule| {
+                newer < rule.messages_max && sent.time.plus_seconds(rule.seconds.into()) > world.shard.time()
+            });
+        }
+    }
+    let mut bytes = 0;
+    for sent in list.iter_mut().rev().filter(|sent| sent.is_kept) {
+        bytes += (sent.bytes + HISTORY_MESSAGE_BYTES) as u64;
+        sent.is_kept = bytes <= rules.current().history_bytes_max;
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(48))]
+
+    #[test]
+    fn the_buffers_equal_a_naive_list(rules in any_rules(), steps in vec(any_step(), 1..120), steps_max in 1..200_usize) {
+        let (mut world, mut list) = (hub(rules), Vec::new());
+        for step in steps {
+            world.shard.set_fold_steps_max(steps_max);
+            match step {
+                Step::Send { group, bytes } => {
+                    let offset = world.log.len() as u64;
+                    list.push(Sent { group: GROUPS[group], offset, time: world.now, bytes, is_kept: true });
+                    world.say(GROUPS[group], &"x".repeat(bytes));
+                }
+                Step::Wait { ms } => world.now = world.now.plus_ms(ms),
+                Step::Delete { group: index } => {
+                    world.execute(Action::DeleteHistory(group(GROUPS[index]))).unwrap();
+                    list.iter_mut().for_each(|sent| sent.is_kept &= sent.group != GROUPS[index]);
+                }
+                Step::Configure(rules) => world.configure(rules),
+                Step::Restore => world.restart_from_checkpoint(),
+            }
+            prune(&mut list, &world);
+            for name in GROUPS {
+                let Some(view) = world.shard.history(&group(name), Time(0)) else { continue };
+                let sent = |is_kept| list.iter().filter(move |sent| sent.group == name && sent.is_kept == is_kept);
+                let kept: Vec<_> = view.messages().map(|kept| kept.message.revision.unwrap()).collect();
+                prop_assert_eq!(kept, sent(true).map(|sent| sent.offset).collect::<Vec<_>>());
+                let last_lost = sent(false).next_back().map_or(0, |sent| sent.offset);
+                prop_assert!(view.pruned().0 >= last_lost, "a silent gap in {}", name);
+                prop_assert!(sent(true).all(|sent| sent.offset > view.first().0));
+                prop_assert!(name != "g1" || last_lost == 0 || view.pruned().0 == last_lost);
+            }
+            let kept = || list.iter().filter(|sent| sent.is_kept);
+            let HistorySize { messages, bytes, .. } = world.shard.history_size();
+            prop_assert_eq!(messages, kept().count());
+            prop_assert_eq!(bytes, kept().map(|sent| sent.bytes + HISTORY_MESSAGE_BYTES).sum::<usize>());
+        }
+        let before = world.shard.state.history().digest();
+        world.start();
+        world.apply();
+        prop_assert_eq!(world.shard.state.history().digest(), before, "a replay gives the same buffers");
+    }
+}
+
+#[test]
+fn the_last_messages_are_incomplete_only_if_the_byte_limit_took_some() {
+    let mut world = hub(Rules { history_bytes_max: 4 * 301, ..keep(2) });
+    world.say("g1", "a b");
+    world.say("g2", "c d e");
+    assert_eq!((world.rewind_outcome("g1", 5), world.rewind_outcome("g2", 5)), ("2".into(), "2".into()));
+    world.say("g3", "f");
+    assert_eq!(world.kept("g1"), "b");
+    assert_eq!(world.shard.take_stats().history_evicted, 1);
+    world.restart_from_checkpoint();
+    assert_eq!(world.rewind_outcome("g1", 2), "1 incomplete");
+    assert_eq!(world.rewind_outcome("g1", 1), "1");
+    assert_eq!(world.rewind_outcome("g2", 5), "2");
+    assert_eq!(world.rewind_outcome("g-new", 5), "0");
+    world.wait_ms(30_000);
+    assert_eq!(world.rewind_outcome("g1", 2), "0", "the message would have expired by now");
+}
+
+#[test]
+fn long_names_count_against_the_byte_limit() {
+    let mut world = hub(keep(10));
+    world.say(&"g".repeat(128), "a");
+    world.say(&"g".repeat(1_000), "a");
+    assert_eq!(world.shard.history_size(), HistorySize { groups: 2, messages: 2, bytes: 2 * 301 + 872 });
+}
+
+#[test]
+fn the_oldest_empty_buffers_merge_into_one_mark() {
+    let mut world = hub(keep(10));
+    for number in 0..8 {
+        world.say(&format!("g{number}"), "a");
+        world.execute(Action::DeleteHistory(group(&format!("g{number}")))).unwrap();
+    }
+    let pruned = |world: &World| {
+        ["g0", "g1", "g-new"].map(|name| world.shard.history(&group(name), START).unwrap().pruned().0)
+    };
+    assert_eq!(pruned(&world), [4, 6, 0]);
+    world.say("g8", "a");
+    world.execute(Action::DeleteHistory(group("g8"))).unwrap();
+    assert_eq!(pruned(&world), [4, 6, 4]);
+    world.restart_from_checkpoint();
+    world.say("g0", "b");
+    assert_eq!(pruned(&world), [4, 6, 4]);
+    assert_eq!(world.rewind_outcome("g0", "1h"), "1 incomplete");
+}
+
+#[test]
+fn a_group_that_gets_a_rule_late_is_pruned_up_to_the_last_message_of_the_hub() {
+    let mut world = hub(keep(10));
+    world.say("g", "a");
+    world.say("late", "x");
+    world.configure(rules([rule("g**", 10, 30), rule("late", 10, 30)]));
+    assert_eq!(world.try_rewind("late", at(4)), ["ack 1 Compacted @5"]);
+    assert_eq!(world.rewind_outcome("late", at(5)), "0");
+    assert_eq!(world.rewind_outcome("g", at(3)), "1");
+}
+
+#[test]
+fn a_group_that_becomes_a_companion_loses_its_buffer() {
+    let mut world = hub(keep(10));
+    world.say("g!", "a");
+    let presence = vec![PresenceRule { groups: "x".to_owned(), suffix: "!".to_owned(), members_max: 10 }];
+    world.configure(Rules { presence, ..keep(10) });
+    assert_eq!((world.shard.history_size().messages, world.budget.history_bytes()), (0, 0));
+    world.configure(keep(10));
+    assert_eq!(world.try_rewind("g!", at(3)), ["ack 1 Compacted @4"]);
+}
+
+#[test]
+fn ignored_records_leave_no_message() {
+    let mut world = hub(Rules { message_ids: id_rules(300, 100).message_ids, ..keep(10) });
+    let (alice, bob) = (world.open("alice"), world.open("bob"));
+    world.send(&alice, [publish_with_id(1, "id", "a")]);
+    world.send(&bob, [publish_with_id(1, "id", "a")]);
+    let (_, records) = world.store();
+    world.log.extend(records);
+    world.commit_all();
+    assert_eq!(world.kept("g"), "a");
+}
+
+#[test]
+fn an_idle_hub_prunes_and_frees_its_history() {
+    let mut world = hub(rules([rule("slow", 10, 3_600), rule("g", 10, 30)]));
+    world.say("slow", "a");
+    world.say("g", "b");
+    world.execute(Action::DeleteHistory(group("slow"))).unwrap();
+    assert!(world.shard.has_lasting_state(world.now) && world.budget.history_bytes() > 301);
+    world.wait_ms(35_000);
+    world.commit_all();
+    assert_eq!(world.record_summaries().last().unwrap(), "report");
+    assert_eq!(world.shard.history_size(), HistorySize::default());
+    assert!(!world.shard.has_lasting_state(world.now));
+    world.wait_ms(4_000_000);
+    assert!(world.appends.is_empty());
+    world.start();
+    assert_eq!(world.budget.history_bytes(), 0);
+}
+
+#[test]
+fn much_pruning_takes_several_batches_before_the_next_record() {
+    for rules in
+        [keep(1), Rules::default(), Rules { history_bytes_max: 0, ..keep(10) }, rules([rule("g**", 10, 1)])]
+    {
+        let mut world = hub(keep(10));
+        (0..40).for_each(|number| world.say(&format!("g{number}"), "a b c"));
+        world.now = world.now.plus_seconds(2);
+        world.command(world.shard.rules_status().configure(rules));
+        world.command(send_action(to_group("other"), "next"));
+        let records = [world.store(), world.store()].map(|(_, records)| Arc::clone(&records[0]));
+        world.shard.set_fold_steps_max(200);
+        world
+            .shard
+            .handle(world.now, Input::Records([Offset(124), Offset(125)].into_iter().zip(records).collect()));
+        assert!(world.shard.history_size().messages >= 110);
+        assert_eq!(world.shard.applied_offset(), Some(Offset(124)));
+        assert!(world.shard.has_pending_records() && world.shard.comparable_state(world.shard_id).is_none());
+        world.handle(Input::Continue);
+        assert!(world.shard.history_size().messages <= 40);
+        assert_eq!(world.shard.applied_offset(), Some(Offset(125)));
+    }
+}

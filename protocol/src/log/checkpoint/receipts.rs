@@ -1,0 +1,51 @@
+//! The stored form of a session's receipts.
+
+use super::CheckpointError;
+use crate::log::records::fields::{delta_decode, delta_encode};
+use crate::log::{Offset, generated as stored};
+use crate::wire::RewindOutcome;
+
+/// The outcome of a join or a publish in a group with history.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Receipt {
+    /// The offset of the request's record.
+    pub offset: Offset,
+    /// Set for a join.
+    pub rewind: Option<RewindOutcome>,
+}
+
+/// The receipts of a session, oldest first.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ReceiptsCheckpoint {
+    /// The receipts of requests with an ack id, each with the index of that id among the remembered ones.
+    pub acks: Vec<(u64, Receipt)>,
+    /// The receipts of joins without an ack id.
+    pub others: Vec<Receipt>,
+}
+
+impl ReceiptsCheckpoint {
+    /// Returns the stored form, or `None` if there are no receipts.
+    pub(super) fn to_stored(&self) -> Option<stored::Receipts> {
+        let all = || self.acks.iter().map(|(_, receipt)| receipt).chain(&self.others);
+        let encode =
+            |outcome: RewindOutcome| 1 + 2 * u64::from(outcome.rewound) + u64::from(outcome.is_complete);
+        all().next().map(|_| stored::Receipts {
+            ack_indexes: delta_encode(self.acks.iter().map(|(index, _)| *index)),
+            offsets: delta_encode(all().map(|receipt| receipt.offset.0)),
+            rewinds: all().map(|receipt| receipt.rewind.map_or(0, encode)).collect(),
+        })
+    }
+
+    pub(super) fn from_stored(receipts: Option<stored::Receipts>) -> Result<Self, CheckpointError> {
+        let stored::Receipts { ack_indexes, offsets, rewinds } = receipts.unwrap_or_default();
+        if offsets.len() != rewinds.len() || offsets.len() < ack_indexes.len() {
+            return Err(CheckpointError::Invalid("list of receipts"));
+        }
+        let decode = |bits: u64| RewindOutcome { rewound: (bits / 2) as u32, is_complete: bits % 2 == 1 };
+        let mut all = delta_decode(&offsets).zip(rewinds).map(|(offset, rewind)| Receipt {
+            offset: Offset(offset),
+            rewind: rewind.checked_sub(1).map(decode),
+        });
+        Ok(Self { acks: delta_decode(&ack_indexes).zip(&mut all).collect(), others: all.collect() })
+    }
+}

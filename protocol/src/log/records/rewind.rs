@@ -1,0 +1,72 @@
+//! The rewind in a record that makes sessions join groups with history.
+
+use crate::log::generated::{self as stored, rewind_plan::Start};
+use crate::log::{Offset, REWIND_MESSAGES_MAX, Rewind};
+
+/// A rewind that has passed the checks before the append, with its limits.
+///
+/// The limits depend on how full the session's outbox is. That differs between gateways, so the fold takes
+/// them from the record (R5).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RewindPlan {
+    /// The start that the join asked for. If `None`, each group uses the `rewind_on_join` of its rule.
+    pub start: Option<RewindStart>,
+    /// The number of the record's groups that kept history when it was proposed. If fewer do when it is
+    /// applied, the rewind is incomplete.
+    pub group_count: u32,
+    /// The maximum number of messages for one session, from all groups together.
+    pub messages_max: u32,
+    /// The maximum total size of their payloads and metadata, in bytes.
+    pub bytes_max: u64,
+}
+
+impl RewindPlan {
+    /// Returns true if the join asked for a rewind, or a rule gives it one.
+    pub fn is_wanted(&self) -> bool {
+        self.start.is_some() || self.messages_max > 0
+    }
+}
+
+/// A [`Rewind`] whose position, if it has one, is known to have the log's epoch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RewindStart {
+    /// This many of the newest messages. At most [`REWIND_MESSAGES_MAX`] of them are delivered.
+    Last(u32),
+    /// The messages of the last so many seconds before the join, by the hub's time.
+    Since(u32),
+    /// The messages after this offset. The record is ignored unless its own offset is higher.
+    After(Offset),
+}
+
+impl RewindStart {
+    /// Parses the `rewind_on_join` of a history rule. Returns `None` unless it is a count or a time.
+    pub fn of_rule(text: &str) -> Option<Self> {
+        match Rewind::parse(text).ok()? {
+            Rewind::Last(count) => Some(Self::Last(count.min(REWIND_MESSAGES_MAX))),
+            Rewind::Since(seconds) => Some(Self::Since(seconds)),
+            Rewind::After(_) => None,
+        }
+    }
+}
+
+impl stored::RewindPlan {
+    pub(super) fn new(plan: &RewindPlan) -> Self {
+        let RewindPlan { start, group_count, messages_max, bytes_max } = *plan;
+        let start = start.map(|start| match start {
+            RewindStart::Last(count) => Start::Last(count),
+            RewindStart::Since(seconds) => Start::SinceSeconds(seconds),
+            RewindStart::After(offset) => Start::After(offset.0),
+        });
+        Self { start, group_count, messages_max, bytes_max }
+    }
+
+    pub(super) fn into_plan(self) -> Box<RewindPlan> {
+        let Self { start, group_count, messages_max, bytes_max } = self;
+        let start = start.map(|start| match start {
+            Start::Last(count) => RewindStart::Last(count),
+            Start::SinceSeconds(seconds) => RewindStart::Since(seconds),
+            Start::After(offset) => RewindStart::After(Offset(offset)),
+        });
+        Box::new(RewindPlan { start, group_count, messages_max, bytes_max })
+    }
+}

@@ -1,0 +1,100 @@
+//! Rewinds as clients and the application ask for them, and their errors.
+
+use std::fmt;
+
+use super::Position;
+
+/// The maximum number of messages that a rewind delivers from one group. All gateways must deliver the same
+/// messages, so changing this number needs a new record version.
+pub const REWIND_MESSAGES_MAX: u32 = 1_000;
+
+/// The earlier messages of a group that a joining session asks for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Rewind {
+    /// This many of the newest messages. The text is the number, as in `20`.
+    Last(u32),
+    /// The messages of the last so many seconds. The text is a number and a unit, as in `90s`, `15m` or `2h`.
+    Since(u32),
+    /// The messages after this position.
+    After(Position),
+}
+
+impl Rewind {
+    /// Parses the text of a rewind. Counts and seconds saturate at `u32::MAX`.
+    ///
+    /// # Errors
+    /// Returns [`RewindError::Invalid`] if the text has none of the three forms.
+    pub fn parse(text: &str) -> Result<Self, RewindError> {
+        let (digits, unit) = text.split_at(text.bytes().take_while(u8::is_ascii_digit).count());
+        let number = (!digits.is_empty()).then(|| digits.parse().unwrap_or(u32::MAX));
+        match (number, unit) {
+            (Some(count), "") => Ok(Self::Last(count)),
+            (Some(seconds), "s") => Ok(Self::Since(seconds)),
+            (Some(minutes), "m") => Ok(Self::Since(minutes.saturating_mul(60))),
+            (Some(hours), "h") => Ok(Self::Since(hours.saturating_mul(3_600))),
+            _ => Position::parse(text).map(Self::After).ok_or(RewindError::Invalid),
+        }
+    }
+}
+
+impl fmt::Display for Rewind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Last(count) => write!(f, "{count}"),
+            Self::Since(seconds) => write!(f, "{seconds}s"),
+            Self::After(position) => position.fmt(f),
+        }
+    }
+}
+
+/// The reason why a join is refused because of its rewind.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum RewindError {
+    /// The text is not a rewind.
+    #[error("a rewind must be a string with a count (20), a time (90s, 15m, 2h) or a position")]
+    Invalid,
+    /// The count is above [`REWIND_MESSAGES_MAX`].
+    #[error("a rewind may ask for at most {REWIND_MESSAGES_MAX} messages")]
+    TooMany,
+    /// No history rule matches any of the groups.
+    #[error("the group keeps no history")]
+    NoHistory,
+    /// The messages exceed half of what is free in the session's outbox, by count or by bytes.
+    #[error("the rewind would take more than half of the free space in the connection's outbox")]
+    TooLarge,
+    /// The position is older than the history, or is not from this log. Holds the position right before the
+    /// oldest message that is kept.
+    #[error("the history does not reach back to this position; it begins after {0}")]
+    Compacted(Position),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::log::{LogEpoch, Offset};
+
+    #[test]
+    fn each_form_is_parsed_and_printed() {
+        let position = Position::new(LogEpoch(0x12 << 64), Offset(7));
+        for (text, rewind) in [
+            ("0", Rewind::Last(0)),
+            ("20", Rewind::Last(20)),
+            ("99999999999999999999", Rewind::Last(u32::MAX)),
+            ("90s", Rewind::Since(90)),
+            ("15m", Rewind::Since(900)),
+            ("2h", Rewind::Since(7_200)),
+            ("4000000000h", Rewind::Since(u32::MAX)),
+            ("0000000000000012.7", Rewind::After(position)),
+        ] {
+            assert_eq!(Rewind::parse(text), Ok(rewind), "{text}");
+            assert_eq!(Rewind::parse(&rewind.to_string()), Ok(rewind), "{text}");
+        }
+    }
+
+    #[test]
+    fn other_texts_are_invalid() {
+        for text in ["", " 1", "1 ", "+1", "-1", "1.5", "s", "1d", "1S", "1ms", "1e3", "١", "12.7", "all"] {
+            assert_eq!(Rewind::parse(text), Err(RewindError::Invalid), "{text}");
+        }
+    }
+}

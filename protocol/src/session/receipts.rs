@@ -1,0 +1,74 @@
+//! Remembers where in the log a session's joins and publishes took effect, for groups with history. A
+//! duplicate of such a request gets the same position and rewind outcome as the original, on any gateway.
+
+use std::collections::VecDeque;
+
+use super::AckWindow;
+use crate::log::{Offset, Receipt, ReceiptsCheckpoint};
+use crate::wire::AckId;
+
+/// The number of receipts that a session keeps for joins without an ack id.
+const OTHER_RECEIPTS_MAX: usize = 64;
+
+/// The receipts of one session, oldest first.
+#[derive(Debug, Default)]
+pub struct Receipts {
+    /// The receipts of requests with an ack id, each with the insertion number of that id in the session's
+    /// [`AckWindow`]. A receipt is valid while its id is in the window.
+    acks: VecDeque<(u64, Receipt)>,
+    /// The receipts of the session's start, and of the application's requests that added it to a group.
+    others: VecDeque<Receipt>,
+}
+
+impl Receipts {
+    /// Stores the receipt of the request whose ack id was last inserted into `window`.
+    pub fn insert_for_ack(&mut self, window: &AckWindow, receipt: Receipt) {
+        let numbers = window.insertion_numbers();
+        while self.acks.front().is_some_and(|(number, _)| *number < numbers.start) {
+            self.acks.pop_front();
+        }
+        self.acks.extend(numbers.last().map(|number| (number, receipt)));
+    }
+
+    /// Returns the receipt of the request with this ack id.
+    pub fn for_ack(&self, window: &AckWindow, ack_id: AckId) -> Option<Receipt> {
+        let number = window.insertion_number(ack_id)?;
+        let index = self.acks.binary_search_by_key(&number, |(number, _)| *number).ok()?;
+        Some(self.acks.get(index)?.1)
+    }
+
+    /// Stores the receipt of a join that has no ack id.
+    pub fn insert_other(&mut self, receipt: Receipt) {
+        if self.others.len() >= OTHER_RECEIPTS_MAX {
+            self.others.pop_front();
+        }
+        self.others.push_back(receipt);
+    }
+
+    /// Returns the receipt of the join without an ack id whose record is at `offset`.
+    pub fn other_at(&self, offset: Offset) -> Option<Receipt> {
+        self.others.iter().rfind(|receipt| receipt.offset == offset).copied()
+    }
+
+    /// Returns the approximate size in memory, in bytes.
+    pub fn memory_bytes(&self) -> usize {
+        size_of::<Self>()
+            + self.acks.capacity() * size_of::<(u64, Receipt)>()
+            + self.others.capacity() * size_of::<Receipt>()
+    }
+
+    /// Returns the valid receipts in checkpoint form.
+    pub fn to_checkpoint(&self, window: &AckWindow) -> ReceiptsCheckpoint {
+        let first = window.insertion_numbers().start;
+        let acks =
+            self.acks.iter().filter_map(|&(number, receipt)| Some((number.checked_sub(first)?, receipt)));
+        ReceiptsCheckpoint { acks: acks.collect(), others: self.others.iter().copied().collect() }
+    }
+
+    /// Restores the receipts, if there are any. They belong to a restored window, whose insertion numbers
+    /// start at 0.
+    pub fn restore(stored: ReceiptsCheckpoint) -> Option<Box<Self>> {
+        (stored != ReceiptsCheckpoint::default())
+            .then(|| Box::new(Self { acks: stored.acks.into(), others: stored.others.into() }))
+    }
+}
