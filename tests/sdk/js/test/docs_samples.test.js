@@ -278,6 +278,33 @@ test("the sample worker publishes one output per input while its socket is cut",
   assert.ok((await proxy.report()).faults >= 5, "too few cuts to mean anything");
 });
 
+test("the samples for history do what the page says", async (t) => {
+  const [reader, guide] = [await Reader.start(t), page("docs/history.md")];
+  await reader.run(guide.block("sh", "dev --history")).printed(/^client URL: /);
+  assert.deepEqual(await reader.run(guide.block("sh", "--rewind 3")).done(), ["3", "4", "5"]);
+
+  const byHand = reader.run(PROTOCOLS.block("sh", "--protocol"));
+  byHand.child.stdin.write(guide.block("json", "joinGroup"));
+  await byHand.printed(/"revision"/);
+  const general = (line) => JSON.parse(line, (key, value) => (["position", "revision"].includes(key) ? typeof value : value));
+  assert.deepEqual(byHand.lines.slice(1).map(general), guide.block("json", "rewound").trim().split("\n").map(general));
+
+  await reader.paste("late.mjs", guide.block("js", "WebPubSubClient"));
+  await reader.paste("follow.mjs", guide.block("js", "revision"));
+  const late = reader.run(guide.block("sh", "late.mjs"));
+  await late.printed(/^5$/);
+  for (const expected of [["1", "2", "3", "4", "5"], ["away"]]) {
+    const follower = reader.run(guide.block("sh", "follow.mjs"));
+    await follower.printed(new RegExp(`^${expected.at(-1)}$`));
+    follower.stop();
+    await within("its end", follower.ended);
+    assert.deepEqual(follower.lines, expected);
+    await reader.run("oncewire send lobby away").done();
+  }
+  await until("the live messages", () => late.lines.length === 4);
+  assert.deepEqual(late.lines, ["4", "5", "away", "away"]);
+});
+
 test("a REST request without an SDK reaches a client", async (t) => {
   const reader = await Reader.start(t);
   await dev(reader);
