@@ -2,12 +2,13 @@
 
 use std::borrow::Cow;
 
+use oncewire_protocol::log::{Rewind, RewindError};
 use oncewire_protocol::wire::GroupName;
 use oncewire_protocol::wire::raw::RawTarget;
 
 use crate::query::{Parameter, parameters};
 
-/// The query parameters that the Web PubSub client specification defines.
+/// The query parameters that the Web PubSub client specification defines, and `oncewire_rewind`.
 ///
 /// Names are case-insensitive. If a parameter occurs several times, the last value wins. An empty value
 /// counts as absent.
@@ -28,6 +29,9 @@ pub(super) struct Query<'a> {
     /// The `noEcho` parameter. The text `true` means that a client in `sendToGroup` mode does not want its
     /// own messages back.
     no_echo: Option<Cow<'a, str>>,
+    /// The `oncewire_rewind` parameter. It is kept even if it is empty or not UTF-8, because a new session
+    /// must refuse such a value, and a resume must ignore it.
+    rewind: Option<Cow<'a, str>>,
 }
 
 /// The error for a known parameter whose value is not UTF-8.
@@ -46,7 +50,9 @@ impl<'a> Query<'a> {
     pub(super) fn parse(query: &'a str) -> Result<Self, NotUtf8> {
         let mut parsed = Self::default();
         for Parameter { name, value, is_utf8 } in parameters(query) {
-            if let Some(field) = parsed.field_mut(&name) {
+            if name.eq_ignore_ascii_case("oncewire_rewind") {
+                parsed.rewind = Some(value);
+            } else if let Some(field) = parsed.field_mut(&name) {
                 let value = is_utf8.then_some(value).ok_or(NotUtf8)?;
                 *field = Some(value).filter(|value| !value.is_empty());
             }
@@ -66,6 +72,11 @@ impl<'a> Query<'a> {
             () if is_named("noEcho") => &mut self.no_echo,
             () => return None,
         })
+    }
+
+    /// Returns the rewind for the groups that a new session starts in, if the client asks for one.
+    pub(super) fn rewind(&self) -> Result<Option<Rewind>, RewindError> {
+        self.rewind.as_deref().map(Rewind::parse).transpose()
     }
 
     /// Returns the group that a raw client's frames are published to, or `None` if they go to the

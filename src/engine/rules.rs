@@ -253,8 +253,9 @@ impl Engine {
         // then fails, and so tells the operator about the level.
         let possible = rules.at_level(status.level);
         let rules = if possible == status.rules { rules } else { possible };
-        let ids = hub.query_shard(&hub.0.shards[0], Shard::message_id_count).await?;
-        let deletes = describe_deletions(&status.rules, &rules, ids);
+        let count = |shard: &Shard| (shard.message_id_count(), shard.history_size().messages);
+        let (ids, messages) = hub.query_shard(&hub.0.shards[0], count).await?;
+        let deletes = describe_deletions(&status.rules, &rules, ids, messages);
         let changes = describe_rule_changes(&status.rules, &rules);
         Ok(Some(RulesChange { changes, deletes, action: status.configure(rules), hub }))
     }
@@ -322,16 +323,17 @@ fn deleted_data(old: &Rules, new: &Rules) -> String {
     Vec::from_iter(kinds.into_iter().flatten()).join(" and ")
 }
 
-/// Describes in detail the data that a change of rules deletes, if any. The hub has `ids` message ids.
-fn describe_deletions(old: &Rules, new: &Rules, ids: usize) -> Option<String> {
+/// Describes in detail the data that a change of rules deletes, if any. The hub has `ids` message ids, and
+/// `messages` in its history.
+fn describe_deletions(old: &Rules, new: &Rules, ids: usize, messages: usize) -> Option<String> {
     let deletions = [
         old.loses_message_ids_to(new).then(|| match old.message_id_key() == new.message_id_key() {
             true => format!("the message ids beyond the new limits (the hub has {ids})"),
             false => format!("all message ids (the hub has {ids})"),
         }),
         old.loses_history_to(new).then(|| match new.history.as_slice() {
-            [] => "all history".to_owned(),
-            _ => "the history that the new patterns and limits do not keep".to_owned(),
+            [] => format!("all history (the hub has {messages} messages)"),
+            _ => format!("the history that the new rules do not keep (the hub has {messages} messages)"),
         }),
         old.loses_retained_log_to(new).then(|| match new.log_retention {
             Some(_) => "the retained log beyond the new limits".to_owned(),

@@ -36,7 +36,7 @@ impl RequestAudit {
             | OperationKind::CheckPermission
             | OperationKind::ListConnections => return,
             OperationKind::Close => ("close", &["excluded"]),
-            OperationKind::AddToGroup | OperationKind::BulkAddToGroups => ("add_to_group", &[]),
+            OperationKind::AddToGroup | OperationKind::BulkAddToGroups => ("add_to_group", &["rewind"]),
             OperationKind::RemoveFromGroup
             | OperationKind::RemoveFromAllGroups
             | OperationKind::BulkRemoveFromGroups => ("remove_from_group", &[]),

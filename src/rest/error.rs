@@ -9,6 +9,7 @@ use axum::http::header::{ALLOW, HeaderName, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use oncewire_protocol::hub::PRODUCERS_MAX;
+use oncewire_protocol::log::{Position, RewindError};
 use serde::Serialize;
 
 use super::{CLIENT_REQUEST_ID_HEADER, FIRST_SENT_HEADER, REJECTED, REPEATABILITY_RESULT_HEADER};
@@ -27,6 +28,8 @@ pub(super) struct RestError {
     pub(super) message: Cow<'static, str>,
     /// An additional response header. Boxed to keep the error small.
     header: Option<Box<(HeaderName, HeaderValue)>>,
+    /// For `Error.History.Compacted`: the position right before the oldest message that is kept.
+    first: Option<Position>,
 }
 
 /// The parts of an error that are safe to log. The message is omitted because it may contain application
@@ -44,6 +47,8 @@ struct ErrorDetail<'a> {
     target: &'a str,
     /// Always serialized as an empty list.
     details: [(); 0],
+    #[serde(skip_serializing_if = "Option::is_none")]
+    first: Option<String>,
 }
 
 impl RestError {
@@ -53,7 +58,7 @@ impl RestError {
         target: &'static str,
         message: impl Into<Cow<'static, str>>,
     ) -> Self {
-        Self { status, code, target, message: message.into(), header: None }
+        Self { status, code, target, message: message.into(), header: None, first: None }
     }
 
     fn with_header(self, name: HeaderName, value: HeaderValue) -> Self {
@@ -139,6 +144,13 @@ impl RestError {
         Self::new(status, code, target, message).with_header(REPEATABILITY_RESULT_HEADER, REJECTED)
     }
 
+    /// Creates the 410 response for a position whose later messages may be gone. `first` is the position
+    /// right before the oldest message that is kept.
+    fn compacted(target: &'static str, first: Position) -> Self {
+        let message = "The messages after this position are no longer all kept, or it is from another log.";
+        Self { first: Some(first), ..Self::new(StatusCode::GONE, "Error.History.Compacted", target, message) }
+    }
+
     fn conflict(message: impl Into<Cow<'static, str>>) -> Self {
         Self::new(StatusCode::CONFLICT, "Error.Connection.Conflict", "Connection", message)
     }
@@ -158,6 +170,15 @@ fn to_sentence(error: &TokenError) -> String {
 impl From<Forbidden> for RestError {
     fn from(error: Forbidden) -> Self {
         Self::new(StatusCode::FORBIDDEN, "Error.Forbidden", "Authorization", error.to_string())
+    }
+}
+
+impl From<RewindError> for RestError {
+    fn from(error: RewindError) -> Self {
+        match error {
+            RewindError::Compacted(first) => Self::compacted("rewind", first),
+            _ => Self::bad_request("rewind", format!("The rewind is refused: {error}.")),
+        }
     }
 }
 
@@ -220,9 +241,7 @@ impl From<CommandError> for RestError {
                     "The hub has {PRODUCERS_MAX} producers already. Remove those that are no longer used."
                 ),
             ),
-            CommandError::Rewind(error) => {
-                Self::new(StatusCode::BAD_REQUEST, "Error.BadRequest", "Request", error.to_string())
-            }
+            CommandError::Rewind(error) => error.into(),
             CommandError::BelowLevel => {
                 let message = "The hub's feature level is too low for this request. It rises when all gateways are \
                                upgraded, unless feature_level_max holds it back.";
@@ -235,8 +254,9 @@ impl From<CommandError> for RestError {
 
 impl IntoResponse for RestError {
     fn into_response(self) -> Response {
-        let Self { status, code, target, message, header } = self;
-        let detail = ErrorDetail { code, message: &message, target, details: [] };
+        let Self { status, code, target, message, header, first } = self;
+        let first = first.map(|position| position.to_string());
+        let detail = ErrorDetail { code, message: &message, target, details: [], first };
         let mut response = (status, Json(detail)).into_response();
         response.headers_mut().extend(header.map(|header| *header));
         response.headers_mut().insert("x-ms-error-code", HeaderValue::from_static(code));

@@ -5,7 +5,7 @@ use axum::body::Body;
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use oncewire_protocol::log::{Audience, Position, Producer, Selection, Sent};
-use oncewire_protocol::wire::{ConnectionId, GroupName, UserId};
+use oncewire_protocol::wire::{ConnectionId, GroupName, RewindOutcome, UserId};
 
 use super::audit::RequestAudit;
 use super::body::{self, BulkChange, ChargedBody, MediaType, MemoryCharge};
@@ -14,7 +14,8 @@ use super::producers::{self, NewEpoch};
 use super::query::Query;
 use super::route::{self, Call, OperationKind};
 use super::{
-    DUPLICATE_HEADER, REPEATABILITY_ID_HEADER, Request, RestApi, dedup, list_connections, tokens, transaction,
+    COMPLETE_HEADER, DUPLICATE_HEADER, POSITION_HEADER, REPEATABILITY_ID_HEADER, REWOUND_HEADER, Request,
+    RestApi, dedup, list_connections, tokens, transaction,
 };
 use crate::engine::{Action, CommandError, CommandOutcome, CommandTarget, DeliveryAudit, Principal};
 
@@ -33,7 +34,7 @@ pub(super) async fn run(
             reason: query.get("reason")?.unwrap_or_default().to_owned(),
         },
         OperationKind::AddToGroup => {
-            Action::Add { selection: selection(), groups: vec![call.group()?], rewind: None }
+            Action::Add { selection: selection(), groups: vec![call.group()?], rewind: query.rewind()? }
         }
         OperationKind::RemoveFromGroup => {
             Action::Remove { selection: selection(), groups: vec![call.group()?] }
@@ -201,6 +202,10 @@ struct Done {
     is_duplicate: bool,
     /// For `:fence`, which starts a new producer epoch: the log position that identifies that epoch.
     new_epoch: Option<Position>,
+    /// For a send or an add in a group with history: the position of its record.
+    position: Option<Position>,
+    /// For an add of one connection to a group with history: the earlier messages that it has delivered.
+    rewind: Option<RewindOutcome>,
 }
 
 /// Executes an action that changes state. `body` is part of the request's identity for deduplication. Creates
@@ -224,13 +229,16 @@ async fn execute(
         let hub = api.engine.open_hub_for(&call.hub, principal, |_| Ok::<_, RestError>(())).await?;
         target = CommandTarget::Hub(hub);
     }
-    let (mut is_duplicate, offset) = match target.execute_as(producer, action, key).await {
-        Ok(CommandOutcome::Executed) => (false, None),
-        Ok(CommandOutcome::Duplicate) => (true, None),
-        Ok(CommandOutcome::Positioned { is_duplicate, .. }) => (is_duplicate, None),
-        Ok(CommandOutcome::NewEpoch { offset, is_duplicate }) => (is_duplicate, Some(offset)),
+    let outcome = match target.execute_as(producer, action, key).await {
+        Ok(outcome) => outcome,
         Err(error) => return Ok(Err(error)),
     };
+    let (offset, position, rewind) = match outcome {
+        CommandOutcome::Executed | CommandOutcome::Duplicate => (None, None, None),
+        CommandOutcome::NewEpoch { offset, .. } => (Some(offset), None, None),
+        CommandOutcome::Positioned { position, rewind, .. } => (None, Some(position), rewind),
+    };
+    let mut is_duplicate = outcome == outcome.as_duplicate();
     let mut new_epoch = None;
     if let CommandTarget::Hub(hub) = &target {
         new_epoch = offset.map(|offset| Position::new(hub.epoch(), offset));
@@ -241,12 +249,12 @@ async fn execute(
             is_duplicate = !hub.remembers_request(key).await?;
         }
     }
-    Ok(Ok(Done { is_duplicate, new_epoch }))
+    Ok(Ok(Done { is_duplicate, new_epoch, position, rewind }))
 }
 
 /// Converts the hub's outcome of an action to the HTTP response.
 fn build_response(request: &Request, outcome: Result<Done, CommandError>) -> Result<Response, RestError> {
-    let Done { is_duplicate, new_epoch } = outcome.map_err(|error| match error {
+    let Done { is_duplicate, new_epoch, position, rewind } = outcome.map_err(|error| match error {
         CommandError::IdConflict if request.repeatability.is_some() => RestError::repeatability_rejected(
             StatusCode::BAD_REQUEST,
             REPEATABILITY_ID_HEADER,
@@ -258,8 +266,16 @@ fn build_response(request: &Request, outcome: Result<Done, CommandError>) -> Res
         Some(position) => Json(NewEpoch::new(request.call.producer()?, position)).into_response(),
         None => request.call.operation.success_status.into_response(),
     };
+    let headers = response.headers_mut();
     if is_duplicate {
-        response.headers_mut().insert(DUPLICATE_HEADER, HeaderValue::from_static("true"));
+        headers.insert(DUPLICATE_HEADER, HeaderValue::from_static("true"));
+    }
+    if let Some(position) = position.and_then(|position| HeaderValue::try_from(position.to_string()).ok()) {
+        headers.insert(POSITION_HEADER, position);
+    }
+    if let Some(RewindOutcome { rewound, is_complete }) = rewind {
+        headers.insert(REWOUND_HEADER, rewound.into());
+        headers.insert(COMPLETE_HEADER, HeaderValue::from_static(if is_complete { "true" } else { "false" }));
     }
     Ok(response)
 }

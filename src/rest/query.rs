@@ -4,6 +4,7 @@
 use std::ops::RangeInclusive;
 
 use oncewire_protocol::filter::Filter;
+use oncewire_protocol::log::Rewind;
 use oncewire_protocol::wire::ConnectionId;
 use oncewire_protocol::wire::limits::TTL_SECONDS_MAX;
 
@@ -77,6 +78,11 @@ impl Query {
     /// Returns the filter, or `None` if it is missing or empty, in which case no connection is filtered out.
     pub(super) fn filter(&self) -> Result<Option<Filter>, RestError> {
         self.get("filter")?.filter(|text| !text.is_empty()).map(parse_filter).transpose()
+    }
+
+    /// Returns the rewind, if present. Fails if it is invalid or empty.
+    pub(super) fn rewind(&self) -> Result<Option<Rewind>, RestError> {
+        Ok(self.get("rewind")?.map(Rewind::parse).transpose()?)
     }
 
     /// Returns the message's time to live, in seconds. 0 means that it never expires.

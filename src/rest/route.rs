@@ -88,7 +88,7 @@ const OPERATIONS: &[Operation] = &operations! {
     HEAD   "connections/{connection}"                          Exists               ConnectionRead  OK         [];
     HEAD   "users/{user}"                                      Exists               UserRead        OK         [];
     HEAD   "groups/{group}"                                    Exists               GroupRead       OK         [];
-    PUT    "groups/{group}/connections/{connection}"           AddToGroup           GroupWrite      OK         [];
+    PUT    "groups/{group}/connections/{connection}"           AddToGroup           GroupWrite      OK         ["rewind"];
     DELETE "groups/{group}/connections/{connection}"           RemoveFromGroup      GroupWrite      NO_CONTENT [];
     PUT    "users/{user}/groups/{group}"                       AddToGroup           GroupWrite      OK         [];
     DELETE "users/{user}/groups/{group}"                       RemoveFromGroup      GroupWrite      NO_CONTENT [];

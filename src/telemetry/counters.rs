@@ -131,6 +131,8 @@ label_values! {
         Forbidden = "forbidden",
         /// The publisher's producer epoch has been replaced.
         Stale = "stale",
+        /// The messages after the position of a rewind are gone.
+        Compacted = "compacted",
         /// The request is unsupported or exceeds a limit.
         BadRequest = "bad_request",
         /// The client was too far over a rate limit for the request to be delayed instead.
@@ -211,6 +213,8 @@ label_values! {
         Token = "token",
         /// The request or the token has an invalid value.
         BadRequest = "bad_request",
+        /// The messages after the position in `oncewire_rewind` are gone.
+        Compacted = "compacted",
         /// The application refused the connection.
         Application = "application",
         /// The application's event handler failed.

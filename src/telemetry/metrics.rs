@@ -75,6 +75,16 @@ metrics! {
     presence_events_pending: Gauge = Gauge::default() => "presence_events_pending",
     /// Joined and left events that were dropped because too many were pending.
     presence_events_dropped: Counter = Counter::default() => "presence_events_dropped",
+    /// Joins that rewound.
+    rewinds: Counter = Counter::default() => "rewinds",
+    /// Joins that got fewer earlier messages than they asked for, because some are gone or did not fit.
+    rewinds_incomplete: Counter = Counter::default() => "rewinds_incomplete",
+    /// Rewinds refused because the messages after their position are gone.
+    rewinds_compacted: Counter = Counter::default() => "rewinds_compacted",
+    /// Messages that rewinds delivered.
+    rewound_messages: Counter = Counter::default() => "messages_rewound",
+    /// Messages dropped from history early because of history_bytes_max.
+    history_evicted: Counter = Counter::default() => "history_evicted",
     /// Client requests delayed by a rate limit.
     throttled: Counter = Counter::default() => "requests_throttled",
     /// Sessions ended for exceeding a rate limit.

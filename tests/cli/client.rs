@@ -93,6 +93,26 @@ fn nothing_is_lost_or_duplicated_when_the_gateway_is_killed() {
 }
 
 #[test]
+fn listen_rewinds_in_the_hubs_that_dev_gives_history() {
+    let mut dev = Dev::start(&["--history", "--history", "news"]);
+    for hub in ["chat", "news", "demo"] {
+        assert_exits(with_input(&mut dev.command(&["send", "lobby", "--hub", hub]), "1\n2\n3"), 0, "");
+    }
+    dev.kill();
+    let listen = |flags: &[&str]| run_to_completion(dev.command(&["listen", "lobby"]).args(flags));
+    for hub in ["chat", "news", "demo"] {
+        assert_eq!(listen(&["--hub", hub, "--rewind", "2", "--count", "2"]).1, "2\n3\n");
+    }
+    assert_exits(listen(&["--hub", "other", "--rewind", "2"]), 1, "oncewire dev --history");
+    assert_exits(listen(&["--rewind", "0123456789abcdef.1"]), 1, "Compacted");
+    assert_exits(listen(&["--rewind", "1d"]), 2, "--rewind");
+
+    let listener = start_listener(&mut dev.command(&["listen", "lobby"]));
+    assert_exits(run_to_completion(&mut dev.command(&["send", "lobby", "live"])), 0, "");
+    assert_eq!(listener.line(), "live", "nothing is rewound unless a client asks");
+}
+
+#[test]
 fn a_lost_session_is_an_error_and_is_not_replaced() {
     let mut dev = Dev::start(&["--store", "memory"]);
     let listener = start_listener(&mut dev.command(&["listen", "lobby"]));

@@ -49,6 +49,7 @@ mod recovery;
 mod rejections;
 mod requests;
 mod rest;
+mod rewind;
 mod shutdown;
 mod soak;
 mod startup;

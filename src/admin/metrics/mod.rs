@@ -219,6 +219,10 @@ fn register_memory(registry: &mut Registry, budget: &MemoryBudget, bytes_max: u6
     registry.register("hub_state_bytes", help, ConstGauge::new(budget.hub_state_bytes()));
     let help = "Size of the hub state at which new message ids are refused";
     registry.register("hub_state_limit_bytes", help, ConstGauge::new(budget.message_id_bytes_max()));
+    let help = "Memory of the history of all hubs, which does not count against the limit";
+    registry.register("history_bytes", help, ConstGauge::new(budget.history_bytes()));
+    let help = "Memory that is set aside for history";
+    registry.register("history_limit_bytes", help, ConstGauge::new(budget.history_bytes_max()));
 }
 
 /// Registers the metrics of this gateway as a member of its cluster.

@@ -1,7 +1,7 @@
 //! Settings for history and log retention, and the checks that they need.
 
-use oncewire_protocol::log::{HistoryRule, LogRetention};
-use oncewire_protocol::session::GroupPattern;
+use oncewire_protocol::log::{HistoryRule, LogRetention, Rewind};
+use oncewire_protocol::session::{GroupPattern, history_share_bytes};
 use schemars::JsonSchema;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -10,8 +10,6 @@ use super::{Config, Durability, GIB, MIB, Store};
 
 /// The longest time for which history or the log is kept: 30 days, in seconds.
 pub(super) const KEEP_SECONDS_MAX: u32 = 30 * 24 * 3600;
-/// History may use `message_memory_bytes_max` divided by this number, on top of that limit.
-const MEMORY_DIVISOR: u64 = 2;
 /// The retained log may use the space that a hub can store, divided by this number. The rest is for the
 /// records that are not trimmed yet, for checkpoints and for other hubs.
 pub const LOG_RETENTION_DIVISOR: u64 = 8;
@@ -77,7 +75,7 @@ impl Config {
 
     /// Returns the memory that the history of all hubs may use, in bytes.
     pub fn history_memory_bytes_max(&self) -> u64 {
-        self.message_memory_bytes_max / MEMORY_DIVISOR
+        history_share_bytes(usize::try_from(self.message_memory_bytes_max).unwrap_or(usize::MAX)) as u64
     }
 
     /// Returns the memory that the file's history rules can fill, in bytes, if `unnamed_hubs` hubs exist
@@ -110,9 +108,9 @@ pub(super) fn deserialize_group_pattern<'de, D: Deserializer<'de>>(input: D) -> 
 
 /// Deserializes `rewind_on_join`. A position is refused, because it names one moment of one hub.
 fn deserialize_default_rewind<'de, D: Deserializer<'de>>(input: D) -> Result<Option<String>, D::Error> {
-    const ADVICE: &str = "must be a number of messages up to 1000, or a time such as 90s, 15m or 2h";
+    const ADVICE: &str = "must be a number of messages, or a time such as 90s, 15m or 2h";
     let text = String::deserialize(input)?;
-    let is_valid = text.trim_end_matches(['s', 'm', 'h']).parse::<u32>().is_ok();
+    let is_valid = matches!(Rewind::parse(&text), Ok(Rewind::Last(_) | Rewind::Since(_)));
     if is_valid { Ok(Some(text)) } else { Err(D::Error::custom(ADVICE)) }
 }
 

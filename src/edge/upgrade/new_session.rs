@@ -169,7 +169,7 @@ impl PendingSession {
     pub(super) async fn open(self) -> Result<AttachedClient, Refusal> {
         let identity = self.identity();
         let Self { shared, params, connection_id, selection, peer, mut slot, acceptance } = self;
-        let NewSessionParams { hub, user_id, roles, groups, raw_target } = params;
+        let NewSessionParams { hub, user_id, roles, groups, rewind, raw_target } = params;
         let has_handler_groups = acceptance.as_ref().is_some_and(|acceptance| acceptance.has_handler_groups);
         let too_many_groups =
             if has_handler_groups { Refusal::HandlerFailed } else { Refusal::TooManyGroups };
@@ -198,12 +198,12 @@ impl PendingSession {
         let producer = ProducerEpoch::from_roles(&roles, handle.epoch());
         let new_session = NewSession { identity, roles, groups, reconnection_token, state, producer };
         let result = match acceptance {
-            None => handle.open(new_session).await,
+            None => handle.open_with_rewind(new_session, rewind).await,
             Some(Acceptance { disconnect_guard, .. }) => {
                 // Use a separate task, so that the guard is disarmed even if the caller is cancelled. An
                 // opened session sends its own `disconnected` event.
                 let open_task = shared.tasks.spawn(async move {
-                    let socket = handle.open(new_session).await?;
+                    let socket = handle.open_with_rewind(new_session, rewind).await?;
                     disconnect_guard.disarm();
                     Ok(socket)
                 });
@@ -212,11 +212,9 @@ impl PendingSession {
         };
         let socket = result.map_err(|error| match error {
             OpenError::TooManyGroups => too_many_groups,
+            OpenError::Rewind(error) => error.into(),
             OpenError::AtCapacity | OpenError::UserAtCapacity => Refusal::AtCapacity,
-            OpenError::Rewind(_)
-            | OpenError::Refused
-            | OpenError::TooEarly { .. }
-            | OpenError::Unavailable => Refusal::Unavailable,
+            OpenError::Refused | OpenError::TooEarly { .. } | OpenError::Unavailable => Refusal::Unavailable,
         })?;
         let raw_target = raw_target.filter(|_| selection.subprotocol == Subprotocol::Raw);
         Ok(AttachedClient { hub, connection_id, selection, raw_target, socket, slot })

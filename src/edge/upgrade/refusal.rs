@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use axum::extract::{ConnectInfo, Request};
-use axum::http::header::{RETRY_AFTER, SEC_WEBSOCKET_VERSION, WWW_AUTHENTICATE};
+use axum::http::header::{HeaderName, RETRY_AFTER, SEC_WEBSOCKET_VERSION, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
+use oncewire_protocol::log::RewindError;
 use oncewire_protocol::wire::{ConnectionId, HubName};
 
 use crate::auth::{TokenError, TokenRefusalReporter};
@@ -49,6 +50,8 @@ pub(super) enum Refusal {
     TooManyGroups,
     #[error("webpubsub_mode, group or noEcho is not valid")]
     BadMode,
+    #[error("oncewire_rewind: {0}")]
+    Rewind(#[from] RewindError),
     /// The `connect` handler refused the client with this HTTP status.
     #[error("the application refused the connection")]
     RefusedByHandler(u16),
@@ -74,6 +77,8 @@ impl Refusal {
         match *self {
             Self::NotAnUpgrade | Self::BadQuery | Self::BadMode => StatusCode::BAD_REQUEST,
             Self::NoHub | Self::BadHub | Self::BadGroup | Self::TooManyGroups => StatusCode::BAD_REQUEST,
+            Self::Rewind(RewindError::Compacted(_)) => StatusCode::GONE,
+            Self::Rewind(_) => StatusCode::BAD_REQUEST,
             Self::ForeignOrigin | Self::BadToken(TokenError::HubNotAllowed) => StatusCode::FORBIDDEN,
             Self::BadToken(TokenError::IssuerUnavailable) => StatusCode::SERVICE_UNAVAILABLE,
             Self::NoToken | Self::BadToken(_) => StatusCode::UNAUTHORIZED,
@@ -97,6 +102,10 @@ impl IntoResponse for Refusal {
             Self::NotAnUpgrade => Some((SEC_WEBSOCKET_VERSION, HeaderValue::from_static("13"))),
             Self::TooManyHubs => Some((RETRY_AFTER, TOO_MANY_HUBS_RETRY_SECONDS.into())),
             Self::SocketLimit | Self::AtCapacity => Some((RETRY_AFTER, AT_CAPACITY_RETRY_SECONDS.into())),
+            Self::Rewind(RewindError::Compacted(first)) => {
+                let first = HeaderValue::try_from(first.to_string()).ok();
+                first.map(|first| (HeaderName::from_static("x-oncewire-position"), first))
+            }
             _ if status == StatusCode::UNAUTHORIZED => {
                 Some((WWW_AUTHENTICATE, HeaderValue::from_static("Bearer")))
             }
@@ -273,6 +282,8 @@ fn metric_label(refusal: &Refusal) -> UpgradeRefusal {
         Refusal::BadQuery | Refusal::BadGroup | Refusal::TooManyGroups | Refusal::BadMode => {
             UpgradeRefusal::BadRequest
         }
+        Refusal::Rewind(RewindError::Compacted(_)) => UpgradeRefusal::Compacted,
+        Refusal::Rewind(_) => UpgradeRefusal::BadRequest,
         Refusal::RefusedByHandler(_) => UpgradeRefusal::Application,
         Refusal::HandlerFailed | Refusal::HandlerFailedWith(_) => UpgradeRefusal::HandlerFailed,
         Refusal::HandlerBusy => UpgradeRefusal::HandlerBusy,

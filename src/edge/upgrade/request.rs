@@ -11,6 +11,7 @@ use axum::http::header::{
 use axum::http::{HeaderMap, HeaderName, Method, Version, request};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use oncewire_protocol::log::Rewind;
 use oncewire_protocol::wire::raw::RawTarget;
 use oncewire_protocol::wire::{ConnectionId, GroupName, HubName, Subprotocol, UserId, negotiate};
 
@@ -65,6 +66,8 @@ pub(super) struct NewSessionParams {
     pub user_id: Option<UserId>,
     pub roles: Vec<String>,
     pub groups: Vec<GroupName>,
+    /// The rewind for `groups`, if the URL asks for one.
+    pub rewind: Option<Rewind>,
     /// The group that the client's frames are published to. It applies only to a raw client. It is parsed for
     /// every client, because the `connect` handler may still change the subprotocol.
     pub raw_target: Option<RawTarget>,
@@ -162,9 +165,10 @@ fn parse_resume(hub: &str, query: &Query<'_>, subprotocol: Subprotocol) -> Upgra
     })
 }
 
-/// Authenticates a client that starts a new session, and validates its hub name, its groups, and the query
-/// parameters for raw clients (`webpubsub_mode`, `group` and `noEcho`). A client without a token needs a hub
-/// that allows anonymous access, and an allowed origin. `hub_as_given` is the hub name in its original case.
+/// Authenticates a client that starts a new session, and validates its hub name, its groups, its rewind,
+/// and the query parameters for raw clients (`webpubsub_mode`, `group` and `noEcho`). A client without a
+/// token needs a hub that allows anonymous access, and an allowed origin. `hub_as_given` is the hub name in
+/// its original case.
 async fn authenticate(
     request: &request::Parts,
     hub_as_given: &str,
@@ -188,7 +192,7 @@ async fn authenticate(
     let groups = groups.map_err(|_| Refusal::BadGroup)?;
     let raw_target = query.raw_target().map_err(|InvalidMode| Refusal::BadMode)?;
     let user_id = claims.user_id.as_deref().map(UserId::new);
-    Ok(NewSessionParams { hub, user_id, roles: claims.roles, groups, raw_target })
+    Ok(NewSessionParams { hub, user_id, roles: claims.roles, groups, rewind: query.rewind()?, raw_target })
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use oncewire_protocol::hub::{Input, OpenError, OpenId, OpenRequest, ResumeRequest, Shard, ShardId};
-use oncewire_protocol::log::{BootId, LogEpoch, Offset};
+use oncewire_protocol::log::{BootId, LogEpoch, Offset, Rewind};
 use oncewire_protocol::wire::{ConnectionId, Subprotocol, UserId};
 use tokio::sync::oneshot;
 
@@ -73,9 +73,21 @@ impl HubHandle {
     /// # Errors
     /// Fails if a limit on sessions or memory is reached, or the hub is unavailable.
     pub async fn open(&self, session: NewSession) -> Result<AttachedSocket, OpenError> {
+        self.open_with_rewind(session, None).await
+    }
+
+    /// Like [`HubHandle::open`]. If `rewind` is given, it replaces the default rewind of the session's groups.
+    ///
+    /// # Errors
+    /// Also fails if the rewind is refused.
+    pub async fn open_with_rewind(
+        &self,
+        session: NewSession,
+        rewind: Option<Rewind>,
+    ) -> Result<AttachedSocket, OpenError> {
         if let Some(user_id) = &session.identity.user_id {
             for _ in 0..SESSION_EVICTION_ATTEMPTS_MAX {
-                match self.try_open(session.clone()).await {
+                match self.try_open(session.clone(), rewind).await {
                     Err(OpenError::UserAtCapacity) => {}
                     outcome => return outcome,
                 }
@@ -84,7 +96,7 @@ impl HubHandle {
                 }
             }
         }
-        self.try_open(session).await
+        self.try_open(session, rewind).await
     }
 
     /// Asks for the user's oldest session without a socket to be ended. Returns false if there is none.
@@ -101,10 +113,14 @@ impl HubHandle {
         self.query_shard(shard, |_| true).await.map_err(|_| OpenError::Unavailable)
     }
 
-    async fn try_open(&self, session: NewSession) -> Result<AttachedSocket, OpenError> {
+    async fn try_open(
+        &self,
+        session: NewSession,
+        rewind: Option<Rewind>,
+    ) -> Result<AttachedSocket, OpenError> {
         let shard = self.shard_of(&session.identity.connection_id);
         let open_id = OpenId(self.next_id());
-        attach(shard, &self.0, open_id, Input::from(OpenRequest { open_id, session, rewind: None })).await
+        attach(shard, &self.0, open_id, Input::from(OpenRequest { open_id, session, rewind })).await
     }
 
     /// Attaches a socket to an existing session, disconnecting any previous socket (R6). The caller must have

@@ -111,7 +111,11 @@ impl ShardMetrics {
             invocations_executed,
             invocations_replayed,
             invocations_failed,
-            ..
+            rewinds,
+            rewound_messages,
+            rewinds_incomplete,
+            rewinds_compacted,
+            history_evicted,
         } = stats;
         let Counters { metrics, acks, message_ids, invocations, .. } = &*self.counters;
         self.hub.counts.add_messages(incoming.messages, outgoing.messages);
@@ -132,6 +136,13 @@ impl ShardMetrics {
             metrics.presence_messages.inc_by(presence_messages);
             metrics.presence_suspensions.inc_by(presence_suspensions);
             metrics.presence_events_dropped.inc_by(presence_events_dropped);
+        }
+        if rewinds + rewinds_compacted + history_evicted > 0 {
+            metrics.rewinds.inc_by(rewinds);
+            metrics.rewound_messages.inc_by(rewound_messages);
+            metrics.rewinds_incomplete.inc_by(rewinds_incomplete);
+            metrics.rewinds_compacted.inc_by(rewinds_compacted);
+            metrics.history_evicted.inc_by(history_evicted);
         }
         let message_id_events = message_id_duplicates + message_id_conflicts + message_ids_evicted_early;
         let answered = invocations_executed + invocations_replayed + invocations_failed;
@@ -163,7 +174,8 @@ fn ack_result(error: ErrorName) -> AckResult {
         ErrorName::PayloadMismatch => AckResult::PayloadMismatch,
         ErrorName::Forbidden => AckResult::Forbidden,
         ErrorName::TooManyRequests => AckResult::TooManyRequests,
-        ErrorName::BadRequest | ErrorName::Compacted => AckResult::BadRequest,
+        ErrorName::BadRequest => AckResult::BadRequest,
+        ErrorName::Compacted => AckResult::Compacted,
         ErrorName::Stale => AckResult::Stale,
         // `NotKept` and `Cancelled` never occur in an ack, only in responses to invocations.
         ErrorName::InternalServerError | ErrorName::NotKept | ErrorName::Cancelled => {

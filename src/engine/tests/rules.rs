@@ -1,12 +1,13 @@
 //! The feature level and rules of a single gateway's hubs, and hubs with lasting state.
 
-use oncewire_protocol::log::{Audience, Producer, RECORD_VERSION, Selection, Sent, TransactionItem};
+use oncewire_protocol::log::{Audience, Producer, RECORD_VERSION, Rewind, Selection, Sent, TransactionItem};
 use oncewire_protocol::wire::{ConnectionId, GroupName};
 use tempfile::TempDir;
 
 use super::hubs::{CLOSE_IMMEDIATELY, REMOVE_IMMEDIATELY, open_files, sweep_until};
 use super::restart::store;
 use super::*;
+use crate::store::conformance::CheckpointLookup;
 
 const FENCE: Action = Action::ChangeProducer(Producer { name_hash: 1, is_removed: false });
 const REMOVE_PRODUCER: Action = Action::ChangeProducer(Producer { name_hash: 1, is_removed: true });
@@ -130,7 +131,49 @@ async fn history_waits_for_its_level_and_for_a_confirmation_before_it_is_deleted
     assert!(difference(&engine).unwrap().contains("the change deletes history and the retained log"));
     assert_eq!(engine.hub_rules()[0].1.rules, held_back.rules("chat"));
     let change = engine.plan_rules_change(&hub_name()).await.unwrap().unwrap();
-    assert_eq!(change.deletes.as_deref(), Some("all history, and the whole retained log"));
+    assert_eq!(
+        change.deletes.as_deref(),
+        Some("all history (the hub has 0 messages), and the whole retained log")
+    );
+}
+
+#[tokio::test]
+async fn a_hub_is_kept_until_its_history_expires_whatever_the_configuration() {
+    let directory = TempDir::new().unwrap();
+    let engine = start(store(directory.path()).await, load(HISTORY), REMOVE_IMMEDIATELY, 0).await;
+    // Enough for a checkpoint, after which the log no longer has the messages.
+    let large = Payload { kind: PayloadKind::Text, bytes: vec![b'x'; 600_000].into() };
+    for payload in [large.clone(), large, sent_to("room.1").payload] {
+        execute(&engine, Action::Send(Sent { payload, ..sent_to("room.1") })).await;
+    }
+    sweep_until(&engine, || open_files(&directory) == 0).await;
+    sweep_often(&engine).await;
+    engine.close().await.unwrap();
+    drop(engine);
+    let log = store(directory.path()).await.open(&hub_name()).await.unwrap();
+    let keys = log.list().await.unwrap();
+    assert!(keys.iter().any(|key| key.starts_with("history/")), "{keys:?}");
+    drop(log);
+
+    let engine = start(store(directory.path()).await, load(""), REMOVE_IMMEDIATELY, 0).await;
+    sweep_often(&engine).await;
+    let hub = engine.get_or_create_hub(&hub_name()).await.unwrap();
+    let socket = hub.open_with_rewind(session("late", &["room.1"]), Some(Rewind::Last(1))).await.unwrap();
+    let received = receive(&socket, 2).await;
+    assert!(matches!(&received[1], ServerMessage::Message { message, .. } if message.revision.is_some()));
+    assert_eq!(text(&received[1]), ("hi", 1));
+    hub.execute(
+        Action::Close { selection: Selection::unfiltered(Audience::All), reason: String::new() },
+        None,
+    )
+    .await
+    .unwrap();
+    drop((socket, hub));
+    engine.close().await.unwrap();
+    drop(engine);
+
+    let engine = start(store(directory.path()).await, load(HISTORY), REMOVE_IMMEDIATELY, 301).await;
+    sweep_until(&engine, || !directory.path().join("hubs/chat").exists()).await;
 }
 
 #[tokio::test]

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
 use std::os::fd::AsFd as _;
 
+use oncewire_protocol::log::{Rewind, RewindError};
 use oncewire_protocol::wire::{GroupName, Upstream};
 use tokio::io::Interest;
 use tokio::net::unix::pipe;
@@ -14,6 +15,9 @@ use super::session::{Event, Session};
 use super::target::ConnectionArgs;
 use crate::failure::{Failure, print, usage_failure};
 
+const NO_HISTORY_ADVICE: &str =
+    ". Add a history rule to the configuration, or start `oncewire dev --history`";
+
 /// Arguments of `listen`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -22,11 +26,17 @@ restarts. If the session is lost, it prints an error and exits with code 1.
 
 Examples:
   oncewire listen lobby
+  oncewire listen lobby --rewind 20
   oncewire listen lobby news --json --count 10")]
 pub struct ListenArgs {
     /// The groups to join. Messages to the whole hub or to the user arrive without joining a group
     #[arg(value_name = "GROUP", value_parser = GroupName::new)]
     groups: Vec<GroupName>,
+
+    /// First print earlier messages of each group, which must have history: the last so many (20), those of
+    /// a time (90s, 15m, 2h), or those after a position
+    #[arg(long, value_name = "REWIND", requires = "groups", value_parser = Rewind::parse)]
+    rewind: Option<Rewind>,
 
     /// Print each message as one JSON object, with its group and sender
     #[arg(long)]
@@ -54,7 +64,7 @@ pub fn run(args: &ListenArgs) -> Result<(), Failure> {
 /// Joins the groups once the session has opened, and prints messages until `count` is reached.
 async fn listen(
     session: &mut Session,
-    ListenArgs { groups, json, count, .. }: &ListenArgs,
+    ListenArgs { groups, rewind, json, count, .. }: &ListenArgs,
 ) -> Result<(), Failure> {
     let is_terminal = std::io::stdout().is_terminal();
     let mut pending_joins = BTreeMap::new();
@@ -68,14 +78,18 @@ async fn listen(
                 for group in groups {
                     let ack_id = session.next_ack_id();
                     pending_joins.insert(ack_id, group.as_str());
-                    let join =
-                        Upstream::JoinGroup { group: group.clone(), ack_id: Some(ack_id), rewind: None };
+                    let rewind = rewind.map(|rewind| rewind.to_string().into());
+                    let join = Upstream::JoinGroup { group: group.clone(), ack_id: Some(ack_id), rewind };
                     session.request(join).map_err(usage_failure)?;
                 }
             }
             Event::Outcome(ack_id, result) => {
                 let group = pending_joins.remove(&ack_id).unwrap_or_default();
-                result.map_err(|reason| escaped_failure(format!("can't join {group}: {reason}")))?;
+                result.map_err(|reason| {
+                    let lacks_history = reason.contains(&RewindError::NoHistory.to_string());
+                    let advice = if lacks_history { NO_HISTORY_ADVICE } else { "" };
+                    escaped_failure(format!("can't join {group}: {reason}{advice}"))
+                })?;
                 print_notice(&format!("listening to {group}"));
             }
             Event::Message(message, frame) => {

@@ -249,6 +249,11 @@ impl Session {
                 self.push_notice("resumed the session".to_owned());
             }
         }
+        if let ServerMessage::Control(Downstream::Ack { position: Some(fields), .. }) = &received
+            && fields.rewind.is_some_and(|rewind| !rewind.is_complete)
+        {
+            self.push_notice("the rewind is incomplete: its oldest messages are missing".to_owned());
+        }
         self.last_frame = frame;
         self.handle(Input::Received { socket, received });
     }
