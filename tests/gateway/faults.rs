@@ -12,7 +12,8 @@ use crate::support::protobuf::{embedded, field, integer};
 use crate::support::*;
 use crate::tls::TlsFixture;
 
-const DEMO_HUB: &str = "demo";
+/// One of the demo's hubs. It has no history, so its frames have no positions or revisions.
+const DEMO_HUB: &str = "demo_guard_off";
 
 async fn gateway() -> Gateway {
     Gateway::with(|config| config.demo = true).await
