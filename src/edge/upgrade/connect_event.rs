@@ -113,6 +113,7 @@ mod tests {
             user_id: Some(UserId::new("ann")),
             roles: vec!["r".to_owned()],
             groups: vec![GroupName::new("g").unwrap()],
+            rewind: None,
             raw_target: None,
         };
         build_connect_event(&request.body(()).unwrap().into_parts().0, &params, ConnectionId::new("c"))

@@ -305,6 +305,7 @@ async fn pending_session(shared: &Arc<Shared>) -> PendingSession {
         user_id: None,
         roles: Vec::new(),
         groups: Vec::new(),
+        rewind: None,
         raw_target: None,
     };
     let selected = SubprotocolSelection { subprotocol: Subprotocol::JsonReliable, offered_name: None };
