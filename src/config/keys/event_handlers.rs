@@ -43,8 +43,8 @@ pub struct EventHandler {
     #[serde(default)]
     pub system_events: Vec<SystemEvent>,
 
-    /// The changes of group membership that the handler receives. This key and `group_presence_groups` are hub
-    /// rules.
+    /// The changes of group membership that the handler receives. This key and `group_presence_groups` are
+    /// hub rules.
     ///
     /// Cost: each event is stored until the handler has received it.
     #[serde(default)]

@@ -527,8 +527,9 @@ config_tables! {
         session_retention_seconds: u64 = 60, range: 1..=WEEK_SECONDS;
 
         /// Time for which a session waits for its client after a close frame without a code, in seconds, if
-        /// that is less than `session_retention_seconds`. The JavaScript SDK's `stop()` closes in this way, and
-        /// so does a browser's `close()`. Others learn that the client has left only when its session ends.
+        /// that is less than `session_retention_seconds`. The JavaScript SDK's `stop()` closes in this way,
+        /// and so does a browser's `close()`. Others learn that the client has left only when its session
+        /// ends.
         ///
         /// Danger: a client that closes without a code and resumes later than this has lost its session.
         session_retention_after_close_seconds: u64 = 10, range: 1..=WEEK_SECONDS;
@@ -660,7 +661,8 @@ config_tables! {
         /// `message_id_metadata`.
         message_id_metadata: Option<String> = None, reloadable: true;
 
-        /// Maximum size of this hub's retained log, in bytes. Overrides the general `log_retention_bytes_max`.
+        /// Maximum size of this hub's retained log, in bytes. Overrides the general
+        /// `log_retention_bytes_max`.
         log_retention_bytes_max: Option<u64> = None, range: MIB..=1024 * GIB, reloadable: true;
 
         /// The groups that keep their last messages, one `[[hubs."name".history]]` section for each pattern.

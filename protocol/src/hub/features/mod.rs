@@ -195,8 +195,8 @@ impl Features {
         }
     }
 
-    /// Updates the features' per-chunk state for the sessions that a record has just opened or ended, or whose
-    /// groups it has changed.
+    /// Updates the features' per-chunk state for the sessions that a record has just opened or ended, or
+    /// whose groups it has changed.
     pub fn apply_session_changes(&mut self, ctx: &mut ApplyContext) {
         self.presence.apply_memberships(ctx);
         for change in ctx.changes() {

@@ -90,8 +90,8 @@ pub fn start_retention(ctx: &mut LiveContext, key: SessionKey, since: Time) {
 /// Starts the retention of a session whose client has sent a close frame without a code. The JavaScript SDK
 /// does that when it is stopped, and after its keep-alive timeout, when it resumes at once.
 ///
-/// The close is not in the log. So a restart, a takeover or the end of an isolation, any of which may have kept
-/// the client from resuming, starts the full retention.
+/// The close is not in the log. So a restart, a takeover or the end of an isolation, any of which may have
+/// kept the client from resuming, starts the full retention.
 pub fn start_short_retention(ctx: &mut LiveContext, key: SessionKey) {
     let seconds = ctx.sessions[key].retention_seconds.min(ctx.config.retention_after_close_seconds);
     let deadline = ctx.now.plus_seconds(u64::from(seconds));

@@ -23,8 +23,8 @@ const DROP_DIVISOR: usize = 8;
 /// One shard's state for sending presence events.
 #[derive(Debug, Default)]
 pub struct EventSender {
-    /// Each notification below this number in the queue is done, is in flight, or waits behind an event of its
-    /// session that is in flight.
+    /// Each notification below this number in the queue is done, is in flight, or waits behind an event of
+    /// its session that is in flight.
     next_number: u64,
     /// The notification of each session that has an event in flight.
     in_flight: BTreeMap<ConnectionId, NotificationKey>,
@@ -82,8 +82,8 @@ impl EventSender {
         ctx.outputs.push_back(Output::PresenceEvent(Box::new(entry.notification.clone())));
     }
 
-    /// Returns the oldest waiting notifications if there are too many or their memory is full, and counts them
-    /// as dropped.
+    /// Returns the oldest waiting notifications if there are too many or their memory is full, and counts
+    /// them as dropped.
     fn take_dropped(&self, ctx: &mut LiveContext, queue: &Queue) -> Vec<NotificationKey> {
         let pending = queue.len().saturating_sub(self.done.len());
         let mut count = pending.saturating_sub(PENDING_PRESENCE_EVENTS_MAX);

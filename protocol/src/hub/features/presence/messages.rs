@@ -4,9 +4,10 @@
 //! Each shard has at most one such record in flight, and retries it until it is stored, so a session's
 //! messages stay in order. The notifications that arrive meanwhile share the next record.
 //!
-//! Messages of different shards may overtake each other. Each therefore carries an offset, `at`. For a join or
-//! a leave, it is the offset of the change. A list of members includes all changes up to its `at`, which is
-//! never before its recipient became a watcher. So every change is in the list or gets its own message later.
+//! Messages of different shards may overtake each other. Each therefore carries an offset, `at`. For a join
+//! or a leave, it is the offset of the change. A list of members includes all changes up to its `at`, which
+//! is never before its recipient became a watcher. So every change is in the list or gets its own message
+//! later.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -154,7 +155,8 @@ struct RecordBuilder<'a> {
 }
 
 impl RecordBuilder<'_> {
-    /// Returns a group's companion group, or `None` if the group is not watched or the name would be too long.
+    /// Returns a group's companion group, or `None` if the group is not watched or the name would be too
+    /// long.
     fn companion_of(&self, group: &GroupName) -> Option<GroupName> {
         let rule = self.ctx.state.rules().presence_rule(group.as_str())?;
         GroupName::new(&format!("{group}{}", rule.suffix)).ok()

@@ -30,8 +30,8 @@ impl SuspendedGroups {
         self.groups.len() * GROUP_BYTES + self.name_bytes
     }
 
-    /// Suspends or resumes the group that a record names, if any. Fails if the group is in that state already,
-    /// as happens when several shards notice the same change.
+    /// Suspends or resumes the group that a record names, if any. Fails if the group is in that state
+    /// already, as happens when several shards notice the same change.
     pub fn apply(&mut self, sent: &NotificationsSent) -> Result<(), IgnoreReason> {
         match sent.suspension() {
             Some((group, true)) if self.groups.insert(group.clone()) => {
