@@ -153,7 +153,8 @@
 //! ## R13: Trimming keeps what sessions need
 //!
 //! The log is never trimmed past data that a live session still needs. The few messages that an idle session
-//! still needs are copied into the checkpoint, so that the session cannot block trimming.
+//! still needs are copied into the checkpoint, so that the session cannot block trimming. A hub with log
+//! retention also has a *log start*, which only a record can raise, and its log is never trimmed past that.
 //!
 //! ## R14: Stored positions advance only through records
 //!

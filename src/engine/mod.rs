@@ -12,6 +12,7 @@
 //! * `compactor/` writes checkpoints and trims logs.
 //! * `cluster/` coordinates with the other gateways that share the store.
 //! * `rules.rs` keeps each hub's feature level and rules in line with the configuration.
+//! * `history_pages.rs` reads pages of a group's old messages.
 //! * `audit.rs` runs the delivery audit.
 //! * `stats/` collects statistics for operators.
 //!
@@ -24,6 +25,7 @@ mod compactor;
 mod event_handlers;
 mod fatal;
 mod handle;
+mod history_pages;
 mod hubs;
 mod principal;
 mod rules;
@@ -37,6 +39,7 @@ pub use cluster::{CLOCK_SKEW_MS_WARNING, LocalNodeStatus, MembershipState, NodeR
 pub use event_handlers::{ConnectError, ConnectRequest, ConnectResponse, EventHandlers, NoEventHandlers};
 pub use fatal::FatalError;
 pub use handle::{AttachedSocket, CommandTarget, HubHandle, ScanThrottle};
+pub use history_pages::ReadHistoryError;
 pub use hubs::{
     HUBS_PER_SWEEP_MAX, HubRetention, StartingHubs, TOO_MANY_HUBS_RETRY_SECONDS, descriptor_limit, restore,
 };
@@ -64,6 +67,7 @@ use oncewire_protocol::session::{
 };
 use oncewire_protocol::wire::{GroupName, HubName};
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 
 use crate::config::{ActiveConfig, Config, EventFailure};
 use crate::store::{Store, StoreError};
@@ -107,6 +111,8 @@ pub(crate) struct EngineState {
     /// The lowest capacity that the store has reported, in bytes. Rules depend on it, and must not change
     /// whenever a measurement fails.
     store_capacity_bytes: AtomicU64,
+    /// Limits the pages of history that read from a log at the same time.
+    scan_permits: Semaphore,
     replay_progress: Arc<ReplayProgress>,
     /// Tracks whether the store is full.
     storage: Arc<StorageMonitor>,
@@ -178,6 +184,7 @@ impl Engine {
             hub_retention,
             rules_need_retry: AtomicBool::new(false),
             store_capacity_bytes: AtomicU64::new(u64::MAX),
+            scan_permits: Semaphore::new(history_pages::SCANNING_PAGES_MAX),
             replay_progress: Arc::default(),
             storage: Arc::default(),
             fatal_errors: FatalErrors::default(),
@@ -280,6 +287,7 @@ pub fn shard_config(config: &Config, name: &HubName) -> ShardConfig {
         groups_per_session_max: config.groups_per_session_max,
         closes_on_event_failure: hub_config.on_event_failure == EventFailure::Close,
         response_bytes_max,
+        is_log_in_memory: false,
     }
 }
 

@@ -18,7 +18,9 @@ pub enum Right {
     GroupSend,
     /// Check that a group exists, and list its members.
     GroupRead,
-    /// Add and remove group members.
+    /// Read a group's old messages. `reader` does not include this right, because it exposes payloads.
+    GroupHistory,
+    /// Add and remove group members, and delete a group's history.
     GroupWrite,
     /// Send to a user.
     UserSend,
@@ -48,6 +50,7 @@ impl Right {
             Self::HubSend => "hub/send/action",
             Self::GroupSend => "group/send/action",
             Self::GroupRead => "group/read",
+            Self::GroupHistory => "group/history/action",
             Self::GroupWrite => "group/write",
             Self::UserSend => "user/send/action",
             Self::UserRead => "user/read",

@@ -34,6 +34,7 @@ impl RequestAudit {
             | OperationKind::Audit
             | OperationKind::Exists
             | OperationKind::CheckPermission
+            | OperationKind::ReadHistory
             | OperationKind::ListConnections => return,
             OperationKind::Close => ("close", &["excluded"]),
             OperationKind::AddToGroup | OperationKind::BulkAddToGroups => ("add_to_group", &["rewind"]),
@@ -42,6 +43,7 @@ impl RequestAudit {
             | OperationKind::BulkRemoveFromGroups => ("remove_from_group", &[]),
             OperationKind::GrantPermission => ("grant", &["targetName"]),
             OperationKind::RevokePermission => ("revoke", &["targetName"]),
+            OperationKind::DeleteHistory => ("delete_history", &[]),
             OperationKind::FenceProducer => ("fence_producer", &[]),
             OperationKind::RemoveProducer => ("remove_producer", &[]),
             OperationKind::GenerateToken => {

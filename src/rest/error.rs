@@ -8,13 +8,15 @@ use axum::Json;
 use axum::http::header::{ALLOW, HeaderName, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use oncewire_protocol::hub::PRODUCERS_MAX;
+use oncewire_protocol::hub::{PRODUCERS_MAX, PageError};
 use oncewire_protocol::log::{Position, RewindError};
 use serde::Serialize;
 
 use super::{CLIENT_REQUEST_ID_HEADER, FIRST_SENT_HEADER, REJECTED, REPEATABILITY_RESULT_HEADER};
 use crate::auth::TokenError;
-use crate::engine::{CommandError, HubUnavailable, MEMBERSHIPS_PER_REQUEST_MAX, TOO_MANY_HUBS_RETRY_SECONDS};
+use crate::engine::{
+    CommandError, HubUnavailable, MEMBERSHIPS_PER_REQUEST_MAX, ReadHistoryError, TOO_MANY_HUBS_RETRY_SECONDS,
+};
 use crate::identity::Forbidden;
 
 /// An error response. The body is an `ErrorDetail`, as Azure's API specifies it. The code is repeated in the
@@ -190,6 +192,21 @@ impl From<HubUnavailable> for RestError {
                 Self::unavailable().with_header(RETRY_AFTER, TOO_MANY_HUBS_RETRY_SECONDS.into())
             }
             _ => Self::unavailable(),
+        }
+    }
+}
+
+impl From<ReadHistoryError> for RestError {
+    fn from(error: ReadHistoryError) -> Self {
+        match error {
+            ReadHistoryError::Page(PageError::Compacted(first)) => Self::compacted("History", first),
+            ReadHistoryError::Page(PageError::NotKept) => Self::new(
+                StatusCode::NOT_FOUND,
+                "Error.History.NotKept",
+                "History",
+                "The group has no history rule, and the hub has no log_retention_seconds.",
+            ),
+            ReadHistoryError::Unavailable => Self::unavailable(),
         }
     }
 }

@@ -1,14 +1,12 @@
 //! Paginated listing of the connections in a group.
 
-use axum::http::header::CONTENT_TYPE;
-use axum::response::{IntoResponse, Response};
-use bytes::Bytes;
+use axum::response::Response;
 use oncewire_protocol::wire::ConnectionId;
 use serde::Serialize;
 use url::Url;
 
-use super::body::MemoryCharge;
 use super::error::RestError;
+use super::paging::{next_link, page_response};
 use super::{Request, RestApi};
 use crate::engine::Member;
 
@@ -68,7 +66,7 @@ pub(super) async fn list(api: &RestApi, request: &Request) -> Result<Response, R
         user_id: user_id.map(|user_id| user_id.to_string()),
     };
     let page = Page { value: members.into_iter().map(to_row).collect(), next_link: next_link.transpose()? };
-    page_response(&page, MemoryCharge::new(api.engine.memory_budget(), &call.hub))
+    page_response(api, request, &page)
 }
 
 /// Returns the number of members that fit in `PAGE_ID_BYTES_MAX`, but at least 1.
@@ -80,50 +78,4 @@ fn rows_that_fit(members: &[Member]) -> usize {
         bytes <= PAGE_ID_BYTES_MAX
     };
     members.iter().take_while(fits).count().max(1)
-}
-
-/// Serializes a page. The JSON stays charged to the memory budget until the response body is dropped, because
-/// the caller may read it slowly or not at all.
-fn page_response(page: &Page, mut charge: MemoryCharge) -> Result<Response, RestError> {
-    struct ChargedJson {
-        json: Vec<u8>,
-        _charge: MemoryCharge,
-    }
-
-    impl AsRef<[u8]> for ChargedJson {
-        fn as_ref(&self) -> &[u8] {
-            &self.json
-        }
-    }
-
-    let json = serde_json::to_vec(page).map_err(|_| RestError::unavailable())?;
-    charge.grow_to(json.capacity())?;
-    let json = Bytes::from_owner(ChargedJson { json, _charge: charge });
-    Ok(([(CONTENT_TYPE, "application/json")], json).into_response())
-}
-
-/// Builds the URL of the next page, reusing this request's path unchanged.
-fn next_link(
-    api: &RestApi,
-    request: &Request,
-    rows_max: Option<u32>,
-    top: Option<u32>,
-    token: &str,
-) -> Result<Url, RestError> {
-    let mut url = api.base_url(&request.head)?;
-    let path = format!("{}{}", url.path().trim_end_matches('/'), request.head.uri.path());
-    url.set_path(&path);
-    url.set_query(None);
-    let mut query = url.query_pairs_mut();
-    if let Some(version) = &request.version {
-        query.append_pair("api-version", version);
-    }
-    for (name, number) in [("maxpagesize", rows_max), ("top", top)] {
-        if let Some(number) = number {
-            query.append_pair(name, &number.to_string());
-        }
-    }
-    query.append_pair("continuationToken", token);
-    drop(query);
-    Ok(url)
 }

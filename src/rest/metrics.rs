@@ -56,6 +56,8 @@ fn operation_name(kind: OperationKind) -> &'static str {
         OperationKind::RevokePermission => "revoke_permission",
         OperationKind::CheckPermission => "check_permission",
         OperationKind::ListConnections => "list_connections",
+        OperationKind::ReadHistory => "read_history",
+        OperationKind::DeleteHistory => "delete_history",
         OperationKind::GenerateToken => "generate_token",
         OperationKind::Transaction => "transaction",
         OperationKind::FenceProducer => "fence_producer",

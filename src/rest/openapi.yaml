@@ -563,6 +563,50 @@ paths:
         "429": { $ref: "#/components/responses/TooMany" }
         "503": { $ref: "#/components/responses/Unavailable" }
 
+  /api/hubs/{hub}/groups/{group}/messages:
+    parameters:
+      - $ref: "#/components/parameters/hub"
+      - $ref: "#/components/parameters/group"
+      - $ref: "#/components/parameters/apiVersion"
+      - $ref: "#/components/parameters/requestId"
+      - $ref: "#/components/parameters/repeatabilityId"
+      - $ref: "#/components/parameters/firstSent"
+      - $ref: "#/components/parameters/repeatabilityClient"
+    get:
+      operationId: readGroupHistory
+      summary: Read a group's earlier messages
+      description: Give at most one of `from`, `since` and `last`. Without them, the first page begins at the oldest kept message.
+      x-right: group/history/action
+      parameters:
+        - $ref: "#/components/parameters/historyFrom"
+        - $ref: "#/components/parameters/historySince"
+        - $ref: "#/components/parameters/historyLast"
+        - $ref: "#/components/parameters/historyPageSize"
+        - $ref: "#/components/parameters/historyTop"
+        - $ref: "#/components/parameters/continuationToken"
+      responses:
+        "200": { $ref: "#/components/responses/HistoryPage" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "404": { $ref: "#/components/responses/NotKept" }
+        "410": { $ref: "#/components/responses/Compacted" }
+        "412": { $ref: "#/components/responses/TooOld" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+    delete:
+      operationId: deleteGroupHistory
+      summary: Delete a group's earlier messages
+      x-right: group/write
+      responses:
+        "204": { $ref: "#/components/responses/Done" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "412": { $ref: "#/components/responses/TooOld" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+
   /api/hubs/{hub}/:generateToken:
     parameters:
       - $ref: "#/components/parameters/hub"
@@ -793,6 +837,31 @@ components:
       in: query
       description: The most connections on all pages together.
       schema: { type: integer, minimum: 1, maximum: 2147483647 }
+    historyFrom:
+      name: from
+      in: query
+      description: Reads the messages after this position.
+      schema: { $ref: "#/components/schemas/Position" }
+    historySince:
+      name: since
+      in: query
+      description: Reads the kept messages from this time on.
+      schema: { type: string, format: date-time }
+    historyLast:
+      name: last
+      in: query
+      description: Reads the last so many messages, or all that are kept.
+      schema: { type: integer, minimum: 1, maximum: 2147483647 }
+    historyPageSize:
+      name: maxpagesize
+      in: query
+      description: The most messages on one page.
+      schema: { type: integer, minimum: 1, maximum: 1000, default: 1000 }
+    historyTop:
+      name: top
+      in: query
+      description: The most messages on all pages together.
+      schema: { type: integer, minimum: 1, maximum: 2147483647 }
     continuationToken:
       name: continuationToken
       in: query
@@ -910,6 +979,44 @@ components:
                     connectionId: { type: string }
                     userId: { type: string }
               nextLink: { type: string, description: The URL of the next page. The last page has none. }
+    HistoryPage:
+      description: One page of messages, oldest first. It may be empty and still have a `nextLink`.
+      content:
+        application/json:
+          schema:
+            type: object
+            required: [value, first, end]
+            properties:
+              value:
+                type: array
+                items:
+                  type: object
+                  required: [revision, time, dataType, data]
+                  properties:
+                    revision: { type: integer, description: The messages of one transaction or batch of stream parts share it. }
+                    time: { type: string, format: date-time }
+                    fromUserId: { type: string }
+                    dataType: { type: string, enum: [json, text, binary, protobuf] }
+                    data: { description: "By `dataType`: any JSON, a string, or base64." }
+                    metadata: { type: object, additionalProperties: { type: string } }
+                    stream: { type: object, description: "For a part of a stream, as clients receive it." }
+              first: { type: string, description: The position right before the oldest kept message. }
+              end: { type: string, description: "The position up to which the pages reach, unless `top` ends them earlier." }
+              nextLink: { type: string, description: The URL of the next page. The last page has none. }
+    NotKept:
+      description: The group has no history rule, and the hub has no log retention.
+      headers:
+        x-ms-error-code: { $ref: "#/components/headers/ErrorCode" }
+      content:
+        application/json:
+          schema: { $ref: "#/components/schemas/Error" }
+    Compacted:
+      description: The messages after the position are no longer all kept, or it is from another log.
+      headers:
+        x-ms-error-code: { $ref: "#/components/headers/ErrorCode" }
+      content:
+        application/json:
+          schema: { $ref: "#/components/schemas/Error" }
     Token:
       description: The token.
       content:
@@ -1057,6 +1164,11 @@ components:
       type: string
       pattern: '^[A-Za-z][A-Za-z0-9_.-]{0,127}@[0-9a-f]{16}\.(0|[1-9][0-9]{0,18})$'
       example: billing@3f2a9c1e5b7d0864.17
+    Position:
+      description: A place in a hub's log, as `EPOCH.REVISION`.
+      type: string
+      pattern: '^[0-9a-f]{16}\.(0|[1-9][0-9]{0,18})$'
+      example: 3f2a9c1e5b7d0864.17
     TransactionMessage:
       description: A message for one group, user or connection. Without any of the three, all connections get it.
       type: object
@@ -1077,3 +1189,4 @@ components:
         message: { type: string, description: For people. It may change. }
         target: { type: string, description: What the error is about. }
         details: { type: array, items: { type: object } }
+        first: { type: string, description: "With `Error.History.Compacted`: the position right before the oldest kept message." }

@@ -15,7 +15,7 @@ use super::query::Query;
 use super::route::{self, Call, OperationKind};
 use super::{
     COMPLETE_HEADER, DUPLICATE_HEADER, POSITION_HEADER, REPEATABILITY_ID_HEADER, REWOUND_HEADER, Request,
-    RestApi, dedup, list_connections, tokens, transaction,
+    RestApi, dedup, history, list_connections, tokens, transaction,
 };
 use crate::engine::{Action, CommandError, CommandOutcome, CommandTarget, DeliveryAudit, Principal};
 
@@ -40,6 +40,7 @@ pub(super) async fn run(
             Action::Remove { selection: selection(), groups: vec![call.group()?] }
         }
         OperationKind::RemoveFromAllGroups => Action::Remove { selection: selection(), groups: Vec::new() },
+        OperationKind::DeleteHistory => Action::DeleteHistory(call.group()?),
         OperationKind::RemoveProducer => {
             Action::ChangeProducer(Producer { name_hash: call.producer()?.to_hash(), is_removed: true })
         }
@@ -57,6 +58,7 @@ pub(super) async fn run(
         OperationKind::RevokePermission => return change_permission(api, request, false).await,
         OperationKind::CheckPermission => return check_permission(api, call, query).await,
         OperationKind::ListConnections => return list_connections::list(api, request).await,
+        OperationKind::ReadHistory => return history::read(api, request).await,
         OperationKind::GenerateToken => return tokens::generate(api, request),
     };
     build_response(request, execute(api, request, action, &[]).await?)

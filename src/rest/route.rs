@@ -30,6 +30,8 @@ pub(super) enum OperationKind {
     RevokePermission,
     CheckPermission,
     ListConnections,
+    ReadHistory,
+    DeleteHistory,
     GenerateToken,
     Transaction,
     /// Starts a new producer epoch, which stops the producer's older instances from publishing.
@@ -100,6 +102,8 @@ const OPERATIONS: &[Operation] = &operations! {
     DELETE "permissions/{permission}/connections/{connection}" RevokePermission     ConnectionWrite NO_CONTENT ["targetName"];
     HEAD   "permissions/{permission}/connections/{connection}" CheckPermission      ConnectionRead  OK         ["targetName"];
     GET    "groups/{group}/connections"                        ListConnections      GroupRead       OK         ["maxpagesize", "top", "continuationToken"];
+    GET    "groups/{group}/messages"                           ReadHistory          GroupHistory    OK         ["from", "since", "last", "maxpagesize", "top", "continuationToken"];
+    DELETE "groups/{group}/messages"                           DeleteHistory        GroupWrite      NO_CONTENT [];
     POST   ":generateToken"                                    GenerateToken        GenerateToken   OK         ["userId", "role", "group", "minutesToExpire", "clientType"];
     POST   ":transaction"                                      Transaction          AnySend         ACCEPTED   [];
     POST   "producers/{name}/:fence"                           FenceProducer        ProducerWrite   OK         [];

@@ -45,6 +45,10 @@ impl<I: Interceptor> Log for InterceptedLog<I> {
         self.interceptor.tail(&self.log, from)
     }
 
+    fn scan(&self, from: Offset) -> Tail {
+        self.log.scan(from)
+    }
+
     fn bounds(&self) -> BoxFuture<'static, Result<Bounds>> {
         self.log.bounds()
     }

@@ -127,6 +127,11 @@ pub trait Log: Send + Sync + 'static {
     /// The stream yields an error if `from` has been trimmed.
     fn tail(&self, from: Offset) -> Tail;
 
+    /// Like [`Log::tail`], for a reader of old records. It does not count towards the log's lag.
+    fn scan(&self, from: Offset) -> Tail {
+        self.tail(from)
+    }
+
     /// Returns the log's first and end offsets, as far as this process knows them.
     fn bounds(&self) -> BoxFuture<'static, Result<Bounds, StoreError>>;
 

@@ -105,6 +105,8 @@ metrics! {
     checkpoint_failures: Counter = Counter::default() => "checkpoint_writes_failed",
     /// Completed checkpoints.
     checkpoints: Counter = Counter::default() => "checkpoints",
+    /// Bytes of old records that were read from logs for REST pages of history.
+    history_scanned_bytes: Counter = Counter::default() => "history_scanned_bytes",
     /// Duration of each event handler call, including retries.
     handler_seconds: DurationFamily<2> = Family::new_with_constructor(duration_histogram) => "handler_call_duration_seconds",
     /// Completed REST API requests.

@@ -171,3 +171,28 @@ async fn a_full_disk_heals_by_itself_also_after_a_restart() {
     let healed = publish_until(&mut publisher, refused, true);
     tokio::time::timeout(std::time::Duration::from_secs(120), healed).await.expect("the log is trimmed");
 }
+
+#[tokio::test]
+#[ignore = "needs root, to mount a file system"]
+async fn a_retained_log_is_readable_on_a_full_disk_and_never_fills_it() {
+    let disk = SmallDisk::mount();
+    let file = disk.0.path().join("oncewire.toml");
+    let settings = format!("data_dir = {:?}\nlog_retention_seconds = 3600", disk.0.path().join("data"));
+    std::fs::write(&file, settings).unwrap();
+    let gateway = GatewayProcess::start_on(None, "disk", &["--config", file.to_str().unwrap()]).await;
+    let mut publisher = gateway.reliable("p").await.unwrap();
+    // Twice the size of the disk.
+    for ack_id in 1..=160 {
+        with_timeout(async {
+            while publisher.request_ack(large_publish(ack_id)).await["success"] == false {
+                wait_quiet_period().await;
+            }
+        })
+        .await;
+    }
+    std::fs::write(disk.ballast(), vec![1; 16 << 20]).unwrap_err();
+    let target = format!("/api/hubs/{HUB}/groups/g/messages?last=8");
+    let page = crate::rest::signed_at(gateway.address, "GET", &target).send().await.json();
+    let messages = page["value"].as_array().unwrap();
+    assert!(messages.len() == 8 && messages.iter().zip(153..).all(|(message, id)| is_from(message, id)));
+}

@@ -47,6 +47,8 @@ pub struct ShardConfig {
     /// The number of groups per session at which a client's joins are refused. The application may add a
     /// session to twice as many.
     pub groups_per_session_max: usize,
+    /// True if the hub's log is in memory, where a retained record takes more space than its encoding.
+    pub is_log_in_memory: bool,
     /// If true, a session ends when the event handler fails to handle an event that its client sent. A raw
     /// client's session always ends in that case.
     pub closes_on_event_failure: bool,
@@ -69,6 +71,7 @@ impl Default for ShardConfig {
             retention_after_close_seconds: 10,
             sessions: SessionLimits::default(),
             groups_per_session_max: 10_000,
+            is_log_in_memory: false,
             closes_on_event_failure: false,
             response_bytes_max: 1 << 20,
         }

@@ -76,6 +76,7 @@ impl Dispatcher<'_> {
         eviction.end_overflowed(ctx);
         expiry.end_expired(ctx);
         features.presence.after_batch(ctx, applied);
+        features.retention.after_batch(ctx);
         features.message_ids.after_batch(ctx, was_live);
         features.history.after_batch(ctx, was_live);
     }

@@ -52,6 +52,9 @@ pub use features::message_ids::window::MESSAGE_ID_BYTES;
 pub use features::presence::events::{PENDING_PRESENCE_EVENTS_MAX, PRESENCE_EVENTS_IN_FLIGHT_MAX};
 pub use features::producers::PRODUCERS_MAX;
 pub use features::reports::REPORT_DELAY_MS;
+pub use features::retention::page::{
+    Cursor, HistoryPage, PAGE_BYTES_MAX, PAGE_SCAN_BYTES_MAX, PageError, PageReader, PageStart,
+};
 pub use features::retry_guard::GUARD_PING_INTERVAL_MS;
 pub use features::rules::{LEVEL_EXACTLY_ONCE, LEVEL_HISTORY, RulesStatus, WantedRules};
 pub use features::webhooks::PENDING_NOTIFICATIONS_MAX;

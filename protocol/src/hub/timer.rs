@@ -33,6 +33,8 @@ pub enum FeatureTimer {
     AckFloors,
     /// A message in a history buffer may be overdue for pruning.
     History,
+    /// The oldest records of the retained log may have expired.
+    LogStart,
     /// An expired message id may be due for removal.
     MessageIds,
     /// A session with unconfirmed requests may be due for a WebSocket ping. The pong proves that their acks

@@ -20,7 +20,7 @@ pub struct Record {
     /// Required.
     #[prost(
         oneof = "record::Body",
-        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 30, 31, 32, 33, 40, 41, 43, 44, 46, 51, 53"
+        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 30, 31, 32, 33, 40, 41, 43, 44, 46, 49, 51, 53"
     )]
     pub body: ::core::option::Option<record::Body>,
 }
@@ -85,6 +85,8 @@ pub mod record {
         NotificationsSent(super::NotificationsSent),
         #[prost(message, tag = "46")]
         ProducerChanged(super::Producer),
+        #[prost(message, tag = "49")]
+        LogStart(super::LogStart),
         #[prost(message, tag = "51")]
         Configured(super::Configured),
         #[prost(message, tag = "53")]
@@ -534,6 +536,12 @@ pub struct HistoryRule {
     #[prost(string, tag = "4")]
     pub rewind_on_join: ::prost::alloc::string::String,
 }
+/// Raises the log start, the first offset that may be read. Requires record version 4.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LogStart {
+    #[prost(uint64, tag = "1")]
+    pub offset: u64,
+}
 /// The amount of the log that stays readable. Records go when either limit is reached.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LogRetention {
@@ -758,6 +766,9 @@ pub struct HubPart {
     /// The groups whose presence messages are suspended, sorted. Requires checkpoint version 4.
     #[prost(string, repeated, tag = "26")]
     pub suspended_groups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Absent if the hub has no log retention. Requires checkpoint version 4.
+    #[prost(message, optional, tag = "20")]
+    pub retained_log: ::core::option::Option<RetainedLogCheckpoint>,
 }
 /// The state of a hub's history, apart from the items of its pages.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -826,6 +837,51 @@ pub struct RulesCheckpoint {
     /// The last `retry_guard_seconds` other than 0.
     #[prost(uint32, tag = "4")]
     pub last_retry_guard_seconds: u32,
+}
+/// Describes the part of the log that stays readable.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RetainedLogCheckpoint {
+    /// The first offset that may be read.
+    #[prost(uint64, tag = "1")]
+    pub start: u64,
+    /// The records from `start` on, divided into consecutive spans, oldest first.
+    #[prost(message, repeated, tag = "2")]
+    pub spans: ::prost::alloc::vec::Vec<LogSpan>,
+    /// The ignored records that have a message for a group, in log order.
+    #[prost(message, repeated, tag = "3")]
+    pub skipped: ::prost::alloc::vec::Vec<OffsetRange>,
+    /// For each group whose history was deleted, the offset of the latest `HistoryDeleted` record.
+    #[prost(btree_map = "string, uint64", tag = "4")]
+    pub deletions: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        u64,
+    >,
+    /// The offset of the last message for a group, or 0 if there was none.
+    #[prost(uint64, tag = "5")]
+    pub last_message: u64,
+}
+/// Consecutive records of the log.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LogSpan {
+    /// The offset of the last record, plus one.
+    #[prost(uint64, tag = "1")]
+    pub end: u64,
+    /// The hub's time at the last record, in milliseconds since 1970.
+    #[prost(uint64, tag = "2")]
+    pub time: u64,
+    /// The approximate encoded size of the records, in bytes.
+    #[prost(uint64, tag = "3")]
+    pub bytes: u64,
+}
+/// The offsets `start..end`.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OffsetRange {
+    /// The first offset.
+    #[prost(uint64, tag = "1")]
+    pub start: u64,
+    /// The last offset, plus one.
+    #[prost(uint64, tag = "2")]
+    pub end: u64,
 }
 /// The hub-wide counts of the delivery audit.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -27,6 +27,7 @@ pub use generated::{
     Confirmation, DeliveryCounts, HistoryRule, LogRetention, MessageIdRules, NodeStatus, PresenceEventRule,
     PresenceRule, Producer, ProducerEpoch, PublishCounts, Report, Rules, RulesCheckpoint,
 };
+pub use generated::{LogSpan, OffsetRange, RetainedLogCheckpoint};
 pub use hub_time::HubTime;
 pub use ownership::Ownership;
 pub use position::Position;

@@ -28,6 +28,11 @@ impl Position {
         Some(Self { epoch_prefix, offset }).filter(|position| position.to_string() == text)
     }
 
+    /// Returns the offset, whatever the epoch.
+    pub(crate) fn revision(self) -> Offset {
+        self.offset
+    }
+
     /// Returns the offset, or `None` if the position belongs to another epoch.
     pub fn offset_in(self, epoch: LogEpoch) -> Option<Offset> {
         (self == Self::new(epoch, self.offset)).then_some(self.offset)

@@ -155,6 +155,9 @@ fn register_hubs(registry: &mut Registry, mut hubs: Vec<HubCounts>, damaged: &[H
         "Messages by which the last delivery audit did not balance",
         imbalance,
     );
+    let retaining = hubs.iter().filter(|counts| counts.retained_bytes > 0).take(LABELLED_HUBS_MAX);
+    let retained = gauge_per_hub(retaining.map(|counts| (&counts.hub, counts.retained_bytes as usize)));
+    registry.register("log_retained_bytes", "Size of the log that is kept for log retention", retained);
     hubs.truncate(LABELLED_HUBS_MAX);
     let sessions = gauge_per_hub(hubs.iter().map(|counts| (&counts.hub, counts.sessions)));
     registry.register("sessions", "Sessions, including those without a socket", sessions);
@@ -285,6 +288,7 @@ mod tests {
             duplicate_requests: 7,
             retries_guarded: 8,
             audit_imbalance: (sessions == 0).into(),
+            retained_bytes: 0,
             messages_in: 0,
             messages_out: 0,
             cluster: None,

@@ -3,6 +3,8 @@
 //!
 //! An in-memory log needs no checkpoints. Everything that all shards have read can be trimmed, because
 //! sessions hold the messages that they still need.
+//!
+//! In both cases, a hub with log retention is trimmed no further than its log start (R13).
 
 mod storage_monitor;
 
@@ -55,6 +57,8 @@ struct TrimState {
     is_in_flight: bool,
     /// The offset for the next trim, if one is waiting.
     pending: Option<Offset>,
+    /// The offset before which the completed checkpoints allow the log to be trimmed.
+    checkpointed_before: Option<Offset>,
     /// The highest trim offset requested so far.
     highest_requested: Option<Offset>,
     /// The term (the offset from which a gateway leads the hub) in which the last checkpoint was completed.
@@ -114,15 +118,16 @@ impl Compactor {
         self.wakeups.subscribe()
     }
 
-    /// Returns the shard's next checkpoint step, and wakes the other shards if a round starts. For an
-    /// in-memory log, trims what all shards have applied instead, and returns `Idle`. Call it after each
-    /// iteration of the shard task's loop.
+    /// Trims the log if that is now possible. Returns the shard's next checkpoint step, which is `Idle` for
+    /// an in-memory log, and wakes the other shards if a round starts. Call it after each iteration of the
+    /// shard task's loop.
     pub(super) fn step(self: &Arc<Self>, shard: &Shard) -> CheckpointStep {
         match &self.strategy {
             // A shard is live from when this boot's start record takes effect until the boot is gone. Before
             // that, the hub's clock may not have started. Afterwards, the boot must not write.
             Strategy::Checkpointed(_) if !shard.is_live() => CheckpointStep::Idle,
             Strategy::Checkpointed(checkpointer) => {
+                self.trim_checkpointed(shard);
                 let was_in_round = checkpointer.is_in_round();
                 let step = checkpointer.step(self.clock.now(), shard);
                 if checkpointer.is_in_round() && !was_in_round {
@@ -136,16 +141,15 @@ impl Compactor {
                 let slowest = applied_offsets.iter().min().copied().flatten();
                 drop(applied_offsets);
                 if let Some(slowest) = slowest {
-                    self.request_trim(slowest);
+                    self.request_trim(slowest, shard);
                 }
                 CheckpointStep::Idle
             }
         }
     }
 
-    /// Writes the checkpoint changes that `step` produced for the shard with index `shard`, and trims the log
-    /// if that is now possible. A failure is logged. A lack of space also triggers early trims, and a fatal
-    /// store error ends the process.
+    /// Writes the checkpoint changes that `step` produced for the shard with index `shard`. A failure is
+    /// logged. A lack of space also triggers early trims, and a fatal store error ends the process.
     pub(super) async fn write_checkpoint(
         self: Arc<Self>,
         shard: u16,
@@ -174,9 +178,9 @@ impl Compactor {
             // Wake the other shards, so that they drop the changes they were about to write.
             self.wakeups.send_replace(());
         }
-        if let Some(before) = trim_offset {
-            self.trim_state.lock().term = term;
-            self.request_trim(before);
+        if trim_offset.is_some() {
+            let mut trim_state = self.trim_state.lock();
+            (trim_state.term, trim_state.checkpointed_before) = (term, trim_offset);
         }
     }
 
@@ -188,8 +192,9 @@ impl Compactor {
         }
     }
 
-    /// Returns true if no checkpoint round is running or scheduled, and no trim is in flight.
-    pub(super) fn is_idle(&self, shard: &Shard) -> bool {
+    /// Returns true if no checkpoint round is running or scheduled, and no trim is due or in flight.
+    pub(super) fn is_idle(self: &Arc<Self>, shard: &Shard) -> bool {
+        self.trim_checkpointed(shard);
         let has_no_trim = !self.trim_state.lock().is_in_flight;
         let has_no_round = match &self.strategy {
             Strategy::Checkpointed(checkpointer) => !checkpointer.is_in_round(),
@@ -198,9 +203,20 @@ impl Compactor {
         has_no_trim && has_no_round && self.poll_timeout(shard).is_none()
     }
 
-    /// Requests a trim of the records before `before`, unless an earlier request covers them. It starts now,
-    /// or after the trim that is in flight.
-    fn request_trim(self: &Arc<Self>, before: Offset) {
+    /// Requests a trim of the records that the completed checkpoints and the log start allow.
+    fn trim_checkpointed(self: &Arc<Self>, shard: &Shard) {
+        // Every shard has applied those records, because all took part in the round.
+        let checkpointed_before = self.trim_state.lock().checkpointed_before;
+        if let Some(before) = checkpointed_before {
+            self.request_trim(before, shard);
+        }
+    }
+
+    /// Requests a trim of the records before `before` and before the log start, unless an earlier request
+    /// covers them. It starts now, or after the trim that is in flight. `shard` must have applied all records
+    /// before `before`.
+    fn request_trim(self: &Arc<Self>, before: Offset, shard: &Shard) {
+        let before = shard.log_start().map_or(before, |log_start| log_start.min(before));
         let mut trim_state = self.trim_state.lock();
         if trim_state.highest_requested.is_some_and(|highest_requested| before <= highest_requested) {
             return;

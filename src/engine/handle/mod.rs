@@ -42,6 +42,7 @@ pub(super) struct HubState {
     pub clock: HubClock,
     /// True if the hub's log survives a restart of the process.
     pub is_persistent: bool,
+    pub log: Arc<dyn Log>,
     /// The hub's log, if other gateways also write to it.
     pub shared_log: Option<Arc<dyn Log>>,
     /// The inbox of each shard's task, by shard index.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Instant;
 
-use oncewire_protocol::hub::{Input, PENDING_NOTIFICATIONS_MAX, RestoredHub, Shard};
+use oncewire_protocol::hub::{Input, PENDING_NOTIFICATIONS_MAX, RestoredHub, Shard, ShardConfig};
 use oncewire_protocol::log::{BootId, Offset, Record, Time};
 use oncewire_protocol::session::HubId;
 use oncewire_protocol::wire::HubName;
@@ -102,7 +102,8 @@ impl Engine {
             epoch,
             clock,
             is_persistent: log.is_persistent(),
-            shared_log: log.is_shared().then_some(log),
+            shared_log: log.is_shared().then(|| Arc::clone(&log)),
+            log,
             shards: inboxes,
             next_id: AtomicU64::new(1),
             acked_offset: AtomicU64::new(0),
@@ -159,8 +160,10 @@ impl Engine {
         }
         let shard_count = config.hub_shards;
         let budget = &budget.for_hub(HubId::of(name));
+        let shard_config =
+            ShardConfig { is_log_in_memory: !log.is_persistent(), ..shard_config(config, name) };
         let RestoredHub { shards, checkpointer, applied } =
-            restore(&**log, &shard_config(config, name), shard_count, boot, budget, limits).await?;
+            restore(&**log, &shard_config, shard_count, boot, budget, limits).await?;
         // Without a checkpoint, read a persistent log from offset 0, not from its oldest remaining record. If
         // the log was trimmed and its checkpoints are lost, the read then fails instead of building an
         // incomplete state.

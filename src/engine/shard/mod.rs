@@ -336,6 +336,9 @@ impl ShardTask {
             }
             self.metrics.on_turn_end(stats);
             self.metrics.set_pending_presence_events(self.driver.shard().pending_presence_events());
+            if self.driver.shard().id().index == 0 {
+                self.hub.counts.retained_bytes.store(self.driver.shard().retained_bytes(), Ordering::Relaxed);
+            }
             self.step_checkpoint();
             if self.driver.is_drained() {
                 for drained_tx in self.drain_waiters.drain(..) {

@@ -34,6 +34,8 @@ pub struct HubCounts {
     pub retries_guarded: u64,
     /// The number of messages by which the last delivery audit failed to balance.
     pub audit_imbalance: u64,
+    /// The size of the log that is kept for `log_retention_seconds`, in bytes. 0 while the hub is closed.
+    pub retained_bytes: u64,
     /// The number of messages published through this gateway since the hub was opened.
     pub messages_in: u64,
     /// The number of messages queued for this gateway's sockets since the hub was opened.
@@ -71,6 +73,7 @@ pub(super) struct HubTotals {
 #[derive(Debug, Default)]
 pub(super) struct LiveCounts {
     pub totals: Arc<HubTotals>,
+    pub retained_bytes: AtomicU64,
     sessions: AtomicUsize,
     sockets: AtomicUsize,
     messages_in: AtomicU64,
@@ -91,6 +94,7 @@ impl LiveCounts {
             duplicate_requests: totals.duplicate_requests.load(Ordering::Relaxed),
             retries_guarded: totals.retries_guarded.load(Ordering::Relaxed),
             audit_imbalance: totals.audit_imbalance.load(Ordering::Relaxed),
+            retained_bytes: self.retained_bytes.load(Ordering::Relaxed),
             messages_in: self.messages_in.load(Ordering::Relaxed),
             messages_out: self.messages_out.load(Ordering::Relaxed),
             cluster: self.cluster.lock().clone(),

@@ -23,7 +23,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use oncewire_protocol::hub::StoragePressure;
@@ -80,6 +80,8 @@ pub struct SpaceTracker {
     path: PathBuf,
     state: Mutex<State>,
     is_low: AtomicBool,
+    /// The size of the reserve at the last measurement.
+    reserve_bytes: AtomicU64,
 }
 
 #[derive(Debug)]
@@ -128,8 +130,8 @@ impl SpaceTracker {
             write_failed_at: None,
             ballast_lost_at: None,
         };
-        let space =
-            Self { disk, path: path.to_owned(), state: Mutex::new(state), is_low: AtomicBool::new(false) };
+        let (is_low, reserve_bytes) = Default::default();
+        let space = Self { disk, path: path.to_owned(), state: Mutex::new(state), is_low, reserve_bytes };
         space.measure_capacity();
         space
     }
@@ -173,6 +175,11 @@ impl SpaceTracker {
         self.state.lock().volume.size
     }
 
+    /// Returns the size of the reserve. Like [`SpaceTracker::is_low`], it never waits for a measurement.
+    pub fn reserve_bytes(&self) -> u64 {
+        self.reserve_bytes.load(Ordering::Relaxed)
+    }
+
     /// Returns true if space is low, so that logs should be trimmed and files shrunk early.
     pub fn is_low(&self) -> bool {
         self.is_low.load(Ordering::Relaxed)
@@ -213,7 +220,7 @@ impl SpaceTracker {
         }
     }
 
-    /// Reads the volume's free space and updates `is_low`.
+    /// Reads the volume's free space and updates `is_low` and `reserve_bytes`.
     fn measure(&self, state: &mut State) {
         state.volume = self.disk.volume(&self.path).unwrap_or(Volume::UNLIMITED);
         state.unmeasured_bytes = state.in_flight_bytes;
@@ -221,6 +228,7 @@ impl SpaceTracker {
         let is_low = !state.fits(Priority::Publish, 2 * state.reserve_bytes())
             || is_within(state.write_failed_at, LOW_SPACE_PERIOD);
         self.is_low.store(is_low, Ordering::Relaxed);
+        self.reserve_bytes.store(state.reserve_bytes(), Ordering::Relaxed);
     }
 
     fn create_ballast(&self, state: &mut State) {

@@ -22,7 +22,7 @@ use super::records::batcher::Batcher;
 use super::records::fetcher::Fetcher;
 use super::records::record_batch::{offset_of, sequence_of};
 use super::records::source::LogSource;
-use super::records::tail::tail;
+use super::records::tail::Reader;
 use crate::store::error::{Result, definite, in_doubt};
 use crate::store::{Bounds, CheckpointChange, CheckpointStream, Log, LogHealth, StoreErrorCause, Tail};
 
@@ -115,7 +115,13 @@ impl Log for NatsLog {
     }
 
     fn tail(&self, from: Offset) -> Tail {
-        tail(Arc::clone(&self.fetcher), from)
+        let tail = Reader::new(Arc::clone(&self.fetcher), from);
+        tail.register();
+        tail.into_stream()
+    }
+
+    fn scan(&self, from: Offset) -> Tail {
+        Reader::new(Arc::clone(&self.fetcher), from).into_stream()
     }
 
     fn bounds(&self) -> BoxFuture<'static, Result<Bounds>> {

@@ -7,6 +7,7 @@ mod audit;
 mod authentication;
 mod closes;
 mod filters;
+mod history;
 mod idempotency;
 mod list_connections;
 mod membership;

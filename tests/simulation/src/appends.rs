@@ -232,6 +232,7 @@ pub(crate) fn summary(records: &[Arc<Record>]) -> String {
         let description = match &record.body {
             Body::Level(_)
             | Body::Configured { .. }
+            | Body::LogStart(_)
             | Body::Producer(_)
             | Body::NotificationsSent(_)
             | Body::HistoryDeleted(_)

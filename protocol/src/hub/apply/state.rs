@@ -11,12 +11,13 @@ use crate::hub::features::history::buffers::{History, HistoryView, StoredHistory
 use crate::hub::features::message_ids::window::MessageIds;
 use crate::hub::features::presence::suspended::SuspendedGroups;
 use crate::hub::features::producers::Producers;
+use crate::hub::features::retention::retained_log::RetainedLog;
 use crate::hub::features::rules::HubRules;
 use crate::hub::features::{RecordClass, classify};
 use crate::hub::ownership::nodes::Nodes;
 use crate::log::{
-    Body, BootId, HubCheckpoint, Mark, Offset, PublishCounts, Record, RequestDigest, RequestKind,
-    RequestPage, RewindStart, Time,
+    Body, BootId, HubCheckpoint, LogRetention, Mark, Offset, PublishCounts, Record, RequestDigest,
+    RequestKind, RequestPage, RewindStart, Time,
 };
 use crate::session::{MemoryBudget, Rejection};
 use crate::wire::GroupName;
@@ -32,6 +33,8 @@ pub struct HubState {
     /// The boots that share the log. Empty if the log is not shared.
     nodes: Nodes,
     rules: HubRules,
+    /// Present while the rules have log retention.
+    retained_log: Option<Box<RetainedLog>>,
     message_ids: MessageIds,
     suspended_groups: SuspendedGroups,
     producers: Producers,
@@ -71,6 +74,7 @@ impl HubState {
                 boot,
             ),
             suspended_groups: stored.suspended_groups.iter().collect(),
+            retained_log: stored.retained_log.clone().map(|log| Box::new(RetainedLog::restore(log))),
             producers: Producers::restore(&stored.producers),
             counts: stored.counts,
         })
@@ -88,6 +92,7 @@ impl HubState {
             nodes: self.nodes.to_checkpoint(),
             rules: self.rules.to_checkpoint(),
             suspended_groups: self.suspended_groups.iter().cloned().collect(),
+            retained_log: self.retained_log.as_deref().map(RetainedLog::to_checkpoint),
             producers: self.producers.to_checkpoint(),
             counts: self.counts,
             history: self.history.to_checkpoint(),
@@ -129,6 +134,12 @@ impl HubState {
 
     pub fn rules(&self) -> &HubRules {
         &self.rules
+    }
+
+    /// Returns the retained log and its limits, if the hub has log retention.
+    #[inline]
+    pub fn retained_log(&self) -> Option<(&RetainedLog, LogRetention)> {
+        Some((self.retained_log.as_deref()?, self.rules.current().log_retention?))
     }
 
     pub fn message_ids(&self) -> &MessageIds {
@@ -202,6 +213,12 @@ impl HubState {
         {
             return Err(Rejection::NoMemory);
         }
+        if self.retained_log.is_some()
+            && matches!(body, Body::HistoryDeleted(_))
+            && budget.hub_state_bytes() >= budget.hub_state_bytes_max()
+        {
+            return Err(Rejection::NoMemory);
+        }
         let Some(rules) = self.rules.message_ids() else { return Ok(()) };
         let Some(id) = RequestDigest::message_id(body, &rules.metadata_key) else { return Ok(()) };
         // Most ids are new, and then the message need not be hashed.
@@ -239,6 +256,21 @@ impl HubState {
     /// Validates the next record of the log, and applies it to this state.
     /// `applied` and `applied_bytes` advance even if the record is ignored.
     pub fn validate(&mut self, offset: Offset, record: &Record) -> Verdict {
+        let verdict = self.decide(offset, record);
+        match (&mut self.retained_log, self.rules.current().log_retention) {
+            (None, None) => {}
+            (Some(log), Some(rule)) => {
+                log.add(offset, record, verdict == Verdict::TakesEffect, self.time, rule)
+            }
+            // The record has turned log retention on or off.
+            (log, rule) => *log = rule.map(|_| Box::new(RetainedLog::starting_after(offset))),
+        }
+        verdict
+    }
+
+    /// Returns a record's verdict, and applies the record to all of this state except the retained log.
+    #[inline]
+    fn decide(&mut self, offset: Offset, record: &Record) -> Verdict {
         self.applied = Some(offset);
         self.applied_bytes += record.encoded_bytes() as u64;
         let boot = record.key.append.boot;

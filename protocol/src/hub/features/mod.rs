@@ -21,6 +21,7 @@ pub mod message_ids;
 pub mod presence;
 pub mod producers;
 pub mod reports;
+pub mod retention;
 pub mod retry_guard;
 pub mod rules;
 pub mod transactions;
@@ -42,6 +43,7 @@ use dedup::pending::PendingRequests;
 use history::HistoryUpkeep;
 use message_ids::MessageIdUpkeep;
 use presence::Presence;
+use retention::RetentionUpkeep;
 use webhooks::Notifications;
 
 /// The special treatment that the fold gives a kind of record.
@@ -101,6 +103,7 @@ pub fn classify(body: &Body) -> RecordClass<'_> {
         Body::Handled { reply: None, .. }
         | Body::Invoked(Invoked { reply: None, .. })
         | Body::Notified { .. } => Plain,
+        Body::LogStart(_) => Plain,
         Body::Level(_) | Body::Configured { .. } | Body::Producer(_) => Plain,
         Body::Report(_) | Body::RetrySuppressed { .. } | Body::HistoryDeleted(_) => Plain,
     }
@@ -117,6 +120,8 @@ pub struct Features {
     pub presence: Presence,
     /// Tracks the application requests in flight, for deduplication.
     pub pending_requests: PendingRequests,
+    /// Raises the log start, and accounts for the memory of the retained log's state.
+    pub retention: RetentionUpkeep,
     /// The delivery audit's sums over ended sessions.
     pub ended_counts: EndedCounts,
     /// Accounts for the memory of message ids, and frees it.
@@ -132,6 +137,7 @@ impl Features {
             notifications: Notifications::new(budget),
             presence: Presence::new(budget),
             pending_requests: PendingRequests::default(),
+            retention: RetentionUpkeep::new(budget),
             ended_counts: EndedCounts::default(),
             message_ids: MessageIdUpkeep::new(budget),
             history: HistoryUpkeep::new(budget),
@@ -190,6 +196,7 @@ impl Features {
             Body::Refused(_)
             | Body::Heartbeat(_)
             | Body::HistoryDeleted(_)
+            | Body::LogStart(_)
             | Body::Level(_)
             | Body::Producer(_) => {}
         }
@@ -235,6 +242,7 @@ impl Features {
         match timer {
             FeatureTimer::AckFloors => self.ack_floors.on_timer(ctx),
             FeatureTimer::History => self.history.on_timer(ctx),
+            FeatureTimer::LogStart => self.retention.on_timer(ctx),
             FeatureTimer::MessageIds => self.message_ids.on_timer(ctx),
             FeatureTimer::Ping(key) => retry_guard::on_timer(ctx, key),
             FeatureTimer::Presence => self.presence.on_timer(ctx),

@@ -4,8 +4,8 @@ use crate::hub::features::audit;
 use crate::hub::features::dedup::window::Lookup;
 use crate::hub::sessions::expiry;
 use crate::hub::{
-    CommandError, CommandId, HistorySize, HistoryView, HolderCounts, Purpose, RulesStatus, SessionHandle,
-    Shard, ShardId, commands,
+    CommandError, CommandId, HistorySize, HistoryView, HolderCounts, PageError, PageReader, Purpose,
+    RulesStatus, SessionHandle, Shard, ShardId, commands,
 };
 use crate::log::{
     AppendKey, Audience, BootId, DeliveryCounts, IdempotencyKey, NodeCheckpoint, Offset, Permission,
@@ -41,7 +41,10 @@ impl Shard {
     pub fn has_lasting_state(&self, now: Time) -> bool {
         let last_expiry =
             self.state.rules().message_ids().and_then(|rules| self.state.message_ids().last_expiry(rules));
-        self.producer_count() > 0 || last_expiry > Some(now) || self.state.history().outlasts(now)
+        self.producer_count() > 0
+            || last_expiry > Some(now)
+            || self.state.history().outlasts(now)
+            || self.state.retained_log().is_some_and(|(log, rule)| log.has_messages(rule, now))
     }
 
     /// Returns a group's history without the messages that have expired by `now`, or `None` if the group has
@@ -58,6 +61,32 @@ impl Shard {
     /// Returns the hub's feature level and rules.
     pub fn rules_status(&self) -> RulesStatus {
         self.state.rules().status(self.state.nodes().lowest_record_version(), self.role.leads(&self.state))
+    }
+
+    /// Returns the log start, or `None` if the hub has no log retention. The log must not be trimmed past it
+    /// (R13). It never falls, and when a hub gets one, it is after all existing records. So the caller may
+    /// trim up to this result or up to the records that this shard has applied, whichever is lower.
+    #[inline]
+    pub fn log_start(&self) -> Option<Offset> {
+        self.state.retained_log().map(|(log, _)| log.start())
+    }
+
+    /// Returns the approximate encoded size of the records from the log start on, in bytes.
+    #[inline]
+    pub fn retained_bytes(&self) -> u64 {
+        self.state.retained_log().map_or(0, |(log, _)| log.bytes())
+    }
+
+    /// Adds messages from the group's history buffer to a page, if the buffer has the next ones. Returns
+    /// `None` if the page is then complete. Otherwise returns an offset: the caller must pass the log's
+    /// records from there on to [`PageReader::read`] until that returns false, and then call this again.
+    ///
+    /// # Errors
+    /// Fails if the group's messages are not kept, or not from where the page starts.
+    pub fn plan_page(&self, reader: &mut PageReader) -> Result<Option<Offset>, PageError> {
+        let (group, now) = reader.group_and_time();
+        let buffer = self.history(group, now);
+        reader.plan(&self.state, buffer)
     }
 
     /// Returns the number of remembered message ids, which may include some that have just expired.

@@ -354,7 +354,7 @@ fn model_fold(log: &Log) -> Outcome {
             | Body::Heartbeat(_)
             | Body::Attached { .. }
             | Body::Released { .. } => {}
-            Body::Refused(_) | Body::HistoryDeleted(_) => {}
+            Body::Refused(_) | Body::HistoryDeleted(_) | Body::LogStart(_) => {}
             Body::Level(_) if hub.has_level_3 => {}
             Body::Level(_) => {
                 let owed = sessions.values().map(ModelSession::waiting).sum();

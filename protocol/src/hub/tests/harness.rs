@@ -712,6 +712,7 @@ pub(super) fn record_summary(record: &Record) -> String {
         Body::Refused(refusal) => format!("refused {refusal:?}"),
         Body::Level(level) => format!("level {level}"),
         Body::Configured { .. } => "configured".to_owned(),
+        Body::LogStart(start) => format!("log start {}", start.0),
         Body::Producer(_) => "producer".to_owned(),
         Body::Report(_) => "report".to_owned(),
         Body::RetrySuppressed { .. } => "suppressed".to_owned(),

@@ -11,7 +11,7 @@ use crate::log::records::fields::{
 use crate::log::records::{decode_node_name, decode_record_version};
 use crate::log::{
     BootId, CHECKPOINT_VERSION, NodeName, Offset, ProducerEpoch, PublishCounts, RECORD_VERSION,
-    RulesCheckpoint, Time, generated as stored,
+    RetainedLogCheckpoint, RulesCheckpoint, Time, generated as stored,
 };
 use crate::wire::GroupName;
 
@@ -37,6 +37,8 @@ pub struct HubCheckpoint {
     pub suspended_groups: Vec<GroupName>,
     /// The feature level and the rules. `None` at level 2, the lowest, which has no rules.
     pub rules: Option<RulesCheckpoint>,
+    /// The log start and its related state. `None` if the hub has no log retention.
+    pub retained_log: Option<RetainedLogCheckpoint>,
     /// The current epoch of each producer, sorted by the hash of its name.
     pub producers: Vec<ProducerEpoch>,
     /// The hub-wide counts of the delivery audit.
@@ -64,6 +66,7 @@ impl HubCheckpoint {
             nodes: self.nodes.iter().map(Into::into).collect(),
             suspended_groups: encode_names(&self.suspended_groups),
             rules: self.rules.clone(),
+            retained_log: self.retained_log.clone(),
             message_id_first: message_ids.first,
             message_id_next: message_ids.next,
             producers: self.producers.clone(),
@@ -102,6 +105,7 @@ impl HubCheckpoint {
             chunk_hashes: hub.chunk_hashes,
             suspended_groups: decode_groups(&hub.suspended_groups)?,
             rules: hub.rules,
+            retained_log: hub.retained_log,
             producers: hub.producers,
             counts: hub.counts.unwrap_or_default(),
             history: HistoryCheckpoint::from_stored(hub.history)?,

@@ -240,6 +240,7 @@ fn hub() -> impl Strategy<Value = HubCheckpoint> {
         suspended_groups: Vec::new(),
         counts: Default::default(),
         producers: Default::default(),
+        retained_log: None,
         rules: None,
     })
 }
@@ -415,6 +416,7 @@ fn inconsistent_checkpoints_are_rejected() {
 #[test]
 fn hub_encoding_is_stable() {
     let hub = HubCheckpoint {
+        retained_log: None,
         history: HistoryCheckpoint::default(),
         time: Time(5),
         proposers: Vec::new(),

@@ -304,6 +304,9 @@ pub enum Body {
         /// later one, this record is ignored, so nobody replaces rules that they have not seen.
         previous: Option<Offset>,
     },
+    /// The log start rises to this offset: earlier records can't be read any more, and may be trimmed. Has no
+    /// effect if the log start is not lower, or if the hub has no log retention.
+    LogStart(Offset),
     /// A producer starts a new epoch, which is this record's offset, or is removed.
     Producer(Producer),
     /// A gateway logs facts that only it has seen: requests whose acks have reached their clients, and the
@@ -342,7 +345,7 @@ pub enum ReserveClass {
     /// Refused when the log is full.
     Ordinary,
     /// Accepted until the log exceeds its size limit by a fixed reserve. Such a record starts a gateway, ends
-    /// or moves sessions, revokes a permission, changes the hub's level, rules or producers, or frees memory.
+    /// or moves sessions, revokes a permission, changes the hub's level, rules or producers, or frees space.
     Essential,
     /// Exempt from the log's size limit. Such a record changes which gateways share the log. Without it, the
     /// hub might never again get a leader to trim the log.
@@ -384,6 +387,7 @@ impl Body {
             Self::Refused(_) => ("refused requests", 1, Ordinary),
             Self::Level(_) => ("feature levels", 3, Essential),
             Self::Configured { rules, .. } => ("changes of rules", rules.version(), Essential),
+            Self::LogStart(_) => ("log starts", 4, Essential),
             Self::Producer(_) => ("producer epochs", 3, Essential),
             Self::Report(_) => ("reports", 3, Essential),
             Self::RetrySuppressed { .. } => ("retries suppressed", 3, Ordinary),
@@ -431,6 +435,7 @@ impl Body {
             | Self::HistoryDeleted(_)
             | Self::Level(_)
             | Self::Configured { .. }
+            | Self::LogStart(_)
             | Self::Producer(_)
             | Self::Report(_)
             | Self::RetrySuppressed { .. }
@@ -474,6 +479,7 @@ impl Body {
             | Self::HistoryDeleted(_)
             | Self::Level(_)
             | Self::Configured { .. }
+            | Self::LogStart(_)
             | Self::Producer(_)
             | Self::Report(_) => None,
             Self::Transaction(transaction) => transaction.publisher.as_ref(),
@@ -519,7 +525,7 @@ impl Body {
             Self::NodeStarted(started) => Size::of(started.node.as_str()),
             Self::Heartbeat(heartbeat) => heartbeat.size(),
             Self::Released { releases } => cluster::releases_size(releases),
-            Self::Level(_) | Self::Producer(_) => Size::default(),
+            Self::Level(_) | Self::LogStart(_) | Self::Producer(_) => Size::default(),
             Self::Configured { rules, .. } => Size::default().add_field(rules.encoded_len()),
             Self::Report(report) => Size::default().add_field(size_of_val(report.confirmations.as_slice())),
             Self::RetrySuppressed { connection_id, .. } => Size::of(connection_id.as_str()),
@@ -587,6 +593,7 @@ impl Body {
                 let (rules, previous) = (Some(rules.clone()), previous.map(|offset| offset.0));
                 StoredBody::Configured(stored::Configured { rules, previous })
             }
+            &Self::LogStart(Offset(offset)) => StoredBody::LogStart(stored::LogStart { offset }),
             Self::Producer(producer) => StoredBody::ProducerChanged(*producer),
             Self::Report(report) => StoredBody::Report(report.clone()),
             Self::RetrySuppressed { connection_id, original } => {
@@ -631,6 +638,7 @@ impl Body {
             StoredBody::Configured(stored::Configured { rules, previous }) => {
                 Ok(Self::Configured { rules: rules.unwrap_or_default(), previous: previous.map(Offset) })
             }
+            StoredBody::LogStart(stored::LogStart { offset }) => Ok(Self::LogStart(Offset(offset))),
             StoredBody::ProducerChanged(producer) => Ok(Self::Producer(producer)),
             StoredBody::Report(report) => Ok(Self::Report(report)),
             StoredBody::RetrySuppressed(stored::RetrySuppressed { connection_id, original }) => {
@@ -649,6 +657,7 @@ impl Body {
 // prost derives `Eq` only for messages without repeated message fields.
 impl Eq for Rules {}
 impl Eq for stored::RulesCheckpoint {}
+impl Eq for stored::RetainedLogCheckpoint {}
 
 impl Rules {
     /// Returns the lowest record version that can represent the rules.

@@ -34,6 +34,16 @@ pub(in crate::wire) fn encode_message(message: &Message) -> SharedBody {
     SharedBody::json(object.payload(&message.payload).metadata(&message.metadata).finish())
 }
 
+/// Encodes a message as an element of a REST page of history. `time` is the text of its publication time.
+pub fn encode_history_entry(message: &Message, time: &str) -> Bytes {
+    let mut object = ObjectWriter { out: vec![b'{'] };
+    object.integer("revision", message.revision.unwrap_or_default()).string("time", time);
+    if let Sender::Group { user_id: Some(user_id), .. } = &message.sender {
+        object.string("fromUserId", user_id.as_str());
+    }
+    object.payload(&message.payload).metadata(&message.metadata).finish()
+}
+
 /// Encodes a control message from the gateway, such as an ack.
 pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
     match message {

@@ -37,7 +37,7 @@ const RECORD_BYTES_MAX: usize = 1024 * 1024 * 1024;
 pub const COMMIT_BYTES_MAX: usize = 1024 * 1024;
 
 /// While free disk space is low, a segment of at least this many bytes is sealed as soon as any of it is
-/// trimmed.
+/// trimmed, or once it has a quarter of the size of the reserve.
 const LOW_SPACE_SEGMENT_BYTES_MIN: u64 = 128 * 1024;
 
 /// The sizes at which the active segment is sealed and a new one started.
@@ -206,6 +206,9 @@ impl QueueState {
     }
 
     /// Returns true if the active segment should be sealed: it is full, or enough of it is trimmed.
+    ///
+    /// While space is low, segments also stay small. With log retention, the newest records are never
+    /// trimmed, so a segment that filled the disk could not be removed until they expire.
     fn should_roll(&self) -> bool {
         let limits = &self.limits;
         let records = self.tail_buffer.end().0 - self.active.base.0;
@@ -215,8 +218,8 @@ impl QueueState {
                 || self.active.bytes >= limits.trimmed_bytes_min && trimmed_records >= records / 2
                 || self.active.bytes >= limits.trimmed_bytes_min / 8 && trimmed_records == records
                 || self.active.bytes >= LOW_SPACE_SEGMENT_BYTES_MIN
-                    && trimmed_records > 0
-                    && self.space.is_low())
+                    && self.space.is_low()
+                    && (trimmed_records > 0 || self.active.bytes >= self.space.reserve_bytes() / 4))
     }
 }
 

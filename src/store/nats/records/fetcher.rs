@@ -208,10 +208,8 @@ impl Fetcher {
     }
 
     /// Registers a tail's cursor. Record batches from the cursor on stay buffered, up to the memory limit.
-    pub fn register_cursor(&self, sequence: u64) -> Arc<AtomicU64> {
-        let cursor = Arc::new(AtomicU64::new(sequence));
-        self.state.lock().cursors.push(Arc::downgrade(&cursor));
-        cursor
+    pub fn register_cursor(&self, cursor: &Arc<AtomicU64>) {
+        self.state.lock().cursors.push(Arc::downgrade(cursor));
     }
 
     /// Registers the record batch that the batcher is about to send, so that it is recognized when it

@@ -22,30 +22,8 @@ use crate::store::{RecordPage, StoreErrorCause, Tail};
 /// The number of records at which a tail stops adding record batches to a page.
 const PAGE_RECORDS: usize = 1024;
 
-/// Streams the records from `from` on, until the log is closed or an error ends the tail.
-pub fn tail(fetcher: Arc<Fetcher>, from: Offset) -> Tail {
-    let first_sequence = sequence_of(from);
-    // If `from` is in the middle of a record batch, start checking for lost batches at the next one. The
-    // reader that consumed the first records of that batch has already checked it.
-    let first_checked = first_sequence + u64::from(offset_of(first_sequence) < from);
-    let reader = Reader {
-        next_sequence: fetcher.register_cursor(first_sequence),
-        fetcher,
-        from,
-        continuity: ContinuityChecker::starting_at(first_checked),
-        unread_messages: VecDeque::new(),
-    };
-    try_unfold(reader, |mut reader| async move {
-        match reader.next_page().await {
-            Err(error) if error.cause == StoreErrorCause::Closed => Ok(None),
-            page => Ok(Some((page?, reader))),
-        }
-    })
-    .boxed()
-}
-
 /// The state of one tail.
-struct Reader {
+pub struct Reader {
     fetcher: Arc<Fetcher>,
     /// The offset at which the tail starts. Earlier records are skipped.
     from: Offset,
@@ -57,6 +35,37 @@ struct Reader {
 }
 
 impl Reader {
+    /// Creates a reader of the records from `from` on.
+    pub fn new(fetcher: Arc<Fetcher>, from: Offset) -> Self {
+        let first_sequence = sequence_of(from);
+        // If `from` is in the middle of a record batch, start checking for lost batches at the next one. The
+        // reader that consumed the first records of that batch has already checked it.
+        let first_checked = first_sequence + u64::from(offset_of(first_sequence) < from);
+        Self {
+            next_sequence: Arc::new(AtomicU64::new(first_sequence)),
+            fetcher,
+            from,
+            continuity: ContinuityChecker::starting_at(first_checked),
+            unread_messages: VecDeque::new(),
+        }
+    }
+
+    /// Makes the fetcher buffer record batches for this reader, and count it towards the log's lag.
+    pub fn register(&self) {
+        self.fetcher.register_cursor(&self.next_sequence);
+    }
+
+    /// Streams the records until the log is closed or an error ends the tail.
+    pub fn into_stream(self) -> Tail {
+        try_unfold(self, |mut reader| async move {
+            match reader.next_page().await {
+                Err(error) if error.cause == StoreErrorCause::Closed => Ok(None),
+                page => Ok(Some((page?, reader))),
+            }
+        })
+        .boxed()
+    }
+
     /// Waits for at least one record, and returns it with those that follow it in memory. A missing record
     /// batch is reported to the fetcher as lost history, and fails the tail.
     async fn next_page(&mut self) -> Result<RecordPage> {

@@ -305,6 +305,14 @@ test("the samples for history do what the page says", async (t) => {
   assert.deepEqual(late.lines, ["4", "5", "away", "away"]);
 });
 
+test("the sample reads history over REST as the page says", async (t) => {
+  const [reader, guide] = [await Reader.start(t), page("docs/history-rest.md")];
+  await reader.paste("oncewire.toml", guide.block("toml").replace("7080", reader.port));
+  await reader.paste("read.mjs", guide.block("js").replace("7080", reader.port));
+  await reader.run(guide.block("sh")).printed(/^ready: /);
+  assert.deepEqual(await reader.run("node read.mjs").done(), ["two", "three", "four"]);
+});
+
 test("a REST request without an SDK reaches a client", async (t) => {
   const reader = await Reader.start(t);
   await dev(reader);

@@ -119,6 +119,15 @@ test("a transaction needs the right of each message, and fencing and the audit h
   assert.equal(JSON.parse(audit.body).published, 8, "a refused transaction publishes nothing");
 });
 
+test("reading history needs a right that reader lacks, and deleting it needs group/write", async () => {
+  const statuses = (method, ...rights) =>
+    Promise.all(rights.map((right) => restStatus(gateway, issuer.sign({ roles: [right] }), { method, path: "/groups/g/messages", hub: "history" })));
+  // The hub keeps no history, so an authorized read gets 404.
+  assert.deepEqual(await statuses("GET", "reader", "group/read", "group/write", "group/history/action", "owner"), [403, 403, 403, 404, 404]);
+  assert.deepEqual(await statuses("DELETE", "reader", "group/history/action", "group/write"), [403, 403, 204]);
+  assert.ok(page("docs/operations/identity.md").prose.includes("`group/history/action`"));
+});
+
 test("the provider's tokens are accepted with RS256, ES256 and EdDSA, and refused if tampered with", async () => {
   for (const keys of [[ed, rsa, ec], [ec, ed, rsa], [rsa, ec, ed]]) {
     await issuer.setKeys(keys);

@@ -26,6 +26,9 @@ def before_call(context, case, kwargs):
     # Only the gateway can make a continuation token or a producer epoch.
     if case.meta.generation.mode.is_positive:
         case.query.pop("continuationToken", None)
+        # A page of history has one start.
+        for name in [name for name in ("from", "since", "last") if name in case.query][1:]:
+            del case.query[name]
         if "x-oncewire-producer" in case.headers:
             case.headers["x-oncewire-producer"] = "p@0123456789abcdef.1"
         if case.path.endswith(":transaction"):

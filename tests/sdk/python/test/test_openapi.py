@@ -55,7 +55,8 @@ def test_the_description_equals_the_table_of_operations(gateway):
 
 
 def test_each_operation_gives_exactly_the_statuses_that_are_described(start_gateway):
-    gateway = start_gateway(toml='idempotency = "strict"\nhttp_body_bytes_max = 100\ngroups_per_session_max = 1')
+    history = '[[hubs.readGroupHistory.history]]\ngroups = "a"'
+    gateway = start_gateway(toml=f'idempotency = "strict"\nhttp_body_bytes_max = 100\ngroups_per_session_max = 1\n{history}')
     # One less than the most rules that a permission can have.
     roles = [f"webpubsub.sendToGroup.{group}" for group in ["a", *range(998)]]
     too_old = {"Repeatability-Request-ID": "r", "Repeatability-First-Sent": "Sat, 01 Jan 2000 00:00:00 GMT"}
@@ -65,6 +66,7 @@ def test_each_operation_gives_exactly_the_statuses_that_are_described(start_gate
         {"group": "none", "userId": "nobody", "connectionId": "none"},
         {"query": {"api-version": "1"}},
         {"query": {"clientType": "MQTT"}},
+        {"query": {"from": "0123456789abcdef.1"}},
         {"auth": None},
         {"headers": too_old},
         {"headers": {"content-type": "image/png"}},

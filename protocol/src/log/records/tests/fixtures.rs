@@ -22,6 +22,7 @@ pub(super) fn expected_records() -> Vec<(&'static str, Record)> {
         client_records(),
         application_records(),
         event_handler_records(),
+        vec![("log-start", fixture_record(2, 1, None, None, Body::LogStart(Offset(300))))],
         other_records(),
         node_records(),
         presence_records(),

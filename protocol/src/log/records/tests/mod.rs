@@ -150,6 +150,7 @@ fn a_full_log_accepts_only_the_listed_records() {
         "deletions of history",
         "feature levels",
         "presence notifications",
+        "log starts",
         "producer epochs",
         "reports",
         "disconnect notifications",

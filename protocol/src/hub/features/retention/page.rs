@@ -1,0 +1,364 @@
+//! Reads a page of a group's messages for the application.
+//!
+//! The group's history buffer and the retained log each have all messages from some point up to the newest.
+//! The buffer is used as far back as it reaches, and the log for older messages:
+//!
+//! ```text
+//! log start             start of the buffer          newest record
+//!     |------ scanned ------|------ from the buffer ------|
+//! ```
+//!
+//! The log is read outside the shards (R15), in *scans* of a few megabytes. The driver alternates between two
+//! calls until the page is complete:
+//!
+//! 1. [`Shard::plan_page`](crate::hub::Shard::plan_page) takes messages from the buffer, and chooses the next
+//!    scan. A scan covers only records that the shard has validated, and has its own copy of their skip list.
+//!    So it stays correct however the hub changes meanwhile.
+//! 2. [`PageReader::read`] gets the records of that scan.
+
+use std::fmt;
+
+use super::retained_log::RetainedLog;
+use crate::hub::{HistoryView, HubState, RecordClass, classify};
+use crate::log::{LogEpoch, MessageRef, Offset, OffsetRange, Position, Record, Time};
+use crate::wire::{GroupName, Message};
+
+/// The size of the records after which a page starts no further scan, in bytes.
+pub const PAGE_SCAN_BYTES_MAX: u64 = 64 << 20;
+/// The size of payloads and metadata at which a page takes no further message, in bytes.
+pub const PAGE_BYTES_MAX: usize = 4 << 20;
+/// The size of the records in a scan, in bytes. It is rounded up to whole spans of the log's index.
+const SCAN_BYTES: u64 = 4 << 20;
+
+/// The place at which a page begins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PageStart {
+    /// After the record at this position.
+    After(Position),
+    /// At the oldest kept message that was published at or after this time.
+    Since(Time),
+    /// At the oldest of the last so many messages. Messages that are published later are not listed.
+    Last(u32),
+    /// At the end of an earlier page.
+    Continue(Cursor),
+}
+
+/// The state of a listing between two pages. It is valid on every gateway.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Cursor {
+    /// The position of `progress.next`, which binds the cursor to the log's epoch.
+    position: Position,
+    progress: Progress,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Progress {
+    /// The next place to look at. While `missing` is not 0, the search continues backwards from here.
+    next: MessageRef,
+    /// The earliest time of the listing's first message. `None` once the listing has a fixed beginning: a
+    /// position, or a message that it has returned. Only then is it an error if older messages are gone.
+    since: Option<Time>,
+    /// The number of messages before `next` that a listing of the last messages must still find.
+    missing: u32,
+    /// The last offset of the listing.
+    until: Offset,
+}
+
+impl Cursor {
+    /// Parses the text that `Display` writes.
+    pub fn parse(text: &str) -> Option<Self> {
+        let [position, part, since, missing, until] = text.split(':').collect::<Vec<_>>()[..] else {
+            return None;
+        };
+        let position = Position::parse(position)?;
+        let progress = Progress {
+            next: MessageRef { offset: position.revision(), part: part.parse().ok()? },
+            since: if since.is_empty() { None } else { Some(Time(since.parse().ok()?)) },
+            missing: missing.parse().ok()?,
+            until: Offset(until.parse().ok()?),
+        };
+        Some(Self { position, progress })
+    }
+}
+
+impl fmt::Display for Cursor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Progress { next, since, missing, until } = self.progress;
+        let since = since.map(|time| time.0.to_string()).unwrap_or_default();
+        write!(f, "{}:{}:{since}:{missing}:{}", self.position, next.part, until.0)
+    }
+}
+
+/// A page of a group's messages.
+#[derive(Debug)]
+pub struct HistoryPage {
+    /// The messages, oldest first, each with its `revision` and the time at which it was published.
+    pub messages: Vec<(Message, Time)>,
+    /// The position right before the oldest message that is kept.
+    pub first: Position,
+    /// The position up to which the listing reaches once all its pages have been read.
+    pub end: Position,
+    /// The start of the next page, or `None` if this page is the last.
+    pub next: Option<Cursor>,
+    /// The size of the records that were read from the log, in bytes.
+    pub scanned_bytes: u64,
+}
+
+/// The reason why a page can't be read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PageError {
+    /// The group has no history rule, and the hub retains no log.
+    NotKept,
+    /// Messages after the page's start may be gone, or the log never had that position. Contains the position
+    /// right before the oldest message that is kept.
+    Compacted(Position),
+}
+
+/// Collects one page. See the module's documentation.
+#[derive(Debug)]
+pub struct PageReader {
+    group: GroupName,
+    epoch: LogEpoch,
+    /// The time by which messages count as expired.
+    now: Time,
+    messages_max: usize,
+    progress: Progress,
+    /// The offset that the start of the page presumes to be in the log. `u64::MAX` for another epoch.
+    presumed: Offset,
+    /// The last offset of this page. It is fixed by the first plan, so that a page ends on a busy hub too.
+    end: Option<Offset>,
+    /// The offset right before the oldest message that is kept, as of the last plan.
+    first: Offset,
+    /// The store is known to have trimmed the records before this offset.
+    trimmed_before: Offset,
+    scan: Scan,
+    scanned_bytes: u64,
+    messages: Vec<(Message, Time)>,
+    message_bytes: usize,
+    /// True once a message did not fit. It is the one at `progress.next`.
+    is_full: bool,
+}
+
+/// A part of the log that is being read.
+#[derive(Debug, Default)]
+struct Scan {
+    /// The scan covers the messages `from..to`.
+    from: MessageRef,
+    to: MessageRef,
+    /// The ignored records in that part.
+    skipped: Vec<OffsetRange>,
+    /// In a backward search, the group's messages so far.
+    found: Vec<MessageRef>,
+}
+
+impl PageReader {
+    /// Starts a page of at most `messages_max` messages, which must be at least 1. `now` is the hub's time.
+    pub fn new(group: GroupName, start: PageStart, messages_max: usize, epoch: LogEpoch, now: Time) -> Self {
+        let offset_of = |position: Position| position.offset_in(epoch).unwrap_or(Offset(u64::MAX));
+        let all = Progress { next: at(Offset(0)), since: Some(Time(0)), missing: 0, until: Offset(u64::MAX) };
+        let (presumed, progress) = match start {
+            PageStart::After(position) => {
+                (offset_of(position), Progress { next: after(offset_of(position)), since: None, ..all })
+            }
+            PageStart::Since(time) => (Offset(0), Progress { since: Some(time), ..all }),
+            PageStart::Last(missing) => (Offset(0), Progress { next: at(all.until), missing, ..all }),
+            PageStart::Continue(Cursor { position, progress }) => (before(offset_of(position)), progress),
+        };
+        Self {
+            group,
+            epoch,
+            now,
+            messages_max,
+            progress,
+            presumed,
+            end: None,
+            first: Offset(0),
+            trimmed_before: Offset(0),
+            scan: Scan::default(),
+            scanned_bytes: 0,
+            messages: Vec::new(),
+            message_bytes: 0,
+            is_full: false,
+        }
+    }
+
+    pub(in crate::hub) fn group_and_time(&self) -> (&GroupName, Time) {
+        (&self.group, self.now)
+    }
+
+    /// Continues the page as far as `buffer`, the group's history buffer, allows. Returns the offset at which
+    /// the next scan starts, or `None` if the page is complete.
+    pub(in crate::hub) fn plan(
+        &mut self,
+        state: &HubState,
+        buffer: Option<HistoryView<'_>>,
+    ) -> Result<Option<Offset>, PageError> {
+        let retained = state.retained_log();
+        let log_start = retained.map(|(log, rule)| {
+            let start = log.unexpired_start(rule, self.now).max(log.start_after_deletion(&self.group));
+            start.max(self.trimmed_before)
+        });
+        let log = retained.map(|(log, _)| log);
+        let buffer_start = buffer.as_ref().map(|buffer| {
+            // The buffer may still have the last parts of a record whose first parts it has dropped.
+            let oldest = buffer.messages().next().map(|message| message.message_ref);
+            after(buffer.pruned()).min(oldest.unwrap_or(after(buffer.pruned())))
+        });
+        let oldest = log_start.map(at).into_iter().chain(buffer_start).min().ok_or(PageError::NotKept)?;
+        let firsts = log_start.map(before).into_iter().chain(buffer.as_ref().map(HistoryView::first));
+        self.first = firsts.min().unwrap_or_default();
+        let compacted = PageError::Compacted(Position::new(self.epoch, self.first));
+        let applied = state.applied().unwrap_or_default();
+        if self.presumed > applied {
+            return Err(compacted);
+        }
+        let end = *self.end.get_or_insert(applied.min(self.progress.until));
+        let buffer_start = buffer_start.unwrap_or(after(end)).min(after(end));
+        let now = self.now;
+        let buffered = || {
+            let messages = buffer.iter().flat_map(HistoryView::messages);
+            messages.filter(move |message| !is_expired(message.expires_at, now))
+        };
+
+        let progress = &mut self.progress;
+        if progress.missing > 0 {
+            (progress.until, progress.next) = (end, progress.next.min(after(end)));
+            let top = progress.next;
+            let older = buffered().rev().filter(|message| message.message_ref < top);
+            for message in older.take(progress.missing as usize) {
+                (progress.next, progress.missing) = (message.message_ref, progress.missing - 1);
+            }
+        }
+        if progress.missing > 0 {
+            let to = progress.next.min(buffer_start);
+            progress.next = to;
+            if let Some(log) = log.filter(|_| to > oldest) {
+                let from = at(log.offset_before(last_offset(to), SCAN_BYTES)).max(oldest);
+                return Ok(self.start_scan(log, from, to));
+            }
+            progress.missing = 0;
+        }
+
+        if let Some(since) = progress.since {
+            // The index knows nothing about the messages before the log start, which the buffer may have.
+            let skip_to = log.map(|log| log.start_since(since)).filter(|offset| Some(*offset) > log_start);
+            progress.next = progress.next.max(oldest).max(at(skip_to.unwrap_or_default()));
+        }
+        let next = progress.next;
+        if next < oldest && self.messages.is_empty() {
+            return Err(compacted);
+        }
+        // If the log start has overtaken this page, the next page reports it.
+        if next < oldest || next >= after(end) || self.is_full {
+            return Ok(None);
+        }
+        if let Some(log) = log.filter(|_| next < buffer_start) {
+            let to = log.offset_after(next.offset, SCAN_BYTES).map_or(buffer_start, at).min(buffer_start);
+            return Ok(self.start_scan(log, next, to));
+        }
+        for message in buffered().filter(|message| (next..after(end)).contains(&message.message_ref)) {
+            if !self.push(message.message_ref, message.message.clone(), message.published_at) {
+                return Ok(None);
+            }
+        }
+        self.progress.next = after(end);
+        Ok(None)
+    }
+
+    /// Prepares a scan of the messages `from..to`, and returns its first offset. Returns `None` if the page
+    /// has scanned enough.
+    fn start_scan(&mut self, log: &RetainedLog, from: MessageRef, to: MessageRef) -> Option<Offset> {
+        let skipped = log.skipped_between(from.offset, to.offset);
+        self.scan = Scan { from, to, skipped, found: Vec::new() };
+        (self.scanned_bytes < PAGE_SCAN_BYTES_MAX).then_some(from.offset)
+    }
+
+    /// Takes the next record of the current scan. Returns true if the scan needs another record, in which
+    /// case the log has one.
+    pub fn read(&mut self, offset: Offset, record: &Record) -> bool {
+        self.scanned_bytes += record.encoded_bytes() as u64;
+        let Scan { from, to, ref skipped, .. } = self.scan;
+        let range = skipped.get(skipped.partition_point(|range| range.end <= offset.0));
+        let takes_effect = range.is_none_or(|range| offset.0 < range.start);
+        if takes_effect && let RecordClass::Delivery(source) = classify(&record.body) {
+            for (part, group) in source.group_parts() {
+                let message_ref = MessageRef { offset, part };
+                if *group != self.group || !(from..to).contains(&message_ref) {
+                    continue;
+                }
+                let message = source.message(part, record.time);
+                let Some((message, _)) = message.filter(|(_, expiry)| !is_expired(*expiry, self.now)) else {
+                    continue;
+                };
+                if self.progress.missing > 0 {
+                    self.scan.found.push(message_ref);
+                } else if !self.push(message_ref, message, record.time) {
+                    return false;
+                }
+            }
+        }
+        let Progress { next, missing, .. } = &mut self.progress;
+        if *missing == 0 {
+            *next = after(offset).min(to);
+        } else if after(offset) >= to {
+            let found = &self.scan.found;
+            *next = found.len().checked_sub(*missing as usize).map_or(from, |index| found[index]);
+            *missing = missing.saturating_sub(found.len() as u32);
+        }
+        after(offset) < to
+    }
+
+    /// Ends the current scan because the store has trimmed the records before `first`. That happens if the
+    /// log start has risen since the scan was planned, or if this gateway has yet to read that it has.
+    pub fn on_trimmed(&mut self, first: Offset) {
+        // The second bound makes sure that no scan is tried twice.
+        self.trimmed_before = first.max(after(self.scan.from.offset).offset);
+    }
+
+    /// Adds a message to the page, unless it precedes the listing's first. Returns false if the page is full.
+    fn push(&mut self, message_ref: MessageRef, message: Message, time: Time) -> bool {
+        self.progress.next = message_ref;
+        self.is_full = self.messages.len() >= self.messages_max || self.message_bytes >= PAGE_BYTES_MAX;
+        if !self.is_full && self.progress.since.is_none_or(|since| time >= since) {
+            // Gateways' clocks differ, so later messages may have earlier times. They must not be left out.
+            self.progress.since = None;
+            self.message_bytes += message.payload.bytes.len() + message.metadata.bytes();
+            self.messages.push((Message { revision: Some(message_ref.offset.0), ..message }, time));
+        }
+        !self.is_full
+    }
+
+    /// Returns the page. Call it once a plan has found it complete.
+    pub fn finish(self) -> HistoryPage {
+        let Self { epoch, progress, messages, scanned_bytes, .. } = self;
+        let end = self.end.unwrap_or_default();
+        let has_more = progress.missing > 0 || progress.next < after(end);
+        let next =
+            has_more.then(|| Cursor { position: Position::new(epoch, progress.next.offset), progress });
+        let (first, end) = (Position::new(epoch, self.first), Position::new(epoch, end));
+        HistoryPage { messages, first, end, next, scanned_bytes }
+    }
+}
+
+/// Returns the place of the first message of the record at `offset`.
+fn at(offset: Offset) -> MessageRef {
+    MessageRef { offset, part: 0 }
+}
+
+/// Returns the first place after the record at `offset`.
+fn after(offset: Offset) -> MessageRef {
+    at(Offset(offset.0.saturating_add(1)))
+}
+
+fn before(offset: Offset) -> Offset {
+    Offset(offset.0.saturating_sub(1))
+}
+
+/// Returns the last offset that has places before `place`.
+fn last_offset(place: MessageRef) -> Offset {
+    if place.part > 0 { place.offset } else { before(place.offset) }
+}
+
+fn is_expired(expires_at: Option<Time>, now: Time) -> bool {
+    expires_at.is_some_and(|time| time <= now)
+}

@@ -1,0 +1,234 @@
+//! The hub-wide state that describes the *retained log*: the records from the *log start* on, which the
+//! application can read again.
+//!
+//! The store has the records themselves, including those that the fold has ignored. A reader can't tell which
+//! those are, so this state lists them in the *skip list*. Only the verdicts of `HubState::validate` are
+//! listed. The further checks in a session's shard never stop a message: they concern records without
+//! messages, or a duplicate ack id, which is caught before the append (R7).
+
+use std::collections::{BTreeMap, VecDeque};
+
+use crate::hub::{RecordClass, classify};
+use crate::log::{Body, LogRetention, LogSpan, Offset, OffsetRange, Record, RetainedLogCheckpoint, Time};
+use crate::wire::GroupName;
+
+/// The number of ranges in the skip list at which the log start must rise, whatever the other limits allow.
+pub const SKIPPED_RANGES_MAX: usize = 500_000;
+
+/// A span covers about this fraction of the retention period or of the retained bytes, within the bounds
+/// below. The log start rises by whole spans, so this is the precision of both limits.
+const SPAN_DIVISOR: u64 = 64;
+const SPAN_MS_MIN: u64 = 1_000;
+const SPAN_MS_MAX: u64 = 60_000;
+const SPAN_BYTES_MIN: u64 = 16 << 10;
+const SPAN_BYTES_MAX: u64 = 8 << 20;
+
+/// The approximate memory of an entry in `RetainedLog::deletions`, without the group's name, in bytes.
+const DELETION_BYTES: usize = 80;
+
+/// The log start, and the data that a reader needs to search and interpret the records from there on.
+#[derive(Debug)]
+pub struct RetainedLog {
+    /// The first offset that may be read. Always the offset of a record plus one.
+    start: Offset,
+    /// The *index*: the retained records, divided into consecutive spans, oldest first.
+    spans: VecDeque<LogSpan>,
+    /// The sum of the spans' sizes.
+    bytes: u64,
+    /// The skip list: the ignored records that have a message for a group, in log order.
+    skipped: VecDeque<OffsetRange>,
+    /// For each group whose history was deleted since the log start, the offset of the latest deletion.
+    deletions: BTreeMap<String, u64>,
+    /// The approximate memory of `deletions`, in bytes.
+    deletion_bytes: usize,
+    /// The offset of the last message for a group, or 0 if there was none.
+    last_message: Offset,
+}
+
+impl RetainedLog {
+    /// Creates the state of a log that is retained from the record after `offset` on.
+    pub fn starting_after(offset: Offset) -> Self {
+        Self::restore(RetainedLogCheckpoint { start: offset.0.saturating_add(1), ..Default::default() })
+    }
+
+    pub fn restore(stored: RetainedLogCheckpoint) -> Self {
+        Self {
+            start: Offset(stored.start),
+            bytes: stored.spans.iter().map(|span| span.bytes).fold(0, u64::saturating_add),
+            spans: stored.spans.into(),
+            skipped: stored.skipped.into(),
+            deletion_bytes: deletion_bytes(&stored.deletions),
+            deletions: stored.deletions,
+            last_message: Offset(stored.last_message),
+        }
+    }
+
+    pub fn to_checkpoint(&self) -> RetainedLogCheckpoint {
+        RetainedLogCheckpoint {
+            start: self.start.0,
+            spans: self.spans.iter().copied().collect(),
+            skipped: self.skipped.iter().copied().collect(),
+            deletions: self.deletions.clone(),
+            last_message: self.last_message.0,
+        }
+    }
+
+    /// Returns the log start.
+    pub fn start(&self) -> Offset {
+        self.start
+    }
+
+    /// Returns the approximate encoded size of the retained records, in bytes.
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Returns the approximate memory of this state, in bytes.
+    pub fn memory_bytes(&self) -> usize {
+        self.spans.len() * size_of::<LogSpan>()
+            + self.skipped.len() * size_of::<OffsetRange>()
+            + self.deletion_bytes
+    }
+
+    /// Accounts for the next record of the log, whether it took effect or not. `time` is the hub's time.
+    pub fn add(
+        &mut self,
+        offset: Offset,
+        record: &Record,
+        takes_effect: bool,
+        time: Time,
+        rule: LogRetention,
+    ) {
+        match &record.body {
+            // This record is not added to a span. It would expire and cause another one, so an idle hub
+            // would never stop writing.
+            &Body::LogStart(start) if takes_effect => return self.raise_start(start.min(offset)),
+            Body::HistoryDeleted(group) if takes_effect => {
+                if self.deletions.insert(group.to_string(), offset.0).is_none() {
+                    self.deletion_bytes += DELETION_BYTES + group.as_str().len();
+                }
+            }
+            body if !has_group_message(body) => {}
+            _ if takes_effect => self.last_message = offset,
+            _ => match self.skipped.back_mut() {
+                Some(range) if range.end == offset.0 => range.end += 1,
+                _ => self.skipped.push_back(OffsetRange { start: offset.0, end: offset.0 + 1 }),
+            },
+        }
+        let span_ms = (u64::from(rule.seconds) * 1_000 / SPAN_DIVISOR).clamp(SPAN_MS_MIN, SPAN_MS_MAX);
+        let span_bytes = (self.bytes / SPAN_DIVISOR).clamp(SPAN_BYTES_MIN, SPAN_BYTES_MAX);
+        let added = LogSpan { end: offset.0 + 1, time: time.0, bytes: record.encoded_bytes() as u64 };
+        self.bytes = self.bytes.saturating_add(added.bytes);
+        match self.spans.back_mut() {
+            Some(last) if last.bytes < span_bytes && last.time / span_ms == time.0 / span_ms => {
+                *last = LogSpan { bytes: last.bytes + added.bytes, ..added };
+            }
+            _ => self.spans.push_back(added),
+        }
+    }
+
+    /// Raises the log start to `start`, if that is higher, and forgets everything about earlier records.
+    fn raise_start(&mut self, start: Offset) {
+        self.start = self.start.max(start);
+        let Offset(start) = self.start;
+        while let Some(span) = self.spans.pop_front_if(|span| span.end <= start) {
+            self.bytes = self.bytes.saturating_sub(span.bytes);
+        }
+        self.skipped.drain(..self.skipped.partition_point(|range| range.end <= start));
+        self.deletions.retain(|_, offset| *offset >= start);
+        self.deletion_bytes = deletion_bytes(&self.deletions);
+    }
+
+    /// Returns the time at which the oldest span expires.
+    pub fn next_expiry(&self, rule: LogRetention) -> Option<Time> {
+        Some(Time(self.spans.front()?.time).plus_seconds(rule.seconds.into()))
+    }
+
+    /// Returns the offset from which the records have not expired at `now`. It is the log start, unless the
+    /// leader has yet to raise that.
+    pub fn unexpired_start(&self, rule: LogRetention, now: Time) -> Offset {
+        self.start_since(Time(now.0.saturating_add(1).saturating_sub(u64::from(rule.seconds) * 1_000)))
+    }
+
+    /// Returns true if a message for a group is retained and has not expired at `now`.
+    pub fn has_messages(&self, rule: LogRetention, now: Time) -> bool {
+        self.last_message >= self.unexpired_start(rule, now)
+    }
+
+    /// Returns an offset, at least the log start, before which all messages are older than `time`.
+    pub fn start_since(&self, time: Time) -> Offset {
+        self.start_of_span(self.spans.partition_point(|span| span.time < time.0))
+    }
+
+    /// Returns the lowest log start at which the records fit into `bytes_max` and the skip list is within its
+    /// limit. Each offset counts `bytes_per_offset` on top of the records' encoded size.
+    pub fn start_within(&self, bytes_max: u64, bytes_per_offset: u64) -> Offset {
+        let end = self.spans.back().map_or(0, |span| span.end);
+        let (mut start, mut bytes) = (self.start.0, self.bytes);
+        for span in &self.spans {
+            if bytes.saturating_add(end.saturating_sub(start).saturating_mul(bytes_per_offset)) <= bytes_max {
+                break;
+            }
+            (start, bytes) = (span.end, bytes.saturating_sub(span.bytes));
+        }
+        if self.skipped.len() >= SKIPPED_RANGES_MAX {
+            // Drop more than necessary, or every further range would need a `LogStart` record.
+            let kept = SKIPPED_RANGES_MAX - SKIPPED_RANGES_MAX / SPAN_DIVISOR as usize;
+            start = start.max(self.skipped[self.skipped.len() - kept].end);
+        }
+        Offset(start)
+    }
+
+    /// Returns the offset after the latest deletion of a group's history, or 0 if none is retained.
+    pub fn start_after_deletion(&self, group: &GroupName) -> Offset {
+        Offset(self.deletions.get(group.as_str()).map_or(0, |offset| offset.saturating_add(1)))
+    }
+
+    /// Returns the end of the whole spans from the one with `offset` on that have at least `bytes` together,
+    /// or `None` if the rest of the log is smaller.
+    pub fn offset_after(&self, offset: Offset, bytes: u64) -> Option<Offset> {
+        let mut spans = self.spans.range(self.span_index(offset)..);
+        let mut sum = 0_u64;
+        let last = spans.find(|span| {
+            sum = sum.saturating_add(span.bytes);
+            sum >= bytes
+        });
+        last.map(|span| Offset(span.end))
+    }
+
+    /// Returns the start of the whole spans up to the one with `offset` that have at least `bytes` together,
+    /// or the log start if they have less.
+    pub fn offset_before(&self, offset: Offset, bytes: u64) -> Offset {
+        let mut spans = self.spans.range(..self.spans.len().min(self.span_index(offset) + 1));
+        let mut sum = 0_u64;
+        let first = spans.rposition(|span| {
+            sum = sum.saturating_add(span.bytes);
+            sum >= bytes
+        });
+        self.start_of_span(first.unwrap_or(0))
+    }
+
+    /// Returns the ranges of the skip list that overlap the offsets `first..=last`.
+    pub fn skipped_between(&self, first: Offset, last: Offset) -> Vec<OffsetRange> {
+        let ranges = self.skipped.range(self.skipped.partition_point(|range| range.end <= first.0)..);
+        ranges.take_while(|range| range.start <= last.0).copied().collect()
+    }
+
+    /// Returns the index of the span that contains `offset`, or the number of spans if it is after all.
+    fn span_index(&self, offset: Offset) -> usize {
+        self.spans.partition_point(|span| span.end <= offset.0)
+    }
+
+    fn start_of_span(&self, index: usize) -> Offset {
+        let previous = index.checked_sub(1).and_then(|previous| self.spans.get(previous));
+        previous.map_or(self.start, |span| Offset(span.end))
+    }
+}
+
+fn has_group_message(body: &Body) -> bool {
+    matches!(classify(body), RecordClass::Delivery(source) if source.group_parts().next().is_some())
+}
+
+fn deletion_bytes(deletions: &BTreeMap<String, u64>) -> usize {
+    deletions.keys().map(|group| DELETION_BYTES + group.len()).sum()
+}

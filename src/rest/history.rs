@@ -1,0 +1,133 @@
+//! Paginated reading of a group's old messages.
+
+use axum::response::Response;
+use oncewire_protocol::hub::{Cursor, PageError, PageStart};
+use oncewire_protocol::log::{Position, Time};
+use oncewire_protocol::wire::{Message, UserId, encode_history_entry};
+use serde::Serialize;
+use serde_json::value::RawValue;
+use time::format_description::well_known::Rfc3339;
+use time::{Duration, OffsetDateTime};
+use url::Url;
+
+use super::error::RestError;
+use super::paging::{next_link, page_response};
+use super::query::Query;
+use super::{Request, RestApi};
+use crate::auth::ContinuationTokens;
+use crate::engine::{CommandTarget, HubHandle, Principal, ReadHistoryError};
+
+/// The maximum and default number of messages in a page.
+const PAGE_MESSAGES_MAX: u32 = 1000;
+/// The key of the continuation tokens. A token allows nothing that `from` does not, so its signature only
+/// catches mistakes. The store's secret would make a token invalid after a wipe, when it must be `Compacted`.
+const TOKEN_KEY: [u8; 32] = [0; 32];
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Page {
+    value: Vec<Box<RawValue>>,
+    first: String,
+    end: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    next_link: Option<Url>,
+}
+
+/// Returns one page of messages, oldest first.
+pub(super) async fn read(api: &RestApi, request: &Request) -> Result<Response, RestError> {
+    let Request { call, query, .. } = request;
+    let page_size = query.number("maxpagesize", 1..=PAGE_MESSAGES_MAX)?;
+    // The query parameter `top` limits the number of messages over all pages.
+    let top = query.number("top", 1..=i32::MAX as u32)?;
+    let (group, tokens) = (call.group()?, ContinuationTokens::new(TOKEN_KEY));
+    let mut start = parse_start(query)?;
+    if let Some(token) = query.get("continuationToken")? {
+        let cursor = tokens.verify(token, call.hub.as_str(), group.as_str());
+        let invalid = || RestError::bad_request("continuationToken", "The continuation token is not valid.");
+        start = PageStart::Continue(cursor.as_deref().and_then(Cursor::parse).ok_or_else(invalid)?);
+    }
+    let messages_max = page_size.unwrap_or(PAGE_MESSAGES_MAX).min(top.unwrap_or(u32::MAX));
+    let hub = find_hub(api, request).await?;
+    let page = api.engine.read_history(&hub, group.clone(), start, messages_max as usize).await?;
+    let remaining_top = top.map(|top| top.saturating_sub(page.messages.len() as u32));
+    let next_link = page.next.filter(|_| remaining_top != Some(0)).map(|cursor| {
+        let token = tokens.issue(call.hub.as_str(), group.as_str(), &cursor.to_string());
+        next_link(api, request, page_size, remaining_top, &token)
+    });
+    let page = Page {
+        value: page.messages.into_iter().map(to_entry).collect::<Result<_, _>>()?,
+        first: page.first.to_string(),
+        end: page.end.to_string(),
+        next_link: next_link.transpose()?,
+    };
+    page_response(api, request, &page)
+}
+
+/// Returns the request's hub. Creates it if it would keep messages, because even an empty page has positions,
+/// and those name the epoch of the hub's log.
+async fn find_hub(api: &RestApi, Request { call, caller, .. }: &Request) -> Result<HubHandle, RestError> {
+    if let CommandTarget::Hub(hub) = api.engine.command_target(&call.hub).await? {
+        return Ok(hub);
+    }
+    let rules = api.engine.current_config().get().rules(call.hub.as_str());
+    if rules.history.is_empty() && rules.log_retention.is_none() {
+        return Err(ReadHistoryError::Page(PageError::NotKept).into());
+    }
+    let principal = Principal::new(caller.user().map(UserId::new).as_ref(), None);
+    api.engine.open_hub_for(&call.hub, principal, |_| Ok(())).await
+}
+
+/// Returns the start that `from`, `since` or `last` selects. Without them, it is the oldest kept message.
+fn parse_start(query: &Query) -> Result<PageStart, RestError> {
+    match (query.get("from")?, query.get("since")?, query.number("last", 1..=i32::MAX as u32)?) {
+        (None, None, None) => Ok(PageStart::Since(Time(0))),
+        (Some(from), None, None) => Position::parse(from).map(PageStart::After).ok_or_else(|| {
+            RestError::bad_request("from", "from must be a position of the form EPOCH.REVISION.")
+        }),
+        (None, Some(since), None) => parse_time(since).map(PageStart::Since).ok_or_else(|| {
+            RestError::bad_request("since", "since must be an RFC 3339 time, such as 2026-01-31T12:00:00Z.")
+        }),
+        (None, None, Some(count)) => Ok(PageStart::Last(count)),
+        _ => Err(RestError::bad_request("Request", "Give at most one of from, since and last.")),
+    }
+}
+
+/// Parses an RFC 3339 time, rounding down to milliseconds. A time before 1970 becomes 1970.
+fn parse_time(text: &str) -> Option<Time> {
+    // Query decoding has turned an unescaped plus sign, as in `+01:00`, into a space.
+    let parse = |text: &str| OffsetDateTime::parse(text, &Rfc3339).ok();
+    let time = parse(text).or_else(|| parse(&text.replace(' ', "+")))?;
+    Some(Time(u64::try_from(time.unix_timestamp_nanos() / 1_000_000).unwrap_or(0)))
+}
+
+/// Formats a time as RFC 3339, in UTC and with milliseconds.
+fn format_time(Time(ms): Time) -> String {
+    let time = OffsetDateTime::UNIX_EPOCH.saturating_add(Duration::milliseconds(ms as i64));
+    let ((year, month, day), (hour, minute, second, ms)) = (time.to_calendar_date(), time.to_hms_milli());
+    format!("{year:04}-{:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{ms:03}Z", u8::from(month))
+}
+
+fn to_entry((message, time): (Message, Time)) -> Result<Box<RawValue>, RestError> {
+    serde_json::from_slice(&encode_history_entry(&message, &format_time(time)))
+        .map_err(|_| RestError::unavailable())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_are_rfc_3339_with_milliseconds() {
+        let time = Time(1_764_284_400_007);
+        assert_eq!(format_time(time), "2025-11-27T23:00:00.007Z");
+        for text in
+            ["2025-11-27T23:00:00.0079Z", "2025-11-28T00:00:00.007+01:00", "2025-11-28T00:00:00.007 01:00"]
+        {
+            assert_eq!(parse_time(text), Some(time), "{text}");
+        }
+        assert_eq!(parse_time("0001-01-01T00:00:00Z"), Some(Time(0)));
+        for text in ["", "90s", "2025-11-27", "2025-11-27T23:00:00", "2025-13-01T00:00:00Z"] {
+            assert_eq!(parse_time(text), None, "{text}");
+        }
+    }
+}

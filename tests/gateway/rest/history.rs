@@ -1,0 +1,417 @@
+//! Reading and deleting a group's history, through gateway processes on each store.
+//!
+//! With `ONCEWIRE_TEST_FULL=1`, the test of trimming runs until NATS and the disk have deleted records too.
+
+use std::cell::Cell;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use oncewire::config::{Config, Durability};
+use oncewire::engine::{Action, Engine, EngineOptions};
+use oncewire::store::{EmbeddedStore, Store as _};
+use oncewire_protocol::hub::{CheckpointConfig, PageStart};
+use oncewire_protocol::log::{Audience, BootId, Offset, Selection, Sent, Time};
+use oncewire_protocol::wire::{GroupName, HubName, Metadata, Payload};
+use oncewire_soak::GatewayCommand;
+use oncewire_test_nats::Nats;
+use tempfile::TempDir;
+
+use super::*;
+use crate::diagnostics::LoggedGateway;
+
+const MESSAGES: &str = "groups/g/messages";
+const COMPACTED: &str = "410 Error.History.Compacted";
+const RETENTION: &str = "log_retention_seconds = 3600\nmessage_id_metadata = 'message-id'\n";
+const BUFFER: &str = "[[hubs.chat.history]]\ngroups = 'g'\nmessages_max = 3\n";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Store {
+    Memory,
+    Disk,
+    /// Three gateways. Each request goes to the next one.
+    Nats,
+}
+
+/// Defines a module with one test of the scenario of the same name for each store.
+macro_rules! on_every_store {
+    ($name:ident) => {
+        mod $name {
+            #[tokio::test]
+            async fn in_memory() {
+                super::$name(super::Store::Memory).await;
+            }
+
+            #[tokio::test]
+            async fn on_disk() {
+                super::$name(super::Store::Disk).await;
+            }
+
+            #[tokio::test]
+            #[ignore = "needs nats-server"]
+            async fn across_three_gateways() {
+                super::$name(super::Store::Nats).await;
+            }
+        }
+    };
+}
+
+/// Gateway processes on one store.
+struct Site {
+    gateways: Vec<oncewire_soak::Gateway>,
+    requests: Cell<usize>,
+    directory: TempDir,
+    _nats: Option<Nats>,
+}
+
+impl Site {
+    async fn start(store: Store, settings: &str) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let nats = (store == Store::Nats).then(|| Nats::start(1).unwrap());
+        let storage = match &nats {
+            Some(nats) => format!(
+                "store = 'nats'\nnats_urls = {:?}\nnats_monitor_urls = {:?}\nnats_replicas = 1\n\
+                 allow_single_replica = true\nhub_log_bytes_max = 268435456",
+                nats.urls(),
+                nats.monitor_urls()
+            ),
+            None if store == Store::Disk => format!("data_dir = {:?}", directory.path().join("data")),
+            None => "store = 'memory'".to_owned(),
+        };
+        let file = directory.path().join("oncewire.toml");
+        std::fs::write(&file, format!("{storage}\nhub_shards = 2\n{settings}")).unwrap();
+        let start = async |number| {
+            let mut arguments =
+                vec![format!("--config={}", file.display()), format!("--access-key={ACCESS_KEY}")];
+            arguments.extend(nats.is_some().then(|| format!("--node-name=gw-{number}")));
+            let binary = env!("CARGO_BIN_EXE_oncewire").into();
+            oncewire_soak::Gateway::start(GatewayCommand { binary, arguments }).await.unwrap()
+        };
+        let gateways = join_all((0..if nats.is_some() { 3 } else { 1 }).map(start)).await;
+        Self { gateways, requests: Cell::new(0), directory, _nats: nats }
+    }
+
+    fn data_dir(&self) -> PathBuf {
+        self.directory.path().join("data")
+    }
+
+    fn address(&self) -> SocketAddr {
+        let number = self.requests.replace(self.requests.get() + 1);
+        self.gateways[number % self.gateways.len()].address()
+    }
+
+    /// Sends a request, and repeats it while the hub is starting.
+    async fn call(&self, request: impl Fn(SocketAddr) -> HttpRequest) -> HttpResponse {
+        with_timeout(async {
+            loop {
+                match request(self.address()).send().await {
+                    response if response.status != 503 => return response,
+                    _ => tokio::time::sleep(Duration::from_millis(20)).await,
+                }
+            }
+        })
+        .await
+    }
+
+    /// Sends a text to the group `g` under its first word as the message id, and returns its position.
+    async fn send(&self, text: &str) -> String {
+        let id = text.split(' ').next().unwrap();
+        let request =
+            |at| text_request(at, "groups/g/:send", text).header("x-webpubsub-metadata-message-id", id);
+        let response = self.call(request).await;
+        assert_eq!(response.status, 202);
+        response.header("x-oncewire-position").to_owned()
+    }
+
+    async fn get(&self, query: &str) -> HttpResponse {
+        self.call(|address| request_at(address, "GET", &format!("{MESSAGES}?{query}"))).await
+    }
+
+    async fn page(&self, query: &str) -> Value {
+        let response = self.get(query).await;
+        assert_eq!(response.status, 200, "{query}: {}", String::from_utf8_lossy(&response.body));
+        response.json()
+    }
+
+    /// Follows all links, and returns the first word of each message.
+    async fn list(&self, query: &str) -> Vec<String> {
+        let (mut next, mut all) = (Some(query.to_owned()), Vec::new());
+        while let Some(query) = next {
+            let page = self.page(&query).await;
+            all.extend(words(&page));
+            next = next_query(&page);
+        }
+        all
+    }
+
+    /// Asserts that a query gets 410, and returns the position from which reading works.
+    async fn expect_compacted(&self, query: &str) -> String {
+        let response = self.get(query).await;
+        assert_eq!(format!("{} {}", response.status, response.header("x-ms-error-code")), COMPACTED);
+        response.json()["first"].as_str().unwrap().to_owned()
+    }
+}
+
+fn words(page: &Value) -> Vec<String> {
+    let word = |message: &Value| message["data"].as_str().unwrap().split(' ').next().unwrap().to_owned();
+    page["value"].as_array().unwrap().iter().map(word).collect()
+}
+
+fn next_query(page: &Value) -> Option<String> {
+    Some(page.get("nextLink")?.as_str().unwrap().split_once('?').unwrap().1.to_owned())
+}
+
+fn numbers(range: std::ops::Range<usize>) -> Vec<String> {
+    range.map(|number| number.to_string()).collect()
+}
+
+on_every_store!(each_form_pages_through_log_and_buffer_also_after_crashes);
+
+async fn each_form_pages_through_log_and_buffer_also_after_crashes(store: Store) {
+    let mut site = Site::start(store, &format!("{RETENTION}{BUFFER}")).await;
+    let mut positions = Vec::new();
+    for text in numbers(0..10) {
+        // In a cluster, these race through different gateways, so the log gets several copies.
+        positions.push(join_all((0..3).map(|_| site.send(&text))).await.remove(0));
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    let page = site.page("maxpagesize=4").await;
+    let (token, first) = (next_query(&page).unwrap(), page["first"].as_str().unwrap());
+    let all = site.page("").await;
+    let times = Vec::from_iter(all["value"].as_array().unwrap().iter().map(|entry| entry["time"].as_str()));
+    let since = times.iter().position(|time| *time >= times[5]).unwrap();
+    // Each gateway is killed once, so one of them was the leader.
+    for crashed in 0..=if store == Store::Memory { 0 } else { site.gateways.len() } {
+        if let Some(index) = crashed.checked_sub(1) {
+            site.gateways[index].kill().await.unwrap();
+            site.gateways[index].restart().await.unwrap();
+        }
+        for size in [1, 4, 1000] {
+            let list = async |query: &str| site.list(&format!("{query}&maxpagesize={size}")).await;
+            assert_eq!(list(&format!("from={first}")).await, numbers(0..10));
+            assert_eq!(list(&format!("from={}&top=6", positions[1])).await, numbers(2..8));
+            assert_eq!(list(&format!("since={}", times[5].unwrap())).await, numbers(since..10));
+            assert_eq!(list("last=2").await, numbers(8..10));
+            assert_eq!(list("last=7").await, numbers(3..10));
+        }
+        assert_eq!(site.list("last=100&top=3").await, numbers(0..3));
+        assert_eq!(site.list(&token).await, numbers(4..10));
+        assert_eq!(site.page("").await["value"], all["value"]);
+    }
+    site.send("10").await;
+    assert_eq!(site.list(&format!("from={}", all["end"].as_str().unwrap())).await, ["10"]);
+
+    let delete = site.call(|address| request_at(address, "DELETE", MESSAGES)).await;
+    assert_eq!(delete.status, 204);
+    site.send("11").await;
+    site.expect_compacted(&token).await;
+    let first = site.expect_compacted(&format!("from={}", positions[0])).await;
+    for query in ["", "last=5", &format!("from={first}")] {
+        assert_eq!(site.list(query).await, ["11"]);
+    }
+}
+
+on_every_store!(pages_have_every_retained_message_once_while_the_log_is_trimmed);
+
+async fn pages_have_every_retained_message_once_while_the_log_is_trimmed(store: Store) {
+    let site = Site::start(store, &format!("log_retention_bytes_max = 1048576\n{RETENTION}{BUFFER}")).await;
+    let is_full_size = std::env::var_os("ONCEWIRE_TEST_FULL").is_some();
+    let deadline = Instant::now() + Duration::from_secs(if is_full_size { 150 } else { 0 });
+    let padding = "x".repeat(50_000);
+    let oldest = site.send(&format!("0 {padding}")).await;
+    let (sent, is_done) = (Cell::new(1), Cell::new(false));
+    let publisher = async {
+        while sent.get() < 80 || Instant::now() < deadline {
+            site.send(&format!("{} {padding}", sent.get())).await;
+            sent.set(sent.get() + 1);
+            if is_full_size {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        }
+        is_done.set(true);
+    };
+    let reader = async {
+        while !is_done.get() {
+            let (acknowledged, mut next, mut got) =
+                (sent.get(), Some("maxpagesize=7".to_owned()), Vec::new());
+            while let Some(query) = &next {
+                let response = site.get(query).await;
+                if response.status == 410 && !got.is_empty() {
+                    break;
+                }
+                got.extend(words(&response.json()));
+                next = next_query(&response.json());
+            }
+            let first = got[0].parse().unwrap();
+            assert_eq!(got, numbers(first..first + got.len()));
+            assert!(next.is_some() || first + got.len() >= acknowledged);
+        }
+    };
+    tokio::join!(publisher, reader);
+    let first = site.expect_compacted(&format!("from={oldest}")).await;
+    // The leader's last raise may still be on its way.
+    assert!(matches!(site.get(&format!("from={first}")).await.status, 200 | 410));
+    assert_eq!(site.list("last=18").await, numbers(sent.get() - 18..sent.get()));
+}
+
+#[tokio::test]
+async fn checkpoints_trim_a_log_on_disk_up_to_its_log_start_and_no_further() {
+    let (directory, name) = (tempfile::tempdir().unwrap(), HubName::new(HUB).unwrap());
+    let store = Arc::new(EmbeddedStore::open(directory.path(), |_| Durability::Os).unwrap());
+    let config =
+        Config { log_retention_seconds: 3600, log_retention_bytes_max: Some(8 << 20), ..Config::default() };
+    let checkpoint_config = CheckpointConfig { log_bytes_min: 1, ..CheckpointConfig::default() };
+    let options = EngineOptions { checkpoint_config, ..EngineOptions::default() };
+    let engine = Engine::with_options(Arc::new(config), store.clone(), BootId(1), options);
+    let (hub, log) = (engine.get_or_create_hub(&name).await.unwrap(), store.open(&name).await.unwrap());
+    let group = GroupName::new("g").unwrap();
+    let send = Action::Send(Sent {
+        selection: Selection::unfiltered(Audience::Group(group.clone())),
+        ttl_seconds: 0,
+        payload: Payload::text(vec![b'x'; 1_000_000].into()).unwrap(),
+        metadata: Metadata::default(),
+    });
+    let mut sent = 0;
+    while log.bounds().await.unwrap().first == Offset(0) {
+        assert!(sent < 200, "the log is never trimmed");
+        hub.execute(send.clone(), None).await.unwrap();
+        sent += 1;
+    }
+    let (mut start, mut count) = (Some(PageStart::Since(Time(0))), 0);
+    hub.execute(Action::DeleteHistory(GroupName::new("other").unwrap()), None).await.unwrap();
+    while let Some(from) = start {
+        let page = engine.read_history(&hub, group.clone(), from, 100).await.unwrap();
+        (start, count) = (page.next.map(PageStart::Continue), count + page.messages.len());
+    }
+    assert_eq!(count, 8);
+}
+
+#[tokio::test]
+async fn messages_older_than_the_retention_period_get_410() {
+    let site = Site::start(Store::Memory, "log_retention_seconds = 1").await;
+    let query = format!("from={}", site.send("old").await);
+    site.send("later").await;
+    with_timeout(async {
+        while site.get(&query).await.status == 200 {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    })
+    .await;
+    let first = site.expect_compacted(&query).await;
+    assert!(site.list(&format!("from={first}")).await.is_empty());
+}
+
+#[tokio::test]
+async fn positions_and_tokens_from_before_a_restore_or_a_wipe_get_410() {
+    let mut site = Site::start(Store::Disk, &format!("{RETENTION}{BUFFER}")).await;
+    let from = format!("from={}", site.send("0").await);
+    for text in numbers(1..6) {
+        site.send(&text).await;
+    }
+    let token = next_query(&site.page("maxpagesize=1").await).unwrap();
+    let backup = site.directory.path().join("backup");
+    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_oncewire"));
+    command.args(["log", "backup", "--to"]).arg(&backup).arg("--data-dir").arg(site.data_dir());
+    assert!(command.output().unwrap().status.success());
+    site.send("lost").await;
+    for kept in [numbers(0..6), Vec::new()] {
+        site.gateways[0].kill().await.unwrap();
+        std::fs::remove_dir_all(site.data_dir()).unwrap();
+        if !kept.is_empty() {
+            std::fs::rename(&backup, site.data_dir()).unwrap();
+        }
+        site.gateways[0].restart().await.unwrap();
+        site.expect_compacted(&token).await;
+        let first = site.expect_compacted(&from).await;
+        assert_eq!(site.list(&format!("from={first}")).await, kept);
+    }
+}
+
+#[tokio::test]
+async fn a_page_has_each_data_type_and_the_same_entries_from_buffer_and_log() {
+    let site = Site::start(Store::Memory, &format!("{RETENTION}{BUFFER}")).await;
+    let mut client = member_at(site.address(), JSON, Token::user("ada")).await;
+    let contents = [
+        json!({"dataType": "text", "data": "a \"line\"\n", "metadata": {"k": "v"}}),
+        json!({"dataType": "json", "data": {"a": [1, null]}}),
+        json!({"dataType": "binary", "data": "AP8="}),
+    ];
+    for (ack_id, content) in contents.iter().enumerate() {
+        let mut request = json!({"type": "sendToGroup", "group": "g", "ackId": ack_id, "noEcho": true});
+        request.as_object_mut().unwrap().extend(content.as_object().unwrap().clone());
+        assert_eq!(client.request_ack(request).await["success"], true);
+    }
+    let buffered = site.page("").await["value"].take();
+    for (entry, mut expected) in buffered.as_array().unwrap().iter().zip(contents) {
+        assert!(entry["revision"].is_u64() && entry["time"].as_str().unwrap().ends_with('Z'), "{entry}");
+        (expected["revision"], expected["time"]) = (entry["revision"].clone(), entry["time"].clone());
+        expected["fromUserId"] = "ada".into();
+        assert_eq!(*entry, expected);
+    }
+    for text in numbers(0..3) {
+        site.send(&text).await;
+    }
+    assert_eq!(site.page("top=3").await["value"], buffered);
+    assert_eq!(site.page("last=1").await["value"][0].get("fromUserId"), None);
+}
+
+#[tokio::test]
+async fn bad_parameters_get_400_and_a_group_that_keeps_nothing_404() {
+    let site = Site::start(Store::Memory, BUFFER).await;
+    let position = site.send("0").await;
+    site.send("1").await;
+    let token = next_query(&site.page("maxpagesize=1").await).unwrap();
+    let get = async |path: &str| outcome(&request_at(site.address(), "GET", path)).await;
+    let bad = [
+        "from=7",
+        "from=",
+        "from=x.1",
+        "since=90s",
+        "since=2026-01-01",
+        "last=0",
+        "last=-1",
+        "last=x",
+        "last=1&last=2",
+        "last=99999999999",
+        "maxpagesize=0",
+        "maxpagesize=1001",
+        "top=0",
+        "continuationToken=",
+        "continuationToken=abc",
+        &format!("{token}A"),
+        &format!("from={position}&last=1"),
+        "last=1&since=2026-01-01T00:00:00Z",
+    ];
+    for query in bad {
+        assert_eq!(get(&format!("{MESSAGES}?{query}")).await, "400 Error.BadRequest", "{query}");
+    }
+    assert_eq!(get(&format!("groups/h/messages?{token}")).await, "400 Error.BadRequest");
+    assert_eq!(get("groups/h/messages").await, "404 Error.History.NotKept");
+    assert_eq!(get(&format!("{MESSAGES}?from={position}000")).await, COMPACTED);
+    let elsewhere = |method| signed_at(site.address(), method, "/api/hubs/other/groups/g/messages");
+    assert_eq!(outcome(&elsewhere("GET")).await, "404 Error.History.NotKept");
+    assert_eq!(outcome(&elsewhere("DELETE")).await, "204");
+    assert!(site.list("since=9999-01-01T00:00:00Z").await.is_empty());
+}
+
+#[tokio::test]
+async fn reads_are_counted_and_deletions_are_logged() {
+    let gateway = LoggedGateway::start(RETENTION).await;
+    let address = gateway.address();
+    text_request(address, "groups/g/:send", "x").send().await;
+    for method in ["GET", "DELETE"] {
+        request_at(address, method, MESSAGES).send().await;
+    }
+    for line in [
+        r#"rest_requests_total{operation="read_history",status="200"} 1"#,
+        r#"rest_requests_total{operation="delete_history",status="204"} 1"#,
+        "history_scanned_bytes_total 74",
+        r#"log_retained_bytes{hub="chat"} 143"#,
+    ] {
+        gateway.wait_for_metric(&format!("oncewire_{line}")).await;
+    }
+    let log = gateway.stop().await;
+    let lines = log.find_all("INFO", "audit").into_iter().filter(|line| line["caller"] == "key:primary");
+    assert_eq!(Vec::from_iter(lines.map(|line| line["action"].clone())), ["delete_history"]);
+}
