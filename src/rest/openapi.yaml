@@ -327,13 +327,16 @@ paths:
       operationId: addConnectionToGroup
       summary: Add a connection to a group
       x-right: group/write
+      parameters:
+        - $ref: "#/components/parameters/rewind"
       responses:
-        "200": { $ref: "#/components/responses/Done" }
+        "200": { $ref: "#/components/responses/Added" }
         "400": { $ref: "#/components/responses/BadRequest" }
         "401": { $ref: "#/components/responses/Unauthorized" }
         "403": { $ref: "#/components/responses/Forbidden" }
         "404": { $ref: "#/components/responses/NotFound" }
         "409": { $ref: "#/components/responses/Conflict" }
+        "410": { $ref: "#/components/responses/Compacted" }
         "412": { $ref: "#/components/responses/TooOld" }
         "429": { $ref: "#/components/responses/TooMany" }
         "503": { $ref: "#/components/responses/Unavailable" }
@@ -816,6 +819,13 @@ components:
       in: query
       description: The message is not delivered after this many seconds. 0 means no limit.
       schema: { type: integer, minimum: 0, maximum: 300, default: 0 }
+    rewind:
+      name: rewind
+      in: query
+      description: >
+        The earlier messages that the connection gets first: the last so many (at most 1000), those of a time such as `90s`,
+        `15m` or `2h`, or those after a position. The group must have history. Without it, the default of the group's rule applies.
+      schema: { type: string, pattern: '^([0-9]+[smh]?|[0-9a-f]{16}\.(0|[1-9][0-9]{0,18}))$' }
     reason:
       name: reason
       in: query
@@ -951,9 +961,26 @@ components:
         x-oncewire-duplicate:
           description: The request was executed earlier, or the message was published with its id. Nothing was done.
           schema: { type: string, enum: ["true"] }
+        x-oncewire-position:
+          description: The position of a send or transaction whose message history or the retained log keeps.
+          schema: { $ref: "#/components/schemas/Position" }
         Repeatability-Result:
           description: Each retry gets this answer.
           schema: { type: string, enum: [accepted] }
+    Added:
+      description: The connection is in the group. The first three headers come only for a group with history.
+      headers:
+        x-oncewire-position:
+          description: The position at which the connection joined.
+          schema: { $ref: "#/components/schemas/Position" }
+        x-oncewire-rewound:
+          description: The number of earlier messages that it gets.
+          schema: { type: integer }
+        x-oncewire-complete:
+          description: False if some of the messages that were asked for are missing.
+          schema: { type: string, enum: ["true", "false"] }
+        x-oncewire-duplicate: { $ref: "#/components/responses/Done/headers/x-oncewire-duplicate" }
+        Repeatability-Result: { $ref: "#/components/responses/Done/headers/Repeatability-Result" }
     Found:
       description: The answer is yes.
     Absent:

@@ -55,7 +55,7 @@ def test_the_description_equals_the_table_of_operations(gateway):
 
 
 def test_each_operation_gives_exactly_the_statuses_that_are_described(start_gateway):
-    history = '[[hubs.readGroupHistory.history]]\ngroups = "a"'
+    history = "".join(f'[[hubs.{hub}.history]]\ngroups = "a"\n' for hub in ["readGroupHistory", "addConnectionToGroup"])
     gateway = start_gateway(toml=f'idempotency = "strict"\nhttp_body_bytes_max = 100\ngroups_per_session_max = 1\n{history}')
     # One less than the most rules that a permission can have.
     roles = [f"webpubsub.sendToGroup.{group}" for group in ["a", *range(998)]]
@@ -66,7 +66,7 @@ def test_each_operation_gives_exactly_the_statuses_that_are_described(start_gate
         {"group": "none", "userId": "nobody", "connectionId": "none"},
         {"query": {"api-version": "1"}},
         {"query": {"clientType": "MQTT"}},
-        {"query": {"from": "0123456789abcdef.1"}},
+        {"query": {"from": "0123456789abcdef.1", "rewind": "0123456789abcdef.1"}},
         {"auth": None},
         {"headers": too_old},
         {"headers": {"content-type": "image/png"}},

@@ -15,8 +15,7 @@ use super::session::{Event, Session};
 use super::target::ConnectionArgs;
 use crate::failure::{Failure, print, usage_failure};
 
-const NO_HISTORY_ADVICE: &str =
-    ". Add a history rule to the configuration, or start `oncewire dev --history`";
+const NO_HISTORY_ADVICE: &str = " Add a history rule to the configuration, or start `oncewire dev --history`";
 
 /// Arguments of `listen`.
 #[derive(Debug, clap::Args)]
