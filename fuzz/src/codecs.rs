@@ -5,7 +5,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use oncewire_protocol::log::Fingerprint;
 use oncewire_protocol::wire::{
     Downstream, Encoding, FrameKind, GroupName, Message, Payload, PayloadKind, Sender, SequenceId,
-    ServerMessage, TransactionMessage, Upstream, UserId, decode_downstream, decode_upstream,
+    ServerMessage, StreamAction, TransactionMessage, Upstream, UserId, decode_downstream, decode_upstream,
     encode_downstream, encode_message, encode_upstream, raw as raw_frames,
 };
 
@@ -172,12 +172,11 @@ fn normalize_request(mut request: Upstream) -> Upstream {
     match &mut request {
         Upstream::SendToGroup { payload, .. }
         | Upstream::Event { payload, .. }
+        | Upstream::Stream { action: StreamAction::Part { payload, .. }, .. }
         | Upstream::Invoke { payload: Some(payload), .. } => normalize_payload(payload),
         Upstream::Transaction { messages, .. } => {
             messages.iter_mut().for_each(|message| normalize_payload(&mut message.payload));
         }
-        // JSON distinguishes only the start of a stream to a group from other stream requests.
-        Upstream::Stream { group: None, ack_id, .. } => *ack_id = None,
         _ => {}
     }
     request

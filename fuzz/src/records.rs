@@ -136,6 +136,9 @@ fn is_publishable(record: &Record) -> bool {
         Body::Sent(sent) => is_valid(&sent.payload, &sent.metadata),
         Body::Handled { reply: Some(reply), .. } => is_valid(&reply.payload, &reply.metadata),
         Body::Transaction(transaction) => transaction.items.iter().all(is_valid_item),
+        Body::Streamed(streamed) => {
+            streamed.parts().iter().all(|part| is_valid(part, &streamed.stream.options.metadata))
+        }
         _ => true,
     }
 }

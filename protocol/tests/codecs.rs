@@ -8,8 +8,8 @@ use oncewire_protocol::wire::limits::{EVENT_NAME_CHARS_MAX, GROUP_NAME_UTF16_MAX
 use oncewire_protocol::wire::{
     AckError, AckId, ConnectionId, Downstream, Encoding, ErrorName, EventName, FrameKind, GroupName,
     InvokeResponse, Message, Metadata, MetadataBuilder, Payload, PayloadKind, ReconnectionToken, Sender,
-    ServerMessage, TransactionMessage, Upstream, UserId, decode_downstream, decode_upstream,
-    encode_downstream, encode_message, encode_upstream,
+    ServerMessage, StreamAction, StreamError, StreamId, StreamOptions, StreamPart, TransactionMessage,
+    Upstream, UserId, decode_downstream, decode_upstream, encode_downstream, encode_message, encode_upstream,
 };
 use proptest::collection::vec;
 use proptest::option;
@@ -358,14 +358,54 @@ fn upstream() -> impl Strategy<Value = Upstream> {
             }
         ),
         operation_id().prop_map(|invocation_id| Upstream::CancelInvocation { invocation_id }),
-        (operation_id(), group(), ack_id()).prop_map(|(stream_id, group, ack_id)| Upstream::Stream {
-            stream_id,
-            group: Some(group),
-            ack_id
-        }),
-        operation_id().prop_map(|stream_id| Upstream::Stream { stream_id, group: None, ack_id: None }),
+        stream_request(),
         (group(), ack_id()).prop_map(|(group, ack_id)| Upstream::GroupState { group, ack_id }),
     ]
+}
+
+fn stream_id() -> impl Strategy<Value = StreamId> {
+    operation_id().prop_map(|id| StreamId::new(&id))
+}
+
+fn user_error() -> impl Strategy<Value = StreamError> {
+    (any::<String>(), option::of(any::<String>())).prop_map(|(message, user_error_code)| StreamError {
+        name: ErrorName::UserError,
+        message,
+        user_error_code,
+    })
+}
+
+fn stream_request() -> impl Strategy<Value = Upstream> {
+    let start = (group(), any::<bool>(), 0..=300u16, metadata(), any::<u32>()).prop_map(
+        |(group, no_echo, ttl_seconds, metadata, idle_timeout_ms)| {
+            StreamAction::Start(Box::new(StreamOptions {
+                group,
+                no_echo,
+                ttl_seconds,
+                metadata,
+                idle_timeout_ms,
+            }))
+        },
+    );
+    let steps = prop_oneof![
+        (start, ack_id()),
+        (Just(StreamAction::UnsupportedStart), ack_id()),
+        (any::<u64>(), payload())
+            .prop_map(|(number, payload)| (StreamAction::Part { number, payload }, None)),
+        Just((StreamAction::KeepAlive, None)),
+        option::of(user_error()).prop_map(|error| (StreamAction::End(error.map(Box::new)), None)),
+    ];
+    (stream_id(), steps).prop_map(|(stream_id, (action, ack_id))| Upstream::Stream {
+        stream_id,
+        action,
+        ack_id,
+    })
+}
+
+fn stream_part() -> impl Strategy<Value = Box<StreamPart>> {
+    (stream_id(), any::<u64>(), any::<bool>(), option::of(user_error())).prop_map(
+        |(stream_id, number, is_end, error)| Box::new(StreamPart { stream_id, number, is_end, error }),
+    )
 }
 
 fn ack_error() -> impl Strategy<Value = AckError> {
@@ -379,6 +419,9 @@ fn ack_error() -> impl Strategy<Value = AckError> {
         ErrorName::NotKept,
         ErrorName::Cancelled,
         ErrorName::Compacted,
+        ErrorName::StreamNotFound,
+        ErrorName::InvalidSequenceId,
+        ErrorName::IdleTimeout,
     ]);
     (name, any::<String>()).prop_map(|(name, message)| AckError { name, message })
 }
@@ -408,7 +451,12 @@ fn downstream() -> impl Strategy<Value = Downstream> {
         ),
         (operation_id(), ack_error())
             .prop_map(|(invocation_id, error)| Downstream::InvokeFailed { invocation_id, error }),
-        (operation_id(), ack_error())
+        (stream_id(), any::<u64>())
+            .prop_map(|(stream_id, next_number)| Downstream::StreamAck { stream_id, next_number }),
+        (stream_id(), any::<u64>(), ack_error()).prop_map(|(stream_id, next_number, error)| {
+            Downstream::StreamNack { stream_id, next_number, error }
+        }),
+        (stream_id(), option::of(ack_error()))
             .prop_map(|(stream_id, error)| Downstream::StreamClosed { stream_id, error }),
     ]
 }
@@ -418,11 +466,7 @@ fn message() -> impl Strategy<Value = Message> {
         (group(), user()).prop_map(|(group, user_id)| Sender::Group { group, user_id }),
         Just(Sender::Server),
     ];
-    (sender, payload(), metadata()).prop_map(|(sender, payload, metadata)| Message {
-        sender,
-        payload,
-        metadata,
-        revision: None,
-        stream: None,
-    })
+    (sender, payload(), metadata(), option::of(stream_part())).prop_map(
+        |(sender, payload, metadata, stream)| Message { stream, ..Message::new(sender, payload, metadata) },
+    )
 }

@@ -119,6 +119,22 @@ label_values! {
 }
 
 label_values! {
+    /// The way in which a stream ended.
+    StreamResult by "result" {
+        /// The publisher ended it without an error.
+        Completed = "completed",
+        /// The publisher ended it with an error.
+        Aborted = "aborted",
+        /// It had no part or keepalive within its idle timeout.
+        TimedOut = "timed_out",
+        /// The publisher's session ended.
+        Cancelled = "cancelled",
+        /// One of its requests was refused or could not be stored.
+        Failed = "failed",
+    }
+}
+
+label_values! {
     /// The result in the ack of a client's request.
     AckResult by "result" {
         /// The request was executed.
@@ -437,6 +453,8 @@ counters! {
     message_ids: MessageIdEvent,
     /// Invocations that were answered.
     invocations: InvocationResult,
+    /// Streams that have ended.
+    streams_ended: StreamResult,
     /// Attempts to resume a session.
     recoveries: RecoveryResult,
     /// Finished trace spans, by export result.

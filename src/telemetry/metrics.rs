@@ -65,6 +65,10 @@ metrics! {
     redelivered: Counter = Counter::default() => "messages_redelivered",
     /// Transactions of clients and REST callers that took effect.
     transactions: Counter = Counter::default() => "transactions",
+    /// Streams that clients have started.
+    streams_started: Counter = Counter::default() => "streams_started",
+    /// Parts that were published in streams. Parts that a client sends again are not counted.
+    stream_parts: Counter = Counter::default() => "stream_parts",
     /// Publishes and transactions refused because their producer was replaced or removed.
     publishes_fenced: Counter = Counter::default() => "publishes_fenced",
     /// Presence messages that this gateway sent to companion groups as a hub's leader.

@@ -28,7 +28,7 @@ pub use counters::{
     AckResult, AppendFailure, ConnectionRejection, CounterVec, Counters, EventFailure, Eviction,
     InvocationResult, KeyFetchResult, LabelValue, MessageIdEvent, NodeSuspicion, RecoveryDelay,
     RecoveryRefusal, RecoveryResult, RequestAbort, RestRefusal, SessionEnd, SocketEnd, SpanResult,
-    TokenRefusal, UpgradeRefusal,
+    StreamResult, TokenRefusal, UpgradeRefusal,
 };
 pub use log_throttle::{KeyedLogThrottle, LogThrottle};
 pub use log_writer::LOG_BYTES_MAX;

@@ -125,9 +125,9 @@ async fn an_unsupported_request_is_answered_and_does_not_end_the_session() {
         socket.send(json!({"type": "cancelInvocation", "invocationId": "7"})).await;
 
         for stream in [
-            json!({"type": "sendToGroup", "group": "g", "stream": {"streamId": "s"}}),
-            json!({"type": "streamData", "streamId": "s", "streamSequenceId": 1, "dataType": "text", "data": "x"}),
-            json!({"type": "streamEnd", "streamId": "s"}),
+            json!({"type": "sendToGroup", "group": "g", "data": 1, "stream": {"streamId": "s"}}),
+            json!({"type": "event", "event": "e", "stream": {"streamId": "s"}}),
+            json!({"type": "invoke", "invocationId": "8", "target": "event", "stream": {"streamId": "s"}}),
         ] {
             socket.send(stream).await;
             let answer = socket.read().await;

@@ -205,6 +205,7 @@ impl Model {
             Body::Level(_) | Body::Configured { .. } | Body::Report(_) | Body::RetrySuppressed { .. } => {}
             Body::NotificationsSent(_) => unreachable!("the hub has no presence rules"),
             Body::LogStart(_) => unreachable!("the hub has no log retention"),
+            Body::Streamed(_) => unreachable!("this target never produces this record"),
             Body::Invoked(invoked) => {
                 let stored = self.sessions.get_mut(&name).map(|session| &mut session.invocations);
                 assert!(

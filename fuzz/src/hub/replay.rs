@@ -11,7 +11,8 @@ use oncewire_protocol::log::{
 };
 use oncewire_protocol::session::{MemoryBudget, TransmitStatus};
 use oncewire_protocol::wire::{
-    ConnectionId, GroupName, Metadata, Payload, PayloadKind, SequenceId, Subprotocol, Upstream,
+    ConnectionId, GroupName, Metadata, Payload, PayloadKind, ReconnectionToken, SequenceId, Subprotocol,
+    Upstream,
 };
 
 use super::model::{Model, Session};
@@ -120,8 +121,13 @@ pub fn outcome(hub: &mut Shard, names: &[(String, Subprotocol)]) -> Outcome {
     let mut outcome = Outcome::new();
     for (name, subprotocol) in names {
         let connection_id = ConnectionId::new(name);
-        let resuming =
-            ResumeRequest { open_id: OpenId(0), connection_id, subprotocol: *subprotocol, has_waited: true };
+        let resuming = ResumeRequest {
+            open_id: OpenId(0),
+            connection_id,
+            subprotocol: *subprotocol,
+            token: ReconnectionToken("token".to_owned()),
+            has_waited: true,
+        };
         hub.handle(Time(0), Input::Resume(resuming));
         let mut attachment = None;
         while let Some(output) = hub.poll_output() {

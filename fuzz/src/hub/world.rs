@@ -16,7 +16,7 @@ use oncewire_protocol::log::{
 use oncewire_protocol::session::{MemoryBudget, OutboxLimits, Request, RequestLimits, TransmitStatus};
 use oncewire_protocol::wire::{
     AckId, ConnectionId, EventName, GroupName, Metadata, Payload, PayloadKind, ReconnectionToken,
-    Subprotocol, TransactionMessage, Upstream, UserId,
+    StreamAction, StreamId, Subprotocol, TransactionMessage, Upstream, UserId,
 };
 
 use super::handlers::Handlers;
@@ -449,6 +449,7 @@ impl World {
             open_id: open,
             connection_id,
             subprotocol,
+            token: ReconnectionToken("token".to_owned()),
             has_waited: true,
         }));
         assert!(!self.pending_attaches.contains_key(&open), "a resume is answered at once");
@@ -607,9 +608,11 @@ impl World {
                 metadata: Metadata::default(),
             },
             ClientRequest::Cancel { id } => Upstream::CancelInvocation { invocation_id: id.to_string() },
-            ClientRequest::Stream { ack_id: id } => {
-                Upstream::Stream { stream_id: "1".to_owned(), group: None, ack_id: ack_id(id) }
-            }
+            ClientRequest::Stream { ack_id: id } => Upstream::Stream {
+                stream_id: StreamId::new("1"),
+                action: StreamAction::UnsupportedStart,
+                ack_id: ack_id(id),
+            },
             ClientRequest::GroupState { ack_id: id } => {
                 Upstream::GroupState { group: group_of(0), ack_id: ack_id(id) }
             }

@@ -185,6 +185,8 @@ impl Client {
             ServerMessage::Control(
                 response @ (Downstream::InvokeResponse(_)
                 | Downstream::InvokeFailed { .. }
+                | Downstream::StreamAck { .. }
+                | Downstream::StreamNack { .. }
                 | Downstream::StreamClosed { .. }),
             ) => self.outputs.push_back(Output::Response(response)),
             ServerMessage::Control(Downstream::Pong) | ServerMessage::Unknown => {}

@@ -275,6 +275,10 @@ impl Client {
                 | ErrorName::TooManyRequests
                 | ErrorName::Stale
                 | ErrorName::NotKept
+                | ErrorName::StreamNotFound
+                | ErrorName::InvalidSequenceId
+                | ErrorName::IdleTimeout
+                | ErrorName::UserError
                 | ErrorName::Cancelled
                 | ErrorName::Compacted
                 | ErrorName::BadRequest => Outcome::Refused { error, may_have_happened },

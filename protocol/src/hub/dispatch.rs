@@ -9,7 +9,7 @@ use super::{
     AppendId, Change, CommandError, Eviction, Expiry, Features, IgnoreReason, LiveContext, OpenError,
     Purpose, Timer, ValidatedRecord, Verdict, commands, handoff, resume,
 };
-use crate::log::{FailureCertainty, Offset};
+use crate::log::{Body, FailureCertainty, Offset};
 
 /// Passes a shard's events to the components of the live side, each with the [`LiveContext`].
 pub struct Dispatcher<'a> {
@@ -48,6 +48,9 @@ impl Dispatcher<'_> {
     /// and resolves the append if it is this shard's, which answers any request waiting for it.
     pub fn after_apply(&mut self, validated: &ValidatedRecord) {
         self.react_to_changes();
+        if let Body::Streamed(streamed) = &validated.record.body {
+            self.features.streams.after_record(&mut self.ctx, validated, streamed);
+        }
         handoff::after_apply(&mut self.ctx, validated);
         if validated.resolves_append_of(self.ctx.proposer) {
             self.resolve_append(validated);

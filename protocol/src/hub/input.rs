@@ -29,7 +29,7 @@ pub enum Input {
         /// The messages that [`Attachment::receive`](super::Attachment::receive) returned.
         requests: Vec<Request>,
     },
-    /// A client has answered a ping of the retry guard, which proves that earlier acks have reached it. Pass
+    /// A client has answered a ping, which proves that earlier acks and ends of streams have reached it. Pass
     /// it after the requests that preceded the pong.
     Pong(SessionHandle, Ping),
     /// A socket ended.
@@ -169,6 +169,8 @@ pub struct ResumeRequest {
     pub connection_id: ConnectionId,
     /// The socket's subprotocol. It must match the session's.
     pub subprotocol: Subprotocol,
+    /// The token that the client presented. It is sent back if the session gets `Connected` again.
+    pub token: ReconnectionToken,
     /// True if an earlier attempt got `OpenError::TooEarly`, and the socket has since waited for the delay
     /// that the error asked for.
     pub has_waited: bool,

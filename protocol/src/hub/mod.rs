@@ -57,13 +57,14 @@ pub use features::retention::page::{
 };
 pub use features::retry_guard::GUARD_PING_INTERVAL_MS;
 pub use features::rules::{LEVEL_EXACTLY_ONCE, LEVEL_HISTORY, RulesStatus, WantedRules};
+pub use features::streams::STREAM_PING_INTERVAL_MS;
 pub use features::webhooks::PENDING_NOTIFICATIONS_MAX;
 pub use input::{
     Action, AppendId, CallId, CallKind, Command, CommandId, EventError, HandlerResponse, Input,
     MEMBERSHIPS_PER_REQUEST_MAX, NewSession, OpenId, OpenRequest, ResumeRequest, SessionHandle, SocketEnd,
 };
 pub use inspect::list::{ClientState, LIST_PAGE_MAX, Member, Page, SessionSummary};
-pub use inspect::stats::{Stats, Traffic};
+pub use inspect::stats::{Stats, StreamStats, Traffic};
 pub use inspect::trace::{FoldObserver, OBSERVED_RECEIVERS_MAX, Observer};
 pub use output::{
     Attachment, CommandError, CommandOutcome, ConnectedEvent, OpenError, Output, SessionEnded, UserEvent,
@@ -88,7 +89,7 @@ use apply::verdict::{IgnoreReason, ValidatedRecord, Verdict};
 use context::{ApplyContext, Change, Effects, EndCause, EndedSession, LiveContext};
 use dispatch::Dispatcher;
 use features::reports::{self, pending::Reports};
-use features::{Features, RecordClass, classify, invocations, retry_guard, webhooks};
+use features::{Features, RecordClass, classify, invocations, retry_guard, streams, webhooks};
 use output::CommandResult;
 use ownership::pending::PendingHandoffs;
 use ownership::role::Role;
@@ -216,7 +217,10 @@ impl Shard {
             Input::Open(request) => sockets::open(ctx, *request),
             Input::Resume(request) => resume::resume(ctx, request),
             Input::Requests { session, requests } => requests::receive(ctx, eviction, session, requests),
-            Input::Pong(session, ping) => retry_guard::on_pong(ctx, session, ping),
+            Input::Pong(session, ping) => {
+                retry_guard::on_pong(ctx, session, ping);
+                streams::on_pong(ctx, session, ping);
+            }
             Input::SocketClosed { session, end } => sockets::on_closed(ctx, session, end),
             Input::Command(command) => commands::execute(ctx, &mut features.pending_requests, *command),
             Input::Records(records) => {
@@ -245,7 +249,10 @@ impl Shard {
             }
             Input::AppendFailed { append, certainty } => dispatcher.on_append_failed(append, certainty),
             Input::DeclareGone(boot) => handoff::declare_gone(ctx, boot),
-            Input::SetIsolated(is_isolated) => expiry.set_isolated(ctx, is_isolated),
+            Input::SetIsolated(is_isolated) => {
+                expiry.set_isolated(ctx, is_isolated);
+                features.streams.set_isolated(ctx, is_isolated);
+            }
             Input::Timeout => dispatcher.fire_timers(),
         }
         self.dispatcher(now).after_input();

@@ -99,7 +99,7 @@ impl Attachment {
     }
 
     /// Handles a WebSocket pong. Returns the ping that it answers, for [`Input::Pong`](super::Input::Pong),
-    /// if that was a ping of the retry guard.
+    /// if the shard sent that ping.
     pub fn receive_pong(&self, payload: &[u8]) -> Option<Ping> {
         Ping::from_bytes(payload).filter(|_| self.outbox.lock().on_pong(self.session.attach_id))
     }
@@ -248,7 +248,7 @@ impl From<Rejection> for CommandResult {
             Rejection::DuplicateMessage => Ok(CommandOutcome::Duplicate),
             Rejection::MessageIdConflict => Err(CommandError::MessageIdConflict),
             Rejection::Fenced => Err(CommandError::ProducerFenced),
-            Rejection::NoMemory => Err(CommandError::Unavailable),
+            Rejection::NoMemory | Rejection::StreamOutOfStep => Err(CommandError::Unavailable),
             Rejection::BelowLevel => Err(CommandError::BelowLevel),
         }
     }

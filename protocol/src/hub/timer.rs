@@ -44,6 +44,8 @@ pub enum FeatureTimer {
     Presence,
     /// The shard's next `Report` record is due.
     Report,
+    /// One of a session's streams may be idle, or a ping is due to confirm the end of one.
+    Streams(SessionKey),
 }
 
 /// The delay before a failed append is retried, in milliseconds.

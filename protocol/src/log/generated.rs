@@ -20,7 +20,7 @@ pub struct Record {
     /// Required.
     #[prost(
         oneof = "record::Body",
-        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 30, 31, 32, 33, 40, 41, 43, 44, 46, 49, 51, 53"
+        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 30, 31, 32, 33, 40, 41, 42, 43, 44, 46, 49, 51, 53"
     )]
     pub body: ::core::option::Option<record::Body>,
 }
@@ -79,6 +79,8 @@ pub mod record {
         RetrySuppressed(super::RetrySuppressed),
         #[prost(message, tag = "41")]
         Invoked(super::Invoked),
+        #[prost(message, tag = "42")]
+        Streamed(super::Streamed),
         #[prost(message, tag = "43")]
         Transaction(super::Transaction),
         #[prost(message, tag = "44")]
@@ -719,6 +721,103 @@ pub struct NotificationKey {
     #[prost(uint32, tag = "3")]
     pub index: u32,
 }
+/// A stream starts, gets parts, or ends.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Streamed {
+    /// Required.
+    #[prost(message, optional, tag = "1")]
+    pub stream: ::core::option::Option<Stream>,
+    #[prost(uint64, tag = "2")]
+    pub number: u64,
+    /// Without `is_start` and `end`, the record adds `parts`.
+    #[prost(bool, tag = "3")]
+    pub is_start: bool,
+    #[prost(message, repeated, tag = "4")]
+    pub parts: ::prost::alloc::vec::Vec<StreamPayload>,
+    #[prost(message, optional, tag = "5")]
+    pub end: ::core::option::Option<StreamEnd>,
+}
+/// The properties of a stream that never change.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Stream {
+    #[prost(string, tag = "1")]
+    pub connection_id: ::prost::alloc::string::String,
+    #[prost(string, optional, tag = "2")]
+    pub user_id: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(string, tag = "3")]
+    pub stream_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub group: ::prost::alloc::string::String,
+    #[prost(bool, tag = "5")]
+    pub no_echo: bool,
+    /// At most 65535.
+    #[prost(uint32, tag = "6")]
+    pub ttl_seconds: u32,
+    #[prost(message, repeated, tag = "7")]
+    pub metadata: ::prost::alloc::vec::Vec<MetadataEntry>,
+    #[prost(uint32, tag = "8")]
+    pub idle_timeout_ms: u32,
+}
+/// The content of one part of a stream.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StreamPayload {
+    #[prost(enumeration = "PayloadKind", tag = "1")]
+    pub payload_kind: i32,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub payload: ::prost::bytes::Bytes,
+}
+/// The end of a stream.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StreamEnd {
+    #[prost(message, optional, tag = "1")]
+    pub error: ::core::option::Option<StreamError>,
+    #[prost(uint64, optional, tag = "2")]
+    pub start_offset: ::core::option::Option<u64>,
+}
+/// The reason why a stream did not end normally.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StreamError {
+    /// The name as on the wire.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub message: ::prost::alloc::string::String,
+    #[prost(string, optional, tag = "3")]
+    pub user_error_code: ::core::option::Option<::prost::alloc::string::String>,
+}
+/// A stream that has started and not ended.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct OpenStream {
+    /// Required.
+    #[prost(message, optional, tag = "1")]
+    pub stream: ::core::option::Option<Stream>,
+    #[prost(uint64, tag = "2")]
+    pub start_offset: u64,
+    #[prost(uint64, tag = "3")]
+    pub next_number: u64,
+}
+/// A stream that has ended, as its session remembers it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EndedStream {
+    #[prost(string, tag = "1")]
+    pub stream_id: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub error: ::core::option::Option<StreamError>,
+    #[prost(uint64, tag = "3")]
+    pub time: u64,
+}
+/// The place of a message in its stream.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StreamPart {
+    #[prost(string, tag = "1")]
+    pub stream_id: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub number: u64,
+    #[prost(bool, tag = "3")]
+    pub is_end: bool,
+    #[prost(message, optional, tag = "4")]
+    pub error: ::core::option::Option<StreamError>,
+}
 /// The part with the key `hub`: the state that belongs to no session.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct HubPart {
@@ -763,6 +862,8 @@ pub struct HubPart {
     /// Requires checkpoint version 4.
     #[prost(message, optional, tag = "16")]
     pub history: ::core::option::Option<History>,
+    #[prost(message, repeated, tag = "24")]
+    pub open_streams: ::prost::alloc::vec::Vec<OpenStream>,
     /// The groups whose presence messages are suspended, sorted. Requires checkpoint version 4.
     #[prost(string, repeated, tag = "26")]
     pub suspended_groups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
@@ -1062,6 +1163,9 @@ pub struct Session {
     pub has_revision: ::prost::alloc::vec::Vec<bool>,
     #[prost(message, optional, tag = "33")]
     pub receipts: ::core::option::Option<Receipts>,
+    /// Oldest first. Requires checkpoint version 4.
+    #[prost(message, repeated, tag = "34")]
+    pub ended_streams: ::prost::alloc::vec::Vec<EndedStream>,
 }
 /// The outcomes of a session's requests in groups with history. Those with an ack id come first.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1182,6 +1286,8 @@ pub struct MessagePart {
     /// Requires checkpoint version 4.
     #[prost(uint64, optional, tag = "7")]
     pub revision: ::core::option::Option<u64>,
+    #[prost(message, optional, tag = "8")]
+    pub stream: ::core::option::Option<StreamPart>,
 }
 /// The reason why a repeatable request was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

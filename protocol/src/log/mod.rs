@@ -33,12 +33,13 @@ pub use ownership::Ownership;
 pub use position::Position;
 pub use proposer::Proposer;
 pub use records::{
-    AckFloor, AckKey, AppendKey, Audience, Body, BodyInfo, Disconnected, EndReason, EventId, EventSubject,
-    Fingerprint, HandlerReply, HandlerState, Heartbeat, IdempotencyKey, Invoked, Key, LEVEL_MIN, NodeGone,
-    NodeName, NodeNameError, NodeStarted, NotificationKey, NotificationsSent, Opened, Permission,
-    PresenceKind, PresenceMessage, PresenceNotification, ProducerName, Published, RECORD_VERSION, Record,
-    RecordError, Refusal, Release, RequestDigest, RequestParts, ReserveClass, RewindPlan, RewindStart,
-    Selection, Sent, SessionIdentity, Transaction, TransactionItem,
+    AckFloor, AckKey, AppendKey, Audience, Body, BodyInfo, Disconnected, EndReason, EndedStream, EventId,
+    EventSubject, Fingerprint, HandlerReply, HandlerState, Heartbeat, IdempotencyKey, Invoked, Key,
+    LEVEL_MIN, NodeGone, NodeName, NodeNameError, NodeStarted, NotificationKey, NotificationsSent,
+    OpenStream, OpenStreamsById, Opened, Permission, PresenceKind, PresenceMessage, PresenceNotification,
+    ProducerName, Published, RECORD_VERSION, Record, RecordError, Refusal, Release, RequestDigest,
+    RequestParts, ReserveClass, RewindPlan, RewindStart, Selection, Sent, SessionIdentity, Stream,
+    StreamChange, Streamed, Transaction, TransactionItem,
 };
 pub use rewind::{REWIND_MESSAGES_MAX, Rewind, RewindError};
 

@@ -8,6 +8,7 @@
 //! * `events`: the session's state for the application's event handlers.
 //! * `invocations`: executed invocations and their responses.
 //! * `receipts`: the positions of joins and publishes in groups with history.
+//! * `streams`: validates stream requests, and remembers the streams that have ended.
 //! * `retry_guard`: the requests that the client may retry under a new ack id.
 //! * `rates`, `reconnect_loop` and `user_sessions`: limits on request rates, resumes and sessions per user.
 //! * `memory`: the process-wide memory budget, and eviction.
@@ -26,6 +27,7 @@ mod reconnect_loop;
 mod requests;
 mod retry_guard;
 mod state;
+mod streams;
 #[cfg(test)]
 pub(crate) mod testing;
 mod user_sessions;
@@ -56,4 +58,5 @@ pub use requests::{
 };
 pub use retry_guard::{RetryGuard, UNCONFIRMED_MAX};
 pub use state::{NextBatch, Phase, Session};
+pub use streams::{ENDED_STREAMS_MAX, SessionStreams, StreamProgress, stream_ack, stream_closed};
 pub use user_sessions::{SessionLimits, UserPermit, UserSessions};

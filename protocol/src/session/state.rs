@@ -9,18 +9,20 @@ use super::requests::rewind_refusal;
 use super::requests::validation::{
     PendingGroups, RequestValidator, out_of_order_error, raw_refusal_close, refusal,
 };
+use super::streams::{StreamBatch, StreamStep};
 use super::{
     AckWindow, AppendOutcome, AttachId, BatchWork, CallOutcome, EventCall, HubChecks, Invocations, Join,
     JoinLimits, Memberships, MemoryBudget, Outbox, OutboxLimits, Permissions, Principal, RateLimits,
     Receipts, ReconnectLoopDetector, Rejection, RequestLimits, RequestQueue, RetryGuard, SessionCharge,
-    SessionEvents, SessionLimits, SharedMessage, SharedOutbox, Slot, Throttle, UserPermit, membership_bytes,
+    SessionEvents, SessionLimits, SessionStreams, SharedMessage, SharedOutbox, Slot, Throttle, UserPermit,
+    membership_bytes,
 };
 use crate::log::{
     AckKey, Body, DeliveryCounts, Disconnected, EndReason, EventSubject, Fingerprint, HandlerReply,
     HandlerState, MessageRef, Offset, Opened, Ownership, Permission, ProducerEpoch, Proposer, Record, Rewind,
     SessionCheckpoint, SessionIdentity, Time, chunk_of,
 };
-use crate::wire::{AckError, Close, Downstream, Encoding, Upstream};
+use crate::wire::{AckError, Close, Downstream, Encoding, ReconnectionToken, Upstream};
 
 /// All state that belongs to one connection id.
 #[derive(Debug)]
@@ -60,6 +62,11 @@ pub struct Session {
     pub events: SessionEvents,
     /// The session's invocations. Created by the first one.
     pub invocations: Option<Box<Invocations>>,
+    /// The session's state for its streams. Created by the first stream request.
+    pub streams: Option<Box<SessionStreams>>,
+    /// The token with which the current socket resumed the session, as long as that socket may still need a
+    /// `Connected` message for the streams of earlier sockets.
+    pub resume_token: Option<Box<ReconnectionToken>>,
     /// The requests that the client may retry under a new ack id.
     pub retry_guard: RetryGuard,
     /// The producer epoch that the session's publishes carry, if its roles name one.
@@ -140,6 +147,8 @@ impl Session {
             phase: Phase::Live,
             events: SessionEvents { state: opened.state.clone(), ..SessionEvents::default() },
             invocations: None,
+            streams: None,
+            resume_token: None,
             retry_guard: RetryGuard::default(),
             producer: None,
             owed: 0,
@@ -165,6 +174,7 @@ impl Session {
             + self.receipts.as_ref().map_or(0, |receipts| receipts.memory_bytes())
             + self.retry_guard.memory_bytes()
             + self.invocations.as_ref().map_or(0, |invocations| invocations.memory_bytes())
+            + self.streams.as_ref().map_or(0, |streams| streams.memory_bytes())
             + self.retry_order.as_ref().map_or(0, |order| order.memory_bytes())
             + self.identity.user_id.as_ref().map_or(0, |user_id| user_id.as_str().len())
             + state;
@@ -241,6 +251,7 @@ impl Session {
             responses,
             has_revision: if has_any_revision { has_revision().collect() } else { Vec::new() },
             receipts: receipts.unwrap_or_default(),
+            ended_streams: self.streams.as_deref().map(SessionStreams::to_checkpoint).unwrap_or_default(),
         }
     }
 
@@ -290,6 +301,8 @@ impl Session {
             events: SessionEvents { state: stored.state, boot_count: stored.boot_count, event_count: 0 },
             invocations: has_invocations
                 .then(|| Box::new(Invocations::restore(&stored.invocations, responses))),
+            streams: SessionStreams::restore(stored.ended_streams),
+            resume_token: None,
             retry_guard: RetryGuard::restore(stored.unconfirmed),
             producer: stored.producer,
             owed,
@@ -404,8 +417,11 @@ impl Session {
             retry_order,
             retry_guard,
             producer,
+            streams,
+            resume_token,
             ..
         } = self;
+        let socket = requests.oldest_arrival().unwrap_or_default().socket;
         requests.oldest_arrival().iter().for_each(|arrival| retry_guard.switch_socket(arrival.socket));
         let batch = requests.batch_number() + 1;
         let outbox = &*outbox;
@@ -420,9 +436,10 @@ impl Session {
             Slot::Append { record, outcome: AppendOutcome::Pending }
         };
         let mut pending_groups = PendingGroups::new(groups);
-        let steps = |message: &Upstream| validator.permissions.match_cost_steps(message);
+        let mut stream_batch = None;
+        let steps = |message: &Upstream| validator.permissions.match_cost_steps(message, hub.open_streams);
         let BatchWork { records, call } =
-            requests.next_batch(steps, |message, arrived_at, ack_ids_in_batch| {
+            requests.next_batch(steps, |message, arrived_at, ack_ids_in_batch, queue| {
                 if close.is_some() {
                     return Slot::Response(None);
                 }
@@ -438,6 +455,26 @@ impl Session {
                 }
                 let ack_key = |ack_id| AckKey { ack_id, fingerprint: Fingerprint::of(message) };
                 let ack = message.ack_id().map(ack_key);
+                if let Upstream::Stream { stream_id, action, ack_id } = message {
+                    // All requests of earlier sockets are resolved, so no stream of theirs can still appear.
+                    resume_token.take_if(|_| outbox.lock().is_current(socket));
+                    let streams = streams.get_or_insert_default();
+                    let batch = stream_batch.get_or_insert_with(|| {
+                        StreamBatch::new(identity, validator.permissions, hub.open_streams, socket, now)
+                    });
+                    if let Some(slot) =
+                        ack.and_then(|ack| validator.check_reused_ack_id(ack, ack_ids_in_batch))
+                    {
+                        return batch.answer_reused_ack_id(streams, stream_id, slot);
+                    }
+                    let request = (stream_id, action, *ack_id, arrived_at);
+                    let later = queue.iter().skip(1).map(|(_, request)| &request.message);
+                    return match batch.validate(streams, request, later, &mut *hub.check) {
+                        StreamStep::Append(body) => append(ack, body),
+                        StreamStep::Abort(body) => append(None, body),
+                        StreamStep::Respond(slot) => slot,
+                    };
+                }
                 let is_event = matches!(message, Upstream::Event { .. });
                 if let Some(ack) = ack {
                     if let Some(slot) = validator.check_reused_ack_id(ack, ack_ids_in_batch) {

@@ -68,6 +68,8 @@ pub(crate) fn read_until_idle(outbox: &mut Outbox, attach_id: AttachId, now: Tim
 /// `ack 3`, `ack 3 Forbidden`, `pong`, `connected`, `response id hi`, `replay id hi`, `response id NotKept`,
 /// and `ping <offset> <time>` for a WebSocket ping. A revision or the offset of a position follows after
 /// `@`, and the number of rewound messages after `+`.
+/// For a stream `s`: `7 s#1 hi`, `8 s#2 end`,
+/// `8 s#2 end Cancelled`, `next s 2` for its ack, `nack s 2`, `closed s` and `closed s Forbidden`.
 pub(crate) fn read_frames(mut bytes: &[u8]) -> Vec<String> {
     let mut received = Vec::new();
     while !bytes.is_empty() {
@@ -113,7 +115,12 @@ fn summarize(kind: FrameKind, payload: &[u8]) -> String {
     }
     match decode_downstream(Encoding::Json, kind, &Bytes::copy_from_slice(payload)).unwrap() {
         ServerMessage::Message { message, sequence_id } => {
-            let text = String::from_utf8_lossy(&message.payload.bytes).into_owned();
+            let mut text = String::from_utf8_lossy(&message.payload.bytes).into_owned();
+            if let Some(part) = message.stream {
+                let error = part.error.map_or(String::new(), |error| format!(" {}", error.name.as_str()));
+                let end = if part.is_end { "end" } else { "" };
+                text = format!("{}#{} {text}{end}{error}", part.stream_id, part.number);
+            }
             let text = message.revision.map_or(text.clone(), |revision| format!("{text}@{revision}"));
             sequence_id.map_or(text.clone(), |id| format!("{id} {text}"))
         }
@@ -129,6 +136,16 @@ fn summarize(kind: FrameKind, payload: &[u8]) -> String {
         }
         ServerMessage::Control(Downstream::InvokeFailed { invocation_id, error }) => {
             format!("response {invocation_id} {}", error.name.as_str())
+        }
+        ServerMessage::Control(Downstream::StreamAck { stream_id, next_number }) => {
+            format!("next {stream_id} {next_number}")
+        }
+        ServerMessage::Control(Downstream::StreamNack { stream_id, next_number, .. }) => {
+            format!("nack {stream_id} {next_number}")
+        }
+        ServerMessage::Control(Downstream::StreamClosed { stream_id, error }) => {
+            let error = error.map_or(String::new(), |error| format!(" {}", error.name.as_str()));
+            format!("closed {stream_id}{error}")
         }
         ServerMessage::Control(Downstream::Pong) => "pong".to_owned(),
         ServerMessage::Control(Downstream::Connected { position, .. }) => {

@@ -26,12 +26,20 @@ pub enum ErrorName {
     Stale,
     /// The invocation was executed, but its response is not stored. An Oncewire extension.
     NotKept,
-    /// The request had the id of an invocation in progress and waited for its response, but that invocation
-    /// was cancelled. An Oncewire extension.
+    /// The session that published the stream has ended. As an Oncewire extension, also the response to a
+    /// request that waited for an invocation with the same id, if that invocation is cancelled.
     Cancelled,
     /// A join asked to rewind from a position that is older than the group's history, or is not from this
     /// log. The group was not joined. An Oncewire extension.
     Compacted,
+    /// The session has no open stream with this id.
+    StreamNotFound,
+    /// The number of a stream's part is above the next one.
+    InvalidSequenceId,
+    /// The stream had no part or keepalive within its idle timeout.
+    IdleTimeout,
+    /// The publisher ended the stream with an error of its own.
+    UserError,
 }
 
 impl ErrorName {
@@ -48,6 +56,10 @@ impl ErrorName {
             Self::NotKept => "NotKept",
             Self::Cancelled => "Cancelled",
             Self::Compacted => "Compacted",
+            Self::StreamNotFound => "StreamNotFound",
+            Self::InvalidSequenceId => "InvalidSequenceId",
+            Self::IdleTimeout => "IdleTimeout",
+            Self::UserError => "UserError",
         }
     }
 
@@ -64,6 +76,10 @@ impl ErrorName {
             Self::NotKept,
             Self::Cancelled,
             Self::Compacted,
+            Self::StreamNotFound,
+            Self::InvalidSequenceId,
+            Self::IdleTimeout,
+            Self::UserError,
         ]
         .into_iter()
         .find(|candidate| candidate.as_str() == name)

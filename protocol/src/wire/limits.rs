@@ -23,6 +23,16 @@ pub const METADATA_BYTES_MAX: usize = 8192;
 /// The maximum length of an invocation id or stream id, in bytes. Responses echo the id, so this limits their
 /// size.
 pub const CLIENT_OPERATION_ID_BYTES_MAX: usize = 1024;
+/// The maximum length of the id with which a stream can be started, in bytes.
+pub const STREAM_ID_BYTES_MAX: usize = 256;
+/// The maximum number of streams that one session may have open.
+pub const OPEN_STREAMS_MAX: usize = 64;
+/// The idle timeouts that a stream may have, in milliseconds.
+pub const STREAM_IDLE_MS_RANGE: std::ops::RangeInclusive<u32> = 1_000..=3_600_000;
+/// The idle timeout of a stream whose start names none, in milliseconds.
+pub const STREAM_IDLE_MS_DEFAULT: u32 = 300_000;
+/// The length to which the message and the code of a publisher's stream error are each cut, in bytes.
+pub const STREAM_ERROR_BYTES_MAX: usize = 1024;
 /// The maximum number of messages in a transaction.
 pub const TRANSACTION_MESSAGES_MAX: usize = 100;
 /// The default for the configurable maximum size of a client's message, in bytes, over all its frames.

@@ -1,6 +1,9 @@
 //! The protocol's messages, independent of their encoding.
 
-use super::{AckError, ConnectionId, EventName, GroupName, Metadata, Payload, PayloadKind, UserId};
+use super::{
+    AckError, ConnectionId, EventName, GroupName, Metadata, Payload, PayloadKind, StreamAction, StreamId,
+    StreamPart, UserId,
+};
 
 /// The id that a client gives a request to get an ack. Any `u64`, including 0. The client should reuse an id
 /// within a session only to retry a request.
@@ -95,13 +98,12 @@ pub enum Upstream {
         /// The client's id for the call.
         invocation_id: String,
     },
-    /// Starts, continues or ends a *stream*, which is a message sent in parts. The gateway refuses it as
-    /// unsupported.
+    /// Starts, continues or ends a stream.
     Stream {
         /// The client's id for the stream.
-        stream_id: String,
-        /// The group to publish to. Only the message that starts the stream can name one.
-        group: Option<GroupName>,
+        stream_id: StreamId,
+        /// The requested step.
+        action: StreamAction,
         /// Set if the message starts the stream and the client wants an ack.
         ack_id: Option<AckId>,
     },
@@ -150,7 +152,7 @@ impl Upstream {
 /// A control message from the gateway to one client. Control messages have no sequence id.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Downstream {
-    /// The first message of a new session.
+    /// The first message of a new session. A session that has streams gets it again after a resume.
     Connected {
         /// The session's id.
         connection_id: ConnectionId,
@@ -186,12 +188,28 @@ pub enum Downstream {
         /// The reason for the failure.
         error: AckError,
     },
-    /// Reports that a stream was closed or never opened.
+    /// Confirms a stream's start, and all of its parts so far.
+    StreamAck {
+        /// The client's id for the stream.
+        stream_id: StreamId,
+        /// The number of the next part.
+        next_number: u64,
+    },
+    /// Refuses a part of a stream. The stream stays open.
+    StreamNack {
+        /// The client's id for the stream.
+        stream_id: StreamId,
+        /// The number of the part from which the client must send again.
+        next_number: u64,
+        /// The reason for the refusal.
+        error: AckError,
+    },
+    /// Reports that a stream has ended or was never opened.
     StreamClosed {
         /// The client's id for the stream.
-        stream_id: String,
-        /// The reason why the stream is closed.
-        error: AckError,
+        stream_id: StreamId,
+        /// The reason, or `None` if the stream ended normally.
+        error: Option<AckError>,
     },
 }
 
@@ -302,21 +320,10 @@ impl Message {
 
     /// Returns the size of the message's other texts, such as the names of its group and user, in bytes.
     pub fn name_bytes(&self) -> usize {
-        let stream_bytes = self.stream.as_ref().map_or(0, |part| part.stream_id.len());
+        let stream_bytes = self.stream.as_ref().map_or(0, |part| part.text_bytes());
         let Sender::Group { group, user_id } = &self.sender else { return stream_bytes };
         group.as_str().len() + user_id.as_ref().map_or(0, |user_id| user_id.as_str().len()) + stream_bytes
     }
-}
-
-/// The place of a message in a *stream*, a series of messages that one session publishes to one group.
-#[derive(Debug, Clone, PartialEq)]
-pub struct StreamPart {
-    /// The publisher's id for the stream.
-    pub stream_id: String,
-    /// The number of the message within its stream, from 1.
-    pub number: u64,
-    /// True if this message ends the stream.
-    pub is_end: bool,
 }
 
 /// A message from the gateway, as decoded by a client.

@@ -19,6 +19,7 @@ mod payload;
 mod protobuf;
 pub mod raw;
 mod shared_body;
+mod stream;
 mod subprotocol;
 #[cfg(test)]
 mod tests;
@@ -31,11 +32,12 @@ pub use json::{decode_json_content, encode_history_entry};
 pub use memory::allocation_bytes;
 pub use message::{
     AckId, Downstream, InvokeResponse, Message, PositionFields, ReconnectionToken, RewindOutcome, Sender,
-    SequenceId, ServerMessage, StreamPart, TransactionMessage, Upstream,
+    SequenceId, ServerMessage, TransactionMessage, Upstream,
 };
 #[cfg(test)]
 pub use names::name_read_count;
-pub use names::{ConnectionId, EventName, GroupName, HubName, NameError, UserId};
+pub use names::{ConnectionId, EventName, GroupName, HubName, NameError, StreamId, UserId};
 pub use payload::{Metadata, MetadataBuilder, MetadataError, Payload, PayloadKind};
 pub use shared_body::{MessageRemainder, SharedBody};
+pub use stream::{StreamAction, StreamError, StreamOptions, StreamPart};
 pub use subprotocol::{Encoding, Subprotocol, negotiate};

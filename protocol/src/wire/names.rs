@@ -92,6 +92,10 @@ shared_name! {
     /// The id of a session's user. It is case-sensitive, and the protocol documents no length limit.
     UserId
 }
+shared_name! {
+    /// A publisher's id for one of its streams. It is unique among the open streams of one session.
+    StreamId
+}
 
 impl GroupName {
     /// Validates a group name.
@@ -151,6 +155,13 @@ impl ConnectionId {
 
 impl UserId {
     /// Wraps an id without validation. User ids come from access tokens and event handlers.
+    pub fn new(id: &str) -> Self {
+        Self(id.into())
+    }
+}
+
+impl StreamId {
+    /// Wraps an id without validation. Its length is checked when the stream starts.
     pub fn new(id: &str) -> Self {
         Self(id.into())
     }

@@ -51,7 +51,7 @@ impl Payload {
     }
 
     /// Returns the payload of a message that was published with metadata only.
-    pub(super) const fn empty_text() -> Self {
+    pub(crate) const fn empty_text() -> Self {
         Self { kind: PayloadKind::Text, bytes: Bytes::new() }
     }
 }

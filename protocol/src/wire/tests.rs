@@ -115,7 +115,11 @@ fn an_event_or_invocation_with_a_stream_is_a_stream_request() {
         let frame = format!(
             r#"{{"type":"{kind}","invocationId":"1","target":"event","event":"e","stream":{{"streamId":"s"}}}}"#
         );
-        let expected = Upstream::Stream { stream_id: "s".into(), group: None, ack_id: None };
+        let expected = Upstream::Stream {
+            stream_id: StreamId::new("s"),
+            action: StreamAction::UnsupportedStart,
+            ack_id: None,
+        };
         assert_eq!(decode(Encoding::Json, frame), Ok(expected));
     }
 }

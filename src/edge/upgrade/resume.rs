@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use oncewire_protocol::hub::OpenError;
+use oncewire_protocol::wire::ReconnectionToken;
 
 use super::refusal::Refusal;
 use super::request::{ResumeParams, SubprotocolSelection};
@@ -85,12 +86,8 @@ async fn try_resume(
         return Err(Refusal::Unavailable);
     }
     let mut slot = shared.sockets.reserve_for_resume().ok_or(Refusal::SocketLimit)?;
-    let resumed = if has_waited {
-        handle.resume_after_wait(id.clone(), selection.subprotocol).await
-    } else {
-        handle.resume(id.clone(), selection.subprotocol).await
-    };
-    match resumed {
+    let token = ReconnectionToken(token.clone());
+    match handle.resume_with(id.clone(), selection.subprotocol, token, has_waited).await {
         Ok(socket) => {
             let principal = Principal::new(socket.user_id(), request_info.peer);
             if !slot.confirm_resume(principal) {

@@ -15,7 +15,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use oncewire_protocol::hub::{Input, OpenError, OpenId, OpenRequest, ResumeRequest, Shard, ShardId};
 use oncewire_protocol::log::{BootId, LogEpoch, Offset, Rewind};
-use oncewire_protocol::wire::{ConnectionId, Subprotocol, UserId};
+use oncewire_protocol::wire::{ConnectionId, ReconnectionToken, Subprotocol, UserId};
 use tokio::sync::oneshot;
 
 use super::shard::{AttachReply, Inbox, Query, ShardMessage};
@@ -135,28 +135,22 @@ impl HubHandle {
         connection_id: ConnectionId,
         subprotocol: Subprotocol,
     ) -> Result<AttachedSocket, OpenError> {
-        self.resume_with(connection_id, subprotocol, false).await
+        self.resume_with(connection_id, subprotocol, ReconnectionToken(String::new()), false).await
     }
 
-    /// Like [`HubHandle::resume`], for a client that has waited for the delay given in
-    /// [`OpenError::TooEarly`].
-    pub async fn resume_after_wait(
+    /// Like [`HubHandle::resume`], for a client that has presented `token`. A session with streams gets the
+    /// token back in a second `connected` message. `has_waited` is true if the client has waited for the
+    /// delay given in [`OpenError::TooEarly`].
+    pub async fn resume_with(
         &self,
         connection_id: ConnectionId,
         subprotocol: Subprotocol,
-    ) -> Result<AttachedSocket, OpenError> {
-        self.resume_with(connection_id, subprotocol, true).await
-    }
-
-    async fn resume_with(
-        &self,
-        connection_id: ConnectionId,
-        subprotocol: Subprotocol,
+        token: ReconnectionToken,
         has_waited: bool,
     ) -> Result<AttachedSocket, OpenError> {
         let shard = self.shard_of(&connection_id);
         let open_id = OpenId(self.next_id());
-        let request = ResumeRequest { open_id, connection_id, subprotocol, has_waited };
+        let request = ResumeRequest { open_id, connection_id, subprotocol, token, has_waited };
         attach(shard, &self.0, open_id, Input::Resume(request)).await
     }
 

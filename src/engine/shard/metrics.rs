@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use oncewire_protocol::hub::{CommandId, Shard, Stats};
+use oncewire_protocol::hub::{CommandId, Shard, Stats, StreamStats};
 use oncewire_protocol::log::{AppendKey, FailureCertainty, Record, Time};
 use oncewire_protocol::wire::ErrorName;
 
 use super::HubContext;
 use crate::store::RecordPage;
-use crate::telemetry::{AckResult, AppendFailure, Counters, InvocationResult, MessageIdEvent};
+use crate::telemetry::{AckResult, AppendFailure, Counters, InvocationResult, MessageIdEvent, StreamResult};
 use crate::traces::SpanIds;
 
 /// Records the metrics and traces of one shard.
@@ -116,6 +116,7 @@ impl ShardMetrics {
             rewinds_incomplete,
             rewinds_compacted,
             history_evicted,
+            streams,
         } = stats;
         let Counters { metrics, acks, message_ids, invocations, .. } = &*self.counters;
         self.hub.counts.add_messages(incoming.messages, outgoing.messages);
@@ -144,6 +145,9 @@ impl ShardMetrics {
             metrics.rewinds_compacted.inc_by(rewinds_compacted);
             metrics.history_evicted.inc_by(history_evicted);
         }
+        if streams != StreamStats::default() {
+            self.add_stream_stats(streams);
+        }
         let message_id_events = message_id_duplicates + message_id_conflicts + message_ids_evicted_early;
         let answered = invocations_executed + invocations_replayed + invocations_failed;
         // All shards share the counters, so most turns should not write to the rarely used ones.
@@ -160,6 +164,17 @@ impl ShardMetrics {
         invocations.add(InvocationResult::Replayed, invocations_replayed);
         invocations.add(InvocationResult::Failed, invocations_failed);
     }
+
+    fn add_stream_stats(&self, stats: StreamStats) {
+        let Counters { metrics, streams_ended, .. } = &*self.counters;
+        metrics.streams_started.inc_by(stats.started);
+        metrics.stream_parts.inc_by(stats.parts);
+        streams_ended.add(StreamResult::Completed, stats.completed);
+        streams_ended.add(StreamResult::Aborted, stats.aborted);
+        streams_ended.add(StreamResult::TimedOut, stats.timed_out);
+        streams_ended.add(StreamResult::Cancelled, stats.cancelled);
+        streams_ended.add(StreamResult::Failed, stats.failed);
+    }
 }
 
 impl Drop for ShardMetrics {
@@ -174,12 +189,15 @@ fn ack_result(error: ErrorName) -> AckResult {
         ErrorName::PayloadMismatch => AckResult::PayloadMismatch,
         ErrorName::Forbidden => AckResult::Forbidden,
         ErrorName::TooManyRequests => AckResult::TooManyRequests,
-        ErrorName::BadRequest => AckResult::BadRequest,
+        ErrorName::BadRequest | ErrorName::StreamNotFound => AckResult::BadRequest,
         ErrorName::Compacted => AckResult::Compacted,
         ErrorName::Stale => AckResult::Stale,
-        // `NotKept` and `Cancelled` never occur in an ack, only in responses to invocations.
-        ErrorName::InternalServerError | ErrorName::NotKept | ErrorName::Cancelled => {
-            AckResult::InternalServerError
-        }
+        // Of these, only the first occurs in an ack. The others are for invocations and streams.
+        ErrorName::InternalServerError
+        | ErrorName::NotKept
+        | ErrorName::Cancelled
+        | ErrorName::InvalidSequenceId
+        | ErrorName::IdleTimeout
+        | ErrorName::UserError => AckResult::InternalServerError,
     }
 }

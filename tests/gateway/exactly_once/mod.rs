@@ -1,4 +1,4 @@
-//! Message ids, the retry guard, invocations and transactions, through gateway processes.
+//! Message ids, the retry guard, invocations, transactions and streams, through gateway processes.
 //!
 //! Each scenario runs in JSON and in protobuf. With `ONCEWIRE_TEST_FULL=1`, clients are killed hundreds of times.
 
@@ -38,6 +38,7 @@ mod invocations;
 mod message_ids;
 mod protobuf;
 mod retry_guard;
+mod streams;
 mod transactions;
 
 /// Returns `full` if `ONCEWIRE_TEST_FULL` is set, and `usual` otherwise.

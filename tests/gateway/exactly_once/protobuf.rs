@@ -9,15 +9,26 @@ use crate::support::protobuf::{field, integer};
 /// Encodes a request.
 pub fn encode(request: &Value) -> Vec<u8> {
     let (case, fields): (u32, &[(u8, &str)]) = match request["type"].as_str().unwrap() {
-        "sendToGroup" => {
-            (1, &[(1, "group"), (2, "ackId"), (3, "data"), (4, "noEcho"), (5, "ttlSeconds"), (6, "metadata")])
-        }
-        "event" => (5, &[(1, "event"), (2, "data"), (3, "ackId")]),
+        "sendToGroup" => (
+            1,
+            &[
+                (1, "group"),
+                (2, "ackId"),
+                (3, "data"),
+                (4, "noEcho"),
+                (5, "ttlSeconds"),
+                (6, "metadata"),
+                (7, "stream"),
+            ],
+        ),
+        "event" => (5, &[(1, "event"), (2, "data"), (3, "ackId"), (5, "stream")]),
         "joinGroup" => (6, &[(1, "group"), (2, "ackId")]),
         "leaveGroup" => (7, &[(1, "group"), (2, "ackId")]),
         "ping" => (9, &[]),
         "invoke" => (10, &[(1, "event"), (2, "invocationId"), (3, "data"), (4, "metadata")]),
         "cancelInvocation" => (11, &[(1, "invocationId")]),
+        "streamData" => (13, &[(1, "streamId"), (2, "streamSequenceId"), (3, "data")]),
+        "streamEnd" => (14, &[(1, "streamId"), (2, "error")]),
         "transaction" => (1001, &[(1, "ackId"), (2, "messages"), (3, "sequenceId"), (4, "settle")]),
         other => panic!("cannot encode {other}"),
     };
@@ -42,6 +53,8 @@ fn encode_field(number: u8, name: &str, value: &Value) -> Vec<u8> {
         (_, Value::Bool(flag)) => integer(number, u64::from(*flag)),
         (_, Value::Number(value)) => integer(number, value.as_u64().unwrap()),
         ("outcome", outcome) => integer(number, u64::from(outcome == "complete")),
+        ("stream", stream) => field(number, &encode_object(stream, &[(1, "streamId"), (2, "idleTimeoutMs")])),
+        ("error", error) => field(number, &encode_object(error, &[(1, "message"), (2, "userErrorCode")])),
         ("data", Value::String(text)) => field(number, &field(1, text.as_bytes())),
         (_, Value::String(text)) => field(number, text.as_bytes()),
         (_, Value::Array(items)) => {
@@ -74,6 +87,7 @@ pub fn decode(bytes: &[u8]) -> Value {
             "type": "message", "group": message.group, "sequenceId": message.sequence_id,
             "revision": message.revision,
             "data": message.data.map(|data| data.text), "metadata": metadata(message.metadata),
+            "stream": message.stream.map(StreamInfo::into_json),
         }),
         Downstream { system: Some(System { connected: Some(connected) }), .. } => json!({
             "connectionId": connected.connection_id, "reconnectionToken": connected.reconnection_token,
@@ -85,6 +99,15 @@ pub fn decode(bytes: &[u8]) -> Value {
             "data": response.data.map(|data| data.text), "error": error(response.error),
             "metadata": metadata(response.metadata), "duplicate": response.duplicate.then_some(true),
         }),
+        Downstream { stream_ack: Some(StreamAck { id, expected }), .. } => {
+            json!({"type": "streamAck", "streamId": id, "expectedSequenceId": expected})
+        }
+        Downstream { stream_nack: Some(StreamNack { id, name, expected }), .. } => {
+            json!({"type": "streamNack", "streamId": id, "name": name, "expectedSequenceId": expected})
+        }
+        Downstream { stream_closed: Some(closed), .. } => {
+            json!({"type": "streamClosed", "streamId": closed.id, "error": error(closed.error)})
+        }
         _ => panic!("cannot decode {bytes:02x?}"),
     }
 }
@@ -101,6 +124,12 @@ struct Downstream {
     pong: Option<()>,
     #[prost(message, optional, tag = "5")]
     response: Option<InvokeResponse>,
+    #[prost(message, optional, tag = "6")]
+    stream_ack: Option<StreamAck>,
+    #[prost(message, optional, tag = "7")]
+    stream_nack: Option<StreamNack>,
+    #[prost(message, optional, tag = "8")]
+    stream_closed: Option<StreamClosed>,
 }
 
 #[derive(Message)]
@@ -127,6 +156,8 @@ struct DataMessage {
     data: Option<Data>,
     #[prost(uint64, optional, tag = "4")]
     sequence_id: Option<u64>,
+    #[prost(message, optional, tag = "6")]
+    stream: Option<StreamInfo>,
     #[prost(message, repeated, tag = "5")]
     metadata: Vec<Entry>,
     #[prost(uint64, optional, tag = "1001")]
@@ -189,4 +220,60 @@ struct Entry {
     key: String,
     #[prost(string, tag = "2")]
     value: String,
+}
+
+#[derive(Message)]
+struct StreamAck {
+    #[prost(string, tag = "1")]
+    id: String,
+    #[prost(uint64, tag = "2")]
+    expected: u64,
+}
+
+#[derive(Message)]
+struct StreamNack {
+    #[prost(string, tag = "1")]
+    id: String,
+    #[prost(string, tag = "2")]
+    name: String,
+    #[prost(uint64, tag = "4")]
+    expected: u64,
+}
+
+#[derive(Message)]
+struct StreamClosed {
+    #[prost(string, tag = "1")]
+    id: String,
+    #[prost(message, optional, tag = "2")]
+    error: Option<Error>,
+}
+
+#[derive(Message)]
+struct StreamInfo {
+    #[prost(string, tag = "1")]
+    id: String,
+    #[prost(uint64, tag = "2")]
+    number: u64,
+    #[prost(bool, optional, tag = "3")]
+    is_end: Option<bool>,
+    #[prost(message, optional, tag = "4")]
+    error: Option<StreamError>,
+}
+
+#[derive(Message)]
+struct StreamError {
+    #[prost(string, tag = "1")]
+    name: String,
+    #[prost(string, tag = "2")]
+    message: String,
+    #[prost(string, optional, tag = "3")]
+    code: Option<String>,
+}
+
+impl StreamInfo {
+    fn into_json(self) -> Value {
+        let error =
+            self.error.map(|e| json!({"name": e.name, "message": e.message, "userErrorCode": e.code}));
+        json!({"streamId": self.id, "streamSequenceId": self.number, "endOfStream": self.is_end, "error": error})
+    }
 }

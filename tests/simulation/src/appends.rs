@@ -239,6 +239,7 @@ pub(crate) fn summary(records: &[Arc<Record>]) -> String {
             | Body::Report(_)
             | Body::RetrySuppressed { .. }
             | Body::Invoked(_)
+            | Body::Streamed(_)
             | Body::Transaction(_) => record.body.info().name,
             Body::Booted { .. } => "booted",
             Body::Opened(_) => "opened",

@@ -97,7 +97,13 @@ impl World {
                 let shard = self.nodes[at].shard_of(&connection_id);
                 // Faults make honest clients look like they are in a reconnect loop, so skip the delay for
                 // that.
-                let resuming = ResumeRequest { open_id: open, connection_id, subprotocol, has_waited: true };
+                let resuming = ResumeRequest {
+                    open_id: open,
+                    connection_id,
+                    subprotocol,
+                    token: ReconnectionToken("token".to_owned()),
+                    has_waited: true,
+                };
                 self.send(at, shard, Input::Resume(resuming), None);
             }
         }

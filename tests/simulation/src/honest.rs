@@ -211,7 +211,11 @@ impl HonestClient {
                         name @ (ErrorName::Stale
                         | ErrorName::NotKept
                         | ErrorName::Cancelled
-                        | ErrorName::Compacted),
+                        | ErrorName::Compacted
+                        | ErrorName::StreamNotFound
+                        | ErrorName::InvalidSequenceId
+                        | ErrorName::IdleTimeout
+                        | ErrorName::UserError),
                     ) => {
                         return world
                             .fail(Failure::Driver(format!("{session}: {ack_id} was answered {name:?}")));

@@ -67,7 +67,7 @@ fn invocation_and_stream_responses_are_forwarded() {
     let mut harness = Harness::connected();
     harness.receive(r#"{"type":"streamClosed","streamId":"s","error":{"name":"BadRequest","message":"m"}}"#);
     harness
-        .expect(&[r#"StreamClosed { stream_id: "s", error: AckError { name: BadRequest, message: "m" } }"#]);
+        .expect(&[r#"StreamClosed { stream_id: StreamId("s"), error: Some(AckError { name: BadRequest, message: "m" }) }"#]);
 }
 
 #[test]

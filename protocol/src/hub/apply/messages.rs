@@ -6,10 +6,11 @@
 use std::sync::Arc;
 
 use crate::log::{
-    Audience, HandlerReply, MessageRef, PresenceMessage, Published, Selection, Sent, Time, Transaction,
+    Audience, HandlerReply, MessageRef, PresenceMessage, Published, Selection, Sent, Streamed, Time,
+    Transaction,
 };
 use crate::session::{MemoryBudget, SharedMessage};
-use crate::wire::{GroupName, Message, Sender, UserId};
+use crate::wire::{GroupName, Message, Payload, Sender, StreamPart, UserId};
 
 /// The part of a record from which its messages are built.
 #[derive(Debug, Clone, Copy)]
@@ -24,6 +25,8 @@ pub enum MessageSource<'a> {
     Reply(&'a HandlerReply),
     /// A transaction, which has one message for each of its items.
     Transaction(&'a Transaction),
+    /// A step of a stream, which has one message for each of its parts, or the terminal message.
+    Streamed(&'a Streamed),
 }
 
 impl<'a> MessageSource<'a> {
@@ -44,8 +47,8 @@ impl<'a> MessageSource<'a> {
     }
 
     /// Returns a message of the record with timestamp `time`, and the end of its time-to-live. `part` selects
-    /// the message: the index of the group for a publish, of the item for a transaction, and otherwise 0.
-    /// Returns `None` if there is no such message.
+    /// the message: the index of the group for a publish, of the item for a transaction, of the part for a
+    /// stream, and otherwise 0. Returns `None` if there is no such message.
     #[inline]
     pub fn message(self, part: u32, time: Time) -> Option<(Message, Option<Time>)> {
         let (sender, payload, metadata, ttl_seconds) = match self {
@@ -61,6 +64,7 @@ impl<'a> MessageSource<'a> {
                 (sender_of(sent, user_id.clone()), &sent.payload, &sent.metadata, sent.ttl_seconds)
             }
             Self::Reply(HandlerReply { payload, metadata }) => (Sender::Server, payload, metadata, 0),
+            Self::Streamed(streamed) => return stream_message(streamed, part, time),
         };
         let expires_at = (ttl_seconds > 0).then(|| time.plus_seconds(u64::from(ttl_seconds)));
         Some((Message::new(sender, payload.clone(), metadata.clone()), expires_at))
@@ -72,6 +76,7 @@ impl<'a> MessageSource<'a> {
         let count = match self {
             Self::Published(published) => published.groups.len(),
             Self::Transaction(transaction) => transaction.items.len(),
+            Self::Streamed(streamed) => streamed.message_count(),
             Self::Sent(_) => 1,
             Self::Reply(_) | Self::Presence(_) => 0,
         };
@@ -80,11 +85,26 @@ impl<'a> MessageSource<'a> {
                 Self::Published(published) => published.groups.get(part),
                 Self::Transaction(transaction) => whole_group(&transaction.items.get(part)?.message),
                 Self::Sent(sent) => whole_group(sent),
+                Self::Streamed(streamed) => Some(&streamed.stream.options.group),
                 Self::Reply(_) | Self::Presence(_) => None,
             };
             Some((part as u32, group?))
         })
     }
+}
+
+/// Implements [`MessageSource::message`] for a stream. The terminal message is an empty text, because the
+/// official JavaScript client would hand any JSON value to the application as one more part.
+fn stream_message(streamed: &Streamed, part: u32, time: Time) -> Option<(Message, Option<Time>)> {
+    let Streamed { stream, number, .. } = streamed;
+    let is_end = streamed.is_end() && part == 0;
+    let payload = if is_end { Payload::empty_text() } else { streamed.parts().get(part as usize)?.clone() };
+    let sender = Sender::Group { group: stream.options.group.clone(), user_id: stream.user_id.clone() };
+    let mut message = Message::new(sender, payload, stream.options.metadata.clone());
+    let (number, error) = (number.saturating_add(part.into()), streamed.error().cloned());
+    message.stream = Some(Box::new(StreamPart { stream_id: stream.id.clone(), number, is_end, error }));
+    let ttl_seconds = stream.options.ttl_seconds;
+    Some((message, (ttl_seconds > 0 && !is_end).then(|| time.plus_seconds(ttl_seconds.into()))))
 }
 
 /// Returns the group that a message is sent to, unless it has a filter or exclusions.

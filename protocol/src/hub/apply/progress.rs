@@ -3,7 +3,7 @@
 
 use super::bulk::BulkProgress;
 use super::messages::MessageSource;
-use crate::hub::features::{presence, transactions};
+use crate::hub::features::{presence, streams, transactions};
 use crate::hub::{ApplyContext, RecordClass, ValidatedRecord};
 use crate::log::Offset;
 
@@ -26,6 +26,8 @@ pub enum Progress {
     Transaction(u32),
     /// The record holds presence messages, and this is the index of the next one to deliver.
     Presence(u32),
+    /// The record has several parts of a stream, and this is the index of the next one to deliver.
+    StreamParts(u32),
 }
 
 impl Progress {
@@ -35,6 +37,9 @@ impl Progress {
             RecordClass::Bulk(_, change) => Some(Self::Selection(change.start())),
             RecordClass::Delivery(MessageSource::Transaction(_)) => Some(Self::Transaction(0)),
             RecordClass::Delivery(MessageSource::Presence(_)) => Some(Self::Presence(0)),
+            RecordClass::Delivery(MessageSource::Streamed(streamed)) if streamed.parts().len() > 1 => {
+                Some(Self::StreamParts(0))
+            }
             _ => None,
         }
     }
@@ -46,6 +51,7 @@ impl Progress {
             Self::Selection(progress) => progress.advance(ctx, steps),
             Self::Transaction(next_part) => transactions::advance(ctx, next_part, steps),
             Self::Presence(next_part) => presence::delivery::advance(ctx, next_part, steps),
+            Self::StreamParts(next_part) => streams::advance(ctx, next_part, steps),
         }
     }
 }

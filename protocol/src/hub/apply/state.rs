@@ -13,11 +13,12 @@ use crate::hub::features::presence::suspended::SuspendedGroups;
 use crate::hub::features::producers::Producers;
 use crate::hub::features::retention::retained_log::RetainedLog;
 use crate::hub::features::rules::HubRules;
+use crate::hub::features::streams::open::OpenStreams;
 use crate::hub::features::{RecordClass, classify};
 use crate::hub::ownership::nodes::Nodes;
 use crate::log::{
     Body, BootId, HubCheckpoint, LogRetention, Mark, Offset, PublishCounts, Record, RequestDigest,
-    RequestKind, RequestPage, RewindStart, Time,
+    RequestKind, RequestPage, RewindStart, StreamChange, Streamed, Time,
 };
 use crate::session::{MemoryBudget, Rejection};
 use crate::wire::GroupName;
@@ -39,6 +40,7 @@ pub struct HubState {
     suspended_groups: SuspendedGroups,
     producers: Producers,
     history: History,
+    streams: OpenStreams,
     /// The hub-wide counts of the delivery audit. Counting starts when the hub reaches feature level 3.
     counts: PublishCounts,
 }
@@ -76,6 +78,7 @@ impl HubState {
             suspended_groups: stored.suspended_groups.iter().collect(),
             retained_log: stored.retained_log.clone().map(|log| Box::new(RetainedLog::restore(log))),
             producers: Producers::restore(&stored.producers),
+            streams: OpenStreams::restore(&stored.open_streams),
             counts: stored.counts,
         })
     }
@@ -94,6 +97,7 @@ impl HubState {
             suspended_groups: self.suspended_groups.iter().cloned().collect(),
             retained_log: self.retained_log.as_deref().map(RetainedLog::to_checkpoint),
             producers: self.producers.to_checkpoint(),
+            open_streams: self.streams.to_checkpoint(),
             counts: self.counts,
             history: self.history.to_checkpoint(),
             ..HubCheckpoint::default()
@@ -188,6 +192,10 @@ impl HubState {
         self.message_ids.find(digest.id).filter(|entry| entry.digest == digest).map(|entry| entry.offset)
     }
 
+    pub fn streams(&self) -> &OpenStreams {
+        &self.streams
+    }
+
     pub fn counts(&self) -> PublishCounts {
         self.counts
     }
@@ -199,18 +207,20 @@ impl HubState {
     }
 
     /// Checks a request's record before it is appended (R4). It fails if the feature level is too low, if the
-    /// message's id is known and has not expired by `now`, or if there is no memory for a new id or for the
-    /// presence messages of a join. The fold checks the id again, because another shard or gateway may be
-    /// appending it too.
+    /// message's id is known and has not expired by `now`, or if there is no memory for a new id, a new stream
+    /// or the presence messages of a join. The fold checks the id again, because another shard or gateway may
+    /// be appending it too.
     pub fn check_proposal(&self, body: &Body, now: Time, budget: &MemoryBudget) -> Result<(), Rejection> {
         if !self.rules.has_history_features() && !self.may_write(body.info().version, body) {
             return Err(Rejection::BelowLevel);
         }
-        // Presence messages are never dropped, so joins must not outrun the leader that sends them.
-        if !self.rules.current().presence.is_empty()
-            && matches!(body, Body::Joined { .. } | Body::Added { .. })
-            && budget.hub_state_bytes() >= budget.hub_state_bytes_max()
-        {
+        let needs_memory = match body {
+            // Presence messages are never dropped, so joins must not outrun the leader that sends them.
+            Body::Joined { .. } | Body::Added { .. } => !self.rules.current().presence.is_empty(),
+            Body::Streamed(Streamed { change: StreamChange::Start, .. }) => true,
+            _ => false,
+        };
+        if needs_memory && budget.hub_state_bytes() >= budget.hub_state_bytes_max() {
             return Err(Rejection::NoMemory);
         }
         if self.retained_log.is_some()
@@ -363,7 +373,8 @@ impl HubState {
         }
     }
 
-    /// Checks the message id and the producer epoch of a record that publishes, and remembers the id.
+    /// Checks the message id and the producer epoch of a record that publishes, and remembers the id. If the
+    /// record is a step of a stream, also applies that step.
     fn apply_publish(&mut self, offset: Offset, record: &Record) -> Result<(), Rejection> {
         let rules = self.rules.message_ids();
         let id = rules
@@ -376,6 +387,9 @@ impl HubState {
         }
         if let Some((digest, rules)) = id {
             self.message_ids.insert(digest, rules, offset, self.time);
+        }
+        if let Body::Streamed(streamed) = &record.body {
+            self.streams.apply(offset, streamed)?;
         }
         Ok(())
     }

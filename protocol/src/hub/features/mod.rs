@@ -24,6 +24,7 @@ pub mod reports;
 pub mod retention;
 pub mod retry_guard;
 pub mod rules;
+pub mod streams;
 pub mod transactions;
 pub mod webhooks;
 
@@ -44,6 +45,7 @@ use history::HistoryUpkeep;
 use message_ids::MessageIdUpkeep;
 use presence::Presence;
 use retention::RetentionUpkeep;
+use streams::StreamEnds;
 use webhooks::Notifications;
 
 /// The special treatment that the fold gives a kind of record.
@@ -71,7 +73,8 @@ impl<'a> RecordClass<'a> {
                 MessageSource::Published(_)
                 | MessageSource::Reply(_)
                 | MessageSource::Transaction(_)
-                | MessageSource::Presence(_),
+                | MessageSource::Presence(_)
+                | MessageSource::Streamed(_),
             ) => None,
             Self::Plain | Self::Conditional(_) => None,
         }
@@ -85,6 +88,7 @@ pub fn classify(body: &Body) -> RecordClass<'_> {
         Body::Published(published) => Delivery(MessageSource::Published(published)),
         Body::Sent(sent) => Delivery(MessageSource::Sent(sent)),
         Body::Transaction(transaction) => Delivery(MessageSource::Transaction(transaction)),
+        Body::Streamed(streamed) => Delivery(MessageSource::Streamed(streamed)),
         Body::Handled { reply: Some(reply), .. } | Body::Invoked(Invoked { reply: Some(reply), .. }) => {
             Delivery(MessageSource::Reply(reply))
         }
@@ -128,6 +132,8 @@ pub struct Features {
     pub message_ids: MessageIdUpkeep,
     /// Accounts for the memory of history, and frees it.
     pub history: HistoryUpkeep,
+    /// Ends the streams that are idle or have lost their session.
+    pub streams: StreamEnds,
 }
 
 impl Features {
@@ -141,6 +147,7 @@ impl Features {
             ended_counts: EndedCounts::default(),
             message_ids: MessageIdUpkeep::new(budget),
             history: HistoryUpkeep::new(budget),
+            streams: StreamEnds::default(),
         }
     }
 
@@ -183,6 +190,7 @@ impl Features {
             Body::Notified { connection_ids } => self.notifications.apply(ctx, connection_ids),
             Body::Configured { .. } => self.presence.apply_configured(ctx),
             Body::Invoked(invoked) => invocations::apply(ctx, invoked),
+            Body::Streamed(_) => _ = streams::advance(ctx, &mut 0, &mut { usize::MAX }),
             Body::Report(report) => retry_guard::apply_confirmations(ctx, &report.confirmations),
             Body::Level(rules::LEVEL_EXACTLY_ONCE) => self.ended_counts.start_audit(ctx),
             // The only effects are on the session's executed ack ids and retry guard: see
@@ -218,11 +226,17 @@ impl Features {
     pub fn on_change(&mut self, ctx: &mut LiveContext, change: &Change) {
         match change {
             Change::Added(key) => self.ack_floors.on_session_added(&ctx.sessions[*key]),
-            Change::Ended(ended) => webhooks::notify_disconnected(ctx, ended),
+            Change::Ended(ended) => {
+                webhooks::notify_disconnected(ctx, ended);
+                self.streams.on_session_ended(ctx, ended);
+            }
+            Change::BootsChanged { .. } => {
+                self.notifications.take_over_from_gone_notifiers(ctx);
+                self.streams.on_boots_changed(ctx);
+            }
             &Change::Rewound { key, outcome, is_by_client } => {
                 history::on_rewound(ctx, key, outcome, is_by_client)
             }
-            Change::BootsChanged { .. } => self.notifications.take_over_from_gone_notifiers(ctx),
             Change::Attached { .. }
             | Change::OwnerChanged(_)
             | Change::Orphaned { .. }
@@ -247,6 +261,7 @@ impl Features {
             FeatureTimer::Ping(key) => retry_guard::on_timer(ctx, key),
             FeatureTimer::Presence => self.presence.on_timer(ctx),
             FeatureTimer::Report => reports::on_timer(ctx),
+            FeatureTimer::Streams(key) => self.streams.on_timer(ctx, key),
         }
     }
 

@@ -99,6 +99,11 @@ impl Shard {
         self.state.producers().len()
     }
 
+    /// Returns the number of open streams in the whole hub.
+    pub fn open_stream_count(&self) -> usize {
+        self.state.streams().len()
+    }
+
     /// Returns this shard's share of the delivery audit's counts of published messages and duplicate
     /// requests. The caller adds up the shares of all shards. Only shard 0 includes the counts from the log,
     /// which are equal in all shards. Every shard adds the duplicates that it has not logged yet.

@@ -4,7 +4,7 @@
 //! operation. The fold does not depend on them.
 
 use crate::hub::{IgnoreReason, Verdict};
-use crate::log::Body;
+use crate::log::{Body, StreamChange, Streamed};
 use crate::session::Rejection;
 use crate::wire::{Downstream, ErrorName};
 
@@ -21,6 +21,39 @@ impl Traffic {
     pub(in crate::hub) fn add(&mut self, messages: usize, bytes: usize) {
         self.messages += messages as u64;
         self.bytes += bytes as u64;
+    }
+}
+
+/// Counts of the steps of streams.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct StreamStats {
+    /// Streams that were started.
+    pub started: u64,
+    /// Parts that were published.
+    pub parts: u64,
+    /// Streams that their publisher ended without an error.
+    pub completed: u64,
+    /// Streams that their publisher ended with an error.
+    pub aborted: u64,
+    /// Streams that ended at their idle timeout.
+    pub timed_out: u64,
+    /// Streams that ended because their session did.
+    pub cancelled: u64,
+    /// Streams that ended because a request was refused or could not be stored.
+    pub failed: u64,
+}
+
+impl StreamStats {
+    fn record(&mut self, streamed: &Streamed) {
+        match (&streamed.change, streamed.error().map(|error| error.name)) {
+            (StreamChange::Start, _) => self.started += 1,
+            (StreamChange::Parts(parts), _) => self.parts += parts.len() as u64,
+            (_, None) => self.completed += 1,
+            (_, Some(ErrorName::UserError)) => self.aborted += 1,
+            (_, Some(ErrorName::IdleTimeout)) => self.timed_out += 1,
+            (_, Some(ErrorName::Cancelled)) => self.cancelled += 1,
+            (_, Some(_)) => self.failed += 1,
+        }
     }
 }
 
@@ -81,6 +114,8 @@ pub struct Stats {
     pub rewinds_compacted: u64,
     /// Messages that were pruned from history because of the hub's byte limit. Every gateway counts these.
     pub history_evicted: u64,
+    /// The steps of streams that took effect.
+    pub streams: StreamStats,
 }
 
 impl Stats {
@@ -93,6 +128,9 @@ impl Stats {
                 self.incoming.add(messages, bytes);
                 self.transactions += u64::from(matches!(body, Body::Transaction(_)));
                 self.retries_guarded += u64::from(matches!(body, Body::RetrySuppressed { .. }));
+                if let Body::Streamed(streamed) = body {
+                    self.streams.record(streamed);
+                }
             }
             Verdict::Ignored(IgnoreReason::Rejected(rejection)) => self.record_rejection(rejection),
             Verdict::Ignored(_) => {}
@@ -105,7 +143,7 @@ impl Stats {
             Rejection::DuplicateMessage => self.message_id_duplicates += 1,
             Rejection::MessageIdConflict => self.message_id_conflicts += 1,
             Rejection::Fenced => self.publishes_fenced += 1,
-            Rejection::NoMemory | Rejection::BelowLevel => {}
+            Rejection::StreamOutOfStep | Rejection::NoMemory | Rejection::BelowLevel => {}
         }
     }
 

@@ -3,7 +3,7 @@
 //! After a move, the outbox runs a *resume check*: it tests the client's next sequence ack for an id that the
 //! log never assigned, which would reveal a rollback (R12).
 
-use crate::hub::features::{history, invocations, reports};
+use crate::hub::features::{history, invocations, reports, streams};
 use crate::hub::sessions::{end, expiry, requests};
 use crate::hub::{LiveContext, Purpose, SessionKey, ValidatedRecord};
 use crate::log::{Body, BootId, NodeGone, Release};
@@ -73,6 +73,7 @@ pub fn on_orphaned(ctx: &mut LiveContext, key: SessionKey, gone_boot: BootId) {
 pub fn on_taken_over(ctx: &mut LiveContext, key: SessionKey) {
     detach_from_gone_boot(ctx, key, true);
     expiry::start_retention(ctx, key, ctx.state.time());
+    streams::review(ctx, key);
 }
 
 /// Detaches a session whose holder is gone. Doubles its outbox limits (R14), because the outbox may still
@@ -160,6 +161,7 @@ pub fn process_ownership_changes(ctx: &mut LiveContext) {
                 expiry::start_retention(ctx, key, ctx.now);
             }
         }
+        streams::review(ctx, key);
         invocations::start_waiting(ctx, key);
         requests::respond_to_resolved(ctx, key);
         expiry::report_lost_socket(ctx, key);

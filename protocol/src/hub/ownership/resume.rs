@@ -18,6 +18,7 @@
 
 use super::pending::PendingAttachment;
 use crate::hub::apply::verdict::Condition;
+use crate::hub::features::streams;
 use crate::hub::sessions::{end, expiry, sockets};
 use crate::hub::{LiveContext, OpenError, Purpose, ResumeRequest, SessionKey, ValidatedRecord};
 use crate::log::{Body, SessionIdentity};
@@ -28,18 +29,18 @@ use crate::wire::{ConnectionId, Subprotocol};
 /// Otherwise an `Attached` record decides. An invalid resume is refused. So is, for now, one whose client
 /// keeps resuming without acknowledging a message.
 pub fn resume(ctx: &mut LiveContext, request: ResumeRequest) {
-    if let Some(key) = try_resume(ctx, request)
-        && ctx.state.is_shared()
-    {
+    let Some(key) = try_resume(ctx, request) else { return };
+    if ctx.state.is_shared() {
         confirm_attachment(ctx, key);
     }
+    streams::review(ctx, key);
 }
 
 /// Attaches, refuses or defers a resume. Returns the session if the socket was attached immediately.
 fn try_resume(ctx: &mut LiveContext, request: ResumeRequest) -> Option<SessionKey> {
     match validate_resume(ctx, &request) {
         Ok(Some(key)) => {
-            sockets::attach_resumed(ctx, key, request.open_id);
+            sockets::attach_resumed(ctx, key, request.open_id, request.token);
             return Some(key);
         }
         Ok(None) => propose_attached(ctx, request.connection_id.clone(), request.subprotocol, Some(request)),

@@ -4,7 +4,7 @@
 //! expensive to validate, so that other sessions get their turn.
 
 use super::{end, rate_limit};
-use crate::hub::features::{history, invocations, reports};
+use crate::hub::features::{history, invocations, reports, streams};
 use crate::hub::{
     AppendId, CallId, CallKind, Eviction, IgnoreReason, LiveContext, Output, SessionHandle, SessionKey,
     UserEvent, ValidatedRecord, Verdict,
@@ -108,6 +108,7 @@ pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
         check: &mut check,
         plan_rewind: &plan_rewind,
         guard_period_ms: ctx.state.rules().guard_period_ms(),
+        open_streams: ctx.state.streams().of(&session.identity.connection_id),
     };
     let NextBatch { records, call, close } = session.next_batch(ctx.now, ctx.proposer, join_limits, hub);
     if session.requests.is_paused() {
@@ -191,6 +192,8 @@ pub fn on_batch_failed(
         session.outbox.lock().on_ack_floor_lost();
     }
     session.expect_retries(ctx.now);
+    streams::on_batch_failed(ctx, key);
+    let session = &mut ctx.sessions[key];
     let failed: Vec<_> = session.requests.unresolved_records().map(|record| record.key).collect();
     for record_key in failed {
         session.requests.set_outcome(&record_key.append, AppendOutcome::Failed);
@@ -218,6 +221,11 @@ pub fn respond_to_resolved(ctx: &mut LiveContext, key: SessionKey) {
     let mut unlogged_duplicates = 0;
     while let Some(resolved) = session.requests.resolve_next(&session.ack_window) {
         outbox.resolve_requests(1, resolved.bytes);
+        if let Some(response) = resolved.stream_response.filter(|_| !is_unconfirmed)
+            && streams::is_still_valid(ctx.state.streams().of(&session.identity.connection_id), &response)
+        {
+            ctx.wakers.extend(outbox.reply(*response));
+        }
         if !is_unconfirmed && let Some(mut response) = resolved.response {
             history::positions::add_to_ack(
                 &mut response,
@@ -233,6 +241,10 @@ pub fn respond_to_resolved(ctx: &mut LiveContext, key: SessionKey) {
     }
     drop(outbox);
     if !is_unconfirmed && !session.requests.has_batch() {
+        if let Some(streams) = &mut session.streams {
+            let open = ctx.state.streams().of(&session.identity.connection_id);
+            streams.finish_batch(open, |response| ctx.wakers.extend(session.outbox.lock().reply(response)));
+        }
         session.on_batch_resolved(ctx.now);
         append_next_batch(ctx, key);
     }

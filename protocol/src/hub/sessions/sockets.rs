@@ -102,7 +102,7 @@ pub fn attach_first(
 }
 
 /// Attaches a socket that resumes a session, replacing the old socket if there is one.
-pub fn attach_resumed(ctx: &mut LiveContext, key: SessionKey, open_id: OpenId) {
+pub fn attach_resumed(ctx: &mut LiveContext, key: SessionKey, open_id: OpenId, token: ReconnectionToken) {
     if ctx.sessions[key].outbox.lock().is_attached() {
         on_detached(ctx, key, false);
     }
@@ -112,6 +112,7 @@ pub fn attach_resumed(ctx: &mut LiveContext, key: SessionKey, open_id: OpenId) {
     let first_unacked_id = session.outbox.lock().first_unacknowledged().map(|(id, _)| id);
     session.reconnect_loop.on_resume(ctx.now, first_unacked_id);
     session.on_resume(ctx.now, ctx.rate_limits);
+    session.resume_token = Some(Box::new(token));
     retry_guard::schedule_ping(ctx, key);
 }
 

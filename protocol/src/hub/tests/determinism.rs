@@ -383,6 +383,7 @@ fn model_fold(log: &Log) -> Outcome {
                     .entry(name)
                     .and_modify(|session| session.unconfirmed.retain(|offset| *offset != original.0));
             }
+            Body::Streamed(_) => unreachable!("the random logs have no streams"),
             Body::Invoked(invoked) => {
                 let Some(session) = sessions.get_mut(&name) else { continue };
                 invoked.state.iter().for_each(|state| session.state = text_of(state));

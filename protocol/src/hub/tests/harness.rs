@@ -388,7 +388,14 @@ impl World {
     pub fn request_resume(&mut self, id: &str, subprotocol: Subprotocol, has_waited: bool) -> OpenId {
         let open = OpenId(self.next_id());
         let connection_id = ConnectionId::new(id);
-        self.handle(Input::Resume(ResumeRequest { open_id: open, connection_id, subprotocol, has_waited }));
+        let token = ReconnectionToken("secret".to_owned());
+        self.handle(Input::Resume(ResumeRequest {
+            open_id: open,
+            connection_id,
+            subprotocol,
+            token,
+            has_waited,
+        }));
         open
     }
 
@@ -719,6 +726,7 @@ pub(super) fn record_summary(record: &Record) -> String {
         Body::Invoked(_) => "invoked".to_owned(),
         Body::HistoryDeleted(group) => format!("history deleted {group}"),
         Body::Transaction(transaction) => format!("transaction {}", transaction.items.len()),
+        Body::Streamed(streamed) => format!("streamed {} {}", streamed.stream.id, streamed.message_count()),
     };
     match record.body.connection_id() {
         Some(id) => format!("{id} {summary}"),

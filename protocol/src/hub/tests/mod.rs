@@ -40,6 +40,7 @@ mod scheduler;
 mod session_ends;
 mod shared_checkpoints;
 mod sockets;
+mod streams;
 mod takeovers;
 mod transactions;
 mod user_limit;

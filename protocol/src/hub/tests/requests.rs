@@ -64,7 +64,7 @@ fn unsupported_requests_get_an_error_and_do_not_end_the_session() {
         payload: None,
         metadata: Metadata::default(),
     };
-    let stream = Upstream::Stream { stream_id: "s".to_owned(), group: Some(group("g")), ack_id: None };
+    let stream = super::streams::start("s");
     let cancel = Upstream::CancelInvocation { invocation_id: "i".to_owned() };
     let state = Upstream::GroupState { group: group("g"), ack_id: Some(2) };
     world.send(&alice, [state, cancel, stream, Upstream::Ping]);
@@ -72,22 +72,12 @@ fn unsupported_requests_get_an_error_and_do_not_end_the_session() {
     world.send(&alice, [invoke]);
     assert_eq!(world.pending_record_count(), 0);
     let answers = world.read_frames(&alice).join("\n");
-    let in_order = ["pong", "ack 2 BadRequest", "StreamClosed", "response i BadRequest"];
+    let in_order = ["pong", "ack 2 BadRequest", "closed s BadRequest", "response i BadRequest"];
     let mut positions = in_order.map(|answer| answers.find(answer).expect(answer));
     positions[0] = 0; // A pong may overtake.
     assert!(positions.is_sorted(), "{answers}");
     assert_eq!(answers.lines().count(), 4);
     assert_eq!(world.round_trip(&alice, join(1, "g")), ["ack 1"]);
-}
-
-#[test]
-fn a_stream_start_with_an_ack_id_gets_a_bad_request_ack() {
-    let mut world = World::new();
-    let alice = world.open("alice");
-    for group in [Some(group("g")), None] {
-        let start = Upstream::Stream { stream_id: "s".to_owned(), group, ack_id: Some(7) };
-        assert_eq!(world.round_trip(&alice, start), ["ack 7 BadRequest"]);
-    }
 }
 
 #[test]

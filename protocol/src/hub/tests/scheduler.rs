@@ -66,6 +66,7 @@ fn other_inputs_are_served_while_a_filter_is_evaluated() {
         open_id: OpenId(u64::MAX),
         connection_id: clients[3].id.clone(),
         subprotocol: Subprotocol::JsonReliable,
+        token: crate::wire::ReconnectionToken("secret".to_owned()),
         has_waited: false,
     };
     world.shard.handle(world.now, Input::Resume(request));

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use super::{CheckpointError, MessageRef, ReceiptsCheckpoint, decode_part, encode_part};
 use crate::log::records::fields::{StoredEnum, decode_groups, delta_decode, delta_encode, encode_names};
 use crate::log::{
-    AckKey, BootId, DeliveryCounts, Disconnected, EndReason, EventId, EventSubject, Fingerprint,
+    AckKey, BootId, DeliveryCounts, Disconnected, EndReason, EndedStream, EventId, EventSubject, Fingerprint,
     HandlerState, Offset, Ownership, PresenceNotification, ProducerEpoch, SessionIdentity, Time,
     generated as stored,
 };
@@ -80,6 +80,8 @@ pub struct SessionCheckpoint {
     pub has_revision: Vec<bool>,
     /// The outcomes of the session's joins and publishes in groups with history.
     pub receipts: ReceiptsCheckpoint,
+    /// The streams that ended last, oldest first.
+    pub ended_streams: Vec<EndedStream>,
 }
 
 impl SessionCheckpoint {
@@ -133,7 +135,8 @@ impl ChunkCheckpoint {
             presence_messages: self.presence_messages.iter().map(Into::into).collect(),
             presence_events: self.presence_events.iter().map(Into::into).collect(),
         };
-        if !self.presence_messages.is_empty() || !self.presence_events.is_empty() {
+        let has_streams = self.sessions.iter().any(|session| !session.ended_streams.is_empty());
+        if has_streams || !self.presence_messages.is_empty() || !self.presence_events.is_empty() {
             return encode_part(4, &chunk);
         }
         let has_counts = self.ended_counts.is_some() || self.sessions.iter().any(|s| s.counts.is_some());
@@ -209,6 +212,7 @@ impl stored::Session {
             responses: responses.collect(),
             has_revision: session.has_revision.clone(),
             receipts: session.receipts.to_stored(),
+            ended_streams: session.ended_streams.iter().map(Into::into).collect(),
         }
     }
 
@@ -234,6 +238,7 @@ impl stored::Session {
             unconfirmed: unconfirmed_offsets.zip(self.unconfirmed.into_iter().map(Into::into)).collect(),
             invocations: self.invocations.into_iter().map(Into::into).collect(),
             responses: self.responses.iter().map(|stored| (stored.id, stored.offset.map(body_at))).collect(),
+            ended_streams: self.ended_streams.into_iter().map(Into::into).collect(),
             identity: SessionIdentity::from_stored(
                 &self.connection_id,
                 self.user_id.as_deref(),

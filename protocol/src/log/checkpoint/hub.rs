@@ -10,7 +10,7 @@ use crate::log::records::fields::{
 };
 use crate::log::records::{decode_node_name, decode_record_version};
 use crate::log::{
-    BootId, CHECKPOINT_VERSION, NodeName, Offset, ProducerEpoch, PublishCounts, RECORD_VERSION,
+    BootId, CHECKPOINT_VERSION, NodeName, Offset, OpenStream, ProducerEpoch, PublishCounts, RECORD_VERSION,
     RetainedLogCheckpoint, RulesCheckpoint, Time, generated as stored,
 };
 use crate::wire::GroupName;
@@ -45,6 +45,8 @@ pub struct HubCheckpoint {
     pub counts: PublishCounts,
     /// The groups' history. Its messages are in other parts of the checkpoint.
     pub history: HistoryCheckpoint,
+    /// The open streams, sorted by session and id.
+    pub open_streams: Vec<OpenStream>,
 }
 
 impl HubCheckpoint {
@@ -72,6 +74,7 @@ impl HubCheckpoint {
             producers: self.producers.clone(),
             counts: Some(self.counts).filter(|counts| *counts != PublishCounts::default()),
             history: self.history.to_stored(),
+            open_streams: self.open_streams.iter().map(Into::into).collect(),
         };
         let version_at_level_2 = if self.nodes.is_empty() { 1 } else { 2 };
         let level = self.rules.as_ref().map(|rules| rules.level.min(CHECKPOINT_VERSION.into()) as u8);
@@ -109,6 +112,7 @@ impl HubCheckpoint {
             producers: hub.producers,
             counts: hub.counts.unwrap_or_default(),
             history: HistoryCheckpoint::from_stored(hub.history)?,
+            open_streams: hub.open_streams.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
             nodes: hub.nodes.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
         })
     }

@@ -21,7 +21,7 @@ pub struct MessageCheckpoint {
 impl MessageCheckpoint {
     /// Encodes the message.
     pub fn encode(&self) -> Bytes {
-        let version = if self.message.revision.is_some() { 4 } else { 1 };
+        let version = if self.message.revision.is_some() || self.message.stream.is_some() { 4 } else { 1 };
         encode_part(version, &stored::MessagePart::new(&self.message, self.expires_at))
     }
 
@@ -36,7 +36,7 @@ impl MessageCheckpoint {
 
 impl stored::MessagePart {
     pub(super) fn new(message: &Message, expires_at: Option<Time>) -> Self {
-        let Message { sender, payload, metadata, revision, .. } = message;
+        let Message { sender, payload, metadata, revision, stream } = message;
         let (group, user_id) = match sender {
             Sender::Group { group, user_id } => (Some(group.to_string()), user_id.as_ref()),
             Sender::Server => (None, None),
@@ -49,6 +49,7 @@ impl stored::MessagePart {
             metadata: encode_metadata(metadata),
             expires_at: expires_at.map(|time| time.0),
             revision: *revision,
+            stream: stream.as_deref().map(Into::into),
         }
     }
 }
@@ -68,7 +69,7 @@ impl TryFrom<stored::MessagePart> for MessageCheckpoint {
             payload,
             metadata: decode_metadata(&part.metadata)?,
             revision: part.revision,
-            stream: None,
+            stream: part.stream.map(|stream| Box::new(stream.into())),
         };
         Ok(Self { message, expires_at: part.expires_at.map(Time) })
     }

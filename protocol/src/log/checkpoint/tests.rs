@@ -166,6 +166,7 @@ fn session() -> impl Strategy<Value = SessionCheckpoint> {
                     producer: None,
                     responses: Default::default(),
                     unconfirmed: Default::default(),
+                    ended_streams: Vec::new(),
                 }
             },
         )
@@ -241,6 +242,7 @@ fn hub() -> impl Strategy<Value = HubCheckpoint> {
         counts: Default::default(),
         producers: Default::default(),
         retained_log: None,
+        open_streams: Vec::new(),
         rules: None,
     })
 }
@@ -321,6 +323,7 @@ fn session_encoding_is_stable() {
         producer: None,
         responses: Default::default(),
         unconfirmed: Default::default(),
+        ended_streams: Vec::new(),
     };
     let fields: [&[u8]; 18] = [
         &[0x0a, 2, b'c', b'1'],
@@ -432,6 +435,7 @@ fn hub_encoding_is_stable() {
         suspended_groups: Vec::new(),
         counts: Default::default(),
         producers: Default::default(),
+        open_streams: Vec::new(),
         rules: None,
     };
     let expected = [
@@ -604,6 +608,7 @@ fn version_3_chunk_encoding_is_stable() {
         counts: Some(counts),
         producer: Some(ProducerEpoch { name_hash: 9, offset: 300 }),
         unconfirmed: vec![(Offset(300), key(1)), (Offset(302), key(2))],
+        ended_streams: Vec::new(),
         invocations: vec![key(3)],
         responses: vec![(9, Some(MessageRef { offset: Offset(300), part: 0 })), (9, None)],
         ..empty.into_checkpoint(&BootTable(vec![BootId(5)])).unwrap()
@@ -655,6 +660,7 @@ fn version_3_hub_encoding_is_stable_and_a_higher_level_is_refused() {
         chunk_offsets: vec![Offset(7); usize::from(CHUNKS)],
         rules: Some(rules.clone()),
         producers: vec![ProducerEpoch { name_hash: 9, offset: 4 }],
+        open_streams: Vec::new(),
         counts: PublishCounts { published: 8, suppressed: 2 },
         ..HubCheckpoint::default()
     };

@@ -9,10 +9,11 @@
 //! leave    2       group
 //! send     3       group, no_echo, ttl_seconds, metadata, payload kind (one byte)
 //! event    4       event name, metadata, payload kind (one byte)
-//! others   5 to 7  unspecified: these requests are never executed, so their fingerprints are never stored
+//! others   5 to 7  unspecified: these requests have no ack id or are never executed, so no fingerprint is stored
 //! transact 8       number of messages, each one's fingerprint as a send, has sequence id, sequence id or 0,
 //!                  number of settlements
 //! invoke   9       event name, metadata, and the payload kind (one byte) if there is a payload
+//! start    10      stream id, idle timeout, and the head of a send without the payload kind
 //! ```
 //!
 //! *Settlements* are the `settle` entries of a transaction, which the gateway refuses as unsupported.
@@ -23,7 +24,7 @@
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128, xxh3_128_with_seed};
 
 use super::{Audience, Body, Published, RequestDigest, Selection, Sent};
-use crate::wire::{GroupName, Metadata, Payload, PayloadKind, Upstream};
+use crate::wire::{GroupName, Metadata, Payload, PayloadKind, StreamAction, StreamOptions, Upstream};
 
 /// An XXH3-64 hash of all fields that affect the execution of a request. Requests that are never
 /// executed are hashed only in part, because their fingerprints are never stored.
@@ -71,11 +72,12 @@ impl Fingerprint {
             Upstream::SequenceAck { .. } | Upstream::Ping | Upstream::CancelInvocation { .. } => {
                 head.tag(5).finish(&[])
             }
-            Upstream::Stream { stream_id, group, ack_id: _ } => head
-                .tag(6)
-                .text(stream_id)
-                .text(group.as_ref().map_or("", |group| group.as_str()))
-                .finish(&[]),
+            Upstream::Stream { stream_id, action: StreamAction::Start(options), ack_id: _ } => {
+                let StreamOptions { group, no_echo, ttl_seconds, metadata, idle_timeout_ms } = &**options;
+                head.tag(10).text(stream_id.as_str()).number((*idle_timeout_ms).into());
+                head.send(group, *no_echo, *ttl_seconds, metadata).finish(&[])
+            }
+            Upstream::Stream { .. } => head.tag(6).finish(&[]),
             Upstream::GroupState { group, ack_id: _ } => head.tag(7).text(group.as_str()).finish(&[]),
         }
     }

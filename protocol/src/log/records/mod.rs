@@ -9,7 +9,7 @@
 //! sequence ids depend on every record.
 //!
 //! Each family of records has one file with its types, conversions and size estimates: `session`, `message`,
-//! `transaction`, `ack_floor`, `webhook` and `cluster`. Records whose fields need no validation use the types
+//! `transaction`, `stream`, `ack_floor`, `webhook` and `cluster`. Records whose fields need no validation use the types
 //! that are generated from `log.proto`. To add a record, add it to `log.proto`, to its family and to
 //! [`Body`]. The compiler then reports every match that must handle it. A new record also raises
 //! [`RECORD_VERSION`].
@@ -30,6 +30,7 @@ mod rewind;
 mod selection;
 mod session;
 mod size;
+mod stream;
 #[cfg(test)]
 mod tests;
 mod transaction;
@@ -48,6 +49,7 @@ pub use producer::ProducerName;
 pub use rewind::{RewindPlan, RewindStart};
 pub use selection::{Audience, Selection};
 pub use session::{EndReason, Opened, Permission};
+pub use stream::{EndedStream, OpenStream, OpenStreamsById, Stream, StreamChange, Streamed};
 pub use transaction::{Transaction, TransactionItem};
 pub use webhook::{Disconnected, EventId, EventSubject, HandlerReply, HandlerState, Invoked};
 
@@ -326,6 +328,8 @@ pub enum Body {
     Transaction(Transaction),
     /// The application deletes a group's history.
     HistoryDeleted(GroupName),
+    /// A session's stream starts, gets parts, or ends.
+    Streamed(Streamed),
 }
 
 /// The properties of a kind of record that code outside the fold needs. See [`Body::info`].
@@ -345,7 +349,8 @@ pub enum ReserveClass {
     /// Refused when the log is full.
     Ordinary,
     /// Accepted until the log exceeds its size limit by a fixed reserve. Such a record starts a gateway, ends
-    /// or moves sessions, revokes a permission, changes the hub's level, rules or producers, or frees space.
+    /// or moves sessions, ends a stream, revokes a permission, changes the hub's level, rules or producers,
+    /// or frees space.
     Essential,
     /// Exempt from the log's size limit. Such a record changes which gateways share the log. Without it, the
     /// hub might never again get a leader to trim the log.
@@ -394,6 +399,8 @@ impl Body {
             Self::Invoked(_) => ("invocations", 3, Ordinary),
             Self::Transaction(_) => ("transactions", 3, Ordinary),
             Self::HistoryDeleted(_) => ("deletions of history", 4, Essential),
+            Self::Streamed(streamed) if streamed.is_end() => ("stream ends", 4, Essential),
+            Self::Streamed(_) => ("stream starts and parts", 4, Ordinary),
         };
         BodyInfo { name, version, class }
     }
@@ -412,6 +419,7 @@ impl Body {
             Self::Transaction(Transaction { items, .. }) => {
                 Some((items.len(), items.iter().map(|item| item.message.content_bytes()).sum()))
             }
+            Self::Streamed(streamed) => Some((streamed.message_count(), streamed.content_bytes())),
             Self::Booted { .. }
             | Self::Opened(_)
             | Self::Joined { .. }
@@ -483,6 +491,7 @@ impl Body {
             | Self::Producer(_)
             | Self::Report(_) => None,
             Self::Transaction(transaction) => transaction.publisher.as_ref(),
+            Self::Streamed(streamed) => Some(&streamed.stream.connection_id),
             Self::Opened(opened) => Some(&opened.identity.connection_id),
             Self::Published(published) => published.publisher.as_ref(),
             Self::Joined { connection_id, .. }
@@ -534,6 +543,7 @@ impl Body {
             }
             Self::Transaction(transaction) => transaction.size(),
             Self::HistoryDeleted(group) => Size::of(group.as_str()),
+            Self::Streamed(streamed) => streamed.size(),
         }
     }
 
@@ -605,6 +615,7 @@ impl Body {
             Self::HistoryDeleted(group) => {
                 StoredBody::HistoryDeleted(stored::HistoryDeleted { group: group.to_string() })
             }
+            Self::Streamed(streamed) => StoredBody::Streamed(streamed.into()),
         }
     }
 
@@ -650,6 +661,7 @@ impl Body {
             StoredBody::HistoryDeleted(deleted) => {
                 fields::decode_group(&deleted.group).map(Self::HistoryDeleted)
             }
+            StoredBody::Streamed(streamed) => streamed.try_into().map(Self::Streamed),
         }
     }
 }

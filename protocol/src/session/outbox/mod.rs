@@ -112,7 +112,13 @@ impl Reply {
                 error.as_ref().map_or(0, |error| error.message.len()) + position_bytes
             }
             Downstream::InvokeFailed { invocation_id, error } => invocation_id.len() + error.message.len(),
-            Downstream::StreamClosed { stream_id, error } => stream_id.len() + error.message.len(),
+            Downstream::StreamAck { stream_id, .. } | Downstream::StreamClosed { stream_id, error: None } => {
+                stream_id.as_str().len()
+            }
+            Downstream::StreamNack { stream_id, error, .. }
+            | Downstream::StreamClosed { stream_id, error: Some(error) } => {
+                stream_id.as_str().len() + error.message.len()
+            }
             Downstream::Disconnected { message } => message.len(),
             Downstream::Connected { .. } | Downstream::Pong => 0,
         };

@@ -82,6 +82,11 @@ impl SharedMessage {
         self.expires_at.is_some_and(|at| now >= at)
     }
 
+    /// Returns true if this is the terminal message of a stream.
+    pub fn is_stream_end(&self) -> bool {
+        self.message.stream.as_ref().is_some_and(|part| part.is_end)
+    }
+
     /// Returns the encoded body that all receivers with this encoding share. Encodes it on first use.
     pub fn body(&self, encoding: Encoding) -> &SharedBody {
         let cell = match encoding {
@@ -124,6 +129,7 @@ fn memory_bytes(message: &Message) -> usize {
         + name_bytes
         + allocation_bytes(payload.bytes.len())
         + metadata.memory_bytes()
+        + message.stream.as_ref().map_or(0, |part| allocation_bytes(size_of_val(&**part)) + part.text_bytes())
 }
 
 /// Returns the extra memory of an encoded body. A raw body needs none, because it shares the payload's

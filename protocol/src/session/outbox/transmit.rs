@@ -12,7 +12,7 @@ use bytes::BytesMut;
 
 use super::{AttachId, CloseRequest, Outbox, ReplyContent};
 use crate::log::Time;
-use crate::wire::{Close, MessageRemainder, Opcode, encode_downstream, write_frame_header};
+use crate::wire::{Close, Encoding, MessageRemainder, Opcode, encode_downstream, write_frame_header};
 
 /// The writer's next step after [`Outbox::transmit`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -104,7 +104,12 @@ impl Outbox {
                     self.ack_floor_tracker.on_expired(expired.content_bytes());
                 }
                 None => {
-                    if let Some(message) = &entry.message {
+                    // A raw client could not tell a stream's terminal message from an empty part.
+                    if let Some(message) = &entry.message
+                        && (is_reliable
+                            || self.subprotocol.encoding() != Encoding::Raw
+                            || !message.is_stream_end())
+                    {
                         let id = self.subprotocol.is_reliable().then_some(entry.id);
                         message.body(self.subprotocol.encoding()).write_message(id, out);
                         sent.push(SentItem { end: out.len(), item: Item::Delivery(position) });
@@ -119,6 +124,10 @@ impl Outbox {
         let is_last = self.cursor == self.entries.len() && self.can_idle_after_write();
         if !out.is_empty() && !is_last {
             return TransmitStatus::Frames;
+        }
+        if self.cursor > 0 && !self.subprotocol.is_reliable() {
+            // The messages before the cursor were skipped, so no write will follow that frees them.
+            self.drop_written();
         }
         self.drop_expired_front();
         if let Some(CloseRequest::AfterFlush(close)) = self.closing {

@@ -13,9 +13,9 @@ mod pattern;
 use std::collections::BTreeMap;
 
 use super::group_name_bytes;
-use crate::log::{Permission, PermissionRulesCheckpoint};
-use crate::wire::limits::{PERMISSION_LITERALS_MAX, PERMISSION_PATTERNS_MAX};
-use crate::wire::{GroupName, Upstream, allocation_bytes};
+use crate::log::{OpenStreamsById, Permission, PermissionRulesCheckpoint};
+use crate::wire::limits::{GROUP_NAME_UTF16_MAX, PERMISSION_LITERALS_MAX, PERMISSION_PATTERNS_MAX};
+use crate::wire::{GroupName, StreamAction, Upstream, allocation_bytes};
 pub use pattern::GroupPattern;
 use pattern::any_matches;
 
@@ -112,7 +112,7 @@ impl Permissions {
     }
 
     /// Returns the worst-case cost of pattern matching for a request, in steps of about 5 nanoseconds.
-    pub(super) fn match_cost_steps(&self, request: &Upstream) -> usize {
+    pub(super) fn match_cost_steps(&self, request: &Upstream, open: &OpenStreamsById) -> usize {
         let cost = |patterns: &[GroupPattern], group: &GroupName| -> usize {
             patterns.iter().map(|pattern| pattern.cost_steps(group.as_str().len())).sum()
         };
@@ -121,6 +121,16 @@ impl Permissions {
                 cost(self.join_leave.patterns(), group)
             }
             Upstream::SendToGroup { group, .. } => cost(self.send.patterns(), group),
+            Upstream::Stream { action: StreamAction::Start(options), .. } => {
+                cost(self.send.patterns(), &options.group)
+            }
+            Upstream::Stream { stream_id, .. } => {
+                // A stream that starts in the same batch is not open yet, so assume the longest name.
+                let name_bytes = open.get(stream_id).map(|open| open.stream.options.group.as_str().len());
+                let cost =
+                    |pattern: &GroupPattern| pattern.cost_steps(name_bytes.unwrap_or(GROUP_NAME_UTF16_MAX));
+                self.send.patterns().iter().map(cost).sum()
+            }
             Upstream::Transaction { messages, .. } => {
                 messages.iter().map(|message| cost(self.send.patterns(), &message.group)).sum()
             }

@@ -8,6 +8,7 @@
 //! request                              its slot
 //! needs a record                       Append
 //! is refused, or needs no record       Response
+//! is answered with a stream's state    Stream
 //! has the ack id of an earlier slot    Duplicate
 //! is a user event                      Call, then Append or Response once the event handler has responded
 //! ```
@@ -69,11 +70,21 @@ pub struct Arrival {
     pub socket: AttachId,
 }
 
+/// The requests that wait for a batch, oldest first.
+pub type QueuedRequests = VecDeque<(Arrival, Request)>;
+
 /// The state of one request in a batch.
 #[derive(Debug)]
 pub enum Slot {
     /// The request needs no record. Its response, if any, is sent once all earlier slots are resolved.
     Response(Option<Downstream>),
+    /// Like `Response`, for a stream request that gets a `StreamNack` or `StreamClosed`.
+    Stream {
+        /// That message.
+        response: Box<Downstream>,
+        /// The ack that follows it, if the request has an ack id.
+        ack: Option<Box<Downstream>>,
+    },
     /// The request's record is being appended.
     Append {
         /// The record.
@@ -108,6 +119,8 @@ pub enum AppendOutcome {
 pub struct ResolvedRequest {
     /// The response to send to the client, if any.
     pub response: Option<Downstream>,
+    /// The message about a stream to send before `response`, if any.
+    pub stream_response: Option<Box<Downstream>>,
     /// The request's size on the wire, in bytes.
     pub bytes: usize,
     /// True if a record was appended for the request.
@@ -126,7 +139,7 @@ pub struct BatchWork {
 /// A session's queued requests and its batch in flight.
 #[derive(Debug, Default)]
 pub struct RequestQueue {
-    queue: VecDeque<(Arrival, Request)>,
+    queue: QueuedRequests,
     /// The invocations that have not started, oldest first.
     pub invocations: VecDeque<Request>,
     /// The number of invocations pushed since the shard last looked for known ids among them.
@@ -195,14 +208,15 @@ impl RequestQueue {
     /// Moves queued requests into the next batch, stopping at a user event or when the session must pause. It
     /// also stops at a request from another socket than the batch's first, because after a resume the client
     /// may repeat a request that is in this batch. And it stops after a join with a rewind, because the next
-    /// rewind is limited by the space that this one leaves in the outbox.
+    /// rewind is limited by the space that this one leaves in the outbox. A record that ends a stream is the
+    /// last of its batch too.
     ///
     /// `steps` returns the cost of validating a request. `classify` returns a request's slot, given its
-    /// arrival time and the ack ids of the records that are already in the batch.
+    /// arrival time, the ack ids of the records that are already in the batch, and the queue that it heads.
     pub fn next_batch(
         &mut self,
         steps: impl Fn(&Upstream) -> usize,
-        mut classify: impl FnMut(&Upstream, Time, &BTreeSet<AckId>) -> Slot,
+        mut classify: impl FnMut(&Upstream, Time, &BTreeSet<AckId>, &QueuedRequests) -> Slot,
     ) -> BatchWork {
         let mut records = Vec::new();
         let mut ack_ids = BTreeSet::new();
@@ -223,15 +237,16 @@ impl RequestQueue {
             {
                 self.steps += if self.has_paused { MEMBERSHIP_STEPS } else { FIRST_MEMBERSHIP_STEPS };
             }
-            let slot = classify(message, arrival.time, &ack_ids);
+            let slot = classify(message, arrival.time, &ack_ids, &self.queue);
             let is_call = matches!(slot, Slot::Call(_));
             if is_call && !self.batch.is_empty() {
                 break;
             }
             let Some((_, Request { message, bytes })) = self.queue.pop_front() else { break };
-            let mut is_rewind = false;
+            let mut is_last = false;
             if let Slot::Append { record, .. } = &slot {
-                is_rewind = record.body.rewind().is_some_and(|(plan, _)| plan.is_wanted());
+                is_last = record.body.rewind().is_some_and(|(plan, _)| plan.is_wanted())
+                    || matches!(&record.body, Body::Streamed(streamed) if streamed.is_end());
                 // Most batches have one request, and then need no set.
                 ack_ids.extend(record.key.ack.filter(|_| !self.queue.is_empty()).map(|ack| ack.ack_id));
                 records.push(Arc::clone(record));
@@ -240,7 +255,7 @@ impl RequestQueue {
             if is_call {
                 call = Some(message);
             }
-            if is_call || is_rewind {
+            if is_call || is_last {
                 break;
             }
         }
@@ -342,8 +357,13 @@ impl RequestQueue {
         }
         let (slot, bytes) = self.batch.pop_front()?;
         let has_record = matches!(slot, Slot::Append { .. });
+        let mut stream_response = None;
         let response = match slot {
             Slot::Response(response) => response,
+            Slot::Stream { response, ack } => {
+                stream_response = Some(response);
+                ack.map(|ack| *ack)
+            }
             // Not reached: a pending call returns early above.
             Slot::Call(_) => None,
             Slot::Append { record, outcome } => record.key.ack.map(|AckKey { ack_id, .. }| match outcome {
@@ -369,7 +389,7 @@ impl RequestQueue {
         if self.batch.is_empty() {
             self.reservation = None;
         }
-        Some(ResolvedRequest { response, bytes, has_record })
+        Some(ResolvedRequest { response, stream_response, bytes, has_record })
     }
 }
 

@@ -26,9 +26,9 @@ fn slots_are_resolved_in_order_up_to_the_first_pending_one() {
     let mut append = append_all();
     let BatchWork { records, .. } = requests.next_batch(
         |_| 0,
-        |message, _, batch_ack_ids| match message.ack_id() {
+        |message, _, batch_ack_ids, _| match message.ack_id() {
             Some(1 | 3) => Slot::Response(Some(Downstream::Pong)),
-            _ => append(message, Time(0), batch_ack_ids),
+            _ => append(message, Time(0), batch_ack_ids, &QueuedRequests::new()),
         },
     );
     assert_eq!(resolve_all(&mut requests), ["pong"]);
@@ -60,12 +60,12 @@ fn classify_receives_the_ack_ids_already_in_the_batch() {
     let mut append = append_all();
     requests.next_batch(
         |_| 0,
-        |message, _, batch_ack_ids| {
+        |message, _, batch_ack_ids, _| {
             received.push(batch_ack_ids.iter().copied().collect::<Vec<_>>());
             if message.ack_id() == Some(2) {
                 Slot::Response(None)
             } else {
-                append(message, Time(0), batch_ack_ids)
+                append(message, Time(0), batch_ack_ids, &QueuedRequests::new())
             }
         },
     );
@@ -84,11 +84,11 @@ fn the_response_to_a_duplicate_depends_on_the_outcome_of_the_original() {
         let mut append = append_all();
         let BatchWork { records, .. } = requests.next_batch(
             |_| 0,
-            |message, _, batch_ack_ids| {
+            |message, _, batch_ack_ids, _| {
                 if batch_ack_ids.contains(&1) {
                     Slot::Duplicate(AckKey { ack_id: 1, fingerprint: duplicate_fingerprint })
                 } else {
-                    append(message, Time(0), batch_ack_ids)
+                    append(message, Time(0), batch_ack_ids, &QueuedRequests::new())
                 }
             },
         );
@@ -164,9 +164,9 @@ fn push(requests: &mut RequestQueue, ack_ids: impl IntoIterator<Item = Option<Ac
 }
 
 /// Returns a validator that appends every request, each under a new key.
-fn append_all() -> impl FnMut(&Upstream, Time, &BTreeSet<AckId>) -> Slot {
+fn append_all() -> impl FnMut(&Upstream, Time, &BTreeSet<AckId>, &QueuedRequests) -> Slot {
     let mut counter = 0;
-    move |message, _, _| {
+    move |message, _, _, _| {
         counter += 1;
         let boot = AppendKey { boot: BootId(1), shard: 0, counter, resolved_below: 1 };
         let ack = message.ack_id().map(|ack_id| AckKey { ack_id, fingerprint: fingerprint(1) });

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use super::{AckIdStatus, AckWindow, Slot, reused_ack_id_error};
 use crate::log::{
-    AckKey, Audience, Body, Permission, Published, Rewind, RewindError, RewindPlan, Selection, Sent,
-    SessionIdentity, Transaction, TransactionItem,
+    AckKey, Audience, Body, OpenStreamsById, Permission, Published, Rewind, RewindError, RewindPlan,
+    Selection, Sent, SessionIdentity, Transaction, TransactionItem,
 };
 use crate::session::{
     Memberships, MemoryBudget, Permissions, Principal, Reservation, SharedOutbox, membership_bytes,
@@ -16,8 +16,8 @@ use crate::wire::{
     AckError, AckId, Close, Downstream, ErrorName, GroupName, SequenceId, TransactionMessage, Upstream,
 };
 
-/// The reason why a request is not executed, found by checking it against the hub's message ids, producers
-/// and feature level.
+/// The reason why a request is not executed, found by checking it against the hub's message ids, producers,
+/// streams and feature level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rejection {
     /// The same message was already published under its id.
@@ -26,8 +26,10 @@ pub enum Rejection {
     MessageIdConflict,
     /// The publisher's producer epoch is not the current one.
     Fenced,
-    /// There is no memory for another message id, or for the presence messages of a join. This is checked
-    /// only before the append.
+    /// The record's stream has ended, or is not at the record's number.
+    StreamOutOfStep,
+    /// There is no memory for another message id or stream, or for the presence messages of a join. This is
+    /// checked only before the append.
     NoMemory,
     /// The hub's feature level is too low for the request's record. This is checked only before the append.
     BelowLevel,
@@ -47,12 +49,13 @@ impl Rejection {
             Self::Fenced => {
                 (ErrorName::Stale, "This producer has been replaced or removed. Nothing was published.")
             }
+            Self::StreamOutOfStep => (ErrorName::StreamNotFound, "The stream has ended."),
             Self::NoMemory => (
                 ErrorName::InternalServerError,
                 "The gateway has no memory for this request now. It may be sent again.",
             ),
             Self::BelowLevel => {
-                (ErrorName::BadRequest, "This request needs feature level 3, which the hub has not reached.")
+                (ErrorName::BadRequest, "The hub has not reached the feature level that this request needs.")
             }
         };
         AckError { name, message: message.to_owned() }
@@ -65,6 +68,8 @@ pub struct HubChecks<'a> {
     pub check: &'a mut dyn FnMut(&Body) -> Result<(), Rejection>,
     /// The time after a resume in which the retry guard recognises retries, in milliseconds.
     pub guard_period_ms: u64,
+    /// The session's open streams.
+    pub open_streams: &'a OpenStreamsById,
     /// Checks the rewind of a join, and returns it as the join's record needs it.
     pub plan_rewind: &'a dyn Fn(Join<'_>) -> Result<Option<Box<RewindPlan>>, RewindError>,
 }
@@ -214,15 +219,11 @@ impl RequestValidator<'_> {
                     sequence_id: *sequence_id,
                 }))
             }
-            // The client asked for an ack, and would wait forever without one.
-            Upstream::Stream { ack_id: Some(_), .. } => Err(refusal(message, unsupported_error("Streams"))),
-            Upstream::Stream { stream_id, .. } => Err(Some(Downstream::StreamClosed {
-                stream_id: stream_id.clone(),
-                error: unsupported_error("Streams"),
-            })),
-            // Events and invocations do not get here: they are passed to their handler.
+            // Events and invocations do not get here: they are passed to their handler. Stream requests have
+            // a validator of their own.
             Upstream::Event { .. }
             | Upstream::Invoke { .. }
+            | Upstream::Stream { .. }
             | Upstream::CancelInvocation { .. }
             | Upstream::SequenceAck { .. }
             | Upstream::Ping => Err(None),

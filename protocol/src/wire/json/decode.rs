@@ -8,12 +8,14 @@ use bytes::Bytes;
 
 use super::data_type;
 use super::object::{Object, Property, unescape, unescape_lossy};
-use crate::wire::limits::{CLIENT_OPERATION_ID_BYTES_MAX, TRANSACTION_MESSAGES_MAX, TTL_SECONDS_MAX};
+use crate::wire::limits::{
+    CLIENT_OPERATION_ID_BYTES_MAX, STREAM_IDLE_MS_DEFAULT, TRANSACTION_MESSAGES_MAX, TTL_SECONDS_MAX,
+};
 use crate::wire::payload::should_share_frame;
 use crate::wire::{
     AckError, ConnectionId, DecodeError, Downstream, ErrorName, EventName, GroupName, InvokeResponse,
     Message, Metadata, Payload, PayloadKind, PositionFields, ReconnectionToken, Sender, ServerMessage,
-    TransactionMessage, Upstream, UserId,
+    StreamAction, StreamError, StreamId, StreamOptions, StreamPart, TransactionMessage, Upstream, UserId,
 };
 
 /// Decodes a message from a client.
@@ -41,11 +43,12 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
         RequestKind::CancelInvocation => {
             Ok(Upstream::CancelInvocation { invocation_id: operation_id(&object, Property::InvocationId)? })
         }
-        RequestKind::Stream => Ok(Upstream::Stream {
-            stream_id: operation_id(&object, Property::StreamId)?,
-            group: None,
-            ack_id: None,
-        }),
+        RequestKind::StreamData => stream_request(&object, stream_data(frame, &object)?, None),
+        RequestKind::StreamEnd => {
+            let error =
+                object.object(Property::Error)?.map(|error| stream_error(&error, ErrorName::UserError));
+            stream_request(&object, StreamAction::End(error.transpose()?.map(Box::new)), None)
+        }
         RequestKind::GroupState => {
             Ok(Upstream::GroupState { group: group(&object)?, ack_id: ack_id(&object)? })
         }
@@ -77,9 +80,18 @@ pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage,
                 is_duplicate: object.boolean(Property::Duplicate)?.unwrap_or(false),
             }))))
         }
+        "streamAck" => Ok(ServerMessage::Control(Downstream::StreamAck {
+            stream_id: stream_id(&object)?,
+            next_number: object.required_integer(Property::ExpectedSequenceId)?,
+        })),
+        "streamNack" => Ok(ServerMessage::Control(Downstream::StreamNack {
+            stream_id: stream_id(&object)?,
+            next_number: object.required_integer(Property::ExpectedSequenceId)?,
+            error: ack_error(&object)?,
+        })),
         "streamClosed" => Ok(ServerMessage::Control(Downstream::StreamClosed {
-            stream_id: object.required_string(Property::StreamId)?.into_owned(),
-            error: required_error(&object)?,
+            stream_id: stream_id(&object)?,
+            error: object.object(Property::Error)?.as_ref().map(ack_error).transpose()?,
         })),
         _ => Ok(ServerMessage::Unknown),
     }
@@ -99,10 +111,9 @@ enum RequestKind {
     Ping,
     Invoke,
     CancelInvocation,
-    /// Continues or ends a stream, which is a message sent in parts. Decoded only so that it can be refused
-    /// as unsupported.
-    Stream,
-    /// Sets a group's state, or changes a subscription to it. Also unsupported.
+    StreamData,
+    StreamEnd,
+    /// Sets a group's state, or changes a subscription to it. Decoded only so that it can be refused.
     GroupState,
 }
 
@@ -119,8 +130,8 @@ impl RequestKind {
             ("transaction", RequestKind::Transaction),
             ("invoke", RequestKind::Invoke),
             ("cancelInvocation", RequestKind::CancelInvocation),
-            ("streamData", RequestKind::Stream),
-            ("streamEnd", RequestKind::Stream),
+            ("streamData", RequestKind::StreamData),
+            ("streamEnd", RequestKind::StreamEnd),
             ("setGroupState", RequestKind::GroupState),
             ("subscribeGroupState", RequestKind::GroupState),
             ("unsubscribeGroupState", RequestKind::GroupState),
@@ -132,8 +143,8 @@ impl RequestKind {
 fn send_to_group(frame: &Bytes, object: &Object<'_>) -> Result<Upstream, DecodeError> {
     let group = group(object)?;
     let ack_id = ack_id(object)?;
-    if let Some(stream_id) = started_stream(object)? {
-        return Ok(Upstream::Stream { stream_id, group: Some(group), ack_id });
+    if let Some(stream) = object.object(Property::Stream)? {
+        return stream_request(&stream, stream_start(object, &stream, group)?, ack_id);
     }
     let TransactionMessage { group, payload, metadata, no_echo, ttl_seconds } =
         publish(frame, object, group)?;
@@ -203,15 +214,75 @@ fn check_settlement(entry: &Object<'_>) -> Result<(), DecodeError> {
     Ok(())
 }
 
-/// Returns the id of the stream that the request starts, if it has a `stream` property.
-fn started_stream(object: &Object<'_>) -> Result<Option<String>, DecodeError> {
+/// Builds a request for the stream that `stream` names.
+fn stream_request(
+    stream: &Object<'_>,
+    action: StreamAction,
+    ack_id: Option<u64>,
+) -> Result<Upstream, DecodeError> {
+    Ok(Upstream::Stream { stream_id: stream_id(stream)?, action, ack_id })
+}
+
+/// Reads a `sendToGroup` request that has the property `stream`.
+fn stream_start(
+    object: &Object<'_>,
+    stream: &Object<'_>,
+    group: GroupName,
+) -> Result<StreamAction, DecodeError> {
+    let idle_timeout_ms = match stream.non_null_text(Property::IdleTimeoutMs) {
+        None => STREAM_IDLE_MS_DEFAULT,
+        // A number that is negative, fractional or huge becomes 0, which refuses only the stream.
+        Some(text) if text.parse::<f64>().is_ok() => text.parse().unwrap_or(0),
+        Some(_) => return Err(Property::IdleTimeoutMs.invalid()),
+    };
+    let options = StreamOptions {
+        group,
+        no_echo: object.boolean(Property::NoEcho)?.unwrap_or(false),
+        ttl_seconds: ttl_seconds(object)?,
+        metadata: object.metadata(Property::Metadata)?.unwrap_or_default(),
+        idle_timeout_ms,
+    };
+    let has_data = object.non_null_text(Property::Data).is_some_and(|data| data != r#""""#);
+    Ok(if has_data { StreamAction::UnsupportedStart } else { StreamAction::Start(Box::new(options)) })
+}
+
+fn stream_data(frame: &Bytes, object: &Object<'_>) -> Result<StreamAction, DecodeError> {
+    match (object.integer(Property::StreamSequenceId)?, payload(frame, object)?) {
+        (Some(number), Some(payload)) => Ok(StreamAction::Part { number, payload }),
+        (None, None) => Ok(StreamAction::KeepAlive),
+        (Some(_), None) => Err(Property::Data.invalid()),
+        (None, Some(_)) => Err(Property::StreamSequenceId.invalid()),
+    }
+}
+
+/// Reads the property `stream` of a published message.
+fn stream_part(object: &Object<'_>) -> Result<Option<Box<StreamPart>>, DecodeError> {
     let Some(stream) = object.object(Property::Stream)? else { return Ok(None) };
-    operation_id(&stream, Property::StreamId).map(Some)
+    let error = stream.object(Property::Error)?.map(|error| stream_error(&error, ack_error(&error)?.name));
+    Ok(Some(Box::new(StreamPart {
+        stream_id: stream_id(&stream)?,
+        number: stream.required_integer(Property::StreamSequenceId)?,
+        is_end: stream.boolean(Property::EndOfStream)?.unwrap_or(false),
+        error: error.transpose()?,
+    })))
+}
+
+fn stream_error(error: &Object<'_>, name: ErrorName) -> Result<StreamError, DecodeError> {
+    let message = error.string(Property::Message)?.unwrap_or_default().into_owned();
+    Ok(StreamError {
+        name,
+        message,
+        user_error_code: error.string(Property::UserErrorCode)?.map(Cow::into_owned),
+    })
+}
+
+fn stream_id(object: &Object<'_>) -> Result<StreamId, DecodeError> {
+    Ok(StreamId::new(&operation_id(object, Property::StreamId)?))
 }
 
 fn event(frame: &Bytes, object: &Object<'_>) -> Result<Upstream, DecodeError> {
-    if let Some(stream_id) = started_stream(object)? {
-        return Ok(Upstream::Stream { stream_id, group: None, ack_id: ack_id(object)? });
+    if let Some(stream) = object.object(Property::Stream)? {
+        return stream_request(&stream, StreamAction::UnsupportedStart, ack_id(object)?);
     }
     let (payload, metadata) = content(frame, object)?;
     Ok(Upstream::Event { event: event_name(object)?, payload, metadata, ack_id: ack_id(object)? })
@@ -222,8 +293,8 @@ fn sequence_ack(object: &Object<'_>) -> Result<Upstream, DecodeError> {
 }
 
 fn invoke(frame: &Bytes, object: &Object<'_>) -> Result<Upstream, DecodeError> {
-    if let Some(stream_id) = started_stream(object)? {
-        return Ok(Upstream::Stream { stream_id, group: None, ack_id: None });
+    if let Some(stream) = object.object(Property::Stream)? {
+        return stream_request(&stream, StreamAction::UnsupportedStart, None);
     }
     if object.required_string(Property::Target)? != "event" {
         return Err(Property::Target.invalid());
@@ -249,7 +320,7 @@ fn message(frame: &Bytes, object: &Object<'_>) -> Result<ServerMessage, DecodeEr
         payload: payload(frame, object)?.ok_or(Property::Data.invalid())?,
         metadata: object.metadata(Property::Metadata)?.unwrap_or_default(),
         revision: object.integer(Property::Revision)?,
-        stream: None,
+        stream: stream_part(object)?,
     };
     Ok(ServerMessage::Message { message, sequence_id: object.integer(Property::SequenceId)? })
 }
@@ -314,7 +385,10 @@ fn succeeded(object: &Object<'_>) -> Result<bool, DecodeError> {
 }
 
 fn required_error(object: &Object<'_>) -> Result<AckError, DecodeError> {
-    let error = object.object(Property::Error)?.ok_or(Property::Error.invalid())?;
+    ack_error(&object.object(Property::Error)?.ok_or(Property::Error.invalid())?)
+}
+
+fn ack_error(error: &Object<'_>) -> Result<AckError, DecodeError> {
     let name = error.required_string(Property::Name)?;
     Ok(AckError {
         name: ErrorName::from_wire(&name),

@@ -5,9 +5,10 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 
 use super::data_type;
+use crate::wire::limits::STREAM_IDLE_MS_DEFAULT;
 use crate::wire::{
     AckError, AckId, Downstream, Message, Metadata, Payload, PayloadKind, PositionFields, Sender, SharedBody,
-    Upstream,
+    StreamAction, StreamError, StreamId, StreamPart, Upstream,
 };
 
 /// Encodes the part of a published message that all receivers share, without a sequence id.
@@ -31,7 +32,11 @@ pub(in crate::wire) fn encode_message(message: &Message) -> SharedBody {
     if let Some(revision) = message.revision {
         object.integer("revision", revision);
     }
-    SharedBody::json(object.payload(&message.payload).metadata(&message.metadata).finish())
+    object.payload(&message.payload).metadata(&message.metadata);
+    if let Some(part) = &message.stream {
+        object.nested("stream", |stream| stream.stream_part(part));
+    }
+    SharedBody::json(object.finish())
 }
 
 /// Encodes a message as an element of a REST page of history. `time` is the text of its publication time.
@@ -86,8 +91,19 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
             .string("invocationId", invocation_id)
             .outcome(Some(error))
             .finish(),
+        Downstream::StreamAck { stream_id, next_number } => ObjectWriter::new("streamAck", 0)
+            .stream_id(stream_id)
+            .integer("expectedSequenceId", *next_number)
+            .finish(),
+        Downstream::StreamNack { stream_id, next_number, error } => ObjectWriter::new("streamNack", 0)
+            .stream_id(stream_id)
+            .integer("expectedSequenceId", *next_number)
+            .string("name", error.name.as_str())
+            .string("message", &error.message)
+            .finish(),
         Downstream::StreamClosed { stream_id, error } => {
-            ObjectWriter::new("streamClosed", 0).string("streamId", stream_id).error(error).finish()
+            let mut object = ObjectWriter::new("streamClosed", 0);
+            error.iter().fold(object.stream_id(stream_id), ObjectWriter::error).finish()
         }
     }
 }
@@ -152,17 +168,41 @@ pub(in crate::wire) fn encode_upstream(message: &Upstream) -> Bytes {
         Upstream::CancelInvocation { invocation_id } => {
             ObjectWriter::new("cancelInvocation", 0).string("invocationId", invocation_id).finish()
         }
-        Upstream::Stream { stream_id, group: Some(group), ack_id } => {
-            let mut object = ObjectWriter::new("sendToGroup", 0);
-            object.string("group", group.as_str()).ack_id(*ack_id);
-            object.nested("stream", |stream| stream.string("streamId", stream_id)).finish()
-        }
-        Upstream::Stream { stream_id, group: None, ack_id: _ } => {
-            ObjectWriter::new("streamEnd", 0).string("streamId", stream_id).finish()
-        }
+        Upstream::Stream { stream_id, action, ack_id } => stream_request(stream_id, action, *ack_id),
         Upstream::GroupState { group, ack_id } => ObjectWriter::new("subscribeGroupState", 0)
             .string("group", group.as_str())
             .ack_id(*ack_id)
+            .finish(),
+    }
+}
+
+fn stream_request(id: &StreamId, action: &StreamAction, ack_id: Option<AckId>) -> Bytes {
+    match action {
+        StreamAction::Start(options) => ObjectWriter::new("sendToGroup", 0)
+            .string("group", options.group.as_str())
+            .ack_id(ack_id)
+            .publish_options(options.no_echo, options.ttl_seconds)
+            .metadata(&options.metadata)
+            .nested("stream", |stream| match options.idle_timeout_ms {
+                STREAM_IDLE_MS_DEFAULT => stream.stream_id(id),
+                ms => stream.stream_id(id).integer("idleTimeoutMs", ms.into()),
+            })
+            .finish(),
+        StreamAction::Part { number, payload } => ObjectWriter::new("streamData", payload.bytes.len())
+            .stream_id(id)
+            .integer("streamSequenceId", *number)
+            .payload(payload)
+            .finish(),
+        StreamAction::KeepAlive => ObjectWriter::new("streamData", 0).stream_id(id).finish(),
+        StreamAction::End(None) => ObjectWriter::new("streamEnd", 0).stream_id(id).finish(),
+        StreamAction::End(Some(error)) => ObjectWriter::new("streamEnd", 0)
+            .stream_id(id)
+            .nested("error", |object| object.stream_error_texts(error))
+            .finish(),
+        StreamAction::UnsupportedStart => ObjectWriter::new("event", 0)
+            .string("event", "stream")
+            .ack_id(ack_id)
+            .nested("stream", |stream| stream.stream_id(id))
             .finish(),
     }
 }
@@ -290,6 +330,25 @@ impl ObjectWriter {
         self.nested("error", |object| {
             object.string("name", error.name.as_str()).string("message", &error.message)
         })
+    }
+
+    fn stream_id(&mut self, id: &StreamId) -> &mut Self {
+        self.string("streamId", id.as_str())
+    }
+
+    fn stream_part(&mut self, part: &StreamPart) -> &mut Self {
+        self.stream_id(&part.stream_id).integer("streamSequenceId", part.number);
+        if part.is_end {
+            self.boolean("endOfStream", true);
+        }
+        let Some(error) = &part.error else { return self };
+        self.nested("error", |object| object.string("name", error.name.as_str()).stream_error_texts(error))
+    }
+
+    /// Writes the error's `message`, and its `userErrorCode` if it has one.
+    fn stream_error_texts(&mut self, error: &StreamError) -> &mut Self {
+        self.string("message", &error.message);
+        error.user_error_code.iter().fold(self, |object, code| object.string("userErrorCode", code))
     }
 
     fn payload(&mut self, payload: &Payload) -> &mut Self {

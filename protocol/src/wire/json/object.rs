@@ -51,11 +51,14 @@ properties! {
     DelaySeconds = "delaySeconds",
     Delivery = "delivery",
     Duplicate = "duplicate",
+    EndOfStream = "endOfStream",
     Error = "error",
     Event = "event",
+    ExpectedSequenceId = "expectedSequenceId",
     From = "from",
     FromUserId = "fromUserId",
     Group = "group",
+    IdleTimeoutMs = "idleTimeoutMs",
     InvocationId = "invocationId",
     Message = "message",
     Messages = "messages",
@@ -72,11 +75,13 @@ properties! {
     Settle = "settle",
     Stream = "stream",
     StreamId = "streamId",
+    StreamSequenceId = "streamSequenceId",
     Subscription = "subscription",
     Success = "success",
     Target = "target",
     TtlSeconds = "ttlSeconds",
     Type = "type",
+    UserErrorCode = "userErrorCode",
     UserId = "userId",
 }
 
@@ -250,7 +255,7 @@ impl<'de> Deserialize<'de> for Object<'de> {
             }
 
             fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
-                let mut object = Object::default();
+                let mut object = Object([None; Property::COUNT]);
                 while let Some(Name(property)) = map.next_key()? {
                     match property {
                         Some(property) => {

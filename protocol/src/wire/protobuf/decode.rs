@@ -8,12 +8,15 @@ use prost::encoding::{self, DecodeContext};
 
 use super::generated::{self as schema, downstream_message, message_data, system_message, upstream_message};
 use super::is_any;
-use crate::wire::limits::{CLIENT_OPERATION_ID_BYTES_MAX, TRANSACTION_MESSAGES_MAX, TTL_SECONDS_MAX};
+use crate::wire::limits::{
+    CLIENT_OPERATION_ID_BYTES_MAX, STREAM_IDLE_MS_DEFAULT, TRANSACTION_MESSAGES_MAX, TTL_SECONDS_MAX,
+};
 use crate::wire::payload::should_share_frame;
 use crate::wire::{
     AckError, AckId, ConnectionId, DecodeError, Downstream, ErrorName, EventName, GroupName, InvokeResponse,
     Message, Metadata, Payload, PayloadKind, PositionFields, ReconnectionToken, Sender, ServerMessage,
-    TransactionMessage, Upstream, UserId, json,
+    StreamAction, StreamError, StreamId, StreamOptions, StreamPart, TransactionMessage, Upstream, UserId,
+    json,
 };
 
 /// The field number of `transaction` in `UpstreamMessage`.
@@ -64,7 +67,7 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
         Request::SendToGroup(send) => send_to_group(frame, send),
         Request::Event(event) => {
             if let Some(stream) = event.stream {
-                return stream_start(stream, None, event.ack_id);
+                return stream_request(stream.stream_id, StreamAction::UnsupportedStart, event.ack_id);
             }
             let (payload, metadata) = content(frame, event.data, &event.metadata)?;
             Ok(Upstream::Event {
@@ -78,7 +81,7 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
         Request::Ping(schema::Ping {}) => Ok(Upstream::Ping),
         Request::InvokeEvent(invoke) => {
             if let Some(stream) = invoke.stream {
-                return stream_start(stream, None, None);
+                return stream_request(stream.stream_id, StreamAction::UnsupportedStart, None);
             }
             Ok(Upstream::Invoke {
                 invocation_id: operation_id(invoke.invocation_id, "invocation_id")?,
@@ -90,12 +93,23 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
         Request::CancelInvocation(cancel) => Ok(Upstream::CancelInvocation {
             invocation_id: operation_id(cancel.invocation_id, "invocation_id")?,
         }),
-        Request::StreamData(schema::StreamData { stream_id, .. })
-        | Request::StreamEnd(schema::StreamEnd { stream_id, .. }) => Ok(Upstream::Stream {
-            stream_id: operation_id(stream_id, "stream_id")?,
-            group: None,
-            ack_id: None,
-        }),
+        Request::StreamData(data) => {
+            let action = match (data.stream_sequence_id, payload(frame, data.data)?) {
+                (Some(number), Some(payload)) => StreamAction::Part { number, payload },
+                (None, None) => StreamAction::KeepAlive,
+                (Some(_), None) => return Err(DecodeError::Property("data")),
+                (None, Some(_)) => return Err(DecodeError::Property("stream_sequence_id")),
+            };
+            stream_request(data.stream_id, action, None)
+        }
+        Request::StreamEnd(end) => {
+            let error = end.error.map(|schema::stream_end::Error { message, user_error_code }| StreamError {
+                name: ErrorName::UserError,
+                message: message.unwrap_or_default(),
+                user_error_code,
+            });
+            stream_request(end.stream_id, StreamAction::End(error.map(Box::new)), None)
+        }
         Request::SetGroupState(schema::SetGroupState { group, ack_id, .. })
         | Request::SubscribeGroupState(schema::SubscribeGroupState { group, ack_id })
         | Request::UnsubscribeGroupState(schema::UnsubscribeGroupState { group, ack_id }) => {
@@ -215,19 +229,39 @@ pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage,
                 is_duplicate: response.duplicate,
             }))
         }
-        Some(DownstreamKind::StreamClosed(closed)) => {
-            Downstream::StreamClosed { stream_id: closed.stream_id, error: required_error(closed.error)? }
-        }
+        Some(DownstreamKind::StreamAck(ack)) => Downstream::StreamAck {
+            stream_id: stream_id(ack.stream_id)?,
+            next_number: ack.expected_sequence_id,
+        },
+        Some(DownstreamKind::StreamNack(nack)) => Downstream::StreamNack {
+            stream_id: stream_id(nack.stream_id)?,
+            next_number: nack.expected_sequence_id,
+            error: AckError { name: ErrorName::from_wire(&nack.name), message: nack.message },
+        },
+        Some(DownstreamKind::StreamClosed(closed)) => Downstream::StreamClosed {
+            stream_id: stream_id(closed.stream_id)?,
+            error: required_error(closed.error).ok(),
+        },
         _ => return Ok(ServerMessage::Unknown),
     };
     Ok(ServerMessage::Control(control))
 }
 
-/// Decodes a publish, or the start of a stream (a message sent in parts) if the request has a `stream` field.
+/// Decodes a publish, or the start of a stream if the request has a `stream` field.
 fn send_to_group(frame: &Bytes, send: schema::SendToGroup) -> Result<Upstream, DecodeError> {
     let group = GroupName::new(&send.group)?;
     if let Some(stream) = send.stream {
-        return stream_start(stream, Some(group), send.ack_id);
+        let options = StreamOptions {
+            group,
+            no_echo: send.no_echo.unwrap_or(false),
+            ttl_seconds: ttl_seconds(send.ttl_seconds)?,
+            metadata: metadata(&send.metadata)?,
+            idle_timeout_ms: stream.idle_timeout_ms.unwrap_or(STREAM_IDLE_MS_DEFAULT),
+        };
+        let has_data = payload(frame, send.data)?.is_some_and(|payload| !payload.bytes.is_empty());
+        let action =
+            if has_data { StreamAction::UnsupportedStart } else { StreamAction::Start(Box::new(options)) };
+        return stream_request(stream.stream_id, action, send.ack_id);
     }
     let (payload, metadata) = content(frame, send.data, &send.metadata)?;
     Ok(Upstream::SendToGroup {
@@ -240,12 +274,20 @@ fn send_to_group(frame: &Bytes, send: schema::SendToGroup) -> Result<Upstream, D
     })
 }
 
-fn stream_start(
-    stream: schema::StreamStart,
-    group: Option<GroupName>,
-    ack_id: Option<AckId>,
-) -> Result<Upstream, DecodeError> {
-    Ok(Upstream::Stream { stream_id: operation_id(stream.stream_id, "stream_id")?, group, ack_id })
+fn stream_request(id: String, action: StreamAction, ack_id: Option<AckId>) -> Result<Upstream, DecodeError> {
+    Ok(Upstream::Stream { stream_id: stream_id(id)?, action, ack_id })
+}
+
+fn stream_id(id: String) -> Result<StreamId, DecodeError> {
+    Ok(StreamId::new(&operation_id(id, "stream_id")?))
+}
+
+fn stream_part(position: schema::StreamPosition) -> Result<Box<StreamPart>, DecodeError> {
+    let error = position.error.map(|schema::stream_position::Error { name, message, user_error_code }| {
+        StreamError { name: ErrorName::from_wire(&name), message, user_error_code }
+    });
+    let (number, is_end) = (position.stream_sequence_id, position.end_of_stream.unwrap_or(false));
+    Ok(Box::new(StreamPart { stream_id: stream_id(position.stream_id)?, number, is_end, error }))
 }
 
 /// Decodes a published message, as a client receives it.
@@ -262,7 +304,7 @@ fn message(frame: &Bytes, data: schema::DataMessage) -> Result<ServerMessage, De
         payload: payload(frame, data.data)?.ok_or(DecodeError::Property("data"))?,
         metadata: metadata(&data.metadata)?,
         revision: data.revision,
-        stream: None,
+        stream: data.stream.map(stream_part).transpose()?,
     };
     Ok(ServerMessage::Message { message, sequence_id: data.sequence_id })
 }

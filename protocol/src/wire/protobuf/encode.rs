@@ -7,9 +7,10 @@ use prost::Message as _;
 
 use super::generated::{self as schema, downstream_message, message_data, system_message, upstream_message};
 use super::is_any;
+use crate::wire::limits::STREAM_IDLE_MS_DEFAULT;
 use crate::wire::{
-    AckError, Downstream, Message, Metadata, Payload, PayloadKind, PositionFields, Sender, SharedBody,
-    TransactionMessage, Upstream,
+    AckError, AckId, Downstream, Message, Metadata, Payload, PayloadKind, PositionFields, Sender, SharedBody,
+    StreamAction, StreamId, StreamPart, TransactionMessage, Upstream,
 };
 
 /// Encodes the part of a published message that all receivers share, without a sequence id. The protobuf
@@ -25,7 +26,7 @@ pub(in crate::wire) fn encode_message(message: &Message) -> SharedBody {
         data: Some(data(&message.payload)),
         sequence_id: None,
         metadata: metadata(&message.metadata),
-        stream: None,
+        stream: message.stream.as_deref().map(stream_position),
         revision: message.revision,
     };
     SharedBody::protobuf(data.encode_to_vec().into())
@@ -75,10 +76,22 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
                 ..schema::InvokeResponse::default()
             })
         }
+        Downstream::StreamAck { stream_id, next_number } => DownstreamKind::StreamAck(schema::StreamAck {
+            stream_id: stream_id.to_string(),
+            expected_sequence_id: *next_number,
+        }),
+        Downstream::StreamNack { stream_id, next_number, error } => {
+            DownstreamKind::StreamNack(schema::StreamNack {
+                stream_id: stream_id.to_string(),
+                name: error.name.as_str().into(),
+                message: error.message.clone(),
+                expected_sequence_id: *next_number,
+            })
+        }
         Downstream::StreamClosed { stream_id, error: cause } => {
             DownstreamKind::StreamClosed(schema::StreamClosed {
-                stream_id: stream_id.clone(),
-                error: Some(error(cause)),
+                stream_id: stream_id.to_string(),
+                error: cause.as_ref().map(error),
             })
         }
     };
@@ -87,9 +100,7 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
 
 /// Encodes a message as a client sends it.
 ///
-/// `Upstream::Stream` and `Upstream::GroupState` each represent several unsupported request types, so one
-/// type is chosen. `Stream` becomes the start of a stream if it names a group, and otherwise the end of one.
-/// `GroupState` becomes `SubscribeGroupState`.
+/// `Upstream::GroupState` represents several unsupported request types, and becomes `SubscribeGroupState`.
 pub(in crate::wire) fn encode_upstream(message: &Upstream) -> Bytes {
     use upstream_message::Message as Request;
     let request = match message {
@@ -150,15 +161,7 @@ pub(in crate::wire) fn encode_upstream(message: &Upstream) -> Bytes {
         Upstream::CancelInvocation { invocation_id } => {
             Request::CancelInvocation(schema::CancelInvocation { invocation_id: invocation_id.clone() })
         }
-        Upstream::Stream { stream_id, group, ack_id } => match group {
-            Some(group) => Request::SendToGroup(schema::SendToGroup {
-                group: group.to_string(),
-                ack_id: *ack_id,
-                stream: Some(schema::StreamStart { stream_id: stream_id.clone(), idle_timeout_ms: None }),
-                ..schema::SendToGroup::default()
-            }),
-            None => Request::StreamEnd(schema::StreamEnd { stream_id: stream_id.clone(), error: None }),
-        },
+        Upstream::Stream { stream_id, action, ack_id } => stream_request(stream_id, action, *ack_id),
         Upstream::GroupState { group, ack_id } => Request::SubscribeGroupState(schema::SubscribeGroupState {
             group: group.to_string(),
             ack_id: *ack_id,
@@ -171,6 +174,57 @@ pub(in crate::wire) fn encode_upstream(message: &Upstream) -> Bytes {
 fn position_fields(fields: Option<&PositionFields>) -> (Option<String>, Option<u32>, Option<bool>) {
     let Some(PositionFields { position, rewind }) = fields else { return (None, None, None) };
     (Some(position.clone()), rewind.map(|rewind| rewind.rewound), rewind.map(|rewind| rewind.is_complete))
+}
+
+fn stream_request(id: &StreamId, action: &StreamAction, ack_id: Option<AckId>) -> upstream_message::Message {
+    use upstream_message::Message as Request;
+    let stream_id = id.to_string();
+    match action {
+        StreamAction::Start(options) => {
+            let idle_timeout_ms = Some(options.idle_timeout_ms).filter(|ms| *ms != STREAM_IDLE_MS_DEFAULT);
+            Request::SendToGroup(schema::SendToGroup {
+                group: options.group.to_string(),
+                ack_id,
+                data: None,
+                no_echo: options.no_echo.then_some(true),
+                ttl_seconds: (options.ttl_seconds != 0).then_some(options.ttl_seconds.into()),
+                metadata: metadata(&options.metadata),
+                stream: Some(schema::StreamStart { stream_id, idle_timeout_ms }),
+            })
+        }
+        StreamAction::Part { number, payload } => Request::StreamData(schema::StreamData {
+            stream_id,
+            stream_sequence_id: Some(*number),
+            data: Some(data(payload)),
+        }),
+        StreamAction::KeepAlive => {
+            Request::StreamData(schema::StreamData { stream_id, ..Default::default() })
+        }
+        StreamAction::End(error) => {
+            let error = error.as_ref().map(|error| schema::stream_end::Error {
+                message: Some(error.message.clone()),
+                user_error_code: error.user_error_code.clone(),
+            });
+            Request::StreamEnd(schema::StreamEnd { stream_id, error })
+        }
+        StreamAction::UnsupportedStart => {
+            let stream = Some(schema::StreamStart { stream_id, idle_timeout_ms: None });
+            Request::Event(schema::Event { event: "stream".into(), ack_id, stream, ..Default::default() })
+        }
+    }
+}
+
+fn stream_position(part: &StreamPart) -> schema::StreamPosition {
+    schema::StreamPosition {
+        stream_id: part.stream_id.to_string(),
+        stream_sequence_id: part.number,
+        end_of_stream: part.is_end.then_some(true),
+        error: part.error.as_ref().map(|error| schema::stream_position::Error {
+            name: error.name.as_str().into(),
+            message: error.message.clone(),
+            user_error_code: error.user_error_code.clone(),
+        }),
+    }
 }
 
 fn transaction_item(message: &TransactionMessage) -> schema::transaction::Item {

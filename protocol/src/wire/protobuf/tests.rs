@@ -6,7 +6,7 @@ use super::{decode_downstream, decode_upstream, encode_upstream};
 use crate::wire::limits::{CLIENT_OPERATION_ID_BYTES_MAX, JSON_DEPTH_MAX};
 use crate::wire::{
     AckError, DecodeError, Downstream, ErrorName, EventName, GroupName, Metadata, NameError, Payload,
-    PayloadKind, ServerMessage, Upstream,
+    PayloadKind, ServerMessage, StreamAction, StreamId, Upstream,
 };
 
 fn send(kind: PayloadKind, bytes: impl Into<Bytes>) -> Upstream {
@@ -45,7 +45,11 @@ fn decode_errors_identify_the_problem() {
 #[test]
 fn invocation_and_stream_ids_are_limited_in_length() {
     let cancel = |bytes: usize| Upstream::CancelInvocation { invocation_id: "1".repeat(bytes) };
-    let end = |bytes: usize| Upstream::Stream { stream_id: "1".repeat(bytes), group: None, ack_id: None };
+    let end = |bytes: usize| Upstream::Stream {
+        stream_id: StreamId::new(&"1".repeat(bytes)),
+        action: StreamAction::End(None),
+        ack_id: None,
+    };
     for longest in [cancel(CLIENT_OPERATION_ID_BYTES_MAX), end(CLIENT_OPERATION_ID_BYTES_MAX)] {
         assert_eq!(decode_upstream(&encode_upstream(&longest)), Ok(longest));
     }
@@ -103,7 +107,7 @@ fn clients_ignore_unknown_messages() {
     for frame in [
         &b""[..],
         b"\x1a\x00",
-        b"\x32\x02\x10\x01",
+        b"\x4a\x02\x18\x01",
         b"\x52\x00",
         b"\xaa\x06\x00",
         b"\x12\x0c\x0a\x04moon\x1a\x04\x0a\x02hi",

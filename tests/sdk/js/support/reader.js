@@ -142,6 +142,11 @@ exec "${gateway}" "$@"`,
 init) printf '{ "name": "empty", "version": "1.0.0", "main": "index.js" }\\n' > package.json ;;
 install)
   shift
+  if [ "$*" = "@azure/web-pubsub @azure/web-pubsub-client@1.1.0" ]; then
+    mkdir -p node_modules/@azure
+    ln -s "${nodeModules}/@azure/web-pubsub" node_modules/@azure/web-pubsub
+    exec ln -s "${nodeModules}/web-pubsub-client-1.1" node_modules/@azure/web-pubsub-client
+  fi
   for package in "$@"; do [ -d "${nodeModules}/$package" ]; done
   ln -s "${nodeModules}" node_modules ;;
 *) exit 1 ;;

@@ -313,6 +313,19 @@ test("the sample reads history over REST as the page says", async (t) => {
   assert.deepEqual(await reader.run("node read.mjs").done(), ["two", "three", "four"]);
 });
 
+test("the sample page gets the whole answer when it starts in the middle of it", async (t) => {
+  const [reader, STREAMS] = [await Reader.start(t), page("docs/streams.md")];
+  const files = { "oncewire.toml": ["toml"], "hub.mjs": ["js", "AccessKey"], "model.mjs": ["js", "openGroupStream"], "page.mjs": ["js", "onGroupStream"] };
+  for (const [name, block] of Object.entries(files)) await reader.paste(name, STREAMS.block(...block).replace("7080", reader.port));
+  await reader.run(STREAMS.block("sh", "oncewire serve")).printed(/^ready: /);
+  const [, key] = /access_key = "(.*)"/.exec(STREAMS.block("toml"));
+  const watcher = await Client.connect(t, { endpoint: `http://127.0.0.1:${reader.port}` }, { token: { key, groups: ["answers.42"] } });
+  reader.run("node model.mjs");
+  await watcher.received("answers.42", 400);
+  const words = Array.from({ length: 800 }, (_, index) => `word${index + 1} `);
+  assert.equal(await reader.run("node page.mjs").printed(/\)$/), `${words.join("")}(complete)`);
+});
+
 test("a REST request without an SDK reaches a client", async (t) => {
   const reader = await Reader.start(t);
   await dev(reader);

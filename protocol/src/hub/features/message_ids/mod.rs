@@ -21,9 +21,9 @@ const SWEEP_DELAY_MS: u64 = 5_000;
 /// The minimum interval between two sweeps, in milliseconds.
 const SWEEP_INTERVAL_MS: u64 = 1_000;
 
-/// Charges a shard's message ids and producers to the memory budget, and frees the expired ids of an idle hub
-/// by appending empty `Report` records. The hub's time advances only with records, so an idle hub would
-/// otherwise keep those ids forever.
+/// Charges a shard's message ids, producers and open streams to the memory budget, and frees the expired ids
+/// of an idle hub by appending empty `Report` records. The hub's time advances only with records, so an idle
+/// hub would otherwise keep those ids forever.
 #[derive(Debug)]
 pub struct MessageIdUpkeep {
     budget: Arc<MemoryBudget>,
@@ -44,7 +44,9 @@ impl MessageIdUpkeep {
     #[inline]
     pub fn after_batch(&mut self, ctx: &mut LiveContext, was_live: bool) {
         let ids = ctx.state.message_ids();
-        let bytes = ids.len() * MESSAGE_ID_BYTES + ctx.state.producers().memory_bytes();
+        let bytes = ids.len() * MESSAGE_ID_BYTES
+            + ctx.state.producers().memory_bytes()
+            + ctx.state.streams().memory_bytes();
         if bytes == 0 && self.charged_bytes == 0 {
             return;
         }

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use super::*;
+use crate::wire::{ErrorName, StreamError, StreamId, StreamOptions};
 
 /// Returns the directory with the fixtures of a record version.
 pub(super) fn fixture_dir(version: u8) -> PathBuf {
@@ -28,6 +29,7 @@ pub(super) fn expected_records() -> Vec<(&'static str, Record)> {
         presence_records(),
         version_3_records(),
         history_records(),
+        stream_records(),
     ]
     .concat()
 }
@@ -466,6 +468,32 @@ fn history_records() -> Vec<(&'static str, Record)> {
         ("added-rewind", plain_record(Body::Added { selection, groups: groups(), rewind: plan(None) })),
         ("opened-rewind", plain_record(Body::Opened(opened))),
         ("history-deleted", plain_record(Body::HistoryDeleted(group_name("lobby")))),
+    ]
+}
+
+/// The steps of a stream.
+fn stream_records() -> Vec<(&'static str, Record)> {
+    let metadata = Metadata::new([("k", "v")]).unwrap();
+    let options = StreamOptions {
+        group: group_name("g"),
+        no_echo: true,
+        ttl_seconds: 5,
+        metadata,
+        idle_timeout_ms: 1_000,
+    };
+    let (connection_id, user_id) = (ConnectionId::new("c-1"), Some(UserId::new("ada")));
+    let stream = std::sync::Arc::new(Stream { connection_id, user_id, id: StreamId::new("s"), options });
+    let step = |number, change| {
+        fixture_record(2, 1, None, None, Body::Streamed(Streamed { stream: stream.clone(), number, change }))
+    };
+    let parts = [(PayloadKind::Text, "a"), (PayloadKind::Json, "1")];
+    let parts = parts.map(|(kind, text)| Payload { kind, bytes: text.into() }).to_vec();
+    let error =
+        StreamError { user_error_code: Some("c".to_owned()), ..StreamError::new(ErrorName::UserError, "m") };
+    vec![
+        ("stream-start", step(1, StreamChange::Start)),
+        ("stream-parts", step(7, StreamChange::Parts(parts))),
+        ("stream-end", step(9, StreamChange::End { error: Some(error), start_offset: Some(Offset(300)) })),
     ]
 }
 

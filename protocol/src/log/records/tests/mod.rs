@@ -159,6 +159,7 @@ fn a_full_log_accepts_only_the_listed_records() {
         "sessions attached",
         "sessions ended",
         "sessions released",
+        "stream ends",
     ];
     assert_eq!(names_of(ReserveClass::Essential), essential.into());
     assert_eq!(names_of(ReserveClass::Unconditional), ["gateways gone", "gateways started"].into());

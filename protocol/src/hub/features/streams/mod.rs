@@ -1,0 +1,340 @@
+//! Streams: series of numbered parts that a session publishes to a group, each with exactly one end.
+//!
+//! ```text
+//! start, part, end --> session::streams --> `Streamed` record --> OpenStreams --> the group's members
+//!                      validates                                  checks the number
+//! ```
+//! A gateway also ends streams by itself. The one that is responsible for a session (R5) ends a stream that
+//! is idle, or one of whose records has failed. The leader ends the streams of a session that has ended.
+//!
+//! The official JavaScript client continues its streams after a resume only once it gets `Connected` again.
+//! So a session gets that message on a new socket if it has an open stream or an unconfirmed end.
+
+pub mod open;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use crate::hub::apply::messages::MessageSource;
+use crate::hub::timer::FeatureTimer;
+use crate::hub::{
+    ApplyContext, EndedSession, IgnoreReason, LiveContext, Purpose, SessionHandle, SessionKey, Timer,
+    ValidatedRecord, Verdict,
+};
+use crate::log::{
+    Body, EndedStream, Offset, OpenStream, OpenStreamsById, SessionIdentity, StreamChange, Streamed, Time,
+    chunk_of,
+};
+use crate::session::{Ping, Rejection, Session, stream_closed};
+use crate::wire::{ConnectionId, Downstream, ErrorName, StreamError};
+
+/// The time from the report of a stream's end to the ping that confirms it, and between such pings, in
+/// milliseconds.
+pub const STREAM_PING_INTERVAL_MS: u64 = 1_000;
+/// The delay before an idle stream is checked again, if requests that arrived in time are still pending, in
+/// milliseconds.
+const IDLE_RECHECK_MS: u64 = 100;
+
+/// Delivers the record's messages from number `next_part` on, until `steps`, the work left in this batch,
+/// runs out. Returns true when the record is complete.
+pub fn advance(ctx: &mut ApplyContext, next_part: &mut u32, steps: &mut usize) -> bool {
+    let Body::Streamed(streamed) = &ctx.record.body else { return true };
+    let Streamed { stream, change, .. } = streamed;
+    let excluded = ctx.session.filter(|_| stream.options.no_echo);
+    while (*next_part as usize) < streamed.message_count() {
+        if *steps == 0 {
+            return false;
+        }
+        ctx.fan_out(MessageSource::Streamed(streamed), *next_part, &stream.options.group, excluded);
+        *next_part += 1;
+        *steps = steps.saturating_sub(1 + ctx.sessions.take_steps());
+    }
+    let (time, record_time) = (ctx.time, ctx.record.time);
+    ctx.update_session(|session| match change {
+        StreamChange::Start => session.streams.get_or_insert_default().apply_start(&stream.id),
+        StreamChange::Parts(_) => session.last_active_at = record_time,
+        StreamChange::End { error, .. } => {
+            let ended = EndedStream { id: stream.id.clone(), error: error.clone(), time };
+            session.streams.get_or_insert_default().apply_end(ended);
+        }
+    });
+    true
+}
+
+/// A shard's state for the streams that it ends by itself.
+#[derive(Debug, Default)]
+pub struct StreamEnds {
+    /// The start offsets of the streams without a session whose end is being appended.
+    cancelling: BTreeSet<Offset>,
+    /// Set while the gateway is isolated. No stream is idle then, because its client may be unable to send.
+    is_isolated: bool,
+}
+
+impl StreamEnds {
+    /// Reacts to a `Streamed` record that was applied or ignored.
+    pub fn after_record(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord, streamed: &Streamed) {
+        let Streamed { stream, change, number } = streamed;
+        let is_own = validated.resolves_append_of(ctx.proposer)
+            && validated.verdict != Verdict::Ignored(IgnoreReason::DuplicateAppend);
+        let own_end = match change {
+            StreamChange::End { start_offset, .. } => start_offset.filter(|_| is_own),
+            StreamChange::Start | StreamChange::Parts(_) => None,
+        };
+        own_end.into_iter().for_each(|start_offset| _ = self.cancelling.remove(&start_offset));
+        let Some(key) = validated.session else {
+            return self.cancel_without_session(ctx, &stream.connection_id);
+        };
+        if is_own && validated.verdict == Verdict::Ignored(IgnoreReason::Rejected(Rejection::Fenced)) {
+            let error = StreamError::new(ErrorName::Forbidden, "The producer has been replaced or removed.");
+            return fail(ctx, key, streamed, error);
+        }
+        if !validated.takes_effect() {
+            // If parts have overtaken this gateway's end, the stream may need another one.
+            let open = ctx.state.streams().of(&stream.connection_id).get(&stream.id);
+            if open.is_some_and(|open| Some(open.start_offset) == own_end) {
+                ctx.sessions[key].streams.get_or_insert_default().progress(&stream.id).is_ending = false;
+                review(ctx, key);
+            }
+            return;
+        }
+        let ack = || Downstream::StreamAck { stream_id: stream.id.clone(), next_number: *number };
+        match change {
+            StreamChange::Parts(_) => {}
+            StreamChange::Start => {
+                review(ctx, key);
+                reply(ctx, key, ack());
+            }
+            StreamChange::End { .. } => {
+                let Session { streams, ownership, .. } = &mut ctx.sessions[key];
+                let streams = streams.get_or_insert_default();
+                let progress = streams.remove_progress(&stream.id);
+                if ownership.is_held_by(ctx.boot) {
+                    streams.on_ended_here(&progress, ctx.now);
+                }
+                if progress.owes_ack && progress.failure.is_none() {
+                    reply(ctx, key, ack());
+                }
+                review(ctx, key);
+            }
+        }
+    }
+
+    /// Cancels the timer and the streams of a session that a record has ended.
+    pub fn on_session_ended(
+        &mut self,
+        ctx: &mut LiveContext,
+        EndedSession { key, session, .. }: &EndedSession,
+    ) {
+        if let Some(deadline) = session.streams.as_ref().and_then(|streams| streams.deadline) {
+            ctx.timers.cancel(deadline, Timer::Feature(FeatureTimer::Streams(*key)));
+        }
+        self.cancel_without_session(ctx, &session.identity.connection_id);
+    }
+
+    /// Ends the streams of a session that no longer exists, if this is the leader's shard for that session.
+    fn cancel_without_session(&mut self, ctx: &mut LiveContext, session: &ConnectionId) {
+        let open = ctx.state.streams().of(session);
+        if open.is_empty()
+            || !ctx.role.leads(ctx.state)
+            || !ctx.sessions.shard_id().owns_chunk(chunk_of(session))
+            || ctx.sessions.key_of(session).is_some()
+        {
+            return;
+        }
+        for open in open.values().filter(|open| self.cancelling.insert(open.start_offset)) {
+            propose_end(
+                ctx,
+                open,
+                StreamError::new(ErrorName::Cancelled, "The publisher's connection has ended."),
+            );
+        }
+    }
+
+    /// Takes over the ends that an earlier leader or boot did not get into the log.
+    pub fn on_boots_changed(&mut self, ctx: &mut LiveContext) {
+        for session in ctx.state.streams().sessions() {
+            self.cancel_without_session(ctx, session);
+        }
+    }
+
+    /// Stops the idle timeouts while the gateway is isolated, and restarts them afterwards.
+    pub fn set_isolated(&mut self, ctx: &mut LiveContext, is_isolated: bool) {
+        if std::mem::replace(&mut self.is_isolated, is_isolated) && !is_isolated {
+            for session in ctx.state.streams().sessions() {
+                let Some(key) = ctx.sessions.key_of(session) else { continue };
+                ctx.sessions[key].streams.get_or_insert_default().reset_idle_timeouts();
+                review(ctx, key);
+            }
+        }
+    }
+
+    /// Ends the session's idle streams, and sends the ping that is due.
+    pub fn on_timer(&self, ctx: &mut LiveContext, key: SessionKey) {
+        let Some(session) = ctx.sessions.get_mut(key) else { return };
+        let oldest_pending = session.oldest_pending_arrival();
+        let is_responsible = ctx.role.is_responsible_for(session);
+        let streams = session.streams.get_or_insert_default();
+        streams.deadline = None;
+        if self.is_isolated {
+            streams.reset_idle_timeouts();
+        }
+        for open in
+            ctx.state.streams().of(&session.identity.connection_id).values().filter(|_| is_responsible)
+        {
+            let progress = ctx.sessions[key].streams.get_or_insert_default().progress(&open.stream.id);
+            let deadline = progress.active_at.map(|since| idle_deadline(open, since));
+            // A part that arrived in time may still wait for the log or for a rate limit.
+            if deadline.is_some_and(|due| due <= ctx.now && oldest_pending.is_none_or(|time| time > due))
+                && !std::mem::replace(&mut progress.is_ending, true)
+            {
+                let message = "The stream had no part or keepalive within its idle timeout.";
+                propose_end(ctx, open, StreamError::new(ErrorName::IdleTimeout, message));
+            }
+        }
+        review(ctx, key);
+    }
+}
+
+/// Brings a session's socket, timer and failed streams up to date. Call it when a stream has started, ended
+/// or failed, and when the session has a new socket, holder or owner.
+pub fn review(ctx: &mut LiveContext, key: SessionKey) {
+    let Some(session) = ctx.sessions.get(key) else { return };
+    let open = ctx.state.streams().of(&session.identity.connection_id);
+    if open.is_empty() && session.streams.is_none() {
+        return;
+    }
+    let is_responsible = ctx.role.is_responsible_for(session);
+    let mut deadline = update_socket(ctx, key, !open.is_empty());
+    for open in open.values() {
+        let progress = ctx.sessions[key].streams.get_or_insert_default().progress(&open.stream.id);
+        progress.active_at = is_responsible.then(|| progress.active_at.unwrap_or(ctx.now));
+        let Some(since) = progress.active_at.filter(|_| !progress.is_ending) else { continue };
+        if let Some(error) = progress.failure.clone() {
+            progress.is_ending = true;
+            propose_end(ctx, open, error);
+        } else {
+            let due = idle_deadline(open, since);
+            let due = if due > ctx.now { due } else { ctx.now.plus_ms(IDLE_RECHECK_MS) };
+            deadline = Some(deadline.map_or(due, |other| other.min(due)));
+        }
+    }
+    // A timer is never postponed, or frequent calls could keep it from firing.
+    let current = &mut ctx.sessions[key].streams.get_or_insert_default().deadline;
+    if let Some(deadline) = deadline.filter(|deadline| current.is_none_or(|current| *deadline < current)) {
+        let timer = Timer::Feature(FeatureTimer::Streams(key));
+        current.replace(deadline).into_iter().for_each(|old| ctx.timers.cancel(old, timer));
+        ctx.timers.set(deadline, timer);
+    }
+}
+
+/// Sends the session's socket the messages that are due: `Connected`, the unconfirmed ends, and a ping to
+/// confirm them. Returns the time of the next ping, if one is needed.
+fn update_socket(ctx: &mut LiveContext, key: SessionKey, has_open_streams: bool) -> Option<Time> {
+    let is_unconfirmed = ctx.is_unconfirmed(key);
+    let Session { identity, streams, resume_token, outbox, retention_seconds, .. } = &mut ctx.sessions[key];
+    let (streams, mut outbox) = (streams.get_or_insert_default(), outbox.lock());
+    let socket = outbox.attached_socket()?;
+    let retention_start = Time(ctx.now.0.saturating_sub(u64::from(*retention_seconds) * 1_000));
+    let has_streams = streams.has_unconfirmed_end(retention_start) || has_open_streams;
+    if let Some(token) = resume_token.take_if(|_| has_streams) {
+        let SessionIdentity { connection_id, user_id, .. } = identity.clone();
+        let connected = Downstream::Connected {
+            connection_id,
+            user_id,
+            reconnection_token: Some(*token),
+            position: None,
+        };
+        ctx.wakers.extend(outbox.reply_first(connected));
+    }
+    // A gateway that lags could report the end of a stream whose id the client has used again elsewhere.
+    if is_unconfirmed {
+        return None;
+    }
+    let reported_at =
+        streams.report_ends(socket, ctx.now, |closed| ctx.wakers.extend(outbox.reply(closed)))?;
+    if !identity.subprotocol.is_reliable() {
+        // The session gets no other socket.
+        streams.confirm_ends(socket, Time(u64::MAX), None);
+        return None;
+    }
+    if reported_at.max(streams.pinged_at).plus_ms(STREAM_PING_INTERVAL_MS) <= ctx.now {
+        streams.pinged_at = ctx.now;
+        // With offset 0, the pong confirms nothing for the retry guard.
+        ctx.wakers.extend(outbox.ping(Ping { through: Offset(0), sent_at: ctx.now }));
+    }
+    Some(reported_at.max(streams.pinged_at).plus_ms(STREAM_PING_INTERVAL_MS))
+}
+
+/// Confirms the ends that were reported before the ping.
+pub fn on_pong(ctx: &mut LiveContext, handle: SessionHandle, ping: Ping) {
+    let Some(session) = ctx.sessions.get_mut(handle.key) else { return };
+    let repeats_until = session.oldest_pending_arrival().map(|_| ctx.now);
+    if let Some(streams) = &mut session.streams {
+        streams.confirm_ends(handle.attach_id, ping.sent_at, repeats_until);
+    }
+}
+
+/// Closes the streams that have records in a batch which is certainly not in the log. A `StreamNack` could
+/// ask for the parts again, but the official JavaScript client would not resend them.
+pub fn on_batch_failed(ctx: &mut LiveContext, key: SessionKey) {
+    let records = ctx.sessions[key].requests.unresolved_records();
+    let failed: Vec<_> = records.filter(|record| matches!(record.body, Body::Streamed(_))).cloned().collect();
+    for record in failed {
+        if let Body::Streamed(streamed) = &record.body {
+            let error = StreamError::new(ErrorName::InternalServerError, "The stream could not be stored.");
+            fail(ctx, key, streamed, error);
+        }
+    }
+}
+
+/// Handles a record of the session's batch that has no effect. The publisher is told at once, because the log
+/// may be unable to store the stream's end for a while.
+fn fail(
+    ctx: &mut LiveContext,
+    key: SessionKey,
+    Streamed { stream, change, .. }: &Streamed,
+    error: StreamError,
+) {
+    let closed = stream_closed(&stream.id, Some(&error));
+    let is_unconfirmed = ctx.is_unconfirmed(key);
+    let Session { streams, outbox, .. } = &mut ctx.sessions[key];
+    let streams = streams.get_or_insert_default();
+    if *change == StreamChange::Start {
+        streams.remove_progress(&stream.id);
+        reply(ctx, key, closed);
+    } else if ctx.state.streams().of(&stream.connection_id).contains_key(&stream.id)
+        && let progress = streams.progress(&stream.id)
+        && progress.failure.is_none()
+    {
+        progress.failure = Some(error);
+        progress.reported_to = outbox.lock().attached_socket().filter(|_| !is_unconfirmed);
+        reply(ctx, key, closed);
+        review(ctx, key);
+    }
+}
+
+/// Checks a response that was prepared before the earlier records of its batch were resolved. Returns false
+/// for a `StreamNack` whose number counts on parts that did not take effect, because clients take it as an
+/// ack (R3).
+pub fn is_still_valid(open: &OpenStreamsById, response: &Downstream) -> bool {
+    let Downstream::StreamNack { stream_id, next_number, .. } = response else { return true };
+    open.get(stream_id).is_some_and(|open| open.next_number == *next_number)
+}
+
+/// Sends a response to the session's socket, unless that is unconfirmed (R6).
+fn reply(ctx: &mut LiveContext, key: SessionKey, response: Downstream) {
+    if !ctx.is_unconfirmed(key) {
+        ctx.wakers.extend(ctx.sessions[key].outbox.lock().reply(response));
+    }
+}
+
+fn idle_deadline(open: &OpenStream, active_at: Time) -> Time {
+    active_at.plus_ms(open.stream.options.idle_timeout_ms.into())
+}
+
+/// Proposes an end that the client did not ask for. It carries no producer epoch, so it is never fenced.
+fn propose_end(ctx: &mut LiveContext, open: &OpenStream, error: StreamError) {
+    let change = StreamChange::End { error: Some(error), start_offset: Some(open.start_offset) };
+    let streamed = Streamed { stream: Arc::clone(&open.stream), number: open.next_number, change };
+    ctx.propose(Body::Streamed(streamed), Purpose::Background);
+}

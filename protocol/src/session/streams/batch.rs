@@ -1,0 +1,257 @@
+//! Validates the stream requests of one batch, and builds their records or responses (R4).
+//!
+//! A batch stops after a record that ends a stream. Within a batch, an id therefore names only one stream.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::{SessionStreams, stream_closed};
+use crate::log::{Body, OpenStreamsById, Permission, SessionIdentity, Stream, StreamChange, Streamed, Time};
+use crate::session::{Arrival, AttachId, Permissions, Rejection, Slot};
+use crate::wire::limits::{
+    OPEN_STREAMS_MAX, STREAM_ERROR_BYTES_MAX, STREAM_ID_BYTES_MAX, STREAM_IDLE_MS_RANGE,
+};
+use crate::wire::{
+    AckError, AckId, Downstream, ErrorName, GroupName, Payload, StreamAction, StreamError, StreamId,
+    StreamOptions, Upstream,
+};
+
+/// The payload up to which consecutive parts share a record, in bytes.
+const RECORD_PAYLOAD_BYTES_MAX: usize = 256 << 10;
+
+/// The result of validating a stream request.
+pub enum StreamStep {
+    /// The request gets this record, which also executes its ack id.
+    Append(Body),
+    /// The request is refused, and this record ends the open stream with its id.
+    Abort(Body),
+    /// The request needs no record.
+    Respond(Slot),
+}
+
+/// A session's streams as they will be once the requests validated so far for its next batch are applied.
+pub struct StreamBatch<'a> {
+    identity: &'a SessionIdentity,
+    permissions: &'a Permissions,
+    /// The streams that are open before the batch.
+    open: &'a OpenStreamsById,
+    /// The streams that have records in the batch, each with its next number after them.
+    pending: BTreeMap<StreamId, (Arc<Stream>, u64)>,
+    /// The socket that the batch's requests came from.
+    socket: AttachId,
+    now: Time,
+}
+
+impl<'a> StreamBatch<'a> {
+    pub fn new(
+        identity: &'a SessionIdentity,
+        permissions: &'a Permissions,
+        open: &'a OpenStreamsById,
+        socket: AttachId,
+        now: Time,
+    ) -> Self {
+        Self { identity, permissions, open, pending: BTreeMap::new(), socket, now }
+    }
+
+    /// Validates a request, given as its stream id, action, ack id and arrival time. `later` yields the
+    /// requests that are queued after it. `check` tests a record against the hub-wide state.
+    pub fn validate<'b>(
+        &mut self,
+        streams: &mut SessionStreams,
+        (id, action, ack_id, arrived_at): (&StreamId, &StreamAction, Option<AckId>, Time),
+        later: impl Iterator<Item = &'b Upstream>,
+        check: impl FnOnce(&Body) -> Result<(), Rejection>,
+    ) -> StreamStep {
+        let Some((stream, next_number)) = self.find(id) else {
+            let start = Arrival { time: arrived_at, socket: self.socket };
+            let ended = streams.ended.iter().find(|ended| ended.stream.id == *id);
+            let error = match (action, ended) {
+                (StreamAction::End(_), Some(ended)) => ended.stream.error.clone(),
+                (StreamAction::Start(_), Some(ended)) if ended.is_repeated_by(start) => {
+                    let error = AckError { name: ErrorName::Duplicate, message: REPEATED.to_owned() };
+                    return respond_closed(id, ended.stream.error.as_ref(), ack(ack_id, Some(error)));
+                }
+                (StreamAction::Start(options), _) => match self.start(streams, id, options, check) {
+                    Ok(body) => return StreamStep::Append(body),
+                    Err(error) => Some(error),
+                },
+                (StreamAction::UnsupportedStart, _) => Some(bad_request(UNSUPPORTED)),
+                _ => Some(not_found_error()),
+            };
+            return respond_closed(
+                id,
+                error.as_ref(),
+                ack(ack_id, error.as_ref().map(StreamError::to_ack_error)),
+            );
+        };
+        let progress = streams.progress(id);
+        progress.socket = Some(self.socket);
+        if let Some(failure) = &progress.failure {
+            progress.reported_to = Some(self.socket);
+            return respond_closed(id, Some(failure), ack(ack_id, Some(failure.to_ack_error())));
+        }
+        let change = match action {
+            StreamAction::Part { number, .. } if *number < next_number => {
+                progress.owes_ack = true;
+                return StreamStep::Respond(Slot::Response(None));
+            }
+            StreamAction::Part { number, .. } if *number > next_number => {
+                let message = format!("Part {number} is out of order, and was not published.");
+                let error = AckError { name: ErrorName::InvalidSequenceId, message };
+                let response = Box::new(Downstream::StreamNack { stream_id: id.clone(), next_number, error });
+                return StreamStep::Respond(Slot::Stream { response, ack: None });
+            }
+            _ if !self.may_publish(&stream.options.group) => Err(forbidden_error(&stream.options.group)),
+            StreamAction::Part { number, payload } => {
+                (progress.active_at, progress.owes_ack) = (Some(self.now), true);
+                Ok(StreamChange::Parts(collect_parts(id, *number, payload, later)))
+            }
+            StreamAction::KeepAlive => {
+                progress.active_at = Some(self.now);
+                return StreamStep::Respond(Slot::Response(None));
+            }
+            StreamAction::End(error) => {
+                Ok(StreamChange::End { error: error.as_deref().map(shorten), start_offset: None })
+            }
+            StreamAction::Start(options) if **options == stream.options => {
+                progress.owes_ack = true;
+                if ack_id.is_none() {
+                    return StreamStep::Respond(Slot::Response(None));
+                }
+                // An ack id counts as executed only through a record.
+                Ok(StreamChange::Parts(Vec::new()))
+            }
+            StreamAction::Start(_) | StreamAction::UnsupportedStart => Err(bad_request(CONFLICT)),
+        };
+        match change {
+            Ok(change) => StreamStep::Append(self.push(Streamed { stream, number: next_number, change })),
+            Err(error) => {
+                streams.refusal = ack(ack_id, Some(error.to_ack_error()));
+                let change = StreamChange::End { error: Some(error), start_offset: None };
+                StreamStep::Abort(self.push(Streamed { stream, number: next_number, change }))
+            }
+        }
+    }
+
+    /// Adds the state of the stream to `slot`, which answers a start whose ack id was already used. The
+    /// client may have missed the first start's responses.
+    pub fn answer_reused_ack_id(&self, streams: &mut SessionStreams, id: &StreamId, slot: Slot) -> Slot {
+        let Slot::Response(Some(ack)) = slot else { return slot };
+        let is_duplicate =
+            matches!(&ack, Downstream::Ack { error: Some(error), .. } if error.name == ErrorName::Duplicate);
+        if self.find(id).is_some() {
+            streams.progress(id).owes_ack |= is_duplicate;
+            return Slot::Response(Some(ack));
+        }
+        let ended = streams.ended.iter().find(|ended| is_duplicate && ended.stream.id == *id);
+        let error = ended.map_or_else(|| Some(not_found_error()), |ended| ended.stream.error.clone());
+        Slot::Stream { response: Box::new(stream_closed(id, error.as_ref())), ack: Some(Box::new(ack)) }
+    }
+
+    /// Returns the record that opens a new stream, or the reason to refuse it.
+    fn start(
+        &mut self,
+        streams: &mut SessionStreams,
+        id: &StreamId,
+        options: &StreamOptions,
+        check: impl FnOnce(&Body) -> Result<(), Rejection>,
+    ) -> Result<Body, StreamError> {
+        if id.as_str().len() > STREAM_ID_BYTES_MAX {
+            return Err(bad_request(format!("A stream id may have at most {STREAM_ID_BYTES_MAX} bytes.")));
+        }
+        if !STREAM_IDLE_MS_RANGE.contains(&options.idle_timeout_ms) {
+            let (min, max) = STREAM_IDLE_MS_RANGE.into_inner();
+            return Err(bad_request(format!(
+                "The idle timeout must be a whole number from {min} to {max} ms."
+            )));
+        }
+        if !self.may_publish(&options.group) {
+            return Err(forbidden_error(&options.group));
+        }
+        let starting = self.pending.keys().filter(|id| !self.open.contains_key(*id)).count();
+        if self.open.len() + starting >= OPEN_STREAMS_MAX {
+            return Err(bad_request(format!("The connection already has {OPEN_STREAMS_MAX} open streams.")));
+        }
+        let SessionIdentity { connection_id, user_id, .. } = self.identity.clone();
+        let stream = Arc::new(Stream { connection_id, user_id, id: id.clone(), options: options.clone() });
+        let start = Streamed { stream, number: 1, change: StreamChange::Start };
+        check(&Body::Streamed(start.clone()))
+            .map_err(Rejection::to_ack_error)
+            .map_err(|AckError { name, message }| StreamError::new(name, message))?;
+        streams.progress(id).socket = Some(self.socket);
+        Ok(self.push(start))
+    }
+
+    /// Returns the open stream with this id, and its next number.
+    fn find(&self, id: &StreamId) -> Option<(Arc<Stream>, u64)> {
+        let applied = || self.open.get(id).map(|open| (Arc::clone(&open.stream), open.next_number));
+        self.pending.get(id).cloned().or_else(applied)
+    }
+
+    /// Adds a record to the batch.
+    fn push(&mut self, streamed: Streamed) -> Body {
+        let next_number = streamed.number + streamed.message_count() as u64;
+        self.pending.insert(streamed.stream.id.clone(), (Arc::clone(&streamed.stream), next_number));
+        Body::Streamed(streamed)
+    }
+
+    fn may_publish(&self, group: &GroupName) -> bool {
+        self.permissions.allows(Permission::SendToGroup, group)
+    }
+}
+
+/// Returns the payloads of part `number` and of the stream's next parts, as far as those directly follow in
+/// `later`. When their own turn comes, they count as duplicates.
+fn collect_parts<'a>(
+    id: &StreamId,
+    number: u64,
+    first: &Payload,
+    later: impl Iterator<Item = &'a Upstream>,
+) -> Vec<Payload> {
+    let mut bytes = first.bytes.len();
+    let following = later.zip(number + 1..).map_while(|(request, next_number)| {
+        let Upstream::Stream { stream_id, action: StreamAction::Part { number, payload }, .. } = request
+        else {
+            return None;
+        };
+        bytes += payload.bytes.len();
+        (stream_id == id && *number == next_number && bytes <= RECORD_PAYLOAD_BYTES_MAX)
+            .then(|| payload.clone())
+    });
+    std::iter::once(first.clone()).chain(following).collect()
+}
+
+/// Cuts the texts of a publisher's error to their limit, because the session remembers them.
+fn shorten(error: &StreamError) -> StreamError {
+    let cut = |text: &str| {
+        let end = (0..=STREAM_ERROR_BYTES_MAX).rfind(|index| text.is_char_boundary(*index));
+        text[..end.unwrap_or_default()].to_owned()
+    };
+    let user_error_code = error.user_error_code.as_deref().map(cut);
+    StreamError { name: error.name, message: cut(&error.message), user_error_code }
+}
+
+fn respond_closed(id: &StreamId, error: Option<&StreamError>, ack: Option<Downstream>) -> StreamStep {
+    StreamStep::Respond(Slot::Stream { response: Box::new(stream_closed(id, error)), ack: ack.map(Box::new) })
+}
+
+fn ack(ack_id: Option<AckId>, error: Option<AckError>) -> Option<Downstream> {
+    ack_id.map(|ack_id| Downstream::Ack { ack_id, error, position: None })
+}
+
+const REPEATED: &str = "The stream was already published, and has ended.";
+const UNSUPPORTED: &str = "A stream is started by a sendToGroup request without data.";
+const CONFLICT: &str = "The stream was started again with other options.";
+
+fn bad_request(message: impl Into<String>) -> StreamError {
+    StreamError::new(ErrorName::BadRequest, message)
+}
+
+fn not_found_error() -> StreamError {
+    StreamError::new(ErrorName::StreamNotFound, "The connection has no open stream with this id.")
+}
+
+fn forbidden_error(group: &GroupName) -> StreamError {
+    let message = format!("The client does not have permission to send to group '{group}'.");
+    StreamError::new(ErrorName::Forbidden, message)
+}

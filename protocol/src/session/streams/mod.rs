@@ -1,0 +1,215 @@
+//! A session's side of its streams: the ends that it remembers, and the responses that its client is owed.
+//!
+//! The open streams themselves are hub-wide state. `batch` validates the client's requests against them.
+//!
+//! A client must learn of each end, or it would wait forever or publish the stream again. So an end is
+//! reported on every new socket until it is *confirmed*: a pong has answered a ping that followed the report.
+
+mod batch;
+
+use std::collections::{BTreeMap, VecDeque};
+
+use super::{Arrival, AttachId};
+use crate::log::{EndedStream, OpenStream, OpenStreamsById, Time};
+use crate::wire::{Downstream, StreamError, StreamId};
+
+pub(super) use batch::{StreamBatch, StreamStep};
+
+/// The number of ended streams that a session remembers. The fold depends on it, so it never changes within a
+/// record version.
+pub const ENDED_STREAMS_MAX: usize = 64;
+
+/// The stream state of one session. Only the list of ended streams is part of the fold.
+#[derive(Debug, Default)]
+pub struct SessionStreams {
+    /// Oldest first.
+    ended: VecDeque<Ended>,
+    /// The streams that are open, or whose start is in the session's batch.
+    progress: BTreeMap<StreamId, StreamProgress>,
+    /// The ack that refuses a start which ended the open stream with its id. It is sent after the batch.
+    refusal: Option<Downstream>,
+    /// The time of the last ping that was sent to confirm ends.
+    pub pinged_at: Time,
+    /// The deadline of the shard's timer for this session's streams, if it is set.
+    pub deadline: Option<Time>,
+}
+
+/// This gateway's view of an open stream.
+#[derive(Debug, Default)]
+pub struct StreamProgress {
+    /// The start of the idle timeout. `None` while this gateway is not responsible for the session.
+    pub active_at: Option<Time>,
+    /// True if the client is owed a `StreamAck`.
+    pub owes_ack: bool,
+    /// True while an end that this gateway decided on is being appended.
+    pub is_ending: bool,
+    /// Set once a record of the stream could not be stored or was fenced. The stream then accepts nothing
+    /// more, or the client's end would pass off a truncated stream as complete.
+    pub failure: Option<StreamError>,
+    /// The socket to which `failure` was reported.
+    pub reported_to: Option<AttachId>,
+    /// The socket of the stream's last request.
+    socket: Option<AttachId>,
+}
+
+#[derive(Debug)]
+struct Ended {
+    stream: EndedStream,
+    report: Report,
+    /// The socket of the stream's last request, if that came to this gateway.
+    socket: Option<AttachId>,
+}
+
+/// The progress of telling the client that a stream has ended.
+#[derive(Debug, Clone, Copy)]
+enum Report {
+    /// The stream ended while another boot held the session, so the client may or may not know.
+    Unknown,
+    Due,
+    Sent {
+        socket: AttachId,
+        at: Time,
+    },
+    /// `repeats_until` is the time of the pong, if earlier requests were still pending then. The client sent
+    /// those before it knew of the end.
+    Confirmed {
+        repeats_until: Option<Time>,
+    },
+}
+
+impl Ended {
+    /// Returns true if a start with this stream's id repeats the stream, rather than opening a new one. A
+    /// client repeats a stream only on a new socket, and only while it does not know of the end.
+    fn is_repeated_by(&self, start: Arrival) -> bool {
+        self.socket != Some(start.socket)
+            && match self.report {
+                Report::Confirmed { repeats_until } => Some(start.time) <= repeats_until,
+                Report::Unknown | Report::Due | Report::Sent { .. } => true,
+            }
+    }
+}
+
+impl SessionStreams {
+    /// Restores the ended streams of a checkpoint, oldest first. Returns `None` if there are none.
+    pub fn restore(ended: Vec<EndedStream>) -> Option<Box<Self>> {
+        let mut streams: Option<Box<Self>> = None;
+        ended.into_iter().for_each(|stream| streams.get_or_insert_default().apply_end(stream));
+        streams
+    }
+
+    /// Returns the ended streams, oldest first.
+    pub fn to_checkpoint(&self) -> Vec<EndedStream> {
+        self.ended.iter().map(|ended| ended.stream.clone()).collect()
+    }
+
+    /// Returns the approximate size in memory, in bytes.
+    pub fn memory_bytes(&self) -> usize {
+        let text_bytes = self.ended.iter().map(|Ended { stream, .. }| {
+            stream.id.as_str().len() + stream.error.as_ref().map_or(0, StreamError::text_bytes)
+        });
+        self.ended.capacity() * size_of::<Ended>()
+            + text_bytes.sum::<usize>()
+            + self.progress.len() * size_of::<(StreamId, StreamProgress)>()
+    }
+
+    /// Forgets an earlier stream with this id. A late report of its end would close the new stream.
+    pub fn apply_start(&mut self, id: &StreamId) {
+        self.ended.retain(|ended| ended.stream.id != *id);
+    }
+
+    /// Remembers an end, and forgets the oldest one at the limit.
+    pub fn apply_end(&mut self, stream: EndedStream) {
+        if self.ended.len() >= ENDED_STREAMS_MAX {
+            self.ended.pop_front();
+        }
+        self.ended.push_back(Ended { stream, report: Report::Unknown, socket: None });
+    }
+
+    /// Returns this gateway's view of a stream that is open or being started.
+    pub fn progress(&mut self, id: &StreamId) -> &mut StreamProgress {
+        self.progress.entry(id.clone()).or_default()
+    }
+
+    /// Removes and returns this gateway's view of a stream.
+    pub fn remove_progress(&mut self, id: &StreamId) -> StreamProgress {
+        self.progress.remove(id).unwrap_or_default()
+    }
+
+    /// Stops the idle timeouts. The caller then starts them anew.
+    pub fn reset_idle_timeouts(&mut self) {
+        self.progress.values_mut().for_each(|progress| progress.active_at = None);
+    }
+
+    /// Makes the report of the latest end due, because this gateway holds the session. `progress` is the view
+    /// of that stream before its end.
+    pub fn on_ended_here(&mut self, progress: &StreamProgress, now: Time) {
+        if let Some(ended) = self.ended.back_mut() {
+            ended.socket = progress.socket;
+            ended.report =
+                progress.reported_to.map_or(Report::Due, |socket| Report::Sent { socket, at: now });
+        }
+    }
+
+    /// Returns true if an end is unconfirmed. An end that another boot may have reported counts as confirmed
+    /// from now on if it is older than `since`.
+    pub fn has_unconfirmed_end(&mut self, since: Time) -> bool {
+        for ended in &mut self.ended {
+            if matches!(ended.report, Report::Unknown) && ended.stream.time < since {
+                ended.report = Report::Confirmed { repeats_until: None };
+            }
+        }
+        self.ended.iter().any(|ended| !matches!(ended.report, Report::Confirmed { .. }))
+    }
+
+    /// Passes `send` the reports of the unconfirmed ends that `socket` has not been sent. Returns the time of
+    /// the oldest report that waits for a pong, if any.
+    pub fn report_ends(
+        &mut self,
+        socket: AttachId,
+        now: Time,
+        mut send: impl FnMut(Downstream),
+    ) -> Option<Time> {
+        let sent_times = self.ended.iter_mut().filter_map(|ended| match ended.report {
+            Report::Confirmed { .. } => None,
+            Report::Sent { socket: sent_to, at } if sent_to == socket => Some(at),
+            Report::Unknown | Report::Due | Report::Sent { .. } => {
+                send(stream_closed(&ended.stream.id, ended.stream.error.as_ref()));
+                ended.report = Report::Sent { socket, at: now };
+                Some(now)
+            }
+        });
+        sent_times.min()
+    }
+
+    /// Confirms the ends that were reported to `socket` before `time`. `repeats_until` is the current time if
+    /// the session has pending requests.
+    pub fn confirm_ends(&mut self, socket: AttachId, time: Time, repeats_until: Option<Time>) {
+        for ended in &mut self.ended {
+            if matches!(ended.report, Report::Sent { socket: sent_to, at } if sent_to == socket && at < time)
+            {
+                ended.report = Report::Confirmed { repeats_until };
+            }
+        }
+    }
+
+    /// Passes `send` the responses that are due once a batch is resolved: one `StreamAck` for each open
+    /// stream that had parts in it, and the refusal of a start.
+    pub fn finish_batch(&mut self, open: &OpenStreamsById, mut send: impl FnMut(Downstream)) {
+        for (id, progress) in &mut self.progress {
+            if std::mem::take(&mut progress.owes_ack) && progress.failure.is_none() {
+                open.get(id).map(stream_ack).into_iter().for_each(&mut send);
+            }
+        }
+        self.refusal.take().into_iter().for_each(send);
+    }
+}
+
+/// Returns the message that acknowledges all applied parts of a stream.
+pub fn stream_ack(open: &OpenStream) -> Downstream {
+    Downstream::StreamAck { stream_id: open.stream.id.clone(), next_number: open.next_number }
+}
+
+/// Returns the message that tells a publisher that its stream has ended or was refused.
+pub fn stream_closed(id: &StreamId, error: Option<&StreamError>) -> Downstream {
+    Downstream::StreamClosed { stream_id: id.clone(), error: error.map(StreamError::to_ack_error) }
+}

@@ -1,0 +1,98 @@
+//! The types of *streams*. A stream is a series of numbered *parts* that one session publishes to one group,
+//! followed by one *terminal message*.
+
+use super::limits::STREAM_IDLE_MS_DEFAULT;
+use super::{AckError, ErrorName, GroupName, Metadata, Payload, StreamId};
+
+/// The step of a stream that a client requests.
+#[derive(Debug, Clone, PartialEq)]
+pub enum StreamAction {
+    /// Opens the stream.
+    Start(Box<StreamOptions>),
+    /// Publishes a part.
+    Part {
+        /// The part's number within the stream, from 1.
+        number: u64,
+        /// The part's content.
+        payload: Payload,
+    },
+    /// Restarts the stream's idle timeout, and publishes nothing.
+    KeepAlive,
+    /// Ends the stream. The error, if any, is the publisher's own, and has the name `UserError`.
+    End(Option<Box<StreamError>>),
+    /// A start that the gateway refuses: it carries data, or is addressed to the event handler. Encoding
+    /// writes the second form, with a placeholder for the event's name.
+    UnsupportedStart,
+}
+
+/// The settings that a stream is started with.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StreamOptions {
+    /// The group to publish to.
+    pub group: GroupName,
+    /// If true, the publishing session does not receive the stream.
+    pub no_echo: bool,
+    /// The time-to-live of each part in seconds, or 0 for no limit. The terminal message never expires.
+    pub ttl_seconds: u16,
+    /// Key-value pairs sent with each message of the stream.
+    pub metadata: Metadata,
+    /// The time without a part or keepalive after which the gateway ends the stream, in milliseconds.
+    /// Decoding does not check its range.
+    pub idle_timeout_ms: u32,
+}
+
+impl StreamOptions {
+    /// Returns the default options for a stream to `group`.
+    pub fn new(group: GroupName) -> Self {
+        let (metadata, idle_timeout_ms) = (Metadata::default(), STREAM_IDLE_MS_DEFAULT);
+        Self { group, no_echo: false, ttl_seconds: 0, metadata, idle_timeout_ms }
+    }
+}
+
+/// The place of a message in its stream.
+#[derive(Debug, Clone, PartialEq)]
+pub struct StreamPart {
+    /// The publisher's id for the stream.
+    pub stream_id: StreamId,
+    /// The number of the message within its stream, from 1.
+    pub number: u64,
+    /// True for the terminal message.
+    pub is_end: bool,
+    /// Set on the terminal message of a stream that did not end normally.
+    pub error: Option<StreamError>,
+}
+
+impl StreamPart {
+    /// Returns the length of the stream's id and of the error's texts, in bytes.
+    pub fn text_bytes(&self) -> usize {
+        self.stream_id.as_str().len() + self.error.as_ref().map_or(0, StreamError::text_bytes)
+    }
+}
+
+/// The reason why a stream did not end normally.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StreamError {
+    /// The machine-readable name.
+    pub name: ErrorName,
+    /// A human-readable description.
+    pub message: String,
+    /// The publisher's own code for a `UserError`.
+    pub user_error_code: Option<String>,
+}
+
+impl StreamError {
+    /// Creates an error that has no code of the publisher.
+    pub fn new(name: ErrorName, message: impl Into<String>) -> Self {
+        Self { name, message: message.into(), user_error_code: None }
+    }
+
+    /// Returns the error as the publisher receives it.
+    pub fn to_ack_error(&self) -> AckError {
+        AckError { name: self.name, message: self.message.clone() }
+    }
+
+    /// Returns the length of the message and the code, in bytes.
+    pub fn text_bytes(&self) -> usize {
+        self.message.len() + self.user_error_code.as_ref().map_or(0, String::len)
+    }
+}
