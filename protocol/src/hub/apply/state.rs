@@ -207,9 +207,9 @@ impl HubState {
     }
 
     /// Checks a request's record before it is appended (R4). It fails if the feature level is too low, if the
-    /// message's id is known and has not expired by `now`, or if there is no memory for a new id, a new stream
-    /// or the presence messages of a join. The fold checks the id again, because another shard or gateway may
-    /// be appending it too.
+    /// message's id is known and has not expired by `now`, or if there is no memory for a new id, a new
+    /// stream or the presence messages of a join. The fold checks the id again, because another shard or
+    /// gateway may be appending it too.
     pub fn check_proposal(&self, body: &Body, now: Time, budget: &MemoryBudget) -> Result<(), Rejection> {
         if !self.rules.has_history_features() && !self.may_write(body.info().version, body) {
             return Err(Rejection::BelowLevel);

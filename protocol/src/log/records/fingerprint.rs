@@ -9,7 +9,7 @@
 //! leave    2       group
 //! send     3       group, no_echo, ttl_seconds, metadata, payload kind (one byte)
 //! event    4       event name, metadata, payload kind (one byte)
-//! others   5 to 7  unspecified: these requests have no ack id or are never executed, so no fingerprint is stored
+//! others   5 to 7  unspecified: the fingerprints of these requests are never stored
 //! transact 8       number of messages, each one's fingerprint as a send, has sequence id, sequence id or 0,
 //!                  number of settlements
 //! invoke   9       event name, metadata, and the payload kind (one byte) if there is a payload

@@ -151,6 +151,8 @@ describe("streams", { concurrency: 3 }, () => {
       await stream.finish();
       await expectStreams(deployment, await reloaded, ["answer"], 800);
       await expectStreams(deployment, await page(), ["answer"], 800);
+      const { value } = await callRest(deployment.gateways[0], "GET", "chat/groups/answers/messages");
+      assert.deepEqual(value[0].stream, { streamId: "answer", streamSequenceId: Number(value[0].data) });
     });
   }
 
