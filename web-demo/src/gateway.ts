@@ -32,9 +32,16 @@ let isCluster = false;
 
 export type SocketFault = "cut" | "stall" | "lose-next-ack";
 
-/** Gets a client URL. With `retryGuard`, it is for one of the two hubs that compare the retry guard. */
-export async function negotiate(user: string, retryGuard?: boolean): Promise<NegotiateResponse> {
-  const response = await post("demo/negotiate", { user, retryGuard });
+export interface NegotiateOptions {
+  /** Selects one of the two hubs that compare the retry guard. */
+  retryGuard?: boolean;
+  /** The groups that the session joins when it opens. */
+  groups?: string[];
+}
+
+/** Gets a client URL. */
+export async function negotiate(user: string, options: NegotiateOptions = {}): Promise<NegotiateResponse> {
+  const response = await post("demo/negotiate", { user, ...options });
   return response.json();
 }
 

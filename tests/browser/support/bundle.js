@@ -17,3 +17,8 @@ export async function bundle(name) {
   const [{ output }] = await build({ root: webDemo, configFile: false, logLevel: "error", build: { lib, write: false } });
   return output[0].code;
 }
+
+/** Imports a module of the page that needs no browser to load. */
+export async function importModule(name) {
+  return import(`data:text/javascript;base64,${Buffer.from(await bundle(name)).toString("base64")}`);
+}

@@ -1,7 +1,7 @@
 /**
  * Takes pictures of the demo page against a real gateway: `npm run screenshots`. It needs what the tests need.
  *
- * The README's two pictures go to web-demo/screenshots. Each state, on desktop and phone, light and dark, goes to
+ * The documentation's pictures go to web-demo/screenshots. Each state, on desktop and phone, light and dark, goes to
  * target/screenshots: look at them after you change the page.
  */
 import { mkdir, writeFile } from "node:fs/promises";
@@ -9,6 +9,7 @@ import { mkdir, writeFile } from "node:fs/promises";
 import { repositoryFile } from "../../sdk/js/support/processes.js";
 import { until } from "../../sdk/js/support/waiting.js";
 import { Browser } from "./browser.js";
+import { enter, say, words } from "./chat_page.js";
 import { DevGateway } from "./gateway.js";
 import { LabPage } from "./lab_page.js";
 
@@ -54,6 +55,20 @@ async function forReadme(browser, gateway) {
   await picture(lab.page, repositoryFile("web-demo/screenshots/lab"));
 }
 
+async function forGuide(browser, gateway) {
+  const grace = await enter(browser, gateway, "Grace", "lobby");
+  const ada = await enter(browser, gateway, "Ada", "lobby");
+  await say(grace, "What happens if I reload in the middle of an answer?");
+  await say(ada, "Let me try.");
+  await ada.waitForSelector("text=received by");
+  await ada.click("#chat-ask");
+  await words(ada, 15);
+  await ada.reload();
+  await words(ada, 35);
+  await ada.mouse.move(0, 0);
+  await picture(ada, repositoryFile("web-demo/screenshots/chat"));
+}
+
 async function labStates(browser, gateway, size) {
   const lab = await LabPage.open(browser, gateway.origin, "lab-states");
   const take = (state) => picture(lab.page, `${STATES}/${size}-lab-${state}`);
@@ -77,10 +92,6 @@ async function labStates(browser, gateway, size) {
 async function chatStates(browser, gateway, size) {
   const page = await browser.page();
   const take = (state) => picture(page, `${STATES}/${size}-chat-${state}`);
-  const say = async (tab, text) => {
-    await tab.fill("#chat-text", text);
-    await tab.click('.say [type="submit"]');
-  };
   await page.goto(`${gateway.origin}/#chat`);
   await take("1-start");
   await page.click("#chat-enter");
@@ -93,10 +104,20 @@ async function chatStates(browser, gateway, size) {
   await Promise.all([page.waitForResponse("**/stall"), page.click("#chat-tunnel")]);
   await say(page, "Can you still hear me?");
   await take("3-tunnel");
+  await page.click("#chat-ask");
+  await words(page, 20);
+  await take("4-answer");
+  await page.reload();
+  await words(page, 50);
+  await take("5-reloaded");
+  await page.click("#chat-kill");
+  await page.waitForSelector('.answer[data-state="interrupted"]');
+  await take("6-interrupted");
 }
 
 await mkdir(STATES, { recursive: true });
 await scene("desktop", {}, forReadme);
+await scene("desktop", {}, forGuide);
 for (const size of Object.keys(SIZES)) {
   // Without durability the kill ends the sessions, so the pictures show a bad outcome too.
   await scene(size, { durability: "memory" }, async (browser, gateway) => {

@@ -28,6 +28,10 @@ async function show(page, gateway, view) {
     await page.fill("#chat-text", "Hello");
     await page.press("#chat-text", "Enter");
     await page.waitForSelector('.ticks[data-step="acknowledged"]');
+    await page.click("#chat-ask");
+    await page.waitForSelector(".answer");
+    await page.reload();
+    for (const part of [".history-end", ".members li", "#chat-kill"]) await page.waitForSelector(part);
   }
 }
 

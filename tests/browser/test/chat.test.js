@@ -1,26 +1,13 @@
 /**
- * The chat between two pages.
+ * The chat between two pages: messages, history, members and streamed answers.
  */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
+import { until } from "../../sdk/js/support/waiting.js";
 import { Browser } from "../support/browser.js";
+import { assertWholeAnswer, enter, members, say, stopClock, words } from "../support/chat_page.js";
 import { DevGateway } from "../support/gateway.js";
-
-async function enter(browser, gateway, user, room) {
-  const page = await browser.page();
-  await page.goto(`${gateway.origin}/#chat`);
-  await page.fill("#chat-user", user);
-  await page.fill("#chat-room", room);
-  await page.click("#chat-enter");
-  await page.waitForSelector('.room-state[data-open="true"]');
-  return page;
-}
-
-async function say(page, text) {
-  await page.fill("#chat-text", text);
-  await page.press("#chat-text", "Enter");
-}
 
 /** The ticks beside a page's own message. */
 function ticks(page, text) {
@@ -39,11 +26,17 @@ test("a message's ticks change from acknowledged to received when another user g
   await say(ada, "<b>And now?</b>");
   await ticks(ada, "And now?").locator('xpath=self::*[@data-step="received"]').waitFor();
   assert.match(await ticks(ada, "And now?").textContent(), /received by Grace/);
-  assert.equal(await grace.locator(".sayings .theirs span").textContent(), "<b>And now?</b>");
+  assert.deepEqual(await grace.locator(".sayings li").allTextContents(), ["AdaIs anybody there?", "You entered here", "Ada<b>And now?</b>"]);
 
   await say(grace, "I am.");
   await ticks(grace, "I am.").locator('xpath=self::*[@data-step="received"]').waitFor();
   assert.equal(await ada.locator(".sayings .theirs span").textContent(), "I am.");
+
+  // History brings the receipts too.
+  await ada.reload();
+  await ada.waitForSelector(".history-end");
+  assert.deepEqual(await ada.locator(".sayings li > span").allTextContents(), ["Is anybody there?", "<b>And now?</b>", "I am."]);
+  assert.match(await ticks(ada, "And now?").textContent(), /received by Grace$/);
 });
 
 test("a second tab joins under another name, and receives messages written during a stall", async (t) => {
@@ -67,12 +60,78 @@ test("rooms are separate", async (t) => {
   const gateway = await DevGateway.start(t);
   const browser = await Browser.launch(gateway);
   const ada = await enter(browser, gateway, "Ada", "lobby");
-  const linus = await enter(browser, gateway, "Linus", "kitchen");
+  const linus = await enter(browser, gateway, "Linus", "lobby!presence");
   const grace = await enter(browser, gateway, "Grace", "lobby");
   await say(ada, "Only for the lobby");
   await grace.locator(".sayings .theirs").waitFor();
-  await say(linus, "Only for the kitchen");
-  await ticks(linus, "Only for the kitchen").locator('xpath=self::*[@data-step="acknowledged"]').waitFor();
+  await say(linus, "Only for the other room");
+  await ticks(linus, "Only for the other room").locator('xpath=self::*[@data-step="acknowledged"]').waitFor();
+  await members(linus, ["Linus"]);
   assert.equal(await linus.locator(".sayings .theirs").count(), 0);
   assert.equal(await ada.locator(".sayings .theirs").count(), 0);
+});
+
+test("the members follow joins and leaves, also across a killed gateway", async (t) => {
+  const gateway = await DevGateway.start(t);
+  const browser = await Browser.launch(gateway, { breaksConnections: true });
+  const ada = await enter(browser, gateway, "Ada", "lobby");
+  await members(ada, ["Ada"]);
+  const grace = await enter(browser, gateway, "Grace", "lobby");
+  for (const page of [ada, grace]) await members(page, ["Ada", "Grace"]);
+
+  await gateway.restart();
+  const ken = await enter(browser, gateway, "Ken", "lobby");
+  for (const page of [ada, grace, ken]) await members(page, ["Ada", "Grace", "Ken"]);
+
+  await grace.click("#chat-leave");
+  await members(ada, ["Ada", "Ken"]);
+  await ken.goto("about:blank");
+  await members(ada, ["Ada"]);
+});
+
+test("a streamed answer survives a cut socket, a reload and a killed gateway", async (t) => {
+  const gateway = await DevGateway.start(t);
+  const browser = await Browser.launch(gateway, { breaksConnections: true });
+  const ada = await enter(browser, gateway, "Ada", "lobby");
+  const advance = await stopClock(ada);
+  await ada.click("#chat-ask");
+  await advance(2);
+  await words(ada, 17);
+  assert.match(await ada.textContent(".answer b"), /canned text/);
+
+  await ada.click("#chat-cut");
+  await until("the cuts of reader and bot", () => gateway.faults("cut").length === 2);
+  await advance(2);
+  await words(ada, 34);
+
+  await Promise.all([ada.waitForEvent("load"), ada.click("#chat-reload")]);
+  await words(ada, 34);
+  assert.equal(await ada.textContent(".answer small"), "streaming · 34 parts from history");
+  await advance(2);
+  await words(ada, 51);
+
+  // The second tab gets a copy of the first one's storage, but must not take over its bot.
+  const [other] = await Promise.all([ada.waitForEvent("popup"), ada.click("#chat-invite")]);
+  await words(other, 51);
+  assert.ok(await other.isEnabled("#chat-ask"));
+
+  await ada.click("#chat-kill");
+  await advance(2);
+  await ada.waitForSelector('.room-state[data-open="false"]');
+  await advance(60);
+  for (const page of [ada, other]) await assertWholeAnswer(page);
+  await ada.waitForSelector("#chat-ask:enabled");
+});
+
+test("an answer that is lost with the gateway's memory is shown as interrupted", async (t) => {
+  const gateway = await DevGateway.start(t, { store: "memory" });
+  const browser = await Browser.launch(gateway, { breaksConnections: true });
+  const ada = await enter(browser, gateway, "Ada", "lobby");
+  await stopClock(ada);
+  await ada.click("#chat-ask");
+  await words(ada, 1);
+  await ada.click("#chat-kill");
+  await ada.waitForSelector('.answer[data-state="interrupted"]');
+  await ada.waitForSelector("#chat-ask:enabled");
+  await members(ada, ["Ada"]);
 });

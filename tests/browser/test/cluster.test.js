@@ -1,5 +1,5 @@
 /**
- * The lab over the cluster that `scripts/local-cluster` starts.
+ * The lab and the chat over the cluster that `scripts/local-cluster` starts.
  */
 import assert from "node:assert/strict";
 import path from "node:path";
@@ -8,6 +8,7 @@ import { test } from "node:test";
 import { binary, repositoryFile, startCommand } from "../../sdk/js/support/processes.js";
 import { until } from "../../sdk/js/support/waiting.js";
 import { Browser } from "../support/browser.js";
+import { assertWholeAnswer, enter, members, stopClock, words } from "../support/chat_page.js";
 import { LabPage } from "../support/lab_page.js";
 
 async function localCluster(t) {
@@ -55,4 +56,24 @@ test("a session moves to another gateway when its own is killed, and the page na
   assert.equal(await lab.connectionId("S1"), session);
   await lab.settle();
   await lab.assertSpotless();
+});
+
+test("a streamed answer survives a reload and a killed gateway of a cluster", async (t) => {
+  const cluster = await localCluster(t);
+  const browser = await Browser.launch(cluster, { breaksConnections: true });
+  const ada = await enter(browser, cluster, "Ada", "lobby");
+  const advance = await stopClock(ada);
+  await ada.click("#chat-ask");
+  await advance(2);
+  await words(ada, 17);
+  await ada.reload();
+  await advance(2);
+  await words(ada, 34);
+  await ada.click("#chat-kill");
+  await until("the end of a gateway", () => cluster.lines.some((line) => line.includes("ended with signal: 9")));
+  await advance(60);
+  await assertWholeAnswer(ada);
+  const grace = await enter(browser, cluster, "Grace", "lobby");
+  await assertWholeAnswer(grace);
+  for (const page of [ada, grace]) await members(page, ["Ada", "Grace"]);
 });

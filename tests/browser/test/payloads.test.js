@@ -2,12 +2,9 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { bundle } from "../support/bundle.js";
+import { importModule } from "../support/bundle.js";
 
-const code = await bundle("chat/payload.ts");
-const { parsePayload, NAME_CHARACTERS_MAX, RECEIPT_IDS_MAX, TEXT_CHARACTERS_MAX } = await import(
-  `data:text/javascript;base64,${Buffer.from(code).toString("base64")}`
-);
+const { parsePayload, NAME_CHARACTERS_MAX, RECEIPT_IDS_MAX, TEXT_CHARACTERS_MAX } = await importModule("chat/payload.ts");
 
 const say = { id: "1", from: "ann", text: "x".repeat(TEXT_CHARACTERS_MAX) };
 const receipt = { by: "x".repeat(NAME_CHARACTERS_MAX), ids: Array(RECEIPT_IDS_MAX).fill("1") };

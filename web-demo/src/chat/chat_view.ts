@@ -1,15 +1,19 @@
 /**
- * The chat view: the form for name and room, the message list, and each message's delivery status.
+ * The chat view: the form for name and room, the members, the messages and answers, and the buttons that inject faults.
  */
 import { h, onClick, setText } from "../dom.js";
+import { gatewayStatus, injectFault, restartGateway } from "../gateway.js";
 import { TabOwnership } from "../protobuf-client/tab_ownership.js";
-import { type ChatMessage, Room } from "./room.js";
+import { AnswerBot } from "./answer_bot.js";
+import { type Answer, type ChatMessage, Room } from "./room.js";
 import { NAME_CHARACTERS_MAX, TEXT_CHARACTERS_MAX } from "./payload.js";
 
 const USER_KEY = "oncewire/chat-user";
 /** The storage key of the room that this tab is in. */
 const ROOM_KEY = "oncewire/chat-room";
 const TUNNEL_MS = 6_000;
+/** The list follows new text only if it is scrolled to within this distance of its end. */
+const FOLLOW_PIXELS = 40;
 const NAMES = ["Ada", "Grace", "Edsger", "Barbara", "Leslie", "Radia", "Ken", "Lynn"];
 
 export class ChatView {
@@ -23,12 +27,19 @@ export class ChatView {
   readonly #send = h("button", { type: "submit", class: "primary", disabled: true }, "Send");
   readonly #state = h("p", { class: "room-state", role: "status" });
   readonly #tunnel = h("button", { type: "button", id: "chat-tunnel" }, "Enter a tunnel");
+  readonly #cut = h("button", { type: "button", id: "chat-cut" }, "Cut the socket");
+  readonly #kill = h("button", { type: "button", id: "chat-kill", hidden: true }, "Kill the gateway");
+  readonly #ask = h("button", { type: "button", id: "chat-ask" }, "Stream an answer");
+  readonly #members = h("ul", { class: "members", "aria-label": "In the room" });
+  readonly #bot = new AnswerBot(() => this.#enableButtons());
   readonly #joinForm: HTMLElement;
   readonly #roomPanel: HTMLElement;
-  readonly #items = new Map<string, HTMLElement>();
+  readonly #items = new Map<ChatMessage | Answer, HTMLElement>();
   /** The lock on this tab's user name. */
   readonly #ownership = new TabOwnership(navigator.locks);
   #currentRoom: Room | undefined;
+  #isFollowing = true;
+  #isScrollDue = false;
 
   constructor() {
     const stored = { user: sessionStorage.getItem(USER_KEY), room: sessionStorage.getItem(ROOM_KEY) };
@@ -61,17 +72,32 @@ export class ChatView {
     });
     const invite = h("button", { type: "button", id: "chat-invite" }, "Open a second tab");
     const leave = h("button", { type: "button", id: "chat-leave", class: "quiet" }, "Leave");
+    const reload = h("button", { type: "button", id: "chat-reload" }, "Reload the page");
     // The new tab gets a copy of this tab's storage, so it enters the same room.
     onClick(invite, () => window.open(location.href));
     onClick(leave, () => this.#leave());
     onClick(this.#tunnel, () => void this.#goThroughTunnel());
+    onClick(this.#ask, () => this.#streamAnswer());
+    onClick(this.#cut, () => this.#cutSockets());
+    onClick(reload, () => location.reload());
+    // This fails if the gateway is already down, which `onSocket` reports.
+    onClick(this.#kill, () => void restartGateway(this.#currentRoom?.connectionId).catch(() => {}));
+    this.#log.addEventListener("scroll", () => {
+      const { scrollHeight, scrollTop, clientHeight } = this.#log;
+      if (!this.#isScrollDue) this.#isFollowing = scrollHeight - scrollTop - clientHeight < FOLLOW_PIXELS;
+    });
+    addEventListener("pagehide", () => this.#currentRoom?.leave());
+    // The browser's back button can bring this page back without loading it again.
+    addEventListener("pageshow", ({ persisted }) => persisted && this.#currentRoom && void this.#enter());
     this.#roomPanel = h(
       "section",
       { class: "panel talk", "aria-label": "Room", hidden: true },
       h("div", { class: "panel-head" }, this.#state, leave),
+      this.#members,
       this.#log,
       say,
-      h("div", { class: "tries" }, invite, this.#tunnel),
+      h("div", { class: "tries" }, this.#ask, invite),
+      h("div", { class: "tries", role: "group", "aria-label": "Faults" }, this.#tunnel, this.#cut, reload, this.#kill),
     );
     const lead = h("h1", {}, "A chat that ", h("em", {}, "misses nothing"), ", even in a tunnel.");
     this.element = h("div", { class: "chat" }, lead, this.#joinForm, this.#roomPanel);
@@ -112,10 +138,15 @@ export class ChatView {
     this.#currentRoom?.leave();
     this.#items.clear();
     this.#list.replaceChildren();
+    this.#members.replaceChildren();
+    this.#isFollowing = true;
     this.#send.disabled = true;
     this.#showState(`Entering ${name} …`);
     const room = new Room(name, user, {
       onChange: (message) => this.#currentRoom === room && this.#show(message),
+      onAnswer: (answer) => this.#currentRoom === room && this.#showAnswer(answer),
+      onHistoryEnd: () => this.#currentRoom === room && this.#showHistoryEnd(),
+      onMembers: (names) => this.#currentRoom === room && this.#members.replaceChildren(...names.map((name) => h("li", {}, name))),
       onSocket: (isOpen) => {
         if (this.#currentRoom !== room || this.#send.disabled) return;
         this.#showState(isOpen ? `You are ${user} in ${name}.` : "You are offline. Your messages will wait.", isOpen);
@@ -128,6 +159,8 @@ export class ChatView {
     this.#send.disabled = false;
     this.#showState(`You are ${user} in ${name}.`, true);
     this.#text.focus();
+    // If the gateway is down again, the button stays hidden until the room is next entered.
+    gatewayStatus([]).then(({ canRestart }) => (this.#kill.hidden = !canRestart), () => {});
   }
 
   #leave(): void {
@@ -149,16 +182,30 @@ export class ChatView {
     if (this.#currentRoom === room && this.#state.textContent === notice) this.#showState(`You are ${room.user} in ${room.name}.`, true);
   }
 
+  /** Cuts the reader's socket, and the bot's too if this tab is publishing an answer. */
+  #cutSockets(): void {
+    for (const id of [this.#currentRoom?.connectionId, this.#bot.connectionId]) {
+      // This fails if the socket is already gone.
+      if (id !== undefined) injectFault("cut", id).catch(() => {});
+    }
+  }
+
+  #streamAnswer(): void {
+    this.#isFollowing = true;
+    if (this.#currentRoom !== undefined) this.#bot.answer(this.#currentRoom.group);
+  }
+
   #sendMessage(): void {
     const text = this.#text.value.trim();
     if (text === "" || this.#send.disabled) return;
     this.#text.value = "";
+    this.#isFollowing = true;
     this.#currentRoom?.send(text);
   }
 
   #show(message: ChatMessage): void {
-    const existing = this.#items.get(message.id);
-    const item = existing ?? h("li", { class: message.isMine ? "mine" : "theirs" }, h("b", {}, message.from), h("span", {}, message.text));
+    const create = () => h("li", { class: message.isMine ? "mine" : "theirs" }, h("b", {}, message.from), h("span", {}, message.text));
+    const item = this.#item(message, create);
     if (message.isMine) {
       const ticks = item.querySelector(".ticks") ?? item.appendChild(h("small", { class: "ticks" }));
       const step = stepOf(message);
@@ -168,20 +215,55 @@ export class ChatView {
         h("span", {}, step === "received" ? `received by ${message.receivedBy.join(", ")}` : STEPS[step].text),
       );
     }
-    if (existing !== undefined) return;
-    this.#items.set(message.id, item);
-    this.#list.append(item);
+  }
+
+  #showAnswer(answer: Answer): void {
+    const item = this.#item(answer, () => {
+      const heading = h("b", {}, answer.from, h("i", {}, "canned text, no language model"));
+      return h("li", { class: "answer" }, heading, h("span"), h("small"));
+    });
+    const { state, text, rewoundParts } = answer;
+    item.dataset.state = state;
+    // Screen readers then announce the answer once, and not word by word.
+    item.ariaBusy = String(state === "streaming");
+    setText(item.children[1] as Element, text);
+    const origin = rewoundParts === 0 ? "" : ` · ${rewoundParts} ${rewoundParts === 1 ? "part" : "parts"} from history`;
+    setText(item.children[2] as Element, state + origin);
+  }
+
+  #showHistoryEnd(): void {
+    this.#list.append(h("li", { class: "history-end" }, "You entered here"));
     this.#scroll();
   }
 
+  /** Returns the list item of a message or an answer. A new one is appended. */
+  #item(subject: ChatMessage | Answer, create: () => HTMLElement): HTMLElement {
+    const item = this.#items.get(subject) ?? this.#list.appendChild(create());
+    this.#items.set(subject, item);
+    this.#scroll();
+    return item;
+  }
+
+  /** Scrolls to the end before the next repaint, so that a burst of messages costs one layout. */
   #scroll(): void {
-    this.#log.scrollTop = this.#log.scrollHeight;
+    if (!this.#isFollowing || this.#isScrollDue) return;
+    this.#isScrollDue = true;
+    requestAnimationFrame(() => {
+      this.#isScrollDue = false;
+      this.#log.scrollTop = this.#log.scrollHeight;
+    });
   }
 
   #showState(text: string, isOpen = false): void {
     setText(this.#state, text);
     this.#state.dataset.open = String(isOpen);
-    this.#tunnel.disabled = !isOpen;
+    this.#enableButtons();
+  }
+
+  #enableButtons(): void {
+    const isOpen = this.#state.dataset.open === "true";
+    for (const button of [this.#tunnel, this.#cut, this.#kill]) button.disabled = !isOpen;
+    this.#ask.disabled = !isOpen || this.#bot.isBusy;
   }
 }
 

@@ -71,7 +71,7 @@ class Side {
   async run(): Promise<void> {
     this.#received.replaceChildren();
     this.#show("running", "Sending …", "The SDK waits a second before it retries.");
-    const credential = { getClientAccessUrl: async () => (await negotiate("SDK", this.hasGuard)).url };
+    const credential = { getClientAccessUrl: async () => (await negotiate("SDK", { retryGuard: this.hasGuard })).url };
     const clients = [new WebPubSubClient(credential), new WebPubSubClient(credential)] as const;
     const timeout = new Promise<never>((_, reject) => setTimeout(reject, RUN_MS_MAX, new Error("the orders did not arrive")));
     try {

@@ -1,6 +1,8 @@
 /**
  * The connection interface that the chat and the lab use, independent of the client library.
  */
+import type { GroupDataMessage } from "@azure/web-pubsub-client";
+
 import type { TraceListener } from "../protobuf-client/index.js";
 
 export type LinkKind = "official" | "protobuf";
@@ -14,8 +16,8 @@ export interface PublishResult {
 
 /** Receives a link's events. */
 export interface LinkListener {
-  /** Called once for each message. */
-  onMessage(group: string, content: unknown): void;
+  /** Called once for each message. Only the official client passes the whole `message`. */
+  onMessage(group: string, content: unknown, message?: GroupDataMessage): void;
   /** Called when a session starts. `isFirst` is false if it replaces a lost session. */
   onSession(connectionId: string, isFirst: boolean): void;
   trace?: TraceListener;

@@ -73,7 +73,7 @@ class Observer {
   onReceived(data: unknown): void {
     const frame = parse(data);
     if (frame === undefined) return;
-    if (frame.type === "system" && frame.event === "connected") return this.#connected(String(frame.connectionId));
+    if (frame.type === "system" && frame.event === "connected") return this.#connected(frame);
     if (this.#isResuming) this.#trace({ kind: "resumed" });
     this.#isResuming = false;
     if (frame.type === "ack") {
@@ -90,10 +90,10 @@ class Observer {
     }
   }
 
-  #connected(connectionId: string): void {
+  #connected(frame: Record<string, unknown>): void {
     this.#sent.clear();
     this.#largestSequenceId = 0;
-    this.#trace({ kind: "connected", connectionId });
+    this.#trace({ kind: "connected", connectionId: String(frame.connectionId), rewound: Number(frame.rewound ?? 0) });
   }
 }
 

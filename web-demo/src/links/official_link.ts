@@ -30,7 +30,7 @@ export class OfficialLink implements Link {
     // The client's own retries would use a new ack id each time, so the outbox retries instead.
     this.#client = new WebPubSubClient(credential, { messageRetryOptions: { maxRetries: 0 } });
     this.#outbox = new OrderedOutbox((group, content, ackId) => this.#attempt(group, content, ackId));
-    this.#client.on("group-message", ({ message }) => listener.onMessage(message.group, message.data));
+    this.#client.on("group-message", ({ message }) => listener.onMessage(message.group, message.data, message));
     this.#client.on("connected", ({ connectionId }) => {
       const isFirst = this.#connectionId === undefined;
       this.#connectionId = connectionId;
@@ -69,6 +69,11 @@ export class OfficialLink implements Link {
         await new Promise((resolve) => setTimeout(resolve, 250));
       }
     }
+  }
+
+  /** Sends one request to leave `group`, and does not wait for its ack. */
+  leave(group: string): void {
+    this.#client.leaveGroup(group).catch(() => {});
   }
 
   publish(group: string, content: unknown): Promise<PublishResult> {
