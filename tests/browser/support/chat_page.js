@@ -8,7 +8,7 @@ const { ANSWER } = await importModule("chat/answer_bot.ts");
 
 export async function enter(browser, gateway, user, room) {
   const page = await browser.page();
-  await page.goto(`${gateway.origin}/#chat`);
+  await page.goto(new URL("#chat", gateway.origin).href);
   await page.fill("#chat-user", user);
   await page.fill("#chat-room", room);
   await page.click("#chat-enter");

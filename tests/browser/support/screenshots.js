@@ -58,6 +58,7 @@ async function forReadme(browser, gateway) {
 async function forGuide(browser, gateway) {
   const grace = await enter(browser, gateway, "Grace", "lobby");
   const ada = await enter(browser, gateway, "Ada", "lobby");
+  await ada.setViewportSize({ width: 800, height: 880 });
   await say(grace, "What happens if I reload in the middle of an answer?");
   await say(ada, "Let me try.");
   await ada.waitForSelector("text=received by");
@@ -98,6 +99,7 @@ async function chatStates(browser, gateway, size) {
   await page.waitForSelector('.room-state[data-open="true"]');
   await take("2-empty");
   const [other] = await Promise.all([page.waitForEvent("popup"), page.click("#chat-invite")]);
+  await other.waitForSelector('.room-state[data-open="true"]');
   await say(other, "Where are you?");
   await say(page, "On the train. Here comes a tunnel.");
   await page.waitForSelector("text=received by");

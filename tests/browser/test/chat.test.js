@@ -124,7 +124,7 @@ test("a streamed answer survives a cut socket, a reload and a killed gateway", a
 });
 
 test("an answer that is lost with the gateway's memory is shown as interrupted", async (t) => {
-  const gateway = await DevGateway.start(t, { store: "memory" });
+  const gateway = await DevGateway.start(t, { durability: "memory" });
   const browser = await Browser.launch(gateway, { breaksConnections: true });
   const ada = await enter(browser, gateway, "Ada", "lobby");
   await stopClock(ada);
