@@ -357,6 +357,24 @@ async fn a_page_has_each_data_type_and_the_same_entries_from_buffer_and_log() {
 }
 
 #[tokio::test]
+async fn pages_have_each_part_of_a_stream_once_and_its_end() {
+    let site = Site::start(Store::Memory, &format!("{RETENTION}{BUFFER}")).await;
+    let mut client = member_at(site.address(), JSON, Token::user("model")).await;
+    client.send(json!({"type": "sendToGroup", "group": "g", "stream": {"streamId": "s"}})).await;
+    let part = |number: u64| {
+        let data = number.to_string();
+        json!({"type": "streamData", "streamId": "s", "streamSequenceId": number, "dataType": "text", "data": data})
+    };
+    // Parts that arrive together share a record, in the middle of which both the buffer and pages begin.
+    client.send_together((1..=8).map(part).chain([json!({"type": "streamEnd", "streamId": "s"})])).await;
+    while client.read().await["type"] != "streamClosed" {}
+    assert_eq!(site.list("maxpagesize=2&top=8").await, numbers(1..9));
+    let page = site.page("last=5").await;
+    assert_eq!(page["value"][0]["stream"], json!({"streamId": "s", "streamSequenceId": 5}));
+    assert_eq!(page["value"][4]["stream"]["endOfStream"], true);
+}
+
+#[tokio::test]
 async fn bad_parameters_get_400_and_a_group_that_keeps_nothing_404() {
     let site = Site::start(Store::Memory, BUFFER).await;
     let position = site.send("0").await;

@@ -29,24 +29,17 @@ pub(in crate::wire) fn encode_message(message: &Message) -> SharedBody {
             object.string("from", "server");
         }
     }
-    if let Some(revision) = message.revision {
-        object.integer("revision", revision);
-    }
-    object.payload(&message.payload).metadata(&message.metadata);
-    if let Some(part) = &message.stream {
-        object.nested("stream", |stream| stream.stream_part(part));
-    }
-    SharedBody::json(object.finish())
+    SharedBody::json(object.content(message).finish())
 }
 
 /// Encodes a message as an element of a REST page of history. `time` is the text of its publication time.
 pub fn encode_history_entry(message: &Message, time: &str) -> Bytes {
     let mut object = ObjectWriter { out: vec![b'{'] };
-    object.integer("revision", message.revision.unwrap_or_default()).string("time", time);
+    object.string("time", time);
     if let Sender::Group { user_id: Some(user_id), .. } = &message.sender {
         object.string("fromUserId", user_id.as_str());
     }
-    object.payload(&message.payload).metadata(&message.metadata).finish()
+    object.content(message).finish()
 }
 
 /// Encodes a control message from the gateway, such as an ack.
@@ -349,6 +342,19 @@ impl ObjectWriter {
     fn stream_error_texts(&mut self, error: &StreamError) -> &mut Self {
         self.string("message", &error.message);
         error.user_error_code.iter().fold(self, |object, code| object.string("userErrorCode", code))
+    }
+
+    /// Writes all properties of a message except those of its sender.
+    #[inline]
+    fn content(&mut self, message: &Message) -> &mut Self {
+        if let Some(revision) = message.revision {
+            self.integer("revision", revision);
+        }
+        self.payload(&message.payload).metadata(&message.metadata);
+        if let Some(part) = &message.stream {
+            self.nested("stream", |stream| stream.stream_part(part));
+        }
+        self
     }
 
     fn payload(&mut self, payload: &Payload) -> &mut Self {
