@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 
 use super::*;
@@ -74,12 +75,17 @@ async fn kill_during_joins(
     deployment.crash().await;
     let mut publisher = deployment.resume(&publisher.cut()).await;
     publish_bursts(&mut publisher, JOINERS, positions).await;
-    for joiner in joiners {
+    // Concurrently, because each session waits a moment for a sequence ack after a restart.
+    let joined = join_all(joiners.into_iter().map(async |joiner| {
         let mut joiner = deployment.resume(&joiner.cut()).await;
         joiner.send(request.clone()).await;
         let ack = ack_of(&mut joiner, 1).await;
         assert_eq!(summary(&ack).0, REWOUND);
-        publish_bursts(&mut publisher, 1, positions).await;
+        (joiner, ack)
+    }))
+    .await;
+    publish_bursts(&mut publisher, 1, positions).await;
+    for (mut joiner, ack) in joined {
         check_messages(&mut joiner, &ack).await;
         joiner.send(leave(GROUP, 2)).await;
         ack_of(&mut joiner, 2).await;
