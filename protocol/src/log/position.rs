@@ -33,6 +33,16 @@ impl Position {
         self.offset
     }
 
+    /// Returns the position's text. Acks carry it, so this avoids the cost of `format!`.
+    pub fn to_text(self) -> String {
+        let digit = |index: u32| {
+            char::from(b"0123456789abcdef"[(self.epoch_prefix >> (60 - 4 * index)) as usize % 16])
+        };
+        let mut text = String::with_capacity(32);
+        text.extend((0..16).map(digit).chain(['.']));
+        text + itoa::Buffer::new().format(self.offset.0)
+    }
+
     /// Returns the offset, or `None` if the position belongs to another epoch.
     pub fn offset_in(self, epoch: LogEpoch) -> Option<Offset> {
         (self == Self::new(epoch, self.offset)).then_some(self.offset)
@@ -41,6 +51,6 @@ impl Position {
 
 impl fmt::Display for Position {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:016x}.{}", self.epoch_prefix, self.offset.0)
+        f.write_str(&self.to_text())
     }
 }

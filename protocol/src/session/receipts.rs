@@ -33,8 +33,9 @@ impl Receipts {
     /// Returns the receipt of the request with this ack id.
     pub fn for_ack(&self, window: &AckWindow, ack_id: AckId) -> Option<Receipt> {
         let number = window.insertion_number(ack_id)?;
-        let index = self.acks.binary_search_by_key(&number, |(number, _)| *number).ok()?;
-        Some(self.acks.get(index)?.1)
+        let search = || self.acks.get(self.acks.binary_search_by_key(&number, |(number, _)| *number).ok()?);
+        // Except for duplicates, the request is the last one that was executed.
+        Some(self.acks.back().filter(|(last, _)| *last == number).or_else(search)?.1)
     }
 
     /// Stores the receipt of a join that has no ack id.

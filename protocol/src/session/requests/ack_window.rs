@@ -115,7 +115,8 @@ impl AckWindow {
 
     /// Returns the number of ids that were inserted before `ack_id`, if the window contains it.
     pub fn insertion_number(&self, ack_id: AckId) -> Option<u64> {
-        Some(self.find(ack_id)?.insertion_number)
+        let newest = self.in_order.back().filter(|entry| entry.ack_id == ack_id);
+        Some(newest.or_else(|| self.find(ack_id))?.insertion_number)
     }
 
     /// Returns the insertion numbers of the ids in the window.

@@ -231,30 +231,49 @@ impl History {
             let Some(rule) = rules.history_rule(group.as_str()) else { continue };
             let Some((mut message, expires_at)) = source.message(part, published_at) else { continue };
             message.revision = Some(mark.offset.0);
-            let (previous, count) = match self.buffers.get_key_value(group) {
-                Some((name, Buffer { entries, .. })) => {
-                    if let Sender::Group { group, .. } = &mut message.sender {
-                        // All messages of a buffer share one copy of the group's name.
-                        *group = name.clone();
-                    }
-                    (entries.back().map(|(_, last)| last.mark()), entries.len())
-                }
-                None => (self.remove_empty(group), 0),
-            };
-            let (message_ref, previous) =
-                (MessageRef { offset: mark.offset, part }, previous.unwrap_or(self.floor));
-            let kept =
-                HistoryMessage { message_ref, message, published_at, expires_at, time: mark.time, previous };
-            let kept = Arc::new(kept);
-            let item = HistoryItem::Message(Arc::clone(&kept));
-            let bytes = item_bytes(&item);
-            let number = self.pages.push(item, bytes);
-            self.index_message(group, (number, kept), bytes, rule);
-            if count >= rule.messages_max as usize {
-                self.prune_oldest(group, false);
-            }
+            let message_ref = MessageRef { offset: mark.offset, part };
+            let (time, previous) = (mark.time, self.floor);
+            self.push(
+                group,
+                HistoryMessage { message_ref, message, published_at, expires_at, time, previous },
+                rule,
+            );
             self.last_kept = Some(mark.offset);
         }
+    }
+
+    /// Appends a message to its group's buffer, and prunes that by count. Sets `message.previous` if the
+    /// group has had a buffer. Most publishes go to a full buffer, and need only one lookup here.
+    fn push(&mut self, group: &GroupName, mut message: HistoryMessage, rule: &HistoryRule) {
+        let Some(Buffer { entries, .. }) = self.buffers.get_mut(group) else {
+            message.previous = self.remove_empty(group).unwrap_or(message.previous);
+            let (entry, bytes) = push_to_pages(&mut self.pages, message);
+            self.index_message(group, entry, bytes, rule);
+            if rule.messages_max == 0 {
+                self.prune_oldest(group, false);
+            }
+            return;
+        };
+        if let Some((_, last)) = entries.back() {
+            message.previous = last.mark();
+            if let (Sender::Group { group, .. }, Sender::Group { group: shared, .. }) =
+                (&mut message.message.sender, &last.message.sender)
+            {
+                // All messages of a buffer share one copy of the group's name.
+                group.clone_from(shared);
+            }
+        }
+        self.last_expiry = self.last_expiry.max(expiry(message.time, rule));
+        if entries.len() >= rule.messages_max as usize
+            && let Some((number, _)) = entries.pop_front()
+        {
+            self.message_count -= 1;
+            self.message_bytes -= self.pages.remove(number, false);
+        }
+        let (entry, bytes) = push_to_pages(&mut self.pages, message);
+        entries.push_back(entry);
+        self.message_count += 1;
+        self.message_bytes += bytes;
     }
 
     /// Applies a `HistoryDeleted` record.
@@ -382,6 +401,14 @@ impl History {
         self.empty_bytes -= self.pages.remove(number, false);
         Some(mark)
     }
+}
+
+/// Appends a message to the pages. Returns its entry for a buffer, and its size in bytes.
+fn push_to_pages(pages: &mut Pages, message: HistoryMessage) -> (Entry, usize) {
+    let message = Arc::new(message);
+    let item = HistoryItem::Message(Arc::clone(&message));
+    let bytes = item_bytes(&item);
+    ((pages.push(item, bytes), message), bytes)
 }
 
 /// Returns the time at which a message that was kept at `time` expires.

@@ -4,8 +4,8 @@
 //! The sequence is divided into *pages*. A checkpoint shares the pages instead of copying them, and a page
 //! that changes meanwhile is copied on write. Each page has an id, under which it is stored once. Removing an
 //! item only sets a bit, which goes into the hub part. A page gets a new id, and so is stored again, when it
-//! grows or is compacted. It is compacted once half of its bytes are removed, so checkpoints write each byte
-//! about twice at most.
+//! grows or is compacted. It is compacted once half of its bytes are removed, which bounds both the stored
+//! size and how often a message is written again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

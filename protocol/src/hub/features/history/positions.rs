@@ -7,7 +7,7 @@ use crate::wire::{Downstream, ErrorName, GroupName, PositionFields};
 
 /// Returns a receipt as the fields of an ack or a `connected` message.
 pub fn to_fields(receipt: Receipt, epoch: LogEpoch) -> Box<PositionFields> {
-    let position = Position::new(epoch, receipt.offset).to_string();
+    let position = Position::new(epoch, receipt.offset).to_text();
     Box::new(PositionFields { position, rewind: receipt.rewind })
 }
 

@@ -72,7 +72,7 @@ impl RewindCheck<'_> {
         Ok(Some(Box::new(plan)))
     }
 
-    /// Returns the error for a position from which `groups` can't be rewound. It names one from which they can.
+    /// Returns the error for a position from which `groups` can't be rewound. It names one that works.
     fn compacted(self, groups: &[GroupName]) -> RewindError {
         let time = self.now.max(self.state.time());
         let views = || groups.iter().filter_map(|group| self.state.history_view(group, time));
@@ -81,8 +81,8 @@ impl RewindCheck<'_> {
     }
 }
 
-/// Returns the history of each group that has a rule, with the result of `is_new`. A group that is named twice
-/// is rewound once.
+/// Returns the history of each group that has a rule, with the result of `is_new`. A group that is named
+/// twice is rewound once.
 fn views<'a>(
     state: &'a HubState,
     groups: &[GroupName],
@@ -129,7 +129,7 @@ fn deliver(ctx: &mut ApplyContext, key: SessionKey, plan: &RewindPlan, groups: &
         session.charge_state();
     }
     if record.key.ack.is_some() && outcome.rewound > 0 {
-        // The socket's writer may be running on another thread, and must not send the messages before the ack.
+        // The socket's writer may run on another thread, and must not send the messages before the ack.
         session.outbox.lock().hold_messages();
     }
     ctx.rewind_outcome = Some(outcome);

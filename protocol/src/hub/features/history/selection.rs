@@ -48,7 +48,7 @@ pub fn select<'a>(plan: &RewindPlan, views: &[(HistoryView<'a>, bool)], time: Ti
             .take(if *is_new { count } else { 0 });
         candidates.push(newest_first.zip(0..).peekable());
     }
-    // Merge from the newest end, so that the work is bounded by the limits and not by the size of the buffers.
+    // Merge from the newest end, so that the limits bound the work, however large the buffers are.
     let groups = candidates.iter_mut().enumerate();
     let mut heads: BinaryHeap<_> =
         groups.filter_map(|(index, group)| Some((group.peek()?.0.message_ref, index))).collect();

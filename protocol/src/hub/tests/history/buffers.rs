@@ -71,7 +71,11 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn the_buffers_equal_a_naive_list(rules in any_rules(), steps in vec(any_step(), 1..120), steps_max in 1..200_usize) {
+    fn the_buffers_equal_a_naive_list(
+        rules in any_rules(),
+        steps in vec(any_step(), 1..120),
+        steps_max in 1..200_usize,
+    ) {
         let (mut world, mut list) = (hub(rules), Vec::new());
         for step in steps {
             world.shard.set_fold_steps_max(steps_max);
@@ -92,7 +96,8 @@ proptest! {
             prune(&mut list, &world);
             for name in GROUPS {
                 let Some(view) = world.shard.history(&group(name), Time(0)) else { continue };
-                let sent = |is_kept| list.iter().filter(move |sent| sent.group == name && sent.is_kept == is_kept);
+                let sent =
+                    |is_kept| list.iter().filter(move |sent| sent.group == name && sent.is_kept == is_kept);
                 let kept: Vec<_> = view.messages().map(|kept| kept.message.revision.unwrap()).collect();
                 prop_assert_eq!(kept, sent(true).map(|sent| sent.offset).collect::<Vec<_>>());
                 let last_lost = sent(false).next_back().map_or(0, |sent| sent.offset);
@@ -128,6 +133,13 @@ fn the_last_messages_are_incomplete_only_if_the_byte_limit_took_some() {
     assert_eq!(world.rewind_outcome("g-new", 5), "0");
     world.wait_ms(30_000);
     assert_eq!(world.rewind_outcome("g1", 2), "0", "the message would have expired by now");
+}
+
+#[test]
+fn the_bytes_counted_for_a_message_cover_its_own_allocation() {
+    assert!(
+        crate::wire::allocation_bytes(size_of::<crate::log::HistoryMessage>()) <= HISTORY_MESSAGE_BYTES - 64
+    );
 }
 
 #[test]

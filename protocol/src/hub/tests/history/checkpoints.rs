@@ -1,4 +1,4 @@
-//! History in checkpoints. After each change to the store, a crash must restore the same buffers and outboxes.
+//! History in checkpoints. After each write, a crash must restore the same buffers and outboxes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -146,7 +146,8 @@ enum Step {
 fn any_step() -> impl Strategy<Value = Step> {
     prop_oneof![
         6 => (0..3_u8, 1..9_usize).prop_map(|(group, count)| Step::Send { group, count }),
-        4 => (0..2_u8, 0..3_u8, 0..4_u32).prop_map(|(session, group, count)| Step::Rewind { session, group, count }),
+        4 => (0..2_u8, 0..3_u8, 0..4_u32)
+            .prop_map(|(session, group, count)| Step::Rewind { session, group, count }),
         2 => (0..2_u8).prop_map(|session| Step::Acknowledge { session }),
         1 => (0..3_u8).prop_map(|group| Step::Delete { group }),
         1 => (0..12_000_u64).prop_map(|ms| Step::Wait { ms }),
@@ -160,16 +161,18 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn a_crash_after_any_write_restores_the_history_and_the_rewound_messages(steps in vec(any_step(), 20..70)) {
+    fn a_crash_after_any_write_restores_history_and_rewound_messages(steps in vec(any_step(), 20..70)) {
         let mut stored = Stored::new(rules([rule("g0", 2, 30), rule("g?", 12, 30)]));
         let mut clients = ["alice", "bob"].map(|id| stored.world.open(id));
         for (step, ack_id) in steps.into_iter().zip(0..) {
             let world = &mut stored.world;
             match step {
-                Step::Send { group, count } => world.say(&format!("g{group}"), &vec![ack_id.to_string(); count].join(" ")),
+                Step::Send { group, count } => {
+                    world.say(&format!("g{group}"), &vec![ack_id.to_string(); count].join(" "));
+                }
                 Step::Rewind { session, group, count } => {
-                    let name = format!("g{group}");
-                    world.send(&clients[usize::from(session)], [rewind(ack_id, &name, count), leave(None, &name)]);
+                    let (client, name) = (&clients[usize::from(session)], format!("g{group}"));
+                    world.send(client, [rewind(ack_id, &name, count), leave(None, &name)]);
                     world.commit_all();
                 }
                 Step::Acknowledge { session } => {
@@ -178,7 +181,9 @@ proptest! {
                     world.send(client, [acknowledge(last), leave(None, "x")]);
                     world.commit_all();
                 }
-                Step::Delete { group: number } => _ = world.execute(Action::DeleteHistory(group(&format!("g{number}")))),
+                Step::Delete { group: number } => {
+                    world.execute(Action::DeleteHistory(group(&format!("g{number}")))).unwrap();
+                }
                 Step::Wait { ms } => world.now = world.now.plus_ms(ms),
                 Step::Write { count } => (0..count).for_each(|_| _ = stored.write()),
                 Step::FailWrite { is_stored } => _ = stored.write_with(is_stored, false),
