@@ -76,6 +76,25 @@ impl GatewayArgs {
         let arguments = [arguments, &self.gateway_arguments].concat();
         Server::Gateway { binary: self.gateway.clone(), arguments }
     }
+
+    /// Writes `settings` to `file`, and starts the gateway with that configuration. It logs only errors.
+    ///
+    /// # Errors
+    /// Fails if the file can't be written, or the gateway can't be started or pinned.
+    pub fn start_with(
+        &self,
+        file: &std::path::Path,
+        settings: &str,
+        arguments: &[String],
+        schedule: &RoundsArgs,
+    ) -> Result<(process::RunningServer, Subject)> {
+        std::fs::write(file, settings)?;
+        let arguments =
+            [arguments, &[format!("--config={}", file.display()), "--log=error".to_owned()]].concat();
+        let running = self.server(&arguments).start(Some(schedule.server_core))?;
+        let subject = Subject { endpoint: running.endpoint.clone(), pid: running.pid() };
+        Ok((running, subject))
+    }
 }
 
 impl RoundsArgs {

@@ -41,9 +41,17 @@ pub struct Stamp {
 #[derive(Debug, PartialEq, Eq)]
 pub enum Downstream {
     Connected,
-    Ack { ack_id: u64 },
-    Delivery { sequence_id: u64, stamp: Stamp },
-    Response { stamp: Stamp },
+    /// The ack of a request, or of a stream's parts up to this number.
+    Ack {
+        ack_id: u64,
+    },
+    Delivery {
+        sequence_id: u64,
+        stamp: Stamp,
+    },
+    Response {
+        stamp: Stamp,
+    },
     Other,
 }
 
@@ -146,6 +154,12 @@ impl Downstream {
                 ensure!(fields.success == Some(true), "request {ack_id} was refused: {error}");
                 Ok(Self::Ack { ack_id })
             }
+            "streamAck" => {
+                let expected = fields.expected_sequence_id.context("a streamAck without a number")?;
+                Ok(Self::Ack { ack_id: expected.saturating_sub(1) })
+            }
+            "streamNack" | "streamClosed" => bail!("a stream failed: {}", String::from_utf8_lossy(text)),
+            "message" if fields.data.is_some_and(|data| data.get().starts_with('{')) => Ok(Self::Other),
             "message" => {
                 let sequence_id = fields.sequence_id.context("a delivery without a sequenceId")?;
                 let stamp = fields.stamp().context("a delivery that was not published here")?;
@@ -167,7 +181,8 @@ impl Downstream {
 }
 
 impl Stamp {
-    fn to_payload(self, bytes: usize) -> String {
+    /// Returns a payload of `bytes` bytes that starts with the stamp.
+    pub fn to_payload(self, bytes: usize) -> String {
         format!("{:04x}{:012x}{}", self.publisher, self.number, "x".repeat(bytes.saturating_sub(STAMP_BYTES)))
     }
 
@@ -187,6 +202,7 @@ struct Fields<'a> {
     event: Option<&'a str>,
     ack_id: Option<u64>,
     sequence_id: Option<u64>,
+    expected_sequence_id: Option<u64>,
     success: Option<bool>,
     #[serde(borrow)]
     error: Option<&'a RawValue>,

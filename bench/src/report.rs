@@ -8,6 +8,24 @@ use serde::Serialize;
 use crate::procfs::Machine;
 use crate::stats::Summary;
 
+/// One result of a benchmark.
+#[derive(Serialize)]
+pub struct Figure {
+    pub name: &'static str,
+    pub unit: &'static str,
+    pub summary: Summary,
+}
+
+/// Writes a table of figures to standard error.
+///
+/// # Errors
+/// Standard error is closed.
+pub fn write_figures(about: &str, machine: &Machine, figures: &[Figure]) -> Result<()> {
+    let mut out = io::stderr();
+    write_titles(&mut out, about, machine)?;
+    figures.iter().try_for_each(|Figure { name, unit, summary }| write_row(&mut out, name, unit, summary, 2))
+}
+
 /// Returns this process's command line.
 pub fn command_line() -> String {
     std::env::args().collect::<Vec<_>>().join(" ")

@@ -23,7 +23,7 @@ use crate::generator::{Subject, Window};
 use crate::message::{self, HUB, MESSAGE_ID_KEY, RELIABLE_JSON, Stamp, TRANSACTION_MESSAGES, WriteRequest};
 use crate::process::{self, RunningServer, ScratchDirectory};
 use crate::procfs::{self, Machine};
-use crate::report;
+use crate::report::{self, Figure};
 use crate::stats::Summary;
 
 const SESSIONS: u16 = 64;
@@ -98,13 +98,6 @@ struct Report {
     cpu_ns_per_operation: Vec<Round>,
 }
 
-#[derive(Serialize)]
-struct Figure {
-    name: &'static str,
-    unit: &'static str,
-    summary: Summary,
-}
-
 struct Bench<'a> {
     args: &'a ExactlyOnceArgs,
     window: Window,
@@ -152,11 +145,7 @@ pub fn run(args: &ExactlyOnceArgs) -> Result<()> {
     for (index, (name, unit)) in SIZES.into_iter().enumerate() {
         figures.push(Figure { name, unit, summary: Summary::of(sizes.iter().map(|sizes| sizes[index]))? });
     }
-    let mut out = io::stderr();
-    report::write_titles(&mut out, "exactly-once: each feature against the gateway without it", &machine)?;
-    for Figure { name, unit, summary } in &figures {
-        report::write_row(&mut out, name, unit, summary, 2)?;
-    }
+    report::write_figures("exactly-once: each feature against the gateway without it", &machine, &figures)?;
     let header = args.schedule.header("exactly-once", "message", machine);
     report::print_json(&Report { header, figures, cpu_ns_per_operation: rounds })
 }
@@ -222,13 +211,7 @@ impl Bench<'_> {
 
     fn start(&self, settings: &str, arguments: &[String]) -> Result<(RunningServer, Subject)> {
         let file = self.directory.join("gateway.toml");
-        // Ids are evicted early under this load, which the gateway would warn about.
-        let arguments =
-            [arguments, &[format!("--config={}", file.display()), "--log=error".to_owned()]].concat();
-        fs::write(&file, settings)?;
-        let running = self.args.gateway.server(&arguments).start(Some(self.args.schedule.server_core))?;
-        let subject = Subject { endpoint: running.endpoint.clone(), pid: running.pid() };
-        Ok((running, subject))
+        self.args.gateway.start_with(&file, settings, arguments, &self.args.schedule)
     }
 }
 

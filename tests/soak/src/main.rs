@@ -61,7 +61,8 @@ struct Arguments {
     /// Publishes per second to the high-rate subscribers. The Java-like ones get a fifth of it
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(50..=100_000))]
     fast_rate: u32,
-    /// Leave out the load of REST calls, events, guarded retries, message ids, invocations, transactions and producers
+    /// Leave out the load of REST calls, events, guarded retries, message ids, invocations, transactions,
+    /// producers, history and streams
     #[arg(long)]
     no_features: bool,
     #[command(flatten)]

@@ -1,4 +1,5 @@
-//! A REST client that retries until it gets a definite answer, and the check of the delivery audit.
+//! A REST client that retries until it gets a definite answer, a reader of history, and the check of the
+//! delivery audit.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -63,6 +64,29 @@ impl Request {
         let body =
             if head.contains("application/json") { serde_json::from_str(body).ok()? } else { Value::Null };
         Some((head.split(' ').nth(1)?.parse().ok()?, body))
+    }
+}
+
+/// Returns the messages of all pages of a group's history, or the status with which a page was refused.
+///
+/// # Errors
+/// Fails if a page is malformed.
+pub async fn read_history(
+    address: SocketAddr,
+    hub: &str,
+    group: &str,
+    query: &str,
+) -> Result<Result<Vec<Value>, u16>> {
+    let (mut query, mut messages) = (query.to_owned(), Vec::new());
+    loop {
+        let (status, page) =
+            Request::new("GET", hub, &format!("groups/{group}/messages?{query}")).send(address).await;
+        if status != 200 {
+            return Ok(Err(status));
+        }
+        messages.extend_from_slice(page["value"].as_array().with_context(|| format!("no list in {page}"))?);
+        let Some(link) = page["nextLink"].as_str() else { return Ok(Ok(messages)) };
+        link.split_once('?').context("a link without a query")?.1.clone_into(&mut query);
     }
 }
 

@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use super::handler::REFUSED;
 use super::oracle::Oracle;
-use super::session::Session;
+use super::session::{Session, outcome};
 use super::{END, FeatureRun, STEP_TIMEOUT};
 use crate::connection::Stage;
 use crate::rest::{RETRY_PAUSE, Request};
@@ -102,8 +102,7 @@ impl<'a> Actor<'a> {
             let count = step.with_context(|| format!("{:?}, at message {}", self.role, self.next))?;
             self.next += count;
             self.oracle.borrow_mut().on_acknowledged(&format!("{:?}", self.role), count);
-            sleep(Duration::from_millis(self.random.random_range(0..self.run.pause_ms_max.clamp(50, 400))))
-                .await;
+            sleep(self.run.pause(&mut self.random)).await;
         }
         Ok(())
     }
@@ -361,9 +360,4 @@ impl<'a> Actor<'a> {
 
 fn publish(group: &str, text: &str) -> Value {
     json!({"type": "sendToGroup", "group": group, "dataType": "text", "data": text})
-}
-
-/// Returns the name of a response's error, or `ok`.
-fn outcome(response: &Value) -> &str {
-    response["error"]["name"].as_str().unwrap_or("ok")
 }

@@ -5,11 +5,14 @@
 //! right after requests, so acks are lost between faults too.
 //!
 //! The load has its own hubs. Only one has the retry guard, which would hide failures of the other mechanisms.
+//! A third hub has history, for [`history`] and [`streams`].
 
 mod actors;
 mod handler;
+mod history;
 mod oracle;
 mod session;
+mod streams;
 
 use std::cell::RefCell;
 use std::net::SocketAddr;
@@ -18,6 +21,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use futures_util::future::try_join_all;
+use rand::Rng as _;
+use rand::rngs::SmallRng;
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -26,7 +31,7 @@ use self::actors::{Actor, Role};
 use self::handler::Handler;
 pub use self::oracle::FeatureCounts;
 use self::oracle::Oracle;
-use self::session::Session;
+pub(crate) use self::session::Session;
 use crate::connection::Stage;
 use crate::rest::check_audit;
 
@@ -56,6 +61,13 @@ pub(crate) struct FeatureRun {
     pub stage: watch::Receiver<Stage>,
 }
 
+impl FeatureRun {
+    /// Returns a random pause between two steps of an actor.
+    fn pause(&self, random: &mut SmallRng) -> Duration {
+        Duration::from_millis(random.random_range(0..self.pause_ms_max.clamp(50, 400)))
+    }
+}
+
 impl FeatureLoad {
     /// Starts the event handler, which runs as long as the runtime.
     ///
@@ -75,16 +87,21 @@ impl FeatureLoad {
                 self.handler.address
             )
         };
-        HUBS.into_iter().zip(settings).map(section).collect()
+        HUBS.into_iter().zip(settings).map(section).chain([history::configuration()]).collect()
     }
 
     /// Runs the actors until the stage is `Heal`. Then checks their streams, and the audit at every gateway.
     pub(crate) async fn run(self, run: FeatureRun, counts: Rc<RefCell<FeatureCounts>>) -> Result<()> {
         // Rounds share the hubs, so groups and ids must differ between them, even with equal seeds.
         let name = format!("{:08x}", rand::random::<u32>());
-        for hub_counts in try_join_all(HUBS.map(|hub| self.run_hub(&run, hub, &name))).await? {
-            counts.borrow_mut().add(&hub_counts);
-        }
+        let stream_group = format!("{name}-streams");
+        let (hubs, history, streams) = tokio::try_join!(
+            try_join_all(HUBS.map(|hub| self.run_hub(&run, hub, &name))),
+            history::run(&run, &name),
+            streams::run(&run, &stream_group),
+        )?;
+        hubs.iter().chain([&history, &streams]).for_each(|other| counts.borrow_mut().add(other));
+        try_join_all(run.gateways.iter().map(|gateway| check_audit(*gateway, history::HUB))).await?;
         self.handler.check()
     }
 

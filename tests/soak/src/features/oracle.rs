@@ -13,9 +13,14 @@ use anyhow::{Context as _, Result, bail, ensure};
 pub struct FeatureCounts(BTreeMap<String, u64>);
 
 impl FeatureCounts {
+    /// Adds to the count with this name.
+    pub fn count(&mut self, name: String, count: u64) {
+        *self.0.entry(name).or_default() += count;
+    }
+
     /// Adds the counts of another run.
     pub fn add(&mut self, other: &Self) {
-        other.0.iter().for_each(|(name, count)| *self.0.entry(name.clone()).or_default() += count);
+        other.0.iter().for_each(|(name, count)| self.count(name.clone(), *count));
     }
 }
 
@@ -53,7 +58,7 @@ impl Oracle {
     }
 
     pub fn count(&mut self, outcome: String) {
-        *self.outcomes.0.entry(outcome).or_default() += 1;
+        self.outcomes.count(outcome, 1);
     }
 
     /// Checks a message that the observer has received.

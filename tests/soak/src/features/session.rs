@@ -14,6 +14,8 @@ use tokio::time::{sleep, timeout};
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest as _;
+use tokio_tungstenite::tungstenite::protocol::frame::CloseFrame;
+use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 
 use crate::connection::SessionLost;
 use crate::rest::{RETRY_PAUSE, SILENCE_TIMEOUT};
@@ -32,8 +34,8 @@ pub struct Session {
     socket: Option<WebSocketStream<TcpStream>>,
     /// The highest sequence id received. Messages up to it are dropped as redeliveries.
     last_sequence_id: u64,
-    /// The unread messages, as sequence id and text.
-    inbox: VecDeque<(u64, String)>,
+    /// The unread messages, with their sequence ids.
+    inbox: VecDeque<(u64, Value)>,
     random: SmallRng,
 }
 
@@ -82,18 +84,46 @@ impl Session {
         Ok(())
     }
 
-    /// Returns the next ack or invocation response, or `None` if the socket is gone.
+    /// Returns the next ack or other response to a request, or `None` if the socket is gone.
     pub async fn response(&mut self) -> Result<Option<Value>> {
         loop {
             match self.read().await? {
-                Some(frame) if frame["type"] != "ack" && frame["type"] != "invokeResponse" => {}
+                Some(frame) if frame["type"] == "message" || frame["type"] == "system" => {}
                 response => return Ok(response),
             }
         }
     }
 
-    /// Returns the next message without acknowledging it.
+    /// Repeats a request under its ack id until it has a definite outcome, and returns that ack.
+    pub async fn request(&mut self, request: Value) -> Result<Value> {
+        loop {
+            self.send(std::slice::from_ref(&request)).await?;
+            while let Some(ack) = self.response().await? {
+                if ack["ackId"] == request["ackId"] {
+                    if outcome(&ack) != "InternalServerError" {
+                        return Ok(ack);
+                    }
+                    sleep(RETRY_PAUSE).await;
+                    break;
+                }
+            }
+        }
+    }
+
+    /// Ends the session, if it has a socket that works.
+    pub async fn close(self) {
+        if let Some(mut socket) = self.socket {
+            let _ = socket.close(Some(CloseFrame { code: CloseCode::Normal, reason: "".into() })).await;
+        }
+    }
+
+    /// Returns the sequence id and the text of the next message, without acknowledging it.
     pub async fn next_message(&mut self) -> Result<(u64, String)> {
+        let (sequence_id, frame) = self.receive().await?;
+        Ok((sequence_id, text_of(&frame)?))
+    }
+
+    async fn receive(&mut self) -> Result<(u64, Value)> {
         loop {
             if let Some(message) = self.inbox.pop_front() {
                 return Ok(message);
@@ -105,11 +135,16 @@ impl Session {
 
     /// Returns the text of the next message, and acknowledges now and then.
     pub async fn next_text(&mut self) -> Result<String> {
-        let (sequence_id, text) = self.next_message().await?;
+        text_of(&self.next_frame().await?)
+    }
+
+    /// Returns the next message, and acknowledges now and then.
+    pub async fn next_frame(&mut self) -> Result<Value> {
+        let (sequence_id, frame) = self.receive().await?;
         if sequence_id % MESSAGES_PER_ACK == 0 {
             self.write(&json!({"type": "sequenceAck", "sequenceId": sequence_id})).await;
         }
-        Ok(text)
+        Ok(frame)
     }
 
     async fn dial(&self) -> Result<WebSocketStream<TcpStream>> {
@@ -154,9 +189,17 @@ impl Session {
         };
         if let Some(sequence_id) = frame["sequenceId"].as_u64().filter(|id| *id > self.last_sequence_id) {
             self.last_sequence_id = sequence_id;
-            let text = frame["data"].as_str().with_context(|| format!("no text in {frame}"))?;
-            self.inbox.push_back((sequence_id, text.to_owned()));
+            self.inbox.push_back((sequence_id, frame.clone()));
         }
         Ok(Some(frame))
     }
+}
+
+/// Returns the name of a response's error, or `ok`.
+pub fn outcome(response: &Value) -> &str {
+    response["error"]["name"].as_str().unwrap_or("ok")
+}
+
+fn text_of(message: &Value) -> Result<String> {
+    Ok(message["data"].as_str().with_context(|| format!("no text in {message}"))?.to_owned())
 }

@@ -8,10 +8,11 @@
 //!
 //! A case passes if the checker accepts the history, and either all sessions go on or the gateway logs why
 //! they don't. A session that has ended must stay ended after another restart, and damage to one hub must not
-//! affect the other.
+//! affect the other. The history of a hub that goes on must be complete.
 
 mod client;
 mod damage;
+mod history;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -197,7 +198,7 @@ impl Scenario {
         }
         // The absent subscribers must not expire on a slow machine.
         let configuration = directory.path().join("oncewire.toml");
-        fs::write(&configuration, "session_retention_seconds = 3600\n")?;
+        fs::write(&configuration, format!("session_retention_seconds = 3600\n{}", history::configuration()))?;
         command.arguments.push(format!("--config={}", configuration.display()));
         let gateway = Gateway::start_with_log(command, Some(directory.path().join("log"))).await?;
         let (mut hubs, mut events) = (Vec::new(), Vec::new());
@@ -328,6 +329,15 @@ impl Scenario {
                 "{outcome:?} in the intact hub {}",
                 hub.name
             );
+            let address = self.gateway.address();
+            let check = async {
+                match outcome {
+                    Outcome::Survived => hub.check_history(address).await,
+                    Outcome::SessionsEnded => hub.check_history_or_refusal(address).await,
+                    _ => Ok(()),
+                }
+            };
+            timeout(HUB_TIMEOUT, check).await.context("history is not served")??;
             if outcome != Outcome::Survived {
                 hub.clients().for_each(|client| client.disconnect(&mut events));
             }
@@ -392,6 +402,8 @@ struct Hub {
     absent: Client,
     /// The number of the last message that was acknowledged.
     published: u64,
+    /// The position before the first message.
+    start: String,
 }
 
 impl Hub {
@@ -404,12 +416,13 @@ impl Hub {
         let reader = open("reader", &[GROUP]).await?;
         let mut absent = open("absent", &[GROUP]).await?;
         absent.disconnect(events);
-        Ok(Self { name, publisher, reader, absent, published: 0 })
+        let start = history::end_position(gateway.address(), name).await?;
+        Ok(Self { name, publisher, reader, absent, published: 0, start })
     }
 
     fn fork(&self) -> Self {
         let [publisher, reader, absent] = [&self.publisher, &self.reader, &self.absent].map(Client::fork);
-        Self { publisher, reader, absent, ..*self }
+        Self { publisher, reader, absent, start: self.start.clone(), ..*self }
     }
 
     fn clients(&mut self) -> impl Iterator<Item = &mut Client> {
