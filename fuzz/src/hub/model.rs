@@ -5,11 +5,15 @@ use std::sync::Arc;
 
 use oncewire_protocol::filter::Filter;
 use oncewire_protocol::log::{
-    Audience, Body, EventId, HandlerState, Offset, Record, Rules, Selection, Time, TransactionItem,
+    Audience, Body, EventId, HandlerState, NotificationsSent, Offset, Record, RewindPlan, RewindStart, Rules,
+    Selection, StreamChange, Streamed, Time, TransactionItem,
 };
-use oncewire_protocol::wire::{AckId, GroupName, Payload, SequenceId, Subprotocol};
+use oncewire_protocol::wire::{AckId, GroupName, Payload, PayloadKind, SequenceId, Subprotocol};
 
 use super::steps::{FILTER, FILTERED_GROUP};
+
+/// The time for which history is kept.
+pub const HISTORY_SECONDS: u32 = 60;
 
 /// A message that a session must receive.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,6 +23,15 @@ pub struct Delivery {
     /// The index of its record in the log.
     pub index: usize,
     pub expires_at: Option<Time>,
+}
+
+/// A message in a history buffer.
+#[derive(Debug)]
+struct Kept {
+    offset: Offset,
+    time: Time,
+    text: String,
+    expires_at: Option<Time>,
 }
 
 /// The state of a session according to the log.
@@ -86,7 +99,7 @@ pub struct Model {
     resolved_below: BTreeMap<(u128, u16), u64>,
     ended: BTreeSet<String>,
     groups_max: usize,
-    /// The number of deliveries to sessions that have ended.
+    /// The number of deliveries that no session lists, mostly because it has ended.
     ended_deliveries: usize,
     /// The number of messages published since the level was raised, or `None` until then.
     pub published: Option<usize>,
@@ -98,6 +111,12 @@ pub struct Model {
     message_ids: VecDeque<(String, Time)>,
     /// The epoch of the only producer.
     producer_epoch: Option<u64>,
+    /// The history buffers. They include the messages that are too old.
+    history: BTreeMap<GroupName, VecDeque<Kept>>,
+    /// The start offset and next number of each open stream, by session and id.
+    streams: BTreeMap<(String, String), (Offset, u64)>,
+    /// The groups whose presence messages are suspended.
+    suspended: BTreeSet<GroupName>,
 }
 
 /// Returns the sequence id of the delivery at a position, from 1. Valid only while the total payload is
@@ -134,7 +153,7 @@ impl Model {
             let is_of_marks = matches!(record.body, Body::Acked { .. });
             let is_over = name.is_some_and(|name| self.ended.contains(name));
             assert!(is_of_marks || is_over, "an abandoned append belongs to a live session");
-        } else if is_first && self.admit(record) {
+        } else if is_first && self.admit(record) && self.meets_condition(&record.body, Offset(next + gap)) {
             self.fold(record);
         }
     }
@@ -164,16 +183,99 @@ impl Model {
         true
     }
 
+    /// Returns false for a rewind from the future, a stream's step that is not its next, and a suspension or
+    /// resumption that changes nothing. Otherwise notes the step or the suspension.
+    fn meets_condition(&mut self, body: &Body, offset: Offset) -> bool {
+        match body {
+            Body::Joined { rewind: Some(plan), .. } => {
+                !matches!(plan.start, Some(RewindStart::After(after)) if after >= offset)
+            }
+            Body::NotificationsSent(NotificationsSent { changes_suspension: true, messages, .. }) => {
+                let (group, suspended) = (&messages[0].group, &mut self.suspended);
+                if messages[0].is_suspended {
+                    suspended.insert(group.clone())
+                } else {
+                    suspended.remove(group)
+                }
+            }
+            Body::Streamed(Streamed { stream, number, change }) => {
+                let key = (stream.connection_id.to_string(), stream.id.to_string());
+                match (change, self.streams.get_mut(&key)) {
+                    (StreamChange::Start, None) => _ = self.streams.insert(key, (offset, 1)),
+                    (StreamChange::Parts(parts), Some((_, next))) if next == number => {
+                        *next += parts.len() as u64
+                    }
+                    (StreamChange::End { start_offset, .. }, Some((start, next)))
+                        if next == number && start_offset.is_none_or(|named| named == *start) =>
+                    {
+                        self.streams.remove(&key);
+                    }
+                    _ => return false,
+                }
+                true
+            }
+            _ => true,
+        }
+    }
+
+    /// Checks that no stream has outlived its session. Call it once the shard is idle.
+    pub fn check_streams(&self) {
+        let orphan = self.streams.keys().find(|(name, _)| !self.sessions.contains_key(name));
+        assert_eq!(orphan, None, "a stream has outlived its session");
+    }
+
+    /// Delivers the rewind of the last record, unless the session is in the group already.
+    fn rewind(&mut self, name: &str, group: &GroupName, plan: &RewindPlan) {
+        let (now, index) = (self.last_time(), self.log.len() - 1);
+        let session = self.sessions.get_mut(name).filter(|session| !session.groups.contains(group.as_str()));
+        let (Some(session), Some(start)) = (session, plan.start) else { return };
+        let is_wanted = |kept: &&Kept| {
+            kept.time.plus_seconds(HISTORY_SECONDS.into()) > now
+                && kept.expires_at.is_none_or(|expiry| expiry > now)
+                && match start {
+                    RewindStart::Last(_) => true,
+                    RewindStart::Since(seconds) => kept.time.plus_seconds(seconds.into()) > now,
+                    RewindStart::After(after) => kept.offset > after,
+                }
+        };
+        let count = if let RewindStart::Last(count) = start { count } else { u32::MAX };
+        let newest_first = self.history.get(group).into_iter().flatten().rev().filter(is_wanted);
+        let mut bytes = 0;
+        let fitting = newest_first.take(count.min(plan.messages_max) as usize).take_while(|kept| {
+            bytes += kept.text.len() as u64;
+            bytes <= plan.bytes_max
+        });
+        for kept in fitting.collect::<Vec<_>>().into_iter().rev() {
+            session.add_delivery(kept.text.clone(), index, kept.expires_at);
+        }
+    }
+
+    /// Shortens the history buffers to their limit.
+    fn prune_history(&mut self) {
+        let messages_max = self.rules.history.first().map_or(0, |rule| rule.messages_max as usize);
+        self.history.values_mut().for_each(|kept| _ = kept.drain(..kept.len().saturating_sub(messages_max)));
+    }
+
     /// Delivers a message of the last record to the members of a group, except `excluded`.
     fn publish(&mut self, group: &GroupName, payload: &Payload, ttl_seconds: u16, excluded: Option<&str>) {
         let index = self.log.len() - 1;
         let expires_at = (ttl_seconds > 0).then(|| self.log[index].1.time.plus_seconds(ttl_seconds.into()));
         self.published.iter_mut().for_each(|count| *count += 1);
+        let text = String::from_utf8_lossy(&payload.bytes).into_owned();
         for (member, session) in &mut self.sessions {
-            if session.groups.contains(group.as_str()) && Some(member.as_str()) != excluded {
-                session.add_delivery(String::from_utf8_lossy(&payload.bytes).into_owned(), index, expires_at);
+            if !session.groups.contains(group.as_str()) || Some(member.as_str()) == excluded {
+                continue;
+            }
+            // Only the terminal message of a stream is empty. A raw client is owed it, but gets no frame.
+            if text.is_empty() && session.subprotocol == Subprotocol::Raw {
+                self.ended_deliveries += 1;
+            } else {
+                session.add_delivery(text.clone(), index, expires_at);
             }
         }
+        let kept = Kept { offset: self.log[index].0, time: self.last_time(), text, expires_at };
+        self.history.entry(group.clone()).or_default().push_back(kept);
+        self.prune_history();
     }
 
     fn fold(&mut self, record: &Record) {
@@ -198,14 +300,13 @@ impl Model {
             Body::Configured { rules, previous } if *previous == self.configured_at => {
                 (self.rules, self.configured_at) = (rules.clone(), Some(self.log[index].0));
                 self.message_ids.retain(|_| rules.message_ids.is_some());
+                self.prune_history();
             }
             Body::Producer(producer) => {
                 self.producer_epoch = (!producer.is_removed).then_some(self.log[index].0.0)
             }
             Body::Level(_) | Body::Configured { .. } | Body::Report(_) | Body::RetrySuppressed { .. } => {}
-            Body::NotificationsSent(_) => unreachable!("the hub has no presence rules"),
             Body::LogStart(_) => unreachable!("the hub has no log retention"),
-            Body::Streamed(_) => unreachable!("this target never produces this record"),
             Body::Invoked(invoked) => {
                 let stored = self.sessions.get_mut(&name).map(|session| &mut session.invocations);
                 assert!(
@@ -258,7 +359,8 @@ impl Model {
                 };
                 assert!(self.sessions.insert(name.clone(), session).is_none(), "{name} is opened twice");
             }
-            Body::Joined { groups, .. } => {
+            Body::Joined { groups, rewind, .. } => {
+                rewind.iter().for_each(|plan| self.rewind(&name, &groups[0], plan));
                 if let Some(session) = self.sessions.get_mut(&name) {
                     session.groups.extend(groups.iter().map(ToString::to_string));
                 }
@@ -272,6 +374,36 @@ impl Model {
                 let excluded = published.no_echo.then_some(name.as_str());
                 for group in &published.groups {
                     self.publish(group, &published.payload, published.ttl_seconds, excluded);
+                }
+            }
+            Body::HistoryDeleted(group) => _ = self.history.remove(group),
+            Body::Streamed(streamed) => {
+                let (options, terminal) = (
+                    &streamed.stream.options,
+                    streamed
+                        .is_end()
+                        .then_some(Payload { kind: PayloadKind::Text, bytes: Default::default() }),
+                );
+                for payload in streamed.parts().iter().chain(&terminal) {
+                    self.publish(&options.group, payload, 0, options.no_echo.then_some(&name));
+                }
+            }
+            Body::NotificationsSent(sent) => {
+                for message in
+                    sent.messages.iter().filter(|it| it.is_suspended == self.suspended.contains(&it.group))
+                {
+                    for (member, session) in &mut self.sessions {
+                        let is_named = message.recipients.iter().any(|id| id.as_str() == member);
+                        if session.groups.contains(message.companion.as_str())
+                            && (is_named || message.recipients.is_empty())
+                        {
+                            session.add_delivery(
+                                String::from_utf8_lossy(&message.json).into_owned(),
+                                index,
+                                None,
+                            );
+                        }
+                    }
                 }
             }
             Body::Granted { .. } | Body::Revoked { .. } => {}
@@ -313,7 +445,7 @@ impl Model {
                     });
                 }
             }
-            Body::Refused(_) | Body::HistoryDeleted(_) => {}
+            Body::Refused(_) => {}
             // These records occur only in clusters.
             Body::NodeStarted(_)
             | Body::NodeGone(_)

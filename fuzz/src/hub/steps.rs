@@ -4,7 +4,7 @@
 use arbitrary::{Arbitrary, Result, Unstructured};
 use oncewire_protocol::filter::Filter;
 use oncewire_protocol::hub::SocketEnd;
-use oncewire_protocol::log::{Audience, Selection};
+use oncewire_protocol::log::{Audience, LogEpoch, Offset, Position, Rewind, Selection};
 use oncewire_protocol::wire::{Close, ConnectionId, GroupName, Subprotocol, UserId};
 
 /// The user of some sessions.
@@ -16,6 +16,8 @@ pub const FILTERED_GROUP: &str = "h";
 
 /// An input whose first byte is at least this may use the features of level 3.
 const FEATURES_FROM: u8 = 248;
+/// An input whose first byte is in this range starts at level 4, and uses its features.
+const LEVEL_4: std::ops::Range<u8> = 240..FEATURES_FROM;
 
 /// A whole run.
 #[derive(Debug)]
@@ -143,6 +145,15 @@ pub enum Step {
         /// The limit on remembered message ids, or 0 to turn them off.
         message_ids_max: u8,
     },
+    /// The hub moves one step closer to feature level 4 and these limits.
+    ConfigureLevel4 {
+        history_messages_max: u8,
+        presence_members_max: u8,
+    },
+    /// The application deletes a group's history.
+    DeleteHistory {
+        group: u8,
+    },
     /// The only producer starts a new epoch, which later sessions present, or is removed.
     ChangeProducer {
         is_removed: bool,
@@ -236,6 +247,18 @@ pub enum ClientRequest {
     Stream {
         ack_id: Option<u8>,
     },
+    Rewind {
+        group: u8,
+        rewind: Rewind,
+        ack_id: Option<u8>,
+    },
+    /// Joins the only companion group.
+    Watch,
+    /// A step of one of two streams: 0 is the start, 1 to 5 are parts, 6 is a keepalive, and 7 is the end.
+    StreamStep {
+        stream: u8,
+        step: u8,
+    },
     GroupState {
         ack_id: Option<u8>,
     },
@@ -267,7 +290,17 @@ impl<'a> Arbitrary<'a> for Case {
         };
         let cut = u.arbitrary()?;
         let mut steps = Vec::new();
+        for _ in (0..3).filter(|_| LEVEL_4.contains(&messages)) {
+            steps.extend([
+                Step::ConfigureLevel4 { history_messages_max: 4, presence_members_max: 3 },
+                Step::Flush,
+            ]);
+        }
         while !u.is_empty() {
+            if LEVEL_4.contains(&messages) && u8::arbitrary(u)? % 3 == 0 {
+                steps.push(level_4_step(u)?);
+                continue;
+            }
             let is_feature = messages >= FEATURES_FROM && u8::arbitrary(u)? % 3 == 0;
             steps.push(if is_feature { feature_step(u)? } else { u.arbitrary()? });
         }
@@ -291,6 +324,37 @@ fn feature_step(u: &mut Unstructured<'_>) -> Result<Step> {
         _ => ClientRequest::Cancel { id: number % 4 },
     };
     Ok(Step::Requests { socket, client_requests: vec![request] })
+}
+
+/// Decodes a step that uses a feature of level 4.
+fn level_4_step(u: &mut Unstructured<'_>) -> Result<Step> {
+    let [kind, socket, number]: [u8; 3] = u.arbitrary()?;
+    let client_requests = match kind % 16 {
+        0 => {
+            return Ok(Step::ConfigureLevel4 {
+                history_messages_max: socket % 8,
+                presence_members_max: number % 4,
+            });
+        }
+        1 => return Ok(Step::DeleteHistory { group: number }),
+        2 => return Ok(Step::Pong { socket }),
+        3 | 4 => vec![ClientRequest::Watch],
+        5..=9 => {
+            let rewind = match kind >> 4 & 3 {
+                0 | 1 => Rewind::Last((number >> 5).into()),
+                2 => Rewind::Since((number >> 2).into()),
+                _ => Rewind::After(Position::new(LogEpoch(0), Offset((number >> 2).into()))),
+            };
+            let leave = ClientRequest::Leave { group: number, ack_id: None };
+            vec![leave, ClientRequest::Rewind { group: number, rewind, ack_id: ack_id(u)? }]
+        }
+        // Each bit selects a step, so that most sequences are nearly valid.
+        _ => {
+            let steps = (0..8).filter(|step| number >> step & 1 == 1);
+            steps.map(|step| ClientRequest::StreamStep { stream: kind >> 7, step }).collect()
+        }
+    };
+    Ok(Step::Requests { socket, client_requests })
 }
 
 impl<'a> Arbitrary<'a> for Step {

@@ -10,17 +10,17 @@ use oncewire_protocol::hub::{
     OpenRequest, Output, ResumeRequest, Shard, ShardConfig, ShardId, SocketEnd, WantedRules,
 };
 use oncewire_protocol::log::{
-    Audience, Body, BootId, EndReason, FailureCertainty, HandlerState, MessageIdRules, Permission, Producer,
-    ProducerEpoch, RECORD_VERSION, Record, Rules, Selection, SessionIdentity, Time,
+    Audience, Body, BootId, EndReason, FailureCertainty, HandlerState, HistoryRule, MessageIdRules,
+    Permission, PresenceRule, Producer, ProducerEpoch, Record, Rules, Selection, SessionIdentity, Time,
 };
 use oncewire_protocol::session::{MemoryBudget, OutboxLimits, Request, RequestLimits, TransmitStatus};
 use oncewire_protocol::wire::{
     AckId, ConnectionId, EventName, GroupName, Metadata, Payload, PayloadKind, ReconnectionToken,
-    StreamAction, StreamId, Subprotocol, TransactionMessage, Upstream, UserId,
+    StreamAction, StreamId, StreamOptions, Subprotocol, TransactionMessage, Upstream, UserId,
 };
 
 use super::handlers::Handlers;
-use super::model::Model;
+use super::model::{HISTORY_SECONDS, Model};
 use super::socket::Socket;
 use super::steps::{ClientRequest, Limits, Step, USER};
 use crate::frames::{decode_frames, split_off_pings};
@@ -215,13 +215,25 @@ impl World {
                     message_ids: (messages_max > 0).then_some(ids),
                     ..Rules::default()
                 };
-                let wanted = WantedRules { level: RECORD_VERSION, rules, is_agreed: true, may_delete: true };
-                self.shard
-                    .rules_status()
-                    .next_action(&wanted)
-                    .into_iter()
-                    .for_each(|action| self.command(action));
+                self.configure(3, rules);
             }
+            Step::ConfigureLevel4 { history_messages_max, presence_members_max } => {
+                let history = HistoryRule {
+                    groups: "?".to_owned(),
+                    messages_max: u32::from(history_messages_max) + 1,
+                    seconds: HISTORY_SECONDS,
+                    rewind_on_join: String::new(),
+                };
+                let members_max = u32::from(presence_members_max) + 1;
+                let presence =
+                    PresenceRule { groups: GROUPS[0].to_owned(), suffix: "!".to_owned(), members_max };
+                let (history, presence) = (vec![history], vec![presence]);
+                self.configure(
+                    4,
+                    Rules { history, history_bytes_max: 1 << 20, presence, ..Rules::default() },
+                );
+            }
+            Step::DeleteHistory { group } => self.command(Action::DeleteHistory(group_of(group))),
             Step::ChangeProducer { is_removed } => {
                 self.command(Action::ChangeProducer(Producer { name_hash: PRODUCER, is_removed }));
             }
@@ -235,6 +247,12 @@ impl World {
     pub fn check_balance(&self) {
         let (counts, _) = self.shard.audit_sessions(0);
         assert_eq!(counts.imbalance, 0, "{counts:?}");
+    }
+
+    /// Moves the hub one step closer to a level and rules.
+    fn configure(&mut self, level: u8, rules: Rules) {
+        let wanted = WantedRules { level, rules, is_agreed: true, may_delete: true };
+        self.shard.rules_status().next_action(&wanted).into_iter().for_each(|action| self.command(action));
     }
 
     fn command(&mut self, action: Action) {
@@ -281,6 +299,7 @@ impl World {
             "an attach or command never completed"
         );
         assert_eq!(self.shard.session_count(), self.model.sessions.len());
+        self.model.check_streams();
         self.check_balance();
         // Of the deliveries before the level, the audit keeps only those that were still waiting then.
         let (owed, all) = (self.shard.audit_sessions(0).0.owed as usize, self.model.owed());
@@ -613,6 +632,33 @@ impl World {
                 action: StreamAction::UnsupportedStart,
                 ack_id: ack_id(id),
             },
+            ClientRequest::Rewind { group, rewind, ack_id: id } => Upstream::JoinGroup {
+                group: group_of(group),
+                ack_id: ack_id(id),
+                rewind: Some(rewind.to_string().into()),
+            },
+            ClientRequest::Watch => Upstream::JoinGroup {
+                group: GroupName::new(&format!("{}!", GROUPS[0])).ok()?,
+                ack_id: None,
+                rewind: None,
+            },
+            ClientRequest::StreamStep { stream, step } => {
+                let options = StreamOptions {
+                    no_echo: stream == 1,
+                    idle_timeout_ms: 5_000,
+                    ..StreamOptions::new(group_of(stream))
+                };
+                let action = match step {
+                    0 => StreamAction::Start(Box::new(options)),
+                    6 => StreamAction::KeepAlive,
+                    7 => StreamAction::End(None),
+                    number => StreamAction::Part {
+                        number: number.into(),
+                        payload: text_payload(self.fresh_text(0)),
+                    },
+                };
+                Upstream::Stream { stream_id: StreamId::new(&stream.to_string()), action, ack_id: None }
+            }
             ClientRequest::GroupState { ack_id: id } => {
                 Upstream::GroupState { group: group_of(0), ack_id: ack_id(id) }
             }

@@ -1,6 +1,5 @@
 //! Feeds the oracle, and checks each gateway's delivery audit against it.
 
-use bytes::Bytes;
 use oncewire_protocol::hub::{Shard, ShardId};
 use oncewire_protocol::log::{DeliveryCounts, LEVEL_MIN, Offset};
 use oncewire_protocol::wire::ConnectionId;
@@ -8,7 +7,7 @@ use oncewire_protocol::wire::ConnectionId;
 use crate::Failure;
 use crate::coverage::Path;
 use crate::node::HubLocation;
-use crate::oracle::Oracle;
+use crate::oracle::{Delivery, Oracle};
 use crate::world::World;
 
 impl World {
@@ -91,12 +90,11 @@ fn compare(shard: &Shard, owed: u64, oracle: &Oracle) -> Result<bool, String> {
     if level != LEVEL_MIN + raises.len() as u8 {
         return Err(format!("the level is {level} at {applied:?}, and was raised at {:?}", oracle.raised_at));
     }
-    let count_until = |messages: &[(Offset, Bytes)], last: Option<Offset>| {
-        messages.partition_point(|(offset, _)| Some(*offset) <= last) as u64
+    let count_until = |messages: &[Delivery], last: Option<Offset>| {
+        messages.partition_point(|message| Some(message.offset) <= last) as u64
     };
-    let count_since_level = |messages: &[(Offset, Bytes)]| {
-        count_until(messages, applied) - count_until(messages, raised_at.or(applied))
-    };
+    let count_since_level =
+        |messages: &[Delivery]| count_until(messages, applied) - count_until(messages, raised_at.or(applied));
     let ShardId { index, count } = shard.id();
     let (published, expected) = (shard.audit_hub().published, count_since_level(&oracle.published));
     if index == 0 && published != expected {

@@ -76,7 +76,12 @@ impl World {
         }
         if let Some(before) = trim {
             self.cover(Path::LogTrimmed);
-            self.hubs[at.hub].log.trim(before);
+            let log_start = self.nodes[at].shards[shard].shard().log_start();
+            let trimmed_before = log_start.map_or(before, |log_start| log_start.min(before));
+            if self.hubs[at.hub].oracle.log_start.is_some_and(|log_start| log_start < trimmed_before) {
+                self.fail(Failure::Log("the log is trimmed past its log start".to_owned()));
+            }
+            self.hubs[at.hub].log.trim(trimmed_before);
             self.hubs[at.hub].log.remove_sets_before(term);
         }
         if self.is_gone(at.hub, boot) {
@@ -147,6 +152,9 @@ impl World {
             }
             if key.starts_with("message/") {
                 self.cover(Path::CopyRestored);
+            }
+            if key.starts_with("history/") {
+                self.cover(Path::HistoryRestored);
             }
             restoring.load(&key, covers, bytes)?;
         }

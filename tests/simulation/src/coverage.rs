@@ -208,6 +208,32 @@ paths! {
     FencedRecordIgnored = "record of a fenced producer ignored",
     ZombieRefused = "ack: stale producer",
     ZombieCommandRefused = "command of a fenced producer refused",
+    // History and log retention.
+    RewindComplete = "rewind: complete",
+    RewindIncomplete = "rewind: incomplete",
+    RewindCompacted = "rewind: compacted",
+    RewindAheadOfLog = "join ignored: its position is ahead of the log",
+    RewindAtOpen = "rewind of a new session",
+    RewindByApplication = "rewind by the application",
+    HistoryDeleted = "history of a group deleted",
+    HistoryRestored = "history restored from a checkpoint",
+    LogStartRaised = "log start raised",
+    PageRead = "page of history read",
+    PageRefused = "page of history refused",
+    PageScanned = "retained log scanned for a page",
+    PageOvertaken = "scan overtaken by a trim",
+    // Streams.
+    StreamCompleted = "stream completed",
+    StreamFailed = "stream closed: could not be stored",
+    StreamTimedOut = "stream ended: idle",
+    StreamCancelled = "stream ended: its session is gone",
+    StreamStepIgnored = "record of a stream ignored: out of step",
+    // Presence.
+    PresenceSuspended = "presence suspended",
+    PresenceResumed = "presence resumed",
+    PresenceListCompared = "watcher's list equal to the membership",
+    PresenceEventSent = "presence event sent",
+    PresenceEventRepeated = "presence event sent again",
     // The delivery audit.
     AuditCompared = "audit equal to the oracle's exact count",
     // The end of a run.

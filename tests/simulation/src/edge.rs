@@ -60,7 +60,7 @@ impl World {
         let (at, open, upgrade) = (state.at, OpenId(conn), state.upgrade.clone());
         let epoch = self.hubs[at.hub].log.epoch;
         match upgrade {
-            Upgrade::Open { subprotocol, roles, groups, publishes_to: _, producer } => {
+            Upgrade::Open { subprotocol, roles, groups, publishes_to: _, producer, rewind } => {
                 let connection_id = ConnectionId::new(&session_name(self.hubs[at.hub].name, conn));
                 self.hubs[at.hub].opened_sessions.push(connection_id.clone());
                 let reconnection_token =
@@ -80,7 +80,7 @@ impl World {
                     state,
                     producer,
                 };
-                self.send(at, shard, OpenRequest { open_id: open, session, rewind: None }.into(), None);
+                self.send(at, shard, OpenRequest { open_id: open, session, rewind }.into(), None);
             }
             Upgrade::Resume { connection_id, token: proof, subprotocol } => {
                 let is_old = proof != token(&connection_id, epoch);
@@ -101,7 +101,7 @@ impl World {
                     open_id: open,
                     connection_id,
                     subprotocol,
-                    token: ReconnectionToken("token".to_owned()),
+                    token: proof,
                     has_waited: true,
                 };
                 self.send(at, shard, Input::Resume(resuming), None);

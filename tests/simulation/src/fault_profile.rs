@@ -245,6 +245,16 @@ impl FaultProfile {
         }
     }
 
+    /// Adapts this to a world that rises to level 4. Such a world exists for its workloads, which don't run
+    /// where history may be lost.
+    pub fn make_level_4(&mut self, random: &mut Random) {
+        self.faults.retain(|(fault, _)| *fault != Fault::HistoryLoss);
+        for settings in &mut self.settings {
+            settings.retention_after_close_seconds =
+                random.pick(&[2, RETENTION_SECONDS as u32, RETENTION_SECONDS as u32]);
+        }
+    }
+
     /// Turns this into a cluster. Its clocks are skewed but don't jump, and its logs lose no history.
     pub fn make_cluster(&mut self, random: &mut Random) {
         self.is_cluster = true;
@@ -287,18 +297,25 @@ impl FaultProfile {
         if self.is_fast { 1_200 } else { 60 }
     }
 
+    /// Returns true if the memory budget is never reached.
+    pub fn has_memory(&self) -> bool {
+        self.budget_bytes == BUDGET_BYTES
+    }
+
     /// Returns true if the hub's limits never force it to end a session.
     pub fn has_capacity(&self, hub: usize) -> bool {
         let OutboxLimits { messages_max, bytes_max } = self.settings[hub].outbox;
         if self.is_fast {
             return true;
         }
-        self.budget_bytes == BUDGET_BYTES && messages_max == MESSAGES_MAX && bytes_max == BYTES_MAX
+        self.has_memory() && messages_max == MESSAGES_MAX && bytes_max == BYTES_MAX
     }
 
     /// Returns true if the hub has no reason to end a session whose client keeps resuming.
     pub fn keeps_sessions(&self, hub: usize) -> bool {
-        let is_patient = self.settings[hub].session_retention_seconds == RETENTION_SECONDS as u32;
+        let ShardConfig { session_retention_seconds, retention_after_close_seconds, .. } = self.settings[hub];
+        let is_patient =
+            session_retention_seconds.min(retention_after_close_seconds) == RETENTION_SECONDS as u32;
         let forgives = !self.settings[hub].closes_on_event_failure;
         self.has_capacity(hub) && is_patient && forgives && !self.has(Fault::HistoryLoss)
     }
@@ -353,6 +370,7 @@ fn settings(random: &mut Random) -> ShardConfig {
         },
         ack_window_ids: ack_window_ids(random),
         session_retention_seconds: draw(random, &[8, 3], RETENTION_SECONDS) as u32,
+        retention_after_close_seconds: RETENTION_SECONDS as u32,
         groups_per_session_max: random.pick(&[100, 100, 3]),
         closes_on_event_failure: random.permille(200),
         // Some of the handler's replies are larger.

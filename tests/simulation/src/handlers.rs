@@ -281,9 +281,7 @@ impl World {
     pub(crate) fn find_unnotified_session(&self) -> Option<String> {
         let hubs = self.hubs.iter().enumerate().filter(|(index, _)| self.profile.wants_disconnected[*index]);
         let mut over = hubs.flat_map(|(index, hub)| {
-            hub.log.opened_sessions().filter(move |id| {
-                !self.session_exists(index, id) && hub.observer.as_ref().is_none_or(|log| log.was_opened(id))
-            })
+            hub.oracle.sessions.keys().filter(move |id| !self.session_exists(index, id))
         });
         over.find(|id| !self.handlers.confirmed_disconnects.contains(*id))
             .map(|id| format!("{id} ended without a confirmed `disconnected` event"))

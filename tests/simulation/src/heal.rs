@@ -1,12 +1,14 @@
 //! The second half of a run: faults stop, all messages must arrive, and the world must become idle.
 
 use oncewire_protocol::hub::Shard;
+use oncewire_protocol::log::Time;
 use oncewire_recorder::quiesced;
 
 use crate::Failure;
 use crate::actor::Actor;
 use crate::coverage::Path;
 use crate::node::HubLocation;
+use crate::rules::LONG_SECONDS;
 use crate::world::{Event, World};
 
 /// The time limit for a healed world to settle, in milliseconds.
@@ -141,6 +143,7 @@ impl World {
             .or_else(handlers)
             .or_else(|| self.pending_cluster_work())
             .or_else(|| self.pending_rollout_work())
+            .or_else(|| self.pending_presence_work())
     }
 
     fn finish(&mut self) {
@@ -190,7 +193,15 @@ impl World {
             if sessions != clients {
                 return Some(format!("{at}: {sessions} sessions of {clients} clients"));
             }
-            if hub.has_timers() {
+            // History and the retained log wait for their expiry, which may be near if their limits are short.
+            let rules = &self.hubs[at.hub].oracle.rules;
+            let limits = rules.history.iter().map(|rule| rule.seconds);
+            let shortest = limits.chain(rules.log_retention.map(|rule| rule.seconds)).min();
+            let is_expiry = |deadline: Time| {
+                let is_far = deadline > self.hub_time(at).plus_seconds(u64::from(LONG_SECONDS / 2));
+                shortest.is_some_and(|seconds| seconds < LONG_SECONDS || is_far)
+            };
+            if hub.first_timer().is_some_and(|deadline| !is_expiry(deadline)) {
                 return Some(format!("{at}: a timer"));
             }
             let held: usize = self

@@ -424,6 +424,7 @@ impl HonestClient {
                         groups: self.groups.clone(),
                         publishes_to: None,
                         producer: None,
+                        rewind: None,
                     },
                 };
                 let conn = world.connect(self.index, self.hub, upgrade);

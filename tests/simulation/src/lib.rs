@@ -52,6 +52,7 @@ mod node;
 mod observer;
 mod oracle;
 mod pipe;
+mod presence_events;
 mod process;
 mod random;
 mod raw;

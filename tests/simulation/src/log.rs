@@ -5,8 +5,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use oncewire_protocol::driver::AppendHandle;
-use oncewire_protocol::log::{Body, CheckpointChange, FailureCertainty, Offset, Record, RecordError};
+use oncewire_protocol::log::{
+    Body, CheckpointChange, FailureCertainty, LogEpoch, Offset, Record, RecordError,
+};
 use oncewire_protocol::wire::ConnectionId;
+
+/// The epoch in positions. Worlds that use positions lose no history, so it never changes.
+pub const EPOCH: LogEpoch = LogEpoch(u128::MAX);
 
 /// The originator of an append.
 #[derive(Debug)]
@@ -183,14 +188,6 @@ impl Log {
     /// The records between two indexes.
     pub fn read(&self, from: usize, to: usize) -> Vec<(Offset, Arc<Record>)> {
         self.stored[from..to].iter().map(|stored| (stored.offset, Arc::clone(&stored.record))).collect()
-    }
-
-    /// Returns all sessions that were opened, including those in trimmed records.
-    pub fn opened_sessions(&self) -> impl Iterator<Item = &ConnectionId> {
-        self.stored.iter().filter_map(|stored| match &stored.record.body {
-            Body::Opened(opened) => Some(&opened.identity.connection_id),
-            _ => None,
-        })
     }
 
     /// Returns true if a record up to `up_to` says that the application was notified of the session's end.

@@ -252,6 +252,7 @@ impl MaliciousClient {
                     groups: vec![self.group.clone()],
                     publishes_to: None,
                     producer: None,
+                    rewind: None,
                 }
             }
         };

@@ -1,7 +1,7 @@
 //! The simulated network: sockets with two pipes each, the HTTP upgrade, and the client's end of both.
 
 use bytes::BytesMut;
-use oncewire_protocol::log::ProducerEpoch;
+use oncewire_protocol::log::{ProducerEpoch, Rewind};
 use oncewire_protocol::wire::raw::RawTarget;
 use oncewire_protocol::wire::{GroupName, Opcode, ReconnectionToken, Subprotocol};
 
@@ -26,6 +26,8 @@ pub enum Upgrade {
         publishes_to: Option<RawTarget>,
         /// The producer epoch in the access token.
         producer: Option<ProducerEpoch>,
+        /// The rewind in the URL.
+        rewind: Option<Rewind>,
     },
     /// Resumes an existing session.
     Resume {

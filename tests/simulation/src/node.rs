@@ -139,9 +139,9 @@ impl HubNode {
         self.shards.iter().map(|shard| count(shard.shard())).sum()
     }
 
-    /// Returns true if any shard has a timer set.
-    pub fn has_timers(&self) -> bool {
-        self.shards.iter().any(|shard| shard.driver.poll_timeout(None).is_some())
+    /// Returns the earliest deadline of the shards' timers.
+    pub fn first_timer(&self) -> Option<Time> {
+        self.shards.iter().filter_map(|shard| shard.driver.poll_timeout(None)).min()
     }
 
     /// Describes the hub's unfinished work, if any.

@@ -32,11 +32,6 @@ impl Observer {
         self.fold.nodes().iter().any(|node| node.is_live && node.boot == boot)
     }
 
-    /// Returns true if a live boot opened this session.
-    pub fn was_opened(&self, connection_id: &ConnectionId) -> bool {
-        self.attachments.contains_key(connection_id)
-    }
-
     /// Applies a newly stored record, and returns the coverage path that it took, if any.
     ///
     /// # Errors

@@ -16,7 +16,7 @@ use crate::appends::summary;
 use crate::checkpoints::CheckpointWrite;
 use crate::coverage::Path;
 use crate::fault_profile::ack_window_ids;
-use crate::log::{Appender, Log};
+use crate::log::{Appender, EPOCH, Log};
 use crate::node::{HubLocation, HubNode};
 use crate::world::{Event, HubEvent, World};
 
@@ -127,6 +127,9 @@ impl World {
             for shard in 0..usize::from(count) {
                 let takes = self.profile.wants_disconnected[at.hub];
                 self.send(at, shard, Input::SetNotifyDisconnected(takes), None);
+                if self.has_level_4() {
+                    self.send(at, shard, Input::SetEpoch(EPOCH), None);
+                }
             }
             self.schedule_tails(at);
             if self.profile.is_cluster {
@@ -329,7 +332,8 @@ impl World {
                 ShardOutput::Call(call, event) => self.call_handler(at, shard, call, *event),
                 ShardOutput::Connected(connected) => self.connected(*connected),
                 ShardOutput::Disconnected(disconnected) => self.disconnected(at, shard, &disconnected),
-                ShardOutput::Ended(_) | ShardOutput::PresenceEvent(_) => {}
+                ShardOutput::Ended(_) => {}
+                ShardOutput::PresenceEvent(event) => self.on_presence_event(at, shard, &event),
                 ShardOutput::StartRecordStale if shard == 0 => {
                     self.cover(Path::StartTooLate);
                     self.append_node_started(at);

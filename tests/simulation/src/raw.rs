@@ -103,6 +103,7 @@ impl RawClient {
             groups: vec![self.group.clone()],
             publishes_to: self.target.clone(),
             producer: None,
+            rewind: None,
         };
         self.opening = Some(world.connect(self.index, self.hub, upgrade));
     }

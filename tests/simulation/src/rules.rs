@@ -5,7 +5,9 @@
 //! log must decide every race.
 
 use oncewire_protocol::hub::{Action, WantedRules};
-use oncewire_protocol::log::{HistoryRule, LEVEL_MIN, LogRetention, MessageIdRules, PresenceRule, Rules};
+use oncewire_protocol::log::{
+    HistoryRule, LEVEL_MIN, LogRetention, MessageIdRules, PresenceEventRule, PresenceRule, Rules,
+};
 
 use crate::coverage::Path;
 use crate::node::{HUBS, HubLocation};
@@ -17,6 +19,8 @@ pub const MESSAGE_ID_KEY: &str = "message-id";
 
 /// The suffix of companion groups.
 pub const PRESENCE_SUFFIX: &str = "!presence";
+/// A time limit in the rules that no world reaches.
+pub const LONG_SECONDS: u32 = 86_400;
 /// Added to a seed, this gives a world that rises to feature level 4.
 pub const LEVEL_4_SEEDS_FROM: u64 = 500_000_000;
 
@@ -78,21 +82,25 @@ fn with_level_4_rules(random: &mut Random, mut rules: Rules) -> Rules {
         let rule = HistoryRule {
             groups: groups.to_owned(),
             messages_max: random.pick(&[3, 10, 100]),
-            seconds: random.pick(&[2, 10, 86_400, 86_400]),
+            seconds: random.pick(&[2, 10, LONG_SECONDS, LONG_SECONDS]),
             rewind_on_join: random.pick(rewinds).to_owned(),
         };
         rules.history.extend(random.permille(900).then_some(rule));
     }
     rules.history_bytes_max =
         if rules.history.is_empty() { 0 } else { random.pick(&[8_000, 1 << 20, 1 << 20]) };
-    let retention =
-        LogRetention { seconds: random.pick(&[2, 10, 86_400]), bytes_max: random.pick(&[20_000, 1 << 30]) };
+    let retention = LogRetention {
+        seconds: random.pick(&[2, 10, LONG_SECONDS]),
+        bytes_max: random.pick(&[20_000, 1 << 30]),
+    };
     rules.log_retention = random.permille(500).then_some(retention);
     for groups in ["g?", "room?"] {
         let (groups, suffix) = (groups.to_owned(), PRESENCE_SUFFIX.to_owned());
         let rule = PresenceRule { groups, suffix, members_max: random.pick(&[2, 4, 1_000, 1_000]) };
         rules.presence.extend(random.permille(800).then_some(rule));
     }
+    let events = PresenceEventRule { groups: "g?".to_owned(), joined: random.permille(800), left: true };
+    rules.presence_events.extend(random.permille(500).then_some(events));
     rules
 }
 

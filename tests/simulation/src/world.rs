@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Wake, Waker};
 
-use oncewire_protocol::hub::{Attachment, CallId, OpenError};
-use oncewire_protocol::log::{Record, Time};
+use oncewire_protocol::hub::{Attachment, CallId, Input, OpenError};
+use oncewire_protocol::log::{NotificationKey, Record, Time};
 use oncewire_protocol::wire::{ConnectionId, GroupName};
 
 use crate::Failure;
@@ -23,6 +23,7 @@ use crate::network::{Conn, UpgradeResponse};
 use crate::node::{Hub, HubLocation, Node};
 use crate::observer::Observer;
 use crate::oracle::Oracle;
+use crate::presence_events::ReceivedEvents;
 use crate::random::Random;
 use crate::recorder::Recorder;
 use crate::rules::{LEVEL_4_SEEDS_FROM, Rollout};
@@ -60,6 +61,8 @@ pub enum HubEvent {
     CheckRules,
     /// The event handler responds to an invocation.
     InvocationDone { shard: usize, call: CallId, is_honest: bool },
+    /// The event handler responds to a `joined` or `left` event.
+    PresenceEventDone { shard: usize, key: NotificationKey },
 }
 
 /// A scheduled event. Events for a process carry its generation, so that they are dropped if it has ended.
@@ -165,6 +168,7 @@ pub struct World {
     pub(crate) workload_commands: BTreeMap<u64, usize>,
     pub(crate) handlers: Handlers,
     pub(crate) called_invocations: CalledInvocations,
+    pub(crate) presence_events: ReceivedEvents,
     pub(crate) conns: BTreeMap<u64, Conn>,
     pub(crate) next_conn: u64,
     /// The groups of each hub.
@@ -184,8 +188,7 @@ impl World {
         let mut profile = FaultProfile::draw(&mut random);
         let level = if seed % CLUSTER_SEEDS_FROM >= LEVEL_4_SEEDS_FROM { 4 } else { 3 };
         if level == 4 {
-            // These worlds exist for their workloads, which run neither in fast worlds nor with this fault.
-            profile.faults.retain(|(fault, _)| *fault != Fault::HistoryLoss);
+            profile.make_level_4(&mut random);
         } else if seed % 10 == 5 {
             profile.make_fast(&mut random);
         }
@@ -231,6 +234,7 @@ impl World {
             workload_commands: BTreeMap::new(),
             handlers: Handlers::default(),
             called_invocations: CalledInvocations::new(),
+            presence_events: ReceivedEvents::new(),
             conns: BTreeMap::new(),
             next_conn: 0,
             groups: (0..GROUPS).filter_map(|n| GroupName::new(&format!("g{n}")).ok()).collect(),
@@ -324,6 +328,9 @@ impl World {
             HubEvent::Attached { shard, conn, outcome } => self.on_attached((at, shard), conn, outcome),
             HubEvent::CheckPeers => self.check_peers(at),
             HubEvent::CheckRules => self.check_rules(at),
+            HubEvent::PresenceEventDone { shard, key } => {
+                self.send(at, shard, Input::PresenceEventsDone(vec![key]), None)
+            }
             HubEvent::InvocationDone { shard, call, is_honest } => {
                 self.on_invocation_done(at, shard, call, is_honest)
             }
@@ -355,6 +362,11 @@ impl World {
     pub(crate) fn schedule_in(&mut self, range_ms: (u64, u64), event: Event) {
         let delay_us = self.random.within((range_ms.0 * 1000, range_ms.1 * 1000 + 100));
         self.schedule_at(self.now_us + delay_us, event);
+    }
+
+    /// Returns true if the hubs rise to feature level 4.
+    pub(crate) fn has_level_4(&self) -> bool {
+        self.rollout.as_ref().is_some_and(|rollout| rollout.level == 4)
     }
 
     /// Milliseconds since the world began.

@@ -3,19 +3,18 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use oncewire_protocol::hub::Action;
-use oncewire_protocol::log::ProducerEpoch;
+use oncewire_protocol::log::{ProducerEpoch, Rewind};
 use oncewire_protocol::wire::{
-    AckId, ConnectionId, Encoding, ErrorName, GroupName, Opcode, ReconnectionToken, SequenceId, Subprotocol,
-    Upstream, encode_upstream,
+    AckId, ConnectionId, Encoding, ErrorName, GroupName, Message, Opcode, ReconnectionToken, SequenceId,
+    Subprotocol, Upstream, encode_upstream,
 };
 
 use super::Check;
 use crate::heal::Stage;
 use crate::network::Upgrade;
 use crate::node::HubLocation;
-use crate::oracle::Session;
+use crate::oracle::{Content, Delivery, Session};
 use crate::pipe::frame_bytes;
 use crate::random::Random;
 use crate::world::World;
@@ -24,6 +23,9 @@ use crate::world::World;
 const CONNECT_TIMEOUT_US: u64 = 2_000_000;
 /// The number of pending requests at which a workload starts no new ones.
 const PENDING_MAX: usize = 8;
+
+/// The number of deliveries between two jumps of the sequence id, and the ids that a jump leaves out (R2).
+const JUMP: (u64, u64) = (128, 300);
 
 /// A client's session and socket.
 pub struct Link {
@@ -35,6 +37,8 @@ pub struct Link {
     pub drop_permille: u64,
     /// The epoch that new sessions present.
     pub producer: Option<ProducerEpoch>,
+    /// The rewind that new sessions ask for.
+    pub rewind: Option<Rewind>,
     /// If true, it does not connect.
     pub is_suspended: bool,
     /// If true, it sends no sequence acks.
@@ -62,6 +66,7 @@ impl Link {
             groups,
             drop_permille: random.pick(&[10, 60, 200]),
             producer: None,
+            rewind: None,
             is_suspended: false,
             leaves_acks_to_workload: false,
             session: None,
@@ -104,8 +109,16 @@ impl Link {
             let upgrade = match self.session.clone() {
                 Some((id, token)) => Upgrade::Resume { connection_id: id.to_string(), token, subprotocol },
                 None => {
-                    let roles = vec!["webpubsub.sendToGroup".to_owned()];
-                    Upgrade::Open { subprotocol, roles, groups, publishes_to: None, producer: self.producer }
+                    let mut roles = vec!["webpubsub.sendToGroup".to_owned()];
+                    roles.extend(world.has_level_4().then(|| "webpubsub.joinLeaveGroup".to_owned()));
+                    Upgrade::Open {
+                        subprotocol,
+                        roles,
+                        groups,
+                        publishes_to: None,
+                        producer: self.producer,
+                        rewind: self.rewind,
+                    }
                 }
             };
             (self.conn, self.connected_us) =
@@ -192,7 +205,12 @@ impl Link {
         error: Option<ErrorName>,
     ) -> Result<Option<Upstream>, String> {
         match error {
-            // `BadRequest` means that the hub has not reached its level.
+            Some(ErrorName::BadRequest)
+                if matches!(self.pending.get(&id), Some((Upstream::JoinGroup { .. }, _))) =>
+            {
+                Ok(self.pending.remove(&id).map(|(request, _)| request))
+            }
+            // For other requests, `BadRequest` means that the hub has not reached its level.
             Some(ErrorName::InternalServerError | ErrorName::BadRequest) => {
                 self.pending.entry(id).and_modify(|(_, is_sent)| *is_sent = false);
                 Ok(None)
@@ -206,35 +224,70 @@ impl Link {
         self.history(world).is_some_and(|session| session.requests.contains_key(&ack_id))
     }
 
-    /// Checks that a message is the session's next one, or a redelivery under its first id.
-    pub fn check_message(&mut self, world: &World, id: SequenceId, payload: &Bytes) -> Check {
-        if self.received.last() < Some(&id) {
-            self.received.push(id);
+    /// Returns the number of the session's deliveries up to the last one that was received.
+    pub fn received_count(&self) -> usize {
+        self.received.last().map_or(0, |id| position_of(*id))
+    }
+
+    /// Returns the deliveries after the last one that was received.
+    fn outstanding<'a>(&self, world: &'a World) -> &'a [Delivery] {
+        self.history(world)
+            .and_then(|session| session.deliveries.get(self.received_count()..))
+            .unwrap_or_default()
+    }
+
+    /// Checks that a message is a redelivery under its first id, or else the session's next one. Only messages
+    /// with a time-to-live may be skipped. Returns true if the message is new.
+    pub fn check_message(
+        &mut self,
+        world: &World,
+        id: SequenceId,
+        message: &Message,
+    ) -> Result<bool, String> {
+        let (content, index) = (Content::of(message), position_of(id).wrapping_sub(1));
+        let expected = self.history(world).and_then(|session| session.deliveries.get(index));
+        let is_new = self.received.last() < Some(&id);
+        if expected.map(|delivery| &delivery.content) != Some(&content)
+            || !(is_new || self.received.contains(&id))
+        {
+            return Err(format!("message {id} is {content:?}, not {expected:?}"));
         }
-        let index = self.received.binary_search(&id).ok();
-        let expected =
-            self.history(world).zip(index).and_then(|(session, index)| session.deliveries.get(index));
-        if expected.map(|(_, payload)| payload) != Some(payload) {
-            return Err(format!("message {id} is {payload:?}, not {expected:?}"));
+        let skipped = &self.outstanding(world)[..index.saturating_sub(self.received_count())];
+        if let Some(lost) = skipped.iter().find(|delivery| delivery.expires_at.is_none()) {
+            return Err(format!("{lost:?} is missing before message {id}"));
         }
-        Ok(())
+        self.received.extend(is_new.then_some(id));
+        Ok(is_new)
     }
 
     pub fn pending_work(&self, world: &World) -> Option<&'static str> {
         match self.history(world).filter(|_| self.is_open) {
             None => Some("has no session"),
             Some(_) if !self.pending.is_empty() => Some("waits for acks"),
-            Some(session) => (session.deliveries.len() > self.received.len()).then_some("waits for messages"),
+            Some(_) => self
+                .outstanding(world)
+                .iter()
+                .any(|it| it.expires_at.is_none())
+                .then_some("waits for messages"),
         }
     }
 
     /// Checks that every gateway has the session's messages as acknowledged.
     pub fn check_acknowledged(&self, world: &World) -> Check {
-        let Some(id) = self.session_id() else { return Ok(()) };
+        // Only the holder knows that the last messages have expired.
+        let Some(id) = self.session_id().filter(|_| self.outstanding(world).is_empty()) else {
+            return Ok(());
+        };
         let shards = world.nodes.iter().flat_map(|node| &node.hubs[self.hub].shards);
         match shards.filter_map(|shard| shard.shard().audit_session(id)).find(|counts| counts.waiting > 0) {
             Some(counts) => Err(format!("messages are still waiting: {counts:?}")),
             None => Ok(()),
         }
     }
+}
+
+/// Returns the position of the delivery with this sequence id in its session, from 1.
+fn position_of(id: SequenceId) -> usize {
+    let (run, gap) = JUMP;
+    (id - id.saturating_sub(1) / (run + gap) * gap) as usize
 }

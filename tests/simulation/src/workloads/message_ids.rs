@@ -69,8 +69,8 @@ impl Workload for RestartingPublisher {
     ) -> Check {
         let Some(payload) = self.commands.remove(&command) else { return Ok(()) };
         let error = match outcome {
-            Ok(CommandOutcome::Executed) => None,
-            Ok(CommandOutcome::Duplicate) => Some(ErrorName::Duplicate),
+            Ok(CommandOutcome::Executed | CommandOutcome::Positioned { is_duplicate: false, .. }) => None,
+            Ok(CommandOutcome::Duplicate | CommandOutcome::Positioned { .. }) => Some(ErrorName::Duplicate),
             Err(CommandError::MessageIdConflict) => Some(ErrorName::PayloadMismatch),
             Err(CommandError::Unavailable) => return Ok(()),
             other => return Err(format!("{payload:?} was answered {other:?}")),

@@ -1,9 +1,13 @@
-//! Clients that use the features of level 3. Each runs one [`Workload`] over a reliable session.
+//! Clients that use the features of levels 3 and 4. Each runs one [`Workload`] over a reliable session.
 //!
 //! ```text
 //! retrying publisher ---.
 //! restarting publisher --+--> group "jobs" --> worker --> group "results"
 //! two producers --------'
+//!
+//! streamer, rewinders --> groups "room0", "room1" --> rewinders, pager
+//! honest clients -------> groups "g0", "g1" --------> rewinders, pager
+//!                         their companion groups ---> watchers
 //! ```
 //! The checker knows nothing of these clients. Instead, each of their messages and responses is compared with
 //! the oracle. That includes the order of messages, so a transaction's messages must be contiguous.
@@ -11,15 +15,19 @@
 mod invoker;
 mod link;
 mod message_ids;
+mod pager;
 mod producer;
 mod retries;
+mod rewinder;
+mod streamer;
+mod watcher;
 mod worker;
 
 use bytes::Bytes;
 use oncewire_protocol::hub::{CommandError, CommandOutcome};
 use oncewire_protocol::wire::{
-    AckId, CloseCode, Downstream, ErrorName, FrameKind, GroupName, Metadata, Opcode, Payload, PayloadKind,
-    SequenceId, ServerMessage, Upstream, decode_downstream,
+    AckId, CloseCode, Downstream, ErrorName, FrameKind, GroupName, Message, Metadata, Opcode, Payload,
+    PayloadKind, SequenceId, ServerMessage, Upstream, decode_downstream,
 };
 
 use crate::Failure;
@@ -33,6 +41,8 @@ use link::Link;
 const JOBS: &str = "jobs";
 /// The group of the worker's outputs.
 const RESULTS: &str = "results";
+/// The groups that only the workloads of level 4 use.
+const ROOMS: [&str; 2] = ["room0", "room1"];
 
 /// `Err` describes a violated guarantee.
 type Check = Result<(), String>;
@@ -44,12 +54,15 @@ trait Workload {
 
     fn on_message(&mut self, _link: &mut Link, _world: &mut World, _id: SequenceId, _payload: Bytes) {}
 
+    /// Like `on_message`, but not for redeliveries.
+    fn on_new_message(&mut self, _message: &Message) {}
+
     /// Handles the final ack of a submitted request.
     fn on_outcome(&mut self, _: &mut Link, _: &mut World, _: Upstream, _error: Option<ErrorName>) -> Check {
         Ok(())
     }
 
-    /// Handles any other response.
+    /// Handles any response. A final ack comes here after `on_outcome`.
     fn on_response(&mut self, _link: &mut Link, _world: &mut World, _response: Downstream) -> Check {
         Ok(())
     }
@@ -63,6 +76,11 @@ trait Workload {
 
     /// Forgets the unfinished work of a session that has ended.
     fn on_session_lost(&mut self) {}
+
+    /// Returns true if it publishes streams, and so may get `connected` again.
+    fn has_streams(&self) -> bool {
+        false
+    }
 
     /// Returns true if it has unfinished work other than submitted requests.
     fn is_busy(&self) -> bool {
@@ -87,19 +105,28 @@ impl World {
     /// Adds a random selection of workloads to one hub.
     pub(crate) fn add_workloads(&mut self) {
         let hub = self.random.index(self.hubs.len());
-        let all: [(Box<dyn Workload>, &[&str]); 6] = [
-            (Box::new(retries::RetryingPublisher::default()), &[RESULTS]),
-            (Box::new(message_ids::RestartingPublisher::default()), &[JOBS]),
-            (Box::new(invoker::Invoker::default()), &[JOBS, RESULTS]),
-            (Box::new(worker::Worker::default()), &[JOBS]),
-            (Box::new(producer::ProducerInstance::default()), &[]),
-            (Box::new(producer::ProducerInstance::default()), &[RESULTS]),
+        let mut all: Vec<(Box<dyn Workload>, Vec<GroupName>)> = vec![
+            (Box::new(retries::RetryingPublisher::default()), vec![group(RESULTS)]),
+            (Box::new(message_ids::RestartingPublisher::default()), vec![group(JOBS)]),
+            (Box::new(invoker::Invoker::default()), vec![group(JOBS), group(RESULTS)]),
+            (Box::new(worker::Worker::default()), vec![group(JOBS)]),
+            (Box::new(producer::ProducerInstance::default()), vec![]),
+            (Box::new(producer::ProducerInstance::default()), vec![group(RESULTS)]),
         ];
+        if self.has_level_4() {
+            all.retain(|_| self.random.permille(400));
+            all.push((Box::new(streamer::Streamer::default()), vec![group(ROOMS[0])]));
+            all.push((Box::new(streamer::Streamer::default()), vec![]));
+            all.push((Box::new(rewinder::Rewinder::default()), ROOMS.map(group).to_vec()));
+            all.push((Box::new(rewinder::Rewinder::default()), vec![group("g0")]));
+            all.push((Box::new(watcher::Watcher::default()), vec![watcher::companion_of("g0")]));
+            all.push((Box::new(watcher::Watcher::default()), vec![]));
+            all.push((Box::new(pager::Pager::default()), vec![]));
+        }
         for (workload, groups) in all {
             if self.random.permille(700) {
                 let actor = self.actors.len();
-                let link =
-                    Link::new(&mut self.random, actor, hub, groups.iter().copied().map(group).collect());
+                let link = Link::new(&mut self.random, actor, hub, groups);
                 self.actors.push(Some(Actor::Workload(Box::new(WorkloadClient { link, workload }))));
                 self.schedule_in((0, 500), Event::Act { actor });
             }
@@ -167,21 +194,30 @@ impl WorkloadClient {
         let kind = if frame.opcode == Opcode::Text as u8 { FrameKind::Text } else { FrameKind::Binary };
         match decode_downstream(link.subprotocol.encoding(), kind, &frame.payload) {
             Ok(ServerMessage::Message { message, sequence_id: Some(id) }) => {
-                link.check_message(world, id, &message.payload.bytes)?;
+                if link.check_message(world, id, &message)? {
+                    workload.on_new_message(&message);
+                }
                 workload.on_message(link, world, id, message.payload.bytes);
             }
-            Ok(ServerMessage::Control(Downstream::Connected {
-                connection_id, reconnection_token, ..
-            })) => {
-                link.session = reconnection_token.map(|token| (connection_id, token));
-            }
-            Ok(ServerMessage::Control(Downstream::Ack { ack_id, error, .. })) if link.is_pending(ack_id) => {
-                let error = error.map(|error| error.name);
-                if let Some(request) = link.on_ack(world, ack_id, error)? {
-                    workload.on_outcome(link, world, request, error)?;
+            Ok(ServerMessage::Control(response)) => {
+                match &response {
+                    Downstream::Connected { connection_id, reconnection_token, .. } => {
+                        let session = reconnection_token.clone().map(|token| (connection_id.clone(), token));
+                        if link.session.is_some() && (link.session != session || !workload.has_streams()) {
+                            return Err(format!("it got {response:?} after a resume"));
+                        }
+                        link.session = session;
+                    }
+                    &Downstream::Ack { ack_id, ref error, .. } if link.is_pending(ack_id) => {
+                        let error = error.as_ref().map(|error| error.name);
+                        if let Some(request) = link.on_ack(world, ack_id, error)? {
+                            workload.on_outcome(link, world, request, error)?;
+                        }
+                    }
+                    _ => {}
                 }
+                workload.on_response(link, world, response)?;
             }
-            Ok(ServerMessage::Control(response)) => workload.on_response(link, world, response)?,
             other => return Err(format!("it can't read a frame: {other:?}")),
         }
         Ok(())

@@ -100,7 +100,8 @@ impl Workload for ProducerInstance {
             Err(CommandError::ProducerFenced) => world.cover(Path::ZombieCommandRefused),
             Err(CommandError::BelowLevel) => world.cover(Path::BelowLevel),
             Err(CommandError::Unavailable) => {}
-            Ok(CommandOutcome::Executed) if !self.zombie_commands.contains(&command) => {}
+            Ok(CommandOutcome::Executed | CommandOutcome::Positioned { .. })
+                if !self.zombie_commands.contains(&command) => {}
             other => return Err(format!("command {command} of {:?} was answered {other:?}", link.producer)),
         }
         Ok(())

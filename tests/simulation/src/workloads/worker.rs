@@ -99,7 +99,7 @@ impl Workload for Worker {
             let answered =
                 session.transactions.iter().filter_map(|output| output.split(|byte| *byte == b'>').next());
             let count = if is_current { usize::MAX } else { session.transactions.len() };
-            if !answered.eq(session.deliveries.iter().take(count).map(|(_, job)| &job[..])) {
+            if !answered.eq(session.deliveries.iter().take(count).map(|job| &job.content.payload[..])) {
                 return Err(format!(
                     "{id} answered {:?} with {:?}",
                     session.deliveries, session.transactions

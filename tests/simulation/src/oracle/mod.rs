@@ -3,17 +3,27 @@
 //! It forgets nothing, so it can say what any gateway must have counted at any offset, and what any session
 //! must receive. It also checks the invariants that need no client.
 
+pub mod history;
+pub mod presence;
+pub mod streams;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use oncewire_protocol::filter::Subject;
 use oncewire_protocol::log::{
-    Audience, Body, BootId, Invoked, LEVEL_MIN, NodeName, Offset, ProducerEpoch, Published, Record, Rules,
-    Selection, Sent, Time,
+    Audience, Body, BootId, Invoked, LEVEL_MIN, NodeName, NotificationsSent, Offset, PresenceMessage,
+    ProducerEpoch, Published, Record, RewindPlan, RewindStart, Rules, Selection, Sent, Streamed, Time,
 };
-use oncewire_protocol::wire::{AckId, ConnectionId, GroupName, Metadata, Subprotocol};
+use oncewire_protocol::wire::{
+    AckId, ConnectionId, ErrorName, GroupName, Message, Metadata, StreamPart, Subprotocol,
+};
 
+use crate::cluster::SKEW_MS_MAX;
 use crate::coverage::Path;
+use history::{Entry, EntryState, History, Rewound};
+use presence::Presence;
+use streams::Streams;
 
 /// The coverage path that a record took, or a description of the invariant that it violated.
 type Finding = Result<Option<Path>, &'static str>;
@@ -28,10 +38,20 @@ pub struct Oracle {
     pub rules: Rules,
     /// All sessions that were ever opened.
     pub sessions: BTreeMap<ConnectionId, Session>,
-    /// The payload of each published message, with the offset of its record.
-    pub published: Vec<(Offset, Bytes)>,
-    configured_at: Option<Offset>,
-    time: Time,
+    /// The published messages.
+    pub published: Vec<Delivery>,
+    pub history: History,
+    /// The offset of the latest deletion of each group's history.
+    pub deletions: BTreeMap<GroupName, Offset>,
+    /// The log start, if the hub has log retention.
+    pub log_start: Option<Offset>,
+    pub streams: Streams,
+    pub presence: Presence,
+    pub configured_at: Option<Offset>,
+    configured_time: Time,
+    /// The offset of the last record.
+    pub last_offset: Offset,
+    pub time: Time,
     gateways: BTreeMap<NodeName, Gateway>,
     /// The applied counters of each boot and shard, and the counter below which all appends are resolved.
     appends: BTreeMap<(BootId, u16), (BTreeSet<u64>, u64)>,
@@ -41,6 +61,55 @@ pub struct Oracle {
     /// The remembered message ids with their times, oldest first.
     message_ids: VecDeque<(String, Time)>,
     producers: BTreeMap<u64, u64>,
+}
+
+/// A message, and the record that publishes or delivers it.
+#[derive(Debug, Clone)]
+pub struct Delivery {
+    pub offset: Offset,
+    pub content: Content,
+    /// The end of its time-to-live.
+    pub expires_at: Option<Time>,
+}
+
+/// The parts of a message that are compared with what clients receive.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Content {
+    pub payload: Bytes,
+    pub revision: Option<u64>,
+    pub stream: Option<Box<StreamPart>>,
+}
+
+impl Delivery {
+    fn new(offset: Offset, payload: &Bytes) -> Self {
+        Self {
+            offset,
+            content: Content { payload: payload.clone(), revision: None, stream: None },
+            expires_at: None,
+        }
+    }
+
+    fn with_ttl(self, record: &Record, ttl_seconds: u16) -> Self {
+        Self { expires_at: (ttl_seconds > 0).then(|| record.time.plus_seconds(ttl_seconds.into())), ..self }
+    }
+}
+
+impl Content {
+    pub fn of(message: &Message) -> Self {
+        Self {
+            payload: message.payload.bytes.clone(),
+            revision: message.revision,
+            stream: message.stream.clone(),
+        }
+    }
+}
+
+/// Returns true if a group's name matches a rule's pattern. The only wildcard in these worlds is a final `?`.
+fn matches(pattern: &str, group: &GroupName) -> bool {
+    let name = group.as_str();
+    pattern
+        .strip_suffix('?')
+        .map_or(name == pattern, |start| name.len() == pattern.len() && name.starts_with(start))
 }
 
 /// The latest boot of a gateway in a shared log.
@@ -55,12 +124,17 @@ struct Gateway {
 pub struct Session {
     id: ConnectionId,
     subprotocol: Subprotocol,
-    groups: BTreeSet<GroupName>,
+    pub groups: BTreeSet<GroupName>,
+    /// The groups that `Presence` knows it to be in.
+    reported_groups: BTreeSet<GroupName>,
+    pub opened_at: Offset,
     opened_by: BootId,
     /// Its holders, each with the offset from which it held the session. The end of the session is `None`.
     holders: Vec<(Offset, Option<BootId>)>,
-    /// The payloads that it must receive, with the offsets of their records.
-    pub deliveries: Vec<(Offset, Bytes)>,
+    /// The messages that it must receive.
+    pub deliveries: Vec<Delivery>,
+    /// The results of its rewinds, by the offset of the join.
+    pub rewinds: BTreeMap<Offset, Rewound>,
     /// The requests that took effect or were suppressed.
     pub requests: BTreeMap<AckId, Execution>,
     /// The stored invocations, by the hash of their id.
@@ -75,6 +149,19 @@ impl Session {
         let count_until = |limit| self.holders.partition_point(|(offset, _)| Some(*offset) <= limit);
         let holders = &self.holders[count_until(first).saturating_sub(1)..count_until(last)];
         holders.iter().any(|(_, holder)| *holder == Some(boot))
+    }
+
+    fn is_selected_by(&self, selection: &Selection) -> bool {
+        let is_addressed = || match &selection.audience {
+            Audience::All => true,
+            Audience::Group(group) => self.groups.contains(group),
+            Audience::Connection(id) => *id == self.id,
+            Audience::User(_) => false,
+        };
+        !self.is_ended()
+            && is_addressed()
+            && !selection.excluded.contains(&self.id)
+            && selection.filter.as_ref().is_none_or(|filter| filter.selects(self))
     }
 
     fn is_ended(&self) -> bool {
@@ -113,12 +200,44 @@ impl Oracle {
 
     /// Returns true if a message with this payload was published.
     pub fn has_published(&self, payload: &[u8]) -> bool {
-        self.published.iter().any(|(_, published)| published == payload)
+        self.published.iter().any(|published| published.content.payload == payload)
+    }
+
+    /// Iterates over a group's members, sorted by id.
+    pub fn members_of(&self, group: &GroupName) -> impl Iterator<Item = &ConnectionId> {
+        let members =
+            self.sessions.values().filter(|session| !session.is_ended() && session.groups.contains(group));
+        members.map(|session| &session.id)
     }
 
     /// Applies the next record, which became durable at `now_us`.
     pub fn apply(&mut self, offset: Offset, record: &Record, now_us: u64) -> Finding {
-        self.record_count += 1;
+        (self.record_count, self.last_offset) = (self.record_count + 1, offset);
+        let finding = self.apply_record(offset, record, now_us);
+        self.history.prune(&self.rules, self.time);
+        if record.body.published().is_none() {
+            self.report_memberships(offset);
+        }
+        finding
+    }
+
+    /// Passes the joins and leaves of the record at `offset` to `Presence`.
+    fn report_memberships(&mut self, offset: Offset) {
+        for session in self.sessions.values_mut() {
+            if session.is_ended() {
+                session.groups.clear();
+            }
+            if session.groups != session.reported_groups {
+                for group in session.groups.symmetric_difference(&session.reported_groups) {
+                    let change = (session.id.clone(), offset, group.clone(), session.groups.contains(group));
+                    self.presence.on_change(change, &self.rules);
+                }
+                session.reported_groups = session.groups.clone();
+            }
+        }
+    }
+
+    fn apply_record(&mut self, offset: Offset, record: &Record, now_us: u64) -> Finding {
         if record.version() > self.level() && !matches!(record.body, Body::Level(_)) {
             return Err("a record is above the hub's feature level");
         }
@@ -173,6 +292,11 @@ impl Oracle {
             }
             self.repeatable_requests.extend(request.first_sent_at);
         }
+        if let Some(plan) = rewind_in(&record.body)
+            && matches!(plan.start, Some(RewindStart::After(after)) if after >= offset)
+        {
+            return Err(Some(Path::RewindAheadOfLog));
+        }
         let (Body::Published(Published { metadata, .. }) | Body::Sent(Sent { metadata, .. })) = &record.body
         else {
             return self.admit_message(record, &Metadata::default());
@@ -210,17 +334,25 @@ impl Oracle {
                 let session = Session {
                     id: opened.identity.connection_id.clone(),
                     subprotocol: opened.identity.subprotocol,
-                    groups: opened.groups.iter().cloned().collect(),
+                    groups: BTreeSet::new(),
+                    reported_groups: BTreeSet::new(),
+                    opened_at: offset,
                     opened_by: boot,
                     holders: vec![(offset, Some(boot))],
                     deliveries: Vec::new(),
+                    rewinds: BTreeMap::new(),
                     requests: BTreeMap::new(),
                     invocations: BTreeMap::new(),
                     transactions: Vec::new(),
                 };
+                let own = Selection::unfiltered(Audience::Connection(session.id.clone()));
                 self.sessions.insert(session.id.clone(), session);
+                self.join(offset, &own, &opened.groups, opened.rewind.as_deref());
             }
-            (Body::Joined { groups, .. }, Some(session)) => session.groups.extend(groups.iter().cloned()),
+            (Body::Joined { connection_id, groups, rewind }, _) => {
+                let own = Selection::unfiltered(Audience::Connection(connection_id.clone()));
+                self.join(offset, &own, groups, rewind.as_deref());
+            }
             (Body::Left { groups, .. }, Some(session)) => {
                 session.groups.retain(|group| !groups.contains(group))
             }
@@ -236,7 +368,7 @@ impl Oracle {
                 }
             }
             (Body::Handled { reply: Some(reply), .. }, Some(session)) if !session.is_ended() => {
-                session.deliveries.push((offset, reply.payload.bytes.clone()));
+                session.deliveries.push(Delivery::new(offset, &reply.payload.bytes));
             }
             (Body::Invoked(invoked), Some(session)) => {
                 let earlier = session.invocations.insert(invoked.invocation.ack_id, invoked.clone());
@@ -252,22 +384,35 @@ impl Oracle {
                 for group in &published.groups {
                     let selection = Selection::unfiltered(Audience::Group(group.clone()));
                     let excluded = published.publisher.as_ref().filter(|_| published.no_echo);
-                    self.publish(offset, &selection, excluded, &published.payload.bytes);
+                    let delivery = Delivery::new(offset, &published.payload.bytes)
+                        .with_ttl(record, published.ttl_seconds);
+                    self.publish(record, &selection, excluded, delivery, &published.metadata);
                 }
             }
-            (Body::Sent(sent), _) => self.publish(offset, &sent.selection, None, &sent.payload.bytes),
+            (Body::Sent(sent), _) => self.send(offset, record, sent, None),
+            (Body::Streamed(streamed), _) => return self.stream(offset, record, streamed),
+            (Body::NotificationsSent(sent), _) => return self.notify_watchers(offset, sent),
+            (Body::HistoryDeleted(group), _) => {
+                self.history.delete(group);
+                self.deletions.insert(group.clone(), offset);
+                return Ok(Some(Path::HistoryDeleted));
+            }
+            (Body::LogStart(start), _) => {
+                self.log_start = self.log_start.map(|current| current.max(*start));
+                return Ok(Some(Path::LogStartRaised));
+            }
             (Body::Transaction(transaction), session) => {
                 if let Some((session, first)) = session.zip(transaction.items.first()) {
                     session.transactions.push(first.message.payload.bytes.clone());
                 }
                 for item in &transaction.items {
                     let excluded = transaction.publisher.as_ref().filter(|_| item.no_echo);
-                    self.publish(offset, &item.message.selection, excluded, &item.message.payload.bytes);
+                    self.send(offset, record, &item.message, excluded);
                 }
                 return Ok(transaction.publisher.is_none().then_some(Path::ApplicationTransaction));
             }
-            (Body::Added { selection, groups, .. }, _) => {
-                self.selected(selection).for_each(|session| session.groups.extend(groups.iter().cloned()));
+            (Body::Added { selection, groups, rewind }, _) => {
+                self.join(offset, selection, groups, rewind.as_deref())
             }
             (Body::Removed { selection, groups }, _) => {
                 let stays = |group: &GroupName| !groups.is_empty() && !groups.contains(group);
@@ -303,6 +448,9 @@ impl Oracle {
                     self.message_ids.clear();
                 }
                 (self.rules, self.configured_at) = (rules.clone(), Some(offset));
+                self.log_start = rules.log_retention.map(|_| self.log_start.unwrap_or(Offset(offset.0 + 1)));
+                self.configured_time = self.time;
+                self.presence.on_configured(rules);
                 return Ok(previous.map(|_| Path::RulesChanged));
             }
             (Body::Producer(producer), _) if producer.is_removed => {
@@ -325,26 +473,118 @@ impl Oracle {
         }
     }
 
-    fn publish(&mut self, offset: Offset, to: &Selection, excluded: Option<&ConnectionId>, payload: &Bytes) {
-        self.published.push((offset, payload.clone()));
-        for session in self.selected(to).filter(|session| Some(&session.id) != excluded) {
-            session.deliveries.push((offset, payload.clone()));
+    fn join(&mut self, offset: Offset, who: &Selection, groups: &[GroupName], plan: Option<&RewindPlan>) {
+        for session in self.sessions.values_mut().filter(|session| session.is_selected_by(who)) {
+            let new_groups: Vec<_> =
+                groups.iter().filter(|group| session.groups.insert((*group).clone())).collect();
+            let Some(plan) = plan else { continue };
+            let (messages, rewound) = self.history.rewind(
+                plan,
+                &new_groups,
+                (&self.rules, self.configured_at, self.configured_time),
+                self.time,
+            );
+            session.deliveries.extend(messages.into_iter().map(|message| Delivery { offset, ..message }));
+            session.rewinds.insert(offset, rewound);
         }
     }
 
+    fn send(&mut self, offset: Offset, record: &Record, sent: &Sent, excluded: Option<&ConnectionId>) {
+        let delivery = Delivery::new(offset, &sent.payload.bytes).with_ttl(record, sent.ttl_seconds);
+        self.publish(record, &sent.selection, excluded, delivery, &sent.metadata);
+    }
+
+    fn stream(&mut self, offset: Offset, record: &Record, streamed: &Streamed) -> Finding {
+        if !self.streams.apply(offset, streamed, record.time, self.time) {
+            return Ok(Some(Path::StreamStepIgnored));
+        }
+        let (stream, error) = (&streamed.stream, streamed.error());
+        let selection = Selection::unfiltered(Audience::Group(stream.options.group.clone()));
+        let excluded = stream.options.no_echo.then_some(&stream.connection_id);
+        let parts = streamed.parts().iter().map(|part| Delivery::new(offset, &part.bytes));
+        let parts = parts.map(|part| part.with_ttl(record, stream.options.ttl_seconds));
+        let terminal = streamed.is_end().then(|| Delivery::new(offset, &Bytes::new()));
+        for (mut delivery, number) in parts.chain(terminal).zip(streamed.number..) {
+            let (stream_id, is_end) = (stream.id.clone(), streamed.is_end());
+            delivery.content.stream =
+                Some(Box::new(StreamPart { stream_id, number, is_end, error: error.cloned() }));
+            self.publish(record, &selection, excluded, delivery, &stream.options.metadata);
+        }
+        let active_at = self.streams.latest(&stream.connection_id, &stream.id).map(|stream| stream.active_at);
+        let idle_at = active_at.map(|time| time.plus_ms(stream.options.idle_timeout_ms.into()));
+        match error.map(|error| error.name) {
+            Some(ErrorName::IdleTimeout) if Some(record.time.plus_ms(SKEW_MS_MAX)) < idle_at => {
+                Err("a stream timed out too early")
+            }
+            Some(ErrorName::IdleTimeout) => Ok(Some(Path::StreamTimedOut)),
+            Some(ErrorName::Cancelled)
+                if !self.sessions.get(&stream.connection_id).is_some_and(Session::is_ended) =>
+            {
+                Err("the stream of a live session was cancelled")
+            }
+            Some(ErrorName::Cancelled) => Ok(Some(Path::StreamCancelled)),
+            _ => Ok(None),
+        }
+    }
+
+    fn notify_watchers(&mut self, offset: Offset, sent: &NotificationsSent) -> Finding {
+        let change = sent.messages.first().filter(|_| sent.changes_suspension);
+        if change.is_some_and(|change| !self.presence.set_suspended(&change.group, change.is_suspended)) {
+            return Ok(None);
+        }
+        for message in &sent.messages {
+            let PresenceMessage { group, companion, recipients, is_suspended, json } = message;
+            if *is_suspended == self.presence.suspended.contains(group) {
+                self.presence.on_delivered(message)?;
+                let watchers = Selection::unfiltered(Audience::Group(companion.clone()));
+                self.selected(&watchers)
+                    .filter(|session| recipients.is_empty() || recipients.contains(&session.id))
+                    .for_each(|session| session.deliveries.push(Delivery::new(offset, json)));
+            }
+        }
+        Ok(change
+            .map(|change| if change.is_suspended { Path::PresenceSuspended } else { Path::PresenceResumed }))
+    }
+
+    fn publish(
+        &mut self,
+        record: &Record,
+        to: &Selection,
+        excluded: Option<&ConnectionId>,
+        mut delivery: Delivery,
+        metadata: &Metadata,
+    ) {
+        if let Audience::Group(group) = &to.audience {
+            let has_history = history::rule_for(&self.rules, group).is_some();
+            delivery.content.revision = has_history.then_some(delivery.offset.0);
+            if self.level() == 4 && to.filter.is_none() && to.excluded.is_empty() {
+                self.history.push(Entry {
+                    group: group.clone(),
+                    delivery: delivery.clone(),
+                    published_at: record.time,
+                    time: self.time,
+                    content_bytes: (delivery.content.payload.len() + metadata.bytes()) as u64,
+                    state: if has_history { EntryState::Kept } else { EntryState::NeverKept },
+                });
+            }
+        }
+        for session in self.selected(to).filter(|session| Some(&session.id) != excluded) {
+            session.deliveries.push(delivery.clone());
+        }
+        self.published.push(delivery);
+    }
+
     fn selected(&mut self, selection: &Selection) -> impl Iterator<Item = &mut Session> {
-        self.sessions.values_mut().filter(|session| {
-            let is_addressed = || match &selection.audience {
-                Audience::All => true,
-                Audience::Group(group) => session.groups.contains(group),
-                Audience::Connection(id) => *id == session.id,
-                Audience::User(_) => false,
-            };
-            !session.is_ended()
-                && is_addressed()
-                && !selection.excluded.contains(&session.id)
-                && selection.filter.as_ref().is_none_or(|filter| filter.selects(&**session))
-        })
+        self.sessions.values_mut().filter(|session| session.is_selected_by(selection))
+    }
+}
+
+/// Returns the rewind of a record that joins groups.
+fn rewind_in(body: &Body) -> Option<&RewindPlan> {
+    match body {
+        Body::Opened(opened) => opened.rewind.as_deref(),
+        Body::Joined { rewind, .. } | Body::Added { rewind, .. } => rewind.as_deref(),
+        _ => None,
     }
 }
 
