@@ -94,6 +94,15 @@ fn a_watcher_gets_the_list_after_its_ack_and_then_each_change() {
 }
 
 #[test]
+fn a_watcher_that_is_owed_the_same_list_twice_gets_it_once() {
+    let mut world = configured(World::new(), presence_rules(10));
+    let watcher = world.open("w");
+    world.send(&watcher, [join(1, "g!"), leave(2, "g!"), join(3, "g!")]);
+    world.commit_all();
+    assert_eq!(read(&world, &watcher), ["present"]);
+}
+
+#[test]
 fn only_real_changes_of_watched_groups_cost_a_record() {
     let (mut world, watcher) = watched_world(10);
     let alice = world.open_in("alice", &["g"]);

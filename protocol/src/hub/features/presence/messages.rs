@@ -195,7 +195,10 @@ impl RecordBuilder<'_> {
             let is_outdated = is_suspended != (kind == PresenceKind::Suspended);
             let companion = self.companion_of(group).filter(|_| !is_outdated);
             if let Some(companion) = companion.clone().filter(|_| !is_suspended && self.is_too_large(group)) {
-                return Some(if is_first { self.suspension(group.clone(), companion, true) } else { sent });
+                if is_first {
+                    return Some(self.suspension(group.clone(), companion, true));
+                }
+                break;
             }
             let list = lists.get(group).copied().filter(|_| kind == PresenceKind::Present);
             let message =
@@ -214,6 +217,11 @@ impl RecordBuilder<'_> {
             }
             sent.messages.extend(message);
             sent.for_messages.push(key);
+        }
+        for PresenceMessage { recipients, .. } in &mut sent.messages {
+            // A watcher may be owed the list twice, as when it joins just before the rules change.
+            recipients.sort_unstable();
+            recipients.dedup();
         }
         (!sent.for_messages.is_empty()).then_some(sent)
     }
