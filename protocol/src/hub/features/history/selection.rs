@@ -34,9 +34,12 @@ pub fn select<'a>(plan: &RewindPlan, views: &[(HistoryView<'a>, bool)], time: Ti
             RewindStart::Since(seconds) => kept_at.plus_seconds(seconds.into()) > time,
             RewindStart::After(after) => offset > after,
         };
+        let is_current =
+            move |kept: &&Arc<HistoryMessage>| kept.expires_at.is_none_or(|expiry| expiry > time);
         let (count, has_gap) = match start {
             RewindStart::Last(count) => {
-                (count as usize, view.has_evicted && view.messages().len() < count as usize)
+                let current = view.messages().inspect(|_| visited.set(visited.get() + 1)).filter(is_current);
+                (count as usize, view.has_evicted && current.take(count as usize).count() < count as usize)
             }
             _ => (usize::MAX, view.pruned.offset.0 > 0 && is_wanted(view.pruned.offset, view.pruned.time)),
         };
@@ -44,7 +47,7 @@ pub fn select<'a>(plan: &RewindPlan, views: &[(HistoryView<'a>, bool)], time: Ti
         let newest_first = (view.messages().rev())
             .inspect(|_| visited.set(visited.get() + 1))
             .take_while(move |kept| is_wanted(kept.message_ref.offset, kept.time))
-            .filter(move |kept| kept.expires_at.is_none_or(|expires_at| expires_at > time))
+            .filter(is_current)
             .take(if *is_new { count } else { 0 });
         candidates.push(newest_first.zip(0..).peekable());
     }

@@ -143,6 +143,17 @@ fn the_bytes_counted_for_a_message_cover_its_own_allocation() {
 }
 
 #[test]
+fn a_message_past_its_time_to_live_does_not_hide_that_the_byte_limit_took_one() {
+    let mut world = hub(Rules { history_bytes_max: 2 * 301, ..keep(10) });
+    world.say("g", "a b");
+    let Action::Send(sent) = send_action(to_group("g"), "c") else { unreachable!() };
+    world.execute(Action::Send(crate::log::Sent { ttl_seconds: 1, ..sent })).unwrap();
+    assert_eq!(world.rewind_outcome("g", 2), "2");
+    world.wait_ms(1_000);
+    assert_eq!(world.rewind_outcome("g", 2), "1 incomplete");
+}
+
+#[test]
 fn long_names_count_against_the_byte_limit() {
     let mut world = hub(keep(10));
     world.say(&"g".repeat(128), "a");
