@@ -124,8 +124,8 @@ fn rejection_outcome(ctx: &LiveContext, body: &Body, rejection: Rejection) -> Co
     CommandResult::from(rejection).map(|_| duplicate_outcome(ctx, body, None))
 }
 
-/// Checks the rewind of an action that adds sessions to groups. If it adds many, their outboxes count as
-/// empty.
+/// Checks the rewind of an action that adds sessions to groups. Unless the action names a single session, the
+/// limits of the rewind are those for an empty outbox.
 fn plan_rewind(ctx: &LiveContext, action: &Action) -> Result<Option<Box<RewindPlan>>, RewindError> {
     let Action::Add { selection, groups, rewind } = action else { return Ok(None) };
     let session =

@@ -33,7 +33,7 @@ pub struct ApplyContext<'a> {
     pub record: &'a Record,
     /// The record's offset.
     pub offset: Offset,
-    /// The log's time: the latest timestamp of the records so far.
+    /// The fold's time: the latest timestamp of the records so far.
     pub time: Time,
     /// The sessions that the record may change: all but those that were restored from a checkpoint that
     /// already includes the record.
@@ -186,7 +186,7 @@ pub struct EndedSession {
     /// The session's last state.
     pub session: Session,
     pub cause: EndCause,
-    /// The log's time when the session ended.
+    /// The fold's time when the session ended.
     pub time: Time,
     /// The boot that notifies the application: the session's holder, or the leader if it had none.
     pub notifier: Option<BootId>,
@@ -289,7 +289,7 @@ pub struct RecordOptions {
 }
 
 impl<'a> LiveContext<'a> {
-    /// Returns the means to check rewinds against the current state.
+    /// Returns a checker for rewinds, which uses the current state.
     pub fn rewind_check(&self) -> RewindCheck<'a> {
         RewindCheck { state: self.state, epoch: self.epoch, now: self.now }
     }

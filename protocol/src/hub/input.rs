@@ -232,7 +232,7 @@ pub enum Action {
         /// The earlier messages to deliver. If `None`, the rules of the groups decide.
         rewind: Option<Rewind>,
     },
-    /// Empty a group's history buffer.
+    /// Delete a group's history: empty its buffer, and hide its earlier messages in the retained log.
     DeleteHistory(GroupName),
     /// Remove sessions from groups.
     Remove {

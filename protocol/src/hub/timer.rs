@@ -40,7 +40,8 @@ pub enum FeatureTimer {
     /// A session with unconfirmed requests may be due for a WebSocket ping. The pong proves that their acks
     /// have reached the client.
     Ping(SessionKey),
-    /// The hub's other shards may have caught up with the presence messages that this one is to send.
+    /// This shard's presence messages wait for the hub's other shards, which may now have applied the same
+    /// records.
     Presence,
     /// The shard's next `Report` record is due.
     Report,

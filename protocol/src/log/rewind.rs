@@ -13,7 +13,8 @@ pub const REWIND_MESSAGES_MAX: u32 = 1_000;
 pub enum Rewind {
     /// This many of the newest messages. The text is the number, as in `20`.
     Last(u32),
-    /// The messages of the last so many seconds. The text is a number and a unit, as in `90s`, `15m` or `2h`.
+    /// The messages that are less than this many seconds old. The text is a number and a unit, as in `90s`,
+    /// `15m` or `2h`.
     Since(u32),
     /// The messages after this position.
     After(Position),

@@ -151,8 +151,8 @@ impl RetryGuard {
         self.list.as_mut()?.unclaimed.remove(&key).map(|_| key.1)
     }
 
-    /// Returns true if `request` will claim a suspect when its turn comes. `spoken_for` holds the suspects
-    /// that the requests ahead of it will claim, and gains this one.
+    /// Returns true if `request` will claim a suspect when its turn comes. `spoken_for` holds the offsets of
+    /// the suspects that the requests ahead of it will claim. This request's suspect is added to it.
     pub fn will_claim(
         &self,
         request: &Upstream,

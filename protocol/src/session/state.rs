@@ -64,8 +64,9 @@ pub struct Session {
     pub invocations: Option<Box<Invocations>>,
     /// The session's state for its streams. Created by the first stream request.
     pub streams: Option<Box<SessionStreams>>,
-    /// The token with which the current socket resumed the session, as long as that socket may still need a
-    /// `Connected` message for the streams of earlier sockets.
+    /// The token with which the current socket resumed the session. If the session has streams from an
+    /// earlier socket, the client gets the token back in another `Connected` message. `None` once that
+    /// message is sent or can no longer be needed.
     pub resume_token: Option<Box<ReconnectionToken>>,
     /// The requests that the client may retry under a new ack id.
     pub retry_guard: RetryGuard,
@@ -456,7 +457,8 @@ impl Session {
                 let ack_key = |ack_id| AckKey { ack_id, fingerprint: Fingerprint::of(message) };
                 let ack = message.ack_id().map(ack_key);
                 if let Upstream::Stream { stream_id, action, ack_id } = message {
-                    // All requests of earlier sockets are resolved, so no stream of theirs can still appear.
+                    // Once a request of the current socket gets here, those of earlier sockets are resolved.
+                    // None of them can still start a stream, so no further `Connected` is needed.
                     resume_token.take_if(|_| outbox.lock().is_current(socket));
                     let streams = streams.get_or_insert_default();
                     let batch = stream_batch.get_or_insert_with(|| {

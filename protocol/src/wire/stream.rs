@@ -20,8 +20,8 @@ pub enum StreamAction {
     KeepAlive,
     /// Ends the stream. The error, if any, is the publisher's own, and has the name `UserError`.
     End(Option<Box<StreamError>>),
-    /// A start that the gateway refuses: it carries data, or is addressed to the event handler. Encoding
-    /// writes the second form, with a placeholder for the event's name.
+    /// A start that the gateway refuses: it carries data, or is addressed to the event handler. It is always
+    /// encoded as an event, with a placeholder name.
     UnsupportedStart,
 }
 

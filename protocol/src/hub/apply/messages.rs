@@ -46,9 +46,9 @@ impl<'a> MessageSource<'a> {
         Some(SharedMessage::new(message_ref, message, expires_at, budget))
     }
 
-    /// Returns a message of the record with timestamp `time`, and the end of its time-to-live. `part` selects
-    /// the message: the index of the group for a publish, of the item for a transaction, of the part for a
-    /// stream, and otherwise 0. Returns `None` if there is no such message.
+    /// Returns a message of the record with timestamp `time`, and the end of its time-to-live. `part` is the
+    /// index of the message within the record. A publish has one message for each group, and a transaction
+    /// one for each item. Returns `None` if there is no such message.
     #[inline]
     pub fn message(self, part: u32, time: Time) -> Option<(Message, Option<Time>)> {
         let (sender, payload, metadata, ttl_seconds) = match self {
@@ -71,7 +71,8 @@ impl<'a> MessageSource<'a> {
     }
 
     /// Returns the part number and group of each message that is addressed to a whole group. History keeps
-    /// only these, because a later member must not get what a filter or an exclusion meant for some.
+    /// only these, because a session that joins later must not get a message that was meant for only some
+    /// members. Presence messages are left out too.
     pub fn group_parts(self) -> impl Iterator<Item = (u32, &'a GroupName)> {
         let count = match self {
             Self::Published(published) => published.groups.len(),

@@ -120,7 +120,7 @@ impl HubState {
         self.applied_bytes
     }
 
-    /// Returns the hub's time: the latest record timestamp so far, not counting records of gone boots or an
+    /// Returns the fold's time: the latest record timestamp so far, not counting records of gone boots or an
     /// ignored `NodeStarted`. It never decreases, even with clock skew.
     pub fn time(&self) -> Time {
         self.time
@@ -207,8 +207,9 @@ impl HubState {
     }
 
     /// Checks a request's record before it is appended (R4). It fails if the feature level is too low, if the
-    /// message's id is known and has not expired by `now`, or if there is no memory for a new id, a new
-    /// stream or the presence messages of a join. The fold checks the id again, because another shard or
+    /// message's id is known and has not expired by `now`, or if there is no memory for the hub-wide state
+    /// that the record adds. That state is a message id, a stream, the presence messages of a join, or the
+    /// entry for a deletion in the retained log. The fold checks the id again, because another shard or
     /// gateway may be appending it too.
     pub fn check_proposal(&self, body: &Body, now: Time, budget: &MemoryBudget) -> Result<(), Rejection> {
         if !self.rules.has_history_features() && !self.may_write(body.info().version, body) {

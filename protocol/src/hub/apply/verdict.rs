@@ -41,7 +41,7 @@ impl ValidatedRecord {
 pub enum Verdict {
     /// The record takes effect.
     TakesEffect,
-    /// The record is ignored and changes no session. It may still advance the hub's time.
+    /// The record is ignored and changes no session. It may still advance the fold's time.
     Ignored(IgnoreReason),
 }
 

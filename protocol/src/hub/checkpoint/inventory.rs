@@ -22,8 +22,8 @@ pub struct Inventory {
     /// requests, repeatable requests and message ids each have their own pages, and one entry here, in that
     /// order.
     pub first_needed_pages: [u64; 3],
-    /// The history pages, by id. The value is true if the page is known to be stored with the content that
-    /// its id stands for in this boot.
+    /// The history pages, by id. The value is false if the stored content is uncertain: a write or a delete
+    /// has failed, or an unfinished round of an earlier boot has left the page.
     pub history_pages: BTreeMap<u64, bool>,
     /// The history pages that the stored hub part may list. They must not be deleted.
     pub listed_history_pages: BTreeSet<u64>,

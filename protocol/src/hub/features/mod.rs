@@ -128,11 +128,11 @@ pub struct Features {
     pub retention: RetentionUpkeep,
     /// The delivery audit's sums over ended sessions.
     pub ended_counts: EndedCounts,
-    /// Accounts for the memory of message ids, and frees it.
+    /// Accounts for the memory of message ids, producers and open streams, and frees expired ids.
     pub message_ids: MessageIdUpkeep,
     /// Accounts for the memory of history, and frees it.
     pub history: HistoryUpkeep,
-    /// Ends the streams that are idle or have lost their session.
+    /// Ends the streams that are idle, have failed or have lost their session.
     pub streams: StreamEnds,
 }
 

@@ -36,8 +36,8 @@ impl Shard {
         self.is_live() && self.session_count() == 0 && has_no_work
     }
 
-    /// Returns true if the hub has producers, or message ids or history that have not expired by `now`. Its
-    /// log must not be removed then, even if it has no sessions.
+    /// Returns true if the hub has producers, or has message ids, history or retained messages that have not
+    /// expired by `now`. Its log must not be removed then, even if it has no sessions.
     pub fn has_lasting_state(&self, now: Time) -> bool {
         let last_expiry =
             self.state.rules().message_ids().and_then(|rules| self.state.message_ids().last_expiry(rules));
@@ -64,8 +64,11 @@ impl Shard {
     }
 
     /// Returns the log start, or `None` if the hub has no log retention. The log must not be trimmed past it
-    /// (R13). It never falls, and when a hub gets one, it is after all existing records. So the caller may
-    /// trim up to this result or up to the records that this shard has applied, whichever is lower.
+    /// (R13).
+    ///
+    /// The caller may trim up to the log start or up to this shard's applied offset, whichever is lower.
+    /// Later records can't make that wrong: a log start never falls, and a new one lies after the record that
+    /// turns log retention on.
     #[inline]
     pub fn log_start(&self) -> Option<Offset> {
         self.state.retained_log().map(|(log, _)| log.start())
@@ -82,7 +85,7 @@ impl Shard {
     /// records from there on to [`PageReader::read`] until that returns false, and then call this again.
     ///
     /// # Errors
-    /// Fails if the group's messages are not kept, or not from where the page starts.
+    /// Fails if the group's messages are not kept, or do not reach back to the page's start.
     pub fn plan_page(&self, reader: &mut PageReader) -> Result<Option<Offset>, PageError> {
         let (group, now) = reader.group_and_time();
         let buffer = self.history(group, now);

@@ -87,11 +87,12 @@ pub fn start_retention(ctx: &mut LiveContext, key: SessionKey, since: Time) {
     set_deadline(ctx, key, ctx.is_responsible_for(key).then_some(deadline));
 }
 
-/// Starts the retention of a session whose client has sent a close frame without a code. The JavaScript SDK
-/// does that when it is stopped, and after its keep-alive timeout, when it resumes at once.
+/// Starts the retention of a session whose client has sent a close frame without a code. The retention is
+/// short, because the JavaScript SDK sends such a frame in two cases: it has been stopped, or its keep-alive
+/// has timed out and it will resume at once.
 ///
-/// The close is not in the log. So a restart, a takeover or the end of an isolation, any of which may have
-/// kept the client from resuming, starts the full retention.
+/// The close is not in the log. So the full retention starts after a restart, a takeover or the end of an
+/// isolation. Any of these may have kept the client from resuming.
 pub fn start_short_retention(ctx: &mut LiveContext, key: SessionKey) {
     let seconds = ctx.sessions[key].retention_seconds.min(ctx.config.retention_after_close_seconds);
     let deadline = ctx.now.plus_seconds(u64::from(seconds));

@@ -333,7 +333,8 @@ impl UncoveredSessions<'_> {
         self.table.get(key).filter(|session| self.contains_chunk(session.chunk))
     }
 
-    /// Returns the groups that have members, including covered ones, sorted by name.
+    /// Returns the groups that have members in this shard, sorted by name. Members whose restored chunk
+    /// already includes the record count too.
     pub fn group_names(&self) -> impl Iterator<Item = &GroupName> {
         self.table.indexes.by_group.keys()
     }

@@ -75,8 +75,8 @@ pub struct SessionCheckpoint {
     /// The stored responses to invocations, oldest first: the hash of the invocation id, and the location of
     /// the body if there is one.
     pub responses: Vec<(u64, Option<MessageRef>)>,
-    /// For each unacknowledged message, true if it has a revision. Empty if none has. The message's record
-    /// does not say, and the history rules may have changed since.
+    /// For each unacknowledged message, true if it has a revision. Empty if none has. A restore can't derive
+    /// this: it depends on the history rules at the time of delivery, which may have changed since.
     pub has_revision: Vec<bool>,
     /// The outcomes of the session's joins and publishes in groups with history.
     pub receipts: ReceiptsCheckpoint,

@@ -12,13 +12,13 @@ use crate::log::records::fields::decode_group;
 use crate::log::{Offset, Time, generated as stored};
 use crate::wire::{GroupName, Message};
 
-/// The offset and the hub time of a message. A history buffer keeps the mark of the last message that it has
-/// pruned, to tell whether a rewind is complete.
+/// The offset and the fold's time of a message. A history buffer keeps the mark of the last message that it
+/// has pruned, to tell whether a rewind is complete.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct Mark {
     /// The offset of the message's record, or 0 if there is no such message.
     pub offset: Offset,
-    /// The hub's time at that record.
+    /// The fold's time at that record.
     pub time: Time,
 }
 
@@ -33,7 +33,7 @@ pub struct HistoryMessage {
     pub published_at: Time,
     /// The time at which the message's time-to-live ends, if it has one.
     pub expires_at: Option<Time>,
-    /// The hub's time at the message's record. Unlike `published_at`, it never decreases along the log.
+    /// The fold's time at the message's record. Unlike `published_at`, it never decreases along the log.
     pub time: Time,
     /// The mark of the group's previous message. The oldest message of a buffer thus shows how far the buffer
     /// is pruned, and pruning needs to store nothing.
@@ -59,7 +59,8 @@ pub enum HistoryItem {
 /// The state of a hub's history, apart from the items of its pages.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HistoryCheckpoint {
-    /// The mark up to which a group without a history buffer counts as pruned.
+    /// Stands in for the last pruned message of every group that has no history buffer. Such a group may have
+    /// lost messages up to this mark, but none after it.
     pub floor: Mark,
     /// The mark of the hub's last message, whether or not history has kept it.
     pub last_message: Mark,

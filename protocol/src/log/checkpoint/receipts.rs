@@ -10,14 +10,15 @@ use crate::wire::RewindOutcome;
 pub struct Receipt {
     /// The offset of the request's record.
     pub offset: Offset,
-    /// Set for a join.
+    /// The outcome of the rewind for a join, and `None` for a publish.
     pub rewind: Option<RewindOutcome>,
 }
 
 /// The receipts of a session, oldest first.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReceiptsCheckpoint {
-    /// The receipts of requests with an ack id, each with the index of that id among the remembered ones.
+    /// The receipts of requests with an ack id, each with the index of that id among the session's remembered
+    /// ack ids.
     pub acks: Vec<(u64, Receipt)>,
     /// The receipts of joins without an ack id.
     pub others: Vec<Receipt>,

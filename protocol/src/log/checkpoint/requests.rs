@@ -13,7 +13,7 @@ use crate::log::{Offset, Refusal, RequestDigest, Time, generated as stored};
 pub struct RememberedRequest {
     /// The hashes that identify the request.
     pub digest: RequestDigest,
-    /// The hub's time when the request's record was applied.
+    /// The fold's time when the request's record was applied.
     pub time: Time,
     /// The time at which the application first sent a repeatable request, in Unix seconds. `None` for a
     /// *plain* request, one that is not repeatable. See

@@ -9,10 +9,10 @@
 //! sequence ids depend on every record.
 //!
 //! Each family of records has one file with its types, conversions and size estimates: `session`, `message`,
-//! `transaction`, `stream`, `ack_floor`, `webhook` and `cluster`. Records whose fields need no validation use
-//! the types that are generated from `log.proto`. To add a record, add it to `log.proto`, to its family and
-//! to [`Body`]. The compiler then reports every match that must handle it. A new record also raises
-//! [`RECORD_VERSION`].
+//! `transaction`, `stream`, `presence`, `ack_floor`, `webhook` and `cluster`. Records whose fields need no
+//! validation use the types that are generated from `log.proto`. To add a record, add it to `log.proto`, to
+//! its family and to [`Body`]. The compiler then reports every match that must handle it. A new record also
+//! raises [`RECORD_VERSION`].
 
 #![deny(clippy::wildcard_enum_match_arm, reason = "a new record must not get a default by accident")]
 

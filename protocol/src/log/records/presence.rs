@@ -23,7 +23,7 @@ pub struct NotificationKey {
     pub index: u32,
 }
 
-/// The news in a presence notification.
+/// The event that a presence notification reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PresenceKind {
     /// The session has joined the group.
@@ -59,9 +59,9 @@ pub struct PresenceNotification {
     pub offset: Offset,
     /// See [`NotificationKey::index`].
     pub index: u32,
-    /// The hub's time at `offset`.
+    /// The fold's time at `offset`.
     pub time: Time,
-    /// The news.
+    /// The event to report.
     pub kind: PresenceKind,
     /// The watched group, never its companion group.
     pub group: GroupName,
@@ -86,8 +86,9 @@ impl PresenceNotification {
 pub struct NotificationsSent {
     /// The messages to deliver, in order.
     pub messages: Vec<PresenceMessage>,
-    /// If true, the record has one message, and first suspends or resumes that message's group as its
-    /// `is_suspended` says. The record is ignored if the group is in that state already.
+    /// If true, the record has one message, and changes the state of that message's group before delivering
+    /// it. It suspends the group if the message has `is_suspended` set, and resumes it otherwise. The record
+    /// is ignored if the group is in that state already.
     pub changes_suspension: bool,
     /// The notifications for companion groups to remove.
     pub for_messages: Vec<NotificationKey>,
@@ -104,8 +105,8 @@ pub struct PresenceMessage {
     pub companion: GroupName,
     /// If not empty, only these members of `companion` receive the message.
     pub recipients: Vec<ConnectionId>,
-    /// True if the message is meant for a suspended group, false if for one that is not suspended. In the
-    /// other state it is not delivered.
+    /// The state of `group` that the message was made for. The message is delivered only if the group is
+    /// still in that state: suspended if this is true, and not suspended otherwise.
     pub is_suspended: bool,
     /// The message's payload.
     pub json: Bytes,

@@ -3,7 +3,8 @@
 use crate::log::generated::{self as stored, rewind_plan::Start};
 use crate::log::{Offset, REWIND_MESSAGES_MAX, Rewind};
 
-/// A rewind that has passed the checks before the append, with its limits.
+/// A rewind that has passed the checks before the append, with its limits. A join that wants no earlier
+/// messages may have a plan too, with limits of 0, so that its response gets a position.
 ///
 /// The limits depend on how full the session's outbox is. That differs between gateways, so the fold takes
 /// them from the record (R5).
@@ -21,7 +22,7 @@ pub struct RewindPlan {
 }
 
 impl RewindPlan {
-    /// Returns true if the join asked for a rewind, or a rule gives it one.
+    /// Returns true if the join asked for a rewind, or a rule gives it one and the outbox has space for it.
     pub fn is_wanted(&self) -> bool {
         self.start.is_some() || self.messages_max > 0
     }
@@ -32,7 +33,7 @@ impl RewindPlan {
 pub enum RewindStart {
     /// This many of the newest messages. At most [`REWIND_MESSAGES_MAX`] of them are delivered.
     Last(u32),
-    /// The messages of the last so many seconds before the join, by the hub's time.
+    /// The messages that are less than this many seconds old at the join, by the fold's time.
     Since(u32),
     /// The messages after this offset. The record is ignored unless its own offset is higher.
     After(Offset),

@@ -42,14 +42,16 @@ pub struct Streamed {
 pub enum StreamChange {
     /// Opens the stream, and publishes nothing.
     Start,
-    /// Publishes consecutive parts. The list is empty for a repeated start that has a new ack id.
+    /// Publishes consecutive parts. The list is empty if the client repeats the start under a new ack id. The
+    /// record then only marks that id as executed.
     Parts(Vec<Payload>),
     /// Publishes the terminal message, and closes the stream.
     End {
         /// The reason, or `None` if the stream ends normally.
         error: Option<StreamError>,
-        /// If set, the record is ignored unless the stream's start is at this offset. An end that is not
-        /// ordered with the session's requests could otherwise hit a later stream with the same id.
+        /// If set, the record is ignored unless the stream's start is at this offset. An end that a gateway
+        /// decides on is appended outside the session's batches. Without this condition, it could end a later
+        /// stream with the same id.
         start_offset: Option<Offset>,
     },
 }
@@ -75,7 +77,7 @@ pub struct EndedStream {
     pub id: StreamId,
     /// The reason, or `None` if the stream ended normally.
     pub error: Option<StreamError>,
-    /// The log's time at the end.
+    /// The fold's time at the end.
     pub time: Time,
 }
 

@@ -51,7 +51,8 @@ impl EventId {
     pub const INVOCATION_BASE: u128 = 100_000_000_000_000_000_000;
     /// The lowest id of a presence event, above all those that are derived from invocation ids.
     const NOTIFICATION_BASE: u128 = 1_000_000_000_000_000_000_000;
-    /// The number of ids of presence events that each offset has in one multiple of `NOTIFICATION_BASE`.
+    /// The number of presence event ids that are reserved for each offset, between one multiple of
+    /// `NOTIFICATION_BASE` and the next.
     const IDS_PER_OFFSET: u128 = 65_536;
     /// The cap on the counted number of times that a session has passed to another boot. Each boot has its
     /// own range of event ids, but boots beyond the cap share the last range.
@@ -82,8 +83,8 @@ impl fmt::Display for EventId {
             Self::FromAckId(ack_id) => write!(f, "{}", u128::from(Self::ACK_ID_BASE) + u128::from(*ack_id)),
             Self::FromInvocation(hash) => write!(f, "{}", Self::INVOCATION_BASE + u128::from(*hash)),
             Self::FromNotification(offset, index) => {
-                // An index beyond the offset's ids continues at the next multiple of the base. Offsets stay
-                // below 2^53, so the multiples don't overlap.
+                // Each further `IDS_PER_OFFSET` indexes use the next multiple of `NOTIFICATION_BASE`. Offsets
+                // stay below 2^53, so the ids of one multiple never reach the next.
                 let index = u128::from(*index);
                 let base = Self::NOTIFICATION_BASE * (1 + index / Self::IDS_PER_OFFSET);
                 write!(

@@ -87,7 +87,8 @@ pub struct MemoryBudget {
 struct ProcessState {
     /// Session state that in-flight records will add, in bytes.
     reserved_bytes: AtomicUsize,
-    /// The message ids and producers of all shards, in bytes.
+    /// The hub-wide state of all shards, such as message ids and producers, in bytes. History is not
+    /// included.
     hub_state_bytes: AtomicUsize,
     /// The history buffers of all shards, in bytes.
     history_bytes: AtomicUsize,

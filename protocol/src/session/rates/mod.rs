@@ -181,7 +181,8 @@ impl Throttle {
         let outage = self.outage.filter(|outage| now <= outage.resumed_at.plus_ms(CATCH_UP_MS));
         let outage_ms = outage.map(|outage| now.0.saturating_sub(outage.since.0));
         let rates = SessionRates { limits, users, user: self.user.as_ref(), retention_ms, outage_ms };
-        // A client that already has to wait long is not charged, so that the debts of a burst don't add up.
+        // Skip the charge if it would delay the client by more than half of the longest wait. A burst of
+        // rewinds could otherwise add up to a wait that ends the session.
         rates.charge(
             &mut self.buckets,
             now,

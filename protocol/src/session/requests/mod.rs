@@ -142,7 +142,8 @@ pub struct RequestQueue {
     queue: QueuedRequests,
     /// The invocations that have not started, oldest first.
     pub invocations: VecDeque<Request>,
-    /// The number of invocations pushed since the shard last looked for known ids among them.
+    /// The number of invocations that were queued since the shard last checked the waiting ones. It checks
+    /// for invocation ids that it can answer without a new call.
     pub unchecked_invocations: u32,
     /// The slots of the batch in flight, each with the size of its request on the wire, in bytes.
     batch: VecDeque<(Slot, usize)>,
@@ -212,7 +213,8 @@ impl RequestQueue {
     /// last of its batch too.
     ///
     /// `steps` returns the cost of validating a request. `classify` returns a request's slot, given its
-    /// arrival time, the ack ids of the records that are already in the batch, and the queue that it heads.
+    /// arrival time, the ack ids of the records that are already in the batch, and the queue, in which it is
+    /// the first.
     pub fn next_batch(
         &mut self,
         steps: impl Fn(&Upstream) -> usize,

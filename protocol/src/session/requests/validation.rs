@@ -28,8 +28,8 @@ pub enum Rejection {
     Fenced,
     /// The record's stream has ended, or is not at the record's number.
     StreamOutOfStep,
-    /// There is no memory for another message id or stream, or for the presence messages of a join. This is
-    /// checked only before the append.
+    /// There is no memory for the hub-wide state that the record adds, such as a message id or a stream. This
+    /// is checked only before the append.
     NoMemory,
     /// The hub's feature level is too low for the request's record. This is checked only before the append.
     BelowLevel,

@@ -16,14 +16,14 @@ use crate::wire::{
     StreamOptions, Upstream,
 };
 
-/// The payload up to which consecutive parts share a record, in bytes.
+/// The maximum total payload of consecutive parts that share a record, in bytes.
 const RECORD_PAYLOAD_BYTES_MAX: usize = 256 << 10;
 
 /// The result of validating a stream request.
 pub enum StreamStep {
-    /// The request gets this record, which also executes its ack id.
+    /// The request gets this record. Applying it also marks the request's ack id as executed.
     Append(Body),
-    /// The request is refused, and this record ends the open stream with its id.
+    /// The request is refused, and this record ends the open stream that the request names.
     Abort(Body),
     /// The request needs no record.
     Respond(Slot),
@@ -133,8 +133,9 @@ impl<'a> StreamBatch<'a> {
         }
     }
 
-    /// Adds the state of the stream to `slot`, which answers a start whose ack id was already used. The
-    /// client may have missed the first start's responses.
+    /// Completes `slot`, the answer to a start whose ack id was already used. The client may have missed the
+    /// responses to the first start. So it also gets a `StreamClosed` if the stream is not open, or a
+    /// `StreamAck` if it is open and the start is a duplicate.
     pub fn answer_reused_ack_id(&self, streams: &mut SessionStreams, id: &StreamId, slot: Slot) -> Slot {
         let Slot::Response(Some(ack)) = slot else { return slot };
         let is_duplicate =
@@ -200,8 +201,9 @@ impl<'a> StreamBatch<'a> {
     }
 }
 
-/// Returns the payloads of part `number` and of the stream's next parts, as far as those directly follow in
-/// `later`. When their own turn comes, they count as duplicates.
+/// Returns `first`, the payload of part `number`, and the payloads of the stream's next parts that directly
+/// follow in `later`. Those requests stay in the queue. When they are validated, they count as duplicates and
+/// get no record.
 fn collect_parts<'a>(
     id: &StreamId,
     number: u64,

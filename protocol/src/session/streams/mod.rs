@@ -3,7 +3,8 @@
 //! The open streams themselves are hub-wide state. `batch` validates the client's requests against them.
 //!
 //! A client must learn of each end, or it would wait forever or publish the stream again. So an end is
-//! reported on every new socket until it is *confirmed*: a pong has answered a ping that followed the report.
+//! *reported*, with a `StreamClosed` message, on every new socket until it is *confirmed*: a pong has
+//! answered a ping that followed the report.
 
 mod batch;
 
@@ -22,11 +23,12 @@ pub const ENDED_STREAMS_MAX: usize = 64;
 /// The stream state of one session. Only the list of ended streams is part of the fold.
 #[derive(Debug, Default)]
 pub struct SessionStreams {
-    /// Oldest first.
+    /// The streams that ended last, oldest first.
     ended: VecDeque<Ended>,
     /// The streams that are open, or whose start is in the session's batch.
     progress: BTreeMap<StreamId, StreamProgress>,
-    /// The ack that refuses a start which ended the open stream with its id. It is sent after the batch.
+    /// The error ack for a repeated start that was refused, and so ended the open stream with the same id. It
+    /// is sent once the batch is resolved.
     refusal: Option<Downstream>,
     /// The time of the last ping that was sent to confirm ends.
     pub pinged_at: Time,
@@ -37,7 +39,8 @@ pub struct SessionStreams {
 /// This gateway's view of an open stream.
 #[derive(Debug, Default)]
 pub struct StreamProgress {
-    /// The start of the idle timeout. `None` while this gateway is not responsible for the session.
+    /// The time from which the idle timeout counts. `None` while this gateway is not responsible for the
+    /// session.
     pub active_at: Option<Time>,
     /// True if the client is owed a `StreamAck`.
     pub owes_ack: bool,
@@ -65,16 +68,14 @@ struct Ended {
 enum Report {
     /// The stream ended while another boot held the session, so the client may or may not know.
     Unknown,
+    /// This gateway holds the session, and has yet to report the end.
     Due,
-    Sent {
-        socket: AttachId,
-        at: Time,
-    },
-    /// `repeats_until` is the time of the pong, if earlier requests were still pending then. The client sent
-    /// those before it knew of the end.
-    Confirmed {
-        repeats_until: Option<Time>,
-    },
+    /// The end was reported to `socket` at time `at`, and no pong has confirmed it yet.
+    Sent { socket: AttachId, at: Time },
+    /// The client knows of the end. If requests were pending when its pong arrived, `repeats_until` is the
+    /// time of that pong. The client sent them before it knew, so a start among them may still repeat the
+    /// stream.
+    Confirmed { repeats_until: Option<Time> },
 }
 
 impl Ended {
@@ -140,8 +141,9 @@ impl SessionStreams {
         self.progress.values_mut().for_each(|progress| progress.active_at = None);
     }
 
-    /// Makes the report of the latest end due, because this gateway holds the session. `progress` is the view
-    /// of that stream before its end.
+    /// Notes that this gateway held the session when the latest stream ended. The end must then be reported,
+    /// unless the client was already told of the stream's failure. `progress` is this gateway's view of the
+    /// stream before its end.
     pub fn on_ended_here(&mut self, progress: &StreamProgress, now: Time) {
         if let Some(ended) = self.ended.back_mut() {
             ended.socket = progress.socket;
@@ -150,8 +152,8 @@ impl SessionStreams {
         }
     }
 
-    /// Returns true if an end is unconfirmed. An end that another boot may have reported counts as confirmed
-    /// from now on if it is older than `since`.
+    /// Returns true if an end is unconfirmed. First marks as confirmed the ends from before `since` that
+    /// another boot may have reported.
     pub fn has_unconfirmed_end(&mut self, since: Time) -> bool {
         for ended in &mut self.ended {
             if matches!(ended.report, Report::Unknown) && ended.stream.time < since {
@@ -193,7 +195,7 @@ impl SessionStreams {
     }
 
     /// Passes `send` the responses that are due once a batch is resolved: one `StreamAck` for each open
-    /// stream that had parts in it, and the refusal of a start.
+    /// stream that is owed one, and the error ack of a start that has ended its stream.
     pub fn finish_batch(&mut self, open: &OpenStreamsById, mut send: impl FnMut(Downstream)) {
         for (id, progress) in &mut self.progress {
             if std::mem::take(&mut progress.owes_ack) && progress.failure.is_none() {

@@ -1,8 +1,12 @@
 //! The history buffers of a hub: the last messages of each group that has a history rule.
 //!
 //! To *prune* is to remove a buffer's oldest message. A buffer is pruned by its rule's count when it takes a
-//! message. All other pruning may be much work, so the shard does it in batches between two records (R15).
-//! The next record and the next checkpoint wait for it, and so see the same buffers on every gateway.
+//! message. Other pruning, by age, by size or after a change of rules, may take long. So the shard does it in
+//! batches between two records (R15). The next record and the next checkpoint wait for it, and so see the
+//! same buffers on every gateway.
+//!
+//! A buffer whose messages have all been pruned stays as an *empty buffer*, which holds only the mark of its
+//! last message. A rewind needs that mark to tell whether it has missed messages.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque, vec_deque};
 use std::hash::{Hash, Hasher};
@@ -22,8 +26,8 @@ use crate::wire::{GroupName, Sender};
 /// The bytes that a message counts towards `history_bytes_max` on top of its payload and metadata. Like the
 /// next two constants, it decides what all gateways keep, so changing it needs a new record version.
 pub const HISTORY_MESSAGE_BYTES: usize = 300;
-/// The bytes of names, such as those of its group and user, that [`HISTORY_MESSAGE_BYTES`] includes. Clients
-/// choose these names, so longer ones must count too.
+/// The allowance for names, such as a message's group and user, within [`HISTORY_MESSAGE_BYTES`]. Clients
+/// choose these names, so the bytes beyond the allowance are counted in addition.
 const NAME_BYTES: usize = 128;
 /// The maximum total size of the empty buffers, in bytes. It allows 100,000 with names of ordinary length.
 const EMPTY_BYTES_MAX: usize = if cfg!(test) { 8 } else { 100_000 } * HISTORY_MESSAGE_BYTES;
@@ -33,7 +37,7 @@ const MESSAGE_STEPS: usize = 20;
 /// The items of each stored history page, by its id.
 pub type StoredHistoryPages = BTreeMap<u64, Vec<Option<HistoryItem>>>;
 
-/// A message, and its number in `Pages`.
+/// A message's number in [`Pages`], and the message.
 type Entry = (u64, Arc<HistoryMessage>);
 
 /// The history buffers. This is hub-wide state.
@@ -52,15 +56,19 @@ pub struct History {
     message_count: usize,
     /// The size of the messages, as counted against `history_bytes_max`.
     message_bytes: usize,
-    /// See the field of the same name in [`HistoryCheckpoint`], also for the next two.
+    /// See [`HistoryCheckpoint::floor`].
     floor: Mark,
+    /// See [`HistoryCheckpoint::last_message`].
     last_message: Mark,
+    /// See [`HistoryCheckpoint::evicted_through`].
     evicted_through: Offset,
-    /// After a change of rules, the group from which the buffers have yet to be adapted to them.
+    /// Set after a change of rules, until all buffers follow the new rules. Buffers are visited in the order
+    /// of their groups' names, and this is where the visit continues.
     adapt_from: Option<Bound<GroupName>>,
-    /// The offset of the last record from which a message was kept. Not stored, nor are the next three.
+    /// The offset of the last record from which a message was kept. Checkpoints store neither this field nor
+    /// those below.
     last_kept: Option<Offset>,
-    /// No message stays longer than this.
+    /// All messages have expired by this time.
     last_expiry: Time,
     /// The number of messages that were pruned to stay within `history_bytes_max`.
     pub(super) evicted_count: u64,
@@ -71,8 +79,8 @@ pub struct History {
 struct Buffer {
     /// The messages, oldest first.
     entries: VecDeque<Entry>,
-    /// No message expires before this time. Pruning by count leaves it too early, which costs one needless
-    /// visit, but saves an update of the expiry queue for each publish.
+    /// The buffer's time in `History::expiry_queue`. No message expires before it. Pruning by count does not
+    /// update it, which saves work on each publish. The cost is one visit that finds nothing expired.
     due_at: Time,
 }
 
@@ -93,7 +101,7 @@ pub struct HistoryView<'a> {
     entries: vec_deque::Iter<'a, Entry>,
     /// The mark of the newest message that may be missing.
     pub(super) pruned: Mark,
-    /// True if that message may have been pruned for the hub's byte limit, and would otherwise still be here.
+    /// True if the hub's byte limit may have pruned a message that the group's rule would have kept.
     pub(super) has_evicted: bool,
     pub(super) rule: &'a HistoryRule,
 }
@@ -106,8 +114,8 @@ impl<'a> HistoryView<'a> {
         self.entries.clone().map(|(_, message)| message)
     }
 
-    /// Returns the offset after which no message is missing. The view may still have later messages of the
-    /// record at that offset.
+    /// Returns the offset of the last pruned message. No message of a later record is missing. A record may
+    /// have several messages, so the view may still have some at this offset.
     pub fn pruned(&self) -> Offset {
         self.pruned.offset
     }
@@ -179,7 +187,8 @@ impl History {
         self.message_bytes + self.empty_bytes + self.buffers.len() * HISTORY_MESSAGE_BYTES
     }
 
-    /// Returns true if a message was kept from the record at `offset`, the last one that was validated.
+    /// Returns true if history has kept a message of the record at `offset`. That must be the last record
+    /// that was validated.
     #[inline]
     pub fn has_kept_from(&self, offset: Offset) -> bool {
         self.last_kept == Some(offset)
@@ -191,7 +200,7 @@ impl History {
         self.expiry_queue.first().map(|(time, _)| *time)
     }
 
-    /// Returns true if a message may outlast `now`.
+    /// Returns true if a message may expire later than `now`.
     pub fn outlasts(&self, now: Time) -> bool {
         self.message_count > 0 && self.last_expiry > now
     }
@@ -220,7 +229,7 @@ impl History {
     }
 
     /// Keeps the messages of a record that takes effect, for the groups that have a history rule. `mark` has
-    /// the record's offset and the hub's time, and `published_at` is the record's own timestamp.
+    /// the record's offset and the fold's time, and `published_at` is the record's own timestamp.
     pub fn insert(&mut self, source: MessageSource<'_>, mark: Mark, published_at: Time, rules: &HubRules) {
         self.last_message = mark;
         if rules.current().history.is_empty() {
@@ -242,8 +251,9 @@ impl History {
         }
     }
 
-    /// Appends a message to its group's buffer, and prunes that by count. Sets `message.previous` if the
-    /// group has had a buffer. Most publishes go to a full buffer, and need only one lookup here.
+    /// Appends a message to its group's buffer, and prunes the buffer to its rule's count. Sets
+    /// `message.previous` if the group has a buffer, even an empty one. The common case, a full buffer, takes
+    /// only one lookup.
     fn push(&mut self, group: &GroupName, mut message: HistoryMessage, rule: &HistoryRule) {
         let Some(Buffer { entries, .. }) = self.buffers.get_mut(group) else {
             message.previous = self.remove_empty(group).unwrap_or(message.previous);
@@ -288,7 +298,8 @@ impl History {
             (history, rules.presence.iter().map(|rule| &rule.suffix).collect())
         }
         if patterns(old) != patterns(new) {
-            // A group that gets a rule only now has lost all its messages so far.
+            // A group may have just got its first rule. None of its earlier messages were kept, so they count
+            // as pruned.
             self.floor = self.last_message;
         }
         if !self.buffers.is_empty() || !self.empty.is_empty() {
@@ -296,7 +307,7 @@ impl History {
         }
     }
 
-    /// Returns true if [`History::prune`] has work at the hub's `time`.
+    /// Returns true if [`History::prune`] has work at the fold's `time`.
     #[inline]
     pub fn needs_pruning(&self, rules: &HubRules, time: Time) -> bool {
         self.adapt_from.is_some()
@@ -354,7 +365,8 @@ impl History {
         }
     }
 
-    /// Prunes a group's oldest message. Returns false if it has none. For `must_erase`, see `Pages::remove`.
+    /// Prunes a group's oldest message. Returns false if it has none. With `must_erase`, the next checkpoint
+    /// also removes the message's bytes from the store.
     fn prune_oldest(&mut self, group: &GroupName, must_erase: bool) -> bool {
         let Some(Buffer { entries, due_at }) = self.buffers.get_mut(group) else { return false };
         let Some((number, oldest)) = entries.pop_front() else { return false };

@@ -1,4 +1,5 @@
-//! Lets the sessions that rewind the same message share it, and so its encodings, while an outbox holds it.
+//! Lets the sessions that rewind the same message share one copy of it and of its encodings. The copy lives
+//! as long as an outbox holds it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -6,8 +7,8 @@ use std::sync::{Arc, Weak};
 use crate::log::{HistoryMessage, MessageRef};
 use crate::session::{MemoryBudget, SharedMessage};
 
-/// The number of entries at which those of freed messages are removed. An entry takes about 400 bytes until
-/// then, because a weak reference keeps its allocation.
+/// The lowest number of entries that starts a cleanup, which removes the entries of freed messages. Such an
+/// entry still takes about 400 bytes, because a weak reference keeps its allocation.
 const ENTRIES_MAX: usize = 4_096;
 
 /// The messages that a shard has recently rewound.
@@ -19,7 +20,7 @@ pub struct RewindCache {
 }
 
 impl RewindCache {
-    /// Returns a kept message in the form that outboxes hold.
+    /// Returns a message from a history buffer in the form that outboxes hold.
     pub fn share(&mut self, kept: &HistoryMessage, budget: &Arc<MemoryBudget>) -> Arc<SharedMessage> {
         if self.messages.len() >= ENTRIES_MAX.max(2 * self.remaining) {
             self.messages.retain(|_, message| message.strong_count() > 0);

@@ -20,14 +20,15 @@ use crate::session::{MemoryBudget, Throttle};
 use crate::wire::RewindOutcome;
 
 /// The time from a message's expiry until the leader of an idle hub appends an empty `Report` record, in
-/// milliseconds. The hub's time advances only with records, so an idle hub would otherwise never prune.
+/// milliseconds. The fold's time advances only with records, so an idle hub would otherwise never prune.
 const PRUNE_DELAY_MS: u64 = 5_000;
 /// The minimum interval between two such records, in milliseconds.
 const PRUNE_INTERVAL_MS: u64 = 1_000;
 /// The number of rewound messages that count as one more join against the rate limits.
 const MESSAGES_PER_JOIN: u32 = 100;
 
-/// Charges a shard's history to the memory budget, and has an idle hub prune it.
+/// Charges a shard's history to the memory budget. In an idle hub, also appends the empty records that
+/// advance the fold's time, so that expired messages are pruned.
 #[derive(Debug)]
 pub struct HistoryUpkeep {
     budget: Arc<MemoryBudget>,
@@ -97,8 +98,9 @@ fn prune_time(ctx: &LiveContext) -> Option<Time> {
     Some(ctx.state.history().first_expiry()?.plus_ms(PRUNE_DELAY_MS))
 }
 
-/// Counts a rewind for a session that this gateway holds. If the client caused it, it is also charged to the
-/// rate limits. Its size is known only now, so the charge delays the client's later joins.
+/// Adds a rewind to the statistics, if this gateway holds the session. A large rewind that the client caused
+/// is also charged to its rate limit on joins. The size is known only after the join, so the charge delays
+/// later joins.
 pub fn on_rewound(ctx: &mut LiveContext, key: SessionKey, outcome: RewindOutcome, is_by_client: bool) {
     let Some(session) = ctx.sessions.get_mut(key) else { return };
     if !ctx.role.is_live() || !session.ownership.is_held_by(ctx.boot) {

@@ -1,11 +1,14 @@
-//! Keeps the items of all history buffers in one sequence, in order of arrival, so that a checkpoint can
-//! store them cheaply.
+//! Keeps the *items* of all history buffers in one sequence, in order of arrival, so that a checkpoint can
+//! store them cheaply. An item is a message, or the mark of a buffer that has become empty.
 //!
 //! The sequence is divided into *pages*. A checkpoint shares the pages instead of copying them, and a page
-//! that changes meanwhile is copied on write. Each page has an id, under which it is stored once. Removing an
-//! item only sets a bit, which goes into the hub part. A page gets a new id, and so is stored again, when it
-//! grows or is compacted. It is compacted once half of its bytes are removed, which bounds both the stored
-//! size and how often a message is written again.
+//! that changes meanwhile is copied on write.
+//!
+//! Each page has an id, under which it is stored once. Removing an item only sets a bit in a bitmap, which
+//! the hub part stores. Once half of a page's bytes are removed, the page is *compacted*: rebuilt without the
+//! removed items. That bounds both the stored size and how often a message is written again. A page gets a
+//! new id, and so is stored again, when it grows, when it is compacted, and when the application deletes one
+//! of its messages.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -61,12 +64,13 @@ impl Page {
 /// The sequence of items.
 #[derive(Debug, Default)]
 pub struct Pages {
-    /// The pages, each under a number that is at most that of its first slot.
+    /// The pages, oldest first. A page's key is above the item numbers of earlier pages, and not above its
+    /// own.
     pages: BTreeMap<u64, Arc<Page>>,
     next_number: u64,
     last_id: u64,
-    /// No message has a lower number. This spares the search for the oldest message from passing the same
-    /// empty buffers again and again.
+    /// No message has a lower number. The search for the oldest message starts here, so that it does not pass
+    /// the same marks of empty buffers each time.
     oldest_message_number: u64,
 }
 
@@ -82,7 +86,8 @@ impl Pages {
     }
 
     /// Appends a stored page, whose items come with their sizes in bytes. Returns the items that are not in
-    /// the bitmap `removed`, each with its number and size. Returns `None` if the page lacks one of them.
+    /// the bitmap `removed`, each with its number and size. Returns `None` if such an item is missing from
+    /// the stored page.
     pub fn restore(
         &mut self,
         id: u64,
@@ -157,8 +162,9 @@ impl Pages {
         Some(message)
     }
 
-    /// Rebuilds the page under `key` without the slots of removed items. It absorbs its neighbours while they
-    /// fit into half a page, so that the number of pages stays proportional to the size of the history.
+    /// Rebuilds the page under `key` without the slots of removed items. Merges each neighbour into it if the
+    /// result fits into half a page, so that the number of pages stays proportional to the size of the
+    /// history.
     fn compact(&mut self, key: u64) {
         let mut bytes = self.pages.get(&key).map_or(0, |page| page.bytes);
         let is_empty = bytes == 0;

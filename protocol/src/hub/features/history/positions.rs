@@ -27,8 +27,9 @@ pub fn add_to_ack(
     }
 }
 
-/// Returns the outcome of a command whose record `body` has taken effect at `offset`. It has a position if
-/// the record adds one session to a group with history, or has a message that can be read again.
+/// Returns the outcome of a command whose record `body` has taken effect at `offset`. The outcome has a
+/// position in two cases: the record adds one session to a group with history, or it has a message that
+/// history or the retained log keeps.
 pub fn outcome(ctx: &LiveContext, body: &Body, offset: Offset) -> CommandOutcome {
     let rules = ctx.state.rules();
     let has_history = |group: &GroupName| rules.history_rule(group.as_str()).is_some();

@@ -30,10 +30,11 @@ pub struct RewindCheck<'a> {
 
 impl RewindCheck<'_> {
     /// Returns the rewind for the record of a join, or `None` if no history is involved. `is_new` returns
-    /// true for a group that the session is not in yet, and `free` what is free in its outbox.
+    /// true for a group that the session is not in yet. `free` returns the free space in the session's
+    /// outbox.
     ///
-    /// A position ahead of the fold passes. The join's record gets a higher offset than any position that the
-    /// log has had, so the fold can tell a lagging gateway from a position that never existed.
+    /// A position that this gateway's fold has not reached is accepted here, because the gateway may lag. The
+    /// fold decides later: every position that exists is below the offset of the join's own record.
     pub fn plan(
         self,
         asked: Option<Rewind>,
@@ -72,7 +73,8 @@ impl RewindCheck<'_> {
         Ok(Some(Box::new(plan)))
     }
 
-    /// Returns the error for a position from which `groups` can't be rewound. It names one that works.
+    /// Returns the error for a position from which `groups` can't be rewound. The error names the oldest
+    /// position from which they can.
     fn compacted(self, groups: &[GroupName]) -> RewindError {
         let time = self.now.max(self.state.time());
         let views = || groups.iter().filter_map(|group| self.state.history_view(group, time));
@@ -81,8 +83,8 @@ impl RewindCheck<'_> {
     }
 }
 
-/// Returns the history of each group that has a rule, with the result of `is_new`. A group that is named
-/// twice is rewound once.
+/// Returns the history of each group that has a history rule, paired with the result of `is_new` for that
+/// group. A group that is named twice appears once.
 fn views<'a>(
     state: &'a HubState,
     groups: &[GroupName],

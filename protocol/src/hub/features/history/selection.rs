@@ -20,7 +20,7 @@ pub struct Selected<'a> {
 }
 
 /// Selects the newest wanted messages that fit the plan's limits. `views` has the history of each group at
-/// `time`, and true if the session is new in the group. It gets nothing from the other groups.
+/// `time`, paired with true if the session is not in that group yet. Only those groups contribute messages.
 pub fn select<'a>(plan: &RewindPlan, views: &[(HistoryView<'a>, bool)], time: Time) -> Selected<'a> {
     let visited = std::cell::Cell::new(0);
     let mut is_complete = views.len() >= plan.group_count as usize;

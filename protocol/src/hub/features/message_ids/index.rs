@@ -40,7 +40,8 @@ impl QueueIndex {
         let mut end = self.entries.len();
         std::iter::from_fn(move || {
             loop {
-                // Requiring ever lower positions also ends a list at a number that has wrapped around.
+                // Positions must fall along a list. This ends the list at an entry that has left the queue,
+                // even if the numbers have wrapped around since.
                 end = Some(next?.wrapping_sub(self.first) as usize).filter(|position| *position < end)?;
                 let entry = self.entries.get(end)?;
                 next = Some(entry.older);

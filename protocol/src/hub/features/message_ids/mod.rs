@@ -22,7 +22,7 @@ const SWEEP_DELAY_MS: u64 = 5_000;
 const SWEEP_INTERVAL_MS: u64 = 1_000;
 
 /// Charges a shard's message ids, producers and open streams to the memory budget, and frees the expired ids
-/// of an idle hub by appending empty `Report` records. The hub's time advances only with records, so an idle
+/// of an idle hub by appending empty `Report` records. The fold's time advances only with records, so an idle
 /// hub would otherwise keep those ids forever.
 #[derive(Debug)]
 pub struct MessageIdUpkeep {

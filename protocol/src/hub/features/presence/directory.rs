@@ -29,7 +29,7 @@ pub struct Part {
 
 #[derive(Debug, Default)]
 struct Members {
-    /// The result of `member_json` for each member.
+    /// Each member's connection id and user id, as JSON properties without braces.
     json: BTreeMap<ConnectionId, Box<str>>,
     /// The total length of the values in `json`.
     json_bytes: usize,

@@ -1,8 +1,9 @@
 //! Sends notifications to the application's event handlers, as `joined` and `left` events. Runs on the
 //! leader.
 //!
-//! A session has at most one event in flight, which keeps its events in order. A notification is removed only
-//! after its event has arrived, so a new leader may repeat the last events.
+//! A session has at most one event in flight, which keeps its events in order. An event is *done* once the
+//! driver needs no further attempt to send it. Only then does a record remove its notification, so a new
+//! leader may repeat the last events. If too many notifications wait, the oldest are dropped unsent.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +18,7 @@ pub const PENDING_PRESENCE_EVENTS_MAX: usize = 100_000;
 pub const PRESENCE_EVENTS_IN_FLIGHT_MAX: usize = 4_096;
 /// The maximum number of notifications that one record removes.
 const NOTIFICATIONS_PER_RECORD_MAX: usize = 1_000;
-/// While the memory for notifications is full, each record drops the waiting ones divided by this number.
+/// While the memory for notifications is full, each record drops one in this many waiting notifications.
 const DROP_DIVISOR: usize = 8;
 
 /// One shard's state for sending presence events.
@@ -28,7 +29,7 @@ pub struct EventSender {
     next_number: u64,
     /// The notification of each session that has an event in flight.
     in_flight: BTreeMap<ConnectionId, NotificationKey>,
-    /// The notifications whose events have arrived, and that the next record removes.
+    /// The notifications whose events are done, and that the next record removes.
     done: BTreeSet<NotificationKey>,
     is_appending: bool,
 }
@@ -59,7 +60,7 @@ impl EventSender {
         }
     }
 
-    /// Notes that an event has arrived, and starts the session's next one if `send` has passed over it.
+    /// Notes that an event is done. Starts the session's next event if that was waiting for this one.
     pub fn on_done(&mut self, ctx: &mut LiveContext, queue: &Queue, key: NotificationKey) {
         if self.in_flight.get(&key.connection_id) != Some(&key) {
             return;

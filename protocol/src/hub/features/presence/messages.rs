@@ -1,13 +1,14 @@
 //! Turns notifications into messages for companion groups, and suspends and resumes groups. Runs on the
 //! leader.
 //!
-//! Each shard has at most one such record in flight, and retries it until it is stored, so a session's
-//! messages stay in order. The notifications that arrive meanwhile share the next record.
+//! The messages go into the log in `NotificationsSent` records. Each shard has at most one such record in
+//! flight, and retries it until it is stored, so a session's messages stay in order. The notifications that
+//! arrive meanwhile share the next record.
 //!
 //! Messages of different shards may overtake each other. Each therefore carries an offset, `at`. For a join
-//! or a leave, it is the offset of the change. A list of members includes all changes up to its `at`, which
-//! is never before its recipient became a watcher. So every change is in the list or gets its own message
-//! later.
+//! or a leave, it is the offset of the change. A list of members includes all changes up to its `at`. That
+//! offset is never before the one at which the list's recipient became a watcher. So the watcher learns of
+//! every change: from the list, or from the change's own message.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -69,14 +70,15 @@ impl MessageSender {
         Some(directory.count(group))
     }
 
-    /// Has the size of a suspended group checked before the next record.
+    /// Notes that a suspended group may have become small enough. Its size is checked before the next record
+    /// is built.
     pub fn consider_resuming(&mut self, group: &GroupName) {
         if self.filled_at.is_some() {
             self.resume_candidates.insert(group.clone());
         }
     }
 
-    /// Has the directory filled again, because new rules may watch other groups.
+    /// Marks this shard's part of the directory as outdated, because new rules may watch other groups.
     pub fn on_configured(&mut self) {
         self.filled_at = None;
     }
@@ -127,7 +129,8 @@ impl MessageSender {
     /// there is no such work, or if it must wait for another shard.
     fn next_record(&mut self, ctx: &LiveContext, queue: &Queue) -> Option<NotificationsSent> {
         let (filled_at, directory) = (self.filled_at?, self.directory.lock());
-        // Without rules, the other shards may not keep their parts, and the notifications are only removed.
+        // Without presence rules, the other shards may have stopped updating the directory. There is no need
+        // to wait for them, because the record then has no messages and only removes notifications.
         let has_rules = !ctx.state.rules().current().presence.is_empty();
         let at = if has_rules { directory.applied().filter(|at| *at >= filled_at)? } else { self.applied };
         let bytes_max = ctx.config.response_bytes_max.min(ctx.config.outbox.bytes_max / 2);
@@ -180,7 +183,8 @@ impl RecordBuilder<'_> {
         }
     }
 
-    /// Returns a record for the oldest notifications, or one that first suspends the oldest one's group.
+    /// Returns a record for the oldest notifications. If the oldest one's group has become too large, returns
+    /// the record that suspends that group instead.
     fn batch(&self, queue: &Queue) -> Option<NotificationsSent> {
         let (mut sent, mut bytes) = (NotificationsSent::default(), 0);
         // The index in `sent.messages` of each group's list. All watchers that need the list share it.
@@ -226,8 +230,9 @@ impl RecordBuilder<'_> {
         (!sent.for_messages.is_empty()).then_some(sent)
     }
 
-    /// Returns the message for a notification. Returns `None` if the session's user id alone makes it too
-    /// large. Such a session has left already, because its group would be suspended otherwise.
+    /// Returns the message for a notification. Returns `None` if the message is too large, which only a very
+    /// long user id can cause. That session has left the group already: as a member, it would have caused a
+    /// suspension.
     fn message(&self, entry: &Entry, companion: GroupName) -> Option<PresenceMessage> {
         let Entry { notification, members } = entry;
         let (group, identity, event) =

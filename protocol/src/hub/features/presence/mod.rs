@@ -4,10 +4,9 @@
 //! ```text
 //! a membership changes --> notification --> leader --> `NotificationsSent` --> message to the watchers
 //!                      `-> notification --> leader --> handler --> `NotificationsSent`
-//! ```
-//! Applying a record makes a *notification* for each change that the hub's rules ask about. Notifications are
-//! per-chunk state, so all gateways have the same ones, and a new leader continues with those that are left.
-//! Only the leader sends them.
+//! ``` Applying a record makes a *notification* for each change that the hub's rules ask about. Notifications
+//! are part of the fold, and are stored in their session's chunk. So all gateways have the same ones, and a
+//! new leader continues with those that are left. Only the leader sends them.
 //!
 //! * `queue`: the notifications for one destination.
 //! * `messages`: sends them to companion groups, and suspends and resumes groups.
@@ -46,7 +45,7 @@ pub struct Presence {
     for_handlers: Queue,
     message_sender: MessageSender,
     event_sender: EventSender,
-    /// Set once the shard has had a notification. Until then, a hub without presence rules skips all work.
+    /// Set once the shard has had a notification or a presence rule. Until then, `after_batch` does nothing.
     is_used: bool,
     budget: Arc<MemoryBudget>,
     /// The bytes charged to the memory for hub-wide state, and to the memory for pending notifications.
@@ -152,8 +151,8 @@ impl Presence {
         }
     }
 
-    /// Applies a change of rules. It may have turned groups into companion groups, whose members then lack a
-    /// list.
+    /// Applies a change of rules. It may have turned ordinary groups into companion groups, so every watcher
+    /// gets a new list of members.
     pub fn apply_configured(&mut self, ctx: &ApplyContext) {
         self.message_sender.on_configured();
         if !ctx.rules().current().presence.is_empty() {
@@ -200,7 +199,7 @@ impl Presence {
         self.message_sender.on_timer(ctx, &self.for_messages);
     }
 
-    /// Continues after the events of these notifications have reached their handlers.
+    /// Continues after the events of these notifications are done: they need no further attempt.
     pub fn on_events_done(&mut self, ctx: &mut LiveContext, keys: Vec<NotificationKey>) {
         if ctx.role.leads(ctx.state) {
             keys.into_iter().for_each(|key| self.event_sender.on_done(ctx, &self.for_handlers, key));

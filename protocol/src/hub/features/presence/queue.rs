@@ -9,12 +9,12 @@ use crate::wire::ConnectionId;
 /// The approximate memory per notification, in bytes, without its names and connection state.
 const ENTRY_BYTES: usize = 2 * (size_of::<Entry>() + size_of::<(Place, u64)>());
 
-/// A notification's chunk and key. Sorting by it keeps a chunk's notifications together, and within the chunk
-/// a session's.
+/// A notification's chunk and key. In this order, the notifications of a chunk are adjacent, and so are those
+/// of a session.
 type Place = (u16, NotificationKey);
 
 /// Notifications, numbered in the order of their arrival. A session's notifications are always in the order
-/// of the log. Those of different sessions may not be after a restore.
+/// of the log. After a restore, those of different sessions may be in another order.
 #[derive(Debug, Default)]
 pub struct Queue {
     by_number: BTreeMap<u64, Entry>,
@@ -27,8 +27,8 @@ pub struct Queue {
 #[derive(Debug)]
 pub struct Entry {
     pub notification: PresenceNotification,
-    /// The group's number of members after the change, if this gateway was counting them. It is not part of
-    /// the fold.
+    /// The group's number of members after the change, if this gateway was the leader and had the group in
+    /// its directory then. It is not part of the fold.
     pub members: Option<usize>,
 }
 

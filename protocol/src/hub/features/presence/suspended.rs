@@ -1,4 +1,5 @@
-//! The groups whose presence messages are *suspended*, because they have too many members.
+//! The groups whose presence messages are *suspended*, because they have too many members, or because the
+//! list of their members is too large for a message.
 
 use std::collections::BTreeSet;
 

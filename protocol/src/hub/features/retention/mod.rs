@@ -55,7 +55,8 @@ impl RetentionUpkeep {
         if !is_responsible || log.start() < self.proposed_start {
             return;
         }
-        // An in-memory log has one decoded record at each offset. A small one is much larger than its encoding.
+        // An in-memory log has one decoded record at each offset. A small record takes much more memory than
+        // its encoded size.
         let bytes_per_offset = if ctx.config.is_log_in_memory { size_of::<Record>() as u64 } else { 0 };
         let start =
             log.start_within(rule.bytes_max, bytes_per_offset).max(log.unexpired_start(rule, ctx.now));

@@ -1,4 +1,5 @@
-//! Reads a page of a group's messages for the application.
+//! Reads a page of a group's messages for the application. A *listing* is a series of such pages, each
+//! continuing the one before.
 //!
 //! The group's history buffer and the retained log each have all messages from some point up to the newest.
 //! The buffer is used as far back as it reaches, and the log for older messages:
@@ -37,7 +38,8 @@ pub enum PageStart {
     After(Position),
     /// At the oldest kept message that was published at or after this time.
     Since(Time),
-    /// At the oldest of the last so many messages. Messages that are published later are not listed.
+    /// At the oldest of the group's newest messages, of which this is the number. Messages that are published
+    /// later are not listed.
     Last(u32),
     /// At the end of an earlier page.
     Continue(Cursor),
@@ -53,12 +55,14 @@ pub struct Cursor {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Progress {
-    /// The next place to look at. While `missing` is not 0, the search continues backwards from here.
+    /// The next message to look at, which need not exist. While `missing` is not 0, the listing searches
+    /// backwards from here for its first message.
     next: MessageRef,
-    /// The earliest time of the listing's first message. `None` once the listing has a fixed beginning: a
-    /// position, or a message that it has returned. Only then is it an error if older messages are gone.
+    /// Messages before this time are skipped, until the listing has its first message. `None` after that, and
+    /// for a listing that starts at a position. Only when this is `None` is it an error if the messages at
+    /// `next` are gone.
     since: Option<Time>,
-    /// The number of messages before `next` that a listing of the last messages must still find.
+    /// For [`PageStart::Last`], the number of messages that the backward search must still find. Otherwise 0.
     missing: u32,
     /// The last offset of the listing.
     until: Offset,
@@ -123,11 +127,13 @@ pub struct PageReader {
     now: Time,
     messages_max: usize,
     progress: Progress,
-    /// The offset that the start of the page presumes to be in the log. `u64::MAX` for another epoch.
+    /// An offset that the log must have reached, or else the page's start is a position that never existed.
+    /// For a position of another epoch, it is higher than any real offset.
     presumed: Offset,
-    /// The last offset of this page. It is fixed by the first plan, so that a page ends on a busy hub too.
+    /// The last offset of this page. The first call of `plan` sets it, so that new records can't keep the
+    /// page from ending.
     end: Option<Offset>,
-    /// The offset right before the oldest message that is kept, as of the last plan.
+    /// The offset right before the oldest message that is kept, as of the last call of `plan`.
     first: Offset,
     /// The store is known to have trimmed the records before this offset.
     trimmed_before: Offset,
@@ -200,7 +206,7 @@ impl PageReader {
         });
         let log = retained.map(|(log, _)| log);
         let buffer_start = buffer.as_ref().map(|buffer| {
-            // The buffer may still have the last parts of a record whose first parts it has dropped.
+            // A record may have several messages, and the buffer may have pruned only the first of them.
             let oldest = buffer.messages().next().map(|message| message.message_ref);
             after(buffer.pruned()).min(oldest.unwrap_or(after(buffer.pruned())))
         });
@@ -240,7 +246,8 @@ impl PageReader {
         }
 
         if let Some(since) = progress.since {
-            // The index knows nothing about the messages before the log start, which the buffer may have.
+            // The log's index says where messages from this time begin. If that is the log start, skip
+            // nothing: the buffer may have older messages that are wanted too.
             let skip_to = log.map(|log| log.start_since(since)).filter(|offset| Some(*offset) > log_start);
             progress.next = progress.next.max(oldest).max(at(skip_to.unwrap_or_default()));
         }
@@ -248,7 +255,7 @@ impl PageReader {
         if next < oldest && self.messages.is_empty() {
             return Err(compacted);
         }
-        // If the log start has overtaken this page, the next page reports it.
+        // If `next` is no longer kept, return the messages so far. The next page then fails with `Compacted`.
         if next < oldest || next >= after(end) || self.is_full {
             return Ok(None);
         }
@@ -311,11 +318,12 @@ impl PageReader {
     /// Ends the current scan because the store has trimmed the records before `first`. That happens if the
     /// log start has risen since the scan was planned, or if this gateway has yet to read that it has.
     pub fn on_trimmed(&mut self, first: Offset) {
-        // The second bound makes sure that no scan is tried twice.
+        // Advance past the scan's first offset in any case, so that the same scan is never tried twice.
         self.trimmed_before = first.max(after(self.scan.from.offset).offset);
     }
 
-    /// Adds a message to the page, unless it precedes the listing's first. Returns false if the page is full.
+    /// Adds a message to the page, unless the listing is still skipping messages that are too old. Returns
+    /// false if the page is full.
     fn push(&mut self, message_ref: MessageRef, message: Message, time: Time) -> bool {
         self.progress.next = message_ref;
         self.is_full = self.messages.len() >= self.messages_max || self.message_bytes >= PAGE_BYTES_MAX;
@@ -328,7 +336,7 @@ impl PageReader {
         !self.is_full
     }
 
-    /// Returns the page. Call it once a plan has found it complete.
+    /// Returns the page. Call it once `Shard::plan_page` has returned `None`.
     pub fn finish(self) -> HistoryPage {
         let Self { epoch, progress, messages, scanned_bytes, .. } = self;
         let end = self.end.unwrap_or_default();
@@ -340,12 +348,12 @@ impl PageReader {
     }
 }
 
-/// Returns the place of the first message of the record at `offset`.
+/// Returns a reference to the first message of the record at `offset`.
 fn at(offset: Offset) -> MessageRef {
     MessageRef { offset, part: 0 }
 }
 
-/// Returns the first place after the record at `offset`.
+/// Returns the lowest reference that follows all messages of the record at `offset`.
 fn after(offset: Offset) -> MessageRef {
     at(Offset(offset.0.saturating_add(1)))
 }
@@ -354,7 +362,7 @@ fn before(offset: Offset) -> Offset {
     Offset(offset.0.saturating_sub(1))
 }
 
-/// Returns the last offset that has places before `place`.
+/// Returns the highest offset whose record may have a message before `place`.
 fn last_offset(place: MessageRef) -> Offset {
     if place.part > 0 { place.offset } else { before(place.offset) }
 }

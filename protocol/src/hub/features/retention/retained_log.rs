@@ -2,9 +2,11 @@
 //! application can read again.
 //!
 //! The store has the records themselves, including those that the fold has ignored. A reader can't tell which
-//! those are, so this state lists them in the *skip list*. Only the verdicts of `HubState::validate` are
-//! listed. The further checks in a session's shard never stop a message: they concern records without
-//! messages, or a duplicate ack id, which is caught before the append (R7).
+//! those are, so this state lists them in the *skip list*.
+//!
+//! The list has only the records that `HubState::validate` ignores. A session's shard may ignore further
+//! records, but none that has a message. Its checks concern records without messages, and duplicate ack ids.
+//! A publish with a duplicate ack id is caught before the append (R7).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -15,8 +17,8 @@ use crate::wire::GroupName;
 /// The number of ranges in the skip list at which the log start must rise, whatever the other limits allow.
 pub const SKIPPED_RANGES_MAX: usize = 500_000;
 
-/// A span covers about this fraction of the retention period or of the retained bytes, within the bounds
-/// below. The log start rises by whole spans, so this is the precision of both limits.
+/// A span covers the retention period or the retained bytes divided by this number, within the bounds below.
+/// The log start rises by whole spans, so this sets how precisely the limits on age and size are met.
 const SPAN_DIVISOR: u64 = 64;
 const SPAN_MS_MIN: u64 = 1_000;
 const SPAN_MS_MAX: u64 = 60_000;
@@ -90,7 +92,7 @@ impl RetainedLog {
             + self.deletion_bytes
     }
 
-    /// Accounts for the next record of the log, whether it took effect or not. `time` is the hub's time.
+    /// Accounts for the next record of the log, whether it took effect or not. `time` is the fold's time.
     pub fn add(
         &mut self,
         offset: Offset,
@@ -100,8 +102,8 @@ impl RetainedLog {
         rule: LogRetention,
     ) {
         match &record.body {
-            // This record is not added to a span. It would expire and cause another one, so an idle hub
-            // would never stop writing.
+            // This record is not added to a span. That span would expire and cause another `LogStart` record,
+            // so an idle hub would never stop writing.
             &Body::LogStart(start) if takes_effect => return self.raise_start(start.min(offset)),
             Body::HistoryDeleted(group) if takes_effect => {
                 if self.deletions.insert(group.to_string(), offset.0).is_none() {
@@ -184,8 +186,8 @@ impl RetainedLog {
         Offset(self.deletions.get(group.as_str()).map_or(0, |offset| offset.saturating_add(1)))
     }
 
-    /// Returns the end of the whole spans from the one with `offset` on that have at least `bytes` together,
-    /// or `None` if the rest of the log is smaller.
+    /// Returns the end of a forward scan of about `bytes`. Adds up whole spans, starting with the one that
+    /// contains `offset`, until they have that size. Returns `None` if the rest of the log is smaller.
     pub fn offset_after(&self, offset: Offset, bytes: u64) -> Option<Offset> {
         let mut spans = self.spans.range(self.span_index(offset)..);
         let mut sum = 0_u64;
@@ -196,8 +198,8 @@ impl RetainedLog {
         last.map(|span| Offset(span.end))
     }
 
-    /// Returns the start of the whole spans up to the one with `offset` that have at least `bytes` together,
-    /// or the log start if they have less.
+    /// Returns the start of a backward scan of about `bytes`. Adds up whole spans, going back from the one
+    /// that contains `offset`, until they have that size. Returns the log start if they never do.
     pub fn offset_before(&self, offset: Offset, bytes: u64) -> Offset {
         let mut spans = self.spans.range(..self.spans.len().min(self.span_index(offset) + 1));
         let mut sum = 0_u64;
@@ -214,7 +216,8 @@ impl RetainedLog {
         ranges.take_while(|range| range.start <= last.0).copied().collect()
     }
 
-    /// Returns the index of the span that contains `offset`, or the number of spans if it is after all.
+    /// Returns the index of the span that contains `offset`, or the number of spans if `offset` is beyond the
+    /// last.
     fn span_index(&self, offset: Offset) -> usize {
         self.spans.partition_point(|span| span.end <= offset.0)
     }

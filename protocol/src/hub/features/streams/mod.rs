@@ -4,8 +4,9 @@
 //! start, part, end --> session::streams --> `Streamed` record --> OpenStreams --> the group's members
 //!                      validates                                  checks the number
 //! ```
-//! A gateway also ends streams by itself. The one that is responsible for a session (R5) ends a stream that
-//! is idle, or one of whose records has failed. The leader ends the streams of a session that has ended.
+//! A gateway also ends streams by itself. The gateway that is responsible for a session (R5) ends a stream if
+//! it is idle, or if one of its records could not be stored or was fenced. The leader ends the streams of a
+//! session that has ended.
 //!
 //! The official JavaScript client continues its streams after a resume only once it gets `Connected` again.
 //! So a session gets that message on a new socket if it has an open stream or an unconfirmed end.
@@ -28,8 +29,8 @@ use crate::log::{
 use crate::session::{Ping, Rejection, Session, stream_closed};
 use crate::wire::{ConnectionId, Downstream, ErrorName, StreamError};
 
-/// The time from the report of a stream's end to the ping that confirms it, and between such pings, in
-/// milliseconds.
+/// The time from sending a `StreamClosed` to the ping whose pong confirms it, in milliseconds. Also the
+/// interval between such pings.
 pub const STREAM_PING_INTERVAL_MS: u64 = 1_000;
 /// The delay before an idle stream is checked again, if requests that arrived in time are still pending, in
 /// milliseconds.
@@ -64,7 +65,8 @@ pub fn advance(ctx: &mut ApplyContext, next_part: &mut u32, steps: &mut usize) -
 /// A shard's state for the streams that it ends by itself.
 #[derive(Debug, Default)]
 pub struct StreamEnds {
-    /// The start offsets of the streams without a session whose end is being appended.
+    /// The streams whose session has ended, and for which this shard is appending an end. Each is identified
+    /// by the offset of its start.
     cancelling: BTreeSet<Offset>,
     /// Set while the gateway is isolated. No stream is idle then, because its client may be unable to send.
     is_isolated: bool,
@@ -89,7 +91,8 @@ impl StreamEnds {
             return fail(ctx, key, streamed, error);
         }
         if !validated.takes_effect() {
-            // If parts have overtaken this gateway's end, the stream may need another one.
+            // This gateway's end is ignored if further parts reached the log before it. The stream is then
+            // still open, and may have to be ended again.
             let open = ctx.state.streams().of(&stream.connection_id).get(&stream.id);
             if open.is_some_and(|open| Some(open.start_offset) == own_end) {
                 ctx.sessions[key].streams.get_or_insert_default().progress(&stream.id).is_ending = false;
@@ -150,7 +153,7 @@ impl StreamEnds {
         }
     }
 
-    /// Takes over the ends that an earlier leader or boot did not get into the log.
+    /// Ends the streams of ended sessions that an earlier leader or boot has left open.
     pub fn on_boots_changed(&mut self, ctx: &mut LiveContext) {
         for session in ctx.state.streams().sessions() {
             self.cancel_without_session(ctx, session);
@@ -195,8 +198,9 @@ impl StreamEnds {
     }
 }
 
-/// Brings a session's socket, timer and failed streams up to date. Call it when a stream has started, ended
-/// or failed, and when the session has a new socket, holder or owner.
+/// Does the work that is due for a session's streams. Tells the client of their ends, proposes the end of
+/// each failed stream, and sets the timer for the next idle timeout or ping. Call it when a stream has
+/// started, ended or failed, and when the session has a new socket, holder or owner.
 pub fn review(ctx: &mut LiveContext, key: SessionKey) {
     let Some(session) = ctx.sessions.get(key) else { return };
     let open = ctx.state.streams().of(&session.identity.connection_id);
@@ -246,14 +250,15 @@ fn update_socket(ctx: &mut LiveContext, key: SessionKey, has_open_streams: bool)
         };
         ctx.wakers.extend(outbox.reply_first(connected));
     }
-    // A gateway that lags could report the end of a stream whose id the client has used again elsewhere.
+    // Until the socket's `Attached` record is applied, this gateway may lag. It could then report an old end,
+    // although the client has since started a new stream with the same id on another gateway.
     if is_unconfirmed {
         return None;
     }
     let reported_at =
         streams.report_ends(socket, ctx.now, |closed| ctx.wakers.extend(outbox.reply(closed)))?;
     if !identity.subprotocol.is_reliable() {
-        // The session gets no other socket.
+        // The session can't be resumed, so there will be no socket to repeat the reports on.
         streams.confirm_ends(socket, Time(u64::MAX), None);
         return None;
     }
@@ -287,8 +292,8 @@ pub fn on_batch_failed(ctx: &mut LiveContext, key: SessionKey) {
     }
 }
 
-/// Handles a record of the session's batch that has no effect. The publisher is told at once, because the log
-/// may be unable to store the stream's end for a while.
+/// Fails a stream because one of its records could not be stored or was fenced. The publisher is told at
+/// once, because the log may be unable to store the stream's end for a while.
 fn fail(
     ctx: &mut LiveContext,
     key: SessionKey,
@@ -313,9 +318,9 @@ fn fail(
     }
 }
 
-/// Checks a response that was prepared before the earlier records of its batch were resolved. Returns false
-/// for a `StreamNack` whose number counts on parts that did not take effect, because clients take it as an
-/// ack (R3).
+/// Returns false for a `StreamNack` that must not be sent. Its number was chosen on the assumption that the
+/// earlier parts of its batch take effect. Clients take that number as an ack of all parts below it, so it
+/// must match the applied state (R3).
 pub fn is_still_valid(open: &OpenStreamsById, response: &Downstream) -> bool {
     let Downstream::StreamNack { stream_id, next_number, .. } = response else { return true };
     open.get(stream_id).is_some_and(|open| open.next_number == *next_number)

@@ -17,7 +17,7 @@ const ENTRY_BYTES: usize = 256;
 /// The open streams by session. A stream stays here after its session has ended, until the leader ends it.
 #[derive(Debug, Default)]
 pub struct OpenStreams {
-    /// No entry is empty.
+    /// Has only the sessions with at least one open stream.
     by_session: BTreeMap<ConnectionId, OpenStreamsById>,
     len: usize,
     memory_bytes: usize,
@@ -34,6 +34,7 @@ impl OpenStreams {
         self.by_session.values().flat_map(BTreeMap::values).cloned().collect()
     }
 
+    /// Returns the number of open streams in the hub.
     pub fn len(&self) -> usize {
         self.len
     }
