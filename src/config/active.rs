@@ -16,7 +16,8 @@ use super::{Config, ConfigError, HubOverrides};
 #[derive(Debug, Clone)]
 pub struct ActiveConfig {
     config: watch::Sender<Arc<Config>>,
-    /// The latest configuration and its [`Config::rules_hash`], which takes time for each configured hub.
+    /// The latest configuration and its [`Config::rules_hash`]. The hash is cached because computing it is
+    /// slow if many hubs are configured.
     rules_hash: Arc<Mutex<(Arc<Config>, u64)>>,
 }
 
@@ -44,8 +45,8 @@ impl ActiveConfig {
         self.config.send_replace(config);
     }
 
-    /// Returns [`Config::rules_hash`] of a configuration from `get`. Computes it only if that configuration
-    /// has been replaced since.
+    /// Returns [`Config::rules_hash`] of `config`, which should come from `get`. The cached hash is used
+    /// unless `set` has replaced that configuration since.
     pub fn rules_hash(&self, config: &Config) -> u64 {
         let (latest, hash) = self.rules_hash.lock().clone();
         if std::ptr::eq(config, &*latest) { hash } else { config.rules_hash() }

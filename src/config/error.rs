@@ -105,13 +105,14 @@ pub enum ConfigError {
         /// The key.
         key: String,
     },
-    /// The history rules can fill more memory than history may use.
+    /// The configured history could need more memory than is set aside for history.
     #[error(
         "history_bytes_max allows {needed_bytes} bytes of history in all hubs and shards, but the limit is \
          {bytes_max}, half of message_memory_bytes_max: lower the first key, or raise the second"
     )]
     HistoryMemory {
-        /// The memory that the rules can fill, in bytes. All hubs without a section count as one.
+        /// The memory needed if each hub's history reaches `history_bytes_max`, in bytes. All hubs without a
+        /// `[hubs."name"]` section are counted as a single hub, because their number is unknown.
         needed_bytes: u64,
         /// The memory that history may use, in bytes.
         bytes_max: u64,

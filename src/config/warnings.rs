@@ -69,7 +69,8 @@ pub enum ConfigWarning {
         /// The memory that ids may use, in bytes.
         bytes_max: usize,
     },
-    /// The general history rules apply to more hubs than there is memory for, if that many are created.
+    /// The top-level `[[history]]` sections give history to hubs that the file does not name. If as many hubs
+    /// are created as `hubs_max` allows, their history can outgrow the memory that is set aside for it.
     #[error(
         "[[history]] lets every hub use history_bytes_max, which together can exceed half of \
          message_memory_bytes_max: lower hubs_max, or move the rules to [[hubs.\"name\".history]]"

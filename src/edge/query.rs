@@ -11,7 +11,7 @@ use crate::query::{Parameter, parameters};
 /// The query parameters that the Web PubSub client specification defines, and `oncewire_rewind`.
 ///
 /// Names are case-insensitive. If a parameter occurs several times, the last value wins. An empty value
-/// counts as absent.
+/// counts as absent, except for `oncewire_rewind`.
 #[derive(Default)]
 pub(super) struct Query<'a> {
     /// The client's access token.
@@ -46,7 +46,7 @@ impl<'a> Query<'a> {
     /// Parses a percent-encoded query string, ignoring unknown parameters.
     ///
     /// # Errors
-    /// Fails if the value of a known parameter is not UTF-8.
+    /// Fails if the value of a known parameter other than `oncewire_rewind` is not UTF-8.
     pub(super) fn parse(query: &'a str) -> Result<Self, NotUtf8> {
         let mut parsed = Self::default();
         for Parameter { name, value, is_utf8 } in parameters(query) {

@@ -142,8 +142,8 @@ impl HubHandle {
 }
 
 impl Engine {
-    /// Audits the open hubs once a minute, and warns about those that do not balance. Also warns when the
-    /// hubs' state has outgrown its share of the memory. Never returns.
+    /// Audits the open hubs once a minute, and warns about those that do not balance. Also warns when
+    /// hub-wide state, such as message ids, has outgrown the memory that is set aside for it. Never returns.
     pub async fn run_delivery_audit(self) {
         let (mut warnings, mut was_overfull) = (Warnings::default(), false);
         loop {

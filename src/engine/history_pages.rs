@@ -13,9 +13,11 @@ use tokio::time::timeout;
 use super::{Engine, HubHandle};
 use crate::store::{Log, StoreErrorCause};
 
-/// The maximum number of pages that read from logs at the same time, across all hubs. Further pages wait.
+/// The maximum number of [`Engine::read_history`] calls that scan a log at the same time, across all hubs.
+/// Further calls wait.
 pub(super) const SCANNING_PAGES_MAX: usize = 4;
-/// The timeout of one read from a log. Without it, one log that does not respond could block all pages.
+/// The timeout of one read from a log. Without it, scans of a log that does not respond could reach
+/// `SCANNING_PAGES_MAX` and block the scans of all other hubs.
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The reason why a page of history was not read.
@@ -40,7 +42,9 @@ impl Engine {
         start: PageStart,
         messages_max: usize,
     ) -> Result<HistoryPage, ReadHistoryError> {
-        // This is needed on a single gateway too, where another shard may be ahead of the one that is asked.
+        // Make the queries below wait until shard 0 has applied the log up to its current end. That is needed
+        // on a single gateway too, because another shard may have acknowledged a message that shard 0 has not
+        // applied yet.
         let Offset(end) = hub.0.log.fetch_end().await.map_err(|_| ReadHistoryError::Unavailable)?;
         hub.0.acked_offset.fetch_max(end.saturating_sub(1), Ordering::AcqRel);
         let mut reader = PageReader::new(group, start, messages_max, hub.epoch(), hub.0.clock.now());
@@ -62,14 +66,15 @@ impl Engine {
     }
 }
 
-/// Passes the records from `from` on to `reader` until it has enough. Unlike a shard's read, a failed scan
-/// never ends the process.
+/// Passes the records from offset `from` on to `reader`, until it needs no more or the store reports them as
+/// trimmed. Any other read error fails only this request, whereas in a shard it could end the process.
 async fn scan(log: &dyn Log, from: Offset, reader: &mut PageReader) -> Result<(), ReadHistoryError> {
     let mut tail = log.scan(from);
     while let Ok(Some(records)) = timeout(READ_TIMEOUT, tail.next()).await {
         match records {
             Ok(records) if records.iter().all(|(offset, record)| reader.read(*offset, record)) => {
-                // An in-memory log never makes this task wait.
+                // Let other tasks run. An in-memory log is always ready, so the loop would never pause
+                // otherwise.
                 tokio::task::yield_now().await;
             }
             Ok(_) => return Ok(()),

@@ -108,10 +108,11 @@ pub(crate) struct EngineState {
     hubs: Mutex<HubRegistry>,
     /// Set if some hub's feature level or rules could not be brought up to date.
     rules_need_retry: AtomicBool,
-    /// The lowest capacity that the store has reported, in bytes. Rules depend on it, and must not change
-    /// whenever a measurement fails.
+    /// The lowest capacity that the store has reported, in bytes. It caps the size of the retained log in
+    /// each hub's rules. The lowest value is kept because a store reports no limit while it can't be
+    /// measured, which would otherwise change the rules.
     store_capacity_bytes: AtomicU64,
-    /// Limits the pages of history that read from a log at the same time.
+    /// Limits the number of requests for a page of history that scan a log at the same time.
     scan_permits: Semaphore,
     replay_progress: Arc<ReplayProgress>,
     /// Tracks whether the store is full.

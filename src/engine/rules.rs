@@ -37,7 +37,8 @@ pub struct ObservedRules {
     pub level: u8,
     /// The rules in force.
     pub rules: Rules,
-    /// The difference from this gateway's configuration, unless the hub is about to adopt it.
+    /// The difference between `rules` and this gateway's configuration. `None` if there is none, or if the
+    /// hub is about to get the configured rules.
     pub difference: Option<RulesDifference>,
     /// True if the level is above this gateway's `feature_level_max`.
     pub exceeds_level_max: bool,
@@ -135,9 +136,10 @@ impl Engine {
     /// Waits until all shards of a starting hub have the rules that it must be served with. Returns its
     /// level.
     ///
-    /// If the leader fails meanwhile, this gateway or another takes over. The wait ends early if storage is
-    /// too full even for the records that set the level and rules, because only a running hub can free space.
-    /// The hub then behaves as if storage stayed full, until it has its rules.
+    /// The hub's leader appends the level and rules. If it fails meanwhile, the next leader does. The wait
+    /// ends early at shutdown. It also ends if storage is too full even for those records, because only a
+    /// running hub can free space. The hub then refuses the same requests as on full storage, until it has
+    /// its rules.
     pub(super) async fn wait_for_rules(&self, name: &HubName, hub: &HubHandle) -> Option<u8> {
         let deadline = Instant::now() + FULL_STORAGE_TIMEOUT;
         while let outcome @ (Ok(false) | Err(_)) = self.update_rules(name, hub).await {
@@ -191,7 +193,8 @@ impl Engine {
         Some(WantedRules { level: own.level.min(level), is_agreed, ..own })
     }
 
-    /// Returns the level and rules that a hub would get if this were its only gateway.
+    /// Returns the level and rules that a hub would get if this were its only gateway. Unless the hub's log
+    /// is in memory, the size of its retained log is capped at a fraction of the store's capacity.
     fn own_rules(&self, config: &Config, name: &HubName) -> WantedRules {
         let (level, mut rules) = (config.feature_level(), config.rules(name.as_str()));
         if let Some(retention) = &mut rules.log_retention
@@ -249,8 +252,8 @@ impl Engine {
         if status.rules == rules {
             return Ok(None);
         }
-        // Leave out the rules that wait for a higher level, unless nothing else would change. The command
-        // then fails, and so tells the operator about the level.
+        // Leave out the rules that need a higher feature level. But keep them if they are the only change. In
+        // that case the command fails, and its error tells the operator that the level is too low.
         let possible = rules.at_level(status.level);
         let rules = if possible == status.rules { rules } else { possible };
         let count = |shard: &Shard| (shard.message_id_count(), shard.history_size().messages);
@@ -284,7 +287,9 @@ impl Engine {
         Ok(rules.message_ids.map(|rules| rules.metadata_key))
     }
 
-    /// Returns true if `action` must create its hub, because it leaves state there even without sessions.
+    /// Returns true if the hub must be created for `action`. That is so if the action leaves something to
+    /// remember even in a hub without sessions: a producer, a message id, or a message for history or the
+    /// retained log.
     pub fn creates_hub(&self, name: &HubName, action: &Action) -> bool {
         let rules = || self.0.current_config.get().rules(name.as_str());
         match action {

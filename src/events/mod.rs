@@ -126,8 +126,8 @@ impl Webhooks {
     /// Replaces the handlers with those in `config`, ignoring its other settings. Returns true if they
     /// changed.
     ///
-    /// Events in flight stay with their old handler. Pending `disconnected` notifications go to the new
-    /// handler, if there is one.
+    /// Events in flight stay with their old handler. Pending `disconnected`, `joined` and `left`
+    /// notifications go to the new handler, if there is one.
     ///
     /// # Errors
     /// Fails if a handler's settings can't be used. The old handlers then stay in place.

@@ -68,7 +68,7 @@ pub(super) struct Event<'a> {
     pub id: EventId,
     pub time: Time,
     pub content_type: &'static str,
-    /// The metadata of a user event. `None` for system events.
+    /// The metadata of a user event. `None` for all other events.
     pub metadata: Option<&'a Metadata>,
     pub body: Bytes,
 }

@@ -18,7 +18,8 @@ pub enum Right {
     GroupSend,
     /// Check that a group exists, and list its members.
     GroupRead,
-    /// Read a group's old messages. `reader` does not include this right, because it exposes payloads.
+    /// Read a group's old messages. A token with the general right `reader` does not get this one, because it
+    /// exposes payloads.
     GroupHistory,
     /// Add and remove group members, and delete a group's history.
     GroupWrite,

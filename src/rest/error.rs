@@ -146,8 +146,8 @@ impl RestError {
         Self::new(status, code, target, message).with_header(REPEATABILITY_RESULT_HEADER, REJECTED)
     }
 
-    /// Creates the 410 response for a position whose later messages may be gone. `first` is the position
-    /// right before the oldest message that is kept.
+    /// Creates the 410 response for a read or a rewind from a position that is too old, or is not from this
+    /// log. `first` is the position right before the oldest message that is kept.
     fn compacted(target: &'static str, first: Position) -> Self {
         let message = "The messages after this position are no longer all kept, or it is from another log.";
         Self { first: Some(first), ..Self::new(StatusCode::GONE, "Error.History.Compacted", target, message) }

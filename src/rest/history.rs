@@ -19,8 +19,11 @@ use crate::engine::{CommandTarget, HubHandle, Principal, ReadHistoryError};
 
 /// The maximum and default number of messages in a page.
 const PAGE_MESSAGES_MAX: u32 = 1000;
-/// The key of the continuation tokens. A token allows nothing that `from` does not, so its signature only
-/// catches mistakes. The store's secret would make a token invalid after a wipe, when it must be `Compacted`.
+/// The key that signs the continuation tokens. It need not be secret, because a caller can read the same
+/// messages with the parameter `from`. The signature only catches mistakes.
+///
+/// The store's secret is not used, because it changes when the store is wiped. An old token would then get
+/// 400 for its signature, instead of the 410 which says that the messages are gone.
 const TOKEN_KEY: [u8; 32] = [0; 32];
 
 #[derive(Serialize)]
@@ -63,8 +66,8 @@ pub(super) async fn read(api: &RestApi, request: &Request) -> Result<Response, R
     page_response(api, request, &page)
 }
 
-/// Returns the request's hub. Creates it if it would keep messages, because even an empty page has positions,
-/// and those name the epoch of the hub's log.
+/// Returns the request's hub. A missing hub is created if the configuration gives it history or log
+/// retention. Even an empty page contains positions, and a position needs the epoch of the hub's log.
 async fn find_hub(api: &RestApi, Request { call, caller, .. }: &Request) -> Result<HubHandle, RestError> {
     if let CommandTarget::Hub(hub) = api.engine.command_target(&call.hub).await? {
         return Ok(hub);

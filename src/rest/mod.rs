@@ -58,11 +58,13 @@ use route::Call;
 /// message was already published under the same message id. A retry of a repeatable request gets exactly the
 /// original response, so the retry itself does not add this header.
 const DUPLICATE_HEADER: HeaderName = HeaderName::from_static("x-oncewire-duplicate");
-/// Response header with the position of a send that history keeps, or of an add to a group with history.
+/// Response header with the position at which the request took effect. It is set if the request published a
+/// message that can be read again, or added one connection to a group with history.
 const POSITION_HEADER: HeaderName = HeaderName::from_static("x-oncewire-position");
-/// Response header with the number of earlier messages that an add has delivered.
+/// Response header with the number of messages that were rewound for a connection that was added to a group.
 const REWOUND_HEADER: HeaderName = HeaderName::from_static("x-oncewire-rewound");
-/// Response header that is `false` if the add has delivered only a part of the messages that it asked for.
+/// Response header that accompanies `REWOUND_HEADER`. It is `false` if some of the messages that the rewind
+/// asked for are missing.
 const COMPLETE_HEADER: HeaderName = HeaderName::from_static("x-oncewire-complete");
 /// Request header with the application's id for the request.
 const CLIENT_REQUEST_ID_HEADER: &str = "x-ms-client-request-id";

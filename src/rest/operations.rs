@@ -204,15 +204,19 @@ struct Done {
     is_duplicate: bool,
     /// For `:fence`, which starts a new producer epoch: the log position that identifies that epoch.
     new_epoch: Option<Position>,
-    /// For a send or an add in a group with history: the position of its record.
+    /// The position of the action's record, if the action published a message that can be read again, or
+    /// added one connection to a group with history.
     position: Option<Position>,
-    /// For an add of one connection to a group with history: the earlier messages that it has delivered.
+    /// The outcome of the rewind, if the action added one connection to a group with history.
     rewind: Option<RewindOutcome>,
 }
 
-/// Executes an action that changes state. `body` is part of the request's identity for deduplication. Creates
-/// the hub if it must store the outcome of a repeatable request, a message, its id or a producer. The outer
-/// error means that the action was not submitted, and the inner result is the hub's response.
+/// Executes an action that changes state. `body` is part of the request's identity for deduplication.
+///
+/// A missing hub is created if there is something to store in it: the outcome of a repeatable request, a
+/// message that can be read again, a message id or a producer.
+///
+/// The outer error means that the action was not submitted. The inner result is the hub's response.
 async fn execute(
     api: &RestApi,
     request: &Request,

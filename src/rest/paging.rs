@@ -35,7 +35,9 @@ pub(super) fn page_response(
     Ok(([(CONTENT_TYPE, "application/json")], json).into_response())
 }
 
-/// Builds the URL of the next page, reusing this request's path unchanged.
+/// Builds the URL of the next page, reusing this request's path unchanged. `rows_max` becomes the parameter
+/// `maxpagesize`, `top` is the number of rows that all remaining pages may have, and `token` is the
+/// continuation token.
 pub(super) fn next_link(
     api: &RestApi,
     request: &Request,

@@ -112,10 +112,10 @@ pub trait Log: Send + Sync + 'static {
     /// records may be interleaved. On `Ok`, the records are as durable as this log can make them. A crash
     /// during the call may leave any prefix of them.
     ///
-    /// # Errors [`StoreError::certainty`] says whether the records may have been stored anyway. A shared log
-    /// retries an uncertain attempt until it knows the outcome. It then returns `Ok`, or a `Definite` error
-    /// if no attempt can have succeeded. Its outcome stays uncertain only if the log itself is closed or
-    /// fails.
+    /// # Errors
+    /// [`StoreError::certainty`] says whether the records may have been stored anyway. A shared log retries
+    /// an uncertain attempt until it knows the outcome. It then returns `Ok`, or a `Definite` error if no
+    /// attempt can have succeeded. Its outcome stays uncertain only if the log itself is closed or fails.
     ///
     /// Returning `Ok` for records that were not stored would lose acknowledged messages. Returning `Definite`
     /// for records that were stored would let a retry publish them twice.
@@ -127,7 +127,8 @@ pub trait Log: Send + Sync + 'static {
     /// The stream yields an error if `from` has been trimmed.
     fn tail(&self, from: Offset) -> Tail;
 
-    /// Like [`Log::tail`], for a reader of old records. It does not count towards the log's lag.
+    /// Like [`Log::tail`], for a reader of old records. The records that it has yet to read do not count in
+    /// [`LogHealth::lag_records`].
     fn scan(&self, from: Offset) -> Tail {
         self.tail(from)
     }

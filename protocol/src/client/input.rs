@@ -157,8 +157,8 @@ pub enum Output {
         /// A human-readable reason.
         message: String,
     },
-    /// The gateway's response to an invocation, or to a request of Azure's message streaming. The client only
-    /// forwards it.
+    /// The gateway's response to an invocation, or to a stream's start, part or end. The client only forwards
+    /// it.
     Response(Downstream),
     /// A frame could not be decoded in the subprotocol and was ignored.
     Undecodable(DecodeError),

@@ -66,7 +66,7 @@ pub(super) struct NewSessionParams {
     pub user_id: Option<UserId>,
     pub roles: Vec<String>,
     pub groups: Vec<GroupName>,
-    /// The rewind for `groups`, if the URL asks for one.
+    /// The rewind for `groups`, if the URL has the parameter `oncewire_rewind`.
     pub rewind: Option<Rewind>,
     /// The group that the client's frames are published to. It applies only to a raw client. It is parsed for
     /// every client, because the `connect` handler may still change the subprotocol.

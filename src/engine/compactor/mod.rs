@@ -4,7 +4,7 @@
 //! An in-memory log needs no checkpoints. Everything that all shards have read can be trimmed, because
 //! sessions hold the messages that they still need.
 //!
-//! In both cases, a hub with log retention is trimmed no further than its log start (R13).
+//! With either kind of log, a hub that has log retention is trimmed no further than its log start (R13).
 
 mod storage_monitor;
 
@@ -203,17 +203,19 @@ impl Compactor {
         has_no_trim && has_no_round && self.poll_timeout(shard).is_none()
     }
 
-    /// Requests a trim of the records that the completed checkpoints and the log start allow.
+    /// Requests a trim of the records that the completed checkpoints have made unnecessary, but not past the
+    /// log start.
     fn trim_checkpointed(self: &Arc<Self>, shard: &Shard) {
-        // Every shard has applied those records, because all took part in the round.
+        // `request_trim` requires that `shard` has applied the records before this offset. It has, because
+        // every shard took part in the checkpoint round that produced the offset.
         let checkpointed_before = self.trim_state.lock().checkpointed_before;
         if let Some(before) = checkpointed_before {
             self.request_trim(before, shard);
         }
     }
 
-    /// Requests a trim of the records before `before` and before the log start, unless an earlier request
-    /// covers them. It starts now, or after the trim that is in flight. `shard` must have applied all records
+    /// Requests a trim up to `before` or the log start, whichever is lower, unless an earlier request went as
+    /// far. The trim starts now, or after the one that is in flight. `shard` must have applied all records
     /// before `before`.
     fn request_trim(self: &Arc<Self>, before: Offset, shard: &Shard) {
         let before = shard.log_start().map_or(before, |log_start| log_start.min(before));

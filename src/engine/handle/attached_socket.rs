@@ -65,8 +65,8 @@ impl AttachedSocket {
         }
     }
 
-    /// Tells the shard that the client has answered `ping`. The retry guard takes this as proof that the
-    /// client has received the acks that were sent before the ping.
+    /// Tells the shard that the client has answered `ping`. That proves that the client has received the
+    /// acks, and the reports of ended streams, that were sent before the ping.
     pub async fn submit_pong(&self, ping: Ping) {
         if let Some(pending_send) = self.send(ShardMessage::Input(Input::Pong(self.attachment.session, ping)))
         {

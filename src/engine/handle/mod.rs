@@ -57,8 +57,9 @@ pub(super) struct HubState {
     pub costly_command_lock: Arc<tokio::sync::Mutex<()>>,
     /// The statistics that the hub's shards publish.
     pub counts: Arc<LiveCounts>,
-    /// True while the hub runs without the level or rules that it should have started with. Its shards then
-    /// append only the records that a full log accepts.
+    /// True if the hub was started before its feature level and rules could be appended, for example because
+    /// storage was full. Until it has them, its shards append only records that free space or keep the hub
+    /// running.
     pub awaits_rules: Arc<AtomicBool>,
 }
 
@@ -77,7 +78,8 @@ impl HubHandle {
         self.open_with_rewind(session, None).await
     }
 
-    /// Like [`HubHandle::open`]. If `rewind` is given, it replaces the default rewind of the session's groups.
+    /// Like [`HubHandle::open`], with a rewind for the groups that the session starts in. If `rewind` is
+    /// `None`, each group uses the `rewind_on_join` of its history rule, if any.
     ///
     /// # Errors
     /// Also fails if the rewind is refused.
@@ -138,9 +140,10 @@ impl HubHandle {
         self.resume_with(connection_id, subprotocol, ReconnectionToken(String::new()), false).await
     }
 
-    /// Like [`HubHandle::resume`], for a client that has presented `token`. A session with streams gets the
-    /// token back in a second `connected` message. `has_waited` is true if the client has waited for the
-    /// delay given in [`OpenError::TooEarly`].
+    /// Like [`HubHandle::resume`]. `token` is the reconnection token that the client presented. If the
+    /// session has an open stream or an unconfirmed end, the client gets its `connected` message again, with
+    /// this token. `has_waited` is true if the client has waited for the delay given in
+    /// [`OpenError::TooEarly`].
     pub async fn resume_with(
         &self,
         connection_id: ConnectionId,

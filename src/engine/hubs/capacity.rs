@@ -193,7 +193,8 @@ impl Engine {
 
     /// Ends a hub's sessions and closes it at once. `hub` must be its only handle, so that no request is
     /// using it. A hub with an in-memory log is removed instead. The hub stays open if it does not become
-    /// empty in time, or if its log is in memory and has producers or unexpired message ids.
+    /// empty in time, or if its log is in memory and it has state that must not be lost, such as producers or
+    /// history.
     async fn evict_hub(
         self,
         name: HubName,

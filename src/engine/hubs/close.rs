@@ -1,8 +1,9 @@
 //! Closes hubs that are idle and empty, and removes hubs that have long been unused. Closing stops a hub's
 //! shards and keeps its log; removing deletes the log.
 //!
-//! A hub has *lasting state* if it has producers or unexpired message ids. Such a hub is never removed. A
-//! *transition* is the task that starts, closes or removes a hub. Lookups of the hub wait for it.
+//! A hub has *lasting state* if it has producers, or if it has message ids, history or messages in its
+//! retained log that have not expired. Such a hub is never removed. A *transition* is the task that starts,
+//! closes or removes a hub. Lookups of the hub wait for it.
 
 use std::time::{Duration, Instant};
 
@@ -26,8 +27,8 @@ pub struct HubRetention {
     /// until it is removed.
     pub close_after: Duration,
     /// The idle time after which a hub without sessions is removed. The hub is kept longer if its
-    /// *idempotency window*, the time for which it recognizes duplicate requests, is longer. A hub with
-    /// producers or unexpired message ids is not removed.
+    /// *idempotency window*, the time for which it recognizes duplicate requests, is longer. A hub that has
+    /// producers, or message ids or kept messages that have not expired, is not removed.
     pub remove_after: Duration,
 }
 
@@ -61,7 +62,7 @@ impl Engine {
                     break;
                 }
                 let idle_time = entry.last_used_at.elapsed();
-                // A running hub's message ids may have expired since `has_lasting_state` was set, so clear
+                // A running hub's lasting state may have expired since `has_lasting_state` was set, so clear
                 // it. The next attempt to evict or close the hub checks again.
                 entry.has_lasting_state &= entry.live_handle().is_none();
                 match &entry.phase {
@@ -73,8 +74,8 @@ impl Engine {
                         closes.push(self.close_if_idle(name.clone(), handle.clone(), entry.last_used_at));
                     }
                     Phase::Closed if idle_time < self.removal_delay(name) => {}
-                    // Reopen the hub, because only its shards can tell if it still has producers or unexpired
-                    // message ids. A later sweep closes or removes it.
+                    // Reopen the hub, because only its shards can tell if it still has lasting state. A later
+                    // sweep closes or removes it.
                     Phase::Closed if entry.has_lasting_state => {
                         removals.push(
                             self.spawn_transition(name, entry, |engine, name| engine.reopen_hub(name, false)),
@@ -124,8 +125,8 @@ impl Engine {
         let _ = transition.await;
     }
 
-    /// Closes a hub that has no other handle if it is still without sessions
-    /// and work in flight, and removes it if it has long been empty.
+    /// Closes a hub that has no other handle, if it still has no sessions and no work in flight. Removes it
+    /// instead if it has long been empty.
     async fn close_hub(self, name: HubName, handle: HubHandle) -> Result<(), HubUnavailable> {
         let should_remove = self.idle_time(&name) >= self.removal_delay(&name);
         if !handle.is_idle().await {

@@ -91,7 +91,8 @@ impl Engine {
             }
         };
         for inbox in &inboxes {
-            // The epoch of a restored backup changes after the start record, so it is known only now.
+            // The shards need the epoch for the positions that they check and report. They get it only now,
+            // because a log that was restored from a backup changes its epoch after the start record.
             inbox
                 .send(ShardMessage::Input(Input::SetEpoch(epoch)))
                 .await

@@ -14,8 +14,9 @@
 //! handle to it and its shards then report no sessions and nothing in flight. Everything acknowledged is
 //! therefore in its log, and a session that arrives meanwhile starts after the close.
 //!
-//! A hub with *lasting state*, that is, producers or unexpired message ids, is never removed. If its log is
-//! in memory, it is not closed or evicted either.
+//! A hub has *lasting state* if it has producers, or if it has message ids, history or messages in its
+//! retained log that have not expired. Such a hub is never removed. If its log is in memory, it is not closed
+//! or evicted either.
 //!
 //! A closed hub has no sessions: a resume is definitely refused, and queries treat the hub as nonexistent.
 //!

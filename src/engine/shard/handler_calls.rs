@@ -36,7 +36,8 @@ pub(super) struct HandlerCalls {
     /// The tasks of the events and invocations in flight.
     user_calls: HashMap<CallId, AbortHandle>,
     disconnected: NotificationQueue<Disconnected>,
-    /// A separate queue, because presence events may go to another handler, which may fail alone.
+    /// Presence events have their own queue because they may go to another handler than `disconnected`
+    /// events. The backoff for one handler then does not delay the other.
     presence_events: NotificationQueue<PresenceNotification>,
     /// Results of finished tasks. Each task sends only one, so the number of tasks limits the length of this
     /// unbounded channel.
@@ -48,9 +49,9 @@ pub(super) struct HandlerCalls {
 pub(super) enum CallResult {
     /// The handler's response to a client's event or invocation.
     UserEvent(CallId, Result<HandlerResponse, EventError>),
-    /// An attempt to send a `disconnected` event has ended. It must be retried if the flag is false.
+    /// An attempt to send a `disconnected` event has ended. The `bool` is false if the event must be retried.
     Disconnected(Box<Disconnected>, bool),
-    /// The same for a presence event.
+    /// Like `Disconnected`, for a presence event.
     PresenceEvent(Box<PresenceNotification>, bool),
 }
 
@@ -200,7 +201,8 @@ impl<T> NotificationQueue<T> {
         Self { waiting: VecDeque::new(), in_flight: 0, backoff: None }
     }
 
-    /// Returns the end of the backoff, if notifications wait for it.
+    /// Returns the end of the backoff, unless no notification could start then: none is waiting, or too many
+    /// are in flight.
     fn retry_at(&self) -> Option<Instant> {
         self.backoff.map(|(_, until)| until).filter(|_| self.can_start())
     }

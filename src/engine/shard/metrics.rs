@@ -20,7 +20,7 @@ pub(super) struct ShardMetrics {
     hub: Arc<HubContext>,
     /// The number of records in the appends that are in flight.
     queued_records: usize,
-    /// This shard's share of the gauge of pending presence events.
+    /// The amount that this shard has added to the metric `presence_events_pending`, which all shards share.
     pending_presence_events: usize,
 }
 
@@ -192,7 +192,8 @@ fn ack_result(error: ErrorName) -> AckResult {
         ErrorName::BadRequest | ErrorName::StreamNotFound => AckResult::BadRequest,
         ErrorName::Compacted => AckResult::Compacted,
         ErrorName::Stale => AckResult::Stale,
-        // Of these, only the first occurs in an ack. The others are for invocations and streams.
+        // Of these errors, only `InternalServerError` occurs in an ack. The others are for invocations and
+        // streams.
         ErrorName::InternalServerError
         | ErrorName::NotKept
         | ErrorName::Cancelled

@@ -110,7 +110,8 @@ pub(super) struct HubContext {
     compactor: Arc<Compactor>,
     /// The hub's statistics.
     pub counts: Arc<LiveCounts>,
-    /// True while the hub runs without the level or rules that it should have started with.
+    /// True if the hub was started before its feature level and rules could be appended, and does not have
+    /// them yet.
     pub awaits_rules: Arc<AtomicBool>,
     /// The end of the log as this boot has seen it. This boot joins a shared log with a `NodeStarted` record,
     /// which carries this offset. The fold ignores the record as *stale* if a gateway of the same name has
@@ -500,8 +501,9 @@ impl ShardTask {
     /// Starts an append, then folds any records that the log has ready.
     fn append(&mut self, append_handle: AppendHandle, records: Vec<Arc<Record>>) -> Result<(), StoreError> {
         if self.hub.awaits_rules.load(Ordering::Acquire) && !records.iter().all(|r| r.body.is_essential()) {
-            // Storage was too full for the rules. If space has been freed, a publish must not take it first,
-            // or its message id would go unchecked.
+            // The hub lacks its rules, because storage was too full to append them. Fail the append even if
+            // there is space again: without the rules, a publish would not be checked for a duplicate message
+            // id.
             self.driver.append_done(self.hub.clock.now(), append_handle, Err(FailureCertainty::Definite));
             return Ok(());
         }

@@ -1,4 +1,5 @@
-//! The WebSocket pings with which the retry guard learns that acks have arrived.
+//! The WebSocket pings with which the gateway learns that replies have reached the client. The retry guard
+//! uses them for acks, and streams for the reports of their ends.
 
 use crate::log::{Offset, Time};
 

@@ -59,7 +59,7 @@ pub struct Attempt {
 }
 
 impl Attempt {
-    /// Returns the attempt to append `body`, or `None` if that record publishes nothing.
+    /// Returns the attempt to append `body`, or `None` unless that record is a publish or a transaction.
     pub fn new(ack_id: AckId, body: &Body, batch_number: u64) -> Option<Self> {
         let hash =
             |seed, group: &str, payload: &[u8]| xxh3_64_with_seed(payload, seed ^ xxh3_64(group.as_bytes()));

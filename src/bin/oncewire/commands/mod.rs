@@ -1,5 +1,5 @@
-//! The command line. Each subcommand, except `completions` and `man`, has a module with its arguments and a
-//! `run` function.
+//! The command line. Each subcommand, except `audit`, `completions` and `man`, has a module with its
+//! arguments and a `run` function. `audit` is in the module `log`.
 //!
 //! To add a subcommand, add its module, a variant of [`Command`], and an arm in [`run`]. The doc comments of
 //! the argument types are the `--help` texts.

@@ -36,8 +36,8 @@ const RECORD_BYTES_MAX: usize = 1024 * 1024 * 1024;
 /// Maximum size of a commit, in bytes. A larger record is committed alone.
 pub const COMMIT_BYTES_MAX: usize = 1024 * 1024;
 
-/// While free disk space is low, a segment of at least this many bytes is sealed as soon as any of it is
-/// trimmed, or once it has a quarter of the size of the reserve.
+/// While free disk space is low, the active segment is sealed early, but only if it has at least this many
+/// bytes. See `QueueState::should_roll`.
 const LOW_SPACE_SEGMENT_BYTES_MIN: u64 = 128 * 1024;
 
 /// The sizes at which the active segment is sealed and a new one started.
@@ -207,8 +207,10 @@ impl QueueState {
 
     /// Returns true if the active segment should be sealed: it is full, or enough of it is trimmed.
     ///
-    /// While space is low, segments also stay small. With log retention, the newest records are never
-    /// trimmed, so a segment that filled the disk could not be removed until they expire.
+    /// While disk space is low, the segment is sealed as soon as any of it is trimmed. It is also sealed at a
+    /// quarter of the *reserve*, the free space that publishes may not use. That keeps segments small for log
+    /// retention: a segment can be deleted only as a whole, so one that filled the disk would stay until its
+    /// newest record had expired.
     fn should_roll(&self) -> bool {
         let limits = &self.limits;
         let records = self.tail_buffer.end().0 - self.active.base.0;

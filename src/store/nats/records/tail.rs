@@ -22,7 +22,7 @@ use crate::store::{RecordPage, StoreErrorCause, Tail};
 /// The number of records at which a tail stops adding record batches to a page.
 const PAGE_RECORDS: usize = 1024;
 
-/// The state of one tail.
+/// The state of one tail or scan.
 pub struct Reader {
     fetcher: Arc<Fetcher>,
     /// The offset at which the tail starts. Earlier records are skipped.
@@ -50,7 +50,8 @@ impl Reader {
         }
     }
 
-    /// Makes the fetcher buffer record batches for this reader, and count it towards the log's lag.
+    /// Makes the fetcher keep the record batches that this reader still needs, and count them in the log's
+    /// lag. A tail calls this, and a scan does not.
     pub fn register(&self) {
         self.fetcher.register_cursor(&self.next_sequence);
     }

@@ -1,5 +1,5 @@
 //! `oncewire log`: inspects, verifies, backs up and modifies stored logs, on [`disk`] or in [`nats`]. Also
-//! `oncewire audit`, which folds them in the same way.
+//! `oncewire audit`, which folds stored logs and checks their delivery audit.
 
 mod audit;
 mod disk;
