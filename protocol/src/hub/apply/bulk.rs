@@ -1,6 +1,6 @@
-//! Applies bulk records in batches, so that other work is served in between (R15). A *bulk record* (`Added`,
-//! `Removed`, `Closed` or `Transaction`) may change very many sessions. A batch is limited in *steps*, units
-//! of work of about 20 ns.
+//! Applies `Added`, `Removed` and `Closed` records in batches, so that other work is served in between (R15).
+//! They are *bulk records*: each may change very many sessions. A batch is limited in *steps*, units of work
+//! of about 20 ns.
 //!
 //! Adding many sessions to groups, removing them or closing them in one go would block the shard. No other
 //! record is applied between batches, and the bulk record counts as applied only after its last batch.

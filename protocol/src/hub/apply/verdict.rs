@@ -64,7 +64,8 @@ pub enum IgnoreReason {
     GoneBoot,
     /// The record carries a condition that no longer holds.
     ConditionFailed,
-    /// The record's message id has been used, or its producer epoch is not current.
+    /// The record's message id has been used, its producer epoch is not current, or it is not the next step
+    /// of its stream.
     Rejected(Rejection),
     /// The record is a join that rewinds from a position which the log has not reached.
     UnknownPosition,
