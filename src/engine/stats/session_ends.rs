@@ -32,7 +32,7 @@ pub struct EndedSession {
     pub reason: SessionEnd,
 }
 
-/// Recently ended sessions, newest first, keyed by the index of their reason. Clones share the history.
+/// Recently ended sessions, newest first, keyed by the index of their reason. Clones share the lists.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RecentSessionEnds(Arc<Mutex<BTreeMap<usize, VecDeque<EndedSession>>>>);
 
@@ -89,7 +89,7 @@ impl SessionEndReporter {
         }
     }
 
-    /// Counts and logs an ended session, and adds it to the recent history.
+    /// Counts and logs an ended session, and adds it to the recently ended sessions.
     pub(crate) fn report(&self, ended: &SessionEnded) {
         let SessionEnded { connection_id, user_id, reason } = ended;
         let (label, closed_by) = classify_end(*reason);

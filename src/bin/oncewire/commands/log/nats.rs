@@ -110,7 +110,7 @@ pub(super) async fn fold_hub(
     let RestoredHub { mut shards, applied, .. } =
         restore(&*log, &shard_config(config, hub), 1, BootId(0), &budget, CheckpointConfig::default())
             .await?;
-    // Read all retained records, even those that the checkpoints cover. If the fold needs records that were
+    // Read all stored records, even those that the checkpoints cover. If the fold needs records that were
     // trimmed, `from` is before the start of the log and the read fails.
     let first_needed = applied.map_or(Offset(0), |applied| Offset(applied.0 + 1));
     let from = first_needed.min(log.bounds().await?.first);
