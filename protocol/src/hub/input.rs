@@ -183,7 +183,8 @@ pub enum SocketEnd {
     Lost,
     /// The client closed with a code other than 1000. It may resume.
     Closed,
-    /// The client sent a close frame without a code. It may resume, but has probably stopped.
+    /// The client sent a close frame without a code. It may resume, but has probably stopped. This may
+    /// follow `Closed` for the same socket, once the client has completed the close handshake.
     ClosedWithoutCode,
     /// The client closed with code 1000, which ends the session.
     ClosedNormally,

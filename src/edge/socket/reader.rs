@@ -12,9 +12,11 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use oncewire_protocol::driver::socket::{Link, NotifyOrder, PeerClose, ReadBatch, ReadEnd, SocketReader};
+use oncewire_protocol::hub::SocketEnd;
 use oncewire_protocol::session::PartialCharge;
 use oncewire_protocol::wire::{Close, DecodeError, FrameKind};
 use tokio::io::AsyncRead;
+use tokio::time::Instant;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role};
 use tokio_tungstenite::tungstenite::{Error, Message, WebSocket};
@@ -23,7 +25,7 @@ use super::boundary::BoundaryTracker;
 use super::end_report;
 use super::inbound::{InboundBuffer, drain, frame_reader};
 use super::partial_messages::PARTIAL_MESSAGE_BYTES_MIN;
-use super::{Settings, SocketInfo, unless_aborted};
+use super::{CLOSE_TIMEOUT, Settings, SocketInfo, unless_aborted};
 use crate::engine;
 
 /// The maximum number of messages to take from a socket before yielding to other tasks.
@@ -251,6 +253,15 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         }
         let (end, notify_order) = end.start_close(self.socket.attachment(), &self.link);
         match notify_order {
+            NotifyOrder::Immediately if end == SocketEnd::ClosedWithoutCode => {
+                // A client that misses the reply may wait for it longer than the short retention before it
+                // resumes. So that retention applies only once the client has ended the connection.
+                let writer_deadline = Instant::now() + CLOSE_TIMEOUT;
+                self.socket.report_end(SocketEnd::Closed).await;
+                unless_aborted(&self.link, pin!(drain(&mut self.io))).await;
+                let is_complete = Instant::now() < writer_deadline;
+                self.socket.close(if is_complete { end } else { SocketEnd::Closed }).await;
+            }
             NotifyOrder::Immediately => self.socket.close(end).await,
             NotifyOrder::BeforeDrain => {
                 self.socket.close(end).await;

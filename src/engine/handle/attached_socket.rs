@@ -90,6 +90,11 @@ impl AttachedSocket {
     /// Notifies the shard that the socket has ended.
     pub async fn close(mut self, end: SocketEnd) {
         self.is_closed = true;
+        self.report_end(end).await;
+    }
+
+    /// Like [`close`](Self::close), for a caller that may report a more exact `end` later.
+    pub async fn report_end(&self, end: SocketEnd) {
         let _ = self.shard.send(ShardMessage::Input(self.closed_input(end))).await;
     }
 

@@ -87,16 +87,16 @@ pub fn start_retention(ctx: &mut LiveContext, key: SessionKey, since: Time) {
     set_deadline(ctx, key, ctx.is_responsible_for(key).then_some(deadline));
 }
 
-/// Starts the retention of a session whose client has sent a close frame without a code. The retention is
-/// short, because the JavaScript SDK sends such a frame in two cases: it has been stopped, or its keep-alive
-/// has timed out and it will resume at once.
+/// Shortens the retention of a session whose client has completed a close without a code. The JavaScript SDK
+/// closes like that in two cases: it has been stopped, or its keep-alive has timed out and it will resume at
+/// once.
 ///
 /// The close is not in the log. So the full retention starts after a restart, a takeover or the end of an
 /// isolation. Any of these may have kept the client from resuming.
-pub fn start_short_retention(ctx: &mut LiveContext, key: SessionKey) {
-    let seconds = ctx.sessions[key].retention_seconds.min(ctx.config.retention_after_close_seconds);
-    let deadline = ctx.now.plus_seconds(u64::from(seconds));
-    set_deadline(ctx, key, ctx.is_responsible_for(key).then_some(deadline));
+pub fn shorten_retention(ctx: &mut LiveContext, key: SessionKey) {
+    let short = ctx.now.plus_seconds(ctx.config.retention_after_close_seconds.into());
+    let deadline = ctx.sessions[key].expires_at.map(|deadline| deadline.min(short));
+    set_deadline(ctx, key, deadline);
 }
 
 /// Replaces the session's retention timer, or cancels it if `deadline` is `None`.

@@ -136,6 +136,11 @@ pub fn on_closed(ctx: &mut LiveContext, handle: SessionHandle, end: SocketEnd) {
     let Some(session) = ctx.sessions.get_mut(key) else { return };
     let mut outbox = session.outbox.lock();
     if !outbox.is_current(attach_id) {
+        let is_latest = outbox.is_latest(attach_id);
+        drop(outbox);
+        if end == SocketEnd::ClosedWithoutCode && is_latest && session.ownership.is_held_by(ctx.boot) {
+            expiry::shorten_retention(ctx, key);
+        }
         return;
     }
     if let SocketEnd::Violation(close) = end {
@@ -155,10 +160,11 @@ pub fn on_closed(ctx: &mut LiveContext, handle: SessionHandle, end: SocketEnd) {
         SocketEnd::Lost | SocketEnd::Closed | SocketEnd::ClosedWithoutCode if is_reliable => {
             on_detached(ctx, key, end != SocketEnd::Lost);
             expiry::report_lost_socket(ctx, key);
+            expiry::start_retention(ctx, key, ctx.now);
             if end == SocketEnd::ClosedWithoutCode {
-                return expiry::start_short_retention(ctx, key);
+                expiry::shorten_retention(ctx, key);
             }
-            return expiry::start_retention(ctx, key, ctx.now);
+            return;
         }
         SocketEnd::Lost | SocketEnd::Closed | SocketEnd::ClosedWithoutCode | SocketEnd::ClosedNormally => {
             EndReason::ClientClosed

@@ -31,6 +31,21 @@ fn only_a_close_without_a_code_shortens_the_retention() {
 }
 
 #[test]
+fn a_close_that_completes_later_shortens_the_retention_unless_the_client_has_resumed() {
+    for (has_resumed, ms) in [(false, SHORT_RETENTION_MS), (true, RETENTION_MS)] {
+        let mut world = World::new();
+        let alice = world.open("alice");
+        world.close(&alice, SocketEnd::Closed);
+        if has_resumed {
+            let resumed = world.resume(&alice);
+            world.lose_socket(&resumed);
+        }
+        world.close(&alice, SocketEnd::ClosedWithoutCode);
+        assert_ends_after(&mut world, ms);
+    }
+}
+
+#[test]
 fn a_close_without_a_code_never_lengthens_the_retention() {
     let mut world =
         World::with_config(ShardConfig { session_retention_seconds: 3, ..settings() }, usize::MAX);

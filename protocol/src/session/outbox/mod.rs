@@ -472,6 +472,11 @@ impl Outbox {
         self.is_attached.then_some(self.attach_id)
     }
 
+    /// Returns true if no socket was attached after the one with this id.
+    pub fn is_latest(&self, attach_id: AttachId) -> bool {
+        self.attach_id == attach_id
+    }
+
     /// Returns true if the socket with this id is the attached one.
     pub fn is_current(&self, attach_id: AttachId) -> bool {
         self.is_attached && self.attach_id == attach_id

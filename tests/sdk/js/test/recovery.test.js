@@ -9,6 +9,7 @@ import { test } from "node:test";
 import { ALL_GROUPS, Client, NO_RETRIES, clientUrl } from "../support/client.js";
 import { ACCESS_KEY, Gateway } from "../support/gateway.js";
 import { CUTS, DOWN, ProxyProcess, UP } from "../support/proxy.js";
+import { serviceOf } from "../support/service.js";
 import { sleep, until, within } from "../support/waiting.js";
 
 const jwt = createRequire(import.meta.resolve("@azure/web-pubsub"))("jsonwebtoken");
@@ -102,6 +103,25 @@ test("a client whose server side died silently finds out by its keepalive, and r
   await proxy.strike("server_dies");
   await sender.send("g", "while it was deaf");
   // The client closes without a code. No response arrives, so its WebSocket library takes 30 s to give up.
+  assert.deepEqual(await client.received("g", 1), ["while it was deaf"]);
+  assert.equal(client.disconnections, 0);
+});
+
+test("a client that misses the reply to its close without a code keeps the full retention", async (t) => {
+  const { gateway, proxy } = await setUp(t, { toml: "session_retention_after_close_seconds = 1" });
+  const service = serviceOf(gateway);
+  const client = await Client.connect(t, proxy, IN_G);
+  await proxy.stall(DOWN);
+  client.sdk._wsClient.close(); // As after a keepalive timeout.
+  // The sessions of stopped clients end one after the other, which shows that the short retention has passed.
+  for (let round = 0; round < 2; round++) {
+    const stopped = await Client.connect(t, gateway);
+    stopped.stop();
+    await until("the end of a stopped session", async () => !(await service.connectionExists(stopped.connectionId)));
+  }
+  assert.ok(await service.connectionExists(client.connectionId));
+  await service.group("g").sendToAll("while it was deaf", { contentType: "text/plain" });
+  await proxy.resume(DOWN);
   assert.deepEqual(await client.received("g", 1), ["while it was deaf"]);
   assert.equal(client.disconnections, 0);
 });
