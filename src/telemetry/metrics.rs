@@ -65,6 +65,8 @@ metrics! {
     redelivered: Counter = Counter::default() => "messages_redelivered",
     /// Transactions of clients and REST callers that took effect.
     transactions: Counter = Counter::default() => "transactions",
+    /// Streams that have started and not ended.
+    streams_open: Gauge = Gauge::default() => "streams_open",
     /// Streams that clients have started.
     streams_started: Counter = Counter::default() => "streams_started",
     /// Parts that were published in streams. Parts that a client sends again are not counted.

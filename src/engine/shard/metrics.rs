@@ -22,6 +22,8 @@ pub(super) struct ShardMetrics {
     queued_records: usize,
     /// The amount that this shard has added to the metric `presence_events_pending`, which all shards share.
     pending_presence_events: usize,
+    /// This shard's share of the gauge of open streams.
+    open_streams: usize,
 }
 
 /// The start time and size of an append in flight.
@@ -34,7 +36,7 @@ pub(super) struct TimedAppend {
 
 impl ShardMetrics {
     pub(super) fn new(counters: Arc<Counters>, hub: Arc<HubContext>) -> Self {
-        Self { counters, hub, queued_records: 0, pending_presence_events: 0 }
+        Self { counters, hub, queued_records: 0, pending_presence_events: 0, open_streams: 0 }
     }
 
     /// Links the record that the shard has just created for `command` to the trace span of the application's
@@ -81,6 +83,13 @@ impl ShardMetrics {
         let old_count = std::mem::replace(&mut self.pending_presence_events, count);
         if count != old_count {
             self.counters.metrics.presence_events_pending.inc_by(count as i64 - old_count as i64);
+        }
+    }
+
+    pub(super) fn set_open_streams(&mut self, count: usize) {
+        let old_count = std::mem::replace(&mut self.open_streams, count);
+        if count != old_count {
+            self.counters.metrics.streams_open.inc_by(count as i64 - old_count as i64);
         }
     }
 
@@ -180,6 +189,7 @@ impl ShardMetrics {
 impl Drop for ShardMetrics {
     fn drop(&mut self) {
         self.set_pending_presence_events(0);
+        self.set_open_streams(0);
     }
 }
 

@@ -338,6 +338,7 @@ impl ShardTask {
             self.metrics.on_turn_end(stats);
             self.metrics.set_pending_presence_events(self.driver.shard().pending_presence_events());
             if self.driver.shard().id().index == 0 {
+                self.metrics.set_open_streams(self.driver.shard().open_stream_count());
                 self.hub.counts.retained_bytes.store(self.driver.shard().retained_bytes(), Ordering::Relaxed);
             }
             self.step_checkpoint();

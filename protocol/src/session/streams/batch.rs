@@ -96,6 +96,7 @@ impl<'a> StreamBatch<'a> {
                 return StreamStep::Respond(Slot::Response(None));
             }
             StreamAction::Part { number, .. } if *number > next_number => {
+                progress.highest_refused = progress.highest_refused.max(*number);
                 let message = format!("Part {number} is out of order, and was not published.");
                 let error = AckError { name: ErrorName::InvalidSequenceId, message };
                 let response = Box::new(Downstream::StreamNack { stream_id: id.clone(), next_number, error });
@@ -109,6 +110,9 @@ impl<'a> StreamBatch<'a> {
             StreamAction::KeepAlive => {
                 progress.active_at = Some(self.now);
                 return StreamStep::Respond(Slot::Response(None));
+            }
+            StreamAction::End(None) if progress.highest_refused >= next_number => {
+                Err(bad_request(format!("The stream was ended while its part {next_number} was missing.")))
             }
             StreamAction::End(error) => {
                 Ok(StreamChange::End { error: error.as_deref().map(shorten), start_offset: None })

@@ -51,6 +51,9 @@ pub struct StreamProgress {
     pub failure: Option<StreamError>,
     /// The socket to which `failure` was reported.
     pub reported_to: Option<AttachId>,
+    /// The highest number of a part that was refused as out of order, or 0. The stream is incomplete until
+    /// that part is accepted.
+    highest_refused: u64,
     /// The socket of the stream's last request.
     socket: Option<AttachId>,
 }

@@ -160,6 +160,8 @@ describe("streams", { concurrency: 3 }, () => {
     const gateway = await Gateway.start(t, { toml: "metrics = true" });
     const subscriber = await receiver(t, gateway, { token: { groups: ["answers"] } });
     const publisher = await Client.connect(t, gateway, { Sdk, token: { roles: ["webpubsub.sendToGroup.answers"] } });
+    const metrics = async () => (await fetch(`${gateway.endpoint}/metrics`)).text();
+    const untilMetric = (line) => until(line, async () => (await metrics()).includes(`oncewire_${line}\n`));
     await assert.rejects(publisher.sdk.openGroupStream("other"), { name: "Forbidden" });
     const aborted = await open(publisher, "aborted");
     await aborted.write({ text: "so far" }, "json");
@@ -168,14 +170,13 @@ describe("streams", { concurrency: 3 }, () => {
     (await publisher.sdk.openGroupStream("answers", { idleTimeoutInMs: 1_000 })).onError(({ name }) => errors.push(name));
     await until("the idle timeout", () => errors.length > 0);
     await open(publisher, "cancelled");
+    await untilMetric("streams_open 1");
     await serviceOf(gateway).closeConnection(publisher.connectionId);
     await subscriber.ended(3);
     const error = { name: "UserError", message: "the model failed", userErrorCode: "E7" };
     assert.deepEqual(subscriber.streams[0], { id: "aborted", parts: [{ text: "so far" }], end: error });
     assert.deepEqual([...errors, ...subscriber.streams.slice(1).map(({ end }) => end.name)], ["IdleTimeout", "IdleTimeout", "Cancelled"]);
     const ends = ["aborted", "timed_out", "cancelled"].map((result) => `streams_ended_total{result="${result}"} 1`);
-    for (const line of ["streams_started_total 3", "stream_parts_total 1", ...ends]) {
-      await until(line, async () => (await (await fetch(`${gateway.endpoint}/metrics`)).text()).includes(`oncewire_${line}\n`));
-    }
+    for (const line of ["streams_open 0", "streams_started_total 3", "stream_parts_total 1", ...ends]) await untilMetric(line);
   });
 });

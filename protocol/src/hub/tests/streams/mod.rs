@@ -122,6 +122,20 @@ fn a_duplicate_part_is_acknowledged_and_a_gap_is_refused() {
 }
 
 #[test]
+fn an_end_is_an_error_unless_all_refused_parts_were_sent_again() {
+    for (last_resent, suffix) in [(1, " BadRequest"), (3, " BadRequest"), (4, "")] {
+        let (mut world, alice, bob) = streaming();
+        assert_eq!(exchange(&mut world, &alice, [part("s", 4, "x"), part("s", 3, "x")]), ["nack s 2"; 2]);
+        let alice = world.resume(&alice);
+        let requests = (2..=last_resent).map(|number| part("s", number, "x")).chain([end("s")]);
+        assert_eq!(exchange(&mut world, &alice, requests).pop().unwrap(), format!("closed s{suffix}"));
+        let number = last_resent + 1;
+        assert_eq!(world.read_frames(&bob).pop().unwrap(), format!("{number} s#{number} end{suffix}"));
+        assert_eq!(exchange(&mut world, &alice, [start("s"), end("s")]), ["next s 1", "closed s"]);
+    }
+}
+
+#[test]
 fn an_end_is_answered_alike_when_it_comes_again_and_its_id_is_free() {
     let (mut world, alice, bob) = streaming();
     let requests = [abort("s", "no"), end("s"), part("s", 2, "b"), end("t"), start("s"), end("s")];
