@@ -248,7 +248,9 @@ impl From<Rejection> for CommandResult {
             Rejection::DuplicateMessage => Ok(CommandOutcome::Duplicate),
             Rejection::MessageIdConflict => Err(CommandError::MessageIdConflict),
             Rejection::Fenced => Err(CommandError::ProducerFenced),
-            Rejection::NoMemory | Rejection::StreamOutOfStep => Err(CommandError::Unavailable),
+            Rejection::NoMemory | Rejection::StreamOutOfStep | Rejection::CompanionGroup => {
+                Err(CommandError::Unavailable)
+            }
             Rejection::BelowLevel => Err(CommandError::BelowLevel),
         }
     }

@@ -537,6 +537,8 @@ impl Session {
                         retry_order.get_or_insert_with(|| Box::new(RetryOrder::new(now, is_attached)));
                     order.on_append_failed(now, vec![attempt]);
                 }
+                close =
+                    (is_raw && rejection == Rejection::CompanionGroup).then(|| raw_refusal_close(message));
                 Slot::Response(refusal(message, rejection.to_ack_error()))
             });
         requests.reservation = pending_groups.reservation;

@@ -206,14 +206,17 @@ impl HubState {
         version <= self.rules.level() || matches!(body, Body::Level(_))
     }
 
-    /// Checks a request's record before it is appended (R4). It fails if the feature level is too low, if the
-    /// message's id is known and has not expired by `now`, or if there is no memory for the hub-wide state
-    /// that the record adds. That state is a message id, a stream, the presence messages of a join, or the
-    /// entry for a deletion in the retained log. The fold checks the id again, because another shard or
-    /// gateway may be appending it too.
+    /// Checks a request's record before it is appended (R4). It fails if the feature level is too low, if a
+    /// client publishes to a companion group, if the message's id is known and has not expired by `now`, or
+    /// if there is no memory for the hub-wide state that the record adds. That state is a message id, a
+    /// stream, the presence messages of a join, or the entry for a deletion in the retained log. The fold
+    /// checks the id again, because another shard or gateway may be appending it too.
     pub fn check_proposal(&self, body: &Body, now: Time, budget: &MemoryBudget) -> Result<(), Rejection> {
         if !self.rules.has_history_features() && !self.may_write(body.info().version, body) {
             return Err(Rejection::BelowLevel);
+        }
+        if !self.rules.current().presence.is_empty() && self.rules.is_client_publish_to_companion(body) {
+            return Err(Rejection::CompanionGroup);
         }
         let needs_memory = match body {
             // Presence messages are never dropped, so joins must not outrun the leader that sends them.

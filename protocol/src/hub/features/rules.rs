@@ -11,10 +11,11 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::hub::apply::messages::MessageSource;
 use crate::hub::{Action, IgnoreReason};
 use crate::log::{
-    HistoryRule, LEVEL_MIN, MessageIdRules, Offset, PresenceRule, RECORD_VERSION, Rules, RulesCheckpoint,
-    Sent,
+    Audience, Body, HistoryRule, LEVEL_MIN, MessageIdRules, Offset, PresenceRule, Published, RECORD_VERSION,
+    Rules, RulesCheckpoint, Sent, Transaction,
 };
 use crate::session::GroupPattern;
+use crate::wire::GroupName;
 
 /// The feature level that rules, transactions, invocations, producers and the delivery audit need.
 pub const LEVEL_EXACTLY_ONCE: u8 = 3;
@@ -141,6 +142,20 @@ impl HubRules {
             let watched = companion.strip_suffix(&rule.suffix)?;
             (self.presence_rule(watched)?.suffix == rule.suffix).then_some(watched)
         })
+    }
+
+    /// Returns true if, with this record, a client would publish to a companion group.
+    pub fn is_client_publish_to_companion(&self, body: &Body) -> bool {
+        let is_companion = |group: &GroupName| self.watched_by(group.as_str()).is_some();
+        match body {
+            Body::Published(Published { publisher: Some(_), groups, .. }) => groups.iter().any(is_companion),
+            Body::Transaction(Transaction { publisher: Some(_), items, .. }) => {
+                let mut audiences = items.iter().map(|item| &item.message.selection.audience);
+                audiences.any(|audience| matches!(audience, Audience::Group(group) if is_companion(group)))
+            }
+            Body::Streamed(streamed) => is_companion(&streamed.stream.options.group),
+            _ => false,
+        }
     }
 
     /// Returns true if the name ends in the suffix of a presence rule. Such a group is never watched and

@@ -143,7 +143,10 @@ impl Stats {
             Rejection::DuplicateMessage => self.message_id_duplicates += 1,
             Rejection::MessageIdConflict => self.message_id_conflicts += 1,
             Rejection::Fenced => self.publishes_fenced += 1,
-            Rejection::StreamOutOfStep | Rejection::NoMemory | Rejection::BelowLevel => {}
+            Rejection::StreamOutOfStep
+            | Rejection::NoMemory
+            | Rejection::BelowLevel
+            | Rejection::CompanionGroup => {}
         }
     }
 

@@ -6,8 +6,8 @@ use super::cluster::*;
 use super::harness::*;
 use crate::hub::{Action, CommandError, LEVEL_HISTORY, NewSession, ShardConfig};
 use crate::log::{Audience, FailureCertainty, PresenceRule, Rules, Selection};
-use crate::wire::Subprotocol;
 use crate::wire::limits::GROUP_NAME_UTF16_MAX;
+use crate::wire::{StreamAction, StreamId, StreamOptions, Subprotocol, Upstream};
 
 /// Returns rules that report the members of `g…` to `g…!`.
 pub(super) fn presence_rules(members_max: u32) -> Rules {
@@ -312,4 +312,22 @@ fn a_record_holds_at_most_1000_notifications() {
     let groups = (0..1_001).map(|number| group(&format!("g{number}"))).collect();
     world.open_with(NewSession { groups, ..new_session("alice") });
     assert!(world.record_summaries().ends_with(&["presence 1000", "presence 1"].map(String::from)));
+}
+
+#[test]
+fn a_client_cannot_forge_presence_messages() {
+    let (mut world, watcher) = watched_world(10);
+    let forger = world.open("forger");
+    assert_eq!(world.round_trip(&forger, publish(1, "g!", "x")), ["ack 1 Forbidden"]);
+    let both = transaction(2, &[("g", "x"), ("g!", "x")], None);
+    assert_eq!(world.round_trip(&forger, both), ["ack 2 Forbidden"]);
+    let action = StreamAction::Start(Box::new(StreamOptions::new(group("g!"))));
+    let start = Upstream::Stream { stream_id: StreamId::new("s"), action, ack_id: None };
+    assert_eq!(world.round_trip(&forger, start), ["closed s Forbidden"]);
+    assert_eq!(world.round_trip(&forger, publish(3, "unwatched!", "x")), ["ack 3"]);
+
+    let raw = world.open_with(new_session_with_user("raw", Subprotocol::Raw, "u"));
+    assert!(world.round_trip(&raw, publish(None, "g!", "x")).concat().starts_with("close"));
+    world.send_from_app(to_group("g!"), "from the application");
+    assert_eq!(world.read_frames(&watcher), ["2 from the application"]);
 }

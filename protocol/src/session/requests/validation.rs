@@ -17,7 +17,7 @@ use crate::wire::{
 };
 
 /// The reason why a request is not executed, found by checking it against the hub's message ids, producers,
-/// streams and feature level.
+/// streams, rules and feature level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rejection {
     /// The same message was already published under its id.
@@ -33,6 +33,9 @@ pub enum Rejection {
     NoMemory,
     /// The hub's feature level is too low for the request's record. This is checked only before the append.
     BelowLevel,
+    /// A client publishes to a companion group, where its message could pass for a presence message. This is
+    /// checked only before the append.
+    CompanionGroup,
 }
 
 impl Rejection {
@@ -54,6 +57,7 @@ impl Rejection {
                 ErrorName::InternalServerError,
                 "The gateway has no memory for this request now. It may be sent again.",
             ),
+            Self::CompanionGroup => (ErrorName::Forbidden, "Clients can't publish to a presence group."),
             Self::BelowLevel => {
                 (ErrorName::BadRequest, "The hub has not reached the feature level that this request needs.")
             }
