@@ -151,8 +151,6 @@ export class Room {
 
   #onMessage(message: GroupDataMessage): void {
     if (message.group !== this.group) {
-      // The demo's tokens may publish to any group, but all of them name a user. The gateway's own messages have none.
-      if (message.fromUserId) return;
       this.#members.apply(message.data as PresenceMessage);
       return this.#listener.onMembers(this.#members.names);
     }

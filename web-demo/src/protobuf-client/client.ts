@@ -42,6 +42,8 @@ const RESEND_DELAY_MS = 1_000;
 const CLOSE_POLICY_VIOLATION = 1008;
 /** The close code with which a client ends its session. */
 const CLOSE_NORMAL = 1000;
+/** The close code for a socket whose session continues. Without a code, the gateway would soon end the session. */
+const CLOSE_TO_RESUME = 4000;
 /** The close code reported when there was no close frame. */
 const CLOSE_ABNORMAL = 1006;
 
@@ -247,7 +249,7 @@ export class ProtobufClient {
       // Don't wait for the close event, which can take a long time without a network.
       this.#drop = () => {
         end(CLOSE_ABNORMAL);
-        socket.close();
+        socket.close(CLOSE_TO_RESUME);
       };
       socket.onclose = ({ code }) => end(code);
       socket.onopen = () => {
