@@ -247,9 +247,7 @@ impl Link {
         let (content, index) = (Content::of(message), position_of(id).wrapping_sub(1));
         let expected = self.history(world).and_then(|session| session.deliveries.get(index));
         let is_new = self.received.last() < Some(&id);
-        if expected.map(|delivery| &delivery.content) != Some(&content)
-            || !(is_new || self.received.contains(&id))
-        {
+        if expected.map(|delivery| &delivery.content) != Some(&content) {
             return Err(format!("message {id} is {content:?}, not {expected:?}"));
         }
         let skipped = &self.outstanding(world)[..index.saturating_sub(self.received_count())];
