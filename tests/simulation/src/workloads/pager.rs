@@ -46,6 +46,8 @@ struct Request {
     reader: Option<PageReader>,
     /// The start of the scan that was planned in an earlier action.
     scan: Option<Offset>,
+    /// The time at which that scan gets its turn. A long wait lets a trim overtake it.
+    scan_at_us: u64,
 }
 
 impl Listing {
@@ -68,11 +70,21 @@ impl Listing {
         let request = self.request.get_or_insert_with(|| {
             let (at, barrier) =
                 (HubLocation { node: world.random_node(), hub }, world.hubs[hub].oracle.last_offset);
-            Request { at, process: world.nodes[at.node].process, barrier, reader: None, scan: None }
+            Request {
+                at,
+                process: world.nodes[at.node].process,
+                barrier,
+                reader: None,
+                scan: None,
+                scan_at_us: 0,
+            }
         });
         let (log, now) = (&world.hubs[hub].log, world.hub_time(request.at));
         let shard = world.nodes[request.at].shards.first()?.shard();
-        if !shard.is_live() || shard.applied_offset() < Some(request.barrier) {
+        if !shard.is_live()
+            || shard.applied_offset() < Some(request.barrier)
+            || world.now_us < request.scan_at_us
+        {
             return None;
         }
         let reader = request.reader.get_or_insert_with(|| {
@@ -95,6 +107,7 @@ impl Listing {
         path.into_iter().for_each(|path| world.cover(path));
         if let Ok(Some(from)) = plan {
             request.scan = Some(from);
+            request.scan_at_us = world.now_us + world.random.pick(&[0, 0, 8_000_000]);
             return None;
         }
         let reader = self.request.take()?.reader?;
