@@ -15,8 +15,8 @@ pub struct Frame {
     pub payload: Bytes,
 }
 
-/// Removes the pings from the bytes that were sent to a client. Returns the other frames, and the payload of the
-/// last ping.
+/// Removes the pings from the bytes that were sent to a client. Returns the other frames, and the payload of
+/// the last ping.
 pub fn split_off_pings(mut sent: &[u8]) -> (Vec<u8>, Option<Vec<u8>>) {
     const PING: u8 = 0x89;
     let (mut others, mut last_ping) = (Vec::new(), None);

@@ -55,7 +55,8 @@ fn corpora() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus")
 }
 
-/// Random bytes reach most of the features of level 4, so those need no corpus. `ONCEWIRE_TEST_FULL` runs more.
+/// Random bytes reach most of the features of level 4, so those need no corpus. `ONCEWIRE_TEST_FULL` runs
+/// more.
 #[test]
 fn random_inputs_pass_the_hub_target_at_level_4() {
     let count = if std::env::var_os("ONCEWIRE_TEST_FULL").is_some() { 20_000 } else { 300 };

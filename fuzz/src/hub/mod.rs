@@ -8,7 +8,8 @@
 //! - A replaced socket has no effect (R6).
 //! - No request is executed or handled twice (R8).
 //! - Limits hold (R9).
-//! - The events sent to handlers match the log, and no invocation is called again once its response is stored.
+//! - The events sent to handlers match the log, and no invocation is called again once its response is
+//!   stored.
 //! - Rewinds, streams and presence messages deliver exactly the messages that the log calls for.
 //! - The delivery audit balances after every step, and ends with the model's counts.
 //!

@@ -27,7 +27,8 @@ impl World {
     }
 
     /// Checks an accepted resume. Its gateway must have held the live session at some offset between
-    /// `arrived_at`, which the shard had applied when the resume arrived, and the offset that it has applied now.
+    /// `arrived_at`, which the shard had applied when the resume arrived, and the offset that it has applied
+    /// now.
     ///
     /// The session may have ended since then, and another gateway may have sent its `disconnected` event. A
     /// fold may lag (R4), and R10 forbids only wrong refusals. The socket is closed once the end is applied.

@@ -193,7 +193,8 @@ impl World {
             if sessions != clients {
                 return Some(format!("{at}: {sessions} sessions of {clients} clients"));
             }
-            // History and the retained log wait for their expiry, which may be near if their limits are short.
+            // History and the retained log wait for their expiry, which may be near if their limits are
+            // short.
             let rules = &self.hubs[at.hub].oracle.rules;
             let limits = rules.history.iter().map(|rule| rule.seconds);
             let shortest = limits.chain(rules.log_retention.map(|rule| rule.seconds)).min();

@@ -18,13 +18,13 @@
 //! - nothing is kept or sent after it expires,
 //! - every gateway's delivery audit balances, and agrees with the *oracle*, a naive fold of the log.
 //!
-//! Four worlds in five are upgraded to feature level 3, some in the middle of the run. Most of those also have
-//! *workloads*: clients that use the retry guard, message ids, invocations, transactions and producers, and that
-//! are checked against the oracle.
+//! Four worlds in five are upgraded to feature level 3, some in the middle of the run. Most of those also
+//! have *workloads*: clients that use the retry guard, message ids, invocations, transactions and producers,
+//! and that are checked against the oracle.
 //!
-//! Those worlds stop at level 3. A seed plus [`LEVEL_4_SEEDS_FROM`] gives a world that goes on to level 4, and
-//! has further workloads for history, log retention, streams and presence. The ranges are separate so that a
-//! new feature does not change the worlds in which the older bugs are caught.
+//! Those worlds stop at level 3. A seed plus [`LEVEL_4_SEEDS_FROM`] gives a world that goes on to level 4,
+//! and has further workloads for history, log retention, streams and presence. The ranges are separate so
+//! that a new feature does not change the worlds in which the older bugs are caught.
 //!
 //! The patches in `mutations/` are deliberate bugs in the core and its driver. `oncewire-mutate` applies them
 //! to a copy of the sources, and checks that each is caught.

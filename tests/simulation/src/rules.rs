@@ -1,8 +1,8 @@
 //! Simulates the upgrade to feature level 3 or 4, and changes of the hubs' rules.
 //!
-//! Before the upgrade, a single gateway holds its level back, and most gateways of a cluster announce an older
-//! record version. Like failure detection, a gateway's knowledge of its peers is often wrong here, because the
-//! log must decide every race.
+//! Before the upgrade, a single gateway holds its level back, and most gateways of a cluster announce an
+//! older record version. Like failure detection, a gateway's knowledge of its peers is often wrong here,
+//! because the log must decide every race.
 
 use oncewire_protocol::hub::{Action, WantedRules};
 use oncewire_protocol::log::{

@@ -1,10 +1,12 @@
-//! Checks that the simulation and the tests of the core catch deliberate bugs. A bug that is missed means that
-//! no simulated world reaches it, or that the checker does not look for it.
+//! Checks that the simulation and the tests of the core catch deliberate bugs. A bug that is missed means
+//! that no simulated world reaches it, or that the checker does not look for it.
 //!
-//! Each bug is a patch in `mutations/`. The text above its diff describes the bug and says what must catch it:
+//! Each bug is a patch in `mutations/`. The text above its diff describes the bug and says what must catch
+//! it:
 //! - `Caught within N worlds.`: the simulation of one gateway, with seeds from 0.
 //! - `Caught within N clusters.`: the simulation of a cluster.
-//! - `Caught by the audit within N worlds.`: the same as the first, but only an audit that does not balance counts.
+//! - `Caught by the audit within N worlds.`: the same as the first, but only an audit that does not balance
+//!   counts.
 //! - `Caught by the test NAME.`: a test of the protocol crate, alone or in addition.
 //!
 //! With the line `Needs level 4.`, the simulated worlds are those that rise to that feature level.

@@ -49,7 +49,8 @@ pub struct Rewound {
     /// The start in the join's record.
     pub start: Option<RewindStart>,
     pub count: usize,
-    /// The value that `complete` must have. `None` if nothing is missing, but a gateway can't be sure of that.
+    /// The value that `complete` must have. `None` if nothing is missing, but a gateway can't be sure of
+    /// that.
     pub is_complete: Option<bool>,
 }
 

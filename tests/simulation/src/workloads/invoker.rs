@@ -1,5 +1,5 @@
-//! A client that invokes the event handler. It repeats and cancels invocations, and reuses their ids for other
-//! payloads. Every response must be the one in the log.
+//! A client that invokes the event handler. It repeats and cancels invocations, and reuses their ids for
+//! other payloads. Every response must be the one in the log.
 
 use std::collections::BTreeMap;
 

@@ -236,8 +236,8 @@ impl Link {
             .unwrap_or_default()
     }
 
-    /// Checks that a message is a redelivery under its first id, or else the session's next one. Only messages
-    /// with a time-to-live may be skipped. Returns true if the message is new.
+    /// Checks that a message is a redelivery under its first id, or else the session's next one. Only
+    /// messages with a time-to-live may be skipped. Returns true if the message is new.
     pub fn check_message(
         &mut self,
         world: &World,

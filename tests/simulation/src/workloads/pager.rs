@@ -1,5 +1,5 @@
-//! The application reading a group's messages over REST, while the log is trimmed and gateways fail. Each page
-//! comes from a random gateway. The pages together must be a run of the group's messages without a gap.
+//! The application reading a group's messages over REST, while the log is trimmed and gateways fail. Each
+//! page comes from a random gateway. The pages together must be a run of the group's messages without a gap.
 
 use oncewire_protocol::hub::{HistoryPage, PageError, PageReader, PageStart};
 use oncewire_protocol::log::{Offset, Position, Time};

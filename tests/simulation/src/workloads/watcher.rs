@@ -1,5 +1,5 @@
-//! A client that joins and leaves companion groups, and builds a list of members from their messages. At rest,
-//! each list must equal the membership.
+//! A client that joins and leaves companion groups, and builds a list of members from their messages. At
+//! rest, each list must equal the membership.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,5 @@
-//! A worker that answers each job with one transaction, which also acknowledges the job. It crashes whenever it
-//! loses its socket, and then remembers nothing but its session.
+//! A worker that answers each job with one transaction, which also acknowledges the job. It crashes whenever
+//! it loses its socket, and then remembers nothing but its session.
 
 use std::collections::VecDeque;
 
@@ -88,7 +88,8 @@ impl Workload for Worker {
         link.forget_requests();
     }
 
-    /// Checks that each session has answered its jobs once each and in order, and the last session all of them.
+    /// Checks that each session has answered its jobs once each and in order, and the last session all of
+    /// them.
     fn finish(&self, link: &Link, world: &mut World) -> Check {
         let is_output = |payload: &Bytes| payload.contains(&b'>');
         for (id, session) in &world.hubs[link.hub].oracle.sessions {
