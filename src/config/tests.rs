@@ -537,6 +537,7 @@ fn type_errors_are_reported_in_plain_words() {
         ("hubs_max = -1", "hubs_max: the number is out of range"),
         ("public_urls = \"http://hidden\"", "public_urls: must be a list: public_urls = [\"…\"]"),
         ("trusted_proxies = \"hidden\"", "trusted_proxies = [\"…\"]"),
+        ("[hubs.\"chat\".history]\ngroups = \"hidden\"", "double brackets: [[hubs.chat.history]]"),
         ("tls_cert = 5", "tls_cert: must be a string in quotes"),
         ("metrics = \"hidden\"", "metrics: must be true or false, without quotes"),
         (

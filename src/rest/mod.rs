@@ -170,15 +170,18 @@ impl RouterState {
         let query = Query::parse(head.uri.query().unwrap_or_default())?;
         let version = query.api_version()?;
         let call = route_match.into_call()?;
-        let is_transaction = call.kind == route::OperationKind::Transaction;
-        let query =
-            query.retain(if is_transaction { &route::SEND_OPTIONS } else { call.operation.parameters });
+        let is_given = |name: &&&str| query.get_all(name).next().is_some();
+        let refused_parameter = call.operation.refused_parameters().iter().find(is_given);
+        let query = query.retain(call.operation.parameters);
         let caller = self.api.authenticate(&head, &call).await.map_err(|error| {
             self.token_refusals.report(error.as_ref(), &call.hub);
             RestError::from_token_error(error)
         })?;
         audit.start(&caller, &head, call.kind, &query);
         caller.authorize(call.operation.right, call.hub.as_str())?;
+        if let Some(name) = refused_parameter {
+            return Err(RestError::bad_request(name, format!("This operation has no parameter `{name}`.")));
+        }
         let span = request_metrics.start_span(&head, &call);
         let window_seconds = self.api.config.hub(call.hub.as_str()).idempotency_window_seconds;
         let now = engine::wall_clock().unix_seconds();

@@ -81,12 +81,6 @@ async fn send(api: &RestApi, request: &Request, body: Body) -> Result<Response, 
 }
 
 async fn transact(api: &RestApi, request: &Request, body: Body) -> Result<Response, RestError> {
-    // Refuse the query parameters that only `:send` supports. Ignoring them in a transaction would deliver
-    // messages that the caller meant to withhold.
-    let is_given = |name: &&str| request.query.get_all(name).next().is_some();
-    if let Some(name) = route::SEND_OPTIONS.into_iter().find(is_given) {
-        return Err(RestError::bad_request(name, format!("A transaction has no parameter `{name}`.")));
-    }
     if request.head.headers.keys().any(|name| name.as_str().starts_with(body::METADATA_PREFIX)) {
         let message =
             "A transaction has no metadata or message id of its own. Make it idempotent with a request id.";

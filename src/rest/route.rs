@@ -63,6 +63,22 @@ pub(super) struct Operation {
     pub(super) parameters: &'static [&'static str],
 }
 
+impl Operation {
+    /// Returns the query parameters of similar operations that this one refuses. Ignoring them would deliver
+    /// messages that the caller meant to withhold, or omit ones that it asked for.
+    pub(super) fn refused_parameters(&self) -> &'static [&'static str] {
+        match self.kind {
+            OperationKind::Transaction => &["excluded", "filter", "messageTtlSeconds"],
+            OperationKind::AddToGroup | OperationKind::BulkAddToGroups
+                if !self.parameters.contains(&"rewind") =>
+            {
+                &["rewind"]
+            }
+            _ => &[],
+        }
+    }
+}
+
 /// Builds an array of `Operation` from one compact row each.
 macro_rules! operations {
     ($($method:ident $pattern:literal $kind:ident $right:ident $success_status:ident $parameters:expr;)*) => {
@@ -110,9 +126,6 @@ const OPERATIONS: &[Operation] = &operations! {
     DELETE "producers/{name}"                                  RemoveProducer       ProducerWrite   NO_CONTENT [];
     GET    "audit"                                             Audit                HubRead         OK         ["connectionId"];
 };
-
-/// The query parameters of a send that a transaction refuses.
-pub(super) const SEND_OPTIONS: [&str; 3] = ["excluded", "filter", "messageTtlSeconds"];
 
 /// Number of path segments before an operation's pattern: `api`, `hubs` and the hub name.
 const PREFIX_SEGMENTS: usize = 3;

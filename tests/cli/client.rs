@@ -103,7 +103,7 @@ fn listen_rewinds_in_the_hubs_that_dev_gives_history() {
     for hub in ["chat", "news", "demo"] {
         assert_eq!(listen(&["--hub", hub, "--rewind", "2", "--count", "2"]).1, "2\n3\n");
     }
-    assert_exits(listen(&["--hub", "other", "--rewind", "2"]), 1, "oncewire dev --history");
+    assert_exits(listen(&["--hub", "other", "--rewind", "2"]), 1, "`oncewire dev --history other`");
     assert_exits(listen(&["--rewind", "0123456789abcdef.1"]), 1, "Compacted");
     assert_exits(listen(&["--rewind", "1d"]), 2, "--rewind");
 

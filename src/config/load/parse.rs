@@ -83,6 +83,9 @@ fn simplify_message(key: &str, message: &str) -> String {
         }
         "a boolean" => format!("must be true or false, without quotes: {name} = true"),
         "a string" | "path string" => format!("must be a string in quotes: {name} = \"…\""),
+        "a sequence" if actual == "type: map" => {
+            format!("must be a list. A section that can be repeated needs double brackets: [[{key}]]")
+        }
         "a sequence" => format!("must be a list: {name} = [\"…\"]"),
         _ if expected.starts_with("struct ") || expected == "a map" => {
             "must be a section with its own keys".to_owned()

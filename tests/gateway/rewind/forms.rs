@@ -145,6 +145,25 @@ async fn rest_requests(deployment: &mut Deployment) {
 }
 
 #[tokio::test]
+async fn adds_of_many_connections_refuse_a_rewind_instead_of_ignoring_it() {
+    let settings = "hubs_max = 2\nhistory = [{ groups = '**' }]";
+    Deployment::run_with(Store::Memory, settings, async |deployment| {
+        let _client = deployment.open(&Token::user("late")).await;
+        let with_body = |request: HttpRequest| {
+            request.header("content-type", "application/json").body(r#"{"groups":["g"]}"#)
+        };
+        for (method, path) in [("PUT", "users/late/groups/g?rewind=2"), ("POST", ":addToGroups?rewind=2")] {
+            let response = deployment.rest(method, path, with_body).await;
+            assert_eq!(response.status, 400, "{path}");
+            assert_eq!(response.json()["target"], "rewind");
+        }
+        let members = deployment.rest("GET", "groups/g/connections", |request| request).await;
+        assert_eq!(members.json()["value"], json!([]));
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn a_rewind_brings_at_most_a_thousand_messages_and_says_if_there_were_more() {
     let settings = "hubs_max = 2\nhistory = [{ groups = '**', messages_max = 2000 }]";
     Deployment::run_with(Store::Memory, settings, async |deployment| {

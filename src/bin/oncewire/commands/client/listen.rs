@@ -15,8 +15,6 @@ use super::session::{Event, Session};
 use super::target::ConnectionArgs;
 use crate::failure::{Failure, print, usage_failure};
 
-const NO_HISTORY_ADVICE: &str = " Add a history rule to the configuration, or start `oncewire dev --history`";
-
 /// Arguments of `listen`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -63,7 +61,7 @@ pub fn run(args: &ListenArgs) -> Result<(), Failure> {
 /// Joins the groups once the session has opened, and prints messages until `count` is reached.
 async fn listen(
     session: &mut Session,
-    ListenArgs { groups, rewind, json, count, .. }: &ListenArgs,
+    ListenArgs { groups, rewind, json, count, connection }: &ListenArgs,
 ) -> Result<(), Failure> {
     let is_terminal = std::io::stdout().is_terminal();
     let mut pending_joins = BTreeMap::new();
@@ -86,7 +84,7 @@ async fn listen(
                 let group = pending_joins.remove(&ack_id).unwrap_or_default();
                 result.map_err(|reason| {
                     let lacks_history = reason.contains(&RewindError::NoHistory.to_string());
-                    let advice = if lacks_history { NO_HISTORY_ADVICE } else { "" };
+                    let advice = if lacks_history { history_advice(connection) } else { String::new() };
                     escaped_failure(format!("can't join {group}: {reason}{advice}"))
                 })?;
                 print_notice(&format!("listening to {group}"));
@@ -103,6 +101,12 @@ async fn listen(
         }
     }
     Ok(())
+}
+
+/// Returns the sentence that tells the user how to turn history on for the hub.
+fn history_advice(connection: &ConnectionArgs) -> String {
+    let hub = connection.hub.as_ref().map(|hub| format!(" {}", hub.as_str())).unwrap_or_default();
+    format!(" Add a history rule to the configuration, or start `oncewire dev --history{hub}`")
 }
 
 /// Completes when the pipe on standard output is closed, so that `listen | head -1` does not wait for a
