@@ -73,7 +73,7 @@
 //! * It is a join that rewinds from a position which the log has not reached.
 //! * Its session has ended.
 //! * In a shared log, the gateway that wrote it is gone, or is too old for the hub's feature level.
-//! * It carries a condition that no longer holds.
+//! * It carries a condition that no longer holds, such as the number that a stream expects next.
 //!
 //! A record's condition may depend only on hub-wide state or on the record's own session, and its effect on
 //! other sessions only on hub-wide state, so that all shards and gateways reach the same result. Hub-wide
@@ -83,13 +83,16 @@
 //! A gateway's fold may lag behind the log. It refuses a request for good only if later records can't change
 //! the answer. Otherwise it appends the request, and answers with the fold's verdict.
 //!
-//! ## R5: Applying a record reads no clock and enforces no limit
+//! ## R5: Applying a record reads no clock and enforces no local limit
 //!
 //! The fold's current time is the latest timestamp of the records so far. Exactly one gateway decides that a
 //! session must end because of overflow, expiry or eviction, and appends the `Ended` record. The session's
 //! holder decides, once it is also the owner. If the session has no holder, the leader decides. As an
 //! exception, any gateway may end a session without a socket to make space for a new session of the same
 //! user. A message's time-to-live is checked when the message is transmitted.
+//!
+//! Limits that are stored in the log, such as the size of a group's history, are not local settings. The fold
+//! applies them by its own time, so they have the same effect on every gateway.
 //!
 //! ## R6: A session has at most one socket
 //!
@@ -124,7 +127,8 @@
 //!
 //! The process has a memory budget, in which a message body shared by several sessions counts once. Memory is
 //! charged to a *principal*: the session's user, or else the client's address. Above the budget, the
-//! principal that uses the most is refused and evicted first, across all hubs and shards.
+//! principal that uses the most is refused and evicted first, across all hubs and shards. Hub-wide state and
+//! the history of groups have shares on top of the budget, so they never cause an eviction.
 //!
 //! A session whose `Ended` record cannot be appended is *doomed*. Its socket is closed, its outbox is freed,
 //! attempts to resume it are left undecided (R10), and the append is retried.
@@ -150,11 +154,16 @@
 //! also ends with 1008 if, after a restart or a move to another gateway, its client acknowledges a sequence
 //! id that the log never assigned.
 //!
+//! A *position*, from which a client asks for a group's earlier messages, contains the epoch too. It is
+//! refused as `Compacted` if its epoch differs or the messages after it are gone. If they go while the join
+//! is being appended, the join takes effect and is reported as incomplete.
+//!
 //! ## R13: Trimming keeps what sessions need
 //!
 //! The log is never trimmed past data that a live session still needs. The few messages that an idle session
-//! still needs are copied into the checkpoint, so that the session cannot block trimming. A hub with log
-//! retention also has a *log start*, which only a record can raise, and its log is never trimmed past that.
+//! still needs are copied into the checkpoint, so that the session cannot block trimming. The checkpoint also
+//! stores the messages that groups keep for late joiners. A hub with log retention has a *log start*, which
+//! only a record can raise, and its log is never trimmed past that.
 //!
 //! ## R14: Stored positions advance only through records
 //!
