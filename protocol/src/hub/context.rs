@@ -10,7 +10,7 @@ use std::task::Waker;
 
 use super::apply::messages::MessageSource;
 use super::features::history::cache::RewindCache;
-use super::features::history::rewind::RewindCheck;
+use super::features::history::check::RewindCheck;
 use super::features::presence::suspended::SuspendedGroups;
 use super::features::reports::pending::Reports;
 use super::features::rules::HubRules;

@@ -2,12 +2,13 @@
 
 use std::path::PathBuf;
 
+use oncewire_protocol::log::PresenceKind;
+use oncewire_protocol::session::GroupPattern;
 use oncewire_protocol::wire::EventName;
 use schemars::JsonSchema;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::PresenceEvent;
 use super::history::deserialize_group_pattern;
 use crate::config::{Secret, UrlTemplate};
 
@@ -175,6 +176,26 @@ impl TryFrom<String> for UserEventPattern {
             Ok(item.to_ascii_lowercase())
         };
         text.split(',').map(|item| parse_name(item.trim())).collect::<Result<_, _>>().map(Self::Names)
+    }
+}
+
+/// A change of a group's members that a handler can receive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, Serialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum PresenceEvent {
+    /// A session has joined a group.
+    Joined,
+    /// A session has left a group, or has ended.
+    Left,
+}
+
+impl EventHandler {
+    /// Returns true if the handler receives presence events of this kind for `group`.
+    pub fn accepts_presence_event(&self, kind: PresenceKind, group: &str) -> bool {
+        let event = if kind == PresenceKind::Joined { PresenceEvent::Joined } else { PresenceEvent::Left };
+        self.group_presence_events.contains(&event)
+            && GroupPattern::parse(&self.group_presence_groups)
+                .is_some_and(|pattern| pattern.matches_name(group))
     }
 }
 

@@ -1,13 +1,12 @@
 //! Settings for presence: messages to companion groups, and events to handlers.
 
-use oncewire_protocol::log::{PresenceEventRule, PresenceKind, PresenceRule};
-use oncewire_protocol::session::GroupPattern;
+use oncewire_protocol::log::{PresenceEventRule, PresenceRule};
 use schemars::JsonSchema;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::history::deserialize_group_pattern;
-use super::{Config, EventHandler};
+use super::{Config, PresenceEvent};
 
 /// The maximum length of a companion group's suffix, in bytes.
 const SUFFIX_BYTES_MAX: usize = 64;
@@ -40,16 +39,6 @@ pub struct Presence {
     pub members_max: u32,
 }
 
-/// A change of a group's members that a handler can receive.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, Serialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum PresenceEvent {
-    /// A session has joined a group.
-    Joined,
-    /// A session has left a group, or has ended.
-    Left,
-}
-
 impl Config {
     /// Returns the presence rules that the file gives a hub.
     pub(super) fn presence_rules(&self, hub: &str) -> Vec<PresenceRule> {
@@ -71,16 +60,6 @@ impl Config {
     }
 }
 
-impl EventHandler {
-    /// Returns true if the handler receives presence events of this kind for `group`.
-    pub fn accepts_presence_event(&self, kind: PresenceKind, group: &str) -> bool {
-        let event = if kind == PresenceKind::Joined { PresenceEvent::Joined } else { PresenceEvent::Left };
-        self.group_presence_events.contains(&event)
-            && GroupPattern::parse(&self.group_presence_groups)
-                .is_some_and(|pattern| pattern.matches_name(group))
-    }
-}
-
 fn default_suffix() -> String {
     "!presence".to_owned()
 }
@@ -99,7 +78,7 @@ fn deserialize_suffix<'de, D: Deserializer<'de>>(input: D) -> Result<String, D::
 
 #[cfg(test)]
 mod tests {
-    use oncewire_protocol::log::Rules;
+    use oncewire_protocol::log::{PresenceKind, Rules};
 
     use super::*;
     use crate::config::{Overrides, describe_rule_changes};

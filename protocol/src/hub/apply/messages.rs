@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use crate::log::{
-    Audience, HandlerReply, MessageRef, PresenceMessage, Published, Selection, Sent, Streamed, Time,
+    Audience, Body, HandlerReply, MessageRef, PresenceMessage, Published, Selection, Sent, Streamed, Time,
     Transaction,
 };
 use crate::session::{MemoryBudget, SharedMessage};
@@ -30,6 +30,17 @@ pub enum MessageSource<'a> {
 }
 
 impl<'a> MessageSource<'a> {
+    /// Returns the messages that a client or the application publishes with this record, if any.
+    pub fn published_by(body: &'a Body) -> Option<Self> {
+        match body {
+            Body::Published(published) => Some(Self::Published(published)),
+            Body::Sent(sent) => Some(Self::Sent(sent)),
+            Body::Transaction(transaction) => Some(Self::Transaction(transaction)),
+            Body::Streamed(streamed) => Some(Self::Streamed(streamed)),
+            _ => None,
+        }
+    }
+
     /// Builds the message `message_ref.part` of the record with timestamp `time`, for delivery. It gets a
     /// revision if it is sent to a group for which `has_history` returns true.
     pub fn build(

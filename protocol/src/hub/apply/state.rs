@@ -3,6 +3,7 @@
 //! This state depends only on the log, so it is the same in every shard and on every gateway. It contains no
 //! sessions, so duplicate ack ids are detected by the session's shard instead.
 
+use super::messages::MessageSource;
 use super::verdict::{IgnoreReason, Verdict};
 use crate::hub::features::dedup::pages::RequestPages;
 use crate::hub::features::dedup::window::RequestWindow;
@@ -14,7 +15,6 @@ use crate::hub::features::producers::Producers;
 use crate::hub::features::retention::retained_log::RetainedLog;
 use crate::hub::features::rules::HubRules;
 use crate::hub::features::streams::open::OpenStreams;
-use crate::hub::features::{RecordClass, classify};
 use crate::hub::ownership::nodes::Nodes;
 use crate::log::{
     Body, BootId, HubCheckpoint, LogRetention, Mark, Offset, PublishCounts, Record, RequestDigest,
@@ -326,7 +326,7 @@ impl HubState {
             self.apply_publish(offset, record).map_err(IgnoreReason::Rejected)?;
             self.count(messages as u64, 0);
             if self.rules.has_history_features()
-                && let RecordClass::Delivery(source) = classify(&record.body)
+                && let Some(source) = MessageSource::published_by(&record.body)
             {
                 self.history.insert(source, Mark { offset, time: self.time }, record.time, &self.rules);
             }

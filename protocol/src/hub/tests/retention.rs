@@ -473,3 +473,12 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn the_first_position_of_an_empty_group_stays_valid_while_the_log_has_all_later_messages() {
+    let mut world = world(rules(600, MIB, 1));
+    let first = read(&world, ALL, 1).unwrap().first;
+    send(&mut world, "g", "pruned");
+    send(&mut world, "g", "kept");
+    assert_eq!(list(&world, PageStart::After(first)), ["pruned", "kept"]);
+}

@@ -1,11 +1,13 @@
 //! History and rewind: groups keep their last messages, and a session that joins can get them first.
 //!
 //! * `buffers`: the history buffers, which are hub-wide state. `pages` arranges them for checkpoints.
-//! * `rewind`: checks and delivers a rewind. `selection` chooses its messages, and `cache` shares them.
+//! * `check` and `rewind`: check and deliver a rewind. `selection` chooses its messages, and `cache` shares
+//!   them.
 //! * `positions`: the positions in responses.
 
 pub mod buffers;
 pub mod cache;
+pub mod check;
 pub mod pages;
 pub mod positions;
 pub mod rewind;

@@ -20,7 +20,8 @@
 use std::fmt;
 
 use super::retained_log::RetainedLog;
-use crate::hub::{HistoryView, HubState, RecordClass, classify};
+use crate::hub::apply::messages::MessageSource;
+use crate::hub::{HistoryView, HubState};
 use crate::log::{LogEpoch, MessageRef, Offset, OffsetRange, Position, Record, Time};
 use crate::wire::{GroupName, Message};
 
@@ -211,7 +212,11 @@ impl PageReader {
             after(buffer.pruned()).min(oldest.unwrap_or(after(buffer.pruned())))
         });
         let oldest = log_start.map(at).into_iter().chain(buffer_start).min().ok_or(PageError::NotKept)?;
-        let firsts = log_start.map(before).into_iter().chain(buffer.as_ref().map(HistoryView::first));
+        // An empty buffer may reach further back than the log, but only until it prunes a message. A position
+        // from there would then be refused, although the log has all that followed it.
+        let counts = |buffer: &&HistoryView| log_start.is_none() || buffer.messages().next().is_some();
+        let buffer_first = buffer.as_ref().filter(counts).map(HistoryView::first);
+        let firsts = log_start.map(before).into_iter().chain(buffer_first);
         self.first = firsts.min().unwrap_or_default();
         let compacted = PageError::Compacted(Position::new(self.epoch, self.first));
         let applied = state.applied().unwrap_or_default();
@@ -287,7 +292,7 @@ impl PageReader {
         let Scan { from, to, ref skipped, .. } = self.scan;
         let range = skipped.get(skipped.partition_point(|range| range.end <= offset.0));
         let takes_effect = range.is_none_or(|range| offset.0 < range.start);
-        if takes_effect && let RecordClass::Delivery(source) = classify(&record.body) {
+        if takes_effect && let Some(source) = MessageSource::published_by(&record.body) {
             for (part, group) in source.group_parts() {
                 let message_ref = MessageRef { offset, part };
                 if *group != self.group || !(from..to).contains(&message_ref) {

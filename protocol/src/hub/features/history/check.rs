@@ -1,0 +1,88 @@
+//! Checks the rewind of a join before the join's record is appended.
+
+use std::collections::BTreeSet;
+
+use super::buffers::HistoryView;
+use super::selection::select;
+use crate::hub::HubState;
+use crate::log::{
+    LogEpoch, Offset, Position, REWIND_MESSAGES_MAX, Rewind, RewindError, RewindPlan, RewindStart, Time,
+};
+use crate::session::OutboxLimits;
+use crate::wire::GroupName;
+
+/// Checks the rewinds of joins against this gateway's fold (R4).
+#[derive(Clone, Copy)]
+pub struct RewindCheck<'a> {
+    pub state: &'a HubState,
+    pub epoch: &'a LogEpoch,
+    pub now: Time,
+}
+
+impl RewindCheck<'_> {
+    /// Returns the rewind for the record of a join, or `None` if no history is involved. `is_new` returns
+    /// true for a group that the session is not in yet. `free` returns the free space in the session's
+    /// outbox.
+    ///
+    /// A position that this gateway's fold has not reached is accepted here, because the gateway may lag. The
+    /// fold decides later: every position that exists is below the offset of the join's own record.
+    pub fn plan(
+        self,
+        asked: Option<Rewind>,
+        groups: &[GroupName],
+        is_new: impl Fn(&GroupName) -> bool,
+        free: impl FnOnce() -> OutboxLimits,
+    ) -> Result<Option<Box<RewindPlan>>, RewindError> {
+        let time = self.now.max(self.state.time());
+        let views = views(self.state, groups, time, is_new);
+        if views.is_empty() && asked.is_none() {
+            return Ok(None);
+        }
+        if views.is_empty() && (!groups.is_empty() || self.state.rules().current().history.is_empty()) {
+            return Err(RewindError::NoHistory);
+        }
+        let start = asked.map(|asked| match asked {
+            Rewind::Last(count) if count > REWIND_MESSAGES_MAX => Err(RewindError::TooMany),
+            Rewind::Last(count) => Ok(RewindStart::Last(count)),
+            Rewind::Since(seconds) => Ok(RewindStart::Since(seconds)),
+            Rewind::After(position) => (position.offset_in(*self.epoch))
+                .filter(|after| views.iter().all(|(view, is_new)| !is_new || view.pruned() <= *after))
+                .map(RewindStart::After)
+                .ok_or_else(|| self.compacted(groups)),
+        });
+        let is_wanted = asked.is_some() || views.iter().any(|(view, _)| !view.rule.rewind_on_join.is_empty());
+        let free = if is_wanted { free() } else { OutboxLimits { messages_max: 0, bytes_max: 0 } };
+        let plan = RewindPlan {
+            start: start.transpose()?,
+            group_count: views.len() as u32,
+            messages_max: u32::try_from(free.messages_max / 2).unwrap_or(u32::MAX),
+            bytes_max: free.bytes_max as u64 / 2,
+        };
+        if asked.is_some() && select(&plan, &views, time).is_clipped {
+            return Err(RewindError::TooLarge);
+        }
+        Ok(Some(Box::new(plan)))
+    }
+
+    /// Returns the error for a position from which `groups` can't be rewound. The error names the oldest
+    /// position from which they can.
+    pub(super) fn compacted(self, groups: &[GroupName]) -> RewindError {
+        let time = self.now.max(self.state.time());
+        let views = || groups.iter().filter_map(|group| self.state.history_view(group, time));
+        let first = views().map(|view| view.first()).min().max(views().map(|view| view.pruned()).max());
+        RewindError::Compacted(Position::new(*self.epoch, first.unwrap_or(Offset(0))))
+    }
+}
+
+/// Returns the history of each group that has a history rule, paired with the result of `is_new` for that
+/// group. A group that is named twice appears once.
+pub(super) fn views<'a>(
+    state: &'a HubState,
+    groups: &[GroupName],
+    time: Time,
+    is_new: impl Fn(&GroupName) -> bool,
+) -> Vec<(HistoryView<'a>, bool)> {
+    let mut seen = BTreeSet::new();
+    let view = |group| Some((state.history_view(group, time).filter(|_| seen.insert(group))?, is_new(group)));
+    groups.iter().filter_map(view).collect()
+}
