@@ -91,11 +91,12 @@ impl<'a> StreamBatch<'a> {
             return respond_closed(id, Some(failure), ack(ack_id, Some(failure.to_ack_error())));
         }
         let change = match action {
-            StreamAction::Part { number, .. } if *number < next_number => {
+            // Numbers start at 1, so part 0 was never published and must not be acknowledged.
+            StreamAction::Part { number, .. } if (1..next_number).contains(number) => {
                 progress.owes_ack = true;
                 return StreamStep::Respond(Slot::Response(None));
             }
-            StreamAction::Part { number, .. } if *number > next_number => {
+            StreamAction::Part { number, .. } if *number != next_number => {
                 progress.highest_refused = progress.highest_refused.max(*number);
                 let message = format!("Part {number} is out of order, and was not published.");
                 let error = AckError { name: ErrorName::InvalidSequenceId, message };

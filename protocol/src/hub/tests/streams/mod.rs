@@ -116,6 +116,7 @@ fn a_duplicate_part_is_acknowledged_and_a_gap_is_refused() {
     let (mut world, alice, bob) = streaming();
     assert_eq!(world.round_trip(&alice, part("s", 1, "other")), ["next s 2"]);
     assert_eq!(world.round_trip(&alice, part("s", 3, "c")), ["nack s 2"]);
+    assert_eq!(world.round_trip(&alice, part("s", 0, "z")), ["nack s 2"]);
     let requests = [part("s", 2, "b"), part("s", 2, "b"), part("s", u64::MAX, "z"), part("s", 3, "c")];
     assert_eq!(exchange(&mut world, &alice, requests), ["nack s 3", "next s 4"]);
     assert_eq!(world.read_frames(&bob), ["2 s#2 b", "3 s#3 c"]);
