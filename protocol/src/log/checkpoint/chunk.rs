@@ -24,9 +24,9 @@ pub struct ChunkCheckpoint {
     pub pending_notifications: Vec<Disconnected>,
     /// The delivery audit's sums over the chunk's ended sessions, if there are any.
     pub ended_counts: Option<DeliveryCounts>,
-    /// The unsent presence notifications for companion groups, sorted by key.
+    /// The unsent presence notifications for companion groups, sorted by `NotificationKey`.
     pub presence_messages: Vec<PresenceNotification>,
-    /// The unsent presence notifications for event handlers, sorted by key.
+    /// The unsent presence notifications for event handlers, sorted by `NotificationKey`.
     pub presence_events: Vec<PresenceNotification>,
 }
 
