@@ -14,7 +14,6 @@ use axum::http::{HeaderMap, HeaderValue};
 use bytes::{Bytes, BytesMut};
 use encoding_rs::{Encoding, UTF_8};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
-use hyper::body::Body as _;
 use mime::Mime;
 use oncewire_protocol::filter::Filter;
 use oncewire_protocol::session::{Account, HubId, MemoryBudget, PartialCharge};
@@ -138,11 +137,8 @@ pub(super) async fn read(
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| read_error(&*error, bytes_max))?;
         let Ok(data) = frame.into_data() else { continue };
-        if collected.is_empty() && body.is_end_stream() {
-            // Most bodies arrive in one frame and need no copy.
-            charge.grow_to(data.len())?;
-            return Ok(ChargedBody { bytes: data, charge });
-        }
+        // Copy even a body of one frame. The frame is a slice of the connection's read buffer, all of which
+        // would stay allocated for as long as the message is kept.
         collected.extend_from_slice(&data);
         charge.grow_to(collected.capacity())?;
     }
@@ -321,6 +317,14 @@ mod tests {
     fn media(content_type: &str) -> Result<MediaType, u16> {
         let headers = HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_str(content_type).unwrap())]);
         MediaType::from_headers(&headers).map_err(|error| error.status.as_u16())
+    }
+
+    #[tokio::test]
+    async fn a_body_does_not_keep_the_read_buffer_allocated() {
+        let (buffer, budget) = (Bytes::from(vec![b'x'; 8_192]), Arc::new(MemoryBudget::new(usize::MAX)));
+        let charge = MemoryCharge::new(&budget, &HubName::new("chat").unwrap());
+        let body = read(&HeaderMap::new(), Body::from(buffer.slice(..5)), 100, charge).await.unwrap();
+        assert!(body.bytes == "xxxxx" && buffer.is_unique());
     }
 
     #[test]

@@ -539,7 +539,8 @@ impl Session {
                 }
                 close =
                     (is_raw && rejection == Rejection::CompanionGroup).then(|| raw_refusal_close(message));
-                Slot::Response(refusal(message, rejection.to_ack_error()))
+                let original = (hub.original_position)(&body, rejection);
+                Slot::Response(message.ack_id().map(|ack_id| rejection.to_ack(ack_id, original)))
             });
         requests.reservation = pending_groups.reservation;
         if had_retry_order || self.retry_order.is_some() {

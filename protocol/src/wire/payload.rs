@@ -72,6 +72,14 @@ pub(super) fn should_share_frame(payload_bytes: usize, frame_bytes: usize) -> bo
     payload_bytes > COPY_BYTES_MAX && payload_bytes >= frame_bytes / 2
 }
 
+/// Copies `bytes`, a slice of a buffer of `buffer_bytes`, if it would otherwise keep that much larger buffer
+/// allocated. Small slices are returned unchanged, because decoding copies their payloads anyway.
+#[inline]
+pub fn unshare(bytes: Bytes, buffer_bytes: usize) -> Bytes {
+    let is_wasteful = bytes.len() > COPY_BYTES_MAX && !should_share_frame(bytes.len(), buffer_bytes);
+    if is_wasteful { Bytes::copy_from_slice(&bytes) } else { bytes }
+}
+
 /// The reason why metadata is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum MetadataError {
@@ -229,6 +237,13 @@ mod tests {
 
     fn metadata(entries: &[(&str, &str)]) -> Result<Metadata, MetadataError> {
         Metadata::new(entries.iter().copied())
+    }
+
+    #[test]
+    fn a_large_slice_is_copied_unless_it_fills_half_of_its_buffer() {
+        let buffer = Bytes::from(vec![0; 20_000]);
+        let is_shared = |len| unshare(buffer.slice(..len), buffer.len()).as_ptr() == buffer.as_ptr();
+        assert_eq!([4_096, 4_097, 9_999, 10_000].map(is_shared), [true, false, false, true]);
     }
 
     #[test]

@@ -142,8 +142,12 @@ impl BoundaryTracker {
         if self.fragments_bytes == 0 && self.frame_bytes == 0 {
             return 0;
         }
-        let buffer_bytes = self.frame_bytes.max(self.largest_frame_bytes) as usize;
-        buffer_bytes + BUFFER_GROWTH_FACTOR * self.fragments_bytes as usize
+        self.buffer_bytes() + BUFFER_GROWTH_FACTOR * self.fragments_bytes as usize
+    }
+
+    /// Returns the estimated size to which the frames so far have grown the frame reader's buffer, in bytes.
+    pub(super) fn buffer_bytes(&self) -> usize {
+        self.frame_bytes.max(self.largest_frame_bytes) as usize
     }
 
     /// Records a message's size in bytes. Must be called for each message that the frame reader returns.

@@ -14,7 +14,7 @@ use futures_util::FutureExt;
 use oncewire_protocol::driver::socket::{Link, NotifyOrder, PeerClose, ReadBatch, ReadEnd, SocketReader};
 use oncewire_protocol::hub::SocketEnd;
 use oncewire_protocol::session::PartialCharge;
-use oncewire_protocol::wire::{Close, DecodeError, FrameKind};
+use oncewire_protocol::wire::{Close, DecodeError, FrameKind, unshare};
 use tokio::io::AsyncRead;
 use tokio::time::Instant;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
@@ -222,6 +222,9 @@ impl<R: AsyncRead + Unpin> Reader<R> {
                 return;
             }
         };
+        // A message that follows a larger one shares its buffer, but counts only with its own size.
+        let data =
+            unshare(data, self.boundary.buffer_bytes().max(self.websocket.get_config().read_buffer_size));
         tracing::trace!(connection_id = %self.info.connection_id, bytes = data.len(), "message received");
         if let Err(error) = self.driver.decode_into(self.socket.attachment(), kind, &data, batch) {
             tracing::debug!(connection_id = %self.info.connection_id, %error, "message refused");

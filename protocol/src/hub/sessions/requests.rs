@@ -107,6 +107,9 @@ pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
     let hub = HubChecks {
         check: &mut check,
         plan_rewind: &plan_rewind,
+        original_position: &|body, why| {
+            history::positions::of_original(rewinds.state, *rewinds.epoch, body, why)
+        },
         guard_period_ms: ctx.state.rules().guard_period_ms(),
         open_streams: ctx.state.streams().of(&session.identity.connection_id),
     };
@@ -152,7 +155,11 @@ pub fn on_record_resolved(ctx: &mut LiveContext, validated: &ValidatedRecord) {
         return;
     };
     let outcome = match validated.verdict {
-        Verdict::Ignored(IgnoreReason::Rejected(rejection)) => AppendOutcome::Rejected(rejection),
+        Verdict::Ignored(IgnoreReason::Rejected(rejection)) => {
+            let original =
+                history::positions::of_original(ctx.state, *ctx.epoch, &validated.record.body, rejection);
+            AppendOutcome::Rejected(rejection, original)
+        }
         _ => rewind_error.map_or(AppendOutcome::Applied, AppendOutcome::RewindRefused),
     };
     if !session.requests.set_outcome(&validated.record.key.append, outcome) {

@@ -63,8 +63,8 @@ impl GroupPattern {
         (asterisks <= PATTERN_ASTERISKS_MAX).then(|| Self { tokens: tokens.into(), fixed_chars })
     }
 
-    /// Returns true if the pattern matches `name`. Most patterns are a prefix followed by `**`, and those
-    /// need no allocation.
+    /// Returns true if the pattern matches `name`. Most patterns have asterisks only at their end or
+    /// before a dot. Those can match in only one way, and need no index of the name.
     pub fn matches_name(&self, name: &str) -> bool {
         let mut chars = name.chars();
         for (index, token) in self.tokens.iter().enumerate() {
@@ -72,6 +72,12 @@ impl GroupPattern {
                 Token::Literal(literal) if chars.next() == Some(*literal) => {}
                 Token::Literal(_) => return false,
                 Token::AnyRun if index + 1 == self.tokens.len() => return true,
+                Token::AnyRunExceptDot
+                    if matches!(self.tokens.get(index + 1), None | Some(Token::Literal('.'))) =>
+                {
+                    let rest = chars.as_str();
+                    chars = rest[rest.find('.').unwrap_or(rest.len())..].chars();
+                }
                 _ => return self.matches(&NameIndex::new(name)),
             }
         }
@@ -226,6 +232,18 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn matching_without_an_index_agrees_with_the_reference_matcher(
+            text in "[aü.*?]{1,5}",
+            names in vec("[aü.]{0,5}", 50),
+        ) {
+            let Some(pattern) = GroupPattern::parse(&text) else { return Ok(()) };
+            for name in names {
+                let chars: Vec<char> = name.chars().collect();
+                prop_assert_eq!(pattern.matches_name(&name), naively_matches(&pattern.tokens, &chars));
+            }
+        }
+
         #[test]
         fn matching_agrees_with_the_reference_matcher(
             parts in vec(select(vec!["a", "b", ".", "?", "\\*", "ü"]), 0..80),

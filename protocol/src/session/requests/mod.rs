@@ -33,7 +33,7 @@ use std::sync::Arc;
 
 use super::limits::shrink_if_empty;
 use super::{AttachId, Reservation};
-use crate::log::{AckKey, AppendKey, Body, FailureCertainty, Record, RewindError, Time};
+use crate::log::{AckKey, AppendKey, Body, FailureCertainty, Position, Record, RewindError, Time};
 use crate::wire::{AckError, AckId, Downstream, ErrorName, PositionFields, Upstream};
 
 /// A request whose validation takes more than this many steps is *costly*, and its steps count towards
@@ -106,8 +106,9 @@ pub enum AppendOutcome {
     Pending,
     /// The record was read back from the log.
     Applied,
-    /// The record was read back from the log, but the fold ignored it for this reason.
-    Rejected(Rejection),
+    /// The record was read back from the log, but the fold ignored it for this reason. Has the position of
+    /// the original, if the record repeats a message that has one.
+    Rejected(Rejection, Option<Position>),
     /// The record was read back from the log, but the fold ignored it because of its rewind.
     RewindRefused(RewindError),
     /// The record is certainly not in the log.
@@ -329,8 +330,8 @@ impl RequestQueue {
                 && record.key.append == *key
             {
                 *outcome = new_outcome;
-                if let (AppendOutcome::Rejected(rejection), Some(ack)) = (new_outcome, record.key.ack) {
-                    self.reject_duplicates(ack, rejection);
+                if let (AppendOutcome::Rejected(why, original), Some(ack)) = (new_outcome, record.key.ack) {
+                    self.reject_duplicates(ack, why, original);
                 }
                 return true;
             }
@@ -340,11 +341,10 @@ impl RequestQueue {
 
     /// Gives the duplicates of a rejected request the same response. Normally a duplicate is answered from
     /// the `AckWindow`, but that holds only executed requests.
-    fn reject_duplicates(&mut self, ack: AckKey, rejection: Rejection) {
+    fn reject_duplicates(&mut self, ack: AckKey, rejection: Rejection, original: Option<Position>) {
         for (slot, _) in &mut self.batch {
             if matches!(slot, Slot::Duplicate(duplicate) if *duplicate == ack) {
-                let error = Some(rejection.to_ack_error());
-                *slot = Slot::Response(Some(Downstream::Ack { ack_id: ack.ack_id, error, position: None }));
+                *slot = Slot::Response(Some(rejection.to_ack(ack.ack_id, original)));
             }
         }
     }
@@ -372,9 +372,7 @@ impl RequestQueue {
                 AppendOutcome::Failed => {
                     Downstream::Ack { ack_id, error: Some(append_failed_error()), position: None }
                 }
-                AppendOutcome::Rejected(why) => {
-                    Downstream::Ack { ack_id, error: Some(why.to_ack_error()), position: None }
-                }
+                AppendOutcome::Rejected(why, original) => why.to_ack(ack_id, original),
                 AppendOutcome::RewindRefused(error) => rewind_refusal(ack_id, error),
                 AppendOutcome::Applied | AppendOutcome::Pending => ack_for_applied(ack_id, &record.body),
             }),

@@ -5,15 +5,16 @@ use std::sync::Arc;
 
 use super::{AckIdStatus, AckWindow, Slot, reused_ack_id_error};
 use crate::log::{
-    AckKey, Audience, Body, OpenStreamsById, Permission, Published, Rewind, RewindError, RewindPlan,
-    Selection, Sent, SessionIdentity, Transaction, TransactionItem,
+    AckKey, Audience, Body, OpenStreamsById, Permission, Position, Published, Rewind, RewindError,
+    RewindPlan, Selection, Sent, SessionIdentity, Transaction, TransactionItem,
 };
 use crate::session::{
     Memberships, MemoryBudget, Permissions, Principal, Reservation, SharedOutbox, membership_bytes,
 };
 use crate::wire::limits::{GROUP_NAMES_BYTES_MAX, TRANSACTION_MESSAGES_MAX};
 use crate::wire::{
-    AckError, AckId, Close, Downstream, ErrorName, GroupName, SequenceId, TransactionMessage, Upstream,
+    AckError, AckId, Close, Downstream, ErrorName, GroupName, PositionFields, SequenceId, TransactionMessage,
+    Upstream,
 };
 
 /// The reason why a request is not executed, found by checking it against the hub's message ids, producers,
@@ -39,6 +40,12 @@ pub enum Rejection {
 }
 
 impl Rejection {
+    /// Returns the request's ack. `original` is the position of the message that the request repeats.
+    pub(in crate::session) fn to_ack(self, ack_id: AckId, original: Option<Position>) -> Downstream {
+        let position = original.map(|at| Box::new(PositionFields { position: at.to_text(), rewind: None }));
+        Downstream::Ack { ack_id, error: Some(self.to_ack_error()), position }
+    }
+
     /// Returns the error for the request's ack.
     pub fn to_ack_error(self) -> AckError {
         let (name, message) = match self {
@@ -76,6 +83,8 @@ pub struct HubChecks<'a> {
     pub open_streams: &'a OpenStreamsById,
     /// Checks the rewind of a join, and returns it as the join's record needs it.
     pub plan_rewind: &'a dyn Fn(Join<'_>) -> Result<Option<Box<RewindPlan>>, RewindError>,
+    /// Returns the position for the ack of a rejected record, if it repeats a message that has one.
+    pub original_position: &'a dyn Fn(&Body, Rejection) -> Option<Position>,
 }
 
 /// A client's request to join a group.

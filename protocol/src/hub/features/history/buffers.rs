@@ -21,7 +21,7 @@ use crate::hub::features::rules::HubRules;
 use crate::log::{
     HistoryCheckpoint, HistoryItem, HistoryMessage, HistoryRule, Mark, MessageRef, Offset, Rules, Time,
 };
-use crate::wire::{GroupName, Sender};
+use crate::wire::{GroupName, Sender, unshare};
 
 /// The bytes that a message counts towards `history_bytes_max` on top of its payload and metadata. Like the
 /// next two constants, it decides what all gateways keep, so changing it needs a new record version.
@@ -236,10 +236,12 @@ impl History {
             return;
         }
         for (part, group) in source.group_parts() {
-            self.steps_used += MESSAGE_STEPS;
+            self.steps_used += MESSAGE_STEPS + rules.history_rule_steps(group.as_str());
             let Some(rule) = rules.history_rule(group.as_str()) else { continue };
             let Some((mut message, expires_at)) = source.message(part, published_at) else { continue };
             message.revision = Some(mark.offset.0);
+            // The payload may share a buffer of unknown size, which `history_bytes_max` does not count.
+            message.payload.bytes = unshare(message.payload.bytes, usize::MAX);
             let message_ref = MessageRef { offset: mark.offset, part };
             let (time, previous) = (mark.time, self.floor);
             self.push(

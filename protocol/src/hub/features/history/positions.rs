@@ -1,8 +1,8 @@
 //! Adds positions and the outcomes of rewinds to the responses to clients and to the application.
 
-use crate::hub::{CommandOutcome, LiveContext, RecordClass, classify};
+use crate::hub::{CommandOutcome, HubState, LiveContext, RecordClass, classify};
 use crate::log::{Audience, Body, LogEpoch, Offset, Position, Receipt};
-use crate::session::{AckWindow, Receipts};
+use crate::session::{AckWindow, Receipts, Rejection};
 use crate::wire::{Downstream, ErrorName, GroupName, PositionFields};
 
 /// Returns a receipt as the fields of an ack or a `connected` message.
@@ -20,11 +20,19 @@ pub fn add_to_ack(
     epoch: &LogEpoch,
 ) {
     if let Some(receipts) = receipts
-        && let Downstream::Ack { ack_id, error, position } = response
+        && let Downstream::Ack { ack_id, error, position: position @ None } = response
         && error.as_ref().is_none_or(|error| error.name == ErrorName::Duplicate)
     {
         *position = receipts.for_ack(window, *ack_id).map(|receipt| to_fields(receipt, *epoch));
     }
+}
+
+/// Returns the position for the ack of a client's rejected record: that of the original, if the record
+/// repeats the id of a message to a group with history.
+pub fn of_original(state: &HubState, epoch: LogEpoch, body: &Body, rejection: Rejection) -> Option<Position> {
+    let (Rejection::DuplicateMessage, Body::Published(published)) = (rejection, body) else { return None };
+    published.groups.iter().find_map(|group| state.rules().history_rule(group.as_str()))?;
+    Some(Position::new(epoch, state.offset_of_message_id(body)?))
 }
 
 /// Returns the outcome of a command whose record `body` has taken effect at `offset`. The outcome has a

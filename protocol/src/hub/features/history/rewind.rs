@@ -52,6 +52,7 @@ fn deliver(ctx: &mut ApplyContext, key: SessionKey, plan: &RewindPlan, groups: &
     }
     ctx.rewind_outcome = Some(outcome);
     ctx.sessions.add_steps(SELECTION_STEPS * (groups.len() + selected.visited));
+    ctx.sessions.add_steps(groups.iter().map(|group| state.rules().history_rule_steps(group.as_str())).sum());
     selected.messages.into_iter().for_each(|kept| ctx.deliver_from_history(kept, key));
     if plan.is_wanted() {
         ctx.report(Change::Rewound {

@@ -2,12 +2,14 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
 use crate::hub::{HISTORY_MESSAGE_BYTES, HistorySize, Input};
-use crate::log::{PresenceRule, Time};
+use crate::log::{self, PresenceRule, Time};
+use crate::wire::{Metadata, Payload};
 
 const GROUPS: [&str; 5] = ["g1", "g2", "g3", "h1", "other"];
 
@@ -255,4 +257,30 @@ fn much_pruning_takes_several_batches_before_the_next_record() {
         assert!(world.shard.history_size().messages <= 40);
         assert_eq!(world.shard.applied_offset(), Some(Offset(125)));
     }
+}
+
+#[test]
+fn a_kept_payload_does_not_share_a_larger_buffer() {
+    let (mut world, buffer) = (hub(keep(10)), Bytes::from(vec![b'x'; 10_000]));
+    let (payload, metadata) = (Payload::text(buffer.slice(..5_000)).unwrap(), Metadata::default());
+    let sent = log::Sent { selection: to_group("g"), ttl_seconds: 0, payload, metadata };
+    world.command(Action::Send(sent));
+    let (_, records) = world.store();
+    world.handle(Input::Records(vec![(Offset(4), Arc::clone(&records[0]))]));
+    let kept = world.shard.history(&group("g"), world.now).unwrap().messages().next().unwrap();
+    assert_eq!(kept.message.payload.bytes, buffer[..5_000]);
+    assert_ne!(kept.message.payload.bytes.as_ptr(), buffer.as_ptr());
+}
+
+#[test]
+fn matching_a_long_name_against_many_rules_ends_a_batch() {
+    let mut world = hub(rules((0..10).map(|number| rule(&format!("**{number}"), 10, 30))));
+    let records = (4..6).map(|offset| {
+        world.command(send_action(to_group(&"x".repeat(1_000)), "a"));
+        (Offset(offset), Arc::clone(&world.store().1[0]))
+    });
+    let records = Input::Records(records.collect());
+    world.shard.set_fold_steps_max(4_000);
+    world.shard.handle(world.now, records);
+    assert_eq!(world.shard.applied_offset(), Some(Offset(4)));
 }

@@ -303,6 +303,19 @@ fn duplicates_get_the_first_outcome_also_after_a_restore() {
 }
 
 #[test]
+fn a_duplicate_by_message_id_gets_the_position_of_the_original() {
+    let mut world = hub(Rules { message_ids: id_rules(300, 100).message_ids, ..keep(10) });
+    let alice = world.open("alice");
+    world.send(&alice, [1, 2, 2].map(|ack_id| publish_with_id(ack_id, "m", "a")));
+    world.commit_all();
+    assert_eq!(world.read_frames(&alice), ["ack 1 @5", "ack 2 Duplicate @5", "ack 2 Duplicate @5"]);
+    world.restart_from_checkpoint();
+    let alice = world.resume(&alice);
+    assert_eq!(world.round_trip(&alice, publish_with_id(3, "m", "a")), ["ack 3 Duplicate @5"]);
+    assert_eq!(world.round_trip(&alice, publish_with_id(4, "m", "b")), ["ack 4 PayloadMismatch"]);
+}
+
+#[test]
 fn receipts_leave_with_their_ack_ids() {
     let config = ShardConfig { ack_window_ids: 2, ..settings() };
     let mut world = World::with_config(config, usize::MAX).with_history(keep(10));
