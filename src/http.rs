@@ -272,9 +272,11 @@ fn tls_config_with_roots(roots: RootCertStore) -> Result<ClientConfig, ClientErr
         .with_no_client_auth())
 }
 
-/// Rewrites an entry of `NO_PROXY` into a form that reqwest can match. There, `host:8080`, `*.example.com`
-/// and `[::1]` never match, so the port, the `*` and the brackets are removed. The result applies to all
-/// ports of the host. A lone `*` matches only host names, so it is extended with all IP address ranges.
+/// Rewrites an entry of `NO_PROXY` into a form that reqwest understands.
+///
+/// reqwest never matches entries such as `host:8080`, `*.example.com` and `[::1]`, so the port, the `*` and
+/// the brackets are removed. The result applies to all ports of the host. reqwest matches a lone `*` only
+/// against host names, so all IP address ranges are added to it.
 fn no_proxy_host(entry: &str) -> &str {
     let host = match entry.rsplit_once(':') {
         Some((host, _)) if host.ends_with(']') || !host.contains(':') => host,

@@ -31,7 +31,8 @@ pub(super) struct NegotiateRequest {
     /// Selects one of the demo's three hubs: the one with the retry guard on if true, the one with it off if
     /// false, and the chat hub if absent.
     retry_guard: Option<bool>,
-    /// The groups that the session joins when it opens. A rewind in the client URL applies to these.
+    /// The groups that the session joins when it opens. If the page adds a `rewind` parameter to the returned
+    /// URL, these are the groups whose history it gets.
     #[serde(default)]
     groups: Vec<String>,
 }

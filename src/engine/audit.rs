@@ -48,7 +48,8 @@ impl DeliveryAudit {
         Some(audit)
     }
 
-    /// Returns a shard's share of `published` and `suppressed`, or `None` if the feature level is too low.
+    /// Returns the amounts that a shard adds to the hub's `published` and `suppressed` counts, or `None` if
+    /// the feature level is too low.
     fn of_hub_state(shard: &Shard) -> Option<(u64, u64)> {
         let counts = shard.audit_hub();
         (shard.rules_status().level >= LEVEL_EXACTLY_ONCE).then_some((counts.published, counts.suppressed))

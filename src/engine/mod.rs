@@ -108,9 +108,9 @@ pub(crate) struct EngineState {
     hubs: Mutex<HubRegistry>,
     /// Set if some hub's feature level or rules could not be brought up to date.
     rules_need_retry: AtomicBool,
-    /// The lowest capacity that the store has reported, in bytes. It caps the size of the retained log in
-    /// each hub's rules. The lowest value is kept because a store reports no limit while it can't be
-    /// measured, which would otherwise change the rules.
+    /// The lowest capacity that the store has reported, in bytes. It caps the size that each hub's rules
+    /// allow for the retained log. A store reports an unlimited capacity while it can't measure it, so using
+    /// the latest value instead would make the rules change back and forth.
     store_capacity_bytes: AtomicU64,
     /// Limits the number of requests for a page of history that scan a log at the same time.
     scan_permits: Semaphore,

@@ -66,7 +66,7 @@ impl Right {
     }
 
     /// Returns true if a right named in a token includes this one. `owner` includes all rights, and `reader`
-    /// all read rights.
+    /// those whose names end in `/read`.
     fn is_granted_by(self, claimed_right: &str) -> bool {
         match claimed_right {
             "owner" => true,

@@ -136,8 +136,8 @@ pub(super) fn idempotency_key(
     if let Some(RepeatabilityHeaders { id, client_id, first_sent }) = repeatability {
         return Ok(Some(IdempotencyKey {
             digest: digest(id, client_id.as_deref()),
-            // Remember the request for longer than the window, because the window starts at the first-sent
-            // time, which may be in the future.
+            // A retry is accepted for one window after the first-sent time, which may be ahead of the
+            // gateway's clock. Remember the request for that much longer.
             window_seconds: saturate_u32(u64::from(window_seconds) + CLOCK_AHEAD_SECONDS_MAX),
             window_size,
             first_sent_at: Some(*first_sent),

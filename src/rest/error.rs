@@ -132,8 +132,8 @@ impl RestError {
         Self::new(StatusCode::NOT_FOUND, code, target, format!("{target} is not found."))
     }
 
-    /// Creates a response with `Repeatability-Result: rejected`, for a request whose repeatability headers
-    /// cannot be honored.
+    /// Creates a response with `Repeatability-Result: rejected`, for a repeatable request that is refused
+    /// because of its `Repeatability-*` headers, as when it was first sent too long ago.
     pub(super) fn repeatability_rejected(
         status: StatusCode,
         target: &'static str,

@@ -19,19 +19,25 @@ use crate::engine::{CommandTarget, HubHandle, Principal, ReadHistoryError};
 
 /// The maximum and default number of messages in a page.
 const PAGE_MESSAGES_MAX: u32 = 1000;
-/// The key that signs the continuation tokens. It need not be secret, because a caller can read the same
-/// messages with the parameter `from`. The signature only catches mistakes.
+/// The key that signs the *continuation tokens*, which say where the next page starts. It need not be secret,
+/// because a caller can read the same messages with the parameter `from`. The signature only catches
+/// mistakes.
 ///
 /// The store's secret is not used, because it changes when the store is wiped. An old token would then get
 /// 400 for its signature, instead of the 410 which says that the messages are gone.
 const TOKEN_KEY: [u8; 32] = [0; 32];
 
+/// The body of a response.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Page {
+    /// The messages, oldest first.
     value: Vec<Box<RawValue>>,
+    /// The position right before the oldest message that is kept.
     first: String,
+    /// The position that the caller has reached once it has read all pages.
     end: String,
+    /// The URL of the next page, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     next_link: Option<Url>,
 }

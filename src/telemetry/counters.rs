@@ -157,7 +157,7 @@ label_values! {
         InternalServerError = "internal_server_error",
     }
 
-    /// The result of an attempt to resume a session.
+    /// The result of an attempt to resume a session. The metrics call a resume a *recovery*, as Azure does.
     RecoveryResult by "result" {
         /// The session was resumed.
         Recovered = "recovered",
@@ -385,9 +385,9 @@ label_values! {
     EventFailure {
         /// No handler is configured for the event.
         NoHandler = "no_handler",
-        /// The handler has reached its limit of events in flight.
+        /// The handler has reached its limit of events in flight, or the memory for events is used up.
         Busy = "busy",
-        /// The handler did not approve this gateway in its validation response.
+        /// The gateway asked the handler for permission to send events, and did not get it.
         NotAllowed = "not_allowed",
         /// The handler did not respond in time.
         TimedOut = "timed_out",

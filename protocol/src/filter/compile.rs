@@ -29,6 +29,7 @@ enum Value {
     Text(TextId),
     Number(NumberId),
     Bool(BoolId),
+    /// The identifier `groups`, which stands for the session's groups.
     Groups,
 }
 
@@ -40,8 +41,8 @@ struct Compiler {
     texts: BTreeMap<TextNode, TextId>,
     numbers: BTreeMap<NumberNode, NumberId>,
     bool_nodes: BTreeMap<BoolNode, BoolId>,
-    /// The cost of each boolean node including its operands, in values computed per connection (see
-    /// `FILTER_COST_MAX`). Used to put the cheapest operand of an `and` or `or` first.
+    /// The estimated cost of evaluating each boolean node and its operands for one session, in the unit of
+    /// `FILTER_COST_MAX`. Used to put the cheapest operand of an `and` or `or` first.
     costs: Vec<usize>,
     /// Maps a string node to the index of the set of literals that it is compared with.
     literal_sets: BTreeMap<TextId, usize>,

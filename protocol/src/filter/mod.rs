@@ -17,16 +17,17 @@
 //! binds tighter than a comparison, so `not userId eq 'a'` negates a string and is refused.
 //!
 //! Expressions are type-checked during parsing. Errors are reported there, with a position, and evaluation
-//! cannot fail. The string functions count UTF-16 code units. Comparisons are ordinal and independent of the
-//! locale.
+//! cannot fail. The string functions count UTF-16 code units. Strings are compared character by character,
+//! independently of the locale.
 //!
 //! Records store a filter as text, so the language is part of the record format: the meaning of a filter must
 //! not change within a record version.
 //!
 //! A filter is compiled once and evaluated for 64 connections at a time, so that logical operators and
 //! comparisons with literals cost little, however many there are. A string that must be computed for each
-//! connection, such as `tolower(userId)`, is expensive, so a new filter may have only so many (see
-//! [`FILTER_COST_MAX`]). A filter read from a record was accepted earlier and is exempt from that limit.
+//! connection, such as `tolower(userId)`, is expensive, so a new filter may have only a limited number of
+//! them (see [`FILTER_COST_MAX`]). A filter read from a record was accepted earlier and is exempt from that
+//! limit.
 //!
 //! Filters access a connection only through the [`Subject`] trait.
 

@@ -58,7 +58,8 @@ pub enum TextNode {
     Concat(TextId, TextId),
 }
 
-/// The cost of a string node, in values computed per connection (see `FILTER_COST_MAX`).
+/// The cost of a string node for one connection. One unit is the cost of one operation on a connection
+/// property, such as lowercasing the user id. `FILTER_COST_MAX` limits the total of a filter.
 #[derive(Debug, Clone, Copy)]
 pub struct TextCost {
     /// The cost of computing the string, including its operands.

@@ -81,6 +81,7 @@ pub fn outcome_of(ctx: &LiveContext, validated: &ValidatedRecord) -> CommandResu
         return Err(CommandError::Rewind(error));
     }
     let Record { key, body, .. } = &*validated.record;
+    // True if the record starts a new producer epoch, which fences the producer's older epochs.
     let is_fence = matches!(body, Body::Producer(producer) if starts_epoch(producer));
     let (refusal, success) = match validated.verdict {
         Verdict::Ignored(IgnoreReason::DuplicateRequest(refusal)) => {
@@ -105,9 +106,10 @@ fn starts_epoch(producer: &Producer) -> bool {
     !producer.is_removed
 }
 
-/// Returns the outcome of a command that repeats an earlier one, by its `request` id or by its message id. It
-/// names the original's record. So the retry of a request that started a producer's epoch gets that epoch and
-/// not the current one, which may belong to a newer instance of the producer.
+/// Returns the outcome of a command that repeats an earlier one, by its `request` id or by its message id.
+/// The outcome is based on the offset of the earlier command's record, if that is known. So the retry of a
+/// request that started a producer's epoch gets that epoch and not the current one, which may belong to a
+/// newer instance of the producer.
 fn duplicate_outcome(ctx: &LiveContext, body: &Body, request: Option<&IdempotencyKey>) -> CommandOutcome {
     let offset = request.and_then(|key| ctx.state.requests().offset_of(key));
     match offset.or_else(|| ctx.state.offset_of_message_id(body)).filter(|offset| offset.0 > 0) {
@@ -119,7 +121,8 @@ fn duplicate_outcome(ctx: &LiveContext, body: &Body, request: Option<&Idempotenc
     }
 }
 
-/// Returns the outcome of a command that is not executed because of `rejection`.
+/// Returns the outcome of a command that is not executed because of `rejection`. That is an error, unless the
+/// command repeats a known message and so succeeds as a duplicate.
 fn rejection_outcome(ctx: &LiveContext, body: &Body, rejection: Rejection) -> CommandResult {
     CommandResult::from(rejection).map(|_| duplicate_outcome(ctx, body, None))
 }

@@ -40,7 +40,8 @@ pub struct ShardConfig {
     pub ack_window_ids: u32,
     /// The time that a new session waits for its client after losing its socket, in seconds.
     pub session_retention_seconds: u32,
-    /// The limit on that time after the client has sent a close frame without a code, in seconds.
+    /// The longest time that a session waits for its client after the client has sent a close frame without a
+    /// code, in seconds.
     pub retention_after_close_seconds: u32,
     /// Limits on the number of sessions.
     pub sessions: SessionLimits,

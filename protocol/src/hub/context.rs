@@ -168,10 +168,11 @@ pub enum Change {
     OwnerChanged(SessionKey),
     /// A session has no holder any more, because `gone_boot` is gone.
     Orphaned { key: SessionKey, gone_boot: BootId },
-    /// A single gateway's new boot has taken over a session of an earlier boot.
+    /// A gateway without a cluster has restarted, and its new boot has taken over a session of an earlier
+    /// boot.
     TakenOver(SessionKey),
-    /// A join has rewound messages, or has looked for some. `is_by_client` is false if the application added
-    /// the session.
+    /// A join's rewind was carried out, even if it found no messages. `is_by_client` is false if the
+    /// application added the session.
     Rewound { key: SessionKey, outcome: RewindOutcome, is_by_client: bool },
     /// A boot has started, a boot is gone, or a new boot has replaced an old one. Reported after the changes
     /// to the affected sessions.
@@ -216,6 +217,7 @@ pub struct Effects {
     /// Sessions whose outbox may be over its limits. The live side decides whether they end (R5).
     pub overflowed: Vec<SessionKey>,
     pub stats: Stats,
+    /// Lets rewinds that deliver the same history message share one copy of it.
     rewound: RewindCache,
 }
 
@@ -247,11 +249,11 @@ pub struct LiveContext<'a> {
     pub now: Time,
     /// This gateway's boot.
     pub boot: BootId,
-    /// True if a record that ends sessions should have the application notified of them.
+    /// True if the application should get a `disconnected` event for sessions that this shard's records end.
     pub notify_disconnected: bool,
     pub config: &'a ShardConfig,
     pub rate_limits: &'a RateLimits,
-    /// The epoch of the hub's log, for positions.
+    /// The epoch of the hub's log. It is part of every position that clients and the application are given.
     pub epoch: &'a LogEpoch,
     pub budget: &'a Arc<MemoryBudget>,
     /// The hub-wide state that the records so far have produced.

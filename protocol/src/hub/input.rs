@@ -59,7 +59,8 @@ pub enum Input {
     SetNotifyDisconnected(bool),
     /// Sets the clients' rate limits.
     SetRateLimits(Box<RateLimits>),
-    /// Sets the epoch of the hub's log, which positions name. Pass it before any socket or command.
+    /// Sets the epoch of the hub's log, which is part of every position. Pass it before any socket or
+    /// command.
     SetEpoch(LogEpoch),
     /// Sequence acks or eviction work are waiting:
     /// [`Shard::poll_wakeup`](super::Shard::poll_wakeup) has completed.
@@ -115,8 +116,8 @@ pub enum AppendId {
         /// The batch's number within the session.
         number: u64,
     },
-    /// A single record outside a session's batch. It is identified by the counter in its key, with which the
-    /// shard numbers its records.
+    /// A single record outside a session's batch. A shard numbers the records that it proposes, and stores
+    /// the number as the counter in each record's key. The value is that counter.
     Proposal(u64),
     /// An `Acked` record, which lists ack floors. It is identified by the counter in the record's key.
     AckFloors(u64),
@@ -138,7 +139,8 @@ pub struct OpenRequest {
     pub open_id: OpenId,
     /// The session to create.
     pub session: NewSession,
-    /// The earlier messages to deliver from the session's initial groups. If `None`, their rules decide.
+    /// The earlier messages to deliver from the session's initial groups. If `None`, the history rules of
+    /// those groups decide.
     pub rewind: Option<Rewind>,
 }
 
@@ -169,7 +171,8 @@ pub struct ResumeRequest {
     pub connection_id: ConnectionId,
     /// The socket's subprotocol. It must match the session's.
     pub subprotocol: Subprotocol,
-    /// The token that the client presented. It is sent back if the session gets `Connected` again.
+    /// The token that the client presented. If the client is sent another `Connected` message, that message
+    /// contains this token.
     pub token: ReconnectionToken,
     /// True if an earlier attempt got `OpenError::TooEarly`, and the socket has since waited for the delay
     /// that the error asked for.

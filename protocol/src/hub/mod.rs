@@ -106,7 +106,7 @@ use timer::{Timer, Timers};
 pub struct Shard {
     config: ShardConfig,
     rate_limits: RateLimits,
-    /// The epoch of the hub's log, for positions.
+    /// The epoch of the hub's log, which is part of every position.
     epoch: LogEpoch,
     budget: Arc<MemoryBudget>,
     /// The hub-wide state, which is the same in all shards.

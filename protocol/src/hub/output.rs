@@ -157,12 +157,13 @@ pub enum CommandOutcome {
         /// True if the command repeated the one that started the epoch.
         is_duplicate: bool,
     },
-    /// The command published a message that can be read again, or added one session to a group with history.
+    /// The command was executed, and its caller is told its position. It published to a group whose messages
+    /// are kept, as history or in the retained log, or it added one session to a group with history.
     Positioned {
         /// The position of the command's record.
         position: Position,
-        /// The outcome of the rewind, for a command that added a session. A duplicate has it as long as the
-        /// session remembers it.
+        /// The outcome of the rewind, for a command that added a session. For a duplicate command, it is set
+        /// only while the session still has the receipt of the original.
         rewind: Option<RewindOutcome>,
         /// True if the command repeated the one that has this position.
         is_duplicate: bool,

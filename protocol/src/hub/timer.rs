@@ -40,12 +40,13 @@ pub enum FeatureTimer {
     /// A session with unconfirmed requests may be due for a WebSocket ping. The pong proves that their acks
     /// have reached the client.
     Ping(SessionKey),
-    /// This shard's presence messages wait for the hub's other shards, which may now have applied the same
-    /// records.
+    /// This shard is due to try again to send presence messages. It held them back because the hub's other
+    /// shards had not applied the log as far as it has.
     Presence,
     /// The shard's next `Report` record is due.
     Report,
-    /// One of a session's streams may be idle, or a ping is due to confirm the end of one.
+    /// One of a session's streams may have reached its idle timeout, or a WebSocket ping is due. The pong
+    /// proves that the client has been told of a stream's end.
     Streams(SessionKey),
 }
 

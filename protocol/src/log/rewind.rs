@@ -1,4 +1,4 @@
-//! Rewinds as clients and the application ask for them, and their errors.
+//! The ways to ask for a rewind, the text that stands for each in a request, and the errors of a rewind.
 
 use std::fmt;
 
@@ -11,9 +11,9 @@ pub const REWIND_MESSAGES_MAX: u32 = 1_000;
 /// The earlier messages of a group that a joining session asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rewind {
-    /// This many of the newest messages. The text is the number, as in `20`.
+    /// This many of the newest messages. Written as a number, as in `20`.
     Last(u32),
-    /// The messages that are less than this many seconds old. The text is a number and a unit, as in `90s`,
+    /// The messages that are less than this many seconds old. Written as a number and a unit, as in `90s`,
     /// `15m` or `2h`.
     Since(u32),
     /// The messages after this position.

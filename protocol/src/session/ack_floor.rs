@@ -20,8 +20,8 @@ use crate::log::Offset;
 const URGENT_LIMIT_DIVISOR: usize = 4;
 
 /// The queue of a shard's sessions that need an ack floor update, each identified by the offset of its
-/// `Opened` record. Outboxes add to the queue and the shard drains it. The memory budget also uses it to
-/// wake the shard for eviction.
+/// `Opened` record. Outboxes add to the queue and the shard drains it. The memory budget also calls `notify`
+/// on the queue, to wake the shard for eviction.
 #[derive(Debug, Default)]
 pub struct AckFloorQueue(Mutex<QueueState>);
 

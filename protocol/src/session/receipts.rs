@@ -35,7 +35,8 @@ impl Receipts {
     pub fn for_ack(&self, window: &AckWindow, ack_id: AckId) -> Option<Receipt> {
         let number = window.insertion_number(ack_id)?;
         let search = || self.acks.get(self.acks.binary_search_by_key(&number, |(number, _)| *number).ok()?);
-        // Except for duplicates, the request is the last one that was executed.
+        // Try the newest receipt first. That avoids the search, unless the request is a duplicate of an older
+        // one.
         Some(self.acks.back().filter(|(last, _)| *last == number).or_else(search)?.1)
     }
 
@@ -67,8 +68,8 @@ impl Receipts {
         ReceiptsCheckpoint { acks: acks.collect(), others: self.others.iter().copied().collect() }
     }
 
-    /// Restores the receipts, if there are any. They belong to a restored window, whose insertion numbers
-    /// start at 0.
+    /// Restores the receipts from a checkpoint, or returns `None` if it has none. A restored `AckWindow`
+    /// numbers its ids from 0, and the stored insertion numbers already match that.
     pub fn restore(stored: ReceiptsCheckpoint) -> Option<Box<Self>> {
         (stored != ReceiptsCheckpoint::default())
             .then(|| Box::new(Self { acks: stored.acks.into(), others: stored.others.into() }))

@@ -215,8 +215,8 @@ impl RetryGuard {
         }
     }
 
-    /// Pauses or continues the guard period. While the gateway does not read the socket, a retry may be
-    /// waiting in it.
+    /// Pauses or continues the guard period. The period is paused while the gateway does not read the socket,
+    /// because a retry may be waiting unread.
     pub fn set_reading_stopped(&mut self, now: Time, is_stopped: bool, period_ms: u64) {
         let Some(list) = &mut self.list else { return };
         if let Some(stopped_at) = list.stopped_at.take() {

@@ -58,15 +58,15 @@ pub struct Session {
     pub was_end_cancelled: bool,
     /// The session's lifecycle phase.
     pub phase: Phase,
-    /// The session's state for event handlers.
+    /// The session's connection state, and the counters that number its events for event handlers.
     pub events: SessionEvents,
     /// The session's invocations. Created by the first one.
     pub invocations: Option<Box<Invocations>>,
     /// The session's state for its streams. Created by the first stream request.
     pub streams: Option<Box<SessionStreams>>,
     /// The token with which the current socket resumed the session. If the session has streams from an
-    /// earlier socket, the client gets the token back in another `Connected` message. `None` once that
-    /// message is sent or can no longer be needed.
+    /// earlier socket, the client is sent a `Connected` message again, which must contain this token. `None`
+    /// once that message is sent or can no longer be needed.
     pub resume_token: Option<Box<ReconnectionToken>>,
     /// The requests that the client may retry under a new ack id.
     pub retry_guard: RetryGuard,
@@ -75,12 +75,12 @@ pub struct Session {
     /// The number of messages that were addressed to the session, for the delivery audit.
     ///
     /// A shard counts publishes once per group, not once per member. So while the session is in a shard's
-    /// `SessionTable`, this field is only one term of a wrapping sum. Use `SessionTable::owed_to` for the
-    /// total.
+    /// `SessionTable`, this field has no meaning by itself. `SessionTable::owed_to` adds the counts of the
+    /// session's groups to get the total.
     pub owed: u64,
-    /// The detector for reconnect loops.
+    /// Detects a *reconnect loop*: a client that keeps resuming without acknowledging any message.
     pub reconnect_loop: ReconnectLoopDetector,
-    /// The session's slot in its user's session limit, if there is such a limit.
+    /// Counts the session against the limit on sessions per user, if there is such a limit.
     pub user_permit: Option<UserPermit>,
     /// The rate limiter and the requests that it delays. Created when a rate limit first applies.
     pub throttle: Option<Box<Throttle>>,

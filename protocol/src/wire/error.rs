@@ -34,7 +34,7 @@ pub enum ErrorName {
     Compacted,
     /// The session has no open stream with this id.
     StreamNotFound,
-    /// The number of a stream's part is above the next one.
+    /// A stream's part has a higher number than the stream expects next, so an earlier part is missing.
     InvalidSequenceId,
     /// The stream had no part or keepalive within its idle timeout.
     IdleTimeout,

@@ -29,9 +29,10 @@ pub const STREAM_ID_BYTES_MAX: usize = 256;
 pub const OPEN_STREAMS_MAX: usize = 64;
 /// The idle timeouts that a stream may have, in milliseconds.
 pub const STREAM_IDLE_MS_RANGE: std::ops::RangeInclusive<u32> = 1_000..=3_600_000;
-/// The idle timeout of a stream whose start names none, in milliseconds.
+/// The idle timeout of a stream whose start request does not set one, in milliseconds.
 pub const STREAM_IDLE_MS_DEFAULT: u32 = 300_000;
-/// The length to which the message and the code of a publisher's stream error are each cut, in bytes.
+/// A publisher may end a stream with an error. Its message and its code are each truncated to this many
+/// bytes.
 pub const STREAM_ERROR_BYTES_MAX: usize = 1024;
 /// The maximum number of messages in a transaction.
 pub const TRANSACTION_MESSAGES_MAX: usize = 100;

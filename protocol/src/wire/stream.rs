@@ -20,8 +20,8 @@ pub enum StreamAction {
     KeepAlive,
     /// Ends the stream. The error, if any, is the publisher's own, and has the name `UserError`.
     End(Option<Box<StreamError>>),
-    /// A start that the gateway refuses: it carries data, or is addressed to the event handler. It is always
-    /// encoded as an event, with a placeholder name.
+    /// A start that the gateway refuses: it carries data, or is addressed to the event handler. The original
+    /// request is not kept, so the encoders write both cases as an event with a placeholder name.
     UnsupportedStart,
 }
 
@@ -81,7 +81,7 @@ pub struct StreamError {
 }
 
 impl StreamError {
-    /// Creates an error that has no code of the publisher.
+    /// Creates an error without a `user_error_code`.
     pub fn new(name: ErrorName, message: impl Into<String>) -> Self {
         Self { name, message: message.into(), user_error_code: None }
     }

@@ -48,7 +48,8 @@ const CACHE_TTL: Duration = Duration::from_secs(1);
 
 /// Maximum number of hubs with their own series in a metric. Most metrics choose the hubs with the most
 /// sessions. `hub_damaged` lists only damaged hubs, `audit_imbalance` prefers hubs whose delivery audit
-/// failed, and `register_rules` has its own order.
+/// failed, and `hub_feature_level` and `hub_rules_differ` prefer hubs whose stored rules differ from the
+/// configuration.
 const LABELLED_HUBS_MAX: usize = 1000;
 
 /// Returns the router for `GET` [`METRICS_PATH`].

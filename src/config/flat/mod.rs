@@ -85,8 +85,8 @@ impl FlatConfig {
             return Ok(());
         };
         let key = redacted(key).to_owned();
-        // `problem` quotes the name in `{file:NAME}` or `{env:NAME}`. The user may have written the secret
-        // itself there. If it looks that way, return an error that leaves `problem` out.
+        // A secret can be given as `{file:NAME}` or `{env:NAME}`, and the error text `problem` quotes NAME.
+        // If NAME looks like the secret itself, written there by mistake, return an error without that text.
         let is_secret =
             has_credentials(&problem) && (has_credentials(&display_text) || display_text.ends_with(MASK));
         Err(if is_secret {

@@ -48,7 +48,8 @@ pub struct History {
 }
 
 impl Config {
-    /// Returns the history rules that the file gives a hub: its own if it has the key, else the general ones.
+    /// Returns the history rules that the file gives a hub: those in the hub's own section if that sets
+    /// `history`, else the top-level ones.
     pub(super) fn history_rules(&self, hub: &str) -> Vec<HistoryRule> {
         let own = self.hubs.get(&hub.to_ascii_lowercase()).and_then(|hub| hub.history.as_ref());
         let to_rule = |History { groups, messages_max, seconds, rewind_on_join }| HistoryRule {
@@ -79,7 +80,7 @@ impl Config {
     }
 
     /// Returns the memory that the file's history rules can fill, in bytes, if `unnamed_hubs` hubs exist
-    /// besides those that have a section.
+    /// besides those that have their own section in the file.
     pub(in crate::config) fn history_memory_bytes(&self, unnamed_hubs: u64) -> u64 {
         let bytes = |hub: &str| match self.history_rules(hub).as_slice() {
             [] => 0,

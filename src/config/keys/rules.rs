@@ -13,7 +13,7 @@ use super::Config;
 /// time.
 pub const RETRY_GUARD_FLAG_SECONDS: u32 = 10;
 
-/// The hub of the demo page's chat and lab.
+/// The main hub of the demo page. The page's chat runs in it.
 pub const DEMO_HUB: &str = "demo";
 
 /// The two hubs in which the demo page shows the effect of a lost ack. While the demo is on, the retry guard
@@ -53,12 +53,14 @@ impl Config {
         rules
     }
 
+    /// Returns the hubs that get history and presence by default (see `add_demo_rules`).
     fn hubs_with_demo_rules(&self) -> impl Iterator<Item = &str> {
         self.hubs_like_demo.iter().map(String::as_str).chain(self.demo.then_some(DEMO_HUB))
     }
 
-    /// Gives all groups history and presence, unless the file has such rules. The history is made smaller
-    /// than `history_bytes_max` if memory is short, so that the demo starts on any machine.
+    /// Gives all groups history if `rules` has no history rule, and presence if it has no presence rule. The
+    /// history is made smaller than `history_bytes_max` if memory is short, so that the demo starts on any
+    /// machine.
     fn add_demo_rules(&self, rules: &mut Rules, history_bytes_max: u64) {
         let groups = "**".to_owned();
         if rules.history.is_empty() {

@@ -22,7 +22,7 @@ pub use reference::{BadSecret, SECRET_BYTES_MAX, read_env_var, read_secret_file}
 /// The placeholder shown instead of a secret.
 pub(super) const MASK: &str = "***";
 
-/// A secret string. `Debug` output and error messages omit it, and serialized output has only its digest.
+/// A secret string. `Debug` output and error messages omit it, and serialized output has its digest instead.
 #[derive(Clone, PartialEq, Eq, JsonSchema)]
 #[schemars(with = "String", extend("x-secret" = true))]
 pub struct Secret {

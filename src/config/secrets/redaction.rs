@@ -24,8 +24,8 @@ const ADDRESS_BYTES_MAX: usize = 64;
 /// ordinary word, so it is masked only inside quotes or after `://`.
 const UNQUOTED_BYTES_MIN: usize = 12;
 
-/// Returns true if `value` looks like a key, or like a URL with a part that can hold a secret:
-/// `user:password@`, a query or a fragment. The URL need not be valid.
+/// Returns true if `value` looks like a secret (see `SECRET_MARKERS` and `NATS_SEED_BYTES`), or like a URL
+/// with a part that can hold a secret: `user:password@`, a query or a fragment. The URL need not be valid.
 pub fn has_credentials(value: &str) -> bool {
     let text_after = |delimiter: &str| value.split_once(delimiter).map_or("", |(_, tail)| tail);
     // Look for `user:password@`, without matching `ann@example.com`, `/run/oncewire@1` or

@@ -266,8 +266,8 @@ impl SocketSlot {
     /// Confirms the reservation for a new session: charges the slot to `principal`, and makes room for it.
     ///
     /// `hub_descriptors` is the number of file descriptors that the session's hub is about to open. If the
-    /// slot or those descriptors would exceed the limits, other sockets are evicted. A principal loses a
-    /// socket only if it has more than the sum of `principal`'s sockets and `hub_descriptors`.
+    /// slot or those descriptors would exceed the limits, other sockets are evicted. Another principal loses
+    /// a socket only if its socket count exceeds that of `principal` by more than `hub_descriptors`.
     ///
     /// Returns false if too few can be evicted, or if this slot was evicted itself.
     pub fn confirm(&mut self, principal: Principal, hub_descriptors: usize) -> bool {

@@ -257,8 +257,10 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         let (end, notify_order) = end.start_close(self.socket.attachment(), &self.link);
         match notify_order {
             NotifyOrder::Immediately if end == SocketEnd::ClosedWithoutCode => {
-                // A client that misses the reply may wait for it longer than the short retention before it
-                // resumes. So that retention applies only once the client has ended the connection.
+                // `ClosedWithoutCode` shortens the session's retention, because the client has probably
+                // stopped. But a client that misses the gateway's close frame may wait for it, and resume too
+                // late. So report `Closed` first, and `ClosedWithoutCode` only if the client ends the
+                // connection within `CLOSE_TIMEOUT`.
                 let writer_deadline = Instant::now() + CLOSE_TIMEOUT;
                 self.socket.report_end(SocketEnd::Closed).await;
                 unless_aborted(&self.link, pin!(drain(&mut self.io))).await;

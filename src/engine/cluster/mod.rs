@@ -31,9 +31,9 @@ use roster::Roster;
 pub const CLOCK_SKEW_MS_WARNING: u64 = 2_000;
 /// The clock skew from the store above which a gateway does not start or is not ready, in milliseconds.
 const CLOCK_SKEW_MS_MAX: u64 = 10_000;
-/// The maximum number of resumes waiting to learn whether their hub exists. Further ones get 503. The limit
-/// is needed because the token is checked only afterwards. Anybody could otherwise fill the listener's limit
-/// on unfinished upgrades with such resumes.
+/// The maximum number of resumes waiting to learn whether their hub exists. Further ones get 503. A
+/// reconnection token can be verified only once the hub is found. Without this limit, anybody could send
+/// enough resumes for unknown hubs to reach the listener's limit on unfinished upgrades.
 const UNKNOWN_HUB_LOOKUPS_MAX: usize = 64;
 
 /// After this many of its own heartbeats, a gateway assumes that it has received one from every other running

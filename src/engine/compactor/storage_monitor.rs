@@ -2,8 +2,8 @@
 //!
 //! Full storage is detected from writes that were refused for lack of space, and from
 //! [`Store::check_space`](crate::store::Store::check_space). The hubs are told the *storage pressure*:
-//! normal, low on space, or full. Under pressure, a hub's compactor writes checkpoints and trims its log
-//! sooner.
+//! normal, low on space, or full. Each hub has a *compactor*, which writes its checkpoints and trims its log.
+//! Under pressure, it does both sooner.
 
 use std::ptr;
 use std::sync::atomic::{AtomicBool, Ordering};

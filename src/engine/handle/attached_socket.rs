@@ -93,7 +93,8 @@ impl AttachedSocket {
         self.report_end(end).await;
     }
 
-    /// Like [`close`](Self::close), for a caller that may report a more exact `end` later.
+    /// Like [`close`](Self::close), but keeps the handle, so that the caller can correct `end` later. For
+    /// example, `Closed` may be followed by `ClosedWithoutCode` once the close handshake is complete.
     pub async fn report_end(&self, end: SocketEnd) {
         let _ = self.shard.send(ShardMessage::Input(self.closed_input(end))).await;
     }

@@ -77,9 +77,10 @@ impl Engine {
         self.0.hubs.lock().open.descriptors()
     }
 
-    /// Checks that `principal` may open a hub, and closes another hub if there is no room for it. Only an
-    /// empty hub, or one whose principals have more hubs than this one, is closed. Returns the number of file
-    /// descriptors that opening the requested hub will take, which is 0 if it is already open.
+    /// Checks that `principal` may open a hub, and closes another hub if there is no room for it. A hub is
+    /// closed only if it has no sessions, or if each principal that uses it has more hubs than `principal`.
+    /// Returns the number of file descriptors that opening the requested hub will take, which is 0 if it is
+    /// already open.
     ///
     /// # Errors
     /// [`HubUnavailable::TooMany`] if the remaining capacity is reserved for principals with fewer hubs, or

@@ -28,7 +28,7 @@ pub struct HubRetention {
     pub close_after: Duration,
     /// The idle time after which a hub without sessions is removed. The hub is kept longer if its
     /// *idempotency window*, the time for which it recognizes duplicate requests, is longer. A hub that has
-    /// producers, or message ids or kept messages that have not expired, is not removed.
+    /// producers, or unexpired message ids, history or retained messages, is not removed.
     pub remove_after: Duration,
 }
 
@@ -104,7 +104,7 @@ impl Engine {
     /// Closes a hub if it has no sessions, no work in flight and no other handle, and has not been used since
     /// `last_used_at`. A hub that has sessions or work in flight counts as used now.
     async fn close_if_idle(&self, name: HubName, handle: HubHandle, last_used_at: Instant) {
-        // Check before entering `Phase::Busy`: most candidates are not idle, and marking them busy would make
+        // Check before starting the transition: most candidates are not idle, and a transition would make
         // their lookups wait.
         let is_idle = handle.is_idle().await;
         drop(handle);

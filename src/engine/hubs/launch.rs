@@ -30,6 +30,7 @@ type ShardReplies<T> = Vec<oneshot::Receiver<Result<T, StoreError>>>;
 struct StartingHub {
     inboxes: Vec<Inbox>,
     counts: Arc<LiveCounts>,
+    /// Set if the hub starts before its feature level and rules could be appended.
     awaits_rules: Arc<AtomicBool>,
     /// Each shard replies with its session count once this boot's start record has taken effect.
     live_replies: ShardReplies<usize>,
@@ -41,7 +42,8 @@ struct StartingHub {
 
 impl Engine {
     /// Launches a hub. Also returns the time since which it has been empty, if known. `boot` identifies this
-    /// start in the hub's log. The hub has its feature level and rules when this returns.
+    /// start in the hub's log. Waits until the hub has its feature level and rules, unless storage is too
+    /// full to append them or the gateway is shutting down.
     ///
     /// In a cluster, it also spawns the tasks that watch for failed gateways and for this gateway's
     /// isolation. If another gateway has lost its connection to NATS, it waits for that gateway to be

@@ -106,8 +106,8 @@ impl Engine {
         }
     }
 
-    /// Returns the target of an application command. Never creates a hub, but starts a closed one, because
-    /// the command may be a duplicate that its log remembers.
+    /// Returns the hub on which to run an application command, or `NoHub` if it does not exist. Never creates
+    /// a hub, but starts a closed one, because the command may be a duplicate that its log remembers.
     ///
     /// # Errors
     /// Fails if the hub is unavailable, or if the gateway can't find out whether it exists.

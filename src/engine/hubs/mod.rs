@@ -106,7 +106,8 @@ impl HubRegistry {
         self.entries.remove(name);
     }
 
-    /// Records that `principal` uses a hub.
+    /// Counts a hub towards `principal`'s share of the limit on open hubs. Also makes `principal` the hub's
+    /// creator, if it has none.
     fn charge(&mut self, name: &HubName, principal: Principal) {
         self.open.charge(name, principal);
         if let Some(entry) = self.entries.get_mut(name) {
@@ -132,8 +133,8 @@ impl HubRegistry {
 /// The state of one hub in the registry.
 struct Entry {
     phase: Phase,
-    /// The first principal that is known to have used the hub. The hub counts towards its share of
-    /// `hubs_max`.
+    /// The first principal that is known to have used the hub. The hub counts towards that principal's share
+    /// of `hubs_max`.
     creator: Option<Principal>,
     /// The boot id for the hub's next start. The first start uses the process's boot id. After a close the id
     /// is random, so that the log treats the reopening like a restart of the gateway and record keys are not
@@ -249,7 +250,7 @@ impl Engine {
         self.0.hubs.lock().is_shutting_down
     }
 
-    /// Returns the level and rules of all hubs that have been started, sorted by name.
+    /// Returns the feature level and rules of all hubs that have been started, sorted by name.
     pub fn hub_rules(&self) -> Vec<(HubName, ObservedRules)> {
         let with_rules = |name| self.last_rules(&name).map(|rules| (name, rules));
         self.hub_names().into_iter().filter_map(with_rules).collect()
@@ -259,7 +260,7 @@ impl Engine {
         self.0.hubs.lock().entries.get(name)?.rules.clone()
     }
 
-    /// Stores a hub's level and rules, and returns the previous ones.
+    /// Stores a hub's feature level and rules, and returns the previous ones.
     pub(super) fn set_last_rules(&self, name: &HubName, rules: ObservedRules) -> Option<ObservedRules> {
         self.0.hubs.lock().entries.get_mut(name)?.rules.replace(rules)
     }

@@ -6,8 +6,8 @@
 //! ([`is_within_fair_share`]). So one principal can use eight ninths of the limit, and others usually find a
 //! slot without waiting.
 //!
-//! If a principal may not take a free slot, a hub has to close first: an empty one, or one whose principals
-//! all hold more hubs than the requesting principal would.
+//! If a principal may not take a free slot, a hub has to close first: one without sessions, or one whose
+//! principals all hold more hubs than the requesting principal would after opening its hub.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;

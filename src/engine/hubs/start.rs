@@ -1,5 +1,5 @@
-//! Starts hubs in the background, and records the outcome in the registry. Each hub that is already in the
-//! store has had one attempt to start before the gateway is ready.
+//! Starts hubs in the background, and records the outcome in the *registry*, the engine's table of all known
+//! hubs. Each hub that is already in the store has had one attempt to start before the gateway is ready.
 
 use std::time::{Duration, Instant};
 
@@ -116,9 +116,9 @@ impl Engine {
     }
 
     /// Waits until the limit on open hubs has room, starts a hub, and records the outcome in its registry
-    /// entry. The hub counts towards the share of that limit of each principal that has a session in it. A
-    /// new hub that fails with a temporary error is removed from the registry. A failure that affects more
-    /// than this hub is also raised as fatal.
+    /// entry. The limit is shared fairly among principals, so the hub is charged to each principal that has a
+    /// session in it. A new hub that fails with a temporary error is removed from the registry. A failure
+    /// that affects more than this hub is also raised as fatal.
     async fn start_hub(self, name: HubName, is_used: bool) -> Result<(), HubUnavailable> {
         self.wait_for_capacity(&name, true).await?;
         let boot = self.0.hubs.lock().entries.get(&name).ok_or(HubUnavailable::Starting)?.boot;

@@ -1,7 +1,7 @@
 //! Limits the hubs that one principal starts at the same time.
 //!
 //! Starting a hub takes milliseconds of CPU and several disk syncs. A hundred starts at once would stall
-//! every other client.
+//! every other client. So a client needs a *permit* from its principal's semaphore to start a hub.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -12,8 +12,8 @@ use crate::engine::Principal;
 
 /// The most hubs that one principal starts at the same time.
 const STARTS_MAX: usize = 4;
-/// The most clients of one principal that hold or wait for a permit. Each counts against the listener's limit
-/// on unfinished upgrades, which one principal must not use up.
+/// The most clients of one principal that hold or wait for a permit. Each has an unfinished WebSocket
+/// handshake. The listener limits the number of those, and one principal must not use up that limit.
 const CLIENTS_MAX: usize = 512;
 
 /// One semaphore for each principal that is starting a hub.

@@ -85,7 +85,8 @@ pub(super) struct Query {
     pub run: Box<dyn FnOnce(&Shard) + Send>,
 }
 
-/// A shard's summary of the existing log, and the gateways named in that log.
+/// The result of a shard's folding of the existing log at the start: the log's latest timestamp and number of
+/// pending `disconnected` events, and the gateways named in that log.
 pub(super) type ReplayedShard = (ReplaySummary, Vec<NodeCheckpoint>);
 
 /// A finished append: the handle by which the `ShardDriver` knows it, its timing and its result.
@@ -166,8 +167,8 @@ pub(super) struct ShardTask {
     inbox: mpsc::Receiver<ShardMessage>,
     /// The checkpoint write in flight, if any.
     checkpoint_write: Option<BoxFuture<'static, ()>>,
-    /// Starts a turn when the compactor has work or the handler configuration changes. Both are rare, and
-    /// `SelectAll` polls only the streams that were woken.
+    /// Starts a turn when the hub's `compactor` has work or the event handler configuration changes. Both are
+    /// rare, so they are merged in a `SelectAll`, which does not poll them in every turn.
     wakeups: SelectAll<BoxStream<'static, ()>>,
     fatal_errors: FatalErrors,
     metrics: ShardMetrics,
@@ -186,8 +187,8 @@ pub(super) struct ShardTask {
     drain_waiters: Vec<oneshot::Sender<()>>,
     /// True once the log has declared this boot gone.
     is_gone: bool,
-    /// Set when the hub is closing. It must be the last field, so that it is dropped after this task's
-    /// references to the log.
+    /// The channel of `ShardMessage::Stop`, once that has arrived. Dropping it signals that the shard has
+    /// stopped. It must be the last field, so that this task has dropped its references to the log by then.
     stopped_tx: Option<oneshot::Sender<Infallible>>,
 }
 

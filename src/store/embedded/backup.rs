@@ -73,7 +73,7 @@ pub struct Backup<'a> {
 impl Backup<'_> {
     /// Runs the backup. `copy_hub` copies one hub, using [`Backup::copy_open_hub`] or
     /// [`Backup::copy_closed_hub`], and returns the number of records copied, or `None` to leave the hub out.
-    /// `on_hub_done` receives the outcome of every other hub.
+    /// `on_hub_done` receives the outcome of each hub for which `copy_hub` did not return `None`.
     ///
     /// # Errors
     /// On failure, the partial backup is removed as far as possible. Any remainder cannot be opened.

@@ -45,9 +45,9 @@ const RESERVE_BYTES_MAX: u64 = 256 * MIB;
 /// The ballast is the volume's size divided by this, up to the limit below.
 const BALLAST_DIVISOR: u64 = 16;
 const BALLAST_BYTES_MAX: u64 = 4 * MIB;
-/// The pages that a commit writes besides its data, in bytes.
+/// The bytes added to each claim for the bookkeeping of redb, the database library that the store uses.
 const COMMIT_OVERHEAD_BYTES: u64 = 64 * 1024;
-/// The free space is measured again after at most this many bytes have been claimed, so most commits need no
+/// The free space is measured again after at most this many bytes have been claimed, so most writes need no
 /// measurement.
 const UNMEASURED_BYTES_MAX: u64 = 32 * MIB;
 /// The minimum interval between scans of the store's files, which are slow with many hubs.
@@ -88,7 +88,7 @@ pub struct SpaceTracker {
 struct State {
     /// The last measurement.
     volume: Volume,
-    /// The free space plus the store's own files, in bytes. Files of other programs do not count.
+    /// The space that the store can use: the free space plus the size of its own files, in bytes.
     capacity: u64,
     /// The last time that the size of the store's own files was measured.
     scanned_at: Option<Instant>,

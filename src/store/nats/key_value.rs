@@ -113,8 +113,8 @@ impl KeyValueStore {
             .ok_or_else(|| damaged(&self.stream.name, format!("the high-water mark {key} is too short")))
     }
 
-    /// Sets a log's high-water mark to the last sequence that its reader, `fetcher`, has accepted. Does not
-    /// retry.
+    /// Sets a log's high-water mark to the last sequence that `fetcher` has accepted. A *fetcher* is the task
+    /// that reads a log's stream. Does not retry.
     pub async fn write_high_water_mark(&self, kind: &StreamKind, fetcher: &Fetcher) -> Result<()> {
         let last_sequence = fetcher.state.lock().last_sequence;
         let mark = [&fetcher.source.epoch.0.to_le_bytes()[..], &last_sequence.to_le_bytes()].concat();

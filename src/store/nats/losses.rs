@@ -121,8 +121,9 @@ impl LossTracker {
         }
     }
 
-    /// Synchronizes losses with NATS until the fetcher of the cluster stream stops. Also advances
-    /// `intact_generation` whenever the fetcher has verified that the stream was not rolled back.
+    /// Synchronizes losses with NATS until the fetcher of the cluster stream stops. Also sets
+    /// `intact_generation` to the current generation whenever the fetcher has verified that the stream was
+    /// not rolled back.
     pub async fn keep_in_sync(self: Arc<Self>, heartbeats: Arc<Fetcher>) {
         while timeout(SYNC_INTERVAL, heartbeats.stopped()).await.is_err() {
             if let Err(error) = self.sync().await {

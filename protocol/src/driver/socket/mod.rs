@@ -1,4 +1,4 @@
-//! Drives one socket: a reader and a writer, joined by a small shared state.
+//! Drives one socket: a reader and a writer, which share state and wake each other through a `Link`.
 
 pub mod frames;
 mod link;

@@ -41,8 +41,9 @@ impl<'a> MessageSource<'a> {
         }
     }
 
-    /// Builds the message `message_ref.part` of the record with timestamp `time`, for delivery. It gets a
-    /// revision if it is sent to a group for which `has_history` returns true.
+    /// Builds one of a record's messages for delivery. `message_ref` holds the record's offset and the
+    /// message's index in it, and `time` is the record's timestamp. The message gets a revision if it is sent
+    /// to a group for which `has_history` returns true.
     pub fn build(
         self,
         message_ref: MessageRef,

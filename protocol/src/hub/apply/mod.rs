@@ -1,8 +1,8 @@
 //! The apply side: validates records and applies them. Live delivery, replay and takeover all use this code
 //! (R11).
 //!
-//! Applying reads no clock, enforces no limit and refuses nothing (R4, R5). A session that exceeds a limit is
-//! only reported to the *live side*, the code that makes this gateway's decisions.
+//! Applying reads no clock, enforces no local limit and refuses nothing (R4, R5). A session that exceeds a
+//! limit is only reported to the *live side*, the code that makes this gateway's decisions.
 
 pub mod bulk;
 pub mod messages;
@@ -76,16 +76,18 @@ pub fn apply_record(ctx: &mut ApplyContext, features: &mut Features) {
     finish_record(ctx);
 }
 
-/// Applies the ack floor that a record carries. This precedes the body, which may end the session.
+/// Applies the ack floor that a record carries, if any. Call it before applying the record's body, which may
+/// end the session.
 pub fn apply_ack_floor(ctx: &mut ApplyContext) {
     if let Some(id) = ctx.record.sequence_ack {
         ctx.update_session(|session| session.outbox.lock().acknowledge(id));
     }
 }
 
-/// Remembers the ack id of a record whose body has been applied, with a receipt if history is involved, and
-/// passes its request to the retry guard. Also charges the current size of the record's session to the memory
-/// budget. A record with an ack id counts as activity of that session.
+/// Completes a record whose body has been applied. Passes its request to the retry guard, and remembers its
+/// ack id. A receipt is kept with the ack id if the record has a rewind outcome, or added a message to a
+/// history buffer. Also charges the current size of the record's session to the memory budget. A record with
+/// an ack id counts as activity of that session.
 pub fn finish_record(ctx: &mut ApplyContext) {
     retry_guard::apply_request(ctx);
     let (record, offset, rewind) = (ctx.record, ctx.offset, ctx.rewind_outcome);

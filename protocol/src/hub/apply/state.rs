@@ -174,13 +174,13 @@ impl HubState {
         self.history.needs_pruning(&self.rules, self.time)
     }
 
-    /// Does one piece of that pruning, and returns its cost in the scheduler's steps.
+    /// Does one piece of the pruning that `needs_pruning` asks for, and returns its cost in steps.
     pub fn prune_history(&mut self) -> usize {
         self.history.prune(&self.rules, self.time);
         self.take_steps()
     }
 
-    /// Returns the scheduler's steps that were spent on this state since the last call.
+    /// Returns the work done on the history since the last call, in steps.
     pub fn take_steps(&mut self) -> usize {
         self.history.take_steps()
     }
@@ -209,8 +209,8 @@ impl HubState {
     /// Checks a request's record before it is appended (R4). It fails if the feature level is too low, if a
     /// client publishes to a companion group, if the message's id is known and has not expired by `now`, or
     /// if there is no memory for the hub-wide state that the record adds. That state is a message id, a
-    /// stream, the presence messages of a join, or the entry for a deletion in the retained log. The fold
-    /// checks the id again, because another shard or gateway may be appending it too.
+    /// stream, the presence messages of a join, or the retained log's note that a group's history was
+    /// deleted. The fold checks the id again, because another shard or gateway may be appending it too.
     pub fn check_proposal(&self, body: &Body, now: Time, budget: &MemoryBudget) -> Result<(), Rejection> {
         if !self.rules.has_history_features() && !self.may_write(body.info().version, body) {
             return Err(Rejection::BelowLevel);

@@ -111,9 +111,10 @@ pub struct Checkpointer {
 struct ShardState {
     /// The stored state of the shard's chunks. Entry `i` is chunk `shard index + i * shard count`.
     chunks: Vec<StoredChunk>,
-    /// [`Shard::applied_bytes`] at the start of the latest round, and of the round before it.
+    /// The size of the records applied ([`Shard::applied_bytes`]) at the start of the latest round, and of
+    /// the round before it.
     round_start_bytes: [u64; 2],
-    /// [`Rounds::completed`] at the start of the latest round.
+    /// The number of completed rounds ([`Rounds::completed`]) at the start of the latest round.
     completed_rounds: u64,
     progress: Progress,
     write_in_flight: Option<PendingWrite>,
@@ -212,8 +213,8 @@ impl Checkpointer {
         if rounds.number() != shard_state.progress.round {
             rounds.snapshot_hub_state(&shard.state);
             shard_state.progress = Progress { round: rounds.number(), ..Progress::default() };
-            // A failed round trimmed nothing, so it must not count as the previous round. Its retry replaces
-            // its entry in `round_start_bytes`.
+            // A failed round trimmed nothing, so it must not count as the previous round. The round that
+            // retries it overwrites the first entry of `round_start_bytes`, and keeps the second.
             let is_retry = shard_state.completed_rounds == rounds.completed();
             shard_state.completed_rounds = rounds.completed();
             let [last, previous] = shard_state.round_start_bytes;

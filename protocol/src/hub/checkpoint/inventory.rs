@@ -16,14 +16,14 @@ pub struct Inventory {
     /// The copies of messages. The value is true if the copy is known to be stored. It is false until the
     /// copy has been written, and after a failed write or delete.
     pub messages: BTreeMap<MessageRef, bool>,
-    /// The number of requests in each stored page, or `None` if unknown.
+    /// The number of requests or message ids in each stored page, or `None` if unknown.
     pub pages: BTreeMap<RequestPage, Option<usize>>,
-    /// The number of the first page that the stored hub part needs. Earlier pages may be deleted. Plain
-    /// requests, repeatable requests and message ids each have their own pages, and one entry here, in that
-    /// order.
+    /// The number of the first page that the stored hub part needs. Earlier pages may be deleted. Three
+    /// series of pages are numbered separately, and each has one element here: requests that have only an id,
+    /// repeatable requests, and message ids, in that order.
     pub first_needed_pages: [u64; 3],
     /// The history pages, by id. The value is false if the stored content is uncertain: a write or a delete
-    /// has failed, or an unfinished round of an earlier boot has left the page.
+    /// has failed, or an earlier boot wrote the page for a checkpoint that it did not finish.
     pub history_pages: BTreeMap<u64, bool>,
     /// The history pages that the stored hub part may list. They must not be deleted.
     pub listed_history_pages: BTreeSet<u64>,

@@ -34,7 +34,8 @@ impl Shard {
         });
         self.is_at_single_offset().then(|| {
             let mut hub = self.state.to_checkpoint();
-            // Gateways may divide the same history into different pages, so a hash takes their place.
+            // Gateways may divide the same history into different pages, so compare a hash of the history
+            // instead of its pages.
             hub.history.pages = vec![(self.state.history().digest(), Vec::new())];
             (hub, chunks.collect())
         })
@@ -92,7 +93,8 @@ impl Shard {
 
     /// Returns true if all sessions reflect the same offset. They don't after a restore, until the fold has
     /// passed the offset at which each chunk was saved. They also don't while a record that affects many
-    /// sessions is partly applied. Until the history is pruned, the last record counts as partly applied too.
+    /// sessions is partly applied. Also returns false while history buffers still hold messages that must be
+    /// pruned before the next record.
     fn is_at_single_offset(&self) -> bool {
         !self.sessions.is_catching_up() && self.scheduler.bulk.is_none() && !self.state.needs_pruning()
     }

@@ -114,7 +114,8 @@ impl CheckpointLoader {
         log_end: Offset,
     ) -> Result<MessageResolver, CheckpointError> {
         self.check_chunks()?;
-        // An unfinished round may have left other pages. This boot may use their ids for different content.
+        // An unfinished checkpoint round may have left history pages that the hub part does not list. Don't
+        // restore from those, or count them as up to date: this boot may reuse their ids for other content.
         let Inventory { history_pages, listed_history_pages: listed, .. } = &mut self.stored;
         *history_pages = self.history_pages.keys().map(|id| (*id, listed.contains(id))).collect();
         self.history_pages.retain(|id, _| listed.contains(id));
@@ -149,6 +150,7 @@ impl CheckpointLoader {
     /// Returns the offset of the last record that each chunk includes. The hub part lists an offset for every
     /// chunk. A chunk that was stored after the hub part carries its own offset.
     fn coverage(&self) -> Coverage {
+        // A *visit* is a chunk's number, with the offset that the hub part lists for that chunk.
         let visits = (0..).zip(self.hub.iter().flat_map(|(_, hub)| hub.chunk_offsets.iter().copied()));
         Coverage::new(visits.chain(self.chunks.iter().map(|(chunk, (offset, _))| (*chunk, *offset))))
     }
@@ -237,7 +239,7 @@ fn restore_chunk(shard: &mut Shard, chunk: u16, mut checkpoint: ChunkCheckpoint,
 /// The messages that a shard's sessions refer to.
 #[derive(Debug)]
 struct NeededMessages {
-    /// Sorted, without duplicates.
+    /// The location in the log of each needed message, in log order and without duplicates.
     message_refs: Vec<MessageRef>,
     index: BucketIndex,
     /// The message for each reference, once it has been found.
@@ -273,14 +275,15 @@ impl NeededMessages {
         self.message_refs.get(self.first_missing_index).map(|message_ref| message_ref.offset)
     }
 
-    /// Notes the messages that have a revision.
+    /// Marks these messages as delivered with a revision, so that they are rebuilt with one.
     fn set_revisions(&mut self, message_refs: impl Iterator<Item = MessageRef>) {
         for message_ref in message_refs {
             self.position(message_ref).into_iter().for_each(|position| self.has_revision[position] = true);
         }
     }
 
-    /// Takes the missing messages that the history has. The log may no longer have those that were rewound.
+    /// Fills in missing messages from the checkpoint's history pages. A message that a session received
+    /// through a rewind may be so old that its record has been trimmed from the log.
     fn read_history(&mut self, pages: &StoredHistoryPages, budget: &Arc<MemoryBudget>) {
         for item in pages.values().flatten().flatten() {
             if let HistoryItem::Message(kept) = item

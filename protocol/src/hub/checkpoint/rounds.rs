@@ -25,7 +25,8 @@ const SCAN_COPIES_MAX: usize = 4096;
 const DELETE_PAGES_MAX: usize = 4096;
 /// The approximate size of a request in a page, in bytes.
 const REQUEST_BYTES: usize = 36;
-/// The longest delay between rounds under storage pressure, in milliseconds.
+/// The longest delay between rounds under *storage pressure*, that is, while the store is short of space. In
+/// milliseconds.
 const PRESSURE_DELAY_MS: u64 = 1000;
 /// In a shared log, rounds are `shared_pause_ms` apart, so that the other gateways can read records before
 /// they are trimmed. While storage is full, that pause is divided by this number. No publishes are stored
@@ -81,7 +82,7 @@ struct Round {
     /// The position of the scan that deletes the message copies that are no longer needed. Copies up to this
     /// one have been examined.
     scanned_up_to: Option<MessageRef>,
-    /// For each request kind, the first page that this round's hub part needs.
+    /// For each `RequestKind`, the number of the first request page that this round's hub part needs.
     first_needed_pages: [u64; 3],
     /// The ids of the history pages that this round's hub part lists.
     history_pages: BTreeSet<u64>,
@@ -371,7 +372,8 @@ impl Rounds {
     }
 
     /// Completes the round after the hub part is stored. Returns the offset before which the log may be
-    /// trimmed, which follows the previous round's hub part, or `None` if there was no previous round.
+    /// trimmed. That is one past the offset of the previous round's hub part, so trimming lags one round
+    /// behind. Returns `None` if there was no previous round.
     pub fn complete(&mut self, now: Time, applied: Offset) -> Option<Offset> {
         if let Some(round) = self.round.take() {
             self.stored.first_needed_pages = round.first_needed_pages;

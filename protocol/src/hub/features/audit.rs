@@ -21,8 +21,8 @@ use crate::hub::{ApplyContext, EndedSession, SessionTable};
 use crate::log::DeliveryCounts;
 use crate::session::Session;
 
-/// The number of sessions plus group memberships after which one batch of an audit starts no further chunk
-/// (R15).
+/// Limits the work of one batch of an audit (R15). Once a batch has visited this many sessions and group
+/// memberships in total, it stops at the end of the current chunk.
 const AUDIT_STEPS_MAX: usize = 10_000;
 
 /// The sums of the ended sessions' counts, by chunk.
@@ -30,9 +30,10 @@ const AUDIT_STEPS_MAX: usize = 10_000;
 pub struct EndedCounts(BTreeMap<u16, DeliveryCounts>);
 
 impl EndedCounts {
-    /// Resets all counts when the hub reaches feature level 3, at which the audit starts. Only the messages
-    /// now in outboxes then count. Earlier counts differ between gateways: checkpoints of a lower level don't
-    /// store them, so each gateway has counted from the checkpoint that it restored.
+    /// Resets all counts when the hub reaches feature level 3, at which the audit starts. The new counts
+    /// start with the messages that are in the outboxes at that moment. Earlier counts differ between
+    /// gateways: checkpoints of a lower level don't store them, so each gateway has counted from the
+    /// checkpoint that it restored.
     pub fn start_audit(&mut self, ctx: &mut ApplyContext) {
         self.0.retain(|chunk, _| !ctx.sessions.contains_chunk(*chunk));
         for key in ctx.sessions.keys() {

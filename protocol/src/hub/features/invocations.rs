@@ -59,7 +59,8 @@ pub fn start_waiting(ctx: &mut LiveContext, key: SessionKey) {
             break;
         }
     }
-    // Look at each waiting invocation only once, not whenever a call ends (R15).
+    // The remaining invocations can't call the handler yet, but those with a known id need no call. Check
+    // only the newly queued ones, so that the queue is not searched again whenever a call ends (R15).
     let requests = &mut ctx.sessions[key].requests;
     let unchecked = std::mem::take(&mut requests.unchecked_invocations) as usize;
     let first_unchecked = requests.invocations.len().saturating_sub(unchecked);
@@ -161,8 +162,9 @@ fn finish(ctx: &mut LiveContext, key: SessionKey, id: AckKey, outcome: Result<()
         return;
     };
     let status = invocations.look_up(id);
-    // The requests came from an older socket. If this gateway lags, the client may have repeated them on
-    // another one since, and must not get a second response that looks like the first.
+    // Send no response while the session's socket is unconfirmed (R6). The requests then came from an older
+    // socket, and the client may have repeated them on another gateway since. If so, it already has a
+    // response, and must not get a second one that is not marked as a duplicate.
     let is_unconfirmed = ctx.is_unconfirmed(key);
     for (index, bytes) in running.request_bytes.into_iter().enumerate() {
         match &outcome {

@@ -118,19 +118,19 @@ pub fn classify(body: &Body) -> RecordClass<'_> {
 pub struct Features {
     /// Writes the sessions' ack floors to the log (R14).
     pub ack_floors: AckFloors,
-    /// The `disconnected` notifications that are not complete yet.
+    /// The `disconnected` notifications that the log does not record as sent yet.
     pub notifications: Notifications,
     /// The presence notifications that have not been sent yet.
     pub presence: Presence,
     /// Tracks the application requests in flight, for deduplication.
     pub pending_requests: PendingRequests,
-    /// Raises the log start, and accounts for the memory of the retained log's state.
+    /// Raises the log start, and charges the retained log's in-memory bookkeeping to the memory budget.
     pub retention: RetentionUpkeep,
     /// The delivery audit's sums over ended sessions.
     pub ended_counts: EndedCounts,
     /// Accounts for the memory of message ids, producers and open streams, and frees expired ids.
     pub message_ids: MessageIdUpkeep,
-    /// Accounts for the memory of history, and frees it.
+    /// Charges history to the memory budget, and has expired messages pruned in an idle hub.
     pub history: HistoryUpkeep,
     /// Ends the streams that are idle, have failed or have lost their session.
     pub streams: StreamEnds,

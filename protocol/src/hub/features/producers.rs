@@ -3,8 +3,8 @@
 //! A producer's epoch is the offset of the `Producer` record that started it.
 //!
 //! The epoch is checked only by the fold, and not before the append, because a gateway may lag behind the
-//! log. An epoch that looks wrong to it may be a new one that it has not read yet. The request may also be
-//! the retry of one that succeeded in a record that it has not read yet.
+//! log. An epoch that looks wrong to it may be a new one that it has not read yet. A request with an old
+//! epoch may also be a retry, whose original succeeded in a record that the gateway has not read yet.
 
 use std::collections::BTreeMap;
 

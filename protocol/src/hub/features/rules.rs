@@ -36,7 +36,7 @@ pub struct HubRules {
     presence_event_patterns: Vec<Option<GroupPattern>>,
     /// The offset of the `Configured` record that set `rules`, if any.
     configured_offset: Option<Offset>,
-    /// The retry guard's last period other than 0, in seconds. After the guard is turned off, this period
+    /// The most recent guard period that was not 0, in seconds. After the guard is turned off, this period
     /// still applies to the requests that the guard was tracking.
     last_retry_guard_seconds: u32,
 }
@@ -274,7 +274,7 @@ impl RulesStatus {
         }
         // The other gateways of a shared log wait for its first rules, even if those are the defaults.
         let is_first = self.configured_offset.is_none() && self.readable_max.is_some();
-        // Rules that need a higher level wait for it. The others take effect now.
+        // Leave out the rules that the hub's current feature level does not support.
         let rules = wanted.rules.at_level(self.level);
         let may_change = wanted.is_agreed && (wanted.may_delete || !self.rules.loses_data_to(&rules));
         let is_due = is_first || (self.rules != rules && may_change);
@@ -293,8 +293,8 @@ impl Rules {
         self.loses_message_ids_to(new) || self.loses_history_to(new) || self.loses_retained_log_to(new)
     }
 
-    /// Returns true if `new` lowers a limit of history, or changes the list of patterns other than by
-    /// appending to it.
+    /// Returns true if `new` lowers a limit of history, or changes the list of the history rules' group
+    /// patterns other than by appending to it.
     pub fn loses_history_to(&self, new: &Self) -> bool {
         let keeps_less = |(old, new): (&HistoryRule, &HistoryRule)| {
             new.groups != old.groups || new.messages_max < old.messages_max || new.seconds < old.seconds
@@ -331,7 +331,7 @@ impl Rules {
         groups.any(|(_, group)| self.log_retention.is_some() || has_history(group.as_str()))
     }
 
-    /// Returns the key under which messages carry their id, if they are deduplicated by id.
+    /// Returns the metadata key under which messages carry their id, if they are deduplicated by id.
     pub fn message_id_key(&self) -> Option<&str> {
         self.message_ids.as_ref().map(|rules| rules.metadata_key.as_str())
     }

@@ -98,7 +98,8 @@ pub fn propose_notified(ctx: &mut LiveContext, connection_ids: Vec<ConnectionId>
     ctx.propose(Body::Notified { connection_ids }, Purpose::Background);
 }
 
-/// The pending `disconnected` notifications of ended sessions. They are per-chunk state.
+/// The pending `disconnected` notifications of ended sessions. They are grouped by their session's chunk, and
+/// stored in that chunk's checkpoint.
 #[derive(Debug)]
 pub struct Notifications {
     by_chunk: BTreeMap<u16, BTreeMap<ConnectionId, PendingNotification>>,

@@ -66,9 +66,9 @@ impl Shard {
     /// Returns the log start, or `None` if the hub has no log retention. The log must not be trimmed past it
     /// (R13).
     ///
-    /// The caller may trim up to the log start or up to this shard's applied offset, whichever is lower.
-    /// Later records can't make that wrong: a log start never falls, and a new one lies after the record that
-    /// turns log retention on.
+    /// The caller may trim up to the log start or up to this shard's applied offset, whichever is lower. That
+    /// stays safe whatever records follow. The log start never decreases, and if a later record turns log
+    /// retention on, the log start is placed after that record.
     #[inline]
     pub fn log_start(&self) -> Option<Offset> {
         self.state.retained_log().map(|(log, _)| log.start())
@@ -80,9 +80,10 @@ impl Shard {
         self.state.retained_log().map_or(0, |(log, _)| log.bytes())
     }
 
-    /// Adds messages from the group's history buffer to a page, if the buffer has the next ones. Returns
-    /// `None` if the page is then complete. Otherwise returns an offset: the caller must pass the log's
-    /// records from there on to [`PageReader::read`] until that returns false, and then call this again.
+    /// Fills the page of a group's history that `reader` is collecting. Takes the page's next messages from
+    /// the group's history buffer, if the buffer has them. Returns `None` if the page is then complete.
+    /// Otherwise returns an offset: the caller must pass the log's records from there on to
+    /// [`PageReader::read`] until that returns false, and then call this again.
     ///
     /// # Errors
     /// Fails if the group's messages are not kept, or do not reach back to the page's start.

@@ -69,7 +69,8 @@ pub fn on_orphaned(ctx: &mut LiveContext, key: SessionKey, gone_boot: BootId) {
     ctx.handoffs.mark_changed(key);
 }
 
-/// Detaches a session that a single gateway's new boot has taken over, and restarts its retention.
+/// Detaches a session from its old socket after a gateway without a cluster has restarted, and restarts the
+/// session's retention period.
 pub fn on_taken_over(ctx: &mut LiveContext, key: SessionKey) {
     detach_from_gone_boot(ctx, key, true);
     expiry::start_retention(ctx, key, ctx.state.time());
@@ -174,8 +175,8 @@ pub fn propose_releases(ctx: &mut LiveContext) {
     if queued.is_empty() {
         return;
     }
-    // First log which acks are known to have reached their clients. Without that, the next owner's retry
-    // guard could mistake a new request for a retry of an equal, earlier one.
+    // First propose a `Report` record, which says which acks have reached their clients. Without that, the
+    // next owner's retry guard could mistake a new request for a retry of an equal, earlier one.
     reports::flush(ctx);
     let releases = queued.into_iter().filter_map(|(key, attach_offset)| {
         Some(Release { connection_id: ctx.sessions.get(key)?.identity.connection_id.clone(), attach_offset })

@@ -26,8 +26,8 @@ use crate::session::Phase;
 use crate::wire::{ConnectionId, Subprotocol};
 
 /// Resumes a session. If this boot already holds it, the socket is attached without waiting for an append.
-/// Otherwise an `Attached` record decides. An invalid resume is refused. So is, for now, one whose client
-/// keeps resuming without acknowledging a message.
+/// Otherwise an `Attached` record decides. An invalid resume is refused. A client that keeps resuming without
+/// acknowledging a message gets `TooEarly`, and its socket must wait before it tries again.
 pub fn resume(ctx: &mut LiveContext, request: ResumeRequest) {
     let Some(key) = try_resume(ctx, request) else { return };
     if ctx.state.is_shared() {

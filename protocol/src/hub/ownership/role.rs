@@ -109,7 +109,7 @@ impl Role {
         if is_own_join {
             (self.is_live, self.has_joined) = (true, true);
             // A resume check tests the client's next sequence ack for signs of a log rollback (R12). Orphans
-            // restored from a checkpoint have none yet, so start it here.
+            // restored from a checkpoint have no such check yet, so start one here.
             orphans().for_each(|key| sessions[key].outbox.lock().start_resume_check(true));
         }
         if validated.gone_boot == Some(self.boot) {

@@ -90,8 +90,9 @@ pub fn on_end_cancelled(ctx: &mut LiveContext, key: SessionKey) {
     let Some(session) = ctx.sessions.get_mut(key) else { return };
     session.was_end_cancelled |= session.phase != Phase::Ending(EndReason::Expired);
     session.phase = Phase::Live;
-    // `end_session` has closed the socket, and the driver may have reported that already. Such a report does
-    // not fully detach an ending session, so do both steps here.
+    // `end_session` has closed the socket, and the driver may have reported the close already. Such a report
+    // does not fully detach an ending session. So detach the socket from the outbox here, and pause the
+    // timeout for the client's retries of failed publishes (R7).
     session.outbox.lock().release_socket();
     session.on_detach(ctx.now);
     ctx.handoffs.mark_changed(key);

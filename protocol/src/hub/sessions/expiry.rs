@@ -87,12 +87,13 @@ pub fn start_retention(ctx: &mut LiveContext, key: SessionKey, since: Time) {
     set_deadline(ctx, key, ctx.is_responsible_for(key).then_some(deadline));
 }
 
-/// Shortens the retention of a session whose client has completed a close without a code. The JavaScript SDK
-/// closes like that in two cases: it has been stopped, or its keep-alive has timed out and it will resume at
-/// once.
+/// Shortens the retention of a session whose client has closed its WebSocket without a close code. The
+/// JavaScript SDK closes like that in two cases: it has been stopped, or its keep-alive has timed out and it
+/// will resume at once.
 ///
-/// The close is not in the log. So the full retention starts after a restart, a takeover or the end of an
-/// isolation. Any of these may have kept the client from resuming.
+/// The close is not in the log. So the session gets its full retention again when this gateway restarts or
+/// stops being isolated, or another gateway takes the session over. That is intended, because any of these
+/// may have kept the client from resuming.
 pub fn shorten_retention(ctx: &mut LiveContext, key: SessionKey) {
     let short = ctx.now.plus_seconds(ctx.config.retention_after_close_seconds.into());
     let deadline = ctx.sessions[key].expires_at.map(|deadline| deadline.min(short));

@@ -33,7 +33,7 @@ pub fn release_throttled(ctx: &mut LiveContext, key: SessionKey) -> Backlog {
     };
     if requests.is_empty() && ownership.is_held_and_owned_by(ctx.boot) && !is_unconfirmed {
         // Tell the retry guard which socket the delayed requests came from. The next batch would do that too,
-        // but too late: retries are not charged, so the guard must recognise them now.
+        // but too late: retries are exempt from the rate limits, so the guard must recognise them now.
         throttle.oldest_arrival().iter().for_each(|arrival| retry_guard.switch_socket(arrival.socket));
     }
     let (period_ms, mut spoken_for) = (ctx.state.rules().guard_period_ms(), BTreeSet::new());

@@ -423,7 +423,7 @@ impl UncoveredSessions<'_> {
         }))
     }
 
-    /// Counts other work for the record, in the unit of `take_steps`.
+    /// Adds `steps` to the count that `take_steps` returns, for work that the table does not count itself.
     pub fn add_steps(&mut self, steps: usize) {
         self.table.steps_used += steps;
     }

@@ -24,9 +24,9 @@ pub struct ChunkCheckpoint {
     pub pending_notifications: Vec<Disconnected>,
     /// The delivery audit's sums over the chunk's ended sessions, if there are any.
     pub ended_counts: Option<DeliveryCounts>,
-    /// The unsent presence notifications for companion groups, sorted by `NotificationKey`.
+    /// The unsent presence notifications for companion groups, sorted by connection id, then oldest first.
     pub presence_messages: Vec<PresenceNotification>,
-    /// The unsent presence notifications for event handlers, sorted by `NotificationKey`.
+    /// The unsent presence notifications for event handlers, in the same order as `presence_messages`.
     pub presence_events: Vec<PresenceNotification>,
 }
 
@@ -49,7 +49,7 @@ pub struct SessionCheckpoint {
     pub retention_seconds: u32,
     /// The state that determines the next sequence id.
     pub sequence_ids: SequenceIdsCheckpoint,
-    /// The sequence id and the position in the log of each unacknowledged message, oldest first.
+    /// The sequence id and the location in the log of each unacknowledged message, oldest first.
     pub unacknowledged: Vec<(SequenceId, MessageRef)>,
     /// Set if the session's end was decided but is not in the log yet.
     pub end_reason: Option<EndReason>,
@@ -80,7 +80,8 @@ pub struct SessionCheckpoint {
     pub has_revision: Vec<bool>,
     /// The outcomes of the session's joins and publishes in groups with history.
     pub receipts: ReceiptsCheckpoint,
-    /// The streams that ended last, oldest first.
+    /// The session's most recently ended streams, oldest first. They are kept so that their ends can be
+    /// reported again after a resume.
     pub ended_streams: Vec<EndedStream>,
 }
 
@@ -124,7 +125,8 @@ pub struct SequenceIdsCheckpoint {
 }
 
 impl ChunkCheckpoint {
-    /// Encodes the chunk.
+    /// Encodes the chunk in the oldest format version that can hold its contents: 4 with streams, presence or
+    /// history, else 3 with the delivery audit's counts, else 1.
     pub fn encode(&self) -> Bytes {
         let mut boots = BootTable::default();
         let chunk = stored::ChunkPart {

@@ -35,8 +35,8 @@ pub struct HistoryMessage {
     pub expires_at: Option<Time>,
     /// The fold's time at the message's record. Unlike `published_at`, it never decreases along the log.
     pub time: Time,
-    /// The mark of the group's previous message. The oldest message of a buffer thus shows how far the buffer
-    /// is pruned, and pruning needs to store nothing.
+    /// The mark of the group's previous message. For the oldest message of a buffer, that is the last pruned
+    /// message, so a checkpoint need not store that mark separately.
     pub previous: Mark,
 }
 

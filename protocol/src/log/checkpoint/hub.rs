@@ -20,11 +20,12 @@ use crate::wire::GroupName;
 pub struct HubCheckpoint {
     /// The latest record timestamp.
     pub time: Time,
-    /// For each *proposer*, which is one shard in one boot, the records of it that have been applied. The
-    /// fold uses them to ignore second copies (R8).
+    /// Lists which records of each *proposer* have been applied. A proposer is one shard in one boot. The
+    /// fold uses this to ignore the duplicates that retried appends leave in the log (R8).
     pub proposers: Vec<AppliedAppends>,
-    /// The hub numbers the application requests that it remembers to recognise retries. These are the ranges
-    /// of those numbers. The requests themselves are in other parts of the checkpoint.
+    /// The hub remembers application requests to recognise their retries, and numbers them in order. This
+    /// holds the range of numbers that it still remembers, for each kind of request. The requests themselves
+    /// are in other parts of the checkpoint.
     pub requests: RequestsCheckpoint,
     /// For each chunk, in chunk order, the offset up to which its stored state includes the log. This is a
     /// lower bound: a chunk may have been saved again, at a later offset, since the hub part was written.
@@ -37,7 +38,8 @@ pub struct HubCheckpoint {
     pub suspended_groups: Vec<GroupName>,
     /// The feature level and the rules. `None` at level 2, the lowest, which has no rules.
     pub rules: Option<RulesCheckpoint>,
-    /// The log start and its related state. `None` if the hub has no log retention.
+    /// The log start, and the data needed to read the retained log, such as its spans and its skip list.
+    /// `None` if the hub has no log retention.
     pub retained_log: Option<RetainedLogCheckpoint>,
     /// The current epoch of each producer, sorted by the hash of its name.
     pub producers: Vec<ProducerEpoch>,
@@ -118,8 +120,8 @@ impl HubCheckpoint {
     }
 }
 
-/// The applied appends of one shard in one boot, as far as needed to detect late duplicates. The shard
-/// numbers its records with a *counter*, which is part of their keys (R8).
+/// Tracks which records of one shard in one boot have been applied, so that the fold can detect duplicates.
+/// The shard numbers its records with a *counter*, which is part of their keys (R8).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AppliedAppends {
     /// The boot.

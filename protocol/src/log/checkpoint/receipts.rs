@@ -28,6 +28,8 @@ impl ReceiptsCheckpoint {
     /// Returns the stored form, or `None` if there are no receipts.
     pub(super) fn to_stored(&self) -> Option<stored::Receipts> {
         let all = || self.acks.iter().map(|(_, receipt)| receipt).chain(&self.others);
+        // 0 stands for no rewind. Otherwise the value minus 1 has `is_complete` in its lowest bit, and the
+        // number of rewound messages in the others.
         let encode =
             |outcome: RewindOutcome| 1 + 2 * u64::from(outcome.rewound) + u64::from(outcome.is_complete);
         all().next().map(|_| stored::Receipts {

@@ -307,9 +307,9 @@ pub enum Body {
         previous: Option<Offset>,
     },
     /// The log start rises to this offset: earlier records can't be read any more, and may be trimmed. Has no
-    /// effect if the log start is not lower, or if the hub has no log retention.
+    /// effect if the log start is already at or past this offset, or if the hub has no log retention.
     LogStart(Offset),
-    /// A producer starts a new epoch, which is this record's offset, or is removed.
+    /// A producer starts a new epoch, or the producer is removed. The new epoch is this record's offset.
     Producer(Producer),
     /// A gateway logs facts that only it has seen: requests whose acks have reached their clients, and the
     /// number of duplicates that it answered without a record.

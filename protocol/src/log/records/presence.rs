@@ -53,7 +53,7 @@ impl PresenceKind {
 /// A presence notification that has yet to be sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PresenceNotification {
-    /// The session's details when the notification was made.
+    /// The session's identity and connection state when the notification was made.
     pub subject: EventSubject,
     /// See [`NotificationKey::offset`].
     pub offset: Offset,
@@ -90,9 +90,9 @@ pub struct NotificationsSent {
     /// it. It suspends the group if the message has `is_suspended` set, and resumes it otherwise. The record
     /// is ignored if the group is in that state already.
     pub changes_suspension: bool,
-    /// The notifications for companion groups to remove.
+    /// The notifications to remove from the queue for companion groups.
     pub for_messages: Vec<NotificationKey>,
-    /// The notifications for event handlers to remove.
+    /// The notifications to remove from the queue for event handlers.
     pub for_handlers: Vec<NotificationKey>,
 }
 

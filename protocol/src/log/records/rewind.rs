@@ -10,7 +10,8 @@ use crate::log::{Offset, REWIND_MESSAGES_MAX, Rewind};
 /// them from the record (R5).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RewindPlan {
-    /// The start that the join asked for. If `None`, each group uses the `rewind_on_join` of its rule.
+    /// The start that the join asked for. If `None`, each group uses its default: the `rewind_on_join`
+    /// setting of the history rule that matches the group.
     pub start: Option<RewindStart>,
     /// The number of the record's groups that kept history when it was proposed. If fewer do when it is
     /// applied, the rewind is incomplete.
@@ -22,7 +23,8 @@ pub struct RewindPlan {
 }
 
 impl RewindPlan {
-    /// Returns true if the join asked for a rewind, or a rule gives it one and the outbox has space for it.
+    /// Returns true if the join asked for a rewind, or a history rule gives it one by default and the outbox
+    /// has space for it.
     pub fn is_wanted(&self) -> bool {
         self.start.is_some() || self.messages_max > 0
     }

@@ -23,7 +23,7 @@ pub struct Opened {
     pub retention_seconds: u32,
     /// The connection state set by the application's `connect` handler.
     pub state: Option<HandlerState>,
-    /// The earlier messages of the initial groups to deliver.
+    /// Selects the messages from the initial groups' history that the session receives as it opens.
     pub rewind: Option<Box<RewindPlan>>,
 }
 

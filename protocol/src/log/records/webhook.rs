@@ -34,7 +34,8 @@ pub enum EventId {
     FromAckId(AckId),
     /// An id derived from the XXH3-64 of an invocation id, so a repeated call has the same id.
     FromInvocation(u64),
-    /// An id derived from the offset and index of a presence notification.
+    /// The id of a presence event. It is derived from the offset of the record that caused the event, and the
+    /// event's index among the notifications that this record caused for the session.
     FromNotification(Offset, u32),
 }
 
@@ -51,11 +52,11 @@ impl EventId {
     pub const INVOCATION_BASE: u128 = 100_000_000_000_000_000_000;
     /// The lowest id of a presence event, above all those that are derived from invocation ids.
     const NOTIFICATION_BASE: u128 = 1_000_000_000_000_000_000_000;
-    /// The number of presence event ids that are reserved for each offset, between one multiple of
-    /// `NOTIFICATION_BASE` and the next.
+    /// The size of the block of presence event ids that each log offset has. An event whose index is below
+    /// this has the id `NOTIFICATION_BASE + offset * IDS_PER_OFFSET + index`.
     const IDS_PER_OFFSET: u128 = 65_536;
-    /// The cap on the counted number of times that a session has passed to another boot. Each boot has its
-    /// own range of event ids, but boots beyond the cap share the last range.
+    /// A session gets a new range of event ids each time it passes to another boot, up to this many times.
+    /// After that, it keeps the last range.
     pub const BOOTS_MAX: u32 = 999_999;
     /// The number of ids that each boot has for one session.
     const IDS_PER_BOOT: u64 = 1_000_000_000;
@@ -83,8 +84,9 @@ impl fmt::Display for EventId {
             Self::FromAckId(ack_id) => write!(f, "{}", u128::from(Self::ACK_ID_BASE) + u128::from(*ack_id)),
             Self::FromInvocation(hash) => write!(f, "{}", Self::INVOCATION_BASE + u128::from(*hash)),
             Self::FromNotification(offset, index) => {
-                // Each further `IDS_PER_OFFSET` indexes use the next multiple of `NOTIFICATION_BASE`. Offsets
-                // stay below 2^53, so the ids of one multiple never reach the next.
+                // An index that does not fit in the offset's block continues in a second block, counted from
+                // `2 * NOTIFICATION_BASE`, and so on. The blocks never overlap, because offsets stay below
+                // 2^53.
                 let index = u128::from(*index);
                 let base = Self::NOTIFICATION_BASE * (1 + index / Self::IDS_PER_OFFSET);
                 write!(

@@ -308,9 +308,10 @@ impl Drop for EvictionParticipant {
 
 /// Returns the victims as (shard, session) pairs, or none if the reported pressure is within the budget.
 ///
-/// Repeatedly takes the largest session of the account (a principal in one hub) that [`Ledger::largest`]
-/// selects, until the pressure falls to `Thresholds::target`, or `VICTIMS_MAX` or `VICTIM_STATE_BYTES_MAX` is
-/// reached. Sessions that only another gateway may end are never returned.
+/// Repeatedly takes the largest session of the *account* (a principal in one hub) that must give memory back
+/// next, as [`Ledger::largest`] decides. Stops when the pressure falls to `Thresholds::target`, or
+/// `VICTIMS_MAX` or `VICTIM_STATE_BYTES_MAX` is reached. Sessions that only another gateway may end are never
+/// returned.
 fn select_victims(reports: Vec<UsageReport>, thresholds: Thresholds) -> Vec<(u64, u64)> {
     let sum = |field: fn(&UsageReport) -> usize| reports.iter().map(field).sum::<usize>();
     let (bytes, sessions) = (sum(|report| report.bytes), sum(|report| report.sessions));

@@ -270,8 +270,9 @@ impl MemoryBudget {
     /// Implements `can_reserve`, with the accounts already locked.
     ///
     /// Once session state fills the budget, a reservation must leave space below the hard limit for twice the
-    /// account's state plus an eighth of its hub's. So the largest accounts are refused first and cannot take
-    /// the space that smaller ones need. Evictions free space below the hard limit again.
+    /// account's session state, plus an eighth of all session state in the account's hub. So the largest
+    /// accounts are refused first and cannot take the space that smaller ones need. Evictions free space
+    /// below the hard limit again.
     fn can_reserve_locked(&self, accounts: &StateAccounts, account: Account, bytes: usize) -> bool {
         let (root, thresholds) = (self.root(), self.thresholds());
         let reserved = self.process.reserved_bytes.load(Ordering::Relaxed);
@@ -535,9 +536,9 @@ pub struct PartialCharge {
 }
 
 impl PartialCharge {
-    /// Creates the charge for an empty message. `abort` makes the message's receiver drop it. Without
-    /// `abort`, the message is never aborted to make space for other messages, but it may be refused when it
-    /// grows.
+    /// Creates the charge for an empty message. `abort` tells the task that is reading the message to drop
+    /// it. Without `abort`, the message is never aborted to make space for other messages, but it may be
+    /// refused when it grows.
     pub fn new(budget: &Arc<MemoryBudget>, account: Account, abort: Option<Arc<dyn Abort>>) -> Self {
         let number = Reverse(budget.process.last_partial_number.fetch_add(1, Ordering::Relaxed));
         Self { budget: Arc::clone(budget), key: PartialKey { account, bytes: 0, number }, abort }

@@ -15,7 +15,8 @@ pub trait Abort: fmt::Debug + Send + Sync {
     fn abort(&self);
 }
 
-/// A partial message's entry. Within an account the largest sorts last, and among equals the oldest.
+/// Identifies a partial message. Keys sort by account, then by size, then from newest to oldest. An account's
+/// last key is thus its largest message, which is aborted first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct PartialKey {
     pub account: Account,
@@ -48,7 +49,7 @@ impl PartialMessages {
         true
     }
 
-    /// Returns the account that must give memory back next.
+    /// Returns the largest account, whose messages are aborted first when memory is short.
     pub fn largest(&self) -> Option<Account> {
         self.ledger.largest()
     }

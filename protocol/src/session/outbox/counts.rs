@@ -16,7 +16,7 @@ pub(super) struct Departures {
     pub discarded: u64,
     /// Messages that had left before the last call of [`Outbox::restart_counts`].
     uncounted: u64,
-    /// True if `expired` has grown since it was last taken for an `Acked` record.
+    /// True if `expired` has grown since its value was last put in an `Acked` record, which logs ack floors.
     pub has_unlogged_expiry: bool,
     /// True if the session is unreliable (it can't be resumed) and another boot holds it.
     is_foreign: bool,

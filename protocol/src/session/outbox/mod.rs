@@ -154,7 +154,7 @@ pub struct Outbox {
     ack_floor_tracker: AckFloorTracker,
     /// Counts the messages that have left the outbox, for the delivery audit.
     departures: Departures,
-    /// The number of the retry guard's pings on this socket that have not been answered.
+    /// The number of pings queued by `ping` on this socket that have not been answered.
     unanswered_pings: u32,
     /// Index of the next entry to transmit.
     cursor: usize,
@@ -265,9 +265,9 @@ impl Outbox {
     }
 
     /// Returns the ack floor if an update is pending: the floor has advanced since the last call, or the last
-    /// update was lost. The caller must write it to the log. Returns `None` while the number of expired
-    /// messages has yet to be logged. Only an `Acked` record can carry that number, so the update waits for
-    /// `take_queued_ack_floor`.
+    /// update was lost. The caller must write it to the log. Returns `None` if messages have expired unsent
+    /// and the log does not have their count yet. Only an `Acked` record can carry that count, so the update
+    /// waits for `take_queued_ack_floor`.
     pub fn take_ack_floor(&mut self) -> Option<SequenceId> {
         let is_pending = !self.departures.has_unlogged_expiry && self.ack_floor_tracker.take_pending();
         if is_pending { self.ack_floor() } else { None }
@@ -606,7 +606,7 @@ impl Outbox {
         self.insert_reply(index, 0, ReplyContent::Message(Downstream::Pong))
     }
 
-    /// Counts a pong that answers a ping of the retry guard. Returns false if this socket has no unanswered
+    /// Counts a pong that answers a ping queued by `ping`. Returns false if this socket has no unanswered
     /// ping, so that a client can't make work for the shard with unsolicited pongs.
     pub fn on_pong(&mut self, attach_id: AttachId) -> bool {
         let is_expected = self.is_current(attach_id) && self.unanswered_pings > 0;

@@ -1,5 +1,5 @@
-//! The WebSocket pings with which the gateway learns that replies have reached the client. The retry guard
-//! uses them for acks, and streams for the reports of their ends.
+//! The WebSocket pings with which the gateway learns that replies have reached the client. They confirm acks,
+//! for the retry guard, and the `streamClosed` messages that tell a publisher that its stream has ended.
 
 use crate::log::{Offset, Time};
 

@@ -3,7 +3,8 @@
 //! *transmission* is the output of one call to `Outbox::transmit`.
 //!
 //! Each message has an *entry* in the outbox. Its *position* here is not a log position: it is the number of
-//! messages that were delivered to the session before it.
+//! messages that were delivered to the session before it. The *cursor* is the index of the next entry to
+//! transmit.
 
 use std::collections::VecDeque;
 use std::task::Waker;
@@ -53,8 +54,9 @@ impl Outbox {
     /// The previous transmission counts as written, so its items that need no sequence ack are freed.
     /// Reliable sessions skip expired messages.
     ///
-    /// After a resume, new messages may be *withheld* until the client's first sequence ack. That ack reveals
-    /// a rollback of the log (R12) only if the ids that it covers have not been sent again.
+    /// After a resume, new messages may be *withheld* until the client's first sequence ack. If that ack
+    /// names an id that the log has not assigned, the log has lost records (R12). Sending new messages first
+    /// could use that id again, and hide the loss.
     pub fn transmit(
         &mut self,
         attach_id: AttachId,

@@ -48,6 +48,7 @@ pub struct Throttle {
     /// The number of duplicates passed on without charge. Each charged request reduces it by one. It is
     /// capped, so that a client can't bypass the limits by sending only duplicates.
     free_duplicates: usize,
+    /// The period for which the client was offline before its last resume, if it has resumed.
     outage: Option<Outage>,
 }
 
@@ -170,8 +171,8 @@ impl Throttle {
         Backlog::Empty
     }
 
-    /// Charges `joins` more joins for a request that has already been executed. The other arguments are as
-    /// for `release`.
+    /// Takes the tokens for `joins` extra joins. This charges a join that has already been executed for the
+    /// messages that its rewind delivered. The other arguments are as for `release`.
     pub fn charge_joins(
         &mut self,
         now: Time,

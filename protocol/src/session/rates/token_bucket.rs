@@ -63,7 +63,8 @@ struct Bucket {
     full_at_ns: u64,
     /// The rate at the last use. The bucket is reset when the rate changes.
     per_second: u64,
-    /// The saved allowance: the time for which the bucket was full, less what resumed clients have spent.
+    /// The saved allowance, as the time in which the bucket would gain those tokens. It grows while the
+    /// bucket is full, and shrinks when a resumed client spends it.
     saved_ns: u64,
 }
 

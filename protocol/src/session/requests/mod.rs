@@ -339,8 +339,8 @@ impl RequestQueue {
         false
     }
 
-    /// Gives the duplicates of a rejected request the same response. Normally a duplicate is answered from
-    /// the `AckWindow`, but that holds only executed requests.
+    /// Answers the duplicates of a rejected request with that request's error. Normally a duplicate is
+    /// answered from the `AckWindow`, but that holds only executed requests.
     fn reject_duplicates(&mut self, ack: AckKey, rejection: Rejection, original: Option<Position>) {
         for (slot, _) in &mut self.batch {
             if matches!(slot, Slot::Duplicate(duplicate) if *duplicate == ack) {

@@ -27,7 +27,7 @@ pub enum Rejection {
     MessageIdConflict,
     /// The publisher's producer epoch is not the current one.
     Fenced,
-    /// The record's stream has ended, or is not at the record's number.
+    /// The record's stream has ended, or expects another part number than the one in the record.
     StreamOutOfStep,
     /// There is no memory for the hub-wide state that the record adds, such as a message id or a stream. This
     /// is checked only before the append.

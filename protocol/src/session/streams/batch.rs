@@ -1,6 +1,9 @@
 //! Validates the stream requests of one batch, and builds their records or responses (R4).
 //!
-//! A batch stops after a record that ends a stream. Within a batch, an id therefore names only one stream.
+//! A batch stops after a record that ends a stream. Within a batch, a stream id therefore names only one
+//! stream.
+//!
+//! A stream's parts are numbered from 1. Its *next number* is the number that its next part must have.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -123,7 +126,8 @@ impl<'a> StreamBatch<'a> {
                 if ack_id.is_none() {
                     return StreamStep::Respond(Slot::Response(None));
                 }
-                // An ack id counts as executed only through a record.
+                // The stream is already open, but only a record can mark this ack id as executed. So append
+                // one without parts.
                 Ok(StreamChange::Parts(Vec::new()))
             }
             StreamAction::Start(_) | StreamAction::UnsupportedStart => Err(bad_request(CONFLICT)),
@@ -138,9 +142,9 @@ impl<'a> StreamBatch<'a> {
         }
     }
 
-    /// Completes `slot`, the answer to a start whose ack id was already used. The client may have missed the
-    /// responses to the first start. So it also gets a `StreamClosed` if the stream is not open, or a
-    /// `StreamAck` if it is open and the start is a duplicate.
+    /// Completes `slot`, the answer to a request to start stream `id` whose ack id was already used. The
+    /// client may have missed the responses to the first start. So it also gets a `StreamClosed` if the
+    /// stream is not open, or a `StreamAck` if it is open and the start is a duplicate.
     pub fn answer_reused_ack_id(&self, streams: &mut SessionStreams, id: &StreamId, slot: Slot) -> Slot {
         let Slot::Response(Some(ack)) = slot else { return slot };
         let is_duplicate =
@@ -228,7 +232,8 @@ fn collect_parts<'a>(
     std::iter::once(first.clone()).chain(following).collect()
 }
 
-/// Cuts the texts of a publisher's error to their limit, because the session remembers them.
+/// Cuts the texts of a publisher's error to `STREAM_ERROR_BYTES_MAX` bytes each, because the session
+/// remembers them.
 fn shorten(error: &StreamError) -> StreamError {
     let cut = |text: &str| {
         let end = (0..=STREAM_ERROR_BYTES_MAX).rfind(|index| text.is_char_boundary(*index));

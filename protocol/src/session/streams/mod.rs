@@ -27,8 +27,8 @@ pub struct SessionStreams {
     ended: VecDeque<Ended>,
     /// The streams that are open, or whose start is in the session's batch.
     progress: BTreeMap<StreamId, StreamProgress>,
-    /// The error ack for a repeated start that was refused, and so ended the open stream with the same id. It
-    /// is sent once the batch is resolved.
+    /// The error ack for a refused request to start a stream that was already open. The refusal ends that
+    /// stream. The ack is sent once the batch is resolved.
     refusal: Option<Downstream>,
     /// The time of the last ping that was sent to confirm ends.
     pub pinged_at: Time,
@@ -46,8 +46,9 @@ pub struct StreamProgress {
     pub owes_ack: bool,
     /// True while an end that this gateway decided on is being appended.
     pub is_ending: bool,
-    /// Set once a record of the stream could not be stored or was fenced. The stream then accepts nothing
-    /// more, or the client's end would pass off a truncated stream as complete.
+    /// Set once a record of the stream could not be stored, or was ignored because its producer was fenced.
+    /// The stream then accepts no more requests. Otherwise the client could end it normally, and receivers
+    /// would take a truncated stream for complete.
     pub failure: Option<StreamError>,
     /// The socket to which `failure` was reported.
     pub reported_to: Option<AttachId>,
@@ -76,8 +77,8 @@ enum Report {
     /// The end was reported to `socket` at time `at`, and no pong has confirmed it yet.
     Sent { socket: AttachId, at: Time },
     /// The client knows of the end. If requests were pending when its pong arrived, `repeats_until` is the
-    /// time of that pong. The client sent them before it knew, so a start among them may still repeat the
-    /// stream.
+    /// time of that pong. The client sent them before it knew, so a start request among them may still be a
+    /// retry of the ended stream.
     Confirmed { repeats_until: Option<Time> },
 }
 
@@ -139,7 +140,7 @@ impl SessionStreams {
         self.progress.remove(id).unwrap_or_default()
     }
 
-    /// Stops the idle timeouts. The caller then starts them anew.
+    /// Stops each stream's idle timeout, until the caller sets its `active_at` again.
     pub fn reset_idle_timeouts(&mut self) {
         self.progress.values_mut().for_each(|progress| progress.active_at = None);
     }
@@ -155,8 +156,8 @@ impl SessionStreams {
         }
     }
 
-    /// Returns true if an end is unconfirmed. First marks as confirmed the ends from before `since` that
-    /// another boot may have reported.
+    /// Returns true if an end is unconfirmed. A stream that ended before `since`, while another boot held the
+    /// session, is first marked as confirmed, so that its end is not reported.
     pub fn has_unconfirmed_end(&mut self, since: Time) -> bool {
         for ended in &mut self.ended {
             if matches!(ended.report, Report::Unknown) && ended.stream.time < since {

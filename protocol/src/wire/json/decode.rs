@@ -24,7 +24,8 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
     let kind = object.string(Property::Type).ok().flatten().ok_or(DecodeError::Malformed)?;
     match RequestKind::from_type(&kind).ok_or(DecodeError::UnknownType)? {
         RequestKind::JoinGroup => {
-            // A value that is not a string becomes the empty text, which is refused like any invalid rewind.
+            // A `rewind` that is not a string becomes an empty string, which is invalid too. The join is then
+            // refused later, whereas a decoding error would end the whole session.
             let rewind = object.string(Property::Rewind).unwrap_or(Some("".into())).map(Into::into);
             Ok(Upstream::JoinGroup { group: group(&object)?, ack_id: ack_id(&object)?, rewind })
         }
@@ -231,7 +232,8 @@ fn stream_start(
 ) -> Result<StreamAction, DecodeError> {
     let idle_timeout_ms = match stream.non_null_text(Property::IdleTimeoutMs) {
         None => STREAM_IDLE_MS_DEFAULT,
-        // A number that is negative, fractional or huge becomes 0, which refuses only the stream.
+        // A number that is negative, fractional or huge becomes 0, an invalid timeout. The stream is then
+        // refused later, whereas a decoding error would end the whole session.
         Some(text) if text.parse::<f64>().is_ok() => text.parse().unwrap_or(0),
         Some(_) => return Err(Property::IdleTimeoutMs.invalid()),
     };

@@ -200,7 +200,8 @@ fn stream_request(id: &StreamId, action: &StreamAction, ack_id: Option<AckId>) -
     }
 }
 
-/// Writes a JSON object property by property. Property names are written without escaping.
+/// Writes a JSON object property by property. Property names are written without escaping. They are
+/// literals or metadata keys, and neither contains a character that needs it.
 struct ObjectWriter {
     out: Vec<u8>,
 }

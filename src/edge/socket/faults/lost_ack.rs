@@ -1,5 +1,5 @@
-//! Finds the ack to drop for the `lose-next-ack` fault. That fault lets the client's next publish execute,
-//! and then breaks the connection instead of sending the ack.
+//! Finds the ack to drop for the `lose-next-ack` *fault*, a simulated network failure. That fault lets the
+//! client's next publish execute, and then breaks the connection instead of sending the ack.
 //!
 //! The inbound stream is scanned for publishes that start after the fault was injected, and the outbound
 //! stream for their acks. Frame boundaries are tracked from the start of the socket, so that scanning can

@@ -1,4 +1,5 @@
-//! The single writer of a hub's log.
+//! The *committer*: the single writer of a hub's log on disk. A *record batch* is a run of consecutive
+//! records that is stored as one value.
 //!
 //! ```text
 //! append() -> queue -> encode into record batches -> commit and sync -> advance the high-water mark
@@ -207,10 +208,10 @@ impl QueueState {
 
     /// Returns true if the active segment should be sealed: it is full, or enough of it is trimmed.
     ///
-    /// While disk space is low, the segment is sealed as soon as any of it is trimmed. It is also sealed at a
-    /// quarter of the *reserve*, the free space that publishes may not use. That keeps segments small for log
-    /// retention: a segment can be deleted only as a whole, so one that filled the disk would stay until its
-    /// newest record had expired.
+    /// While disk space is low, the segment is sealed as soon as any of it is trimmed. It is also sealed when
+    /// its size reaches a quarter of the *reserve*, the free space that publishes may not use. A segment can
+    /// be deleted only as a whole. With log retention, one that filled the disk would therefore stay until
+    /// its newest record had expired.
     fn should_roll(&self) -> bool {
         let limits = &self.limits;
         let records = self.tail_buffer.end().0 - self.active.base.0;

@@ -23,7 +23,8 @@ const DISCARDED_KERNEL_BOOT_ID: &str = "abandoned";
 pub struct LogFiles {
     /// The segment files, which hold the records.
     pub segments: Arc<SegmentList>,
-    /// The database `meta.redb`, which holds the epoch, the checkpoints and the log's flags.
+    /// The database `meta.redb`, which holds the epoch, the checkpoints, and flags such as whether the log is
+    /// a backup.
     pub meta: Arc<Meta>,
     pub high_water: Arc<HighWaterWriter>,
 }

@@ -1,5 +1,7 @@
-//! One hub's log on disk, made up of its files, the committer (which writes the records), the checkpoint
-//! worker and the tails (the readers that follow the log).
+//! One hub's log on disk: its files, its tails and two worker threads.
+//!
+//! The *committer* writes the records. The *checkpoint worker* writes checkpoints, starts epochs and removes
+//! trimmed segments. The *tails* are the readers that follow the log.
 
 pub mod checkpoint_worker;
 pub mod committer;
@@ -133,7 +135,8 @@ impl EmbeddedLog {
         self.queue.with_tail_buffer(|tail_buffer| tail_buffer.end())
     }
 
-    /// Queues the removal of trimmed segments that were kept earlier, for example during a backup.
+    /// Asks the checkpoint worker to remove the segments that an earlier trim had to keep, for example
+    /// because a backup was running.
     pub fn retry_trim(&self) {
         self.commands.retry_trim();
     }

@@ -1,5 +1,5 @@
-//! Tails a log: reads from disk until it has caught up, then takes new records from the in-memory buffer that
-//! each commit fills.
+//! Tails a log: reads from disk until it has caught up, then takes new records from an in-memory buffer. The
+//! log's writer adds records to that buffer once it has written them to disk.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::store::{RecordPage, StoreErrorCause};
 
 /// A reader of a log, as a stream of pages of records.
 pub struct EmbeddedTail {
-    /// The queue of the log's writer. It also holds the in-memory buffer of new records.
+    /// The log's queue of appends. The tail uses only the in-memory buffer of new records, which it holds.
     queue: Arc<AppendQueue>,
     segments: Arc<SegmentList>,
     /// Identifies this tail to the buffer, which tracks its position.

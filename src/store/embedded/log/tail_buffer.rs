@@ -1,5 +1,5 @@
-//! An in-memory buffer between a log's committer (its writer) and its tails (its readers). It keeps new
-//! records, within limits, until every tail has read them.
+//! An in-memory buffer between a log's writer and its readers, the *tails*. It keeps new records, within
+//! limits, until every tail has read them.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;

@@ -62,8 +62,8 @@ const UNSYNCED_BOOT_KEY: &str = "unsynced-boot";
 const BACKUP_KEY: &str = "copy";
 /// Present, with an empty value, once the log has had a segment.
 const HAS_SEGMENTS_KEY: &str = "segments";
-/// The time since which the hub has been empty and unused, in ms, and the log's end at that time; both u64
-/// LE.
+/// The time since which the hub has been *empty* (without sessions) and unused, in ms, and the log's end at
+/// that time; both u64 LE.
 const EMPTY_SINCE_KEY: &str = "empty";
 /// The commit counter, u64 LE. It shows whether a commit that reported an error took effect.
 const COMMIT_COUNT_KEY: &str = "changes";

@@ -56,7 +56,7 @@ pub fn build(first: Offset, records: &[Bytes]) -> Vec<(Offset, Vec<u8>)> {
         while let Some(record) = records.get(index)
             && (index == start_index || batch.len() + stored_bytes(record) <= bytes_max)
         {
-            // The length fits in a u32, because the committer refuses larger records.
+            // The length fits in a u32, because an append fails earlier if a record exceeds 1 GiB.
             batch.put_u32_le(record.len() as u32);
             batch.extend_from_slice(record);
             bytes_left -= stored_bytes(record);
@@ -73,10 +73,11 @@ pub fn stored_bytes(record: &Bytes) -> usize {
     LENGTH_BYTES + record.len()
 }
 
-/// Returns the size limit for the next batch, in bytes, given the bytes left to pack. Normally one batch
-/// takes all of them. Let P be the size of the redb page that this batch would need. If P exceeds 8 KiB, and
-/// the bytes also fit in P/2 plus 3P/8, splitting them wastes less space. The limit is then the capacity of a
-/// page of size P/2.
+/// Returns the size limit for the next batch, in bytes, given the bytes left to pack.
+///
+/// Let P be the size of the redb page that all of them would need. If P exceeds 8 KiB, and they also fit in
+/// two pages of sizes P/2 and P/4, splitting them saves space. The limit is then the capacity of the P/2
+/// page. Otherwise one batch takes all of them.
 fn batch_bytes_max(bytes_left: usize) -> usize {
     let page_bytes = |bytes: usize| (bytes + PAGE_OVERHEAD_BYTES).next_power_of_two().max(PAGE_BYTES);
     let page = page_bytes(bytes_left);

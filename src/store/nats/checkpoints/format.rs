@@ -20,6 +20,8 @@
 //! save    key length (u32), key, the byte 1, covered offset (u64), content length (u32), content
 //! ```
 //!
+//! The *covered offset* is the offset of the last log record whose effect the saved entry includes.
+//!
 //! A write takes effect once all its pieces are stored, and only then is the next write sent. So writes are
 //! atomic across a crash, and their numbers reveal both late duplicates and missing writes.
 

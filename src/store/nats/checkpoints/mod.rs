@@ -48,7 +48,8 @@ pub struct CheckpointSets {
     writer: Mutex<Option<SetWriter>>,
 }
 
-/// The state of the set that this process writes. The counts include the write in `unsent_pieces`.
+/// The state of the set that this process writes. Its sizes and counters already include the write in
+/// `unsent_pieces`.
 #[derive(Default)]
 struct SetWriter {
     term: Offset,

@@ -70,8 +70,8 @@ impl Failover {
 
     /// Moves the main connection if a standby reaches more of the leaders of `streams`. `failing_for` is the
     /// time since the failure was reported. Returns false if a leader is unreachable and no server does
-    /// better. If there is only one standby, and it is on the same server as the main connection, it is then
-    /// reconnected: its URL may also lead to other servers.
+    /// better. In that case, also reconnects the standby if it is the only one and is on the same server as
+    /// the main connection: its URL may also lead to other servers.
     async fn compare(&self, streams: &[String], failing_for: Duration) -> bool {
         if self.main_client.connection_state() != State::Connected {
             // The main connection is already reconnecting, so there is nothing to move.

@@ -175,8 +175,7 @@ impl Stream {
     }
 
     /// Requests the stream's state and measures the clock skew. Unless the response is from a leader with a
-    /// valid lease, fails and reports that to the failover task, which may move the connection to another
-    /// server.
+    /// valid lease, fails and reports that to the connection, which may then move to another server.
     async fn query_leader(&self, query: &Value) -> Result<Option<StreamInfo>> {
         let requested_at = OffsetDateTime::from(SystemTime::now());
         let Some(info) = self.request_info(query).await? else { return Ok(None) };
@@ -253,7 +252,8 @@ impl Stream {
     /// Reads a batch of messages on `subject` from the sequence `from` on, from any replica. The caller must
     /// check for gaps. A timeout is not an error: it yields the messages received so far, possibly none.
     ///
-    /// This is a plain request, because the library's direct get returns only one message at a time.
+    /// This sends the API request itself, because the library's direct get returns only one message at a
+    /// time.
     pub async fn read_direct(
         &self,
         subject: &str,

@@ -90,12 +90,13 @@ impl Append {
         self.sent_end.records == 0
     }
 
+    /// Returns true if a log or queue that is `excess` bytes over its limit still accepts all these records.
     fn fits_reserve(&self, excess: u64) -> bool {
         self.records.iter().all(|record| fits_reserve(&record.body, excess))
     }
 
-    /// Fails if NATS has too little space for this append. An append that is partly sent, or whose records
-    /// must always be accepted, passes.
+    /// Fails if NATS has too little space for this append. Never fails for an append that is partly sent, or
+    /// that has only `ReserveClass::Unconditional` records.
     fn check_space(&self, space: &SpaceTracker) -> Result<()> {
         if !self.is_unsent() || self.fits_reserve(u64::MAX) {
             return Ok(());

@@ -1,7 +1,8 @@
 //! The fetcher: follows the end of a log's stream and decodes each record batch (the records of one NATS
 //! message) once for all tails. The *batcher* is the stream's writer in the same gateway, and a *loss* is a
 //! rollback of the stream. A *sequence* is the number of a message in the stream, and the *leader* is the
-//! NATS server that leads the stream.
+//! NATS server that leads the stream. The fetcher *accepts* a message by adding its records to the buffer
+//! from which tails read.
 //!
 //! NATS *republishes* each stored message: it sends a copy to subscribers, without a delivery guarantee. So
 //! the fetcher accepts only the next sequence number, and reads from the stream after a gap or a silence. It
@@ -79,8 +80,8 @@ pub struct State {
     pub buffer_bytes: usize,
     /// The error that stopped the fetcher, if it has stopped.
     pub failure: Option<StoreError>,
-    /// A loss that was passed to `report_loss`. The log's task first tries to record it in NATS, and then
-    /// sets it as `failure`.
+    /// A loss that was passed to `report_loss`. The task that calls `run` first tries to record it in NATS,
+    /// and then sets it as `failure`.
     reported_loss: Option<StoreError>,
     /// The value of `Connection::connect_count` when the leader last confirmed that the stream still has the
     /// accepted messages. If it is `None`, or the count has changed since, the stream must be verified again.
@@ -207,7 +208,8 @@ impl Fetcher {
         error
     }
 
-    /// Registers a tail's cursor. Record batches from the cursor on stay buffered, up to the memory limit.
+    /// Registers a tail's *cursor*: the sequence that it needs next. Record batches from the cursor on stay
+    /// buffered, up to the memory limit.
     pub fn register_cursor(&self, cursor: &Arc<AtomicU64>) {
         self.state.lock().cursors.push(Arc::downgrade(cursor));
     }

@@ -1,6 +1,8 @@
-//! Writes a log's records to its stream, and reads them back in order. The batcher packs records into NATS
-//! messages. The fetcher decodes each message once for all tails, and a tail that lags behind the fetcher's
-//! buffer reads from the stream itself.
+//! Writes a log's records to its NATS stream, and reads them back in order.
+//!
+//! The *batcher* packs appended records into NATS messages and publishes them. The *fetcher* reads each new
+//! message, decodes it once for all tails, and keeps the newest records in a buffer. A tail that needs older
+//! records reads them directly from the stream.
 //!
 //! ```text
 //! append --> batcher --> stream --> fetcher --> tail, one for each shard

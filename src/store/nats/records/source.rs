@@ -61,9 +61,9 @@ impl LogSource {
     /// Repeats a failed [`LogSource::check`] until it passes or the loss is certain. Returns the stream's
     /// state if the log is intact, and `HistoryLost` if it is not.
     ///
-    /// One server with a damaged disk must not make a hub lost. So the first leader of a replicated stream
-    /// that shows a loss is asked to step down. If the stream is reported missing but a replica still serves
-    /// it, the result is a transient error.
+    /// One server with a damaged disk must not make a hub lost. So if the stream has replicas, the first
+    /// leader that reports a loss is asked to step down, and the check is repeated with the next leader. If
+    /// the stream is reported missing but a replica still serves it, the result is a transient error.
     pub async fn recheck_intact(&self, known_sequence: u64) -> Result<StreamInfo> {
         let (mut leaders, mut response_count) = (BTreeSet::<String>::new(), 0);
         loop {

@@ -44,9 +44,9 @@ impl Dedup {
         &self.requests
     }
 
-    /// Checks whether a record is a duplicate as of the log's `time`, and returns the reason to ignore it, if
-    /// any. Its *append key* identifies the append, and is remembered here. Its *idempotency key*, if it has
-    /// one, identifies the application's request.
+    /// Checks whether a record is a duplicate as of the fold's `time`, and returns the reason to ignore it,
+    /// if any. Its *append key* identifies the append, and is remembered here. Its *idempotency key*, if it
+    /// has one, identifies the application's request.
     pub fn validate(&mut self, record: &Record, time: Time, is_shared_log: bool) -> Result<(), IgnoreReason> {
         if !self.appends.insert(&record.key.append) {
             return Err(IgnoreReason::DuplicateAppend);

@@ -70,7 +70,7 @@ impl RequestWindow {
     }
 
     /// Returns the offset of the record that executed this request, if the request is remembered. The offset
-    /// is 0 for a request from before feature level 3.
+    /// is 0 if the hub's feature level was below 3 at that time, because those levels store no offsets.
     pub fn offset_of(&self, key: &IdempotencyKey) -> Option<Offset> {
         let set = if key.is_repeatable() { &self.repeatable } else { &self.plain };
         Some(set.pages.get(*set.by_digest.get(&key.digest)?)?.offset)

@@ -1,9 +1,9 @@
 //! The history buffers of a hub: the last messages of each group that has a history rule.
 //!
-//! To *prune* is to remove a buffer's oldest message. A buffer is pruned by its rule's count when it takes a
-//! message. Other pruning, by age, by size or after a change of rules, may take long. So the shard does it in
-//! batches between two records (R15). The next record and the next checkpoint wait for it, and so see the
-//! same buffers on every gateway.
+//! To *prune* is to remove a buffer's oldest message. A buffer that already has its rule's `messages_max`
+//! messages is pruned as soon as another is added. Other pruning, by age, by size or after a change of rules,
+//! may take long. So the shard does it in batches between two records (R15). The next record and the next
+//! checkpoint wait for it, and so see the same buffers on every gateway.
 //!
 //! A buffer whose messages have all been pruned stays as an *empty buffer*, which holds only the mark of its
 //! last message. A rewind needs that mark to tell whether it has missed messages.
@@ -37,7 +37,8 @@ const MESSAGE_STEPS: usize = 20;
 /// The items of each stored history page, by its id.
 pub type StoredHistoryPages = BTreeMap<u64, Vec<Option<HistoryItem>>>;
 
-/// A message's number in [`Pages`], and the message.
+/// A message's number in [`Pages`], and the message. `Pages` numbers the messages and empty buffers of all
+/// groups in order of arrival, for checkpoints.
 type Entry = (u64, Arc<HistoryMessage>);
 
 /// The history buffers. This is hub-wide state.
@@ -45,22 +46,23 @@ type Entry = (u64, Arc<HistoryMessage>);
 pub struct History {
     /// The buffers that have messages.
     buffers: BTreeMap<GroupName, Buffer>,
-    /// The same groups, by `Buffer::due_at`.
+    /// The groups in `buffers`, ordered by the time at which to check them for expired messages.
     expiry_queue: BTreeSet<(Time, GroupName)>,
-    /// For each buffer whose messages have all been pruned, its number in `pages` and the last one's mark.
+    /// The empty buffers. Each has its number in `pages`, and the mark of its last pruned message.
     empty: BTreeMap<GroupName, (u64, Mark)>,
-    /// The same groups, by the offset in that mark.
+    /// The groups in `empty`, ordered by the offset of their mark. Above `EMPTY_BYTES_MAX`, the first is
+    /// forgotten.
     empty_queue: BTreeSet<(Offset, GroupName)>,
     empty_bytes: usize,
     pages: Pages,
     message_count: usize,
     /// The size of the messages, as counted against `history_bytes_max`.
     message_bytes: usize,
-    /// See [`HistoryCheckpoint::floor`].
+    /// A group without a buffer may have lost messages up to this mark, but none after it.
     floor: Mark,
-    /// See [`HistoryCheckpoint::last_message`].
+    /// The mark of the hub's last message, whether or not history has kept it.
     last_message: Mark,
-    /// See [`HistoryCheckpoint::evicted_through`].
+    /// The offset of the last message that was pruned to stay within `history_bytes_max`.
     evicted_through: Offset,
     /// Set after a change of rules, until all buffers follow the new rules. Buffers are visited in the order
     /// of their groups' names, and this is where the visit continues.
@@ -253,9 +255,9 @@ impl History {
         }
     }
 
-    /// Appends a message to its group's buffer, and prunes the buffer to its rule's count. Sets
-    /// `message.previous` if the group has a buffer, even an empty one. The common case, a full buffer, takes
-    /// only one lookup.
+    /// Appends a message to its group's buffer, and prunes the buffer to `rule.messages_max`. If the group
+    /// has a buffer, even an empty one, sets `message.previous` to the mark of its last message. The common
+    /// case, a full buffer, takes only one lookup.
     fn push(&mut self, group: &GroupName, mut message: HistoryMessage, rule: &HistoryRule) {
         let Some(Buffer { entries, .. }) = self.buffers.get_mut(group) else {
             message.previous = self.remove_empty(group).unwrap_or(message.previous);
@@ -345,8 +347,8 @@ impl History {
         }
     }
 
-    /// Prunes a buffer to its rule's count and age, and schedules its next expiry. Removes the buffer if the
-    /// group has no rule.
+    /// Prunes the messages that exceed the `messages_max` of the group's rule or have expired, and schedules
+    /// the buffer's next expiry. Removes the buffer if the group has no rule.
     fn enforce_rule(&mut self, group: &GroupName, rules: &HubRules, time: Time) {
         let Some(rule) = rules.history_rule(group.as_str()) else {
             self.delete(group);
@@ -440,7 +442,8 @@ fn group_of(item: &HistoryItem) -> Option<&GroupName> {
     }
 }
 
-/// Returns the size that an item counts against its limit, in bytes.
+/// Returns the bytes that a message counts towards `history_bytes_max`, or an empty buffer towards
+/// `EMPTY_BYTES_MAX`.
 fn item_bytes(item: &HistoryItem) -> usize {
     let (content_bytes, name_bytes) = match item {
         HistoryItem::Message(kept) => (kept.message.content_bytes(), kept.message.name_bytes()),

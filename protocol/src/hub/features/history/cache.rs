@@ -7,8 +7,9 @@ use std::sync::{Arc, Weak};
 use crate::log::{HistoryMessage, MessageRef};
 use crate::session::{MemoryBudget, SharedMessage};
 
-/// The lowest number of entries that starts a cleanup, which removes the entries of freed messages. Such an
-/// entry still takes about 400 bytes, because a weak reference keeps its allocation.
+/// A *cleanup* removes the entries of freed messages. It runs once the cache has at least this many entries,
+/// and twice as many as the last cleanup left. The entry of a freed message still takes about 400 bytes,
+/// because its weak reference keeps the allocation alive.
 const ENTRIES_MAX: usize = 4_096;
 
 /// The messages that a shard has recently rewound.

@@ -20,9 +20,10 @@ pub struct RewindCheck<'a> {
 }
 
 impl RewindCheck<'_> {
-    /// Returns the rewind for the record of a join, or `None` if no history is involved. `is_new` returns
-    /// true for a group that the session is not in yet. `free` returns the free space in the session's
-    /// outbox.
+    /// Returns the plan to store in the record of a join: where its rewind starts, and how much it may
+    /// deliver. `asked` is the rewind that the join requests. Returns `None` if it requests none and none of
+    /// `groups` has a history rule. `is_new` returns true for a group that the session is not in yet. `free`
+    /// returns the free space in the session's outbox.
     ///
     /// A position that this gateway's fold has not reached is accepted here, because the gateway may lag. The
     /// fold decides later: every position that exists is below the offset of the join's own record.
@@ -52,6 +53,7 @@ impl RewindCheck<'_> {
         });
         let is_wanted = asked.is_some() || views.iter().any(|(view, _)| !view.rule.rewind_on_join.is_empty());
         let free = if is_wanted { free() } else { OutboxLimits { messages_max: 0, bytes_max: 0 } };
+        // A rewind may fill at most half of the outbox's free space.
         let plan = RewindPlan {
             start: start.transpose()?,
             group_count: views.len() as u32,

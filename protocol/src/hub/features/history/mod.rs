@@ -1,9 +1,9 @@
 //! History and rewind: groups keep their last messages, and a session that joins can get them first.
 //!
 //! * `buffers`: the history buffers, which are hub-wide state. `pages` arranges them for checkpoints.
-//! * `check` and `rewind`: check and deliver a rewind. `selection` chooses its messages, and `cache` shares
-//!   them.
-//! * `positions`: the positions in responses.
+//! * `check` and `rewind`: check and deliver a rewind. `selection` chooses its messages, and `cache` lets
+//!   sessions share one copy of each message.
+//! * `positions`: adds positions and the outcomes of rewinds to acks and other responses.
 
 pub mod buffers;
 pub mod cache;
@@ -35,7 +35,8 @@ const MESSAGES_PER_JOIN: u32 = 100;
 pub struct HistoryUpkeep {
     budget: Arc<MemoryBudget>,
     charged_bytes: usize,
-    /// The number of messages that the byte limit has pruned, as of the last update of the statistics.
+    /// The number of messages pruned because of the hub's `history_bytes_max`, as of the last update of the
+    /// statistics.
     reported_evictions: u64,
     /// The deadline of the timer, if it is set.
     timer: Option<Time>,
@@ -47,7 +48,8 @@ impl HistoryUpkeep {
     }
 
     /// Updates the memory charge, the statistics and the timer after records have been applied. `was_live` is
-    /// false if those records were replayed at startup, in which case their evictions are not counted.
+    /// false if those records were replayed at startup, in which case the messages that they pruned are left
+    /// out of the statistics.
     #[inline]
     pub fn after_batch(&mut self, ctx: &mut LiveContext, was_live: bool) {
         let history = ctx.state.history();

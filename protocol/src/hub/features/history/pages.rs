@@ -1,5 +1,6 @@
 //! Keeps the *items* of all history buffers in one sequence, in order of arrival, so that a checkpoint can
-//! store them cheaply. An item is a message, or the mark of a buffer that has become empty.
+//! store them cheaply. An item is a message, or the mark (offset and time) of the last pruned message of a
+//! buffer that has become empty.
 //!
 //! The sequence is divided into *pages*. A checkpoint shares the pages instead of copying them, and a page
 //! that changes meanwhile is copied on write.
@@ -25,6 +26,7 @@ const PAGE_BYTES: usize = if cfg!(test) { 2_400 } else { 256 << 10 };
 #[derive(Debug, Clone, Default)]
 pub struct Page {
     pub id: u64,
+    /// One slot for each item. A removed item leaves an empty slot until the page is compacted.
     slots: Vec<Slot>,
     /// A bitmap of the slots whose item has been removed. See `HistoryCheckpoint::pages`.
     removed: Vec<u8>,
@@ -64,8 +66,8 @@ impl Page {
 /// The sequence of items.
 #[derive(Debug, Default)]
 pub struct Pages {
-    /// The pages, oldest first. A page's key is above the item numbers of earlier pages, and not above its
-    /// own.
+    /// The pages, oldest first. A page's key is greater than every item number in earlier pages, and at most
+    /// the number of its own first item.
     pages: BTreeMap<u64, Arc<Page>>,
     next_number: u64,
     last_id: u64,
@@ -131,8 +133,9 @@ impl Pages {
         number
     }
 
-    /// Removes the item with this number, and returns its size in bytes. With `must_erase`, the next
-    /// checkpoint also replaces the stored page that holds the item.
+    /// Removes the item with this number, and returns its size in bytes. Normally the item stays in the
+    /// stored page until that is compacted. With `must_erase`, the next checkpoint rewrites the page without
+    /// it.
     pub fn remove(&mut self, number: u64, must_erase: bool) -> usize {
         let Some((&key, page)) = self.pages.range_mut(..=number).next_back() else { return 0 };
         let page = Arc::make_mut(page);

@@ -1,7 +1,7 @@
 //! Delivers a rewind when its join is applied.
 //!
-//! The messages enter the outbox in the same step as the join. No other record comes in between, so nothing
-//! is missed or repeated between the rewound messages and the live ones.
+//! The messages enter the outbox while the join's record is applied. No other record comes in between, so
+//! nothing is missed or repeated between the rewound messages and the live ones.
 
 use super::check::views;
 use super::selection::select;
@@ -9,7 +9,8 @@ use crate::hub::{ApplyContext, Change, IgnoreReason, LiveContext, SessionKey, Va
 use crate::log::{Audience, Body, Receipt, RewindError, RewindPlan};
 use crate::wire::{GroupName, RewindOutcome};
 
-/// The cost of finding a group's history or of selecting one message, in the scheduler's steps.
+/// The cost of finding a group's history or of selecting one message, in *steps*, the unit in which a shard
+/// counts its work.
 const SELECTION_STEPS: usize = 15;
 
 /// Returns the error for a join that the fold has ignored because of its rewind, or `None` for other records.
@@ -38,6 +39,8 @@ fn deliver(ctx: &mut ApplyContext, key: SessionKey, plan: &RewindPlan, groups: &
     let selected = select(plan, &views, time);
     let outcome =
         RewindOutcome { rewound: selected.messages.len() as u32, is_complete: selected.is_complete };
+    // Store a receipt for two kinds of join that have no ack id: the application adds one session to groups,
+    // or a new session asks for a rewind of its initial groups.
     let has_other_receipt = match &record.body {
         Body::Added { selection, .. } => matches!(selection.audience, Audience::Connection(_)),
         _ => is_opened && plan.start.is_some(),

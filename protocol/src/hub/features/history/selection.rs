@@ -1,4 +1,5 @@
-//! Selects the messages of a rewind. The check before the append and the fold share this code.
+//! Selects the messages of a rewind. This code runs both when a join is checked before its append, and when
+//! the fold applies the join.
 
 use std::collections::BinaryHeap;
 use std::sync::Arc;
@@ -11,16 +12,17 @@ use crate::log::{HistoryMessage, REWIND_MESSAGES_MAX, RewindPlan, RewindStart, T
 pub struct Selected<'a> {
     /// The messages of all groups, in the order of the log.
     pub messages: Vec<&'a Arc<HistoryMessage>>,
-    /// True if nothing is missing from the wanted range.
+    /// True if none of the messages that the rewind asks for is missing.
     pub is_complete: bool,
-    /// True if the plan's limits have left out messages.
+    /// True if messages were left out to stay within the `RewindPlan`'s limits on their number and size.
     pub is_clipped: bool,
     /// The number of messages that were looked at.
     pub visited: usize,
 }
 
-/// Selects the newest wanted messages that fit the plan's limits. `views` has the history of each group at
-/// `time`, paired with true if the session is not in that group yet. Only those groups contribute messages.
+/// Selects the messages that `plan` asks for. If they exceed its limits on number or size, keeps the newest.
+/// `views` has the history of each group at `time`, paired with true if the session is not in that group yet.
+/// Only those groups contribute messages.
 pub fn select<'a>(plan: &RewindPlan, views: &[(HistoryView<'a>, bool)], time: Time) -> Selected<'a> {
     let visited = std::cell::Cell::new(0);
     let mut is_complete = views.len() >= plan.group_count as usize;

@@ -40,8 +40,9 @@ impl QueueIndex {
         let mut end = self.entries.len();
         std::iter::from_fn(move || {
             loop {
-                // Positions must fall along a list. This ends the list at an entry that has left the queue,
-                // even if the numbers have wrapped around since.
+                // Each entry of a list must be nearer to the front of the queue than the one before. A link
+                // that breaks this rule points to a removed entry, so the list ends there. This also works
+                // after the entry numbers have wrapped around.
                 end = Some(next?.wrapping_sub(self.first) as usize).filter(|position| *position < end)?;
                 let entry = self.entries.get(end)?;
                 next = Some(entry.older);
@@ -78,6 +79,7 @@ impl QueueIndex {
         }
     }
 
+    /// Adds an entry to the back of the queue, and makes it the newest of its bucket.
     fn link(&mut self, hash: u32) {
         let (bucket, number) = (self.bucket(hash), self.first.wrapping_add(self.entries.len() as u32));
         let older = std::mem::replace(&mut self.buckets[bucket], number);

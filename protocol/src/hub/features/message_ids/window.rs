@@ -10,7 +10,8 @@ use crate::session::Rejection;
 pub const MESSAGE_ID_BYTES: usize = 100;
 /// The maximum number of expired ids that are removed when a new id is inserted.
 const EXPIRED_PER_INSERT_MAX: usize = 4;
-/// The maximum number of expired ids that a `Report` record removes. That takes a few milliseconds (R15).
+/// The maximum number of expired ids that `sweep` removes each time a `Report` record is applied. That takes
+/// a few milliseconds (R15).
 const EXPIRED_PER_REPORT_MAX: usize = 16_384;
 
 /// The remembered message ids. This is hub-wide state.
@@ -27,7 +28,8 @@ pub struct MessageIds {
 }
 
 impl MessageIds {
-    /// Indexes the ids in `pages`. `boot` seeds the index, because it is random and clients never see it.
+    /// Indexes the ids in `pages`. `boot` seeds the index's hash function. It is random, so clients can't
+    /// choose ids that collide.
     pub fn restore(pages: RequestPages, boot: BootId) -> Self {
         let mut index = QueueIndex::new(boot.0 as u64);
         pages.iter().for_each(|(_, entry)| index.push(entry.digest.id as u64));

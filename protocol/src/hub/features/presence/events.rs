@@ -24,13 +24,14 @@ const DROP_DIVISOR: usize = 8;
 /// One shard's state for sending presence events.
 #[derive(Debug, Default)]
 pub struct EventSender {
-    /// Each notification below this number in the queue is done, is in flight, or waits behind an event of
-    /// its session that is in flight.
+    /// The queue numbers its notifications in order, and `send` continues at this number. Each earlier
+    /// notification is done, is in flight, or waits behind an event of its session that is in flight.
     next_number: u64,
     /// The notification of each session that has an event in flight.
     in_flight: BTreeMap<ConnectionId, NotificationKey>,
     /// The notifications whose events are done, and that the next record removes.
     done: BTreeSet<NotificationKey>,
+    /// True while a `NotificationsSent` record that this sender has proposed is in flight.
     is_appending: bool,
 }
 
@@ -73,6 +74,7 @@ impl EventSender {
         self.done.insert(key);
     }
 
+    /// Notes that this sender's `NotificationsSent` record has been read back, so the next may be proposed.
     pub fn on_resolved(&mut self) {
         self.is_appending = false;
     }

@@ -1,5 +1,6 @@
 //! Turns notifications into messages for companion groups, and suspends and resumes groups. Runs on the
-//! leader.
+//! leader. The *directory* lists the members of the watched groups across all shards. Each shard enters its
+//! own sessions into its *part* of the directory.
 //!
 //! The messages go into the log in `NotificationsSent` records. Each shard has at most one such record in
 //! flight, and retries it until it is stored, so a session's messages stay in order. The notifications that
@@ -21,7 +22,7 @@ use crate::wire::GroupName;
 
 /// The maximum number of notifications in one record.
 const NOTIFICATIONS_PER_RECORD_MAX: usize = 1_000;
-/// An upper bound for the bytes that a message adds to its members' JSON.
+/// An upper bound for the size of a message that lists a group's members, not counting the list, in bytes.
 const MESSAGE_OVERHEAD_BYTES: usize = 96;
 /// An upper bound for the bytes that a notification adds to a record, apart from names and JSON.
 const RECORD_OVERHEAD_BYTES: usize = 48;
@@ -49,7 +50,7 @@ impl MessageSender {
     }
 
     /// Enters a join or leave of a watched group into the directory. Returns the group's new number of
-    /// members, or `None` if this shard does not keep its part of the directory.
+    /// members, or `None` if this shard has not filled its part of the directory.
     pub fn on_membership(
         &mut self,
         group: &GroupName,
@@ -100,6 +101,7 @@ impl MessageSender {
         self.directory.lock().own_part().applied = Some(applied);
     }
 
+    /// Notes that the record in flight is resolved, so that the next one may be proposed.
     pub fn on_resolved(&mut self) {
         self.is_appending = false;
     }
@@ -195,7 +197,8 @@ impl RecordBuilder<'_> {
                 (entry.notification.key(), &entry.notification.group, entry.notification.kind);
             let is_first = sent.for_messages.is_empty();
             let is_suspended = self.ctx.state.suspended_groups().contains(group);
-            // The watchers have been told of a suspension or resumption since the notification was made.
+            // A notification is outdated if its group has since been suspended or resumed. The watchers were
+            // told of that change, so it needs no message.
             let is_outdated = is_suspended != (kind == PresenceKind::Suspended);
             let companion = self.companion_of(group).filter(|_| !is_outdated);
             if let Some(companion) = companion.clone().filter(|_| !is_suspended && self.is_too_large(group)) {

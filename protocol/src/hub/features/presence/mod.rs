@@ -4,11 +4,13 @@
 //! ```text
 //! a membership changes --> notification --> leader --> `NotificationsSent` --> message to the watchers
 //!                      `-> notification --> leader --> handler --> `NotificationsSent`
-//! ``` Applying a record makes a *notification* for each change that the hub's rules ask about. Notifications
-//! are part of the fold, and are stored in their session's chunk. So all gateways have the same ones, and a
-//! new leader continues with those that are left. Only the leader sends them.
+//! ```
 //!
-//! * `queue`: the notifications for one destination.
+//! Applying a record makes a *notification* for each change that the hub's rules ask about. Notifications are
+//! part of the fold, and are stored in their session's chunk. So all gateways have the same ones, and a new
+//! leader continues with those that are left. Only the leader sends them.
+//!
+//! * `queue`: a queue of notifications. Companion groups and event handlers have one each.
 //! * `messages`: sends them to companion groups, and suspends and resumes groups.
 //! * `events`: sends them to event handlers.
 //! * `directory`: the members of the watched groups, across all shards.
@@ -65,7 +67,8 @@ impl Presence {
         }
     }
 
-    /// Sets the directory that this shard shares with the hub's other shards.
+    /// Sets the directory of the watched groups' members, which this shard shares with the hub's other
+    /// shards.
     pub fn set_directory(&mut self, directory: Directory) {
         self.message_sender = MessageSender::new(directory);
     }
@@ -128,6 +131,7 @@ impl Presence {
         }
     }
 
+    /// Queues a notification for the watchers of `group`.
     fn push_for_message(
         &mut self,
         ctx: &ApplyContext,
@@ -207,7 +211,8 @@ impl Presence {
         }
     }
 
-    /// Allows the next record for a destination, once this shard's previous one has been read back.
+    /// Handles a record of this shard that has been read back. If it is a `NotificationsSent` record, the
+    /// sender that proposed it, `event_sender` or `message_sender`, may propose its next one.
     #[inline]
     pub fn on_resolved(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
         let Body::NotificationsSent(sent) = &validated.record.body else { return };

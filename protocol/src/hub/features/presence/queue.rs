@@ -1,4 +1,4 @@
-//! The presence notifications of one shard for one destination.
+//! One shard's unsent presence notifications for one destination: either companion groups or event handlers.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -6,11 +6,14 @@ use std::ops::Bound;
 use crate::log::{NotificationKey, Offset, PresenceNotification, chunk_of};
 use crate::wire::ConnectionId;
 
-/// The approximate memory per notification, in bytes, without its names and connection state.
+/// The approximate memory per notification, in bytes, without its group name and its session's identity and
+/// connection state.
 const ENTRY_BYTES: usize = 2 * (size_of::<Entry>() + size_of::<(Place, u64)>());
 
-/// A notification's chunk and key. In this order, the notifications of a chunk are adjacent, and so are those
-/// of a session.
+/// The chunk of a notification's session, and the notification's key. The *key* is the session's connection
+/// id, the offset of the record that caused the notification, and an *index* that numbers the notifications
+/// with the same id and offset. Sorting by `Place` keeps the notifications of a chunk adjacent, and also
+/// those of a session.
 type Place = (u16, NotificationKey);
 
 /// Notifications, numbered in the order of their arrival. A session's notifications are always in the order
@@ -28,7 +31,8 @@ pub struct Queue {
 pub struct Entry {
     pub notification: PresenceNotification,
     /// The group's number of members after the change, if this gateway was the leader and had the group in
-    /// its directory then. It is not part of the fold.
+    /// its `Directory`, the list of members across all shards, at that time. This number is not part of the
+    /// fold.
     pub members: Option<usize>,
 }
 
@@ -89,7 +93,7 @@ impl Queue {
         self.numbers.keys().map(|(chunk, _)| *chunk)
     }
 
-    /// Returns a chunk's notifications, sorted by key.
+    /// Returns a chunk's notifications, sorted by connection id, then offset, then index.
     pub fn in_chunk(&self, chunk: u16) -> impl Iterator<Item = &PresenceNotification> {
         let lowest = NotificationKey { connection_id: ConnectionId::new(""), offset: Offset(0), index: 0 };
         let numbers =

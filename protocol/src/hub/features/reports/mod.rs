@@ -49,7 +49,8 @@ pub fn propose_unless_in_flight(ctx: &mut LiveContext) -> bool {
     is_free
 }
 
-/// Proposes the report that is due, or waits again if one is still in flight.
+/// Proposes the next report once `REPORT_DELAY_MS` has passed. Restarts the timer instead if an earlier
+/// report is still in flight.
 pub fn on_timer(ctx: &mut LiveContext) {
     ctx.reports.has_timer = false;
     if !ctx.reports.is_empty() && !propose_unless_in_flight(ctx) {

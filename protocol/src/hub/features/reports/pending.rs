@@ -1,6 +1,5 @@
-//! The facts that a shard has yet to write to the log in a `Report` record. They are the ranges of requests
-//! whose acks have reached their clients, and the number of duplicate requests that were answered without a
-//! record.
+//! The facts that a shard has yet to write to the log in a `Report` record: which requests' acks have reached
+//! their clients, and how many duplicate requests were answered without appending a record.
 
 use crate::hub::Proposals;
 use crate::log::{Body, Report};

@@ -1,7 +1,8 @@
 //! Log retention: keeps the newest part of a hub's log, so that the application can read old messages.
 //!
-//! A hub with this rule has a *log start*, the first offset that may be read. The log is never trimmed past
-//! it (R13). The leader raises it with `LogStart` records as the records expire or outgrow their size limit.
+//! A hub with log retention has a *log start*, the first offset that may be read. The log is never trimmed
+//! past it (R13). The leader raises it with `LogStart` records as the records expire or outgrow their size
+//! limit.
 //!
 //! * [`retained_log`]: the hub-wide state.
 //! * [`page`]: reads a page of a group's messages from the retained log and the group's history buffer.
@@ -23,7 +24,7 @@ pub struct RetentionUpkeep {
     charged_bytes: usize,
     /// The offset in the last `LogStart` record that this shard has proposed.
     proposed_start: Offset,
-    /// The deadline of the timer, if it is set.
+    /// The deadline of the timer that fires when the oldest retained records expire, if that timer is set.
     deadline: Option<Time>,
 }
 

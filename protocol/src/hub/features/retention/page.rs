@@ -25,7 +25,7 @@ use crate::hub::{HistoryView, HubState};
 use crate::log::{LogEpoch, MessageRef, Offset, OffsetRange, Position, Record, Time};
 use crate::wire::{GroupName, Message};
 
-/// The size of the records after which a page starts no further scan, in bytes.
+/// A page starts no further scan once it has read this many bytes of records.
 pub const PAGE_SCAN_BYTES_MAX: u64 = 64 << 20;
 /// The size of payloads and metadata at which a page takes no further message, in bytes.
 pub const PAGE_BYTES_MAX: usize = 4 << 20;
@@ -39,8 +39,8 @@ pub enum PageStart {
     After(Position),
     /// At the oldest kept message that was published at or after this time.
     Since(Time),
-    /// At the oldest of the group's newest messages, of which this is the number. Messages that are published
-    /// later are not listed.
+    /// `Last(n)` lists the group's newest `n` messages, oldest first. Messages that are published later are
+    /// not listed.
     Last(u32),
     /// At the end of an earlier page.
     Continue(Cursor),
@@ -60,8 +60,8 @@ struct Progress {
     /// backwards from here for its first message.
     next: MessageRef,
     /// Messages before this time are skipped, until the listing has its first message. `None` after that, and
-    /// for a listing that starts at a position. Only when this is `None` is it an error if the messages at
-    /// `next` are gone.
+    /// for a listing that starts at a position. If the messages at `next` are gone, the listing skips ahead
+    /// while this is set, and fails otherwise.
     since: Option<Time>,
     /// For [`PageStart::Last`], the number of messages that the backward search must still find. Otherwise 0.
     missing: u32,
@@ -124,7 +124,7 @@ pub enum PageError {
 pub struct PageReader {
     group: GroupName,
     epoch: LogEpoch,
-    /// The time by which messages count as expired.
+    /// The current time, against which each message's time-to-live is checked.
     now: Time,
     messages_max: usize,
     progress: Progress,
@@ -212,8 +212,9 @@ impl PageReader {
             after(buffer.pruned()).min(oldest.unwrap_or(after(buffer.pruned())))
         });
         let oldest = log_start.map(at).into_iter().chain(buffer_start).min().ok_or(PageError::NotKept)?;
-        // An empty buffer may reach further back than the log, but only until it prunes a message. A position
-        // from there would then be refused, although the log has all that followed it.
+        // Ignore an empty buffer for `first` if there is a retained log. The buffer could give a position
+        // before the log start. That position would be refused as soon as the buffer pruned a message, even
+        // though the log still had all later messages.
         let counts = |buffer: &&HistoryView| log_start.is_none() || buffer.messages().next().is_some();
         let buffer_first = buffer.as_ref().filter(counts).map(HistoryView::first);
         let firsts = log_start.map(before).into_iter().chain(buffer_first);

@@ -5,8 +5,8 @@
 //! those are, so this state lists them in the *skip list*.
 //!
 //! The list has only the records that `HubState::validate` ignores. A session's shard may ignore further
-//! records, but none that has a message. Its checks concern records without messages, and duplicate ack ids.
-//! A publish with a duplicate ack id is caught before the append (R7).
+//! records, but the list does not need them, because they have no messages. The shard would also ignore a
+//! publish with a duplicate ack id, but such a publish is never appended (R7).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -17,8 +17,9 @@ use crate::wire::GroupName;
 /// The number of ranges in the skip list at which the log start must rise, whatever the other limits allow.
 pub const SKIPPED_RANGES_MAX: usize = 500_000;
 
-/// A span covers the retention period or the retained bytes divided by this number, within the bounds below.
-/// The log start rises by whole spans, so this sets how precisely the limits on age and size are met.
+/// A span covers about 1/`SPAN_DIVISOR` of the retention period or of the retained bytes, whichever it
+/// reaches first. The constants below bound its duration and size. The log start rises by whole spans, so
+/// this sets how precisely the limits on age and size are met.
 const SPAN_DIVISOR: u64 = 64;
 const SPAN_MS_MIN: u64 = 1_000;
 const SPAN_MS_MAX: u64 = 60_000;
@@ -146,8 +147,8 @@ impl RetainedLog {
         Some(Time(self.spans.front()?.time).plus_seconds(rule.seconds.into()))
     }
 
-    /// Returns the offset from which the records have not expired at `now`. It is the log start, unless the
-    /// leader has yet to raise that.
+    /// Returns the start of the oldest span that has not expired at `now`. This is past the log start if
+    /// spans have expired and the leader has not raised the log start yet.
     pub fn unexpired_start(&self, rule: LogRetention, now: Time) -> Offset {
         self.start_since(Time(now.0.saturating_add(1).saturating_sub(u64::from(rule.seconds) * 1_000)))
     }
@@ -163,7 +164,8 @@ impl RetainedLog {
     }
 
     /// Returns the lowest log start at which the records fit into `bytes_max` and the skip list is within its
-    /// limit. Each offset counts `bytes_per_offset` on top of the records' encoded size.
+    /// limit. The size is the records' encoded size, plus an overhead of `bytes_per_offset` for each offset
+    /// that they cover.
     pub fn start_within(&self, bytes_max: u64, bytes_per_offset: u64) -> Offset {
         let end = self.spans.back().map_or(0, |span| span.end);
         let (mut start, mut bytes) = (self.start.0, self.bytes);

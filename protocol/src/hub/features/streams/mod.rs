@@ -5,8 +5,8 @@
 //!                      validates                                  checks the number
 //! ```
 //! A gateway also ends streams by itself. The gateway that is responsible for a session (R5) ends a stream if
-//! it is idle, or if one of its records could not be stored or was fenced. The leader ends the streams of a
-//! session that has ended.
+//! it is idle, or if one of its records could not be stored or was *fenced*: ignored because its producer
+//! epoch is no longer current. The leader ends the streams of a session that has ended.
 //!
 //! The official JavaScript client continues its streams after a resume only once it gets `Connected` again.
 //! So a session gets that message on a new socket if it has an open stream or an unconfirmed end.
@@ -91,8 +91,8 @@ impl StreamEnds {
             return fail(ctx, key, streamed, error);
         }
         if !validated.takes_effect() {
-            // This gateway's end is ignored if further parts reached the log before it. The stream is then
-            // still open, and may have to be ended again.
+            // An end that this gateway proposed is ignored if further parts reached the log before it. The
+            // stream is then still open, and may have to be ended again.
             let open = ctx.state.streams().of(&stream.connection_id).get(&stream.id);
             if open.is_some_and(|open| Some(open.start_offset) == own_end) {
                 ctx.sessions[key].streams.get_or_insert_default().progress(&stream.id).is_ending = false;
@@ -264,23 +264,26 @@ fn update_socket(ctx: &mut LiveContext, key: SessionKey, has_open_streams: bool)
     }
     if reported_at.max(streams.pinged_at).plus_ms(STREAM_PING_INTERVAL_MS) <= ctx.now {
         streams.pinged_at = ctx.now;
-        // With offset 0, the pong confirms nothing for the retry guard.
+        // A pong also tells the retry guard that the acks of requests up to the offset `through` have
+        // arrived. This ping is not meant to confirm any acks, so it uses offset 0.
         ctx.wakers.extend(outbox.ping(Ping { through: Offset(0), sent_at: ctx.now }));
     }
     Some(reported_at.max(streams.pinged_at).plus_ms(STREAM_PING_INTERVAL_MS))
 }
 
-/// Confirms the ends that were reported before the ping.
+/// Handles the pong for `ping`. It proves that the client has received the `StreamClosed` messages sent
+/// before that ping, so those ends are now confirmed.
 pub fn on_pong(ctx: &mut LiveContext, handle: SessionHandle, ping: Ping) {
     let Some(session) = ctx.sessions.get_mut(handle.key) else { return };
+    // Requests that are still pending may have been sent before the client learned of the ends.
     let repeats_until = session.oldest_pending_arrival().map(|_| ctx.now);
     if let Some(streams) = &mut session.streams {
         streams.confirm_ends(handle.attach_id, ping.sent_at, repeats_until);
     }
 }
 
-/// Closes the streams that have records in a batch which is certainly not in the log. A `StreamNack` could
-/// ask for the parts again, but the official JavaScript client would not resend them.
+/// Closes the streams that have records in a batch which is certainly not in the log. A `StreamNack` response
+/// could ask for the parts again, but the official JavaScript client would not resend them.
 pub fn on_batch_failed(ctx: &mut LiveContext, key: SessionKey) {
     let records = ctx.sessions[key].requests.unresolved_records();
     let failed: Vec<_> = records.filter(|record| matches!(record.body, Body::Streamed(_))).cloned().collect();
@@ -318,9 +321,10 @@ fn fail(
     }
 }
 
-/// Returns false for a `StreamNack` that must not be sent. Its number was chosen on the assumption that the
-/// earlier parts of its batch take effect. Clients take that number as an ack of all parts below it, so it
-/// must match the applied state (R3).
+/// Returns false for a `StreamNack` that must not be sent. A `StreamNack` refuses a part, and names the part
+/// number that the stream expects next. That number was chosen on the assumption that the earlier parts of
+/// its batch take effect. Clients take that number as an ack of all parts below it, so it must match the
+/// applied state (R3).
 pub fn is_still_valid(open: &OpenStreamsById, response: &Downstream) -> bool {
     let Downstream::StreamNack { stream_id, next_number, .. } = response else { return true };
     open.get(stream_id).is_some_and(|open| open.next_number == *next_number)

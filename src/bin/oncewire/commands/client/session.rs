@@ -99,7 +99,8 @@ impl Session {
             // Detect a dead socket before the gateway expires the session.
             ping_interval_ms: Some(10_000),
             idle_timeout_ms: Some(30_000),
-            // JSON escaping can expand one byte to six.
+            // Leave room for a request with the longest input line. JSON escaping can expand each of its
+            // bytes to six.
             pending_bytes_max: 7 * LINE_BYTES_MAX,
             ..ClientSettings::default()
         };
