@@ -166,7 +166,7 @@ fn target_name(query: &Query) -> Result<GroupName, RestError> {
 /// Grants a permission if `allow` is true, and revokes it otherwise.
 async fn change_permission(api: &RestApi, request: &Request, allow: bool) -> Result<Response, RestError> {
     let Request { call, query, .. } = request;
-    let action = Action::ChangeRule {
+    let action = Action::ChangePermission {
         connection_id: call.connection_id()?,
         permission: call.permission()?,
         group: target_name(query)?,

@@ -33,7 +33,7 @@ async fn a_request_that_was_forbidden_is_executed_under_the_same_ack_id_once_per
     let group = GroupName::new("g").unwrap();
     let rule = |allow| {
         let (connection_id, group) = (connection_id.clone(), group.clone());
-        Action::ChangeRule { connection_id, permission: Permission::SendToGroup, group, allow }
+        Action::ChangePermission { connection_id, permission: Permission::SendToGroup, group, allow }
     };
     hub.execute(rule(true), None).await.unwrap();
     publisher.request_ok(publish("g", 5, "hi")).await;
@@ -55,7 +55,9 @@ async fn grants_survive_a_recovery() {
     let connection_id = ConnectionId::new(&identity.connection_id);
     let group = GroupName::new("g").unwrap();
     let permission = Permission::JoinLeaveGroup;
-    hub.execute(Action::ChangeRule { connection_id, permission, group, allow: true }, None).await.unwrap();
+    hub.execute(Action::ChangePermission { connection_id, permission, group, allow: true }, None)
+        .await
+        .unwrap();
     publisher.cut();
     let mut publisher = gateway.recover(&identity).await;
     publisher.request_ok(join("g", 1)).await;

@@ -79,7 +79,7 @@ pub enum Step {
         socket: u8,
         end: SocketEnd,
     },
-    ChangeRule {
+    ChangePermission {
         session: u8,
         join_leave: bool,
         group: u8,
@@ -410,7 +410,7 @@ impl<'a> Arbitrary<'a> for Step {
                     return Ok(Self::ChangeMembership { selector, session: u.arbitrary()?, group, add });
                 }
                 let (join_leave, allow) = (rule % 2 == 1, rule % 4 > 1);
-                Self::ChangeRule { session: u.arbitrary()?, join_leave, group: rule >> 2, allow }
+                Self::ChangePermission { session: u.arbitrary()?, join_leave, group: rule >> 2, allow }
             }
             17 | 18 => Self::Land { appends: 1 + u8::arbitrary(u)? % 4 },
             19 => Self::Refuse,

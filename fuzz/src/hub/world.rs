@@ -147,13 +147,13 @@ impl World {
                     self.close(socket, end);
                 }
             }
-            Step::ChangeRule { session, join_leave, group, allow } => {
+            Step::ChangePermission { session, join_leave, group, allow } => {
                 let Some((name, _)) = pick(&self.names, session) else { return };
                 let connection_id = ConnectionId::new(name);
                 let permission =
                     if join_leave { Permission::JoinLeaveGroup } else { Permission::SendToGroup };
                 let group = group_of(group);
-                self.command(Action::ChangeRule { connection_id, permission, group, allow });
+                self.command(Action::ChangePermission { connection_id, permission, group, allow });
             }
             Step::ChangeMembership { selector: whose, session, group, add } => {
                 let Some((name, _)) = pick(&self.names, session) else { return };

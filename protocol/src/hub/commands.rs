@@ -127,8 +127,8 @@ fn rejection_outcome(ctx: &LiveContext, body: &Body, rejection: Rejection) -> Co
     CommandResult::from(rejection).map(|_| duplicate_outcome(ctx, body, None))
 }
 
-/// Checks the rewind of an action that adds sessions to groups. Unless the action names a single session, the
-/// limits of the rewind are those for an empty outbox.
+/// Checks the rewind of an action that adds sessions to groups. A rewind may fill half of the free space in a
+/// session's outbox. If the action can select several sessions, their outboxes are assumed to be empty.
 fn plan_rewind(ctx: &LiveContext, action: &Action) -> Result<Option<Box<RewindPlan>>, RewindError> {
     let Action::Add { selection, groups, rewind } = action else { return Ok(None) };
     let session =
@@ -185,7 +185,7 @@ fn reserve_memory(ctx: &LiveContext, action: &Action) -> Result<Option<Reservati
         Action::Add { selection, groups, .. } => {
             (&selection.audience, check_memberships(ctx.sessions, ctx.budget, selection, groups)?)
         }
-        Action::ChangeRule { connection_id, group, allow: true, .. } => {
+        Action::ChangePermission { connection_id, group, allow: true, .. } => {
             (&Audience::Connection(connection_id.clone()), rule_bytes(group))
         }
         _ => return Ok(None),
@@ -214,7 +214,12 @@ fn validate(ctx: &LiveContext, action: &Action) -> Result<(), Refusal> {
             }
             check_group_limits(ctx.sessions, ctx.config, selection, groups)
         }
-        Action::ChangeRule { connection_id: target_id, permission: target_permission, group, allow } => {
+        Action::ChangePermission {
+            connection_id: target_id,
+            permission: target_permission,
+            group,
+            allow,
+        } => {
             let session = ctx.sessions.find_live(target_id).ok_or(Refusal::UnknownConnection)?;
             let pending_changes = ctx.proposals.values().filter(|proposal| {
                 matches!(&proposal.record.body,
@@ -306,10 +311,10 @@ fn into_body(action: Action, rewind: Option<Box<RewindPlan>>, notify_disconnecte
         Action::DeleteHistory(group) => Body::HistoryDeleted(group),
         Action::Remove { selection, groups } => Body::Removed { selection, groups },
         Action::Close { selection, reason } => Body::Closed { selection, reason, notify_disconnected },
-        Action::ChangeRule { connection_id, permission, group, allow: true } => {
+        Action::ChangePermission { connection_id, permission, group, allow: true } => {
             Body::Granted { connection_id, permission, group }
         }
-        Action::ChangeRule { connection_id, permission, group, allow: false } => {
+        Action::ChangePermission { connection_id, permission, group, allow: false } => {
             Body::Revoked { connection_id, permission, group }
         }
         Action::Refuse(refusal) => Body::Refused(refusal),

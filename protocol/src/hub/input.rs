@@ -253,7 +253,7 @@ pub enum Action {
         reason: String,
     },
     /// Grant or revoke a permission.
-    ChangeRule {
+    ChangePermission {
         /// The session.
         connection_id: ConnectionId,
         /// The permission to change.

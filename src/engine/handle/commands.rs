@@ -59,7 +59,7 @@ impl CommandTarget {
 /// Returns the result of a command on a hub without sessions.
 fn result_without_sessions(action: &Action) -> Result<CommandOutcome, CommandError> {
     match action {
-        Action::ChangeRule { .. } => Err(CommandError::UnknownConnection),
+        Action::ChangePermission { .. } => Err(CommandError::UnknownConnection),
         Action::Refuse(refusal) => Err((*refusal).into()),
         Action::Add { selection, .. } => match selection.audience {
             Audience::Connection(_) => Err(CommandError::UnknownConnection),
@@ -139,7 +139,9 @@ impl HubHandle {
     async fn execute_on_shard(&self, command: hub::Command) -> Result<CommandOutcome, CommandError> {
         let hub::Command { idempotency_key, action, .. } = command;
         let shard = self.shard_for(&action, idempotency_key.as_ref());
-        if self.0.shared_log.is_some() && matches!(action, Action::Add { .. } | Action::ChangeRule { .. }) {
+        if self.0.shared_log.is_some()
+            && matches!(action, Action::Add { .. } | Action::ChangePermission { .. })
+        {
             self.catch_up().await?;
             self.query_shard(shard, |_| ()).await?;
         }
@@ -257,7 +259,7 @@ impl HubHandle {
     /// names one, and otherwise a shard that is the same for all duplicates of the request.
     fn shard_for(&self, action: &Action, idempotency_key: Option<&IdempotencyKey>) -> &Inbox {
         let connection_id = match action {
-            Action::ChangeRule { connection_id, .. } => Some(connection_id),
+            Action::ChangePermission { connection_id, .. } => Some(connection_id),
             Action::Send(message) => connection_of(&message.selection),
             Action::Add { selection, .. }
             | Action::Remove { selection, .. }
@@ -287,7 +289,10 @@ fn is_costly(action: &Action) -> bool {
         Action::Add { selection, groups, .. } | Action::Remove { selection, groups } => {
             (selection, groups.len())
         }
-        Action::ChangeRule { .. } | Action::Refuse(_) | Action::Transact(_) | Action::ChangeProducer(_) => {
+        Action::ChangePermission { .. }
+        | Action::Refuse(_)
+        | Action::Transact(_)
+        | Action::ChangeProducer(_) => {
             return false;
         }
         Action::RaiseLevel(_) | Action::Configure { .. } | Action::DeleteHistory(_) => return false,

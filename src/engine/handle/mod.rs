@@ -175,7 +175,7 @@ impl HubHandle {
     }
 
     /// Waits until no shard has a session or a record in flight. Returns false if a shard ends first. Unlike
-    /// [`HubHandle::is_idle`], it does not wait for a checkpoint that is due.
+    /// [`HubHandle::is_idle`], it ignores a checkpoint that is due.
     pub(super) async fn wait_until_empty(&self) -> bool {
         while let Ok(shards) = self.query_all_shards(Shard::is_idle).await {
             if !shards.contains(&false) {

@@ -104,7 +104,7 @@ async fn commands_and_queries_do_not_create_a_hub() {
         groups: vec![group("g")],
         rewind: None,
     };
-    let rule = |allow| Action::ChangeRule {
+    let rule = |allow| Action::ChangePermission {
         connection_id: ConnectionId::new("a"),
         permission: Permission::SendToGroup,
         group: group("g"),

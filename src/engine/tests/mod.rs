@@ -384,7 +384,7 @@ async fn change_rule(
     name: &str,
     allow: bool,
 ) -> Result<CommandOutcome, CommandError> {
-    hub.execute(Action::ChangeRule { connection_id, permission, group: group(name), allow }, None).await
+    hub.execute(Action::ChangePermission { connection_id, permission, group: group(name), allow }, None).await
 }
 
 #[tokio::test]

@@ -183,7 +183,7 @@ impl World {
             | Action::Remove { selection: Selection { audience: Audience::Connection(id), .. }, .. } => {
                 self.nodes[at].shard_of(id)
             }
-            Action::ChangeRule { connection_id, .. } => self.nodes[at].shard_of(connection_id),
+            Action::ChangePermission { connection_id, .. } => self.nodes[at].shard_of(connection_id),
             _ => number as usize % self.nodes[at].shards.len(),
         };
         self.send_command(at, shard, Some(number), Some(key), action, None);
@@ -201,7 +201,7 @@ impl World {
         let permission = self.random.pick(&[Permission::JoinLeaveGroup, Permission::SendToGroup]);
         let group = self.random_group();
         let shard = self.nodes[at].shard_of(&connection_id);
-        let action = Action::ChangeRule { connection_id, permission, group, allow };
+        let action = Action::ChangePermission { connection_id, permission, group, allow };
         if self.random.permille(500) {
             return self.send_command(at, shard, None, None, action, None);
         }

@@ -17,9 +17,9 @@ use crate::session::{Session, SharedMessage};
 
 impl Shard {
     /// Returns the state on which all gateways sharing a log must agree at a given offset, limited to the
-    /// sessions of shard `shard_id`. Unacknowledged messages, unconfirmed requests and the audit's counts are
-    /// left out, because the holder learns of acks and pongs before the other gateways do. Returns `None`
-    /// while some sessions include records that others don't (see `is_at_single_offset`).
+    /// sessions of shard `shard_id`. Unacknowledged messages, unconfirmed requests and the delivery audit's
+    /// counts are left out, because the holder learns of acks and pongs before the other gateways do. Returns
+    /// `None` while a record has been applied to some sessions but not to others (see `is_at_single_offset`).
     pub fn comparable_state(&self, shard_id: ShardId) -> Option<(HubCheckpoint, Vec<ChunkCheckpoint>)> {
         let chunks: BTreeSet<u16> =
             self.sessions.by_chunk().keys().copied().chain(self.features.chunks()).collect();

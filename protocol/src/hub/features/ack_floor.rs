@@ -1,5 +1,5 @@
-//! Writes ack floors to the log, so that a restart redelivers only the most recently acknowledged messages
-//! (R14).
+//! Writes ack floors to the log, so that a restart does not redeliver the messages that clients have
+//! acknowledged, except for the latest ones (R14).
 //!
 //! A session's ack floor is the sequence id up to which its client has acknowledged everything. Once a
 //! second, one record lists the floors that have moved. The record is written immediately if a session has

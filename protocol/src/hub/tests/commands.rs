@@ -398,7 +398,7 @@ fn r8_a_repeatable_request_keeps_its_first_outcome_across_state_changes_and_rest
     world.open("a");
     let grant = |world: &mut World| {
         let (connection_id, permission) = (ConnectionId::new("a"), Permission::SendToGroup);
-        let rule = Action::ChangeRule { connection_id, permission, group: group("g"), allow: true };
+        let rule = Action::ChangePermission { connection_id, permission, group: group("g"), allow: true };
         world.request(rule, repeatable_key(2, 5), false)
     };
     let granted = grant(&mut world);

@@ -506,7 +506,7 @@ impl World {
 
     pub fn change_rule(&mut self, id: &str, permission: Permission, name: &str, allow: bool) -> CommandId {
         let connection_id = ConnectionId::new(id);
-        self.command(Action::ChangeRule { connection_id, permission, group: group(name), allow })
+        self.command(Action::ChangePermission { connection_id, permission, group: group(name), allow })
     }
 
     /// Submits an application command without storing any append.

@@ -34,7 +34,7 @@ pub(super) enum Step {
     Join(&'static str, Vec<&'static str>),
     Leave(&'static str, Vec<&'static str>),
     Publish(Option<&'static str>, Vec<&'static str>, bool),
-    ChangeRule(&'static str, bool),
+    ChangePermission(&'static str, bool),
     /// A command's target selection, request id and kind.
     Command(SelectionSpec, Option<u8>, CommandKind),
     SequenceAck(&'static str, u64),
@@ -169,7 +169,7 @@ pub(super) fn step() -> impl Strategy<Value = Step> {
         2 => (session(), groups()).prop_map(|(id, groups)| Step::Leave(id, groups)),
         12 => (option::weighted(0.8, session()), groups(), any::<bool>())
             .prop_map(|(id, groups, no_echo)| Step::Publish(id, groups, no_echo)),
-        1 => (session(), any::<bool>()).prop_map(|(id, allow)| Step::ChangeRule(id, allow)),
+        1 => (session(), any::<bool>()).prop_map(|(id, allow)| Step::ChangePermission(id, allow)),
         6 => command_step(),
         2 => (session(), 0u64..500).prop_map(|(id, sequence_id)| Step::SequenceAck(id, sequence_id)),
         2 => (prop::sample::subsequence(SESSIONS.to_vec(), 1..=3), 0u64..500)
@@ -288,7 +288,7 @@ impl LogWriter {
                     metadata: Metadata::default(),
                 }),
             ),
-            Step::ChangeRule(name, allow) => {
+            Step::ChangePermission(name, allow) => {
                 let (connection_id, permission, group) =
                     (id(name), Permission::SendToGroup, group(GROUPS[0]));
                 let granted =

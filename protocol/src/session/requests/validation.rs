@@ -73,6 +73,9 @@ impl Rejection {
     }
 }
 
+/// The rewind for a join's record, or `None` if the join involves no history.
+type CheckedRewind = Result<Option<Box<RewindPlan>>, RewindError>;
+
 /// The hub-wide inputs to the validation of a session's requests.
 pub struct HubChecks<'a> {
     /// Checks a record against the hub-wide state before it is appended.
@@ -82,7 +85,7 @@ pub struct HubChecks<'a> {
     /// The session's open streams.
     pub open_streams: &'a OpenStreamsById,
     /// Checks the rewind of a join, and returns it as the join's record needs it.
-    pub plan_rewind: &'a dyn Fn(Join<'_>) -> Result<Option<Box<RewindPlan>>, RewindError>,
+    pub plan_rewind: &'a dyn Fn(Join<'_>) -> CheckedRewind,
     /// Returns the position for the ack of a rejected record, if it repeats a message that has one.
     pub original_position: &'a dyn Fn(&Body, Rejection) -> Option<Position>,
 }

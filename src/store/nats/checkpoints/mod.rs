@@ -24,14 +24,15 @@ use crate::store::error::{Result, definite, in_doubt};
 use crate::store::{Checkpoint, CheckpointChange, StoreError};
 use format::{CheckpointSet, PART_HEADER_BYTES, PIECE_BYTES, PIECE_HEADER_BYTES, encode_pieces};
 
-/// A set is compacted only if it exceeds twice its live size by more than this many bytes.
+/// The most bytes by which a set may exceed twice its live size before it is compacted.
 pub const COMPACTION_SLACK_BYTES: usize = 4 << 20;
 /// The compaction slack is at most the store's capacity divided by this, so that the sets of many hubs can't
 /// fill a small store.
 const COMPACTION_SLACK_DIVISOR: u64 = 1024;
 /// A write that copies at most this many bytes of sessions' unacknowledged messages (R13) gets
 /// `Priority::Checkpoint`. Larger copies get `Priority::MessageCopy`, which is refused sooner when space is
-/// short. Without this exception, the few messages of one idle session could block the trim of a full store.
+/// short. If small copies were treated like large ones, a nearly full store could refuse the few messages of
+/// one idle session, and the log could then not be trimmed.
 const SMALL_COPY_BYTES_MAX: usize = 64 << 10;
 /// The maximum number of pieces in flight. It is small so that pieces do not delay appends, which use the
 /// same connection.

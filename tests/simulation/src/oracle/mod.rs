@@ -362,10 +362,10 @@ impl Oracle {
                     session.set_holder(offset, Some(boot));
                 }
             }
-            (Body::Ended { attach_offset, .. }, Some(session)) => {
-                if attach_offset.is_none() || *attach_offset == session.holders.last().map(|(at, _)| *at) {
-                    session.set_holder(offset, None);
-                }
+            (Body::Ended { attach_offset, .. }, Some(session))
+                if attach_offset.is_none() || *attach_offset == session.holders.last().map(|(at, _)| *at) =>
+            {
+                session.set_holder(offset, None);
             }
             (Body::Handled { reply: Some(reply), .. }, Some(session)) if !session.is_ended() => {
                 session.deliveries.push(Delivery::new(offset, &reply.payload.bytes));
