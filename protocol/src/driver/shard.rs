@@ -176,6 +176,7 @@ impl ShardDriver {
 
     /// Returns true if the shard accepts more records. It accepts none while earlier ones wait to be applied,
     /// which limits the backlog.
+    #[inline]
     pub fn accepts_records(&self) -> bool {
         !self.shard.has_pending_records()
     }

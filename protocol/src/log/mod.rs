@@ -43,6 +43,7 @@ pub use records::{
 };
 pub use rewind::{REWIND_MESSAGES_MAX, Rewind, RewindError};
 
+use std::cell::LazyCell;
 use std::fmt;
 
 /// Position of a record in its log: strictly increasing, may have gaps.
@@ -53,6 +54,25 @@ pub struct Offset(pub u64);
 /// by the caller: this crate reads no clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Time(pub u64);
+
+/// The current time, either known or read on first use. Reading a clock is a noticeable part of the cost of a
+/// delivery, and most deliveries don't need it.
+pub trait CurrentTime: Copy {
+    /// Returns the time. Repeated calls return the same value.
+    fn get(self) -> Time;
+}
+
+impl CurrentTime for Time {
+    fn get(self) -> Time {
+        self
+    }
+}
+
+impl<F: FnOnce() -> Time> CurrentTime for &LazyCell<Time, F> {
+    fn get(self) -> Time {
+        **self
+    }
+}
 
 impl Time {
     /// Returns the whole seconds since 1970-01-01 UTC, the unit of times in access tokens.

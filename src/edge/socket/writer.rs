@@ -1,6 +1,6 @@
 //! The writer task of a socket. It provides I/O and timers to the protocol crate's `SocketWriter`.
 
-use std::cell::RefCell;
+use std::cell::{LazyCell, RefCell};
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
@@ -96,11 +96,11 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
                 ping_timer.as_mut().reset(Instant::now() + self.ping_interval);
             }
         }
-        let now = self.clock.now();
+        let now = LazyCell::new(|| self.clock.now());
         let close_mode =
-            SCRATCH.with_borrow_mut(|scratch| self.driver.poll(now, &mut self.io, scratch, context));
+            SCRATCH.with_borrow_mut(|scratch| self.driver.poll(&now, &mut self.io, scratch, context));
         let wait_ms =
-            self.driver.poll_timeout().filter(|deadline| *deadline > now).map(|deadline| deadline.0 - now.0);
+            self.driver.poll_timeout().filter(|deadline| *deadline > *now).map(|deadline| deadline.0 - now.0);
         self.timer = wait_ms.map(|ms| Box::pin(tokio::time::sleep(Duration::from_millis(ms))));
         if self.timer.as_mut().is_some_and(|timer| timer.as_mut().poll(context).is_ready()) {
             context.waker().wake_by_ref();

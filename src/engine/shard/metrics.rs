@@ -133,11 +133,13 @@ impl ShardMetrics {
         metrics.bytes_in.inc_by(incoming.bytes);
         metrics.messages_out.inc_by(outgoing.messages);
         metrics.bytes_out.inc_by(outgoing.bytes);
-        metrics.redelivered.inc_by(redelivered);
-        metrics.ack_floor_updates.inc_by(ack_floors);
-        metrics.throttled.inc_by(throttled);
-        metrics.rate_limited.inc_by(ended_for_rate);
-        metrics.rolled_back.inc_by(ended_for_rollback);
+        if redelivered + ack_floors + throttled + ended_for_rate + ended_for_rollback > 0 {
+            metrics.redelivered.inc_by(redelivered);
+            metrics.ack_floor_updates.inc_by(ack_floors);
+            metrics.throttled.inc_by(throttled);
+            metrics.rate_limited.inc_by(ended_for_rate);
+            metrics.rolled_back.inc_by(ended_for_rollback);
+        }
         acks.add(AckResult::Success, acks_succeeded);
         for (error, count) in acks_failed {
             acks.add(ack_result(error), count);

@@ -271,7 +271,7 @@ impl ShardTask {
 
     /// Runs turns until the shard stops or its log can't be read.
     async fn drive(&mut self) -> Result<(), StoreError> {
-        self.apply_handler_config();
+        self.apply_handler_config(self.hub.clock.now());
         self.execute_outputs()?;
         let mut messages = Vec::with_capacity(TURN_INPUTS_MAX);
         let mut call_results = Vec::new();
@@ -307,12 +307,13 @@ impl ShardTask {
                 messages.push(message);
             }
             self.apply_rate_limits();
-            messages.drain(..).for_each(|message| self.handle_message(message));
-            self.apply_handler_config();
+            let now = self.hub.clock.now();
+            messages.drain(..).for_each(|message| self.handle_message(now, message));
+            self.apply_handler_config(now);
             for input in self.calls.take_inputs(&mut call_results, TURN_INPUTS_MAX) {
-                self.handle(input);
+                self.driver.handle(now, input);
             }
-            self.driver.run_due_work(self.hub.clock.now());
+            self.driver.run_due_work(now);
             self.execute_outputs()?;
             self.run_ready_queries();
             self.driver.end_turn();
@@ -372,9 +373,9 @@ impl ShardTask {
 
     /// Passes a changed event handler configuration to the shard. The initial one must arrive before any
     /// other input.
-    fn apply_handler_config(&mut self) {
+    fn apply_handler_config(&mut self, now: Time) {
         if let Some(input) = self.calls.poll_config_change() {
-            self.handle(input);
+            self.driver.handle(now, input);
         }
     }
 
@@ -408,6 +409,9 @@ impl ShardTask {
 
     /// Runs the queries whose required offset has been applied.
     fn run_ready_queries(&mut self) {
+        if self.queries.is_empty() {
+            return;
+        }
         let driver = &self.driver;
         let is_ready = |query: &mut Query| driver.has_applied(query.not_before);
         for Query { run, .. } in self.queries.extract_if(.., is_ready) {
@@ -415,17 +419,17 @@ impl ShardTask {
         }
     }
 
-    fn handle_message(&mut self, message: ShardMessage) {
+    fn handle_message(&mut self, now: Time, message: ShardMessage) {
         match message {
-            ShardMessage::Input(input) => self.handle(input),
+            ShardMessage::Input(input) => self.driver.handle(now, input),
             ShardMessage::Open(open_id, input, reply) => {
                 self.pending_opens.insert(open_id, reply);
-                self.handle(input);
+                self.driver.handle(now, input);
             }
             ShardMessage::Command(command, span, reply) => {
                 let id = command.id;
                 self.pending_commands.insert(id, reply);
-                self.handle(Input::Command(command));
+                self.driver.handle(now, Input::Command(command));
                 self.metrics.on_command(self.driver.shard(), id, span);
             }
             ShardMessage::Query(query) => self.queries.push(query),
@@ -437,7 +441,7 @@ impl ShardTask {
             ShardMessage::Stop(stopped_tx) => self.stopped_tx = Some(stopped_tx),
             ShardMessage::Drain(drained_tx) => {
                 self.drain_waiters.push(drained_tx);
-                self.driver.drain(self.hub.clock.now());
+                self.driver.drain(now);
             }
         }
     }

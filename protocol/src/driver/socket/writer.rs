@@ -22,7 +22,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use super::frames::{self, PongQueue};
 use super::link::{GatewayCloseCause, Link, PeerClose};
 use crate::hub::Attachment;
-use crate::log::Time;
+use crate::log::{CurrentTime, Time};
 use crate::session::{AttachId, SentItem, SharedOutbox, TransmitStatus};
 use crate::wire::MessageRemainder;
 
@@ -191,7 +191,7 @@ impl SocketWriter {
     /// the socket must be closed. The caller then calls [`SocketWriter::end`].
     pub fn poll(
         &mut self,
-        now: Time,
+        now: impl CurrentTime,
         io: &mut impl Connection,
         scratch: &mut Scratch,
         context: &mut Context<'_>,
@@ -227,7 +227,7 @@ impl SocketWriter {
     }
 
     /// Returns the close mode after the session has requested an immediate close.
-    fn requested_close_mode(&self, now: Time, context: &Context<'_>) -> CloseMode {
+    fn requested_close_mode(&self, now: impl CurrentTime, context: &Context<'_>) -> CloseMode {
         // Once a close is requested, `transmit` only reports the close and produces no frames.
         let (mut out, mut sent) = (BytesMut::new(), Vec::new());
         match self.outbox.lock().transmit(self.attach_id, now, 0, &mut out, &mut sent, context.waker()) {
@@ -243,7 +243,7 @@ impl SocketWriter {
     /// or else writes new frames.
     fn poll_write(
         &mut self,
-        now: Time,
+        now: impl CurrentTime,
         io: &mut impl Connection,
         scratch: &mut Scratch,
         context: &mut Context<'_>,
@@ -292,7 +292,7 @@ impl SocketWriter {
     /// Flushes once the outbox has nothing more to send.
     fn poll_new_frames(
         &mut self,
-        now: Time,
+        now: impl CurrentTime,
         io: &mut impl Connection,
         scratch: &mut Scratch,
         context: &mut Context<'_>,

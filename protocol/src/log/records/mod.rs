@@ -412,6 +412,7 @@ impl Body {
 
     /// Returns the number of messages and their bytes of payload and metadata, if a client or the application
     /// publishes with this record. Returns `None` for other records.
+    #[inline]
     pub fn published(&self) -> Option<(usize, usize)> {
         match self {
             Self::Published(published) => Some((1, published.payload.content_bytes(&published.metadata))),

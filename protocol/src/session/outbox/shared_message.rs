@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use crate::log::{HistoryMessage, MessageCheckpoint, MessageRef, Time};
+use crate::log::{CurrentTime, HistoryMessage, MessageCheckpoint, MessageRef, Time};
 use crate::session::MemoryBudget;
 use crate::wire::{Encoding, Message, Sender, SharedBody, allocation_bytes, encode_message};
 
@@ -78,8 +78,8 @@ impl SharedMessage {
     }
 
     /// Returns true if the message's time-to-live has passed.
-    pub fn is_expired(&self, now: Time) -> bool {
-        self.expires_at.is_some_and(|at| now >= at)
+    pub fn is_expired(&self, now: impl CurrentTime) -> bool {
+        self.expires_at.is_some_and(|at| now.get() >= at)
     }
 
     /// Returns true if this is the terminal message of a stream.

@@ -12,7 +12,7 @@ use std::task::Waker;
 use bytes::BytesMut;
 
 use super::{AttachId, CloseRequest, Outbox, ReplyContent};
-use crate::log::Time;
+use crate::log::{CurrentTime, Time};
 use crate::wire::{Close, Encoding, MessageRemainder, Opcode, encode_downstream, write_frame_header};
 
 /// The writer's next step after [`Outbox::transmit`].
@@ -60,7 +60,7 @@ impl Outbox {
     pub fn transmit(
         &mut self,
         attach_id: AttachId,
-        now: Time,
+        now: impl CurrentTime,
         budget_bytes: usize,
         out: &mut BytesMut,
         sent: &mut Vec<SentItem>,
@@ -94,7 +94,7 @@ impl Outbox {
                 sent.push(SentItem { end: out.len(), item: Item::Reply });
                 continue;
             }
-            if self.resume_check.is_some() && self.should_withhold_next(now) {
+            if self.resume_check.is_some() && self.should_withhold_next(now.get()) {
                 break;
             }
             let position = self.cursor_position();
