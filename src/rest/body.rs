@@ -290,7 +290,7 @@ impl BulkChange {
     fn parse(json: &[u8]) -> Result<Self, RestError> {
         let BulkBody { groups, filter } = parse_object(json).ok_or_else(|| {
             let message =
-                "The request body is no object with a list of texts `groups` and perhaps a text `filter`.";
+                "The body must be an object with a string array `groups` and an optional string `filter`.";
             RestError::bad_request("Request", message)
         })?;
         if groups.count == 0 {

@@ -44,7 +44,7 @@ impl Query {
         let mut values = self.get_all(name);
         match (values.next(), values.next()) {
             (first, None) => Ok(first),
-            _ => Err(RestError::bad_request(name, format!("The parameter {name} stands several times."))),
+            _ => Err(RestError::bad_request(name, format!("The parameter {name} appears more than once."))),
         }
     }
 
@@ -58,7 +58,8 @@ impl Query {
         let is_digits = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
         let number = text.parse().ok().filter(|number| is_digits && range.contains(number));
         let (min, max) = (range.start(), range.end());
-        let invalid = || RestError::bad_request(name, format!("{name} is no integer from {min} to {max}."));
+        let invalid =
+            || RestError::bad_request(name, format!("{name} must be an integer from {min} to {max}."));
         number.map(Some).ok_or_else(invalid)
     }
 

@@ -38,6 +38,6 @@ pub use message::{
 pub use names::name_read_count;
 pub use names::{ConnectionId, EventName, GroupName, HubName, NameError, StreamId, UserId};
 pub use payload::{Metadata, MetadataBuilder, MetadataError, Payload, PayloadKind, unshare};
-pub use shared_body::{MessageRemainder, SharedBody};
+pub use shared_body::{SharedBody, UnwrittenBytes};
 pub use stream::{StreamAction, StreamError, StreamOptions, StreamPart};
 pub use subprotocol::{Encoding, Subprotocol, negotiate};

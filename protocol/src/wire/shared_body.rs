@@ -96,8 +96,8 @@ impl SharedBody {
         &self,
         sequence_id: Option<SequenceId>,
         remaining_bytes: usize,
-    ) -> MessageRemainder {
-        let mut message = MessageRemainder { pieces: self.pieces(sequence_id) };
+    ) -> UnwrittenBytes {
+        let mut message = UnwrittenBytes { pieces: self.pieces(sequence_id) };
         message.advance(message.remaining().saturating_sub(remaining_bytes));
         message
     }
@@ -176,7 +176,7 @@ impl SharedBody {
         self.write_prefix(sequence_id, &mut prefix);
         self.write_suffix(sequence_id, &mut suffix);
         let shared = self.bytes.slice(self.skipped_bytes(sequence_id)..);
-        let mut payload = MessageRemainder { pieces: [prefix.freeze(), shared, suffix.freeze()].into() };
+        let mut payload = UnwrittenBytes { pieces: [prefix.freeze(), shared, suffix.freeze()].into() };
         let mut pieces = VecDeque::new();
         let mut opcode = self.opcode();
         loop {
@@ -196,12 +196,12 @@ impl SharedBody {
 
 /// The bytes that remain to be written after a partial write of a message or of control frames.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct MessageRemainder {
+pub struct UnwrittenBytes {
     /// The remaining buffers, in order. Some may be empty.
     pieces: VecDeque<Bytes>,
 }
 
-impl MessageRemainder {
+impl UnwrittenBytes {
     /// Moves `bytes` bytes from the front of `self` to the end of `pieces`.
     fn move_to(&mut self, bytes: usize, pieces: &mut VecDeque<Bytes>) {
         let mut remaining_bytes = bytes;
@@ -218,13 +218,13 @@ impl MessageRemainder {
     }
 }
 
-impl From<Bytes> for MessageRemainder {
+impl From<Bytes> for UnwrittenBytes {
     fn from(bytes: Bytes) -> Self {
         Self { pieces: VecDeque::from([bytes]) }
     }
 }
 
-impl Buf for MessageRemainder {
+impl Buf for UnwrittenBytes {
     fn remaining(&self) -> usize {
         self.pieces.iter().map(Bytes::len).sum()
     }

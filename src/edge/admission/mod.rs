@@ -37,7 +37,7 @@ use tokio::sync::Notify;
 use crate::config::{AddressRange, Config};
 use crate::engine::{client_network, descriptor_limit};
 use crate::telemetry::Counters;
-pub(super) use pool::{Pool, PoolHandle, Stage, StageVisit, UpgradingGuard};
+pub(super) use pool::{Pool, PoolHandle, Stage, StageVisitId, UpgradingGuard};
 pub(super) use registry::{SocketRegistry, SocketSlot};
 pub(super) use rejections::Rejection;
 use rejections::RejectionReporter;

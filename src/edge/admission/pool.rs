@@ -142,7 +142,7 @@ struct Entry {
 /// The part of an entry that its connection can access without locking the pool.
 #[derive(Default)]
 struct Signals {
-    /// The connection's current stage and sequence number, encoded as in `StageVisit`.
+    /// The connection's current stage and sequence number, encoded as in `StageVisitId`.
     stage_visit: AtomicU64,
     /// Notified when the pool evicts the connection.
     evicted: Notify,
@@ -155,9 +155,9 @@ struct Signals {
 
 /// A stage combined with the pool's sequence number, which distinguishes separate visits to the same stage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct StageVisit(u64);
+pub struct StageVisitId(u64);
 
-impl StageVisit {
+impl StageVisitId {
     const STAGES: u64 = Stage::ALL.len() as u64;
 
     fn new(stage: Stage, sequence: u64) -> Self {
@@ -244,7 +244,7 @@ impl Pool {
             return None;
         }
         let sequence = state.next_sequence();
-        let stage_visit = AtomicU64::new(StageVisit::new(Stage::AwaitingRequest, sequence).0);
+        let stage_visit = AtomicU64::new(StageVisitId::new(Stage::AwaitingRequest, sequence).0);
         let signals = Arc::new(Signals { stage_visit, ..Signals::default() });
         let entry = Entry { address, stage: Stage::AwaitingRequest, sequence, signals: Arc::clone(&signals) };
         let key = state.entries.insert(entry);
@@ -307,8 +307,8 @@ pub struct ReadingBodyGuard(Arc<PoolHandle>);
 
 impl PoolHandle {
     /// Returns the connection's current stage, and which visit to that stage this is.
-    pub fn stage_visit(&self) -> StageVisit {
-        StageVisit(self.signals.stage_visit.load(Ordering::Relaxed))
+    pub fn stage_visit(&self) -> StageVisitId {
+        StageVisitId(self.signals.stage_visit.load(Ordering::Relaxed))
     }
 
     /// Returns the connection's current stage.
@@ -413,7 +413,7 @@ impl PoolHandle {
         let address = entry.address;
         state.release_slot(address, from, previous_sequence);
         state.occupy_slot(self.key, address, to, sequence);
-        self.signals.stage_visit.store(StageVisit::new(to, sequence).0, Ordering::Relaxed);
+        self.signals.stage_visit.store(StageVisitId::new(to, sequence).0, Ordering::Relaxed);
         drop(state);
         self.notify_if_slot_freed(from, Some(to));
         true

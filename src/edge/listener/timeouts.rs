@@ -16,7 +16,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use crate::config::Config;
-use crate::edge::admission::{PoolHandle, Rejection, Stage, StageVisit};
+use crate::edge::admission::{PoolHandle, Rejection, Stage, StageVisitId};
 use crate::edge::tls;
 
 /// The kernel send buffer size for HTTP responses, in bytes, which limits the memory held for a client that
@@ -80,9 +80,9 @@ pub struct TimeoutStream<S> {
     /// The connection's entry in the pool, which holds its stage.
     pool_handle: Arc<PoolHandle>,
     timeouts: Timeouts,
-    /// The read timer, and the `StageVisit` for which it was started. The `StageVisit` changes each time the
+    /// The read timer, and the `StageVisitId` for which it was started. The `StageVisitId` changes each time the
     /// connection enters a stage, even the same one again, and the timer then restarts.
-    read_timer: Option<(StageVisit, Pin<Box<Sleep>>)>,
+    read_timer: Option<(StageVisitId, Pin<Box<Sleep>>)>,
     /// The deadline of the write that is currently blocked.
     write_timer: Option<Pin<Box<Sleep>>>,
     /// True once the send buffer has been set to `SEND_BUFFER_BYTES`.

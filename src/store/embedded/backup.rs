@@ -106,7 +106,7 @@ impl Backup<'_> {
                 Err(error)
                     if matches!(error.cause, Damaged { .. } | HistoryLost { .. } | UnknownVersion { .. }) =>
                 {
-                    let path = self.hub_path(&hub);
+                    let path = self.target_hub_path(&hub);
                     if path.exists() {
                         fs::remove_dir_all(&path).with_path(&path)?;
                     }
@@ -219,13 +219,13 @@ impl Backup<'_> {
         Ok(bases.first().map_or(0, |first| end.0 - first.0))
     }
 
-    fn hub_path(&self, hub: &HubName) -> PathBuf {
+    fn target_hub_path(&self, hub: &HubName) -> PathBuf {
         self.target.join(HUBS_DIRECTORY).join(hub.as_str())
     }
 
     fn create_hub(&self, hub: &HubName) -> Result<PathBuf> {
         self.check_not_cancelled()?;
-        let path = self.hub_path(hub);
+        let path = self.target_hub_path(hub);
         create_directory(&path).with_path(&path)?;
         Ok(path)
     }

@@ -24,7 +24,7 @@ use super::link::{GatewayCloseCause, Link, PeerClose};
 use crate::hub::Attachment;
 use crate::log::{CurrentTime, Time};
 use crate::session::{AttachId, SentItem, SharedOutbox, TransmitStatus};
-use crate::wire::MessageRemainder;
+use crate::wire::UnwrittenBytes;
 
 /// A non-blocking byte sink. A method that cannot make progress returns `Pending` and wakes the task later.
 pub trait Connection {
@@ -92,7 +92,7 @@ pub struct SocketWriter {
     attach_id: AttachId,
     link: Link,
     /// The remainder of a partially written message.
-    partial: MessageRemainder,
+    partial: UnwrittenBytes,
     /// Set when a write or flush is blocked, and cleared when the writer makes progress again.
     is_blocked: bool,
     /// Set if there is nothing more to write but the connection still buffers bytes, as TLS may.
@@ -136,7 +136,7 @@ impl SocketWriter {
             outbox: attachment.outbox,
             attach_id: attachment.session.attach_id,
             link,
-            partial: MessageRemainder::default(),
+            partial: UnwrittenBytes::default(),
             is_blocked: false,
             is_unflushed: false,
             pongs: PongQueue::default(),

@@ -13,7 +13,7 @@ use bytes::BytesMut;
 
 use super::{AttachId, CloseRequest, Outbox, ReplyContent};
 use crate::log::{CurrentTime, Time};
-use crate::wire::{Close, Encoding, MessageRemainder, Opcode, encode_downstream, write_frame_header};
+use crate::wire::{Close, Encoding, Opcode, UnwrittenBytes, encode_downstream, write_frame_header};
 
 /// The writer's next step after [`Outbox::transmit`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -174,7 +174,7 @@ impl Outbox {
 
     /// Returns the last `remaining_bytes` bytes of a message from the last transmission, without copying its
     /// shared body. Returns `None` for a reply, or for a message that the outbox no longer holds.
-    pub fn rest_of_message(&self, sent: &SentItem, remaining_bytes: usize) -> Option<MessageRemainder> {
+    pub fn rest_of_message(&self, sent: &SentItem, remaining_bytes: usize) -> Option<UnwrittenBytes> {
         let Item::Delivery(position) = sent.item else { return None };
         let entry = self.entries.get(position.checked_sub(self.base_position())? as usize)?;
         let id = self.subprotocol.is_reliable().then_some(entry.id);
