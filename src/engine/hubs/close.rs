@@ -8,6 +8,7 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use oncewire_protocol::hub::Shard;
 use oncewire_protocol::log::Time;
 use oncewire_protocol::wire::HubName;
 
@@ -102,21 +103,27 @@ impl Engine {
     }
 
     /// Closes a hub if it has no sessions, no work in flight and no other handle, and has not been used since
-    /// `last_used_at`. A hub that has sessions or work in flight counts as used now.
+    /// `last_used_at`. A hub that has sessions counts as used now. Background work, such as the checkpoint
+    /// after a start, only delays the close.
     async fn close_if_idle(&self, name: HubName, handle: HubHandle, last_used_at: Instant) {
         // Check before starting the transition: most candidates are not idle, and a transition would make
         // their lookups wait.
         let is_idle = handle.is_idle().await;
+        let has_sessions = !is_idle
+            && !handle
+                .query_all_shards(Shard::session_count)
+                .await
+                .is_ok_and(|counts| counts.iter().all(|&n| n == 0));
         drop(handle);
         let transition = {
             let mut hubs = self.0.hubs.lock();
             let is_shutting_down = hubs.is_shutting_down;
             let Some(entry) = hubs.entries.get_mut(&name) else { return };
-            if !is_idle {
+            if has_sessions {
                 entry.last_used_at = Instant::now();
                 return;
             }
-            let may_close = entry.last_used_at == last_used_at && !is_shutting_down;
+            let may_close = is_idle && entry.last_used_at == last_used_at && !is_shutting_down;
             let handle = entry.live_handle().filter(|handle| may_close && handle.is_only_handle());
             let Some(handle) = handle.cloned() else { return };
             self.spawn_transition(&name, entry, |engine, name| engine.close_hub(name, handle))

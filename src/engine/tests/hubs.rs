@@ -298,8 +298,8 @@ async fn the_idle_time_of_a_hub_survives_a_restart() {
     let log = first.open(&hub_name()).await.unwrap();
     log.append(vec![Arc::new(Shard::booted_record(BootId(1), wall_clock(), false))]).await.unwrap();
     drop(log);
-    let yesterday = Time(wall_clock().0 - day.as_millis() as u64);
-    first.close_hub(&hub_name(), yesterday).await.unwrap();
+    let two_days_ago = Time(wall_clock().0 - 2 * day.as_millis() as u64);
+    first.close_hub(&hub_name(), two_days_ago).await.unwrap();
     drop(first);
     let engine = engine(&directory, 2, config(), CLOSE_IMMEDIATELY).await;
     engine.start_stored_hubs().await.unwrap();
