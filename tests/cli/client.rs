@@ -16,9 +16,9 @@ pub struct Dev {
 impl Dev {
     pub fn start(flags: &[&str]) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let running = RunningProcess::start(
-            oncewire_in(directory.path(), &["dev", "--listen", "127.0.0.1:0"]).args(flags),
-        );
+        let address = oncewire_test_nats::free_address().unwrap().to_string();
+        let running =
+            RunningProcess::start(oncewire_in(directory.path(), &["dev", "--listen", &address]).args(flags));
         let (endpoint, key) = connection_string(&running.line_starting_with("connection string"));
         let process = running.line_starting_with("kill -9 ").replace("kill -9 ", "");
         Self { directory, endpoint, key, process, running }

@@ -83,7 +83,8 @@ impl Dev {
 
 fn dev(directory: &Path) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_oncewire"));
-    command.args(["dev", "--listen", "127.0.0.1:0", "--data-dir"]).arg(directory);
+    let address = oncewire_test_nats::free_address().unwrap().to_string();
+    command.args(["dev", "--listen", &address, "--data-dir"]).arg(directory);
     command.env_clear().stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     command
 }

@@ -1,7 +1,7 @@
 //! The resources that connections use before they are authenticated. Existing and new clients must still be
 //! served.
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::Path;
 
 use serde_json::json;
@@ -369,7 +369,7 @@ async fn an_encoded_body_or_one_of_ambiguous_length_is_400() {
 
 #[tokio::test]
 async fn with_an_admin_listener_metrics_are_served_only_there() {
-    let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let free = oncewire_test_nats::free_address().unwrap();
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), "metrics = true\nheader_read_timeout_seconds = 300\n").unwrap();
     let arguments = ["--config", file.path().to_str().unwrap(), "--admin-listen", &free.to_string()];

@@ -3,11 +3,11 @@ import assert from "node:assert/strict";
 import { createHash, X509Certificate } from "node:crypto";
 import { mkdtemp, rm, writeFile } from "node:fs/promises";
 import https from "node:https";
-import net from "node:net";
 import os from "node:os";
 import path from "node:path";
 import tls from "node:tls";
 
+import { freePort } from "../../sdk/js/support/ports.js";
 import { start } from "../../sdk/js/support/processes.js";
 import { until, within } from "../../sdk/js/support/waiting.js";
 
@@ -28,7 +28,7 @@ export class DevGateway {
       }
     });
     gateway.port = await freePort();
-    const args = ["dev", "--tls-self-signed", "--tls-listen", `127.0.0.1:${gateway.port}`, "--listen", "127.0.0.1:0"];
+    const args = ["dev", "--tls-self-signed", "--tls-listen", `127.0.0.1:${gateway.port}`, "--listen", `127.0.0.1:${await freePort()}`];
     args.push("--store", store, "--log-format", "json", ...more);
     if (store === "disk") args.push("--data-dir", path.join(gateway.folder, "data"), "--durability", durability);
     gateway.process = start("oncewire", args, { onLine: (stream, line) => gateway.#hear(stream, line) });
@@ -130,16 +130,5 @@ function peerCertificate(port) {
       socket.destroy();
     });
     socket.on("error", reject);
-  });
-}
-
-function freePort() {
-  return new Promise((resolve, reject) => {
-    const server = net.createServer();
-    server.on("error", reject);
-    server.listen(0, "127.0.0.1", () => {
-      const { port } = server.address();
-      server.close(() => resolve(port));
-    });
   });
 }

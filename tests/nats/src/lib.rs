@@ -316,6 +316,14 @@ impl Port {
     }
 }
 
+/// Returns a loopback address whose [`Port`] stays reserved until this process ends.
+///
+/// # Errors
+/// Fails if no port is free.
+pub fn free_address() -> io::Result<SocketAddr> {
+    Ok(Box::leak(Box::new(Port::free()?)).address)
+}
+
 /// A child that is killed when this is dropped or this process dies.
 pub struct Process {
     server: Child,

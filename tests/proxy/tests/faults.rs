@@ -339,8 +339,10 @@ async fn refused_connections_get_a_reset_and_no_number() {
 
 #[tokio::test]
 async fn an_unreachable_server_resets_the_client_until_the_upstream_changes() {
-    let unused = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-    let proxy = proxy_to(unused).await;
+    // Bound but not listening, so that no other test gets the port.
+    let unused = tokio::net::TcpSocket::new_v4().unwrap();
+    unused.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let proxy = proxy_to(unused.local_addr().unwrap()).await;
     assert_eq!(send_and_read(proxy.address(), b"").await.1, End::Reset);
     assert_eq!(proxy.report().connections[0].ending, Some(EndReason::Unreachable));
 

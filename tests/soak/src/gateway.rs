@@ -1,12 +1,13 @@
 //! A gateway process that can be killed and restarted with the same address and data.
 
 use std::fs::File;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use oncewire_test_nats::Port;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
@@ -28,7 +29,7 @@ pub struct GatewayCommand {
 /// A gateway on a fixed address, whose process can be killed and restarted. It is killed on drop.
 pub struct Gateway {
     command: GatewayCommand,
-    address: SocketAddr,
+    port: Port,
     child: Option<Child>,
     log: Option<PathBuf>,
 }
@@ -55,9 +56,7 @@ impl Gateway {
 
     /// Like [`Gateway::start`], but appends the standard error of every start to `log`.
     pub(crate) async fn start_with_log(command: GatewayCommand, log: Option<PathBuf>) -> Result<Self> {
-        // The port stays the same over all starts, so that clients find it again.
-        let address = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
-        let mut gateway = Self { command, address, child: None, log };
+        let mut gateway = Self { command, port: Port::free()?, child: None, log };
         gateway.restart().await?;
         Ok(gateway)
     }
@@ -69,7 +68,7 @@ impl Gateway {
 
     /// Returns the address that it listens on.
     pub fn address(&self) -> SocketAddr {
-        self.address
+        self.port.address
     }
 
     /// The process's id, while there is one.
@@ -88,8 +87,8 @@ impl Gateway {
             .await
             .context("the gateway does not get ready")??;
         if !line.contains("connection string:") {
-            let status = self.child.as_mut().and_then(|child| child.try_wait().ok().flatten());
-            bail!("the gateway ended instead of getting ready ({status:?})");
+            let status = self.exit_code().await?;
+            bail!("the gateway ended with code {status:?} instead of getting ready");
         }
         // Keep the pipe open, because the gateway may treat a closed standard output as an error.
         if let Some(child) = &mut self.child {
@@ -144,7 +143,7 @@ impl Gateway {
     /// # Errors
     /// When the command fails.
     pub async fn client_url(&self, grant: Grant<'_>) -> Result<String> {
-        grant.url(&self.command.binary, self.address).await
+        grant.url(&self.command.binary, self.port.address).await
     }
 
     fn spawn(&mut self) -> Result<BufReader<tokio::process::ChildStdout>> {
@@ -153,7 +152,7 @@ impl Gateway {
             None => Stdio::inherit(),
         };
         let mut child = Command::new(&self.command.binary)
-            .args(["serve", "--log", "warn", "--listen", &self.address.to_string()])
+            .args(["serve", "--log", "warn", "--listen", &self.port.address.to_string()])
             .args(&self.command.arguments)
             .env("ONCEWIRE_PRINT_CONNECTION_STRING", "true")
             .env("ONCEWIRE_ACCESS_KEY", ACCESS_KEY)

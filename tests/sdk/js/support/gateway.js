@@ -6,8 +6,9 @@ import { mkdtemp, rm, writeFile } from "node:fs/promises";
 import os from "node:os";
 import path from "node:path";
 
+import { freePort } from "./ports.js";
 import { start } from "./processes.js";
-import { until, within } from "./waiting.js";
+import { within } from "./waiting.js";
 
 export const ACCESS_KEY = "sdk-tests-access-key-0123456789abcdef";
 export const SECONDARY_ACCESS_KEY = "sdk-tests-secondary-key-0123456789abcdef";
@@ -31,7 +32,7 @@ export class Gateway {
     gateway.args = args;
     gateway.disk = disk || secured;
     gateway.secured = secured;
-    gateway.port = 0;
+    gateway.port = await freePort();
     gateway.lines = [];
     gateway.output = "";
     t.after(async () => {
@@ -59,8 +60,6 @@ export class Gateway {
       this.lines.push(line);
       if (this.lines.length > LINES_MAX) this.lines.shift();
       const found = /connection string: (Endpoint=\S+)/.exec(line);
-      const listening = / listening scheme=\S+ address=127\.0\.0\.1:(\d+)/.exec(line);
-      if (listening) this.port = Number(listening[1]);
       if (stream === "stdout" && found) ready(found[1]);
       else this.onOutput?.(line);
     };
@@ -71,10 +70,6 @@ export class Gateway {
     this.connectionString = await within("the gateway's ready line", Promise.race([connectionString, ended]));
     const [, endpoint] = /^Endpoint=([^;]+);AccessKey=/.exec(this.connectionString) ?? [];
     assert.ok(endpoint, `the connection string of the Azure shape: ${this.connectionString}`);
-    const told = new URL(endpoint);
-    // If a public URL is set, the gateway prints it instead of the listen address.
-    if (told.hostname === "127.0.0.1") this.port = Number(told.port);
-    else await until("where the gateway listens", () => this.port);
     this.endpoint = `${this.secured ? "https" : "http"}://127.0.0.1:${this.port}`;
   }
 

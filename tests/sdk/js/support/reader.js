@@ -5,13 +5,13 @@
 import assert from "node:assert/strict";
 import { execFile, spawn } from "node:child_process";
 import { chmod, mkdir, mkdtemp, rm, writeFile } from "node:fs/promises";
-import net from "node:net";
 import os from "node:os";
 import path from "node:path";
 import readline from "node:readline";
 import { promisify } from "node:util";
 
 import { page } from "./pages.js";
+import { freePort } from "./ports.js";
 import { binary, python, repositoryFile } from "./processes.js";
 import { until, within } from "./waiting.js";
 
@@ -32,15 +32,6 @@ export async function dev(reader, more = "") {
   const connectionString = (await running.printed(/^connection string: /)).replace("connection string: ", "");
   const clientUrl = (await running.printed(/^client URL: /)).replace("client URL: ", "");
   return { ...running, kill, connectionString, clientUrl };
-}
-
-/** A port that is free now. */
-export async function freePort() {
-  const server = net.createServer().listen(0, "127.0.0.1");
-  await new Promise((resolve) => server.on("listening", resolve));
-  const { port } = server.address();
-  await new Promise((resolve) => server.close(resolve));
-  return port;
 }
 
 export class Reader {

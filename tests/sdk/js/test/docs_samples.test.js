@@ -17,7 +17,8 @@ import { Issuer } from "../support/issuer.js";
 import { page, pages } from "../support/pages.js";
 import { repositoryFile } from "../support/processes.js";
 import { CUTS, DOWN, ProxyProcess, UP } from "../support/proxy.js";
-import { dev, freePort, KEY_OF_DEV, Reader } from "../support/reader.js";
+import { freePort } from "../support/ports.js";
+import { dev, KEY_OF_DEV, Reader } from "../support/reader.js";
 import { serviceOf } from "../support/service.js";
 import { sleep, until, within } from "../support/waiting.js";
 

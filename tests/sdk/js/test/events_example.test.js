@@ -3,23 +3,14 @@
  */
 import assert from "node:assert/strict";
 import { readFile } from "node:fs/promises";
-import net from "node:net";
 import { test } from "node:test";
 
 import { Gateway } from "../support/gateway.js";
+import { freePort } from "../support/ports.js";
 import { repositoryFile, startCommand } from "../support/processes.js";
 import { until, within } from "../support/waiting.js";
 
 const folder = "web-demo/event-handler";
-
-/** A port that is free now: gateway and application have to know each other's before they start. */
-async function freePort() {
-  const server = net.createServer().listen(0, "127.0.0.1");
-  await new Promise((resolve) => server.on("listening", resolve));
-  const { port } = server.address();
-  await new Promise((resolve) => server.close(resolve));
-  return port;
-}
 
 /** Runs a script of the example; `lines` has what it prints. */
 function run(t, script, args, env) {

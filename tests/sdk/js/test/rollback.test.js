@@ -37,6 +37,9 @@ test("a rolled-back data directory", { concurrency: true }, (t) =>
       await proxy.refuse(0);
       await client.persist(() => client.join("other", { ackId: 1_000 }));
     }
+    // The SDK sends a due ack once a second, and the gateway waits 1.5 s for it. A busy machine needs a wider margin.
+    const ackTimer = setInterval(() => client.sdk._trySendSequenceAck(), 20);
+    t.after(() => clearInterval(ackTimer));
     await publish(gateway, "new", 25);
     await proxy.refuse(0);
 

@@ -1,12 +1,32 @@
 """A real gateway process, started and stopped by a test."""
 
 import queue
+import random
 import re
+import socket
 from pathlib import Path
 
 from .processes import PATIENCE_SECONDS, Process
 
 ACCESS_KEY = "sdk-tests-access-key-0123456789abcdef"
+
+_port_reservations: list[socket.socket] = []
+
+
+def free_port() -> int:
+    """Reserves a loopback port below the kernel's range until this process ends, as tests/sdk/js/support/ports.js does."""
+    while True:
+        address = ("127.0.0.1", random.SystemRandom().randrange(10_000, 20_000))
+        reservation = socket.socket(type=socket.SOCK_DGRAM)
+        try:
+            reservation.bind(address)
+            socket.create_connection(address).close()
+        except ConnectionRefusedError:
+            _port_reservations.append(reservation)
+            return address[1]
+        except OSError:
+            pass
+        reservation.close()
 
 
 class Gateway:
@@ -22,22 +42,18 @@ class Gateway:
         self._store = ["--data-dir", str(folder / "data")] if disk else ["--store", "memory"]
         self._process: Process | None = None
         self._lines: list[str] = []
-        self.port = 0
+        self.port = free_port()
         self.launch()
 
     def launch(self) -> None:
         """Starts the process and waits until it is ready."""
         ready: queue.Queue[str | None] = queue.Queue()
-        listens: queue.Queue[int] = queue.Queue()
 
         def on_line(stream: str, line: str | None) -> None:
             if line is None:
                 ready.put(None)
                 return
             self._lines.append(line)
-            listening = re.search(r" listening scheme=\S+ address=127\.0\.0\.1:(\d+)", line)
-            if listening:
-                listens.put(int(listening[1]))
             found = re.search(r"connection string: (Endpoint=\S+)", line)
             if stream == "stdout" and found:
                 ready.put(found[1])
@@ -48,8 +64,6 @@ class Gateway:
         self.connection_string = ready.get(timeout=PATIENCE_SECONDS)
         assert self.connection_string, "the gateway ended before it was ready\n" + "\n".join(self._lines)
         assert re.match(r"Endpoint=[^;]+;AccessKey=", self.connection_string)
-        # If a public URL is set, the gateway prints it instead of the listen address.
-        self.port = listens.get(timeout=PATIENCE_SECONDS)
         self.endpoint = f"http://127.0.0.1:{self.port}"
 
     @property

@@ -11,10 +11,13 @@ import com.azure.messaging.webpubsub.models.GetClientAccessTokenOptions;
 import io.netty.handler.ssl.SslContext;
 import io.netty.handler.ssl.SslContextBuilder;
 import java.lang.ProcessBuilder.Redirect;
-import java.net.URI;
+import java.net.BindException;
+import java.net.DatagramSocket;
+import java.net.InetSocketAddress;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.util.List;
+import java.util.Random;
 import reactor.netty.http.client.HttpClient;
 
 /** A real gateway process with the disk store. It keeps its port over restarts. */
@@ -23,8 +26,9 @@ final class Gateway implements AutoCloseable {
 
     private final Path folder;
     private final String scheme;
+    private final DatagramSocket portReservation = reservePort();
+    private final int port = portReservation.getLocalPort();
     private Process process;
-    private int port;
 
     /** Starts it. With the scheme {@code https} it makes a certificate for itself. */
     Gateway(Path folder, String scheme) throws Exception {
@@ -44,7 +48,17 @@ final class Gateway implements AutoCloseable {
             if (!process.isAlive()) fail("the gateway ended before it was ready\n" + log());
             return Files.readString(output).endsWith("\n");
         });
-        port = URI.create(Files.readString(output).replace("ready: ", "").trim()).getPort();
+    }
+
+    /** Reserves a loopback port below the kernel's range, as tests/sdk/js/support/ports.js does. */
+    private static DatagramSocket reservePort() throws Exception {
+        while (true) {
+            try {
+                return new DatagramSocket(new InetSocketAddress("127.0.0.1", new Random().nextInt(10_000, 20_000)));
+            } catch (BindException reservedByAnotherTest) {
+                continue;
+            }
+        }
     }
 
     /** Ends it with SIGKILL. */
