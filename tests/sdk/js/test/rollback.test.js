@@ -21,7 +21,7 @@ test("a rolled-back data directory", { concurrency: true }, (t) =>
   Promise.all(["before", "after"].map((when) => t.test(`ends the session that resumes ${when} 25 new messages`, async (t) => {
     const gateway = await Gateway.start(t, { disk: true, toml: "metrics = true" });
     const proxy = await ProxyProcess.start(t).open(gateway);
-    const client = await Client.connect(t, proxy, { token: { groups: ["g"] } });
+    const client = await Client.connect(t, proxy, { token: { groups: ["g"] }, autoReconnect: false });
     const copy = `${gateway.dataFolder}.copy`;
     await cp(gateway.dataFolder, copy, { recursive: true, filter: (name) => !name.endsWith("control") });
     await publish(gateway, "old", 20);
