@@ -145,6 +145,22 @@ fn the_log_serves_only_what_a_history_buffer_would_take() {
 }
 
 #[test]
+fn a_gateway_with_a_slower_clock_does_not_add_an_expired_message_to_the_last_ones() {
+    for buffered in [0, 10] {
+        let mut world = world(rules(600, MIB, buffered));
+        send(&mut world, "g", "one");
+        send(&mut world, "g", "two");
+        let Action::Send(sent) = send_action(to_group("g"), "brief") else { unreachable!() };
+        world.execute(Action::Send(Sent { ttl_seconds: 1, ..sent })).unwrap();
+        let slower = world.now;
+        world.now = slower.plus_seconds(1);
+        let first = read(&world, PageStart::Last(2), 1).unwrap();
+        world.now = slower;
+        assert_eq!([texts(&first), list(&world, next_start(&first).unwrap())], [["one"], ["two"]]);
+    }
+}
+
+#[test]
 fn pages_leave_out_duplicate_appends_duplicate_ids_and_records_of_a_gone_gateway() {
     let mut cluster = cluster(rules(600, MIB, 0));
     let (alice, bob) = (cluster.open(A, "alice"), cluster.open(B, "bob"));

@@ -52,6 +52,9 @@ pub struct Cursor {
     /// The position of `progress.next`, which binds the cursor to the log's epoch.
     position: Position,
     progress: Progress,
+    /// The current time of the previous page. The next one may be read at a gateway whose clock is behind,
+    /// and must not list a message that the search for the last messages has passed over as expired.
+    now: Time,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -72,7 +75,7 @@ struct Progress {
 impl Cursor {
     /// Parses the text that `Display` writes.
     pub fn parse(text: &str) -> Option<Self> {
-        let [position, part, since, missing, until] = text.split(':').collect::<Vec<_>>()[..] else {
+        let [position, part, since, missing, until, now] = text.split(':').collect::<Vec<_>>()[..] else {
             return None;
         };
         let position = Position::parse(position)?;
@@ -82,7 +85,7 @@ impl Cursor {
             missing: missing.parse().ok()?,
             until: Offset(until.parse().ok()?),
         };
-        Some(Self { position, progress })
+        Some(Self { position, progress, now: Time(now.parse().ok()?) })
     }
 }
 
@@ -90,7 +93,7 @@ impl fmt::Display for Cursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Progress { next, since, missing, until } = self.progress;
         let since = since.map(|time| time.0.to_string()).unwrap_or_default();
-        write!(f, "{}:{}:{since}:{missing}:{}", self.position, next.part, until.0)
+        write!(f, "{}:{}:{since}:{missing}:{}:{}", self.position, next.part, until.0, self.now.0)
     }
 }
 
@@ -169,8 +172,9 @@ impl PageReader {
             }
             PageStart::Since(time) => (Offset(0), Progress { since: Some(time), ..all }),
             PageStart::Last(missing) => (Offset(0), Progress { next: at(all.until), missing, ..all }),
-            PageStart::Continue(Cursor { position, progress }) => (before(offset_of(position)), progress),
+            PageStart::Continue(Cursor { position, progress, .. }) => (before(offset_of(position)), progress),
         };
+        let now = if let PageStart::Continue(cursor) = start { now.max(cursor.now) } else { now };
         Self {
             group,
             epoch,
@@ -344,11 +348,11 @@ impl PageReader {
 
     /// Returns the page. Call it once `Shard::plan_page` has returned `None`.
     pub fn finish(self) -> HistoryPage {
-        let Self { epoch, progress, messages, scanned_bytes, .. } = self;
+        let Self { epoch, now, progress, messages, scanned_bytes, .. } = self;
         let end = self.end.unwrap_or_default();
         let has_more = progress.missing > 0 || progress.next < after(end);
         let next =
-            has_more.then(|| Cursor { position: Position::new(epoch, progress.next.offset), progress });
+            has_more.then(|| Cursor { position: Position::new(epoch, progress.next.offset), progress, now });
         let (first, end) = (Position::new(epoch, self.first), Position::new(epoch, end));
         HistoryPage { messages, first, end, next, scanned_bytes }
     }
