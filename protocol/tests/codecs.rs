@@ -6,10 +6,11 @@
 use bytes::{Bytes, BytesMut};
 use oncewire_protocol::wire::limits::{EVENT_NAME_CHARS_MAX, GROUP_NAME_UTF16_MAX, TTL_SECONDS_MAX};
 use oncewire_protocol::wire::{
-    AckError, AckId, ConnectionId, Downstream, Encoding, ErrorName, EventName, FrameKind, GroupName,
-    InvokeResponse, Message, Metadata, MetadataBuilder, Payload, PayloadKind, ReconnectionToken, Sender,
-    ServerMessage, StreamAction, StreamError, StreamId, StreamOptions, StreamPart, TransactionMessage,
-    Upstream, UserId, decode_downstream, decode_upstream, encode_downstream, encode_message, encode_upstream,
+    AckError, AckId, ConnectionId, Delivery, Downstream, Encoding, ErrorName, EventName, FrameKind,
+    GroupName, InvokeResponse, Message, MessageDetail, Metadata, MetadataBuilder, Outcome, Payload,
+    PayloadKind, ReconnectionToken, Sender, ServerMessage, Settle, StreamAction, StreamError, StreamId,
+    StreamOptions, StreamPart, TransactionMessage, Upstream, UserId, decode_downstream, decode_upstream,
+    encode_downstream, encode_message, encode_upstream,
 };
 use proptest::collection::vec;
 use proptest::option;
@@ -341,7 +342,7 @@ fn upstream() -> impl Strategy<Value = Upstream> {
         }),
         any::<u64>().prop_map(|sequence_id| Upstream::SequenceAck { sequence_id }),
         Just(Upstream::Ping),
-        (vec(transaction_message(), 0..4), option::of(any::<u64>()), 0..3_usize, ack_id()).prop_map(
+        (vec(transaction_message(), 0..4), option::of(any::<u64>()), vec(settle(), 0..3), ack_id()).prop_map(
             |(messages, sequence_id, settlements, ack_id)| Upstream::Transaction {
                 messages,
                 sequence_id,
@@ -359,7 +360,29 @@ fn upstream() -> impl Strategy<Value = Upstream> {
         ),
         operation_id().prop_map(|invocation_id| Upstream::CancelInvocation { invocation_id }),
         stream_request(),
+        worker_request(),
         (group(), ack_id()).prop_map(|(group, ack_id)| Upstream::GroupState { group, ack_id }),
+    ]
+}
+
+fn settle() -> impl Strategy<Value = Settle> {
+    (any::<String>(), any::<String>(), select(Outcome::ALL.to_vec()), option::of(any::<u32>())).prop_map(
+        |(subscription, delivery, outcome, delay_seconds)| Settle {
+            subscription,
+            delivery,
+            outcome,
+            delay_seconds,
+        },
+    )
+}
+
+fn worker_request() -> impl Strategy<Value = Upstream> {
+    prop_oneof![
+        (any::<String>(), any::<u32>(), ack_id())
+            .prop_map(|(subscription, credit, ack_id)| Upstream::Subscribe { subscription, credit, ack_id }),
+        (any::<String>(), ack_id())
+            .prop_map(|(subscription, ack_id)| Upstream::Unsubscribe { subscription, ack_id }),
+        (settle(), ack_id()).prop_map(|(settle, ack_id)| Upstream::Settle { settle, ack_id }),
     ]
 }
 
@@ -402,10 +425,17 @@ fn stream_request() -> impl Strategy<Value = Upstream> {
     })
 }
 
-fn stream_part() -> impl Strategy<Value = Box<StreamPart>> {
-    (stream_id(), any::<u64>(), any::<bool>(), option::of(user_error())).prop_map(
-        |(stream_id, number, is_end, error)| Box::new(StreamPart { stream_id, number, is_end, error }),
-    )
+fn detail() -> impl Strategy<Value = MessageDetail> {
+    let part = (stream_id(), any::<u64>(), any::<bool>(), option::of(user_error()))
+        .prop_map(|(stream_id, number, is_end, error)| StreamPart { stream_id, number, is_end, error });
+    let delivery =
+        any::<(String, String, u32, u32)>().prop_map(|(id, subscription, attempt, wait_seconds)| Delivery {
+            id,
+            subscription,
+            attempt,
+            wait_seconds,
+        });
+    prop_oneof![part.prop_map(MessageDetail::Stream), delivery.prop_map(MessageDetail::Delivery)]
 }
 
 fn ack_error() -> impl Strategy<Value = AckError> {
@@ -466,7 +496,7 @@ fn message() -> impl Strategy<Value = Message> {
         (group(), user()).prop_map(|(group, user_id)| Sender::Group { group, user_id }),
         Just(Sender::Server),
     ];
-    (sender, payload(), metadata(), option::of(stream_part())).prop_map(
-        |(sender, payload, metadata, stream)| Message { stream, ..Message::new(sender, payload, metadata) },
+    (sender, payload(), metadata(), option::of(detail().prop_map(Box::new))).prop_map(
+        |(sender, payload, metadata, detail)| Message { detail, ..Message::new(sender, payload, metadata) },
     )
 }

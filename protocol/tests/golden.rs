@@ -140,7 +140,7 @@ fn published_message(encoding_name: &str, frame: &Frame) -> Message {
             payload,
             metadata,
             revision: None,
-            stream: None,
+            detail: None,
         },
         other => panic!("{other:?}"),
     }

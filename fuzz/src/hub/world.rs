@@ -618,7 +618,7 @@ impl World {
                 };
                 let messages = (0..4).filter(|bit| groups >> bit & 1 == 1).map(message).collect();
                 let sequence_id = has_sequence_id.then_some(self.sockets[socket].last_id);
-                Upstream::Transaction { messages, sequence_id, settlements: 0, ack_id: ack_id(id) }
+                Upstream::Transaction { messages, sequence_id, settlements: Vec::new(), ack_id: ack_id(id) }
             }
             ClientRequest::Invoke { id, has_payload } => Upstream::Invoke {
                 invocation_id: id.to_string(),

@@ -20,7 +20,7 @@ pub(crate) fn text_message(payload: &str) -> Message {
         payload: Payload { kind: PayloadKind::Text, bytes: Bytes::copy_from_slice(payload.as_bytes()) },
         metadata: Metadata::default(),
         revision: None,
-        stream: None,
+        detail: None,
     }
 }
 
@@ -116,10 +116,13 @@ fn summarize(kind: FrameKind, payload: &[u8]) -> String {
     match decode_downstream(Encoding::Json, kind, &Bytes::copy_from_slice(payload)).unwrap() {
         ServerMessage::Message { message, sequence_id } => {
             let mut text = String::from_utf8_lossy(&message.payload.bytes).into_owned();
-            if let Some(part) = message.stream {
+            if let Some(part) = message.stream().cloned() {
                 let error = part.error.map_or(String::new(), |error| format!(" {}", error.name.as_str()));
                 let end = if part.is_end { "end" } else { "" };
                 text = format!("{}#{} {text}{end}{error}", part.stream_id, part.number);
+            }
+            if let Some(delivery) = message.delivery() {
+                text = format!("{}/{} {text}", delivery.subscription, delivery.attempt);
             }
             let text = message.revision.map_or(text.clone(), |revision| format!("{text}@{revision}"));
             sequence_id.map_or(text.clone(), |id| format!("{id} {text}"))

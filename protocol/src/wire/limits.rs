@@ -36,6 +36,10 @@ pub const STREAM_IDLE_MS_DEFAULT: u32 = 300_000;
 pub const STREAM_ERROR_BYTES_MAX: usize = 1024;
 /// The maximum number of messages in a transaction.
 pub const TRANSACTION_MESSAGES_MAX: usize = 100;
+/// The maximum number of deliveries that a transaction settles.
+pub const TRANSACTION_SETTLEMENTS_MAX: usize = 100;
+/// The number of leases that a worker may hold at once if its `subscribe` request does not say.
+pub const CREDIT_DEFAULT: u32 = 1;
 /// The default for the configurable maximum size of a client's message, in bytes, over all its frames.
 pub const WEBSOCKET_MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 /// The maximum nesting depth of a JSON message, including the message object itself. The gateway could handle

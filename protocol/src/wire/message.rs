@@ -1,8 +1,8 @@
 //! The protocol's messages, independent of their encoding.
 
 use super::{
-    AckError, ConnectionId, EventName, GroupName, Metadata, Payload, PayloadKind, StreamAction, StreamId,
-    StreamPart, UserId,
+    AckError, ConnectionId, Delivery, EventName, GroupName, Metadata, Payload, PayloadKind, Settle,
+    StreamAction, StreamId, StreamPart, UserId,
 };
 
 /// The id that a client gives a request to get an ack. Any `u64`, including 0. The client should reuse an id
@@ -57,10 +57,33 @@ pub enum Upstream {
         messages: Vec<TransactionMessage>,
         /// Acknowledges all messages up to and including this id, if the transaction succeeds.
         sequence_id: Option<SequenceId>,
-        /// The number of entries in the request's `settle` list, each of which reports the outcome of a
-        /// message from a subscription. The gateway does not support subscriptions, and refuses a request
-        /// with such entries. Decoding keeps only their number, and encoding writes that many placeholders.
-        settlements: usize,
+        /// The deliveries to settle. Decoding keeps at most one more than
+        /// [`TRANSACTION_SETTLEMENTS_MAX`](super::limits::TRANSACTION_SETTLEMENTS_MAX).
+        settlements: Vec<Settle>,
+        /// Set if the client wants an ack.
+        ack_id: Option<AckId>,
+    },
+    /// Makes the session a worker of a durable subscription, until it unsubscribes or its socket ends. An
+    /// Oncewire extension.
+    Subscribe {
+        /// The subscription's name.
+        subscription: String,
+        /// The number of leases that the session may hold at once. Decoding does not check its range.
+        credit: u32,
+        /// Set if the client wants an ack.
+        ack_id: Option<AckId>,
+    },
+    /// Stops new deliveries from a subscription. The session's leases remain. An Oncewire extension.
+    Unsubscribe {
+        /// The subscription's name.
+        subscription: String,
+        /// Set if the client wants an ack.
+        ack_id: Option<AckId>,
+    },
+    /// Reports the outcome of a delivery from a subscription. An Oncewire extension.
+    Settle {
+        /// The delivery and its outcome.
+        settle: Settle,
         /// Set if the client wants an ack.
         ack_id: Option<AckId>,
     },
@@ -139,6 +162,9 @@ impl Upstream {
             | Self::LeaveGroup { ack_id, .. }
             | Self::SendToGroup { ack_id, .. }
             | Self::Transaction { ack_id, .. }
+            | Self::Subscribe { ack_id, .. }
+            | Self::Unsubscribe { ack_id, .. }
+            | Self::Settle { ack_id, .. }
             | Self::Event { ack_id, .. }
             | Self::Stream { ack_id, .. }
             | Self::GroupState { ack_id, .. } => *ack_id,
@@ -303,14 +329,60 @@ pub struct Message {
     /// The offset of the message's record in the hub's log. Set only if the message's group keeps history. An
     /// Oncewire extension.
     pub revision: Option<u64>,
-    /// Set if the message is a part of a stream, or the message that ends it.
-    pub stream: Option<Box<StreamPart>>,
+    /// Set if the message belongs to a stream or comes from a subscription. Boxed, because most don't.
+    pub detail: Option<Box<MessageDetail>>,
+}
+
+/// The fields that only some kinds of message have.
+#[derive(Debug, Clone, PartialEq)]
+pub enum MessageDetail {
+    /// The message is a part of a stream, or the message that ends it.
+    Stream(StreamPart),
+    /// The message comes from a subscription, and is for one worker only.
+    Delivery(Delivery),
+}
+
+impl MessageDetail {
+    /// Combines the fields as they are decoded. No message has both, since subscriptions skip streams.
+    pub(crate) fn decode(stream: Option<StreamPart>, delivery: Option<Delivery>) -> Option<Box<Self>> {
+        stream.map(Self::Stream).or(delivery.map(Self::Delivery)).map(Box::new)
+    }
+
+    /// Returns the length of the ids, names and error texts, in bytes.
+    pub fn text_bytes(&self) -> usize {
+        match self {
+            Self::Stream(part) => part.text_bytes(),
+            Self::Delivery(delivery) => delivery.id.len() + delivery.subscription.len(),
+        }
+    }
 }
 
 impl Message {
-    /// Creates a message that has no revision and is not part of a stream.
+    /// Creates a message that has no revision and no detail.
     pub fn new(sender: Sender, payload: Payload, metadata: Metadata) -> Self {
-        Self { sender, payload, metadata, revision: None, stream: None }
+        Self { sender, payload, metadata, revision: None, detail: None }
+    }
+
+    /// Returns the message with this detail.
+    #[must_use]
+    pub fn with_detail(self, detail: MessageDetail) -> Self {
+        Self { detail: Some(Box::new(detail)), ..self }
+    }
+
+    /// Returns the message's place in its stream, if it belongs to one.
+    pub fn stream(&self) -> Option<&StreamPart> {
+        match self.detail.as_deref()? {
+            MessageDetail::Stream(part) => Some(part),
+            MessageDetail::Delivery(_) => None,
+        }
+    }
+
+    /// Returns the message's lease, if it comes from a subscription.
+    pub fn delivery(&self) -> Option<&Delivery> {
+        match self.detail.as_deref()? {
+            MessageDetail::Delivery(delivery) => Some(delivery),
+            MessageDetail::Stream(_) => None,
+        }
     }
 
     /// Returns the size of payload and metadata, in bytes.
@@ -320,9 +392,9 @@ impl Message {
 
     /// Returns the size of the message's other texts, such as the names of its group and user, in bytes.
     pub fn name_bytes(&self) -> usize {
-        let stream_bytes = self.stream.as_ref().map_or(0, |part| part.text_bytes());
-        let Sender::Group { group, user_id } = &self.sender else { return stream_bytes };
-        group.as_str().len() + user_id.as_ref().map_or(0, |user_id| user_id.as_str().len()) + stream_bytes
+        let detail_bytes = self.detail.as_ref().map_or(0, |detail| detail.text_bytes());
+        let Sender::Group { group, user_id } = &self.sender else { return detail_bytes };
+        group.as_str().len() + user_id.as_ref().map_or(0, |user_id| user_id.as_str().len()) + detail_bytes
     }
 }
 

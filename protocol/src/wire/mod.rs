@@ -21,6 +21,7 @@ pub mod raw;
 mod shared_body;
 mod stream;
 mod subprotocol;
+mod subscription;
 #[cfg(test)]
 mod tests;
 
@@ -31,13 +32,14 @@ pub use frame::{FrameKind, Opcode, frame_header_bytes, write_frame_header};
 pub use json::{decode_json_content, encode_history_entry};
 pub use memory::allocation_bytes;
 pub use message::{
-    AckId, Downstream, InvokeResponse, Message, PositionFields, ReconnectionToken, RewindOutcome, Sender,
-    SequenceId, ServerMessage, TransactionMessage, Upstream,
+    AckId, Downstream, InvokeResponse, Message, MessageDetail, PositionFields, ReconnectionToken,
+    RewindOutcome, Sender, SequenceId, ServerMessage, TransactionMessage, Upstream,
 };
 #[cfg(test)]
 pub use names::name_read_count;
-pub use names::{ConnectionId, EventName, GroupName, HubName, NameError, StreamId, UserId};
+pub use names::{ConnectionId, EventName, GroupName, HubName, NameError, StreamId, SubscriptionName, UserId};
 pub use payload::{Metadata, MetadataBuilder, MetadataError, Payload, PayloadKind, unshare};
 pub use shared_body::{SharedBody, UnwrittenBytes};
 pub use stream::{StreamAction, StreamError, StreamOptions, StreamPart};
 pub use subprotocol::{Encoding, Subprotocol, negotiate};
+pub use subscription::{Delivery, Outcome, Settle};

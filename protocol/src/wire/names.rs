@@ -1,5 +1,5 @@
-//! Types for names and ids. Group, event and hub names are validated once, on construction. Ids are not
-//! validated.
+//! Types for names and ids. Group, event, subscription and hub names are validated once, on construction.
+//! Ids are not validated.
 
 use std::fmt;
 use std::sync::Arc;
@@ -81,6 +81,10 @@ shared_name! {
     EventName
 }
 shared_name! {
+    /// The name of a durable subscription. It is case-sensitive, and has the same form as an [`EventName`].
+    SubscriptionName
+}
+shared_name! {
     /// A hub name, converted to lower case because hub names are case-insensitive.
     HubName
 }
@@ -130,6 +134,17 @@ impl EventName {
     /// Returns `message`, the event name for a raw client's frames.
     pub fn raw() -> Self {
         Self("message".into())
+    }
+}
+
+impl SubscriptionName {
+    /// Validates a subscription name.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the name is blank, is too long, or has an invalid character.
+    pub fn new(name: &str) -> Result<Self, NameError> {
+        EventName::new(name).map(|EventName(name)| Self(name))
     }
 }
 

@@ -63,7 +63,7 @@ pub(super) fn decode_downstream(kind: FrameKind, data: &Bytes) -> Result<ServerM
         payload,
         metadata: Metadata::default(),
         revision: None,
-        stream: None,
+        detail: None,
     };
     Ok(ServerMessage::Message { message, sequence_id: None })
 }

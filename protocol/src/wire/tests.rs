@@ -1,8 +1,10 @@
-//! Tests of transactions and invocations that cover both encodings.
+//! Tests of transactions, invocations and subscriptions that cover both encodings.
 
 use bytes::{Bytes, BytesMut};
 
-use super::limits::{FRAME_PAYLOAD_BYTES_MAX, JSON_DEPTH_MAX, TRANSACTION_MESSAGES_MAX};
+use super::limits::{
+    FRAME_PAYLOAD_BYTES_MAX, JSON_DEPTH_MAX, TRANSACTION_MESSAGES_MAX, TRANSACTION_SETTLEMENTS_MAX,
+};
 use super::*;
 
 const ENCODINGS: [Encoding; 2] = [Encoding::Json, Encoding::Protobuf];
@@ -23,7 +25,11 @@ fn item(kind: PayloadKind, bytes: impl Into<Bytes>) -> TransactionMessage {
 }
 
 fn transaction(messages: Vec<TransactionMessage>) -> Upstream {
-    Upstream::Transaction { messages, sequence_id: None, settlements: 0, ack_id: None }
+    Upstream::Transaction { messages, sequence_id: None, settlements: Vec::new(), ack_id: None }
+}
+
+fn settle(outcome: Outcome, delay_seconds: Option<u32>) -> Settle {
+    Settle { subscription: "s".into(), delivery: "d".into(), outcome, delay_seconds }
 }
 
 fn encode_response(encoding: Encoding, kind: PayloadKind, bytes: impl Into<Bytes>) -> BytesMut {
@@ -44,7 +50,7 @@ fn a_transaction_decodes_all_its_parts() {
     let expected = Ok(Upstream::Transaction {
         messages: vec![message],
         sequence_id: Some(120),
-        settlements: 1,
+        settlements: vec![settle(Outcome::Complete, None)],
         ack_id: Some(9),
     });
     let json = r#"{"type":"transaction","ackId":9,"sequenceId":120,
@@ -87,6 +93,60 @@ fn a_transaction_keeps_at_most_one_message_above_the_limit() {
             assert_eq!(decode(encoding, encode_upstream(encoding, &with_items(sent))), Ok(with_items(kept)));
         }
     }
+}
+
+#[test]
+fn a_transaction_keeps_at_most_one_settlement_above_the_limit() {
+    let settling = |count| Upstream::Transaction {
+        messages: Vec::new(),
+        sequence_id: None,
+        settlements: vec![settle(Outcome::Renew, None); count],
+        ack_id: None,
+    };
+    for encoding in ENCODINGS {
+        for (sent, kept) in [(100, 100), (5000, TRANSACTION_SETTLEMENTS_MAX + 1)] {
+            assert_eq!(decode(encoding, encode_upstream(encoding, &settling(sent))), Ok(settling(kept)));
+        }
+    }
+}
+
+#[test]
+fn the_requests_of_a_worker_have_the_documented_form() {
+    let subscribe = |credit| Upstream::Subscribe { subscription: "s".into(), credit, ack_id: Some(1) };
+    for (json, protobuf, expected) in [
+        (r#""subscribe""#, &b"\xd2\x3e\x05\x0a\x01s\x10\x01"[..], subscribe(1)),
+        (r#""subscribe","credit":8"#, b"\xd2\x3e\x07\x0a\x01s\x10\x01\x18\x08", subscribe(8)),
+        (
+            r#""unsubscribe""#,
+            b"\xda\x3e\x05\x0a\x01s\x10\x01",
+            Upstream::Unsubscribe { subscription: "s".into(), ack_id: Some(1) },
+        ),
+        (
+            r#""settle","delivery":"d","outcome":"abandon","delaySeconds":60"#,
+            b"\xe2\x3e\x0c\x0a\x01s\x12\x01d\x18\x02\x20\x3c\x28\x01",
+            Upstream::Settle { settle: settle(Outcome::Abandon, Some(60)), ack_id: Some(1) },
+        ),
+    ] {
+        let json = format!(r#"{{"type":{json},"subscription":"s","ackId":1}}"#);
+        assert_eq!(decode(Encoding::Json, json).as_ref(), Ok(&expected));
+        assert_eq!(decode(Encoding::Protobuf, protobuf), Ok(expected));
+    }
+}
+
+#[test]
+fn a_delivery_has_the_documented_form() {
+    let delivery = Delivery { id: "d".into(), subscription: "s".into(), attempt: 2, wait_seconds: 30 };
+    let TransactionMessage { group, payload, metadata, .. } = item(PayloadKind::Text, "x");
+    let message = Message::new(Sender::Group { group, user_id: None }, payload, metadata)
+        .with_detail(MessageDetail::Delivery(delivery));
+    let encode = |encoding| {
+        let mut out = BytesMut::new();
+        encode_message(encoding, &message).write_message(None, &mut out);
+        out
+    };
+    let json = br#","delivery":{"id":"d","subscription":"s","attempt":2,"waitSeconds":30}}"#;
+    assert!(encode(Encoding::Json).ends_with(json));
+    assert!(encode(Encoding::Protobuf).ends_with(b"\xd2\x3e\x0a\x0a\x01d\x12\x01s\x18\x02\x20\x1e"));
 }
 
 #[test]

@@ -67,7 +67,7 @@ impl RawClient {
             Ok(ServerMessage::Message { message: Message { payload, .. }, .. }) => {
                 let sender = Sender::Group { group: self.group.clone(), user_id: None };
                 let received =
-                    Message { sender, payload, metadata: Metadata::default(), revision: None, stream: None };
+                    Message { sender, payload, metadata: Metadata::default(), revision: None, detail: None };
                 world.record(Seen::Delivered(message(session, &received, None)));
             }
             other => world.fail(Failure::Driver(format!("a raw client can't read a frame: {other:?}"))),

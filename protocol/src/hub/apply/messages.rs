@@ -10,7 +10,7 @@ use crate::log::{
     Transaction,
 };
 use crate::session::{MemoryBudget, SharedMessage};
-use crate::wire::{GroupName, Message, Payload, Sender, StreamPart, UserId};
+use crate::wire::{GroupName, Message, MessageDetail, Payload, Sender, StreamPart, UserId};
 
 /// The part of a record from which its messages are built.
 #[derive(Debug, Clone, Copy)]
@@ -113,9 +113,9 @@ fn stream_message(streamed: &Streamed, part: u32, time: Time) -> Option<(Message
     let is_end = streamed.is_end() && part == 0;
     let payload = if is_end { Payload::empty_text() } else { streamed.parts().get(part as usize)?.clone() };
     let sender = Sender::Group { group: stream.options.group.clone(), user_id: stream.user_id.clone() };
-    let mut message = Message::new(sender, payload, stream.options.metadata.clone());
     let (number, error) = (number.saturating_add(part.into()), streamed.error().cloned());
-    message.stream = Some(Box::new(StreamPart { stream_id: stream.id.clone(), number, is_end, error }));
+    let detail = MessageDetail::Stream(StreamPart { stream_id: stream.id.clone(), number, is_end, error });
+    let message = Message::new(sender, payload, stream.options.metadata.clone()).with_detail(detail);
     let ttl_seconds = stream.options.ttl_seconds;
     Some((message, (ttl_seconds > 0 && !is_end).then(|| time.plus_seconds(ttl_seconds.into()))))
 }

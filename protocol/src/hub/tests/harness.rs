@@ -618,7 +618,12 @@ pub(super) fn transaction(ack_id: u64, messages: &[(&str, &str)], sequence_id: O
         no_echo: false,
         ttl_seconds: 0,
     });
-    Upstream::Transaction { messages: messages.collect(), sequence_id, settlements: 0, ack_id: Some(ack_id) }
+    Upstream::Transaction {
+        messages: messages.collect(),
+        sequence_id,
+        settlements: Vec::new(),
+        ack_id: Some(ack_id),
+    }
 }
 
 pub(super) fn user_event(ack_id: u64, text: &str) -> Upstream {

@@ -169,7 +169,9 @@ fn a_malformed_transaction_is_a_bad_request_and_leaves_its_ack_id_unused() {
     let (mut world, worker) = world();
     let mut settling = transaction(1, &[("g", "a")], None);
     if let Upstream::Transaction { settlements, .. } = &mut settling {
-        *settlements = 1;
+        let (subscription, delivery) = ("s".to_owned(), "not a delivery id".to_owned());
+        let outcome = crate::wire::Outcome::Complete;
+        settlements.push(crate::wire::Settle { subscription, delivery, outcome, delay_seconds: None });
     }
     for request in [
         transaction(1, &[], None),

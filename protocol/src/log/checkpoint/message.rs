@@ -7,7 +7,7 @@ use crate::log::records::fields::{
     StoredEnum, decode_group, decode_metadata, decode_payload, encode_metadata,
 };
 use crate::log::{Time, generated as stored};
-use crate::wire::{Message, Sender, UserId};
+use crate::wire::{Delivery, Message, MessageDetail, Sender, UserId};
 
 /// A stored copy of an unacknowledged message.
 #[derive(Debug, Clone, PartialEq)]
@@ -21,7 +21,11 @@ pub struct MessageCheckpoint {
 impl MessageCheckpoint {
     /// Encodes the message.
     pub fn encode(&self) -> Bytes {
-        let version = if self.message.revision.is_some() || self.message.stream.is_some() { 4 } else { 1 };
+        let version = match (self.message.detail.as_deref(), self.message.revision) {
+            (Some(MessageDetail::Delivery(_)), _) => 5,
+            (Some(MessageDetail::Stream(_)), _) | (None, Some(_)) => 4,
+            (None, None) => 1,
+        };
         encode_part(version, &stored::MessagePart::new(&self.message, self.expires_at))
     }
 
@@ -36,7 +40,7 @@ impl MessageCheckpoint {
 
 impl stored::MessagePart {
     pub(super) fn new(message: &Message, expires_at: Option<Time>) -> Self {
-        let Message { sender, payload, metadata, revision, stream } = message;
+        let Message { sender, payload, metadata, revision, detail: _ } = message;
         let (group, user_id) = match sender {
             Sender::Group { group, user_id } => (Some(group.to_string()), user_id.as_ref()),
             Sender::Server => (None, None),
@@ -49,7 +53,8 @@ impl stored::MessagePart {
             metadata: encode_metadata(metadata),
             expires_at: expires_at.map(|time| time.0),
             revision: *revision,
-            stream: stream.as_deref().map(Into::into),
+            stream: message.stream().map(Into::into),
+            delivery: message.delivery().cloned().map(Into::into),
         }
     }
 }
@@ -69,8 +74,22 @@ impl TryFrom<stored::MessagePart> for MessageCheckpoint {
             payload,
             metadata: decode_metadata(&part.metadata)?,
             revision: part.revision,
-            stream: part.stream.map(|stream| Box::new(stream.into())),
+            detail: MessageDetail::decode(part.stream.map(Into::into), part.delivery.map(Into::into)),
         };
         Ok(Self { message, expires_at: part.expires_at.map(Time) })
+    }
+}
+
+impl From<Delivery> for stored::MessageDelivery {
+    fn from(Delivery { id, subscription, attempt, wait_seconds }: Delivery) -> Self {
+        Self { id, subscription, attempt, wait_seconds }
+    }
+}
+
+impl From<stored::MessageDelivery> for Delivery {
+    fn from(
+        stored::MessageDelivery { id, subscription, attempt, wait_seconds }: stored::MessageDelivery,
+    ) -> Self {
+        Self { id, subscription, attempt, wait_seconds }
     }
 }

@@ -586,7 +586,7 @@ fn message_encoding_is_stable() {
         payload: Payload { kind: PayloadKind::Binary, bytes: Bytes::from_static(b"p") },
         metadata: crate::wire::Metadata::new([("k", "v")]).unwrap(),
         revision: None,
-        stream: None,
+        detail: None,
     };
     let expected = [
         &[1, 0x0a, 1, b'g'][..],

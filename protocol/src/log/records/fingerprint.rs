@@ -11,12 +11,12 @@
 //! event    4       event name, metadata, payload kind (one byte)
 //! others   5 to 7  unspecified: the fingerprints of these requests are never stored
 //! transact 8       number of messages, each one's fingerprint as a send, has sequence id, sequence id or 0,
-//!                  number of settlements
+//!                  number of settlements, each one's fields as in a settle
 //! invoke   9       event name, metadata, and the payload kind (one byte) if there is a payload
 //! start    10      stream id, idle timeout, and the head of a send without the payload kind
+//! settle   11      subscription, delivery id, outcome as in JSON, has delay, delay or 0
+//! worker   12      subscription, and the credit of a subscribe; an unsubscribe has none
 //! ```
-//!
-//! *Settlements* are the `settle` entries of a transaction, which the gateway refuses as unsupported.
 //!
 //! Numbers and flags take 8 bytes, little-endian. A string is its length as a number, then its bytes.
 //! Metadata is the number of entries, then the key and value strings of each, sorted by key.
@@ -24,7 +24,7 @@
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128, xxh3_128_with_seed};
 
 use super::{Audience, Body, Published, RequestDigest, Selection, Sent};
-use crate::wire::{GroupName, Metadata, Payload, PayloadKind, StreamAction, StreamOptions, Upstream};
+use crate::wire::{GroupName, Metadata, Payload, PayloadKind, Settle, StreamAction, StreamOptions, Upstream};
 
 /// An XXH3-64 hash of all fields that affect the execution of a request. Requests that are never
 /// executed are hashed only in part, because their fingerprints are never stored.
@@ -60,8 +60,14 @@ impl Fingerprint {
                     head.number(send.payload(&message.payload).0);
                 }
                 head.number(u64::from(sequence_id.is_some())).number(sequence_id.unwrap_or_default());
-                head.number(*settlements as u64).finish(&[])
+                head.number(settlements.len() as u64);
+                settlements.iter().fold(&mut head, Head::settle).finish(&[])
             }
+            Upstream::Settle { settle, ack_id: _ } => head.tag(11).settle(settle).finish(&[]),
+            Upstream::Subscribe { subscription, credit, ack_id: _ } => {
+                head.tag(12).text(subscription).number((*credit).into()).finish(&[])
+            }
+            Upstream::Unsubscribe { subscription, ack_id: _ } => head.tag(12).text(subscription).finish(&[]),
             Upstream::Invoke { event, payload, metadata, invocation_id: _ } => {
                 head.tag(9).text(event.as_str()).metadata(metadata);
                 match payload {
@@ -168,6 +174,11 @@ impl Head {
     /// Adds the fields of a publish to a group, except for its payload.
     fn send(&mut self, group: &GroupName, no_echo: bool, ttl_seconds: u16, metadata: &Metadata) -> &mut Self {
         self.tag(3).text(group.as_str()).number(no_echo.into()).number(ttl_seconds.into()).metadata(metadata)
+    }
+
+    fn settle(&mut self, Settle { subscription, delivery, outcome, delay_seconds }: &Settle) -> &mut Self {
+        self.text(subscription).text(delivery).text(outcome.as_str());
+        self.number(delay_seconds.is_some().into()).number(delay_seconds.unwrap_or_default().into())
     }
 
     fn selection(&mut self, Selection { audience, excluded, filter }: &Selection) {
@@ -338,7 +349,7 @@ mod tests {
         let transaction = |messages, sequence_id| Upstream::Transaction {
             messages,
             sequence_id,
-            settlements: 0,
+            settlements: Vec::new(),
             ack_id: Some(1),
         };
         let invoke = |payload| Upstream::Invoke {

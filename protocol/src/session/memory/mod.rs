@@ -600,7 +600,7 @@ mod tests {
             payload,
             metadata: Metadata::default(),
             revision: None,
-            stream: None,
+            detail: None,
         };
         SharedMessage::new(MessageRef::default(), message, None, budget)
     }

@@ -84,7 +84,7 @@ impl SharedMessage {
 
     /// Returns true if this is the terminal message of a stream.
     pub fn is_stream_end(&self) -> bool {
-        self.message.stream.as_ref().is_some_and(|part| part.is_end)
+        self.message.stream().is_some_and(|part| part.is_end)
     }
 
     /// Returns the encoded body that all receivers with this encoding share. Encodes it on first use.
@@ -129,7 +129,10 @@ fn memory_bytes(message: &Message) -> usize {
         + name_bytes
         + allocation_bytes(payload.bytes.len())
         + metadata.memory_bytes()
-        + message.stream.as_ref().map_or(0, |part| allocation_bytes(size_of_val(&**part)) + part.text_bytes())
+        + message
+            .detail
+            .as_deref()
+            .map_or(0, |detail| allocation_bytes(size_of_val(detail)) + detail.text_bytes())
 }
 
 /// Returns the extra memory of an encoded body. A raw body needs none, because it shares the payload's

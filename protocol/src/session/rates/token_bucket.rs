@@ -128,7 +128,10 @@ pub(super) struct Cost {
 impl Cost {
     pub(super) fn of(request: &Request) -> Self {
         let (messages, joins) = match &request.message {
-            Upstream::JoinGroup { .. } | Upstream::LeaveGroup { .. } => (0, 1),
+            Upstream::JoinGroup { .. }
+            | Upstream::LeaveGroup { .. }
+            | Upstream::Subscribe { .. }
+            | Upstream::Unsubscribe { .. } => (0, 1),
             Upstream::Transaction { messages, .. } => (messages.len().max(1) as u64, 0),
             _ => (1, 0),
         };

@@ -221,8 +221,11 @@ impl RequestValidator<'_> {
                 }))
             }
             Upstream::GroupState { .. } => Err(refusal(message, unsupported_error("Group state"))),
+            Upstream::Subscribe { .. } | Upstream::Unsubscribe { .. } | Upstream::Settle { .. } => {
+                Err(refusal(message, unsupported_error("Subscriptions")))
+            }
             Upstream::Transaction { messages, sequence_id, settlements, .. } => {
-                self.check_transaction(messages.len(), *sequence_id, *settlements).map_err(|text| {
+                self.check_transaction(messages.len(), *sequence_id, settlements.len()).map_err(|text| {
                     refusal(message, AckError { name: ErrorName::BadRequest, message: text })
                 })?;
                 for TransactionMessage { group, .. } in messages {

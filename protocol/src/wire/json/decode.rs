@@ -9,13 +9,15 @@ use bytes::Bytes;
 use super::data_type;
 use super::object::{Object, Property, unescape, unescape_lossy};
 use crate::wire::limits::{
-    CLIENT_OPERATION_ID_BYTES_MAX, STREAM_IDLE_MS_DEFAULT, TRANSACTION_MESSAGES_MAX, TTL_SECONDS_MAX,
+    CLIENT_OPERATION_ID_BYTES_MAX, CREDIT_DEFAULT, STREAM_IDLE_MS_DEFAULT, TRANSACTION_MESSAGES_MAX,
+    TRANSACTION_SETTLEMENTS_MAX, TTL_SECONDS_MAX,
 };
 use crate::wire::payload::should_share_frame;
 use crate::wire::{
-    AckError, ConnectionId, DecodeError, Downstream, ErrorName, EventName, GroupName, InvokeResponse,
-    Message, Metadata, Payload, PayloadKind, PositionFields, ReconnectionToken, Sender, ServerMessage,
-    StreamAction, StreamError, StreamId, StreamOptions, StreamPart, TransactionMessage, Upstream, UserId,
+    AckError, ConnectionId, DecodeError, Delivery, Downstream, ErrorName, EventName, GroupName,
+    InvokeResponse, Message, MessageDetail, Metadata, Outcome, Payload, PayloadKind, PositionFields,
+    ReconnectionToken, Sender, ServerMessage, Settle, StreamAction, StreamError, StreamId, StreamOptions,
+    StreamPart, TransactionMessage, Upstream, UserId,
 };
 
 /// Decodes a message from a client.
@@ -34,6 +36,15 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
         }
         RequestKind::SendToGroup => send_to_group(frame, &object),
         RequestKind::Transaction => transaction(frame, &object),
+        RequestKind::Subscribe => Ok(Upstream::Subscribe {
+            subscription: subscription(&object)?,
+            credit: object.saturating_u32(Property::Credit)?.unwrap_or(CREDIT_DEFAULT),
+            ack_id: ack_id(&object)?,
+        }),
+        RequestKind::Unsubscribe => {
+            Ok(Upstream::Unsubscribe { subscription: subscription(&object)?, ack_id: ack_id(&object)? })
+        }
+        RequestKind::Settle => Ok(Upstream::Settle { settle: settle(&object)?, ack_id: ack_id(&object)? }),
         RequestKind::Event => event(frame, &object),
         RequestKind::SequenceAck => sequence_ack(&object),
         // An early draft of the reliable subprotocol used the type `ack` for sequence acks.
@@ -105,6 +116,9 @@ enum RequestKind {
     LeaveGroup,
     SendToGroup,
     Transaction,
+    Subscribe,
+    Unsubscribe,
+    Settle,
     Event,
     SequenceAck,
     /// An older name for `SequenceAck`.
@@ -120,7 +134,7 @@ enum RequestKind {
 
 impl RequestKind {
     fn from_type(name: &str) -> Option<Self> {
-        const TYPES: [(&str, RequestKind); 15] = [
+        const TYPES: [(&str, RequestKind); 18] = [
             ("sendToGroup", RequestKind::SendToGroup),
             ("sequenceAck", RequestKind::SequenceAck),
             ("joinGroup", RequestKind::JoinGroup),
@@ -129,6 +143,9 @@ impl RequestKind {
             ("ping", RequestKind::Ping),
             ("ack", RequestKind::Ack),
             ("transaction", RequestKind::Transaction),
+            ("settle", RequestKind::Settle),
+            ("subscribe", RequestKind::Subscribe),
+            ("unsubscribe", RequestKind::Unsubscribe),
             ("invoke", RequestKind::Invoke),
             ("cancelInvocation", RequestKind::CancelInvocation),
             ("streamData", RequestKind::StreamData),
@@ -190,29 +207,43 @@ fn transaction(frame: &Bytes, object: &Object<'_>) -> Result<Upstream, DecodeErr
         }
         Ok(())
     })?;
-    let mut settlements = 0;
+    let mut settlements = Vec::new();
     object.for_each_object(Property::Settle, |entry| {
-        settlements += 1;
-        check_settlement(entry)
+        let settlement = settle(entry)?;
+        if settlements.len() <= TRANSACTION_SETTLEMENTS_MAX {
+            settlements.push(settlement);
+        }
+        Ok(())
     })?;
     let sequence_id = object.integer(Property::SequenceId)?;
     Ok(Upstream::Transaction { messages, sequence_id, settlements, ack_id: ack_id(object)? })
 }
 
-/// Validates an entry of a transaction's `settle` array, which reports the outcome of a message from a
-/// subscription. The gateway does not support subscriptions, so the content is not kept.
-fn check_settlement(entry: &Object<'_>) -> Result<(), DecodeError> {
-    operation_id(entry, Property::Subscription)?;
-    operation_id(entry, Property::Delivery)?;
-    let outcome = entry.required_string(Property::Outcome)?;
-    if !["complete", "abandon", "deadLetter", "renew"].iter().any(|name| name.eq_ignore_ascii_case(&outcome))
-    {
-        return Err(Property::Outcome.invalid());
-    }
-    if entry.integer(Property::DelaySeconds)?.is_some_and(|seconds| seconds > u64::from(u32::MAX)) {
-        return Err(Property::DelaySeconds.invalid());
-    }
-    Ok(())
+/// Reads a `settle` request, or an entry of a transaction's `settle` array.
+fn settle(object: &Object<'_>) -> Result<Settle, DecodeError> {
+    Ok(Settle {
+        subscription: subscription(object)?,
+        delivery: object.required_string(Property::Delivery)?.into_owned(),
+        outcome: Outcome::from_wire(&object.required_string(Property::Outcome)?)
+            .ok_or(Property::Outcome.invalid())?,
+        delay_seconds: object.saturating_u32(Property::DelaySeconds)?,
+    })
+}
+
+fn subscription(object: &Object<'_>) -> Result<String, DecodeError> {
+    Ok(object.required_string(Property::Subscription)?.into_owned())
+}
+
+/// Reads the property `delivery` of a published message.
+fn delivery(object: &Object<'_>) -> Result<Option<Delivery>, DecodeError> {
+    let Some(delivery) = object.object(Property::Delivery)? else { return Ok(None) };
+    let number = |property: Property| delivery.saturating_u32(property)?.ok_or(property.invalid());
+    Ok(Some(Delivery {
+        id: delivery.required_string(Property::Id)?.into_owned(),
+        subscription: subscription(&delivery)?,
+        attempt: number(Property::Attempt)?,
+        wait_seconds: number(Property::WaitSeconds)?,
+    }))
 }
 
 /// Builds a request for the stream that `stream` names.
@@ -258,15 +289,15 @@ fn stream_data(frame: &Bytes, object: &Object<'_>) -> Result<StreamAction, Decod
 }
 
 /// Reads the property `stream` of a published message.
-fn stream_part(object: &Object<'_>) -> Result<Option<Box<StreamPart>>, DecodeError> {
+fn stream_part(object: &Object<'_>) -> Result<Option<StreamPart>, DecodeError> {
     let Some(stream) = object.object(Property::Stream)? else { return Ok(None) };
     let error = stream.object(Property::Error)?.map(|error| stream_error(&error, ack_error(&error)?.name));
-    Ok(Some(Box::new(StreamPart {
+    Ok(Some(StreamPart {
         stream_id: stream_id(&stream)?,
         number: stream.required_integer(Property::StreamSequenceId)?,
         is_end: stream.boolean(Property::EndOfStream)?.unwrap_or(false),
         error: error.transpose()?,
-    })))
+    }))
 }
 
 fn stream_error(error: &Object<'_>, name: ErrorName) -> Result<StreamError, DecodeError> {
@@ -322,7 +353,7 @@ fn message(frame: &Bytes, object: &Object<'_>) -> Result<ServerMessage, DecodeEr
         payload: payload(frame, object)?.ok_or(Property::Data.invalid())?,
         metadata: object.metadata(Property::Metadata)?.unwrap_or_default(),
         revision: object.integer(Property::Revision)?,
-        stream: stream_part(object)?,
+        detail: MessageDetail::decode(stream_part(object)?, delivery(object)?),
     };
     Ok(ServerMessage::Message { message, sequence_id: object.integer(Property::SequenceId)? })
 }

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use super::data_type;
 use crate::wire::limits::STREAM_IDLE_MS_DEFAULT;
 use crate::wire::{
-    AckError, AckId, Downstream, Message, Metadata, Payload, PayloadKind, PositionFields, Sender, SharedBody,
-    StreamAction, StreamError, StreamId, StreamPart, Upstream,
+    AckError, AckId, Delivery, Downstream, Message, MessageDetail, Metadata, Payload, PayloadKind,
+    PositionFields, Sender, Settle, SharedBody, StreamAction, StreamError, StreamId, StreamPart, Upstream,
 };
 
 /// Encodes the part of a published message that all receivers share, without a sequence id.
@@ -32,10 +32,15 @@ pub(in crate::wire) fn encode_message(message: &Message) -> SharedBody {
     SharedBody::json(object.content(message).finish())
 }
 
-/// Encodes a message as an element of a REST page of history. `time` is the text of its publication time.
+/// Encodes a message as an element of a REST page of history, or of the response to a pull. `time` is the text
+/// of its publication time.
 pub fn encode_history_entry(message: &Message, time: &str) -> Bytes {
     let mut object = ObjectWriter { out: vec![b'{'] };
     object.string("time", time);
+    // A page of history is about one group, whereas a subscription may have many.
+    if let (Sender::Group { group, .. }, Some(_)) = (&message.sender, message.delivery()) {
+        object.string("group", group.as_str());
+    }
     if let Sender::Group { user_id: Some(user_id), .. } = &message.sender {
         object.string("fromUserId", user_id.as_str());
     }
@@ -129,11 +134,19 @@ pub(in crate::wire) fn encode_upstream(message: &Upstream) -> Bytes {
             if let Some(sequence_id) = sequence_id {
                 object.integer("sequenceId", *sequence_id);
             }
-            // `Upstream` keeps only the number of these unsupported entries, so write placeholders.
-            object.array("settle", 0..*settlements, |entry, _| {
-                entry.string("subscription", "-").string("delivery", "-").string("outcome", "renew");
-            });
+            object.array("settle", settlements, |entry, settle| _ = entry.settle(settle));
             object.finish()
+        }
+        Upstream::Subscribe { subscription, credit, ack_id } => ObjectWriter::new("subscribe", 0)
+            .string("subscription", subscription)
+            .integer("credit", (*credit).into())
+            .ack_id(*ack_id)
+            .finish(),
+        Upstream::Unsubscribe { subscription, ack_id } => {
+            ObjectWriter::new("unsubscribe", 0).string("subscription", subscription).ack_id(*ack_id).finish()
+        }
+        Upstream::Settle { settle, ack_id } => {
+            ObjectWriter::new("settle", 0).settle(settle).ack_id(*ack_id).finish()
         }
         Upstream::Event { event, payload, metadata, ack_id } => {
             ObjectWriter::new("event", payload.bytes.len())
@@ -352,10 +365,23 @@ impl ObjectWriter {
             self.integer("revision", revision);
         }
         self.payload(&message.payload).metadata(&message.metadata);
-        if let Some(part) = &message.stream {
-            self.nested("stream", |stream| stream.stream_part(part));
+        match message.detail.as_deref() {
+            None => self,
+            Some(MessageDetail::Stream(part)) => self.nested("stream", |stream| stream.stream_part(part)),
+            Some(MessageDetail::Delivery(lease)) => self.nested("delivery", |object| object.delivery(lease)),
         }
-        self
+    }
+
+    fn delivery(&mut self, Delivery { id, subscription, attempt, wait_seconds }: &Delivery) -> &mut Self {
+        self.string("id", id).string("subscription", subscription);
+        self.integer("attempt", (*attempt).into()).integer("waitSeconds", (*wait_seconds).into())
+    }
+
+    fn settle(&mut self, Settle { subscription, delivery, outcome, delay_seconds }: &Settle) -> &mut Self {
+        self.string("subscription", subscription).string("delivery", delivery);
+        self.string("outcome", outcome.as_str());
+        let Some(seconds) = *delay_seconds else { return self };
+        self.integer("delaySeconds", seconds.into())
     }
 
     fn payload(&mut self, payload: &Payload) -> &mut Self {

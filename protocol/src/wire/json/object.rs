@@ -44,8 +44,10 @@ macro_rules! properties {
 
 properties! {
     AckId = "ackId",
+    Attempt = "attempt",
     Complete = "complete",
     ConnectionId = "connectionId",
+    Credit = "credit",
     Data = "data",
     DataType = "dataType",
     DelaySeconds = "delaySeconds",
@@ -58,6 +60,7 @@ properties! {
     From = "from",
     FromUserId = "fromUserId",
     Group = "group",
+    Id = "id",
     IdleTimeoutMs = "idleTimeoutMs",
     InvocationId = "invocationId",
     Message = "message",
@@ -83,6 +86,7 @@ properties! {
     Type = "type",
     UserErrorCode = "userErrorCode",
     UserId = "userId",
+    WaitSeconds = "waitSeconds",
 }
 
 impl Property {
@@ -151,6 +155,11 @@ impl<'a> Object<'a> {
 
     pub(super) fn required_integer(&self, property: Property) -> Result<u64, DecodeError> {
         self.integer(property)?.ok_or(property.invalid())
+    }
+
+    /// Reads an integer as `integer` does, but a number above `u32::MAX` becomes `u32::MAX`.
+    pub(super) fn saturating_u32(&self, property: Property) -> Result<Option<u32>, DecodeError> {
+        Ok(self.integer(property)?.map(|number| u32::try_from(number).unwrap_or(u32::MAX)))
     }
 
     pub(super) fn boolean(&self, property: Property) -> Result<Option<bool>, DecodeError> {

@@ -9,14 +9,15 @@ use prost::encoding::{self, DecodeContext};
 use super::generated::{self as schema, downstream_message, message_data, system_message, upstream_message};
 use super::is_any;
 use crate::wire::limits::{
-    CLIENT_OPERATION_ID_BYTES_MAX, STREAM_IDLE_MS_DEFAULT, TRANSACTION_MESSAGES_MAX, TTL_SECONDS_MAX,
+    CLIENT_OPERATION_ID_BYTES_MAX, CREDIT_DEFAULT, STREAM_IDLE_MS_DEFAULT, TRANSACTION_MESSAGES_MAX,
+    TRANSACTION_SETTLEMENTS_MAX, TTL_SECONDS_MAX,
 };
 use crate::wire::payload::should_share_frame;
 use crate::wire::{
-    AckError, AckId, ConnectionId, DecodeError, Downstream, ErrorName, EventName, GroupName, InvokeResponse,
-    Message, Metadata, Payload, PayloadKind, PositionFields, ReconnectionToken, Sender, ServerMessage,
-    StreamAction, StreamError, StreamId, StreamOptions, StreamPart, TransactionMessage, Upstream, UserId,
-    json,
+    AckError, AckId, ConnectionId, DecodeError, Delivery, Downstream, ErrorName, EventName, GroupName,
+    InvokeResponse, Message, MessageDetail, Metadata, Outcome, Payload, PayloadKind, PositionFields,
+    ReconnectionToken, Sender, ServerMessage, Settle, StreamAction, StreamError, StreamId, StreamOptions,
+    StreamPart, TransactionMessage, Upstream, UserId, json,
 };
 
 /// The field number of `transaction` in `UpstreamMessage`.
@@ -56,6 +57,13 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
             settlements: items.settlements,
             ack_id: transaction.ack_id,
         }),
+        Request::Subscribe(schema::Subscribe { subscription, ack_id, credit }) => {
+            Ok(Upstream::Subscribe { subscription, credit: credit.unwrap_or(CREDIT_DEFAULT), ack_id })
+        }
+        Request::Unsubscribe(schema::Unsubscribe { subscription, ack_id }) => {
+            Ok(Upstream::Unsubscribe { subscription, ack_id })
+        }
+        Request::Settle(request) => Ok(Upstream::Settle { ack_id: request.ack_id, settle: settle(request)? }),
         Request::JoinGroup(join) => Ok(Upstream::JoinGroup {
             group: GroupName::new(&join.group)?,
             ack_id: join.ack_id,
@@ -124,8 +132,8 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
 struct TransactionItems {
     /// At most one more than `TRANSACTION_MESSAGES_MAX`, which is enough to refuse the request.
     messages: Vec<TransactionMessage>,
-    /// The number of `settle` entries. See `check_settlement`.
-    settlements: usize,
+    /// Likewise at most one more than `TRANSACTION_SETTLEMENTS_MAX`.
+    settlements: Vec<Settle>,
 }
 
 impl TransactionItems {
@@ -148,8 +156,10 @@ impl TransactionItems {
                 }
             }
             if let Some(entry) = transaction.settle.pop() {
-                check_settlement(entry)?;
-                self.settlements += 1;
+                let settlement = settle(entry)?;
+                if self.settlements.len() <= TRANSACTION_SETTLEMENTS_MAX {
+                    self.settlements.push(settlement);
+                }
             }
         }
         Ok(())
@@ -166,16 +176,18 @@ fn transaction_message(
     Ok(TransactionMessage { group, payload, metadata, no_echo, ttl_seconds: ttl_seconds(item.ttl_seconds)? })
 }
 
-/// Validates an entry of a transaction's `settle` list, which reports the outcome of a message from a
-/// subscription. The gateway does not support subscriptions, so the content is not kept.
-fn check_settlement(entry: schema::Settle) -> Result<(), DecodeError> {
-    // `outcome()` also returns `Outcome::None` for an unknown enum value.
-    if entry.outcome() == schema::settle::Outcome::None {
-        return Err(DecodeError::Property("outcome"));
-    }
-    operation_id(entry.subscription, "subscription")?;
-    operation_id(entry.delivery, "delivery")?;
-    Ok(())
+/// Converts a `settle` request, or an entry of a transaction's `settle` list. The ack id is left out.
+fn settle(entry: schema::Settle) -> Result<Settle, DecodeError> {
+    let outcome = match entry.outcome() {
+        schema::settle::Outcome::Complete => Outcome::Complete,
+        schema::settle::Outcome::Abandon => Outcome::Abandon,
+        schema::settle::Outcome::DeadLetter => Outcome::DeadLetter,
+        schema::settle::Outcome::Renew => Outcome::Renew,
+        // `outcome()` also returns this for an unknown enum value.
+        schema::settle::Outcome::None => return Err(DecodeError::Property("outcome")),
+    };
+    let schema::Settle { subscription, delivery, delay_seconds, .. } = entry;
+    Ok(Settle { subscription, delivery, outcome, delay_seconds })
 }
 
 fn ttl_seconds(seconds: Option<u32>) -> Result<u16, DecodeError> {
@@ -282,12 +294,16 @@ fn stream_id(id: String) -> Result<StreamId, DecodeError> {
     Ok(StreamId::new(&operation_id(id, "stream_id")?))
 }
 
-fn stream_part(position: schema::StreamPosition) -> Result<Box<StreamPart>, DecodeError> {
+fn stream_part(position: schema::StreamPosition) -> Result<StreamPart, DecodeError> {
     let error = position.error.map(|schema::stream_position::Error { name, message, user_error_code }| {
         StreamError { name: ErrorName::from_wire(&name), message, user_error_code }
     });
     let (number, is_end) = (position.stream_sequence_id, position.end_of_stream.unwrap_or(false));
-    Ok(Box::new(StreamPart { stream_id: stream_id(position.stream_id)?, number, is_end, error }))
+    Ok(StreamPart { stream_id: stream_id(position.stream_id)?, number, is_end, error })
+}
+
+fn delivery(schema::Delivery { id, subscription, attempt, wait_seconds }: schema::Delivery) -> Delivery {
+    Delivery { id, subscription, attempt, wait_seconds }
 }
 
 /// Decodes a published message, as a client receives it.
@@ -304,7 +320,7 @@ fn message(frame: &Bytes, data: schema::DataMessage) -> Result<ServerMessage, De
         payload: payload(frame, data.data)?.ok_or(DecodeError::Property("data"))?,
         metadata: metadata(&data.metadata)?,
         revision: data.revision,
-        stream: data.stream.map(stream_part).transpose()?,
+        detail: MessageDetail::decode(data.stream.map(stream_part).transpose()?, data.delivery.map(delivery)),
     };
     Ok(ServerMessage::Message { message, sequence_id: data.sequence_id })
 }

@@ -9,8 +9,8 @@ use super::generated::{self as schema, downstream_message, message_data, system_
 use super::is_any;
 use crate::wire::limits::STREAM_IDLE_MS_DEFAULT;
 use crate::wire::{
-    AckError, AckId, Downstream, Message, Metadata, Payload, PayloadKind, PositionFields, Sender, SharedBody,
-    StreamAction, StreamId, StreamPart, TransactionMessage, Upstream,
+    AckError, AckId, Delivery, Downstream, Message, Metadata, Outcome, Payload, PayloadKind, PositionFields,
+    Sender, Settle, SharedBody, StreamAction, StreamId, StreamPart, TransactionMessage, Upstream,
 };
 
 /// Encodes the part of a published message that all receivers share, without a sequence id. The protobuf
@@ -26,8 +26,9 @@ pub(in crate::wire) fn encode_message(message: &Message) -> SharedBody {
         data: Some(data(&message.payload)),
         sequence_id: None,
         metadata: metadata(&message.metadata),
-        stream: message.stream.as_deref().map(stream_position),
+        stream: message.stream().map(stream_position),
         revision: message.revision,
+        delivery: message.delivery().map(delivery),
     };
     SharedBody::protobuf(data.encode_to_vec().into())
 }
@@ -124,20 +125,22 @@ pub(in crate::wire) fn encode_upstream(message: &Upstream) -> Bytes {
             })
         }
         Upstream::Transaction { messages, sequence_id, settlements, ack_id } => {
-            // `Upstream` keeps only the number of the unsupported `settle` entries, not their content.
-            let placeholder = schema::Settle {
-                subscription: "-".into(),
-                delivery: "-".into(),
-                outcome: schema::settle::Outcome::Renew as i32,
-                ..schema::Settle::default()
-            };
             Request::Transaction(schema::Transaction {
                 ack_id: *ack_id,
                 messages: messages.iter().map(transaction_item).collect(),
                 sequence_id: *sequence_id,
-                settle: vec![placeholder; *settlements],
+                settle: settlements.iter().map(|entry| settle(entry, None)).collect(),
             })
         }
+        Upstream::Subscribe { subscription, credit, ack_id } => Request::Subscribe(schema::Subscribe {
+            subscription: subscription.clone(),
+            ack_id: *ack_id,
+            credit: Some(*credit),
+        }),
+        Upstream::Unsubscribe { subscription, ack_id } => {
+            Request::Unsubscribe(schema::Unsubscribe { subscription: subscription.clone(), ack_id: *ack_id })
+        }
+        Upstream::Settle { settle: request, ack_id } => Request::Settle(settle(request, *ack_id)),
         Upstream::Event { event, payload, metadata: entries, ack_id } => Request::Event(schema::Event {
             event: event.to_string(),
             data: Some(data(payload)),
@@ -225,6 +228,22 @@ fn stream_position(part: &StreamPart) -> schema::StreamPosition {
             user_error_code: error.user_error_code.clone(),
         }),
     }
+}
+
+fn delivery(delivery: &Delivery) -> schema::Delivery {
+    let Delivery { id, subscription, attempt, wait_seconds } = delivery.clone();
+    schema::Delivery { id, subscription, attempt, wait_seconds }
+}
+
+fn settle(settle: &Settle, ack_id: Option<AckId>) -> schema::Settle {
+    let Settle { subscription, delivery, outcome, delay_seconds } = settle.clone();
+    let outcome = match outcome {
+        Outcome::Complete => schema::settle::Outcome::Complete,
+        Outcome::Abandon => schema::settle::Outcome::Abandon,
+        Outcome::DeadLetter => schema::settle::Outcome::DeadLetter,
+        Outcome::Renew => schema::settle::Outcome::Renew,
+    };
+    schema::Settle { subscription, delivery, outcome: outcome.into(), delay_seconds, ack_id }
 }
 
 fn transaction_item(message: &TransactionMessage) -> schema::transaction::Item {

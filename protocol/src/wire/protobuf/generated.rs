@@ -4,7 +4,7 @@
 pub struct UpstreamMessage {
     #[prost(
         oneof = "upstream_message::Message",
-        tags = "1, 5, 6, 7, 8, 9, 10, 11, 13, 14, 15, 16, 17, 1001"
+        tags = "1, 5, 6, 7, 8, 9, 10, 11, 13, 14, 15, 16, 17, 1001, 1002, 1003, 1004"
     )]
     pub message: ::core::option::Option<upstream_message::Message>,
 }
@@ -41,6 +41,12 @@ pub mod upstream_message {
         /// Numbers from 1001 on are Oncewire extensions.
         #[prost(message, tag = "1001")]
         Transaction(super::Transaction),
+        #[prost(message, tag = "1002")]
+        Subscribe(super::Subscribe),
+        #[prost(message, tag = "1003")]
+        Unsubscribe(super::Unsubscribe),
+        #[prost(message, tag = "1004")]
+        Settle(super::Settle),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -212,6 +218,25 @@ pub mod transaction {
         pub ttl_seconds: ::core::option::Option<u32>,
     }
 }
+/// Makes the session a worker of a durable subscription, until it unsubscribes or its socket ends.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Subscribe {
+    #[prost(string, tag = "1")]
+    pub subscription: ::prost::alloc::string::String,
+    #[prost(uint64, optional, tag = "2")]
+    pub ack_id: ::core::option::Option<u64>,
+    /// The number of leases that the session may hold at once. 1 if absent.
+    #[prost(uint32, optional, tag = "3")]
+    pub credit: ::core::option::Option<u32>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Unsubscribe {
+    #[prost(string, tag = "1")]
+    pub subscription: ::prost::alloc::string::String,
+    #[prost(uint64, optional, tag = "2")]
+    pub ack_id: ::core::option::Option<u64>,
+}
+/// Reports the outcome of a delivery from a subscription.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Settle {
     #[prost(string, tag = "1")]
@@ -222,6 +247,7 @@ pub struct Settle {
     pub outcome: i32,
     #[prost(uint32, optional, tag = "4")]
     pub delay_seconds: ::core::option::Option<u32>,
+    /// Ignored within a transaction.
     #[prost(uint64, optional, tag = "5")]
     pub ack_id: ::core::option::Option<u64>,
 }
@@ -354,6 +380,22 @@ pub struct DataMessage {
     /// Set in a group with history. An Oncewire extension.
     #[prost(uint64, optional, tag = "1001")]
     pub revision: ::core::option::Option<u64>,
+    /// Set on a message from a subscription. An Oncewire extension.
+    #[prost(message, optional, tag = "1002")]
+    pub delivery: ::core::option::Option<Delivery>,
+}
+/// The lease that comes with a message from a subscription.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Delivery {
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub subscription: ::prost::alloc::string::String,
+    /// From 1.
+    #[prost(uint32, tag = "3")]
+    pub attempt: u32,
+    #[prost(uint32, tag = "4")]
+    pub wait_seconds: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SystemMessage {

@@ -99,7 +99,7 @@ impl Content {
         Self {
             payload: message.payload.bytes.clone(),
             revision: message.revision,
-            stream: message.stream.clone(),
+            stream: message.stream().cloned().map(Box::new),
         }
     }
 }

@@ -50,7 +50,7 @@ impl Message {
             Kind::Event => Upstream::Event { event: EventName::raw(), payload, metadata, ack_id },
             Kind::Transaction => {
                 let messages = vec![TransactionMessage { group, payload, metadata, no_echo, ttl_seconds }];
-                Upstream::Transaction { messages, sequence_id: None, settlements: 0, ack_id }
+                Upstream::Transaction { messages, sequence_id: None, settlements: Vec::new(), ack_id }
             }
             _ => Upstream::SendToGroup { group, payload, metadata, ack_id, no_echo, ttl_seconds },
         }

@@ -155,7 +155,7 @@ impl Workload for Rewinder {
                 let (messages, ack_id) = ((0..count).map(message).collect(), Some(ack_id));
                 link.submit(
                     world,
-                    Upstream::Transaction { messages, sequence_id: None, settlements: 0, ack_id },
+                    Upstream::Transaction { messages, sequence_id: None, settlements: Vec::new(), ack_id },
                 );
             }
             75..82 => link.submit(world, Upstream::LeaveGroup { group: any, ack_id: Some(ack_id) }),

@@ -36,7 +36,7 @@ impl Worker {
         let (messages, ack_id) = ((0..=id % 3).map(output).collect(), Some(ACK_ID_BASE + id));
         link.submit(
             world,
-            Upstream::Transaction { messages, sequence_id: Some(*id), settlements: 0, ack_id },
+            Upstream::Transaction { messages, sequence_id: Some(*id), settlements: Vec::new(), ack_id },
         );
     }
 }

@@ -114,7 +114,7 @@ impl Fixture {
             payload: Payload { kind: PayloadKind::Text, bytes: Bytes::copy_from_slice(text.as_bytes()) },
             metadata: Metadata::default(),
             revision: None,
-            stream: None,
+            detail: None,
         };
         self.outbox.lock().deliver(&SharedMessage::new(MessageRef::default(), message, None, &self.budget));
     }

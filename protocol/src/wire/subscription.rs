@@ -1,0 +1,66 @@
+//! The types with which a *worker* takes messages from a durable subscription. An Oncewire extension.
+//!
+//! A worker gets a *lease* on each message that is delivered to it, and *settles* the delivery by reporting
+//! an outcome. Names and ids are plain text here. They are parsed only when the request is validated, so that
+//! an invalid one is refused without ending the session.
+
+/// The lease that comes with a message from a subscription.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Delivery {
+    /// The id that settles this delivery: `EPOCH.REVISION.PART.LEASE`. All attempts of one message have the
+    /// same first three components, so those can serve as an idempotency key.
+    pub id: String,
+    /// The subscription's name.
+    pub subscription: String,
+    /// The number of times that the message has been delivered, including this time.
+    pub attempt: u32,
+    /// The time for which the lease lasts unless it is renewed, in seconds.
+    pub wait_seconds: u32,
+}
+
+/// A worker's report on one delivery.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Settle {
+    /// The subscription's name.
+    pub subscription: String,
+    /// The [`Delivery::id`].
+    pub delivery: String,
+    /// What is to happen to the message.
+    pub outcome: Outcome,
+    /// The time until an abandoned message is delivered again, in seconds. `None` for the subscription's
+    /// backoff.
+    pub delay_seconds: Option<u32>,
+}
+
+/// What happens to a message when its delivery is settled.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Outcome {
+    /// The message was processed, and is not delivered again.
+    Complete,
+    /// The attempt failed. The message is delivered again after a delay, unless this was its last attempt.
+    Abandon,
+    /// The message can't be processed, and goes to the subscription's dead-letter group.
+    DeadLetter,
+    /// The worker needs more time. The lease starts again.
+    Renew,
+}
+
+impl Outcome {
+    /// All outcomes.
+    pub const ALL: [Self; 4] = [Self::Complete, Self::Abandon, Self::DeadLetter, Self::Renew];
+
+    /// Returns the name as it appears in JSON.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Complete => "complete",
+            Self::Abandon => "abandon",
+            Self::DeadLetter => "deadLetter",
+            Self::Renew => "renew",
+        }
+    }
+
+    /// Parses a name from JSON, ignoring case. Returns `None` for an unknown name.
+    pub fn from_wire(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|outcome| outcome.as_str().eq_ignore_ascii_case(name))
+    }
+}
