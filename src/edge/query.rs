@@ -2,13 +2,14 @@
 
 use std::borrow::Cow;
 
+use oncewire_protocol::hub::ResumeOptions;
 use oncewire_protocol::log::{Rewind, RewindError};
 use oncewire_protocol::wire::GroupName;
 use oncewire_protocol::wire::raw::RawTarget;
 
 use crate::query::{Parameter, parameters};
 
-/// The query parameters that the Web PubSub client specification defines, and `oncewire_rewind`.
+/// The query parameters that the Web PubSub client specification defines, and those of Oncewire.
 ///
 /// Names are case-insensitive. If a parameter occurs several times, the last value wins. An empty value
 /// counts as absent, except for `oncewire_rewind`.
@@ -32,7 +33,17 @@ pub(super) struct Query<'a> {
     /// The `oncewire_rewind` parameter. It is kept even if it is empty or not UTF-8, because a new session
     /// must refuse such a value, and a resume must ignore it.
     rewind: Option<Cow<'a, str>>,
+    /// The `oncewire_sequence` of a resume: a sequence ack.
+    sequence: Option<Cow<'a, str>>,
+    /// The `oncewire_received` of a resume: the highest sequence id that the client has received.
+    received: Option<Cow<'a, str>>,
+    /// The `oncewire_guard` of a resume: `on` or `off`.
+    guard: Option<Cow<'a, str>>,
 }
+
+/// The error for a parameter with an invalid value. Holds the parameter's name.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct InvalidParameter(pub &'static str);
 
 /// The error for a known parameter whose value is not UTF-8.
 #[derive(Debug, PartialEq, Eq)]
@@ -70,6 +81,9 @@ impl<'a> Query<'a> {
             () if is_named("webpubsub_mode") => &mut self.mode,
             () if is_named("group") => &mut self.group,
             () if is_named("noEcho") => &mut self.no_echo,
+            () if is_named("oncewire_sequence") => &mut self.sequence,
+            () if is_named("oncewire_received") => &mut self.received,
+            () if is_named("oncewire_guard") => &mut self.guard,
             () => return None,
         })
     }
@@ -77,6 +91,22 @@ impl<'a> Query<'a> {
     /// Returns the rewind for the groups that a new session starts in, if the client asks for one.
     pub(super) fn rewind(&self) -> Result<Option<Rewind>, RewindError> {
         self.rewind.as_deref().map(Rewind::parse).transpose()
+    }
+
+    /// Returns the optional parameters of a resume.
+    pub(super) fn resume_options(&self) -> Result<ResumeOptions, InvalidParameter> {
+        let id =
+            |text: Option<&str>, name| text.map(str::parse).transpose().map_err(|_| InvalidParameter(name));
+        let is_guard_off = match self.guard.as_deref() {
+            Some(text) if text.eq_ignore_ascii_case("off") => true,
+            Some(text) if !text.eq_ignore_ascii_case("on") => return Err(InvalidParameter("oncewire_guard")),
+            _ => false,
+        };
+        Ok(ResumeOptions {
+            acknowledged: id(self.sequence.as_deref(), "oncewire_sequence")?,
+            received: id(self.received.as_deref(), "oncewire_received")?,
+            is_guard_off,
+        })
     }
 
     /// Returns the group that a raw client's frames are published to, or `None` if they go to the

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::task::Waker;
 
 use bytes::BytesMut;
-use oncewire_protocol::hub::{Input, OpenId, Output, ResumeRequest, Shard, ShardId};
+use oncewire_protocol::hub::{Input, OpenId, Output, ResumeOptions, ResumeRequest, Shard, ShardId};
 use oncewire_protocol::log::{
     AppendKey, Body, BootId, FailureCertainty, Key, Offset, Published, Record, Time,
 };
@@ -127,6 +127,7 @@ pub fn outcome(hub: &mut Shard, names: &[(String, Subprotocol)]) -> Outcome {
             subprotocol: *subprotocol,
             token: ReconnectionToken("token".to_owned()),
             has_waited: true,
+            options: ResumeOptions::default(),
         };
         hub.handle(Time(0), Input::Resume(resuming));
         let mut attachment = None;

@@ -7,7 +7,7 @@ use std::task::{Context, Waker};
 use bytes::{Bytes, BytesMut};
 use oncewire_protocol::hub::{
     Action, AppendId, Attachment, Command, CommandId, CommandOutcome, Input, NewSession, OpenError, OpenId,
-    OpenRequest, Output, ResumeRequest, Shard, ShardConfig, ShardId, SocketEnd, WantedRules,
+    OpenRequest, Output, ResumeOptions, ResumeRequest, Shard, ShardConfig, ShardId, SocketEnd, WantedRules,
 };
 use oncewire_protocol::log::{
     Audience, Body, BootId, EndReason, FailureCertainty, HandlerState, HistoryRule, MessageIdRules,
@@ -470,6 +470,7 @@ impl World {
             subprotocol,
             token: ReconnectionToken("token".to_owned()),
             has_waited: true,
+            options: ResumeOptions::default(),
         }));
         assert!(!self.pending_attaches.contains_key(&open), "a resume is answered at once");
     }

@@ -9,7 +9,7 @@ use crate::log::{
     TransactionItem,
 };
 use crate::session::{AttachId, Ping, RateLimits, Request};
-use crate::wire::{Close, ConnectionId, GroupName, ReconnectionToken, Subprotocol};
+use crate::wire::{Close, ConnectionId, GroupName, ReconnectionToken, SequenceId, Subprotocol};
 
 /// The maximum number of memberships (sessions times groups) that one request may add. Applying this many
 /// takes about a second, during which the hub's other records wait.
@@ -177,6 +177,27 @@ pub struct ResumeRequest {
     /// True if an earlier attempt got `OpenError::TooEarly`, and the socket has since waited for the delay
     /// that the error asked for.
     pub has_waited: bool,
+    /// What the client says about itself in its URL.
+    pub options: ResumeOptions,
+}
+
+/// The optional parameters of a resume. All are Oncewire extensions.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ResumeOptions {
+    /// A sequence ack, which takes effect before any message is sent again.
+    pub acknowledged: Option<SequenceId>,
+    /// The highest sequence id that the client would drop as a duplicate, if that is above `acknowledged`.
+    pub received: Option<SequenceId>,
+    /// True if the client retries only under its original ack ids. The retry guard could then only mistake a
+    /// new request for a retry.
+    pub is_guard_off: bool,
+}
+
+impl ResumeOptions {
+    /// Returns the highest sequence id that the client claims to have received, if it names any.
+    pub(super) fn last_seen(self) -> Option<SequenceId> {
+        self.acknowledged.max(self.received)
+    }
 }
 
 /// The way in which a socket ended.

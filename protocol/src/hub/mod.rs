@@ -61,7 +61,8 @@ pub use features::streams::STREAM_PING_INTERVAL_MS;
 pub use features::webhooks::PENDING_NOTIFICATIONS_MAX;
 pub use input::{
     Action, AppendId, CallId, CallKind, Command, CommandId, EventError, HandlerResponse, Input,
-    MEMBERSHIPS_PER_REQUEST_MAX, NewSession, OpenId, OpenRequest, ResumeRequest, SessionHandle, SocketEnd,
+    MEMBERSHIPS_PER_REQUEST_MAX, NewSession, OpenId, OpenRequest, ResumeOptions, ResumeRequest,
+    SessionHandle, SocketEnd,
 };
 pub use inspect::list::{ClientState, LIST_PAGE_MAX, Member, Page, SessionSummary};
 pub use inspect::stats::{Stats, StreamStats, Traffic};

@@ -1166,6 +1166,10 @@ pub struct Session {
     /// Oldest first. Requires checkpoint version 4.
     #[prost(message, repeated, tag = "34")]
     pub ended_streams: ::prost::alloc::vec::Vec<EndedStream>,
+    /// The session's roles for subscriptions. Allowed in any checkpoint version: a build that ignores them has no
+    /// subscriptions, and they don't affect how records are applied.
+    #[prost(string, repeated, tag = "35")]
+    pub subscription_roles: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// The outcomes of a session's requests in groups with history. Those with an ack id come first.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1288,6 +1292,21 @@ pub struct MessagePart {
     pub revision: ::core::option::Option<u64>,
     #[prost(message, optional, tag = "8")]
     pub stream: ::core::option::Option<StreamPart>,
+    /// Requires checkpoint version 5.
+    #[prost(message, optional, tag = "9")]
+    pub delivery: ::core::option::Option<MessageDelivery>,
+}
+/// The lease of a message from a subscription, as its worker receives it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MessageDelivery {
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub subscription: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "3")]
+    pub attempt: u32,
+    #[prost(uint32, tag = "4")]
+    pub wait_seconds: u32,
 }
 /// The reason why a repeatable request was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

@@ -45,6 +45,9 @@ pub struct RetryGuard {
     list: Option<Box<Unconfirmed>>,
     /// True while the shard has a timer set to send the session's next ping.
     pub has_timer: bool,
+    /// True if the client has turned the guard off when it last resumed. There is no guard period then, so
+    /// no suspect can be claimed, and the next pong confirms them all.
+    pub is_off: bool,
 }
 
 /// The unconfirmed requests of a session.
@@ -116,6 +119,11 @@ impl RetryGuard {
         self.list.iter_mut().for_each(|list| list.stopped_at = None);
     }
 
+    /// Returns the last time at which a request may arrive and still claim a suspect.
+    fn period_end(&self, period_ms: u64) -> Time {
+        if self.is_off { Time(0) } else { self.period_start.plus_ms(period_ms) }
+    }
+
     /// Returns true if `socket` is the one whose requests are being executed.
     pub fn is_serving(&self, socket: AttachId) -> bool {
         self.socket == socket
@@ -179,7 +187,7 @@ impl RetryGuard {
         excluded: &BTreeSet<Offset>,
     ) -> Option<(Fingerprint, Offset)> {
         let list = self.list.as_ref().filter(|list| !list.unclaimed.is_empty())?;
-        if arrived_at > self.period_start.plus_ms(period_ms) {
+        if arrived_at > self.period_end(period_ms) {
             return None;
         }
         // The Python client leaves `noEcho` out of its retries.
@@ -228,8 +236,7 @@ impl RetryGuard {
     /// Returns the ping to send now, if its pong would let the guard forget a request.
     pub fn next_ping(&self, now: Time, period_ms: u64) -> Option<Ping> {
         let list = self.list.as_ref()?;
-        let last_suspect =
-            list.suspects.keys().next_back().filter(|_| now > self.period_start.plus_ms(period_ms));
+        let last_suspect = list.suspects.keys().next_back().filter(|_| now > self.period_end(period_ms));
         let through = list.recent.back().map(|(offset, _)| offset).or(last_suspect)?;
         Some(Ping { through: *through, sent_at: now })
     }
@@ -246,7 +253,7 @@ impl RetryGuard {
         period_ms: u64,
     ) -> Option<RangeInclusive<Offset>> {
         let list = self.list.as_ref()?;
-        let period_end = self.period_start.plus_ms(period_ms);
+        let period_end = self.period_end(period_ms);
         let is_over = ping.sent_at > period_end && oldest_pending.is_none_or(|time| time > period_end);
         let last_suspect = list.suspects.keys().next_back();
         let last = list.recent.back().map(|(offset, _)| offset).or(last_suspect)?;

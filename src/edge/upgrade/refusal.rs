@@ -36,6 +36,8 @@ pub(super) enum Refusal {
     ForeignOrigin,
     #[error("a query parameter is not valid UTF-8")]
     BadQuery,
+    #[error("the query parameter {0} is not valid")]
+    BadParameter(&'static str),
     #[error("the hub name is missing")]
     NoHub,
     #[error("the hub name is not valid")]
@@ -75,7 +77,9 @@ pub(super) enum Refusal {
 impl Refusal {
     pub(super) fn status(&self) -> StatusCode {
         match *self {
-            Self::NotAnUpgrade | Self::BadQuery | Self::BadMode => StatusCode::BAD_REQUEST,
+            Self::NotAnUpgrade | Self::BadQuery | Self::BadParameter(_) | Self::BadMode => {
+                StatusCode::BAD_REQUEST
+            }
             Self::NoHub | Self::BadHub | Self::BadGroup | Self::TooManyGroups => StatusCode::BAD_REQUEST,
             Self::Rewind(RewindError::Compacted(_)) => StatusCode::GONE,
             Self::Rewind(_) => StatusCode::BAD_REQUEST,
@@ -279,9 +283,11 @@ fn metric_label(refusal: &Refusal) -> UpgradeRefusal {
         Refusal::ForeignOrigin => UpgradeRefusal::Origin,
         Refusal::NoHub | Refusal::BadHub => UpgradeRefusal::Hub,
         Refusal::NoToken | Refusal::BadToken(_) => UpgradeRefusal::Token,
-        Refusal::BadQuery | Refusal::BadGroup | Refusal::TooManyGroups | Refusal::BadMode => {
-            UpgradeRefusal::BadRequest
-        }
+        Refusal::BadQuery
+        | Refusal::BadParameter(_)
+        | Refusal::BadGroup
+        | Refusal::TooManyGroups
+        | Refusal::BadMode => UpgradeRefusal::BadRequest,
         Refusal::Rewind(RewindError::Compacted(_)) => UpgradeRefusal::Compacted,
         Refusal::Rewind(_) => UpgradeRefusal::BadRequest,
         Refusal::RefusedByHandler(_) => UpgradeRefusal::Application,

@@ -11,6 +11,7 @@ use axum::http::header::{
 use axum::http::{HeaderMap, HeaderName, Method, Version, request};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use oncewire_protocol::hub::ResumeOptions;
 use oncewire_protocol::log::Rewind;
 use oncewire_protocol::wire::raw::RawTarget;
 use oncewire_protocol::wire::{ConnectionId, GroupName, HubName, Subprotocol, UserId, negotiate};
@@ -19,7 +20,7 @@ use super::refusal::Refusal;
 use crate::auth::{ClientAudience, bearer_token};
 use crate::config::Config;
 use crate::edge::origin::may_upgrade;
-use crate::edge::query::{InvalidMode, NotUtf8, Query};
+use crate::edge::query::{InvalidMode, InvalidParameter, NotUtf8, Query};
 use crate::identity::Authenticator;
 
 /// The size of the nonce in `Sec-WebSocket-Key`, before base64 encoding (RFC 6455, section 4.2.1).
@@ -79,6 +80,7 @@ pub(super) struct ResumeParams {
     pub hub: HubName,
     pub connection_id: ConnectionId,
     pub reconnection_token: String,
+    pub options: ResumeOptions,
 }
 
 /// Validates an upgrade request. `path_hub` is the decoded hub name from the path, and takes precedence over
@@ -106,7 +108,7 @@ pub(super) async fn validate(
         offered_name: offered_name.map(str::to_owned),
     };
     let kind = if is_resume {
-        parse_resume(hub, &query, selection.subprotocol)
+        parse_resume(hub, &query, selection.subprotocol)?
     } else {
         let params = authenticate(request, hub, &query, identity, config, now_unix_seconds).await?;
         UpgradeKind::NewSession(params)
@@ -152,17 +154,18 @@ fn joined_header(headers: &HeaderMap, name: &HeaderName) -> String {
 
 /// Parses a resume request. Ignores the access token: official clients resend the one from their first
 /// connection, which may have expired long ago.
-fn parse_resume(hub: &str, query: &Query<'_>, subprotocol: Subprotocol) -> UpgradeKind {
+fn parse_resume(hub: &str, query: &Query<'_>, subprotocol: Subprotocol) -> Result<UpgradeKind, Refusal> {
     let (Ok(hub), Some(connection_id), Some(token), true) =
         (HubName::new(hub), &query.connection_id, &query.reconnection_token, subprotocol.is_reliable())
     else {
-        return UpgradeKind::MalformedResume;
+        return Ok(UpgradeKind::MalformedResume);
     };
-    UpgradeKind::Resume(ResumeParams {
+    Ok(UpgradeKind::Resume(ResumeParams {
         hub,
         connection_id: ConnectionId::new(connection_id),
         reconnection_token: token.clone().into_owned(),
-    })
+        options: query.resume_options().map_err(|InvalidParameter(name)| Refusal::BadParameter(name))?,
+    }))
 }
 
 /// Authenticates a client that starts a new session, and validates its hub name, its groups, its rewind,

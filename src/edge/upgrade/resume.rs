@@ -61,7 +61,7 @@ enum Attempt {
 /// delay. Fails if the outcome can't be decided now, or the socket limit is reached.
 async fn try_resume(
     Handshake { shared, request_info, .. }: &Handshake,
-    ResumeParams { hub, connection_id: id, reconnection_token: token }: &ResumeParams,
+    ResumeParams { hub, connection_id: id, reconnection_token: token, options }: &ResumeParams,
     selection: &SubprotocolSelection,
     has_waited: bool,
 ) -> Result<Attempt, Refusal> {
@@ -87,7 +87,7 @@ async fn try_resume(
     }
     let mut slot = shared.sockets.reserve_for_resume().ok_or(Refusal::SocketLimit)?;
     let token = ReconnectionToken(token.clone());
-    match handle.resume_with(id.clone(), selection.subprotocol, token, has_waited).await {
+    match handle.resume_with(id.clone(), selection.subprotocol, token, has_waited, *options).await {
         Ok(socket) => {
             let principal = Principal::new(socket.user_id(), request_info.peer);
             if !slot.confirm_resume(principal) {

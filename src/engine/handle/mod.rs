@@ -13,7 +13,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use oncewire_protocol::hub::{Input, OpenError, OpenId, OpenRequest, ResumeRequest, Shard, ShardId};
+use oncewire_protocol::hub::{
+    Input, OpenError, OpenId, OpenRequest, ResumeOptions, ResumeRequest, Shard, ShardId,
+};
 use oncewire_protocol::log::{BootId, LogEpoch, Offset, Rewind};
 use oncewire_protocol::wire::{ConnectionId, ReconnectionToken, Subprotocol, UserId};
 use tokio::sync::oneshot;
@@ -137,7 +139,8 @@ impl HubHandle {
         connection_id: ConnectionId,
         subprotocol: Subprotocol,
     ) -> Result<AttachedSocket, OpenError> {
-        self.resume_with(connection_id, subprotocol, ReconnectionToken(String::new()), false).await
+        let token = ReconnectionToken(String::new());
+        self.resume_with(connection_id, subprotocol, token, false, ResumeOptions::default()).await
     }
 
     /// Like [`HubHandle::resume`]. `token` is the reconnection token that the client presented. If the
@@ -150,10 +153,11 @@ impl HubHandle {
         subprotocol: Subprotocol,
         token: ReconnectionToken,
         has_waited: bool,
+        options: ResumeOptions,
     ) -> Result<AttachedSocket, OpenError> {
         let shard = self.shard_of(&connection_id);
         let open_id = OpenId(self.next_id());
-        let request = ResumeRequest { open_id, connection_id, subprotocol, token, has_waited };
+        let request = ResumeRequest { open_id, connection_id, subprotocol, token, has_waited, options };
         attach(shard, &self.0, open_id, Input::Resume(request)).await
     }
 

@@ -151,6 +151,15 @@ impl Deployment {
         Client::resumed(socket, self.encoding, identity.clone())
     }
 
+    /// Resumes a session with more query parameters.
+    pub async fn resume_with(&self, identity: &Identity, query: &[(&str, &str)]) -> Result<Client, Refused> {
+        let configure = |connector: Connector| {
+            let connector = connector.recover(identity).offer(self.encoding.reliable());
+            query.iter().fold(connector, |connector, (name, value)| connector.query(name, value))
+        };
+        Ok(Client::resumed(self.try_connect(configure).await?, self.encoding, identity.clone()))
+    }
+
     /// Resumes a session and returns the texts of its unacknowledged messages.
     pub async fn texts(&self, identity: &Identity) -> Vec<String> {
         self.resume(identity).await.texts().await

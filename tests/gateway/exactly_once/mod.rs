@@ -37,6 +37,7 @@ mod handler;
 mod invocations;
 mod message_ids;
 mod protobuf;
+mod recovery_url;
 mod retry_guard;
 mod streams;
 mod transactions;

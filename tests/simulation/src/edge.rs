@@ -4,7 +4,8 @@ use std::task::Waker;
 
 use oncewire_protocol::driver::socket::frames;
 use oncewire_protocol::hub::{
-    Attachment, Input, NewSession, OpenError, OpenId, OpenRequest, ResumeRequest, SessionKey, SocketEnd,
+    Attachment, Input, NewSession, OpenError, OpenId, OpenRequest, ResumeOptions, ResumeRequest, SessionKey,
+    SocketEnd,
 };
 use oncewire_protocol::log::SessionIdentity;
 use oncewire_protocol::session::CloseRequest;
@@ -103,6 +104,7 @@ impl World {
                     subprotocol,
                     token: proof,
                     has_waited: true,
+                    options: ResumeOptions::default(),
                 };
                 self.send(at, shard, Input::Resume(resuming), None);
             }

@@ -15,6 +15,9 @@
 //! during that wait, the unconfirmed socket stays open: its own record comes later in the log and will close
 //! the other socket. The unconfirmed socket loses to the other one only if its own record fails, or if a
 //! request of the other socket is executed first.
+//!
+//! A lagging gateway may not know a sequence id that the resume's URL names. Such a socket waits for its
+//! `Attached` record even at the holder, because only then is an unknown id proof of a rollback (R12).
 
 use super::pending::PendingAttachment;
 use crate::hub::apply::verdict::Condition;
@@ -29,7 +32,7 @@ use crate::wire::{ConnectionId, Subprotocol};
 /// Otherwise an `Attached` record decides. An invalid resume is refused. A client that keeps resuming without
 /// acknowledging a message gets `TooEarly`, and its socket must wait before it tries again.
 pub fn resume(ctx: &mut LiveContext, request: ResumeRequest) {
-    let Some(key) = try_resume(ctx, request) else { return };
+    let Some(key) = try_resume(ctx, request, !ctx.state.is_shared()) else { return };
     if ctx.state.is_shared() {
         confirm_attachment(ctx, key);
     }
@@ -37,10 +40,15 @@ pub fn resume(ctx: &mut LiveContext, request: ResumeRequest) {
 }
 
 /// Attaches, refuses or defers a resume. Returns the session if the socket was attached immediately.
-fn try_resume(ctx: &mut LiveContext, request: ResumeRequest) -> Option<SessionKey> {
-    match validate_resume(ctx, &request) {
+/// `is_caught_up` is true if the shard has applied all that any gateway had applied when the socket arrived.
+fn try_resume(ctx: &mut LiveContext, request: ResumeRequest, is_caught_up: bool) -> Option<SessionKey> {
+    let may_lag = |ctx: &LiveContext, key: SessionKey| {
+        let is_unknown = |id| !ctx.sessions[key].outbox.lock().may_have_sent(id);
+        !is_caught_up && request.options.last_seen().is_some_and(is_unknown)
+    };
+    match validate_resume(ctx, &request).map(|key| key.filter(|key| !may_lag(ctx, *key))) {
         Ok(Some(key)) => {
-            sockets::attach_resumed(ctx, key, request.open_id, request.token);
+            sockets::attach_resumed(ctx, key, request);
             return Some(key);
         }
         Ok(None) => propose_attached(ctx, request.connection_id.clone(), request.subprotocol, Some(request)),
@@ -130,7 +138,7 @@ pub fn on_attachment_resolved(ctx: &mut LiveContext, id: &ConnectionId, outcome:
         // The record was proposed for an older socket. Its outcome may not hold for this socket, which may
         // use another subprotocol, so start the resume again.
         (Some(request), Ok(()) | Err(OpenError::Refused), _) if has_newer_socket => resume(ctx, request),
-        (Some(request), Ok(()), _) => drop(try_resume(ctx, request)),
+        (Some(request), Ok(()), _) => drop(try_resume(ctx, request, true)),
         (Some(request), Err(error), _) => ctx.refuse_open(request.open_id, error),
         (None, _, Some(key)) if has_newer_socket => confirm_attachment(ctx, key),
         (None, _, _) => {}

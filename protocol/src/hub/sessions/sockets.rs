@@ -3,17 +3,17 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::{expiry, rate_limit, requests};
+use super::{end, expiry, rate_limit, requests};
 use crate::hub::context::RecordOptions;
 use crate::hub::features::{history, retry_guard};
 use crate::hub::proposals::SessionReservation;
 use crate::hub::{
     Attachment, ConnectedEvent, LiveContext, NewSession, OpenError, OpenId, OpenRequest, Output, Purpose,
-    SessionHandle, SessionKey, SocketEnd,
+    ResumeOptions, ResumeRequest, SessionHandle, SessionKey, SocketEnd,
 };
 use crate::log::{Body, EndReason, EventId, Opened, SessionIdentity};
-use crate::session::{CloseRequest, Phase, Session, SessionCharge, is_within_group_limits};
-use crate::wire::{ConnectionId, Downstream, GroupName, ReconnectionToken};
+use crate::session::{AttachId, CloseRequest, Phase, Session, SessionCharge, is_within_group_limits};
+use crate::wire::{Close, ConnectionId, Downstream, GroupName, ReconnectionToken};
 
 /// Reserves capacity for a new session and proposes its `Opened` record. Refuses the socket if the shard does
 /// not accept sockets now, or if a limit on groups, sessions or memory is reached. Also refuses it if the
@@ -86,6 +86,7 @@ pub fn attach_first(
 ) {
     let Some(key) = ctx.sessions.key_of(id) else { return };
     attach(ctx, key, open_id);
+    count_outgoing(ctx, key);
     let session = &mut ctx.sessions[key];
     let SessionIdentity { connection_id, user_id, .. } = session.identity.clone();
     let receipt = session.receipts.as_ref().and_then(|receipts| receipts.other_at(session.opened_offset));
@@ -101,13 +102,22 @@ pub fn attach_first(
     ctx.outputs.push_back(Output::Connected(Box::new(connected)));
 }
 
-/// Attaches a socket that resumes a session, replacing the old socket if there is one.
-pub fn attach_resumed(ctx: &mut LiveContext, key: SessionKey, open_id: OpenId, token: ReconnectionToken) {
+/// Attaches a socket that resumes a session, replacing the old socket if there is one. Ends the session if
+/// the client has seen a sequence id that the log has lost, so the shard must not lag behind that id.
+pub fn attach_resumed(ctx: &mut LiveContext, key: SessionKey, request: ResumeRequest) {
+    let ResumeRequest { open_id, token, options, .. } = request;
     if ctx.sessions[key].outbox.lock().is_attached() {
         on_detached(ctx, key, false);
     }
-    attach(ctx, key, open_id);
+    let attach_id = attach(ctx, key, open_id);
+    if !acknowledge_before_redelivery(&ctx.sessions[key], attach_id, options) {
+        ctx.stats.ended_for_rollback += 1;
+        end::close_for_refusal(ctx, key, CloseRequest::Now(Close::UNKNOWN_SEQUENCE_ID));
+        return requests::append_next_batch(ctx, key);
+    }
+    count_outgoing(ctx, key);
     let session = &mut ctx.sessions[key];
+    session.retry_guard.is_off = options.is_guard_off;
     ctx.stats.redelivered += session.outbox.lock().message_count() as u64;
     let first_unacked_id = session.outbox.lock().first_unacknowledged().map(|(id, _)| id);
     session.reconnect_loop.on_resume(ctx.now, first_unacked_id);
@@ -116,16 +126,34 @@ pub fn attach_resumed(ctx: &mut LiveContext, key: SessionKey, open_id: OpenId, t
     retry_guard::schedule_ping(ctx, key);
 }
 
+/// Handles the sequence ids in a resume's URL. Returns false if they reveal a rollback (R12). Otherwise no
+/// new message needs to wait for the client's first sequence ack.
+fn acknowledge_before_redelivery(session: &Session, attach_id: AttachId, options: ResumeOptions) -> bool {
+    let Some(last_seen) = options.last_seen() else { return true };
+    let mut outbox = session.outbox.lock();
+    if !outbox.may_have_sent(last_seen) {
+        return false;
+    }
+    outbox.cancel_resume_check();
+    options.acknowledged.into_iter().for_each(|id| outbox.sequence_ack(attach_id, id));
+    true
+}
+
+/// Counts the queued messages of a session as sent, because it has a new socket.
+fn count_outgoing(ctx: &mut LiveContext, key: SessionKey) {
+    let outbox = ctx.sessions[key].outbox.lock();
+    ctx.stats.outgoing.add(outbox.message_count(), outbox.content_bytes());
+}
+
 /// Attaches the socket `open_id` to the session's outbox, cancels the retention timer, and accepts the
 /// socket.
-fn attach(ctx: &mut LiveContext, key: SessionKey, open_id: OpenId) {
+fn attach(ctx: &mut LiveContext, key: SessionKey, open_id: OpenId) -> AttachId {
     expiry::set_deadline(ctx, key, None);
-    let shared_outbox = &ctx.sessions[key].outbox;
-    let mut outbox = shared_outbox.lock();
-    let session = SessionHandle { key, attach_id: outbox.attach() };
-    ctx.stats.outgoing.add(outbox.message_count(), outbox.content_bytes());
-    let attachment = Attachment { session, outbox: Arc::clone(shared_outbox) };
+    let outbox = Arc::clone(&ctx.sessions[key].outbox);
+    let attach_id = outbox.lock().attach();
+    let attachment = Attachment { session: SessionHandle { key, attach_id }, outbox };
     ctx.outputs.push_back(Output::Opened { open_id, outcome: Ok(attachment) });
+    attach_id
 }
 
 /// Handles a closed or lost socket, unless a newer socket has replaced it. A reliable session waits for its

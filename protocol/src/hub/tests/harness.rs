@@ -386,6 +386,17 @@ impl World {
 
     /// Requests a resume without storing any append.
     pub fn request_resume(&mut self, id: &str, subprotocol: Subprotocol, has_waited: bool) -> OpenId {
+        self.request_resume_with(id, subprotocol, has_waited, ResumeOptions::default())
+    }
+
+    /// Like `request_resume`, with the optional parameters of the URL.
+    pub fn request_resume_with(
+        &mut self,
+        id: &str,
+        subprotocol: Subprotocol,
+        has_waited: bool,
+        options: ResumeOptions,
+    ) -> OpenId {
         let open = OpenId(self.next_id());
         let connection_id = ConnectionId::new(id);
         let token = ReconnectionToken("secret".to_owned());
@@ -395,6 +406,7 @@ impl World {
             subprotocol,
             token,
             has_waited,
+            options,
         }));
         open
     }

@@ -30,6 +30,7 @@ mod rate_limit;
 mod raw;
 mod requests;
 mod reservations;
+mod resume_options;
 mod retention;
 mod retries;
 mod retry_guard;

@@ -16,7 +16,7 @@ fn a_checkpoint_keeps_grants_and_revocations_apart() {
     before.revoke(Permission::SendToGroup, &group("a-revoked"));
     let [join, send] = [Permission::JoinLeaveGroup, Permission::SendToGroup]
         .map(|permission| before.to_checkpoint(permission));
-    let after = Permissions::restore(join, send);
+    let after = Permissions::restore(join, send, &[]);
     let allowed =
         ["granted", "a-revoked", "a-other"].map(|name| after.allows(Permission::SendToGroup, &group(name)));
     assert_eq!(allowed, [true, false, true]);

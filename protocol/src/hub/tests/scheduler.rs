@@ -63,6 +63,7 @@ fn other_inputs_are_served_while_a_filter_is_evaluated() {
     let lost = Input::SocketClosed { session: clients[3].attachment.session, end: SocketEnd::Lost };
     world.shard.handle(world.now, lost);
     let request = ResumeRequest {
+        options: crate::hub::ResumeOptions::default(),
         open_id: OpenId(u64::MAX),
         connection_id: clients[3].id.clone(),
         subprotocol: Subprotocol::JsonReliable,

@@ -39,6 +39,8 @@ pub struct SessionCheckpoint {
     pub join_leave: PermissionRulesCheckpoint,
     /// The rules for publishing to groups.
     pub send: PermissionRulesCheckpoint,
+    /// The roles that let the session work for subscriptions.
+    pub subscription_roles: Vec<String>,
     /// The groups that the session is in, sorted.
     pub groups: Vec<GroupName>,
     /// The maximum number of executed ack ids that the session remembers.
@@ -187,6 +189,7 @@ impl stored::Session {
             custom_subprotocol: session.identity.custom_subprotocol.clone(),
             join_leave: stored::PermissionRules::from_non_empty(&session.join_leave),
             send: stored::PermissionRules::from_non_empty(&session.send),
+            subscription_roles: session.subscription_roles.clone(),
             groups: encode_names(&session.groups),
             ack_window_size: session.ack_window_size,
             executed_ack_ids: executed_ids.into_iter().map(|delta| delta as i64).collect(),
@@ -260,6 +263,7 @@ impl stored::Session {
             end_reason: EndReason::from_stored_optional(self.end_reason)?,
             join_leave: stored::PermissionRules::into_checkpoint(self.join_leave)?,
             send: stored::PermissionRules::into_checkpoint(self.send)?,
+            subscription_roles: self.subscription_roles,
             state: self.state.map(HandlerState),
             boot_count: self.boot_count.min(EventId::BOOTS_MAX),
             opened_offset: Offset(self.number),

@@ -149,6 +149,7 @@ fn session() -> impl Strategy<Value = SessionCheckpoint> {
                         custom_subprotocol,
                     },
                     join_leave,
+                    subscription_roles: Vec::new(),
                     send,
                     groups,
                     ack_window_size: 5,
@@ -297,6 +298,7 @@ fn session_encoding_is_stable() {
             subprotocol: Subprotocol::JsonReliable,
             custom_subprotocol: None,
         },
+        subscription_roles: Vec::new(),
         join_leave: PermissionRulesCheckpoint {
             allows_all: true,
             denied: vec![group("x")],

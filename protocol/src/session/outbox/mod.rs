@@ -583,6 +583,12 @@ impl Outbox {
         self.resume_check.as_mut().is_some_and(|check| !check.accepts(id))
     }
 
+    /// Returns true if a client that resumes the session may have received `id` from this log, as far as this
+    /// gateway has applied it (R12).
+    pub fn may_have_sent(&mut self, id: SequenceId) -> bool {
+        id <= self.ids.last() && !self.rejects_sequence_ack(id)
+    }
+
     /// Handles a sequence ack, if it is from the attached socket: frees the acknowledged messages, and
     /// requests an ack floor update.
     pub fn sequence_ack(&mut self, attach_id: AttachId, id: SequenceId) {

@@ -1,4 +1,4 @@
-//! A session's permissions to join, leave and send to groups.
+//! A session's permissions to join, leave and send to groups, and to work for subscriptions.
 //!
 //! A *role* is a string in the access token that gives a permission: for all groups
 //! (`webpubsub.sendToGroup`), for one group (`webpubsub.sendToGroup.lobby`), or for a wildcard pattern
@@ -9,15 +9,17 @@
 //! a role for all groups or a matching wildcard pattern.
 
 mod pattern;
+mod subscriptions;
 
 use std::collections::BTreeMap;
 
 use super::group_name_bytes;
 use crate::log::{OpenStreamsById, Permission, PermissionRulesCheckpoint};
 use crate::wire::limits::{GROUP_NAME_UTF16_MAX, PERMISSION_LITERALS_MAX, PERMISSION_PATTERNS_MAX};
-use crate::wire::{GroupName, StreamAction, Upstream, allocation_bytes};
+use crate::wire::{GroupName, StreamAction, SubscriptionName, Upstream, allocation_bytes};
 pub use pattern::GroupPattern;
 use pattern::any_matches;
+use subscriptions::SubscriptionAccess;
 
 /// The error returned when a permission rule cannot be changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -27,11 +29,14 @@ pub enum PermissionError {
     TooManyRules,
 }
 
-/// A session's rules for the two permissions: joining or leaving groups, and sending to groups.
+/// A session's rules for the two group permissions (joining or leaving, and sending), and its access to
+/// subscriptions.
 #[derive(Debug, Default)]
 pub struct Permissions {
     join_leave: Rules,
     send: Rules,
+    /// Boxed, because most sessions have no such role.
+    subscriptions: Option<Box<SubscriptionAccess>>,
 }
 
 /// The rules for one permission.
@@ -65,7 +70,8 @@ impl Permissions {
     /// Builds permissions from roles. Unknown roles, invalid patterns and rules beyond the limits are
     /// ignored. Roles are sorted first, so their order in the token does not affect which ones are ignored.
     pub fn from_roles(roles: &[String]) -> Self {
-        let mut permissions = Self::default();
+        let subscriptions = SubscriptionAccess::from_roles(roles).map(Box::new);
+        let mut permissions = Self { subscriptions, ..Self::default() };
         let mut sorted: Vec<&str> = roles.iter().map(String::as_str).collect();
         sorted.sort_unstable();
         for role in sorted {
@@ -81,9 +87,9 @@ impl Permissions {
 
     /// Returns true if `role` is a valid role that grants something.
     pub fn is_role(role: &str) -> bool {
-        let Self { join_leave, send } = Self::from_roles(&[role.to_owned()]);
+        let Self { join_leave, send, subscriptions } = Self::from_roles(&[role.to_owned()]);
         let grants = |rules: &Rules| rules.allows_all || rules.group_rules.is_some();
-        grants(&join_leave) || grants(&send)
+        grants(&join_leave) || grants(&send) || subscriptions.is_some()
     }
 
     /// Returns the rules of one permission, for a checkpoint.
@@ -101,9 +107,27 @@ impl Permissions {
         }
     }
 
+    /// Returns the roles that give access to subscriptions, for a checkpoint.
+    pub fn subscription_roles(&self) -> Vec<String> {
+        self.subscriptions.as_deref().map(SubscriptionAccess::to_roles).unwrap_or_default()
+    }
+
+    /// Returns true if the session may receive and settle the messages of this subscription.
+    pub fn allows_subscription(&self, name: &SubscriptionName) -> bool {
+        self.subscriptions.as_ref().is_some_and(|access| access.allows(name))
+    }
+
     /// Restores the rules from a checkpoint. Invalid patterns are ignored.
-    pub fn restore(join_leave: PermissionRulesCheckpoint, send: PermissionRulesCheckpoint) -> Self {
-        Self { join_leave: Rules::restore(join_leave), send: Rules::restore(send) }
+    pub fn restore(
+        join_leave: PermissionRulesCheckpoint,
+        send: PermissionRulesCheckpoint,
+        subscription_roles: &[String],
+    ) -> Self {
+        Self {
+            join_leave: Rules::restore(join_leave),
+            send: Rules::restore(send),
+            subscriptions: SubscriptionAccess::from_roles(subscription_roles).map(Box::new),
+        }
     }
 
     /// Returns true if the session has `permission` for `group`.
@@ -174,7 +198,8 @@ impl Permissions {
 
     /// Returns the approximate memory of the rules, in bytes.
     pub fn memory_bytes(&self) -> usize {
-        self.join_leave.memory_bytes() + self.send.memory_bytes()
+        let subscription_bytes = self.subscriptions.as_deref().map_or(0, SubscriptionAccess::memory_bytes);
+        self.join_leave.memory_bytes() + self.send.memory_bytes() + subscription_bytes
     }
 
     fn rules(&self, permission: Permission) -> &Rules {

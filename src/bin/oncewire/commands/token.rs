@@ -114,8 +114,9 @@ pub fn run(args: &TokenArgs) -> Result<(), Failure> {
         // An unknown role gets only a warning, because the application may give it its own meaning.
         let _ = writeln!(
             std::io::stderr(),
-            "oncewire: warning: the role {role:?} allows nothing. Roles are webpubsub.joinLeaveGroup and \
-             webpubsub.sendToGroup, in this exact spelling. Add .GROUP to limit one to a group"
+            "oncewire: warning: the role {role:?} allows nothing. Roles are webpubsub.joinLeaveGroup, \
+             webpubsub.sendToGroup and oncewire.subscribe, in this exact spelling. Add .NAME to limit one to a \
+             group or subscription"
         );
     }
     print(url.as_str())
