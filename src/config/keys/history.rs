@@ -79,9 +79,16 @@ impl Config {
         history_share_bytes(usize::try_from(self.message_memory_bytes_max).unwrap_or(usize::MAX)) as u64
     }
 
+    /// Returns the same as `file_history_memory_bytes`, plus the history of the demo's hub and of those like it.
+    pub(in crate::config) fn history_memory_bytes(&self, unnamed_hubs: u64) -> u64 {
+        let demo_bytes: u64 =
+            self.hubs_with_demo_history().map(|hub| self.rules(hub).history_bytes_max).sum();
+        self.file_history_memory_bytes(unnamed_hubs).saturating_add(demo_bytes * u64::from(self.hub_shards))
+    }
+
     /// Returns the memory that the file's history rules can fill, in bytes, if `unnamed_hubs` hubs exist
     /// besides those that have their own section in the file.
-    pub(in crate::config) fn history_memory_bytes(&self, unnamed_hubs: u64) -> u64 {
+    pub(super) fn file_history_memory_bytes(&self, unnamed_hubs: u64) -> u64 {
         let bytes = |hub: &str| match self.history_rules(hub).as_slice() {
             [] => 0,
             _ => self.hub(hub).history_bytes_max,
@@ -202,6 +209,48 @@ mod tests {
         let warns = |text: &str| load(256, text).unwrap().warnings() == [ConfigWarning::HistoryInEveryHub];
         assert!(warns(ROOMS) && warns(&format!("{ROOMS}\nhubs_max = 3")));
         assert!(!warns(&format!("{ROOMS}\nhubs_max = 2")) && !warns(&format!("hubs.a.{ROOMS}")));
+    }
+
+    #[test]
+    fn the_history_of_the_demo_counts_against_the_memory_limit_and_takes_only_what_is_left() {
+        let load = |mib: u64| {
+            load(&format!("message_memory_bytes_max = {}\ndemo = true\nhubs.a.{ROOMS}", mib * MIB))
+        };
+        assert_eq!(load(256).unwrap().rules("demo").history_bytes_max, 64 * MIB);
+        assert_eq!(load(130).unwrap().rules("demo").history_bytes_max, MIB);
+        assert!(load(128).unwrap_err().starts_with("history_bytes_max"));
+
+        let with_hubs = |count: u32| {
+            let hubs_like_demo = (0..count).map(|number| format!("hub{number}")).collect();
+            let overrides = Overrides { hubs_like_demo, ..Overrides::default() };
+            Config::from_toml("message_memory_bytes_max = 1048576", overrides)
+        };
+        assert!(with_hubs(8).is_ok() && with_hubs(9).is_err());
+    }
+
+    #[test]
+    fn a_new_presence_suffix_deletes_data_if_a_group_with_history_may_end_in_it() {
+        let rules = |groups: &str, suffixes: &[&str]| {
+            let section = |suffix| format!("[[hubs.a.presence]]\ngroups = 'x'\nsuffix = '{suffix}'\n");
+            let presence: String = suffixes.iter().map(section).collect();
+            load(&format!("history = [{{ groups = '{groups}' }}]\n{presence}")).unwrap().rules("a")
+        };
+        let cases: [(&str, &[&str], &[&str], bool); 10] = [
+            ("room.**", &[], &[".who"], true),
+            ("room.**", &["!presence"], &[".who"], true),
+            ("room.**", &[".who"], &[".who", "!presence"], true),
+            ("room.**", &[".who"], &["who"], true),
+            ("doctor.who", &[], &[".who"], true),
+            ("room.**", &[".who"], &[".who"], false),
+            ("room.**", &["who"], &[".who"], false),
+            ("room.**", &[".who"], &[], false),
+            ("room.*.chat", &[], &[".who"], false),
+            ("who", &[], &[".who"], false),
+        ];
+        for (groups, old, new, is_lost) in cases {
+            let loses = rules(groups, old).loses_history_to(&rules(groups, new));
+            assert_eq!(loses, is_lost, "{groups}: {old:?} to {new:?}");
+        }
     }
 
     #[test]

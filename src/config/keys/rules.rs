@@ -20,6 +20,9 @@ pub const DEMO_HUB: &str = "demo";
 /// is off in the first and on in the second, regardless of `retry_guard_seconds`.
 pub const DEMO_GUARD_HUBS: [&str; 2] = ["demo_guard_off", "demo_guard_on"];
 
+/// The least memory with which the demo's history is of use, in bytes.
+const DEMO_HISTORY_BYTES_MIN: u64 = 64 * 1024;
+
 impl Config {
     /// Returns the general rules with the hub's overrides applied. `hub` is case-insensitive.
     pub fn rules(&self, hub: &str) -> Rules {
@@ -58,14 +61,22 @@ impl Config {
         self.hubs_like_demo.iter().map(String::as_str).chain(self.demo.then_some(DEMO_HUB))
     }
 
+    /// Returns those of `hubs_with_demo_rules` to which the file gives no history rule.
+    pub(super) fn hubs_with_demo_history(&self) -> impl Iterator<Item = &str> {
+        self.hubs_with_demo_rules().filter(|hub| self.history_rules(hub).is_empty())
+    }
+
     /// Gives all groups history if `rules` has no history rule, and presence if it has no presence rule. The
-    /// history is made smaller than `history_bytes_max` if memory is short, so that the demo starts on any
-    /// machine.
+    /// history is made smaller than `history_bytes_max` if the file's history rules leave less memory, so that
+    /// the demo starts on any machine.
     fn add_demo_rules(&self, rules: &mut Rules, history_bytes_max: u64) {
         let groups = "**".to_owned();
         if rules.history.is_empty() {
-            let shards = self.hubs_with_demo_rules().count() as u64 * u64::from(self.hub_shards);
-            rules.history_bytes_max = history_bytes_max.min(self.history_memory_bytes_max() / shards.max(1));
+            let shards = self.hubs_with_demo_history().count() as u64 * u64::from(self.hub_shards);
+            let left_bytes =
+                self.history_memory_bytes_max().saturating_sub(self.file_history_memory_bytes(1));
+            rules.history_bytes_max =
+                history_bytes_max.min(left_bytes / shards.max(1)).max(DEMO_HISTORY_BYTES_MIN);
             let (groups, rewind_on_join) = (groups.clone(), String::new());
             rules.history = vec![HistoryRule { groups, messages_max: 1000, seconds: 86_400, rewind_on_join }];
         }

@@ -293,15 +293,22 @@ impl Rules {
         self.loses_message_ids_to(new) || self.loses_history_to(new) || self.loses_retained_log_to(new)
     }
 
-    /// Returns true if `new` lowers a limit of history, or changes the list of the history rules' group
-    /// patterns other than by appending to it.
+    /// Returns true if `new` lowers a limit of history, changes the list of the history rules' group
+    /// patterns other than by appending to it, or has a new presence suffix in which the name of a group with
+    /// history may end. Such a group would become a companion group, which keeps no history.
     pub fn loses_history_to(&self, new: &Self) -> bool {
         let keeps_less = |(old, new): (&HistoryRule, &HistoryRule)| {
             new.groups != old.groups || new.messages_max < old.messages_max || new.seconds < old.seconds
         };
+        let adds_companions = |PresenceRule { suffix, .. }: &PresenceRule| {
+            let mut patterns = self.history.iter().filter_map(|rule| GroupPattern::parse(&rule.groups));
+            !self.presence.iter().any(|old| suffix.ends_with(&old.suffix))
+                && patterns.any(|pattern| pattern.may_match_suffix(suffix))
+        };
         new.history.len() < self.history.len()
             || new.history_bytes_max < self.history_bytes_max
             || self.history.iter().zip(&new.history).any(keeps_less)
+            || new.presence.iter().any(adds_companions)
     }
 
     /// Returns true if `new` turns log retention off, or lowers one of its limits.

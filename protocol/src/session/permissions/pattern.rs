@@ -84,6 +84,20 @@ impl GroupPattern {
         chars.next().is_none()
     }
 
+    /// Returns false if no name that ends in `suffix` can match. It compares only the literal characters after
+    /// the last wildcard, so it may return true although none can.
+    pub fn may_match_suffix(&self, suffix: &str) -> bool {
+        let mut tokens = self.tokens.iter().rev();
+        for wanted in suffix.chars().rev() {
+            match tokens.next() {
+                Some(Token::Literal(literal)) if *literal == wanted => {}
+                Some(Token::Literal(_)) | None => return false,
+                Some(_) => return true,
+            }
+        }
+        true
+    }
+
     /// Returns the approximate heap memory of the pattern, in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
         size_of_val(&*self.tokens)

@@ -118,6 +118,7 @@ fn build_config(args: &DevArgs) -> Result<Config, Failure> {
         admin_listen: args.admin_listen.or(Some((args.listen.ip(), admin_port).into())),
         admin_key: Some(Secret::new(DEVELOPMENT_ADMIN_KEY)),
         demo: Some(true),
+        hubs_like_demo: args.history.iter().map(HubName::to_string).collect(),
         retry_guard_seconds: args.rules.retry_guard_seconds(),
         message_id_metadata: args.rules.message_id_metadata.clone(),
         ..args.storage.overrides()
@@ -126,8 +127,7 @@ fn build_config(args: &DevArgs) -> Result<Config, Failure> {
         return Err(usage_failure("dev runs a single gateway; for a cluster, use serve --store nats"));
     }
     let config = Config::from_toml("", overrides).map_err(usage_failure)?;
-    let hubs_like_demo = args.history.iter().map(HubName::to_string).collect();
-    Ok(Config { is_key_public: true, confirms_rule_changes: true, hubs_like_demo, ..config })
+    Ok(Config { is_key_public: true, confirms_rule_changes: true, ..config })
 }
 
 /// Runs the gateway in the supervised child process. After a restart, it listens on the same ports as before,
