@@ -299,7 +299,7 @@ impl Engine {
                 let id = rules.message_id_key().and_then(|key| sent.metadata.get_ignoring_case(key));
                 id.is_some_and(|id| !id.is_empty()) || rules.keeps(sent)
             }
-            Action::Transact(items) => {
+            Action::Transact { items, .. } => {
                 let rules = rules();
                 items.iter().any(|item| rules.keeps(&item.message))
             }

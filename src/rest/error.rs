@@ -264,7 +264,9 @@ impl From<CommandError> for RestError {
                                upgraded, unless feature_level_max holds it back.";
                 Self { message: message.into(), ..Self::unavailable() }
             }
-            CommandError::Unavailable | CommandError::Outdated => Self::unavailable(),
+            CommandError::Unavailable | CommandError::Outdated | CommandError::Subscription(_) => {
+                Self::unavailable()
+            }
         }
     }
 }

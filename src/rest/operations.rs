@@ -92,7 +92,10 @@ async fn transact(api: &RestApi, request: &Request, body: Body) -> Result<Respon
     for item in &items {
         request.caller.authorize(transaction::right_for(item), request.call.hub.as_str())?;
     }
-    build_response(request, execute(api, request, Action::Transact(items), &body.bytes).await?)
+    build_response(
+        request,
+        execute(api, request, Action::Transact { items, settlements: Vec::new() }, &body.bytes).await?,
+    )
 }
 
 async fn delivery_audit(api: &RestApi, call: &Call, query: &Query) -> Result<Response, RestError> {
@@ -234,7 +237,9 @@ async fn execute(
         Err(error) => return Ok(Err(error)),
     };
     let (offset, position, rewind) = match outcome {
-        CommandOutcome::Executed | CommandOutcome::Duplicate => (None, None, None),
+        CommandOutcome::Executed | CommandOutcome::Duplicate | CommandOutcome::Created { .. } => {
+            (None, None, None)
+        }
         CommandOutcome::NewEpoch { offset, .. } => (Some(offset), None, None),
         CommandOutcome::Positioned { position, rewind, .. } => (None, Some(position), rewind),
     };

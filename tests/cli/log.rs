@@ -42,14 +42,14 @@ fn a_damaged_hub_is_inspected_reset_and_removed_without_affecting_others() {
         "{stderr}"
     );
     let (_, stdout, _) = log(directory.path(), &["verify"]);
-    assert!(stdout.contains("hub chat: 4 records") && stdout.contains("hub other: 0 records"), "{stdout}");
+    assert!(stdout.contains("hub chat: 5 records") && stdout.contains("hub other: 0 records"), "{stdout}");
 
     std::fs::write(directory.path().join("data/hubs/other/meta.redb"), "nonsense").unwrap();
     let (code, stdout, stderr) = log(directory.path(), &["remove", "--hub", "other"]);
     assert_eq!((code, stdout.as_str()), (0, "hub other: removed\n"), "{stderr}");
     assert!(!directory.path().join("data/hubs/other").exists());
     let (code, stdout, _) = log(directory.path(), &["verify"]);
-    assert_eq!((code, stdout.contains("hub chat: 4 records")), (0, true), "{stdout}");
+    assert_eq!((code, stdout.contains("hub chat: 5 records")), (0, true), "{stdout}");
 }
 
 #[test]
@@ -114,7 +114,7 @@ fn a_running_gateway_writes_a_backup_that_starts_in_a_new_epoch() {
     let (code, stdout, stderr) = log(directory.path(), &["backup", "--to", "backup"]);
     assert_eq!((code, stderr.as_str()), (0, ""), "{stdout}");
     assert!(
-        stdout.contains("hub chat: backed up, 5 records") && stdout.contains("begins a new epoch"),
+        stdout.contains("hub chat: backed up, 6 records") && stdout.contains("begins a new epoch"),
         "{stdout}"
     );
     // A backup doesn't overwrite an existing one.
@@ -131,7 +131,7 @@ fn a_running_gateway_writes_a_backup_that_starts_in_a_new_epoch() {
     restore_backup(&directory.path().join("backup"), &restored);
     let (code, stdout, stderr) = log(&restored, &["verify"]);
     assert_eq!(
-        (code, stdout.contains("hub chat: 5 records, 0 checkpoints, 1 sessions: ok")),
+        (code, stdout.contains("hub chat: 6 records, 0 checkpoints, 1 sessions: ok")),
         (0, true),
         "{stdout}{stderr}"
     );
@@ -161,7 +161,7 @@ fn has_only_backed_up_records(directory: &Path) -> bool {
     let (code, stdout, stderr) = log(directory, &["backup", "--to", "looked-at"]);
     assert_eq!(code, 0, "{stdout}{stderr}");
     std::fs::remove_dir_all(&looked_at).unwrap();
-    stdout.contains("hub chat: backed up, 5 records")
+    stdout.contains("hub chat: backed up, 6 records")
 }
 
 #[test]
@@ -233,7 +233,7 @@ fn a_log_can_be_inspected_verified_and_given_a_new_epoch() {
     }
     let (code, verified, _) = log("verify");
     assert_eq!(
-        (code, verified.contains("hub chat: 4 records, 0 checkpoints, 1 sessions: ok")),
+        (code, verified.contains("hub chat: 5 records, 0 checkpoints, 1 sessions: ok")),
         (0, true),
         "{verified}"
     );

@@ -143,7 +143,7 @@ async fn feature_level_max_holds_back_a_single_gateway_but_never_lowers_a_level(
     assert!(deduplicates(&node).await);
     node.stop().await;
     let node = file.start(&held_back).await;
-    node.wait_for_gauge("hub_feature_level", 4).await;
+    node.wait_for_gauge("hub_feature_level", 5).await;
     assert!(deduplicates(&node).await);
 }
 
@@ -223,7 +223,7 @@ async fn a_gateway_that_has_not_joined_a_new_hub_holds_back_its_level() {
 
     file_c.reload(&c, IDS);
     for node in [&a, &b, &c] {
-        node.wait_for_gauge("hub_feature_level", 4).await;
+        node.wait_for_gauge("hub_feature_level", 5).await;
         wait_until(async || deduplicates(node).await).await;
     }
 }

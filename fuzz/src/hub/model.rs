@@ -376,6 +376,7 @@ impl Model {
                     self.publish(group, &published.payload, published.ttl_seconds, excluded);
                 }
             }
+            Body::Subscription(_) | Body::Worker(_) | Body::Assigned(_) | Body::Advanced(_) => {}
             Body::HistoryDeleted(group) => _ = self.history.remove(group),
             Body::Streamed(streamed) => {
                 let (options, terminal) = (

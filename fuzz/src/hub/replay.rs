@@ -146,6 +146,8 @@ pub fn outcome(hub: &mut Shard, names: &[(String, Subprotocol)]) -> Outcome {
                 | Output::Connected(_)
                 | Output::Disconnected(_)
                 | Output::PresenceEvent(_)
+                | Output::Pulled { .. }
+                | Output::Scan(_)
                 | Output::StartRecordStale
                 | Output::Fenced
                 | Output::Ended(_) => {}

@@ -417,7 +417,7 @@ impl World {
                 Output::Call { call, event } => self.handlers.call(&self.model, call, &event),
                 Output::Connected(connected) => self.handlers.connected(&self.model, &connected),
                 Output::Disconnected(ended) => self.handlers.disconnected(&self.model, &ended),
-                Output::Ended(_) | Output::PresenceEvent(_) => {}
+                Output::Ended(_) | Output::PresenceEvent(_) | Output::Pulled { .. } | Output::Scan(_) => {}
                 Output::StartRecordStale | Output::Fenced => unreachable!("one gateway alone writes the log"),
             }
         }

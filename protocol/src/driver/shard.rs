@@ -14,7 +14,7 @@ use std::task::{Context, Poll};
 
 use crate::hub::{
     AppendId, Attachment, CallId, CheckpointStep, CommandError, CommandId, CommandOutcome, ConnectedEvent,
-    Input, OpenError, OpenId, Output, SessionEnded, Shard, Stats, UserEvent,
+    Input, LogScan, OpenError, OpenId, Output, PullResult, SessionEnded, Shard, Stats, UserEvent,
 };
 use crate::log::{
     Body, CheckpointChange, Disconnected, FailureCertainty, Offset, PresenceNotification, Record, Time,
@@ -119,6 +119,11 @@ pub enum ShardOutput {
     Opened(OpenId, Result<Attachment, OpenError>),
     /// The result of a command.
     CommandDone(CommandId, Result<CommandOutcome, CommandError>),
+    /// The result of a pull.
+    Pulled(CommandId, PullResult),
+    /// Pass the log's records from [`LogScan::start`] on to [`LogScan::read`]. Then return the scan with
+    /// [`Input::Scanned`], also if the log could not be read.
+    Scan(Box<LogScan>),
     /// Send a user event to its handler, and report the result with [`Input::CallDone`].
     Call(CallId, Box<UserEvent>),
     /// Abort an invocation's call. Its result is no longer wanted.
@@ -240,6 +245,8 @@ impl ShardDriver {
                 }
                 Output::Opened { open_id, outcome } => ShardOutput::Opened(open_id, outcome),
                 Output::CommandDone { command, outcome } => ShardOutput::CommandDone(command, outcome),
+                Output::Pulled { pull, outcome } => ShardOutput::Pulled(pull, outcome),
+                Output::Scan(scan) => ShardOutput::Scan(scan),
                 Output::Call { call, event } => ShardOutput::Call(call, event),
                 Output::AbortCall(call) => ShardOutput::AbortCall(call),
                 Output::Connected(connected) => ShardOutput::Connected(connected),

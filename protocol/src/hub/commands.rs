@@ -21,8 +21,8 @@ use super::{
     MEMBERSHIPS_PER_REQUEST_MAX, Output, Purpose, SessionTable, ShardConfig, ValidatedRecord, Verdict,
 };
 use crate::log::{
-    Audience, Body, IdempotencyKey, Producer, Record, Refusal, RewindError, RewindPlan, Selection,
-    Transaction,
+    Audience, Body, IdempotencyKey, Offset, Producer, Record, Refusal, RewindError, RewindPlan, Selection,
+    SubscriptionChange, SubscriptionStart, Transaction,
 };
 use crate::session::{
     Account, MemoryBudget, PermissionError, Principal, Rejection, Reservation, Session, group_name_bytes,
@@ -97,9 +97,15 @@ pub fn outcome_of(ctx: &LiveContext, validated: &ValidatedRecord) -> CommandResu
         }
         Verdict::Ignored(IgnoreReason::ConditionFailed) => return Err(CommandError::Outdated),
         _ if is_fence => (None, CommandOutcome::NewEpoch { offset: validated.offset, is_duplicate: false }),
+        _ if has_created(ctx, validated.offset) => (None, CommandOutcome::Created { is_duplicate: false }),
         _ => (body.refusal(), positions::outcome(ctx, body, validated.offset)),
     };
     refusal.map_or(Ok(success), |refusal| Err(refusal.into()))
+}
+
+/// Returns true if the record at `offset` has created a subscription that still exists.
+fn has_created(ctx: &LiveContext, offset: Offset) -> bool {
+    ctx.state.subscriptions().is_some_and(|subscriptions| subscriptions.by_id(offset).is_some())
 }
 
 fn starts_epoch(producer: &Producer) -> bool {
@@ -116,6 +122,7 @@ fn duplicate_outcome(ctx: &LiveContext, body: &Body, request: Option<&Idempotenc
         Some(offset) if matches!(body, Body::Producer(producer) if starts_epoch(producer)) => {
             CommandOutcome::NewEpoch { offset, is_duplicate: true }
         }
+        Some(offset) if has_created(ctx, offset) => CommandOutcome::Created { is_duplicate: true },
         Some(offset) => positions::outcome(ctx, body, offset).as_duplicate(),
         None => CommandOutcome::Duplicate,
     }
@@ -231,9 +238,10 @@ fn validate(ctx: &LiveContext, action: &Action) -> Result<(), Refusal> {
             result.map_err(|PermissionError::TooManyRules| Refusal::TooManyRules)
         }
         Action::Refuse(refusal) => Err(*refusal),
-        Action::Send(_) | Action::Transact(_) | Action::Remove { .. } | Action::Close { .. } => Ok(()),
+        Action::Send(_) | Action::Transact { .. } | Action::Remove { .. } | Action::Close { .. } => Ok(()),
         Action::DeleteHistory(_) => Ok(()),
         // These actions depend on hub-wide state, which the fold checks when it reads their records.
+        Action::PutSubscription { .. } | Action::DeleteSubscription(_) => Ok(()),
         Action::ChangeProducer(_) | Action::RaiseLevel(_) | Action::Configure { .. } => Ok(()),
     }
 }
@@ -303,7 +311,17 @@ pub fn check_memberships(
 fn into_body(action: Action, rewind: Option<Box<RewindPlan>>, notify_disconnected: bool) -> Body {
     match action {
         Action::Send(sent) => Body::Sent(sent),
-        Action::Transact(items) => Body::Transaction(Transaction { items, ..Transaction::default() }),
+        Action::Transact { items, settlements } => {
+            Body::Transaction(Transaction { items, settlements, ..Transaction::default() })
+        }
+        Action::PutSubscription { name, settings, start } => {
+            Body::Subscription(Box::new(SubscriptionChange { name, settings: Some(*settings), start }))
+        }
+        Action::DeleteSubscription(name) => Body::Subscription(Box::new(SubscriptionChange {
+            name,
+            settings: None,
+            start: SubscriptionStart::New,
+        })),
         Action::ChangeProducer(producer) => Body::Producer(producer),
         Action::RaiseLevel(level) => Body::Level(level),
         Action::Configure { rules, previous } => Body::Configured { rules, previous },

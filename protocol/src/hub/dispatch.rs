@@ -26,10 +26,11 @@ pub struct Dispatcher<'a> {
 }
 
 impl Dispatcher<'_> {
-    /// Does this shard's work for an eviction round, if any, and *proposes* (asks the driver to append) the
-    /// queued `Released` records of sessions that have moved to another gateway. Called after every input.
+    /// Does this shard's work for an eviction round, if any, and for subscriptions. Also *proposes* (asks the
+    /// driver to append) the queued `Released` records of sessions that have moved to another gateway. Called after every input.
     pub fn after_input(&mut self) {
         self.eviction.serve_round(&mut self.ctx);
+        self.features.subscriptions.after_input(&mut self.ctx);
         if self.ctx.state.is_shared() {
             handoff::propose_releases(&mut self.ctx);
         }
@@ -42,6 +43,7 @@ impl Dispatcher<'_> {
         let ctx = &mut self.ctx;
         resume::detach_if_superseded(ctx, validated);
         ctx.role.update(validated, ctx.state, ctx.sessions, ctx.handoffs, ctx.outputs);
+        self.features.subscriptions.on_validated(ctx, validated);
     }
 
     /// Reacts to a record that was applied or ignored: handles the changes that it caused, advances handoffs,
@@ -130,6 +132,9 @@ impl Dispatcher<'_> {
 
     /// Gives up a failed append, or schedules its retry.
     pub fn on_append_failed(&mut self, append: AppendId, certainty: FailureCertainty) {
+        if certainty == FailureCertainty::Indefinite {
+            self.features.subscriptions.on_stalled(self.ctx.now);
+        }
         let is_resolved = match append {
             AppendId::Batch { session, number } => {
                 requests::on_batch_failed(&mut self.ctx, session, number, certainty)
@@ -158,6 +163,7 @@ impl Dispatcher<'_> {
             Purpose::Attach(connection_id) => ctx.sessions.key_if_held_by(connection_id, ctx.boot).is_some(),
             Purpose::Background => true,
             Purpose::Open { .. } | Purpose::Command { .. } | Purpose::Invoke(..) => false,
+            Purpose::Pull(_) | Purpose::Subscription(_) => false,
         };
         if proposal.is_in_doubt || must_retry {
             return false;
@@ -178,6 +184,8 @@ impl Dispatcher<'_> {
                 invocations::on_resolved(ctx, key, invocation, false);
                 requests::append_next_batch(ctx, key);
             }
+            Purpose::Pull(id) => features.subscriptions.pulls.on_resolved(ctx, id, None),
+            Purpose::Subscription(id) => features.subscriptions.on_failed(id, ctx.now),
             Purpose::End(_) | Purpose::Background => {}
         }
         true
@@ -217,6 +225,8 @@ impl Dispatcher<'_> {
                 end::on_end_cancelled(ctx, key);
             }
             Purpose::End(_) | Purpose::Background => {}
+            Purpose::Pull(id) => features.subscriptions.pulls.on_resolved(ctx, id, Some(validated)),
+            Purpose::Subscription(id) => features.subscriptions.on_resolved(id),
             Purpose::Invoke(key, invocation) => {
                 invocations::on_resolved(ctx, key, invocation, takes_effect);
                 requests::append_next_batch(ctx, key);

@@ -2,14 +2,16 @@
 
 use std::sync::Arc;
 
-use super::SessionKey;
+use super::{LogScan, SessionKey};
 use crate::log::{
     BootId, FailureCertainty, HandlerReply, HandlerState, IdempotencyKey, LogEpoch, NotificationKey, Offset,
     Permission, Producer, ProducerEpoch, Record, Refusal, Rewind, Rules, Selection, Sent, SessionIdentity,
-    TransactionItem,
+    Settlement, SubscriptionSettings, SubscriptionStart, TransactionItem,
 };
 use crate::session::{AttachId, Ping, RateLimits, Request};
-use crate::wire::{Close, ConnectionId, GroupName, ReconnectionToken, SequenceId, Subprotocol};
+use crate::wire::{
+    Close, ConnectionId, GroupName, ReconnectionToken, SequenceId, Subprotocol, SubscriptionName,
+};
 
 /// The maximum number of memberships (sessions times groups) that one request may add. Applying this many
 /// takes about a second, during which the hub's other records wait.
@@ -41,6 +43,13 @@ pub enum Input {
     },
     /// A command from the application; answered by [`Output::CommandDone`](super::Output::CommandDone).
     Command(Box<Command>),
+    /// The application asks for a subscription's next messages; answered by
+    /// [`Output::Pulled`](super::Output::Pulled).
+    Pull(Box<PullRequest>),
+    /// Ends a pull's wait early. The pull is still answered, and may still get messages.
+    CancelPull(CommandId),
+    /// Returns the scan from an [`Output::Scan`](super::Output::Scan), whether it is complete or not.
+    Scanned(Box<LogScan>),
     /// An event handler call has completed or failed.
     CallDone {
         /// The id from [`Output::Call`](super::Output::Call).
@@ -230,13 +239,42 @@ pub struct Command {
     pub action: Action,
 }
 
+/// The application's request for a subscription's next messages.
+#[derive(Debug)]
+pub struct PullRequest {
+    /// The id that the driver assigned to the pull.
+    pub id: CommandId,
+    /// The subscription.
+    pub subscription: SubscriptionName,
+    /// The maximum number of messages, from 1 to [`PULL_MESSAGES_MAX`](super::PULL_MESSAGES_MAX).
+    pub messages_max: u32,
+    /// The time to wait for a message, in milliseconds.
+    pub wait_ms: u64,
+}
+
 /// The operation that a command performs.
 #[derive(Debug, Clone)]
 pub enum Action {
     /// Send a message.
     Send(Sent),
-    /// Send several messages, all or nothing.
-    Transact(Vec<TransactionItem>),
+    /// Send several messages and settle deliveries, all or nothing.
+    Transact {
+        /// The messages, in order.
+        items: Vec<TransactionItem>,
+        /// The settlements, which must have passed [`Settlement::validate_all`].
+        settlements: Vec<Settlement>,
+    },
+    /// Create a subscription, or replace its settings.
+    PutSubscription {
+        /// The subscription.
+        name: SubscriptionName,
+        /// The settings, which must have passed [`SubscriptionSettings::validate`].
+        settings: Box<SubscriptionSettings>,
+        /// Counts only if the subscription is new.
+        start: SubscriptionStart,
+    },
+    /// Delete a subscription, if it exists, with its waiting and open messages.
+    DeleteSubscription(SubscriptionName),
     /// Start a new epoch of a producer, or remove the producer.
     ChangeProducer(Producer),
     /// Raise the hub's feature level. See [`RulesStatus::next_action`](super::RulesStatus::next_action).

@@ -56,24 +56,34 @@ pub use features::retention::page::{
     Cursor, HistoryPage, PAGE_BYTES_MAX, PAGE_SCAN_BYTES_MAX, PageError, PageReader, PageStart,
 };
 pub use features::retry_guard::GUARD_PING_INTERVAL_MS;
-pub use features::rules::{LEVEL_EXACTLY_ONCE, LEVEL_HISTORY, RulesStatus, WantedRules};
+pub use features::rules::{LEVEL_EXACTLY_ONCE, LEVEL_HISTORY, LEVEL_SUBSCRIPTIONS, RulesStatus, WantedRules};
 pub use features::streams::STREAM_PING_INTERVAL_MS;
+pub use features::subscriptions::leader::{EXPIRY_GRACE_SECONDS_MAX, SCANS_MAX};
+pub use features::subscriptions::pulls::PULL_MESSAGES_MAX;
+pub use features::subscriptions::scan::LogScan;
+pub use features::subscriptions::settings::{
+    DELIVERIES_MAX, OUTSTANDING_MAX, SUBSCRIPTION_PATTERNS_MAX, SettingsError,
+};
+pub use features::subscriptions::status::{SubscriptionDetails, SubscriptionStatus};
+pub use features::subscriptions::table::SUBSCRIPTIONS_MAX;
+pub use features::subscriptions::workers::WORKERS_MAX;
 pub use features::webhooks::PENDING_NOTIFICATIONS_MAX;
 pub use input::{
     Action, AppendId, CallId, CallKind, Command, CommandId, EventError, HandlerResponse, Input,
-    MEMBERSHIPS_PER_REQUEST_MAX, NewSession, OpenId, OpenRequest, ResumeOptions, ResumeRequest,
+    MEMBERSHIPS_PER_REQUEST_MAX, NewSession, OpenId, OpenRequest, PullRequest, ResumeOptions, ResumeRequest,
     SessionHandle, SocketEnd,
 };
 pub use inspect::list::{ClientState, LIST_PAGE_MAX, Member, Page, SessionSummary};
 pub use inspect::stats::{Stats, StreamStats, Traffic};
 pub use inspect::trace::{FoldObserver, OBSERVED_RECEIVERS_MAX, Observer};
 pub use output::{
-    Attachment, CommandError, CommandOutcome, ConnectedEvent, OpenError, Output, SessionEnded, UserEvent,
+    Attachment, CommandError, CommandOutcome, ConnectedEvent, OpenError, Output, PullResult, SessionEnded,
+    UserEvent,
 };
 pub use ownership::counts::HolderCounts;
 pub use sessions::SessionKey;
 
-pub use crate::log::HistoryMessage;
+pub use crate::log::{DeadReason, HistoryMessage, OpenMessage, OpenState, Worker};
 
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -224,6 +234,9 @@ impl Shard {
             }
             Input::SocketClosed { session, end } => sockets::on_closed(ctx, session, end),
             Input::Command(command) => commands::execute(ctx, &mut features.pending_requests, *command),
+            Input::Pull(request) => features.subscriptions.pulls.start(ctx, *request),
+            Input::CancelPull(id) => features.subscriptions.pulls.end_wait(ctx, id),
+            Input::Scanned(scan) => features.subscriptions.on_scanned(ctx, *scan),
             Input::Records(records) => {
                 self.scheduler.push(records);
                 self.fold(now);
@@ -253,6 +266,7 @@ impl Shard {
             Input::SetIsolated(is_isolated) => {
                 expiry.set_isolated(ctx, is_isolated);
                 features.streams.set_isolated(ctx, is_isolated);
+                features.subscriptions.set_isolated(now, is_isolated);
             }
             Input::Timeout => dispatcher.fire_timers(),
         }

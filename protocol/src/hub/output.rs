@@ -2,13 +2,15 @@
 
 use std::sync::Arc;
 
-use super::{AppendId, CallId, CommandId, MEMBERSHIPS_PER_REQUEST_MAX, OpenId, PRODUCERS_MAX, SessionHandle};
+use super::{
+    AppendId, CallId, CommandId, LogScan, MEMBERSHIPS_PER_REQUEST_MAX, OpenId, PRODUCERS_MAX, SessionHandle,
+};
 use crate::log::{
     Disconnected, EndReason, EventId, EventSubject, Offset, Position, PresenceNotification, Record, Refusal,
-    RewindError, Time,
+    RewindError, SubscriptionError, Time,
 };
 use crate::session::{PermissionError, Ping, Rejection, SharedOutbox};
-use crate::wire::{ConnectionId, EventName, Metadata, Payload, RewindOutcome, Upstream, UserId};
+use crate::wire::{ConnectionId, EventName, Message, Metadata, Payload, RewindOutcome, Upstream, UserId};
 
 /// An action or event for the driver.
 #[derive(Debug)]
@@ -55,6 +57,16 @@ pub enum Output {
     TooOld(u8),
     /// Report the end of a session to logs and metrics. Replaying the log does not report it again.
     Ended(Box<SessionEnded>),
+    /// The result of a pull.
+    Pulled {
+        /// The id that the driver assigned to the pull.
+        pull: CommandId,
+        /// The leased messages, if any.
+        outcome: PullResult,
+    },
+    /// Pass the log's records from [`LogScan::start`] on to [`LogScan::read`]. Then return the scan with
+    /// [`Input::Scanned`](super::Input::Scanned), also if the log could not be read.
+    Scan(Box<LogScan>),
     /// The result of a command.
     CommandDone {
         /// The id that the driver assigned to the command.
@@ -143,11 +155,19 @@ pub enum OpenError {
 /// The response to a command.
 pub type CommandResult = Result<CommandOutcome, CommandError>;
 
+/// The response to a pull: the messages that are leased to it, each with the time at which it was published.
+pub type PullResult = Result<Vec<(Message, Time)>, CommandError>;
+
 /// The outcome of a successful command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CommandOutcome {
     /// The command was executed.
     Executed,
+    /// The command has created a subscription.
+    Created {
+        /// True if the command repeated the one that created it.
+        is_duplicate: bool,
+    },
     /// The command repeated an earlier one and changed nothing.
     Duplicate,
     /// A producer has a new epoch.
@@ -175,6 +195,7 @@ impl CommandOutcome {
     pub fn as_duplicate(self) -> Self {
         match self {
             Self::Executed | Self::Duplicate => Self::Duplicate,
+            Self::Created { .. } => Self::Created { is_duplicate: true },
             Self::NewEpoch { offset, .. } => Self::NewEpoch { offset, is_duplicate: true },
             Self::Positioned { position, rewind, .. } => {
                 Self::Positioned { position, rewind, is_duplicate: true }
@@ -219,6 +240,9 @@ pub enum CommandError {
     /// The rewind that the command asked for can't be delivered.
     #[error(transparent)]
     Rewind(RewindError),
+    /// A condition on a subscription does not hold.
+    #[error(transparent)]
+    Subscription(#[from] SubscriptionError),
     /// The hub's feature level is too low for the command. The command may be retried once the level has
     /// risen.
     #[error("the hub has not reached the feature level that this request needs")]
@@ -252,6 +276,7 @@ impl From<Rejection> for CommandResult {
             Rejection::NoMemory | Rejection::StreamOutOfStep | Rejection::CompanionGroup => {
                 Err(CommandError::Unavailable)
             }
+            Rejection::Subscription(error) => Err(error.into()),
             Rejection::BelowLevel => Err(CommandError::BelowLevel),
         }
     }

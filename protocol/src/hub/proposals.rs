@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{CommandId, OpenId, SessionKey};
-use crate::log::{AckKey, Record};
+use crate::log::{AckKey, Offset, Record};
 use crate::session::{Reservation, SessionCharge, UserPermit};
 use crate::wire::{ConnectionId, ReconnectionToken};
 
@@ -37,6 +37,11 @@ pub enum Purpose {
     Command { command: CommandId, _memory: Option<Reservation> },
     /// Stores the response to a session's invocation. The `AckKey` identifies the invocation.
     Invoke(SessionKey, AckKey),
+    /// Adds the worker of a waiting pull.
+    Pull(CommandId),
+    /// The leader's next record for the subscription that was created at this offset. After a failed append,
+    /// the leader plans again.
+    Subscription(Offset),
     /// A background record. No request waits for it, but it is retried until it is stored.
     Background,
 }

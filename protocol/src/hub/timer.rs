@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use super::{AppendId, SessionKey};
-use crate::log::Time;
+use super::{AppendId, CommandId, SessionKey};
+use crate::log::{Offset, Time};
 
 /// The event that a timer triggers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,7 +33,7 @@ pub enum FeatureTimer {
     AckFloors,
     /// A message in a history buffer may be overdue for pruning.
     History,
-    /// The oldest records of the retained log may have expired.
+    /// The log start may be due to rise.
     LogStart,
     /// An expired message id may be due for removal.
     MessageIds,
@@ -43,11 +43,16 @@ pub enum FeatureTimer {
     /// This shard is due to try again to send presence messages. It held them back because the hub's other
     /// shards had not applied the log as far as it has.
     Presence,
+    /// A pull's wait has ended.
+    Pull(CommandId),
     /// The shard's next `Report` record is due.
     Report,
     /// One of a session's streams may have reached its idle timeout, or a WebSocket ping is due. The pong
     /// proves that the client has been told of a stream's end.
     Streams(SessionKey),
+    /// A lease, a backoff or a message's retention may have ended in the subscription that was created at
+    /// this offset.
+    Subscription(Offset),
 }
 
 /// The delay before a failed append is retried, in milliseconds.
@@ -76,6 +81,15 @@ impl Timers {
 
     pub fn set(&mut self, deadline: Time, timer: Timer) {
         self.entries.insert((deadline, timer));
+    }
+
+    /// Sets a timer whose deadline, if it is set, is in `current`. A timer that is set only moves to an earlier
+    /// time, or frequent calls could keep it from firing. Clear `current` when the timer fires.
+    pub fn set_earlier(&mut self, current: &mut Option<Time>, deadline: Time, timer: Timer) {
+        if current.is_none_or(|current| deadline < current) {
+            current.replace(deadline).into_iter().for_each(|later| self.cancel(later, timer));
+            self.set(deadline, timer);
+        }
     }
 
     pub fn cancel(&mut self, deadline: Time, timer: Timer) {

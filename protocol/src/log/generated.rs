@@ -20,7 +20,7 @@ pub struct Record {
     /// Required.
     #[prost(
         oneof = "record::Body",
-        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 30, 31, 32, 33, 40, 41, 42, 43, 44, 46, 49, 51, 53"
+        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 30, 31, 32, 33, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 53"
     )]
     pub body: ::core::option::Option<record::Body>,
 }
@@ -85,10 +85,18 @@ pub mod record {
         Transaction(super::Transaction),
         #[prost(message, tag = "44")]
         NotificationsSent(super::NotificationsSent),
+        #[prost(message, tag = "45")]
+        Subscription(super::SubscriptionChange),
         #[prost(message, tag = "46")]
         ProducerChanged(super::Producer),
+        #[prost(message, tag = "47")]
+        Worker(super::WorkerChange),
+        #[prost(message, tag = "48")]
+        Assigned(super::Assigned),
         #[prost(message, tag = "49")]
         LogStart(super::LogStart),
+        #[prost(message, tag = "50")]
+        Advanced(super::Advanced),
         #[prost(message, tag = "51")]
         Configured(super::Configured),
         #[prost(message, tag = "53")]
@@ -674,6 +682,11 @@ pub struct Transaction {
     pub items: ::prost::alloc::vec::Vec<TransactionItem>,
     #[prost(uint64, optional, tag = "4")]
     pub sequence_id: ::core::option::Option<u64>,
+    /// This field and the next require record version 5.
+    #[prost(message, repeated, tag = "5")]
+    pub settlements: ::prost::alloc::vec::Vec<Settlement>,
+    #[prost(message, optional, tag = "6")]
+    pub advanced: ::core::option::Option<Advanced>,
 }
 /// One message of a transaction.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -818,6 +831,264 @@ pub struct StreamPart {
     #[prost(message, optional, tag = "4")]
     pub error: ::core::option::Option<StreamError>,
 }
+/// Creates, changes or deletes a subscription.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SubscriptionChange {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Absent if the subscription is deleted.
+    #[prost(message, optional, tag = "2")]
+    pub settings: ::core::option::Option<SubscriptionSettings>,
+    /// If neither this field nor the next is set, a new subscription starts after this record.
+    #[prost(bool, tag = "3")]
+    pub starts_at_first: bool,
+    /// An offset.
+    #[prost(uint64, optional, tag = "4")]
+    pub starts_after: ::core::option::Option<u64>,
+}
+/// The settings of a subscription.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SubscriptionSettings {
+    #[prost(string, repeated, tag = "1")]
+    pub groups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(uint32, tag = "2")]
+    pub ack_wait_seconds: u32,
+    #[prost(uint32, tag = "3")]
+    pub deliveries_max: u32,
+    #[prost(uint32, repeated, tag = "4")]
+    pub backoff_seconds: ::prost::alloc::vec::Vec<u32>,
+    #[prost(uint32, tag = "5")]
+    pub outstanding_max: u32,
+    #[prost(string, optional, tag = "6")]
+    pub dead_letter_group: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(uint32, tag = "7")]
+    pub retention_seconds: u32,
+    #[prost(uint64, optional, tag = "8")]
+    pub backlog_max: ::core::option::Option<u64>,
+    #[prost(uint64, tag = "9")]
+    pub backlog_bytes_max: u64,
+    #[prost(enumeration = "BacklogPolicy", tag = "10")]
+    pub on_backlog_full: i32,
+}
+/// A worker joins or leaves a subscription.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WorkerChange {
+    #[prost(string, tag = "1")]
+    pub subscription: ::prost::alloc::string::String,
+    /// Required.
+    #[prost(oneof = "worker_change::Change", tags = "2, 3, 4")]
+    pub change: ::core::option::Option<worker_change::Change>,
+}
+/// Nested message and enum types in `WorkerChange`.
+pub mod worker_change {
+    /// Required.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Change {
+        #[prost(message, tag = "2")]
+        Join(super::WorkerJoin),
+        /// A connection id.
+        #[prost(string, tag = "3")]
+        Unsubscribe(::prost::alloc::string::String),
+        /// The offset of the record with which the worker joined.
+        #[prost(uint64, tag = "4")]
+        Leave(u64),
+    }
+}
+/// A session subscribes, or a pull begins.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WorkerJoin {
+    /// Absent for a pull.
+    #[prost(string, optional, tag = "1")]
+    pub connection_id: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(uint32, tag = "2")]
+    pub credit: u32,
+    #[prost(uint64, tag = "3")]
+    pub bytes_max: u64,
+}
+/// The leader offers messages to a subscription's workers.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Assigned {
+    #[prost(string, tag = "1")]
+    pub subscription: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub previous: u64,
+    #[prost(fixed64, tag = "3")]
+    pub epoch_prefix: u64,
+    #[prost(uint32, tag = "4")]
+    pub wait_seconds: u32,
+    #[prost(message, repeated, tag = "5")]
+    pub messages: ::prost::alloc::vec::Vec<QueuedMessage>,
+    /// Required.
+    #[prost(message, optional, tag = "6")]
+    pub cursor: ::core::option::Option<MessageRef>,
+}
+/// A copy of a subscription's message.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct QueuedMessage {
+    /// Required.
+    #[prost(message, optional, tag = "1")]
+    pub origin: ::core::option::Option<MessageRef>,
+    #[prost(uint64, tag = "2")]
+    pub published_at: u64,
+    #[prost(uint32, tag = "3")]
+    pub attempt: u32,
+    #[prost(string, tag = "4")]
+    pub group: ::prost::alloc::string::String,
+    #[prost(string, optional, tag = "5")]
+    pub user_id: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(enumeration = "PayloadKind", tag = "6")]
+    pub payload_kind: i32,
+    #[prost(bytes = "bytes", tag = "7")]
+    pub payload: ::prost::bytes::Bytes,
+    #[prost(message, repeated, tag = "8")]
+    pub metadata: ::prost::alloc::vec::Vec<MetadataEntry>,
+}
+/// The leader ends leases and messages of a subscription, and moves its cursor.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Advanced {
+    #[prost(string, tag = "1")]
+    pub subscription: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub previous: u64,
+    #[prost(uint64, tag = "3")]
+    pub expired_through: u64,
+    #[prost(message, repeated, tag = "4")]
+    pub ended: ::prost::alloc::vec::Vec<MessageRef>,
+    /// Required.
+    #[prost(message, optional, tag = "5")]
+    pub cursor: ::core::option::Option<MessageRef>,
+}
+/// The offset of a record, and the index of a message within it.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MessageRef {
+    #[prost(uint64, tag = "1")]
+    pub offset: u64,
+    #[prost(uint32, tag = "2")]
+    pub part: u32,
+}
+/// Identifies a lease.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeliveryId {
+    #[prost(fixed64, tag = "1")]
+    pub epoch_prefix: u64,
+    /// Required.
+    #[prost(message, optional, tag = "2")]
+    pub message: ::core::option::Option<MessageRef>,
+    #[prost(uint64, tag = "3")]
+    pub lease: u64,
+}
+/// A worker reports the outcome of a delivery.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Settlement {
+    #[prost(string, tag = "1")]
+    pub subscription: ::prost::alloc::string::String,
+    /// Required.
+    #[prost(message, optional, tag = "2")]
+    pub delivery: ::core::option::Option<DeliveryId>,
+    #[prost(enumeration = "Outcome", tag = "3")]
+    pub outcome: i32,
+    #[prost(uint32, optional, tag = "4")]
+    pub delay_seconds: ::core::option::Option<u32>,
+}
+/// The state of a subscription in a checkpoint.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Subscription {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Required.
+    #[prost(message, optional, tag = "2")]
+    pub settings: ::core::option::Option<SubscriptionSettings>,
+    #[prost(uint64, tag = "3")]
+    pub created: u64,
+    #[prost(uint64, tag = "4")]
+    pub previous: u64,
+    /// Required.
+    #[prost(message, optional, tag = "5")]
+    pub cursor: ::core::option::Option<MessageRef>,
+    /// Required.
+    #[prost(message, optional, tag = "6")]
+    pub newest: ::core::option::Option<MessageRef>,
+    #[prost(uint64, tag = "7")]
+    pub waiting: u64,
+    #[prost(message, optional, tag = "8")]
+    pub counts: ::core::option::Option<SubscriptionCounts>,
+    #[prost(message, repeated, tag = "9")]
+    pub open: ::prost::alloc::vec::Vec<OpenMessage>,
+    #[prost(message, repeated, tag = "10")]
+    pub workers: ::prost::alloc::vec::Vec<Worker>,
+}
+/// The totals of a subscription since its creation.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SubscriptionCounts {
+    /// Messages that it has taken. One that is older than the subscription counts once it is read.
+    #[prost(uint64, tag = "1")]
+    pub received: u64,
+    /// Deliveries to workers, including redeliveries.
+    #[prost(uint64, tag = "2")]
+    pub delivered: u64,
+    /// Deliveries other than a message's first.
+    #[prost(uint64, tag = "3")]
+    pub redelivered: u64,
+    /// Messages that a worker has completed.
+    #[prost(uint64, tag = "4")]
+    pub completed: u64,
+    /// Messages that were published as dead letters.
+    #[prost(uint64, tag = "5")]
+    pub dead_lettered: u64,
+    /// Messages that were dropped: dead letters that nothing would store, and those beyond the backlog limit.
+    #[prost(uint64, tag = "6")]
+    pub skipped: u64,
+    /// Leases that ran out.
+    #[prost(uint64, tag = "7")]
+    pub expired_leases: u64,
+}
+/// A message that has been delivered to a worker, and has not ended.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OpenMessage {
+    /// Required.
+    #[prost(message, optional, tag = "1")]
+    pub delivery: ::core::option::Option<DeliveryId>,
+    #[prost(uint32, tag = "2")]
+    pub attempts: u32,
+    #[prost(uint64, tag = "3")]
+    pub published_at: u64,
+    #[prost(uint32, tag = "4")]
+    pub bytes: u32,
+    #[prost(string, optional, tag = "5")]
+    pub connection_id: ::core::option::Option<::prost::alloc::string::String>,
+    /// Required.
+    #[prost(oneof = "open_message::State", tags = "6, 7, 8")]
+    pub state: ::core::option::Option<open_message::State>,
+}
+/// Nested message and enum types in `OpenMessage`.
+pub mod open_message {
+    /// Required.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum State {
+        #[prost(uint64, tag = "6")]
+        LeasedUntil(u64),
+        #[prost(uint64, tag = "7")]
+        BackoffUntil(u64),
+        #[prost(enumeration = "super::DeadReason", tag = "8")]
+        Dead(i32),
+    }
+}
+/// A session or a pull that waits for a subscription's messages.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Worker {
+    #[prost(uint64, tag = "1")]
+    pub joined: u64,
+    #[prost(fixed64, tag = "2")]
+    pub boot_high: u64,
+    #[prost(fixed64, tag = "3")]
+    pub boot_low: u64,
+    #[prost(string, optional, tag = "4")]
+    pub connection_id: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(uint32, tag = "5")]
+    pub credit: u32,
+    #[prost(uint64, tag = "6")]
+    pub bytes_max: u64,
+}
 /// The part with the key `hub`: the state that belongs to no session.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct HubPart {
@@ -867,9 +1138,12 @@ pub struct HubPart {
     /// The groups whose presence messages are suspended, sorted. Requires checkpoint version 4.
     #[prost(string, repeated, tag = "26")]
     pub suspended_groups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Absent if the hub has no log retention. Requires checkpoint version 4.
+    /// Absent if the hub has neither log retention nor subscriptions. Requires checkpoint version 4.
     #[prost(message, optional, tag = "20")]
     pub retained_log: ::core::option::Option<RetainedLogCheckpoint>,
+    /// In the order of their creation. Requires checkpoint version 5.
+    #[prost(message, repeated, tag = "27")]
+    pub subscriptions: ::prost::alloc::vec::Vec<Subscription>,
 }
 /// The state of a hub's history, apart from the items of its pages.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1490,6 +1764,105 @@ impl PayloadKind {
             "PAYLOAD_KIND_JSON" => Some(Self::Json),
             "PAYLOAD_KIND_BINARY" => Some(Self::Binary),
             "PAYLOAD_KIND_ANY" => Some(Self::Any),
+            _ => None,
+        }
+    }
+}
+/// The reaction to a subscription that keeps too much of the log from being trimmed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum BacklogPolicy {
+    Unspecified = 0,
+    Refuse = 1,
+    Skip = 2,
+}
+impl BacklogPolicy {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "BACKLOG_POLICY_UNSPECIFIED",
+            Self::Refuse => "BACKLOG_POLICY_REFUSE",
+            Self::Skip => "BACKLOG_POLICY_SKIP",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "BACKLOG_POLICY_UNSPECIFIED" => Some(Self::Unspecified),
+            "BACKLOG_POLICY_REFUSE" => Some(Self::Refuse),
+            "BACKLOG_POLICY_SKIP" => Some(Self::Skip),
+            _ => None,
+        }
+    }
+}
+/// The outcome of a delivery.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Outcome {
+    Unspecified = 0,
+    Complete = 1,
+    Abandon = 2,
+    DeadLetter = 3,
+    Renew = 4,
+}
+impl Outcome {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "OUTCOME_UNSPECIFIED",
+            Self::Complete => "OUTCOME_COMPLETE",
+            Self::Abandon => "OUTCOME_ABANDON",
+            Self::DeadLetter => "OUTCOME_DEAD_LETTER",
+            Self::Renew => "OUTCOME_RENEW",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "OUTCOME_UNSPECIFIED" => Some(Self::Unspecified),
+            "OUTCOME_COMPLETE" => Some(Self::Complete),
+            "OUTCOME_ABANDON" => Some(Self::Abandon),
+            "OUTCOME_DEAD_LETTER" => Some(Self::DeadLetter),
+            "OUTCOME_RENEW" => Some(Self::Renew),
+            _ => None,
+        }
+    }
+}
+/// The reason why a message becomes a dead letter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum DeadReason {
+    Unspecified = 0,
+    Rejected = 1,
+    DeliveriesExceeded = 2,
+    Expired = 3,
+}
+impl DeadReason {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "DEAD_REASON_UNSPECIFIED",
+            Self::Rejected => "DEAD_REASON_REJECTED",
+            Self::DeliveriesExceeded => "DEAD_REASON_DELIVERIES_EXCEEDED",
+            Self::Expired => "DEAD_REASON_EXPIRED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "DEAD_REASON_UNSPECIFIED" => Some(Self::Unspecified),
+            "DEAD_REASON_REJECTED" => Some(Self::Rejected),
+            "DEAD_REASON_DELIVERIES_EXCEEDED" => Some(Self::DeliveriesExceeded),
+            "DEAD_REASON_EXPIRED" => Some(Self::Expired),
             _ => None,
         }
     }

@@ -17,29 +17,32 @@ mod rewind;
 
 pub use checkpoint::{
     AppliedAppends, CHECKPOINT_VERSION, CHUNKS, CheckpointChange, CheckpointError, CheckpointKey,
-    ChunkCheckpoint, HistoryCheckpoint, HistoryItem, HistoryMessage, HubCheckpoint, Mark, MessageCheckpoint,
-    MessageRef, NodeCheckpoint, PermissionRulesCheckpoint, REQUESTS_PER_PAGE, Receipt, ReceiptsCheckpoint,
-    RememberedRequest, RequestKind, RequestPage, RequestRange, RequestsCheckpoint, SequenceIdsCheckpoint,
-    SessionCheckpoint, chunk_of, decode_history_page, decode_requests, encode_history_page, encode_requests,
+    ChunkCheckpoint, DeadReason, HistoryCheckpoint, HistoryItem, HistoryMessage, HubCheckpoint, Mark,
+    MessageCheckpoint, MessageRef, NodeCheckpoint, OpenMessage, OpenState, PermissionRulesCheckpoint,
+    REQUESTS_PER_PAGE, Receipt, ReceiptsCheckpoint, RememberedRequest, RequestKind, RequestPage,
+    RequestRange, RequestsCheckpoint, SequenceIdsCheckpoint, SessionCheckpoint, SubscriptionCheckpoint,
+    Worker, chunk_of, decode_history_page, decode_requests, encode_history_page, encode_requests,
 };
 pub(crate) use counter_set::CounterSet;
 pub use generated::{
     Confirmation, DeliveryCounts, HistoryRule, LogRetention, MessageIdRules, NodeStatus, PresenceEventRule,
     PresenceRule, Producer, ProducerEpoch, PublishCounts, Report, Rules, RulesCheckpoint,
 };
-pub use generated::{LogSpan, OffsetRange, RetainedLogCheckpoint};
+pub use generated::{LogSpan, OffsetRange, RetainedLogCheckpoint, SubscriptionCounts};
 pub use hub_time::HubTime;
 pub use ownership::Ownership;
 pub use position::Position;
 pub use proposer::Proposer;
 pub use records::{
-    AckFloor, AckKey, AppendKey, Audience, Body, BodyInfo, Disconnected, EndReason, EndedStream, EventId,
-    EventSubject, Fingerprint, HandlerReply, HandlerState, Heartbeat, IdempotencyKey, Invoked, Key,
-    LEVEL_MIN, NodeGone, NodeName, NodeNameError, NodeStarted, NotificationKey, NotificationsSent,
-    OpenStream, OpenStreamsById, Opened, Permission, PresenceKind, PresenceMessage, PresenceNotification,
-    ProducerName, Published, RECORD_VERSION, Record, RecordError, Refusal, Release, RequestDigest,
-    RequestParts, ReserveClass, RewindPlan, RewindStart, Selection, Sent, SessionIdentity, Stream,
-    StreamChange, Streamed, Transaction, TransactionItem,
+    AckFloor, AckKey, Advanced, AppendKey, Assigned, Audience, BacklogPolicy, Body, BodyInfo,
+    DELAY_SECONDS_MAX, DeliveryId, Disconnected, EndReason, EndedStream, EventId, EventSubject, Fingerprint,
+    HandlerReply, HandlerState, Heartbeat, IdempotencyKey, Invoked, Key, LEVEL_MIN, NodeGone, NodeName,
+    NodeNameError, NodeStarted, NotificationKey, NotificationsSent, OpenStream, OpenStreamsById, Opened,
+    Permission, PresenceKind, PresenceMessage, PresenceNotification, ProducerName, Published, QueuedMessage,
+    RECORD_VERSION, Record, RecordError, Refusal, Release, RequestDigest, RequestParts, ReserveClass,
+    RewindPlan, RewindStart, Selection, Sent, SessionIdentity, Settlement, SettlementError, Stream,
+    StreamChange, Streamed, SubscriptionChange, SubscriptionError, SubscriptionSettings, SubscriptionStart,
+    Transaction, TransactionItem, WorkerChange,
 };
 pub use rewind::{REWIND_MESSAGES_MAX, Rewind, RewindError};
 
@@ -95,6 +98,13 @@ impl Time {
 /// to it (R12).
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct LogEpoch(pub u128);
+
+impl LogEpoch {
+    /// Returns the upper 64 bits, which stand for the epoch in positions and delivery ids.
+    pub fn prefix(self) -> u64 {
+        (self.0 >> 64) as u64
+    }
+}
 
 impl fmt::Debug for LogEpoch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -18,7 +18,11 @@ pub struct Position {
 impl Position {
     /// Returns the position of the record at `offset` in a log with this epoch.
     pub fn new(epoch: LogEpoch, offset: Offset) -> Self {
-        Self { epoch_prefix: (epoch.0 >> 64) as u64, offset }
+        Self::from_prefix(epoch.prefix(), offset)
+    }
+
+    pub(super) fn from_prefix(epoch_prefix: u64, offset: Offset) -> Self {
+        Self { epoch_prefix, offset }
     }
 
     /// Parses a position. Returns `None` unless `text` is exactly as `Display` writes it.

@@ -66,14 +66,15 @@ fn result_without_sessions(action: &Action) -> Result<CommandOutcome, CommandErr
             Audience::User(_) => Err(CommandError::UnknownUser),
             Audience::All | Audience::Group(_) => Ok(CommandOutcome::Executed),
         },
-        Action::Send(_) | Action::Transact(_) | Action::Remove { .. } | Action::Close { .. } => {
+        Action::Send(_) | Action::Transact { .. } | Action::Remove { .. } | Action::Close { .. } => {
             Ok(CommandOutcome::Executed)
         }
-        Action::DeleteHistory(_) => Ok(CommandOutcome::Executed),
+        Action::DeleteHistory(_) | Action::DeleteSubscription(_) => Ok(CommandOutcome::Executed),
         Action::ChangeProducer(producer) if producer.is_removed => Ok(CommandOutcome::Executed),
-        Action::ChangeProducer(_) | Action::RaiseLevel(_) | Action::Configure { .. } => {
-            Err(CommandError::Unavailable)
-        }
+        Action::ChangeProducer(_)
+        | Action::PutSubscription { .. }
+        | Action::RaiseLevel(_)
+        | Action::Configure { .. } => Err(CommandError::Unavailable),
     }
 }
 
@@ -264,7 +265,8 @@ impl HubHandle {
             Action::Add { selection, .. }
             | Action::Remove { selection, .. }
             | Action::Close { selection, .. } => connection_of(selection),
-            Action::Refuse(_) | Action::Transact(_) | Action::ChangeProducer(_) => None,
+            Action::Refuse(_) | Action::Transact { .. } | Action::ChangeProducer(_) => None,
+            Action::PutSubscription { .. } | Action::DeleteSubscription(_) => None,
             Action::RaiseLevel(_) | Action::Configure { .. } | Action::DeleteHistory(_) => None,
         };
         if let Some(connection_id) = connection_id {
@@ -291,7 +293,9 @@ fn is_costly(action: &Action) -> bool {
         }
         Action::ChangePermission { .. }
         | Action::Refuse(_)
-        | Action::Transact(_)
+        | Action::Transact { .. }
+        | Action::PutSubscription { .. }
+        | Action::DeleteSubscription(_)
         | Action::ChangeProducer(_) => {
             return false;
         }

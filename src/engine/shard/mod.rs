@@ -476,6 +476,7 @@ impl ShardTask {
                         let _ = reply.send((outcome, self.driver.shard().applied_offset()));
                     }
                 }
+                ShardOutput::Pulled(..) | ShardOutput::Scan(_) => {}
                 ShardOutput::StartRecordStale => self.on_stale_start(),
                 ShardOutput::Fenced => self.on_declared_gone(),
                 ShardOutput::TooOld(level) => {

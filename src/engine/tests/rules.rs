@@ -101,7 +101,7 @@ async fn a_send_creates_a_hub_that_would_keep_its_message() {
     let items = ["other", "room.1"].map(|group| TransactionItem { message: sent_to(group), no_echo: false });
     let actions = [
         Action::Send(sent_to("room.1")),
-        Action::Transact(items.to_vec()),
+        Action::Transact { items: items.to_vec(), settlements: Vec::new() },
         Action::Send(sent_to("other")),
         Action::Send(for_some),
         send_with("to", "all"),

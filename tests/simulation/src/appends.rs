@@ -236,6 +236,10 @@ pub(crate) fn summary(records: &[Arc<Record>]) -> String {
             | Body::Producer(_)
             | Body::NotificationsSent(_)
             | Body::HistoryDeleted(_)
+            | Body::Subscription(_)
+            | Body::Worker(_)
+            | Body::Assigned(_)
+            | Body::Advanced(_)
             | Body::Report(_)
             | Body::RetrySuppressed { .. }
             | Body::Invoked(_)

@@ -259,7 +259,11 @@ impl World {
         let Some(pending) = self.application_requests.get_mut(&number) else { return };
         let answer = outcome.map(|_| ());
         match outcome {
-            Ok(CommandOutcome::NewEpoch { .. } | CommandOutcome::Positioned { .. }) => {}
+            Ok(
+                CommandOutcome::Created { .. }
+                | CommandOutcome::NewEpoch { .. }
+                | CommandOutcome::Positioned { .. },
+            ) => {}
             Err(CommandError::Unavailable) => {
                 return self.schedule_in((20, 500), Event::RetryRequest { number });
             }

@@ -333,6 +333,7 @@ impl World {
                 ShardOutput::Connected(connected) => self.connected(*connected),
                 ShardOutput::Disconnected(disconnected) => self.disconnected(at, shard, &disconnected),
                 ShardOutput::Ended(_) => {}
+                ShardOutput::Pulled(..) | ShardOutput::Scan(_) => {}
                 ShardOutput::PresenceEvent(event) => self.on_presence_event(at, shard, &event),
                 ShardOutput::StartRecordStale if shard == 0 => {
                     self.cover(Path::StartTooLate);

@@ -6,8 +6,8 @@
 use std::sync::Arc;
 
 use crate::log::{
-    Audience, Body, HandlerReply, MessageRef, PresenceMessage, Published, Selection, Sent, Streamed, Time,
-    Transaction,
+    Assigned, Audience, Body, HandlerReply, MessageRef, PresenceMessage, Published, QueuedMessage, Selection,
+    Sent, Streamed, Time, Transaction,
 };
 use crate::session::{MemoryBudget, SharedMessage};
 use crate::wire::{GroupName, Message, MessageDetail, Payload, Sender, StreamPart, UserId};
@@ -27,6 +27,8 @@ pub enum MessageSource<'a> {
     Transaction(&'a Transaction),
     /// A step of a stream, which has one message for each of its parts, or the terminal message.
     Streamed(&'a Streamed),
+    /// The copies of a subscription's messages for its workers.
+    Assigned(&'a Assigned),
 }
 
 impl<'a> MessageSource<'a> {
@@ -51,6 +53,9 @@ impl<'a> MessageSource<'a> {
         has_history: impl FnOnce(&GroupName) -> bool,
         budget: &Arc<MemoryBudget>,
     ) -> Option<Arc<SharedMessage>> {
+        if let Self::Assigned(assigned) = self {
+            return Some(SharedMessage::new(message_ref, assigned.delivery(message_ref)?, None, budget));
+        }
         let (mut message, expires_at) = self.message(message_ref.part, time)?;
         if matches!(&message.sender, Sender::Group { group, .. } if has_history(group)) {
             message.revision = Some(message_ref.offset.0);
@@ -60,7 +65,8 @@ impl<'a> MessageSource<'a> {
 
     /// Returns a message of the record with timestamp `time`, and the end of its time-to-live. `part` is the
     /// index of the message within the record. A publish has one message for each group, and a transaction
-    /// one for each item. Returns `None` if there is no such message.
+    /// one for each item. Returns `None` if there is no such message. A delivery to a worker depends on its
+    /// record's offset too, so only `build` can make one.
     #[inline]
     pub fn message(self, part: u32, time: Time) -> Option<(Message, Option<Time>)> {
         let (sender, payload, metadata, ttl_seconds) = match self {
@@ -77,6 +83,7 @@ impl<'a> MessageSource<'a> {
             }
             Self::Reply(HandlerReply { payload, metadata }) => (Sender::Server, payload, metadata, 0),
             Self::Streamed(streamed) => return stream_message(streamed, part, time),
+            Self::Assigned(_) => return None,
         };
         let expires_at = (ttl_seconds > 0).then(|| time.plus_seconds(u64::from(ttl_seconds)));
         Some((Message::new(sender, payload.clone(), metadata.clone()), expires_at))
@@ -91,7 +98,7 @@ impl<'a> MessageSource<'a> {
             Self::Transaction(transaction) => transaction.items.len(),
             Self::Streamed(streamed) => streamed.message_count(),
             Self::Sent(_) => 1,
-            Self::Reply(_) | Self::Presence(_) => 0,
+            Self::Reply(_) | Self::Presence(_) | Self::Assigned(_) => 0,
         };
         (0..count).filter_map(move |part| {
             let group = match self {
@@ -99,10 +106,23 @@ impl<'a> MessageSource<'a> {
                 Self::Transaction(transaction) => whole_group(&transaction.items.get(part)?.message),
                 Self::Sent(sent) => whole_group(sent),
                 Self::Streamed(streamed) => Some(&streamed.stream.options.group),
-                Self::Reply(_) | Self::Presence(_) => None,
+                Self::Reply(_) | Self::Presence(_) | Self::Assigned(_) => None,
             };
             Some((part as u32, group?))
         })
+    }
+
+    /// Like `group_parts`, for the messages that subscriptions take. The parts of a stream are left out,
+    /// because competing workers would each get only some of them.
+    pub fn queued_parts(self) -> impl Iterator<Item = (u32, &'a GroupName)> {
+        self.group_parts().take_while(move |_| !matches!(self, Self::Streamed(_)))
+    }
+
+    /// Returns a group message of the record with timestamp `time`, as a subscription first delivers it.
+    pub fn queued_message(self, origin: MessageRef, time: Time) -> Option<QueuedMessage> {
+        let (Message { sender, payload, metadata, .. }, _) = self.message(origin.part, time)?;
+        let Sender::Group { group, user_id } = sender else { return None };
+        Some(QueuedMessage { origin, published_at: time, attempt: 1, group, user_id, payload, metadata })
     }
 }
 

@@ -12,13 +12,15 @@ use crate::hub::features::history::buffers::{History, HistoryView, StoredHistory
 use crate::hub::features::message_ids::window::MessageIds;
 use crate::hub::features::presence::suspended::SuspendedGroups;
 use crate::hub::features::producers::Producers;
-use crate::hub::features::retention::retained_log::RetainedLog;
+use crate::hub::features::retention::retained_log::{RetainedLog, SKIPPED_RANGES_MAX};
 use crate::hub::features::rules::HubRules;
 use crate::hub::features::streams::open::OpenStreams;
+use crate::hub::features::subscriptions::queue::{Subscription, reserved_bytes};
+use crate::hub::features::subscriptions::table::Subscriptions;
 use crate::hub::ownership::nodes::Nodes;
 use crate::log::{
-    Body, BootId, HubCheckpoint, LogRetention, Mark, Offset, PublishCounts, Record, RequestDigest,
-    RequestKind, RequestPage, RewindStart, StreamChange, Streamed, Time,
+    Body, BootId, HubCheckpoint, LogRetention, Mark, Offset, PublishCounts, RECORD_VERSION, Record,
+    RequestDigest, RequestKind, RequestPage, RewindStart, StreamChange, Streamed, Time,
 };
 use crate::session::{MemoryBudget, Rejection};
 use crate::wire::GroupName;
@@ -34,8 +36,10 @@ pub struct HubState {
     /// The boots that share the log. Empty if the log is not shared.
     nodes: Nodes,
     rules: HubRules,
-    /// Present while the rules have log retention.
+    /// Present while the rules have log retention, or the hub has a subscription.
     retained_log: Option<Box<RetainedLog>>,
+    /// Present while the hub has a subscription.
+    subscriptions: Option<Box<Subscriptions>>,
     message_ids: MessageIds,
     suspended_groups: SuspendedGroups,
     producers: Producers,
@@ -80,6 +84,7 @@ impl HubState {
             producers: Producers::restore(&stored.producers),
             streams: OpenStreams::restore(&stored.open_streams),
             counts: stored.counts,
+            subscriptions: Subscriptions::restore(&stored.subscriptions),
         })
     }
 
@@ -100,6 +105,7 @@ impl HubState {
             open_streams: self.streams.to_checkpoint(),
             counts: self.counts,
             history: self.history.to_checkpoint(),
+            subscriptions: self.subscriptions().map(Subscriptions::to_checkpoint).unwrap_or_default(),
             ..HubCheckpoint::default()
         }
     }
@@ -146,6 +152,27 @@ impl HubState {
         Some((self.retained_log.as_deref()?, self.rules.current().log_retention?))
     }
 
+    /// Returns the part of the log that stays readable, for log retention or for subscriptions.
+    #[inline]
+    pub fn readable_log(&self) -> Option<&RetainedLog> {
+        self.retained_log.as_deref()
+    }
+
+    /// Returns the subscriptions, or `None` if the hub has none.
+    #[inline]
+    pub fn subscriptions(&self) -> Option<&Subscriptions> {
+        self.subscriptions.as_deref()
+    }
+
+    /// Returns the approximate size of the log that a subscription keeps from being trimmed, in bytes. The
+    /// skip list of that part takes memory, so `SKIPPED_RANGES_MAX` ranges count as half of the limit.
+    pub fn backlog_bytes(&self, subscription: &Subscription, is_log_in_memory: bool) -> u64 {
+        let Some((log, offset)) = self.readable_log().zip(subscription.first_needed()) else { return 0 };
+        let range_bytes = subscription.settings().backlog_bytes_max.div_ceil(2 * SKIPPED_RANGES_MAX as u64);
+        let skip_list_bytes = range_bytes.saturating_mul(log.skipped_ranges_from(offset) as u64);
+        log.bytes_from(offset, is_log_in_memory).max(skip_list_bytes)
+    }
+
     pub fn message_ids(&self) -> &MessageIds {
         &self.message_ids
     }
@@ -180,9 +207,9 @@ impl HubState {
         self.take_steps()
     }
 
-    /// Returns the work done on the history since the last call, in steps.
+    /// Returns the work done on the history and the subscriptions since the last call, in steps.
     pub fn take_steps(&mut self) -> usize {
-        self.history.take_steps()
+        self.history.take_steps() + self.subscriptions.as_deref_mut().map_or(0, Subscriptions::take_steps)
     }
 
     /// Returns the offset of the record that first published the message in `body`, if the message has an id
@@ -209,10 +236,10 @@ impl HubState {
     /// Checks a request's record before it is appended (R4). It fails if the feature level is too low, if a
     /// client publishes to a companion group, if the message's id is known and has not expired by `now`, or
     /// if there is no memory for the hub-wide state that the record adds. That state is a message id, a
-    /// stream, the presence messages of a join, or the retained log's note that a group's history was
-    /// deleted. The fold checks the id again, because another shard or gateway may be appending it too.
+    /// stream, a subscription, the presence messages of a join, or the retained log's note that a group's
+    /// history was deleted. The fold checks the id again, because another shard or gateway may be appending it too.
     pub fn check_proposal(&self, body: &Body, now: Time, budget: &MemoryBudget) -> Result<(), Rejection> {
-        if !self.rules.has_history_features() && !self.may_write(body.info().version, body) {
+        if self.rules.level() < RECORD_VERSION && !self.may_write(body.info().version, body) {
             return Err(Rejection::BelowLevel);
         }
         if !self.rules.current().presence.is_empty() && self.rules.is_client_publish_to_companion(body) {
@@ -222,6 +249,10 @@ impl HubState {
             // Presence messages are never dropped, so joins must not outrun the leader that sends them.
             Body::Joined { .. } | Body::Added { .. } => !self.rules.current().presence.is_empty(),
             Body::Streamed(Streamed { change: StreamChange::Start, .. }) => true,
+            Body::Subscription(change) => {
+                let old = self.subscriptions().and_then(|all| all.get(&change.name));
+                change.settings.as_ref().map(reserved_bytes) > old.map(|old| reserved_bytes(old.settings()))
+            }
             _ => false,
         };
         if needs_memory && budget.hub_state_bytes() >= budget.hub_state_bytes_max() {
@@ -270,14 +301,22 @@ impl HubState {
     /// Validates the next record of the log, and applies it to this state.
     /// `applied` and `applied_bytes` advance even if the record is ignored.
     pub fn validate(&mut self, offset: Offset, record: &Record) -> Verdict {
+        if let Some(subscriptions) = &mut self.subscriptions {
+            subscriptions.begin_record();
+        }
         let verdict = self.decide(offset, record);
-        match (&mut self.retained_log, self.rules.current().log_retention) {
-            (None, None) => {}
-            (Some(log), Some(rule)) => {
-                log.add(offset, record, verdict == Verdict::TakesEffect, self.time, rule)
+        let rule = self.rules.current().log_retention;
+        match (&mut self.retained_log, rule.is_some() || self.subscriptions.is_some()) {
+            (None, false) => {}
+            (Some(log), true) => {
+                // A subscription may keep records for much longer than log retention does.
+                let oldest = log.oldest_time().filter(|_| self.subscriptions.is_some());
+                let age_ms = oldest.map_or(0, |oldest| self.time.0.saturating_sub(oldest.0));
+                let period_ms = age_ms.max(u64::from(rule.unwrap_or_default().seconds) * 1_000);
+                log.add(offset, record, verdict == Verdict::TakesEffect, self.time, period_ms);
             }
-            // The record has turned log retention on or off.
-            (log, rule) => *log = rule.map(|_| Box::new(RetainedLog::starting_after(offset))),
+            // The record has made the log readable, or has removed the last reason for that.
+            (log, is_readable) => *log = is_readable.then(|| Box::new(RetainedLog::starting_after(offset))),
         }
         verdict
     }
@@ -310,9 +349,11 @@ impl HubState {
         }
         if let Some(ended_boot) = ended_boot {
             self.dedup.remove_boot(ended_boot);
+            self.subscriptions.iter_mut().for_each(|all| all.remove_workers(|other| other == ended_boot));
         }
         if let Body::Booted { .. } = record.body {
             self.dedup.retain_boot(boot);
+            self.subscriptions.iter_mut().for_each(|all| all.remove_workers(|other| other != boot));
         }
         Verdict::TakesEffect
     }
@@ -323,7 +364,11 @@ impl HubState {
     fn apply(&mut self, offset: Offset, record: &Record) -> Result<(), IgnoreReason> {
         self.dedup.validate(record, self.time, self.is_shared())?;
         if let Some((messages, _)) = record.body.published() {
+            self.check_settlements(&record.body)?;
             self.apply_publish(offset, record).map_err(IgnoreReason::Rejected)?;
+            if let Some(subscriptions) = &mut self.subscriptions {
+                subscriptions.apply_publish(offset, &record.body, self.time);
+            }
             self.count(messages as u64, 0);
             if self.rules.has_history_features()
                 && let Some(source) = MessageSource::published_by(&record.body)
@@ -352,6 +397,18 @@ impl HubState {
             Body::NotificationsSent(sent) => self.suspended_groups.apply(sent)?,
             Body::HistoryDeleted(group) => self.history.delete(group),
             Body::Producer(producer) => self.producers.apply(offset, *producer)?,
+            &Body::LogStart(start) => {
+                let first_needed = self.subscriptions().and_then(Subscriptions::first_needed);
+                let start = start.min(first_needed.unwrap_or(offset));
+                self.retained_log.iter_mut().for_each(|log| log.raise_start(start));
+            }
+            Body::Subscription(_) | Body::Worker(_) | Body::Assigned(_) | Body::Advanced(_) => {
+                let log_start = self.readable_log().map_or(offset, RetainedLog::start);
+                let subscriptions = self.subscriptions.get_or_insert_default();
+                let result = subscriptions.apply(offset, record, log_start, &self.rules, self.time);
+                self.subscriptions.take_if(|subscriptions| subscriptions.len() == 0);
+                result?;
+            }
             Body::RetrySuppressed { .. } => self.count(0, 1),
             Body::Report(report) => {
                 self.count(0, report.suppressed);
@@ -366,6 +423,13 @@ impl HubState {
         let stored_offset = if self.rules.has_exactly_once_features() { offset } else { Offset(0) };
         self.dedup.remember_request(record, stored_offset, self.time);
         Ok(())
+    }
+
+    /// Checks the conditions that a transaction has on subscriptions. Other records have none.
+    #[inline]
+    fn check_settlements(&self, body: &Body) -> Result<(), IgnoreReason> {
+        let Body::Transaction(transaction) = body else { return Ok(()) };
+        self.subscriptions().unwrap_or(&Subscriptions::default()).check_transaction(transaction)
     }
 
     /// Adds published messages and suppressed duplicates to the delivery audit's counts. Does nothing below

@@ -25,6 +25,7 @@ pub mod retention;
 pub mod retry_guard;
 pub mod rules;
 pub mod streams;
+pub mod subscriptions;
 pub mod transactions;
 pub mod webhooks;
 
@@ -46,6 +47,7 @@ use message_ids::MessageIdUpkeep;
 use presence::Presence;
 use retention::RetentionUpkeep;
 use streams::StreamEnds;
+use subscriptions::SubscriptionUpkeep;
 use webhooks::Notifications;
 
 /// The special treatment that the fold gives a kind of record.
@@ -74,6 +76,7 @@ impl<'a> RecordClass<'a> {
                 | MessageSource::Reply(_)
                 | MessageSource::Transaction(_)
                 | MessageSource::Presence(_)
+                | MessageSource::Assigned(_)
                 | MessageSource::Streamed(_),
             ) => None,
             Self::Plain | Self::Conditional(_) => None,
@@ -107,7 +110,8 @@ pub fn classify(body: &Body) -> RecordClass<'_> {
         Body::Handled { reply: None, .. }
         | Body::Invoked(Invoked { reply: None, .. })
         | Body::Notified { .. } => Plain,
-        Body::LogStart(_) => Plain,
+        Body::LogStart(_) | Body::Subscription(_) | Body::Worker(_) | Body::Advanced(_) => Plain,
+        Body::Assigned(assigned) => Delivery(MessageSource::Assigned(assigned)),
         Body::Level(_) | Body::Configured { .. } | Body::Producer(_) => Plain,
         Body::Report(_) | Body::RetrySuppressed { .. } | Body::HistoryDeleted(_) => Plain,
     }
@@ -134,6 +138,8 @@ pub struct Features {
     pub history: HistoryUpkeep,
     /// Ends the streams that are idle, have failed or have lost their session.
     pub streams: StreamEnds,
+    /// Answers pulls, and in the leader assigns the subscriptions' messages.
+    pub subscriptions: SubscriptionUpkeep,
 }
 
 impl Features {
@@ -148,6 +154,7 @@ impl Features {
             message_ids: MessageIdUpkeep::new(budget),
             history: HistoryUpkeep::new(budget),
             streams: StreamEnds::default(),
+            subscriptions: SubscriptionUpkeep::new(budget),
         }
     }
 
@@ -191,6 +198,7 @@ impl Features {
             Body::Configured { .. } => self.presence.apply_configured(ctx),
             Body::Invoked(invoked) => invocations::apply(ctx, invoked),
             Body::Streamed(_) => _ = streams::advance(ctx, &mut 0, &mut { usize::MAX }),
+            Body::Assigned(assigned) => subscriptions::deliver(ctx, assigned),
             Body::Report(report) => retry_guard::apply_confirmations(ctx, &report.confirmations),
             Body::Level(rules::LEVEL_EXACTLY_ONCE) => self.ended_counts.start_audit(ctx),
             // The only effects are on the session's executed ack ids and retry guard: see
@@ -206,6 +214,9 @@ impl Features {
             | Body::HistoryDeleted(_)
             | Body::LogStart(_)
             | Body::Level(_)
+            | Body::Subscription(_)
+            | Body::Worker(_)
+            | Body::Advanced(_)
             | Body::Producer(_) => {}
         }
     }
@@ -249,6 +260,7 @@ impl Features {
     pub fn on_resolved(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
         self.ack_floors.on_resolved(ctx, validated);
         self.presence.on_resolved(ctx, validated);
+        self.retention.on_resolved(validated);
     }
 
     /// Handles an expired timer.
@@ -260,6 +272,8 @@ impl Features {
             FeatureTimer::MessageIds => self.message_ids.on_timer(ctx),
             FeatureTimer::Ping(key) => retry_guard::on_timer(ctx, key),
             FeatureTimer::Presence => self.presence.on_timer(ctx),
+            FeatureTimer::Pull(id) => self.subscriptions.pulls.end_wait(ctx, id),
+            FeatureTimer::Subscription(id) => self.subscriptions.on_timer(id),
             FeatureTimer::Report => reports::on_timer(ctx),
             FeatureTimer::Streams(key) => self.streams.on_timer(ctx, key),
         }
@@ -267,7 +281,7 @@ impl Features {
 
     /// Returns true if no feature has work that prevents closing the hub.
     pub fn is_idle(&self) -> bool {
-        self.notifications.len() == 0 && self.presence.is_idle()
+        self.notifications.len() == 0 && self.presence.is_idle() && self.subscriptions.is_idle()
     }
 
     /// Returns the chunks in which a feature has state that all gateways agree on. A chunk may be repeated.

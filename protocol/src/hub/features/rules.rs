@@ -23,6 +23,9 @@ pub const LEVEL_EXACTLY_ONCE: u8 = 3;
 /// The feature level that history, log retention, streams and presence need.
 pub const LEVEL_HISTORY: u8 = 4;
 
+/// The feature level that subscriptions need.
+pub const LEVEL_SUBSCRIPTIONS: u8 = 5;
+
 /// The feature level and rules in force. This is hub-wide state.
 #[derive(Debug)]
 pub struct HubRules {

@@ -2,17 +2,18 @@
 
 use crate::hub::features::audit;
 use crate::hub::features::dedup::window::Lookup;
+use crate::hub::features::subscriptions::queue::Subscription;
 use crate::hub::sessions::expiry;
 use crate::hub::{
     CommandError, CommandId, HistorySize, HistoryView, HolderCounts, PageError, PageReader, Purpose,
-    RulesStatus, SessionHandle, Shard, ShardId, commands,
+    RulesStatus, SessionHandle, Shard, ShardId, SubscriptionDetails, SubscriptionStatus, commands,
 };
 use crate::log::{
     AppendKey, Audience, BootId, DeliveryCounts, IdempotencyKey, NodeCheckpoint, Offset, Permission,
     PublishCounts, Refusal, Selection, Time,
 };
 use crate::session::Phase;
-use crate::wire::{ConnectionId, GroupName, UserId};
+use crate::wire::{ConnectionId, GroupName, SubscriptionName, UserId};
 
 impl Shard {
     /// Returns this shard's id.
@@ -36,12 +37,13 @@ impl Shard {
         self.is_live() && self.session_count() == 0 && has_no_work
     }
 
-    /// Returns true if the hub has producers, or has message ids, history or retained messages that have not
-    /// expired by `now`. Its log must not be removed then, even if it has no sessions.
+    /// Returns true if the hub has producers or subscriptions, or has message ids, history or retained messages
+    /// that have not expired by `now`. Its log must not be removed then, even if it has no sessions.
     pub fn has_lasting_state(&self, now: Time) -> bool {
         let last_expiry =
             self.state.rules().message_ids().and_then(|rules| self.state.message_ids().last_expiry(rules));
         self.producer_count() > 0
+            || self.subscription_count() > 0
             || last_expiry > Some(now)
             || self.state.history().outlasts(now)
             || self.state.retained_log().is_some_and(|(log, rule)| log.has_messages(rule, now))
@@ -63,21 +65,21 @@ impl Shard {
         self.state.rules().status(self.state.nodes().lowest_record_version(), self.role.leads(&self.state))
     }
 
-    /// Returns the log start, or `None` if the hub has no log retention. The log must not be trimmed past it
-    /// (R13).
+    /// Returns the log start, or `None` if the hub has neither log retention nor subscriptions. The log must
+    /// not be trimmed past it (R13).
     ///
     /// The caller may trim up to the log start or up to this shard's applied offset, whichever is lower. That
-    /// stays safe whatever records follow. The log start never decreases, and if a later record turns log
-    /// retention on, the log start is placed after that record.
+    /// stays safe whatever records follow. The log start never decreases, and if a later record gives the hub
+    /// a log start, that is placed after the record.
     #[inline]
     pub fn log_start(&self) -> Option<Offset> {
-        self.state.retained_log().map(|(log, _)| log.start())
+        self.state.readable_log().map(|log| log.start())
     }
 
     /// Returns the approximate encoded size of the records from the log start on, in bytes.
     #[inline]
     pub fn retained_bytes(&self) -> u64 {
-        self.state.retained_log().map_or(0, |(log, _)| log.bytes())
+        self.state.readable_log().map_or(0, |log| log.bytes())
     }
 
     /// Fills the page of a group's history that `reader` is collecting. Takes the page's next messages from
@@ -101,6 +103,36 @@ impl Shard {
     /// Returns the number of producers.
     pub fn producer_count(&self) -> usize {
         self.state.producers().len()
+    }
+
+    /// Returns the number of subscriptions.
+    pub fn subscription_count(&self) -> usize {
+        self.state.subscriptions().map_or(0, |subscriptions| subscriptions.len())
+    }
+
+    /// Returns a subscription's settings and counts, which are the same in all shards.
+    pub fn subscription(&self, name: &SubscriptionName) -> Option<SubscriptionStatus> {
+        Some(self.status_of(self.state.subscriptions()?.get(name)?))
+    }
+
+    /// Returns up to `count_max` subscriptions in the order of their names, starting after the name `after`.
+    pub fn subscriptions(
+        &self,
+        after: Option<&SubscriptionName>,
+        count_max: usize,
+    ) -> Vec<SubscriptionStatus> {
+        let subscriptions = self.state.subscriptions().into_iter().flat_map(|all| all.named_after(after));
+        subscriptions.take(count_max).map(|subscription| self.status_of(subscription)).collect()
+    }
+
+    /// Like [`Shard::subscription`], with the open messages and the workers.
+    pub fn subscription_details(&self, name: &SubscriptionName) -> Option<SubscriptionDetails> {
+        let subscription = self.state.subscriptions()?.get(name)?;
+        Some(SubscriptionDetails::new(subscription, self.status_of(subscription)))
+    }
+
+    fn status_of(&self, subscription: &Subscription) -> SubscriptionStatus {
+        SubscriptionStatus::new(subscription, &self.state, self.epoch, self.config.is_log_in_memory)
     }
 
     /// Returns the number of open streams in the whole hub.

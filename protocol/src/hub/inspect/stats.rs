@@ -146,6 +146,7 @@ impl Stats {
             Rejection::StreamOutOfStep
             | Rejection::NoMemory
             | Rejection::BelowLevel
+            | Rejection::Subscription(_)
             | Rejection::CompanionGroup => {}
         }
     }

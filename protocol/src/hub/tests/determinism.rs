@@ -355,6 +355,7 @@ fn model_fold(log: &Log) -> Outcome {
             | Body::Attached { .. }
             | Body::Released { .. } => {}
             Body::Refused(_) | Body::HistoryDeleted(_) | Body::LogStart(_) => {}
+            Body::Subscription(_) | Body::Worker(_) | Body::Assigned(_) | Body::Advanced(_) => {}
             Body::Level(_) if hub.has_level_3 => {}
             Body::Level(_) => {
                 let owed = sessions.values().map(ModelSession::waiting).sum();

@@ -13,7 +13,7 @@ use crate::hub::checkpoint::inventory::Inventory;
 use crate::log::{
     Audience, Body, CheckpointChange, DeliveryCounts, Disconnected, EndReason, FailureCertainty,
     HandlerReply, IdempotencyKey, MessageIdRules, Permission, PresenceNotification, ProducerEpoch, Record,
-    RequestDigest, Rules, Selection, Sent, SessionIdentity,
+    RequestDigest, Rules, Selection, Sent, SessionIdentity, WorkerChange,
 };
 use crate::session::testing::drain;
 use crate::session::{OutboxLimits, Ping, Request, TransmitStatus};
@@ -65,6 +65,9 @@ pub(super) struct World {
     pub appends: VecDeque<(AppendId, Vec<Arc<Record>>)>,
     pub open_results: BTreeMap<OpenId, Result<Attachment, OpenError>>,
     pub command_results: BTreeMap<CommandId, Result<CommandOutcome, CommandError>>,
+    pub pull_results: BTreeMap<CommandId, PullResult>,
+    /// Scans that the test has not carried out, oldest first.
+    pub scans: VecDeque<Box<LogScan>>,
     /// Event handler calls that await a response, oldest first.
     pub calls: VecDeque<(CallId, UserEvent)>,
     pub aborted_calls: Vec<CallId>,
@@ -130,6 +133,8 @@ impl World {
             appends: VecDeque::new(),
             open_results: BTreeMap::new(),
             command_results: BTreeMap::new(),
+            pull_results: BTreeMap::new(),
+            scans: VecDeque::new(),
             calls: VecDeque::new(),
             aborted_calls: Vec::new(),
             too_old_for: None,
@@ -202,6 +207,7 @@ impl World {
         self.boots = boot;
         self.appends.clear();
         self.calls.clear();
+        self.scans.clear();
         self.disconnected.clear();
         self.presence_events.clear();
         self.ended.clear();
@@ -237,6 +243,10 @@ impl World {
                 Output::CommandDone { command, outcome } => {
                     assert!(self.command_results.insert(command, outcome).is_none());
                 }
+                Output::Pulled { pull, outcome } => {
+                    assert!(self.pull_results.insert(pull, outcome).is_none())
+                }
+                Output::Scan(scan) => self.scans.push_back(scan),
                 Output::Call { call, event } => self.calls.push_back((call, *event)),
                 Output::Connected(connected) => self.connected.push(*connected),
                 Output::Disconnected(disconnected) => self.disconnected.push(*disconnected),
@@ -274,12 +284,27 @@ impl World {
         self.handle(Input::Records(batch));
     }
 
-    /// Stores and applies appends until none is pending.
+    /// Stores and applies appends, and carries out scans, until none is pending.
     pub fn commit_all(&mut self) {
-        while !self.appends.is_empty() {
-            self.store();
-            self.apply();
+        while !self.appends.is_empty() || !self.scans.is_empty() {
+            if self.appends.is_empty() {
+                self.scan_at_most(usize::MAX);
+            } else {
+                self.store();
+                self.apply();
+            }
         }
+    }
+
+    /// Carries out the oldest scan. The read fails after `count_max` records, and at once if it begins before
+    /// the log start.
+    pub fn scan_at_most(&mut self, count_max: usize) {
+        let mut scan = self.scans.pop_front().expect("no scan is pending");
+        if self.shard.log_start().is_some_and(|start| start <= scan.start()) {
+            let mut records = (0..).zip(&self.log).skip(scan.start().0 as usize).take(count_max);
+            records.all(|(offset, record)| scan.read(Offset(offset), record));
+        }
+        self.handle(Input::Scanned(scan));
     }
 
     /// Like `commit_all`, but also waits out the one pause that bulk joins cause.
@@ -546,7 +571,7 @@ impl World {
         assert_eq!(self.command_results[&command], Ok(CommandOutcome::Executed));
     }
 
-    fn next_id(&mut self) -> u64 {
+    pub fn next_id(&mut self) -> u64 {
         self.last_id += 1;
         self.last_id
     }
@@ -744,6 +769,11 @@ pub(super) fn record_summary(record: &Record) -> String {
         Body::HistoryDeleted(group) => format!("history deleted {group}"),
         Body::Transaction(transaction) => format!("transaction {}", transaction.items.len()),
         Body::Streamed(streamed) => format!("streamed {} {}", streamed.stream.id, streamed.message_count()),
+        Body::Subscription(change) => format!("subscription {}", change.name),
+        Body::Worker(WorkerChange::Join { .. }) => "worker joined".to_owned(),
+        Body::Worker(_) => "worker left".to_owned(),
+        Body::Assigned(assigned) => format!("assigned {}", assigned.messages.len()),
+        Body::Advanced(advanced) => format!("advanced {}", advanced.ended.len()),
     };
     match record.body.connection_id() {
         Some(id) => format!("{id} {summary}"),

@@ -451,6 +451,8 @@ impl LogWriter {
                 });
                 let (publisher, sequence_id) = (publisher.map(ConnectionId::new), *sequence_id);
                 Body::Transaction(Transaction {
+                    settlements: Vec::new(),
+                    advanced: None,
                     publisher,
                     user_id: None,
                     items: items.collect(),

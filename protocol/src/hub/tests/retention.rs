@@ -384,11 +384,10 @@ fn a_full_skip_list_raises_the_log_start() {
     let (record, rule) = (world.log.last().unwrap(), LogRetention { seconds: 600, bytes_max: u64::MAX });
     let mut log = RetainedLog::starting_after(Offset(0));
     for number in 1..=SKIPPED_RANGES_MAX as u64 {
-        assert_eq!(log.start_within(u64::MAX, 0), log.start());
-        log.add(Offset(2 * number), record, false, START, rule);
+        assert_eq!(log.start_within(u64::MAX, false), log.start());
+        log.add(Offset(2 * number), record, false, START, u64::from(rule.seconds) * 1_000);
     }
-    let raise = Record { body: Body::LogStart(log.start_within(u64::MAX, 0)), ..Record::clone(record) };
-    log.add(Offset(u64::MAX / 2), &raise, true, START, rule);
+    log.raise_start(log.start_within(u64::MAX, false));
     let kept = log.skipped_between(Offset(0), Offset(u64::MAX)).len();
     assert!((SKIPPED_RANGES_MAX / 10 * 9..SKIPPED_RANGES_MAX).contains(&kept), "{kept}");
 }

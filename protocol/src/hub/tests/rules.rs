@@ -44,7 +44,7 @@ fn below_level_3_every_new_request_is_refused_and_nothing_new_is_stored() {
     assert_eq!(world.round_trip(&alice, publish(2, "g", "a")), ["ack 2 Duplicate"]);
     let producer = Some(ProducerEpoch::FENCED);
     for action in [
-        Action::Transact(Vec::new()),
+        Action::Transact { items: Vec::new(), settlements: Vec::new() },
         Action::ChangeProducer(Producer::default()),
         Action::Configure { rules: guard_rules(10), previous: None },
     ] {

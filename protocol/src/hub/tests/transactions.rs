@@ -237,7 +237,14 @@ fn the_application_reaches_every_kind_of_audience_once() {
         }
     });
     for outcome in [CommandOutcome::Executed, CommandOutcome::Duplicate] {
-        assert_eq!(world.execute_with(Action::Transact(items.to_vec()), request_key(1), None), Ok(outcome));
+        assert_eq!(
+            world.execute_with(
+                Action::Transact { items: items.to_vec(), settlements: Vec::new() },
+                request_key(1),
+                None
+            ),
+            Ok(outcome)
+        );
     }
     assert_eq!(world.outbox_of("bob"), ["all", "group", "connection"]);
     assert_eq!(world.outbox_of("worker"), ["x", "y", "all", "user"]);

@@ -3,7 +3,8 @@
 use bytes::Bytes;
 
 use super::{
-    CHUNKS, CheckpointError, HistoryCheckpoint, RequestRange, RequestsCheckpoint, decode_part, encode_part,
+    CHUNKS, CheckpointError, HistoryCheckpoint, RequestRange, RequestsCheckpoint, SubscriptionCheckpoint,
+    decode_part, encode_part,
 };
 use crate::log::records::fields::{
     decode_groups, delta_decode, delta_encode, encode_names, join_u128, split_u128,
@@ -39,7 +40,7 @@ pub struct HubCheckpoint {
     /// The feature level and the rules. `None` at level 2, the lowest, which has no rules.
     pub rules: Option<RulesCheckpoint>,
     /// The log start, and the data needed to read the retained log, such as its spans and its skip list.
-    /// `None` if the hub has no log retention.
+    /// `None` if the hub has neither log retention nor subscriptions.
     pub retained_log: Option<RetainedLogCheckpoint>,
     /// The current epoch of each producer, sorted by the hash of its name.
     pub producers: Vec<ProducerEpoch>,
@@ -49,6 +50,8 @@ pub struct HubCheckpoint {
     pub history: HistoryCheckpoint,
     /// The open streams, sorted by session and id.
     pub open_streams: Vec<OpenStream>,
+    /// The subscriptions, in the order of their creation.
+    pub subscriptions: Vec<SubscriptionCheckpoint>,
 }
 
 impl HubCheckpoint {
@@ -77,6 +80,7 @@ impl HubCheckpoint {
             counts: Some(self.counts).filter(|counts| *counts != PublishCounts::default()),
             history: self.history.to_stored(),
             open_streams: self.open_streams.iter().map(Into::into).collect(),
+            subscriptions: self.subscriptions.iter().map(Into::into).collect(),
         };
         let version_at_level_2 = if self.nodes.is_empty() { 1 } else { 2 };
         let level = self.rules.as_ref().map(|rules| rules.level.min(CHECKPOINT_VERSION.into()) as u8);
@@ -115,6 +119,7 @@ impl HubCheckpoint {
             counts: hub.counts.unwrap_or_default(),
             history: HistoryCheckpoint::from_stored(hub.history)?,
             open_streams: hub.open_streams.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
+            subscriptions: hub.subscriptions.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
             nodes: hub.nodes.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
         })
     }

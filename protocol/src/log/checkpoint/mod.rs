@@ -26,6 +26,7 @@ mod hub;
 mod message;
 mod receipts;
 mod requests;
+mod subscriptions;
 #[cfg(test)]
 mod tests;
 
@@ -40,6 +41,7 @@ pub use requests::{
     REQUESTS_PER_PAGE, RememberedRequest, RequestKind, RequestPage, RequestRange, RequestsCheckpoint,
     decode_requests, encode_requests,
 };
+pub use subscriptions::{DeadReason, OpenMessage, OpenState, SubscriptionCheckpoint, Worker};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use xxhash_rust::xxh3::xxh3_64;
@@ -50,7 +52,7 @@ use crate::wire::ConnectionId;
 /// The highest checkpoint version that this build can read. Each part is written with the lowest version that
 /// can represent it. Version 2 adds the gateways of a shared log. Each later version adds the state of the
 /// feature level with the same number.
-pub const CHECKPOINT_VERSION: u8 = 4;
+pub const CHECKPOINT_VERSION: u8 = 5;
 
 /// The number of chunks that sessions are hashed into. Part of the checkpoint format.
 pub const CHUNKS: u16 = 1024;
@@ -69,6 +71,23 @@ pub struct MessageRef {
     /// The index within the record, starting at 0; unrelated to checkpoint parts. A publish to several groups
     /// has one message per group, and a transaction one per item.
     pub part: u32,
+}
+
+impl MessageRef {
+    /// Returns a reference to the first message of the record at `offset`.
+    pub fn at(offset: Offset) -> Self {
+        Self { offset, part: 0 }
+    }
+
+    /// Returns the lowest reference that follows all messages of the record at `offset`.
+    pub fn after(offset: Offset) -> Self {
+        Self::at(Offset(offset.0.saturating_add(1)))
+    }
+
+    /// Returns the lowest reference that follows this one.
+    pub fn next(self) -> Self {
+        Self { part: self.part.saturating_add(1), ..self }
+    }
 }
 
 /// A change to one stored checkpoint part.

@@ -232,6 +232,7 @@ fn hub() -> impl Strategy<Value = HubCheckpoint> {
     );
     let parts = (any::<u64>(), vec(proposer, 0..3), requests, chunk_offsets, vec(node(), 0..3));
     parts.prop_map(|(time, proposers, requests, chunk_offsets, nodes)| HubCheckpoint {
+        subscriptions: Vec::new(),
         history: HistoryCheckpoint::default(),
         chunk_hashes: (0..u64::from(CHUNKS)).filter(|_| !nodes.is_empty()).collect(),
         time: Time(time),
@@ -421,6 +422,7 @@ fn inconsistent_checkpoints_are_rejected() {
 #[test]
 fn hub_encoding_is_stable() {
     let hub = HubCheckpoint {
+        subscriptions: Vec::new(),
         retained_log: None,
         history: HistoryCheckpoint::default(),
         time: Time(5),

@@ -37,7 +37,7 @@ macro_rules! stored_enum {
         }
     };
 }
-pub(super) use stored_enum;
+pub(in crate::log) use stored_enum;
 
 stored_enum!(Subprotocol, "subprotocol", [Json, JsonReliable, Raw, Protobuf, ProtobufReliable]);
 stored_enum!(PayloadKind, "payload kind", [Text, Json, Binary, Any]);

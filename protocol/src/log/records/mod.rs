@@ -9,7 +9,7 @@
 //! sequence ids depend on every record.
 //!
 //! Each family of records has one file with its types, conversions and size estimates: `session`, `message`,
-//! `transaction`, `stream`, `presence`, `ack_floor`, `webhook` and `cluster`. Records whose fields need no
+//! `transaction`, `stream`, `presence`, `subscription`, `ack_floor`, `webhook` and `cluster`. Records whose fields need no
 //! validation use the types that are generated from `log.proto`. To add a record, add it to `log.proto`, to
 //! its family and to [`Body`]. The compiler then reports every match that must handle it. A new record also
 //! raises [`RECORD_VERSION`].
@@ -31,6 +31,7 @@ mod selection;
 mod session;
 mod size;
 mod stream;
+mod subscription;
 #[cfg(test)]
 mod tests;
 mod transaction;
@@ -50,6 +51,12 @@ pub use rewind::{RewindPlan, RewindStart};
 pub use selection::{Audience, Selection};
 pub use session::{EndReason, Opened, Permission};
 pub use stream::{EndedStream, OpenStream, OpenStreamsById, Stream, StreamChange, Streamed};
+pub use subscription::{
+    Advanced, Assigned, BacklogPolicy, DELAY_SECONDS_MAX, DeliveryId, QueuedMessage, Settlement,
+    SettlementError, SubscriptionChange, SubscriptionError, SubscriptionSettings, SubscriptionStart,
+    WorkerChange,
+};
+pub(super) use subscription::{decode_delivery_id, decode_message_ref, decode_subscription_name};
 pub use transaction::{Transaction, TransactionItem};
 pub use webhook::{Disconnected, EventId, EventSubject, HandlerReply, HandlerState, Invoked};
 
@@ -71,7 +78,8 @@ use size::Size;
 /// | 2 | nodes, heartbeats, attachments, releases, and an `Ended` that is conditional on an attachment |
 /// | 3 | the feature level, rules, reports, guarded retries, invocations, transactions and producers |
 /// | 4 | history, log retention, streams and presence |
-pub const RECORD_VERSION: u8 = 4;
+/// | 5 | subscriptions |
+pub const RECORD_VERSION: u8 = 5;
 
 /// The feature level of a log without a `Level` record. A hub's *feature level* is the highest record version
 /// that may be written to its log.
@@ -306,8 +314,8 @@ pub enum Body {
         /// later one, this record is ignored, so nobody replaces rules that they have not seen.
         previous: Option<Offset>,
     },
-    /// The log start rises to this offset: earlier records can't be read any more, and may be trimmed. Has no
-    /// effect if the log start is already at or past this offset, or if the hub has no log retention.
+    /// The log start rises to this offset: earlier records can't be read any more, and may be trimmed. It
+    /// never falls, and stops at the oldest message that a subscription needs.
     LogStart(Offset),
     /// A producer starts a new epoch, or the producer is removed. The new epoch is this record's offset.
     Producer(Producer),
@@ -330,6 +338,14 @@ pub enum Body {
     HistoryDeleted(GroupName),
     /// A session's stream starts, gets parts, or ends.
     Streamed(Streamed),
+    /// The application creates, changes or deletes a subscription.
+    Subscription(Box<SubscriptionChange>),
+    /// A worker joins or leaves a subscription.
+    Worker(WorkerChange),
+    /// The leader offers messages to a subscription's workers.
+    Assigned(Box<Assigned>),
+    /// The leader ends leases and messages of a subscription, and moves its cursor.
+    Advanced(Box<Advanced>),
 }
 
 /// The properties of a kind of record that code outside the fold needs. See [`Body::info`].
@@ -397,10 +413,15 @@ impl Body {
             Self::Report(_) => ("reports", 3, Essential),
             Self::RetrySuppressed { .. } => ("retries suppressed", 3, Ordinary),
             Self::Invoked(_) => ("invocations", 3, Ordinary),
-            Self::Transaction(_) => ("transactions", 3, Ordinary),
+            Self::Transaction(transaction) => ("transactions", transaction.version(), Ordinary),
             Self::HistoryDeleted(_) => ("deletions of history", 4, Essential),
             Self::Streamed(streamed) if streamed.is_end() => ("stream ends", 4, Essential),
             Self::Streamed(_) => ("stream starts and parts", 4, Ordinary),
+            Self::Subscription(_) => ("changes of subscriptions", 5, Essential),
+            Self::Worker(WorkerChange::Join { .. }) => ("workers joined", 5, Ordinary),
+            Self::Worker(_) => ("workers left", 5, Essential),
+            Self::Assigned(_) => ("deliveries to workers", 5, Ordinary),
+            Self::Advanced(_) => ("advances of subscriptions", 5, Essential),
         };
         BodyInfo { name, version, class }
     }
@@ -448,6 +469,10 @@ impl Body {
             | Self::Producer(_)
             | Self::Report(_)
             | Self::RetrySuppressed { .. }
+            | Self::Subscription(_)
+            | Self::Worker(_)
+            | Self::Assigned(_)
+            | Self::Advanced(_)
             | Self::Invoked(_) => None,
         }
     }
@@ -490,7 +515,11 @@ impl Body {
             | Self::Configured { .. }
             | Self::LogStart(_)
             | Self::Producer(_)
+            | Self::Subscription(_)
+            | Self::Assigned(_)
+            | Self::Advanced(_)
             | Self::Report(_) => None,
+            Self::Worker(change) => change.connection_id(),
             Self::Transaction(transaction) => transaction.publisher.as_ref(),
             Self::Streamed(streamed) => Some(&streamed.stream.connection_id),
             Self::Opened(opened) => Some(&opened.identity.connection_id),
@@ -545,6 +574,10 @@ impl Body {
             Self::Transaction(transaction) => transaction.size(),
             Self::HistoryDeleted(group) => Size::of(group.as_str()),
             Self::Streamed(streamed) => streamed.size(),
+            Self::Subscription(change) => change.size(),
+            Self::Worker(change) => change.size(),
+            Self::Assigned(assigned) => assigned.size(),
+            Self::Advanced(advanced) => advanced.add_size(Size::default()),
         }
     }
 
@@ -617,6 +650,10 @@ impl Body {
                 StoredBody::HistoryDeleted(stored::HistoryDeleted { group: group.to_string() })
             }
             Self::Streamed(streamed) => StoredBody::Streamed(streamed.into()),
+            Self::Subscription(change) => StoredBody::Subscription(change.as_ref().into()),
+            Self::Worker(change) => StoredBody::Worker(change.into()),
+            Self::Assigned(assigned) => StoredBody::Assigned(assigned.as_ref().into()),
+            Self::Advanced(advanced) => StoredBody::Advanced(advanced.as_ref().into()),
         }
     }
 
@@ -663,6 +700,10 @@ impl Body {
                 fields::decode_group(&deleted.group).map(Self::HistoryDeleted)
             }
             StoredBody::Streamed(streamed) => streamed.try_into().map(Self::Streamed),
+            StoredBody::Subscription(change) => Ok(Self::Subscription(Box::new(change.try_into()?))),
+            StoredBody::Worker(change) => change.try_into().map(Self::Worker),
+            StoredBody::Assigned(assigned) => Ok(Self::Assigned(Box::new(assigned.try_into()?))),
+            StoredBody::Advanced(advanced) => Ok(Self::Advanced(Box::new(advanced.try_into()?))),
         }
     }
 }

@@ -1,8 +1,9 @@
 //! The record of a transaction. It publishes several messages, and may also acknowledge the *input*: the
-//! messages that the publisher received and is responding to. Either all of that takes effect, or none.
+//! messages that the publisher received and is responding to. It may also settle deliveries from
+//! subscriptions. Either all of that takes effect, or none.
 
 use super::size::{ENCODED_NUMBERS_BYTES, Size};
-use super::{RecordError, Sent};
+use super::{Advanced, RecordError, Sent, Settlement};
 use crate::log::generated as stored;
 use crate::wire::{ConnectionId, SequenceId, UserId};
 
@@ -19,6 +20,10 @@ pub struct Transaction {
     /// transaction takes effect. In contrast, [`Record::sequence_ack`](super::Record::sequence_ack) logs a
     /// sequence ack that the client has already sent on its own.
     pub sequence_id: Option<SequenceId>,
+    /// The outcomes of deliveries. The transaction is ignored unless all of their leases are current.
+    pub settlements: Vec<Settlement>,
+    /// Set if the leader publishes dead letters. It ends them in their subscription.
+    pub advanced: Option<Box<Advanced>>,
 }
 
 /// One message of a transaction.
@@ -31,10 +36,17 @@ pub struct TransactionItem {
 }
 
 impl Transaction {
+    /// Returns the lowest record version that can represent the transaction.
+    pub(super) fn version(&self) -> u8 {
+        if self.settlements.is_empty() && self.advanced.is_none() { 3 } else { 5 }
+    }
+
     pub(super) fn size(&self) -> Size {
         let size = Size::of(self.publisher.as_ref().map_or("", ConnectionId::as_str))
             .add_text(self.user_id.as_ref().map_or("", UserId::as_str))
             .add_memory(size_of_val(self.items.as_slice()));
+        let size = self.settlements.iter().fold(size, |size, settlement| settlement.add_size(size));
+        let size = self.advanced.iter().fold(size, |size, advanced| advanced.add_size(size));
         self.items.iter().map(|item| item.message.size()).fold(size, |sum, item| Size {
             encoded: sum.encoded + item.encoded + 2 * ENCODED_NUMBERS_BYTES,
             memory: sum.memory + item.memory,
@@ -51,6 +63,8 @@ impl From<&Transaction> for stored::Transaction {
             publisher: transaction.publisher.as_ref().map(ToString::to_string),
             user_id: transaction.user_id.as_ref().map(ToString::to_string),
             items: items.collect(),
+            settlements: transaction.settlements.iter().map(Into::into).collect(),
+            advanced: transaction.advanced.as_deref().map(Into::into),
             sequence_id: transaction.sequence_id,
         }
     }
@@ -70,6 +84,12 @@ impl TryFrom<stored::Transaction> for Transaction {
             publisher: transaction.publisher.as_deref().map(ConnectionId::new),
             user_id: transaction.user_id.as_deref().map(UserId::new),
             items: items.collect::<Result<_, RecordError>>()?,
+            settlements: transaction
+                .settlements
+                .into_iter()
+                .map(TryInto::try_into)
+                .collect::<Result<_, _>>()?,
+            advanced: transaction.advanced.map(TryInto::try_into).transpose()?.map(Box::new),
             sequence_id: transaction.sequence_id,
         })
     }

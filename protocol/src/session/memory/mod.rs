@@ -16,11 +16,13 @@ mod account;
 mod eviction;
 mod ledger;
 mod partial_messages;
+mod share;
 
 pub use account::{Account, HubId, Principal, tagged_connection_id};
 pub use eviction::{EvictionCandidate, EvictionParticipant, EvictionWork, UsageReport};
 pub use ledger::Usage;
 pub use partial_messages::Abort;
+pub use share::ShareCharge;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

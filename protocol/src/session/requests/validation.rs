@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::{AckIdStatus, AckWindow, Slot, reused_ack_id_error};
 use crate::log::{
     AckKey, Audience, Body, OpenStreamsById, Permission, Position, Published, Rewind, RewindError,
-    RewindPlan, Selection, Sent, SessionIdentity, Transaction, TransactionItem,
+    RewindPlan, Selection, Sent, SessionIdentity, SubscriptionError, Transaction, TransactionItem,
 };
 use crate::session::{
     Memberships, MemoryBudget, Permissions, Principal, Reservation, SharedOutbox, membership_bytes,
@@ -37,6 +37,8 @@ pub enum Rejection {
     /// A client publishes to a companion group, where its message could pass for a presence message. This is
     /// checked only before the append.
     CompanionGroup,
+    /// The record concerns a subscription, and one of its conditions does not hold.
+    Subscription(SubscriptionError),
 }
 
 impl Rejection {
@@ -64,6 +66,14 @@ impl Rejection {
                 ErrorName::InternalServerError,
                 "The gateway has no memory for this request now. It may be sent again.",
             ),
+            Self::Subscription(error) => {
+                let name = match error {
+                    SubscriptionError::Stale => ErrorName::Stale,
+                    SubscriptionError::TooManyWorkers => ErrorName::TooManyRequests,
+                    _ => ErrorName::BadRequest,
+                };
+                return AckError { name, message: error.to_string() };
+            }
             Self::CompanionGroup => (ErrorName::Forbidden, "Clients can't publish to a presence group."),
             Self::BelowLevel => {
                 (ErrorName::BadRequest, "The hub has not reached the feature level that this request needs.")
@@ -236,6 +246,7 @@ impl RequestValidator<'_> {
                     user_id: self.identity.user_id.clone(),
                     items: messages.iter().cloned().map(into_item).collect(),
                     sequence_id: *sequence_id,
+                    ..Transaction::default()
                 }))
             }
             // Events and invocations do not get here: they are passed to their handler. Stream requests have

@@ -56,7 +56,8 @@ impl Workload for ProducerInstance {
                     let message = Sent { selection, ttl_seconds: 0, payload, metadata: Metadata::default() };
                     TransactionItem { message, no_echo: false }
                 };
-                let action = Action::Transact(audiences.map(item).collect());
+                let action =
+                    Action::Transact { items: audiences.map(item).collect(), settlements: Vec::new() };
                 self.zombie_commands.extend(link.send_command(world, action).filter(|_| is_zombie));
             }
             55..57 => _ = link.send_command(world, change(true)),

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use crate::hub::timer::FeatureTimer;
 use crate::hub::{LiveContext, SessionKey, Timer, ValidatedRecord};
 use crate::log::{Body, Time};
-use crate::session::{MemoryBudget, Throttle};
+use crate::session::{MemoryBudget, ShareCharge, Throttle};
 use crate::wire::RewindOutcome;
 
 /// The time from a message's expiry until the leader of an idle hub appends an empty `Report` record, in
@@ -33,8 +33,7 @@ const MESSAGES_PER_JOIN: u32 = 100;
 /// advance the fold's time, so that expired messages are pruned.
 #[derive(Debug)]
 pub struct HistoryUpkeep {
-    budget: Arc<MemoryBudget>,
-    charged_bytes: usize,
+    charge: ShareCharge,
     /// The number of messages pruned because of the hub's `history_bytes_max`, as of the last update of the
     /// statistics.
     reported_evictions: u64,
@@ -44,7 +43,7 @@ pub struct HistoryUpkeep {
 
 impl HistoryUpkeep {
     pub fn new(budget: &Arc<MemoryBudget>) -> Self {
-        Self { budget: Arc::clone(budget), charged_bytes: 0, reported_evictions: 0, timer: None }
+        Self { charge: ShareCharge::history(budget), reported_evictions: 0, timer: None }
     }
 
     /// Updates the memory charge, the statistics and the timer after records have been applied. `was_live` is
@@ -53,10 +52,10 @@ impl HistoryUpkeep {
     #[inline]
     pub fn after_batch(&mut self, ctx: &mut LiveContext, was_live: bool) {
         let history = ctx.state.history();
-        if history.memory_bytes() == 0 && self.charged_bytes == 0 {
+        if history.memory_bytes() == 0 && self.charge.bytes() == 0 {
             return;
         }
-        self.set_charge(history.memory_bytes());
+        self.charge.set(history.memory_bytes());
         if ctx.sessions.shard_id().index == 0 {
             let reported = std::mem::replace(&mut self.reported_evictions, history.evicted_count);
             ctx.stats.history_evicted += if was_live { history.evicted_count - reported } else { 0 };
@@ -76,24 +75,9 @@ impl HistoryUpkeep {
     /// Sets the timer, or moves it to an earlier time.
     fn set_timer(&mut self, ctx: &mut LiveContext) {
         let deadline = prune_time(ctx).map(|time| time.max(ctx.now.plus_ms(PRUNE_INTERVAL_MS)));
-        if let Some(deadline) = deadline.filter(|_| ctx.role.is_live())
-            && self.timer.is_none_or(|current| deadline < current)
-        {
-            let timer = Timer::Feature(FeatureTimer::History);
-            self.timer.replace(deadline).into_iter().for_each(|old| ctx.timers.cancel(old, timer));
-            ctx.timers.set(deadline, timer);
+        if let Some(deadline) = deadline.filter(|_| ctx.role.is_live()) {
+            ctx.timers.set_earlier(&mut self.timer, deadline, Timer::Feature(FeatureTimer::History));
         }
-    }
-
-    fn set_charge(&mut self, bytes: usize) {
-        self.budget.adjust_history_bytes(bytes as isize - self.charged_bytes as isize);
-        self.charged_bytes = bytes;
-    }
-}
-
-impl Drop for HistoryUpkeep {
-    fn drop(&mut self) {
-        self.set_charge(0);
     }
 }
 

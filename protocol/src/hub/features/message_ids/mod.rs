@@ -11,7 +11,7 @@ use std::sync::Arc;
 use crate::hub::timer::FeatureTimer;
 use crate::hub::{LiveContext, Timer};
 use crate::log::Time;
-use crate::session::MemoryBudget;
+use crate::session::{MemoryBudget, ShareCharge};
 use window::MESSAGE_ID_BYTES;
 
 /// The time from an id's expiry until the leader starts a *sweep*, in milliseconds. A sweep is a `Report`
@@ -26,8 +26,7 @@ const SWEEP_INTERVAL_MS: u64 = 1_000;
 /// hub would otherwise keep those ids forever.
 #[derive(Debug)]
 pub struct MessageIdUpkeep {
-    budget: Arc<MemoryBudget>,
-    charged_bytes: usize,
+    charge: ShareCharge,
     /// The number of ids evicted before their expiry, as of the last update of the statistics.
     reported_evictions: u64,
     has_timer: bool,
@@ -35,7 +34,7 @@ pub struct MessageIdUpkeep {
 
 impl MessageIdUpkeep {
     pub fn new(budget: &Arc<MemoryBudget>) -> Self {
-        Self { budget: Arc::clone(budget), charged_bytes: 0, reported_evictions: 0, has_timer: false }
+        Self { charge: ShareCharge::hub_state(budget), reported_evictions: 0, has_timer: false }
     }
 
     /// Updates the memory charge, the statistics and the sweep timer after records have been applied.
@@ -47,10 +46,10 @@ impl MessageIdUpkeep {
         let bytes = ids.len() * MESSAGE_ID_BYTES
             + ctx.state.producers().memory_bytes()
             + ctx.state.streams().memory_bytes();
-        if bytes == 0 && self.charged_bytes == 0 {
+        if bytes == 0 && self.charge.bytes() == 0 {
             return;
         }
-        self.set_charge(bytes);
+        self.charge.set(bytes);
         if ctx.sessions.shard_id().index == 0 {
             let evictions =
                 ids.evicted_early - std::mem::replace(&mut self.reported_evictions, ids.evicted_early);
@@ -77,17 +76,6 @@ impl MessageIdUpkeep {
             ctx.timers
                 .set(time.max(ctx.now.plus_ms(SWEEP_INTERVAL_MS)), Timer::Feature(FeatureTimer::MessageIds));
         }
-    }
-
-    fn set_charge(&mut self, bytes: usize) {
-        self.budget.adjust_hub_state_bytes(bytes as isize - self.charged_bytes as isize);
-        self.charged_bytes = bytes;
-    }
-}
-
-impl Drop for MessageIdUpkeep {
-    fn drop(&mut self) {
-        self.set_charge(0);
     }
 }
 

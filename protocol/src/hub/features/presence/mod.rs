@@ -31,7 +31,7 @@ use crate::log::{
     Audience, Body, ChunkCheckpoint, EventSubject, NotificationKey, Offset, PresenceKind,
     PresenceNotification,
 };
-use crate::session::{MemoryBudget, Session};
+use crate::session::{MemoryBudget, Session, ShareCharge};
 use crate::wire::GroupName;
 use directory::Directory;
 use events::EventSender;
@@ -49,9 +49,10 @@ pub struct Presence {
     event_sender: EventSender,
     /// Set once the shard has had a notification or a presence rule. Until then, `after_batch` does nothing.
     is_used: bool,
-    budget: Arc<MemoryBudget>,
-    /// The bytes charged to the memory for hub-wide state, and to the memory for pending notifications.
-    charged_bytes: (usize, usize),
+    /// The memory of `for_messages` and of the suspended groups.
+    hub_state_charge: ShareCharge,
+    /// The memory of `for_handlers`.
+    notification_charge: ShareCharge,
 }
 
 impl Presence {
@@ -62,8 +63,8 @@ impl Presence {
             message_sender: MessageSender::default(),
             event_sender: EventSender::default(),
             is_used: false,
-            budget: Arc::clone(budget),
-            charged_bytes: (0, 0),
+            hub_state_charge: ShareCharge::hub_state(budget),
+            notification_charge: ShareCharge::notifications(budget),
         }
     }
 
@@ -190,7 +191,8 @@ impl Presence {
     fn charge_and_send(&mut self, ctx: &mut LiveContext, applied: Option<Offset>) {
         self.is_used = true;
         let hub_state_bytes = self.for_messages.bytes() + ctx.state.suspended_groups().memory_bytes();
-        self.set_charge((hub_state_bytes, self.for_handlers.bytes()));
+        self.hub_state_charge.set(hub_state_bytes);
+        self.notification_charge.set(self.for_handlers.bytes());
         if let Some(applied) = applied.filter(|_| ctx.role.leads(ctx.state)) {
             self.message_sender.on_applied(ctx, applied);
             self.message_sender.send(ctx, &self.for_messages);
@@ -242,20 +244,6 @@ impl Presence {
         checkpoint.presence_messages.drain(..).for_each(|stored| self.for_messages.insert(stored, None));
         checkpoint.presence_events.drain(..).for_each(|stored| self.for_handlers.insert(stored, None));
         self.is_used |= !self.is_idle();
-    }
-
-    fn set_charge(&mut self, bytes: (usize, usize)) {
-        let old_bytes = std::mem::replace(&mut self.charged_bytes, bytes);
-        if bytes != old_bytes {
-            self.budget.adjust_hub_state_bytes(bytes.0 as isize - old_bytes.0 as isize);
-            self.budget.adjust_notification_bytes(bytes.1 as isize - old_bytes.1 as isize);
-        }
-    }
-}
-
-impl Drop for Presence {
-    fn drop(&mut self) {
-        self.set_charge((0, 0));
     }
 }
 

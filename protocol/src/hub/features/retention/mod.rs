@@ -1,8 +1,8 @@
 //! Log retention: keeps the newest part of a hub's log, so that the application can read old messages.
 //!
-//! A hub with log retention has a *log start*, the first offset that may be read. The log is never trimmed
-//! past it (R13). The leader raises it with `LogStart` records as the records expire or outgrow their size
-//! limit.
+//! A hub with log retention or a subscription has a *log start*, the first offset that may be read. The log
+//! is never trimmed past it (R13). The leader raises it with `LogStart` records as the records expire or
+//! outgrow their size limit, but not past the oldest message that a subscription needs.
 //!
 //! * [`retained_log`]: the hub-wide state.
 //! * [`page`]: reads a page of a group's messages from the retained log and the group's history buffer.
@@ -13,34 +13,53 @@ pub mod retained_log;
 use std::sync::Arc;
 
 use crate::hub::timer::FeatureTimer;
-use crate::hub::{LiveContext, Purpose, Timer};
-use crate::log::{Body, Offset, Record, Time};
-use crate::session::MemoryBudget;
+use crate::hub::{LiveContext, Purpose, Timer, ValidatedRecord};
+use crate::log::{Body, Time};
+use crate::session::{MemoryBudget, ShareCharge};
+use retained_log::RetainedLog;
+
+const TIMER: Timer = Timer::Feature(FeatureTimer::LogStart);
+
+/// In a hub with subscriptions, every completed message may allow a higher log start. To save records, it is
+/// raised this many milliseconds after a change, or once the log has grown by `CHECK_BYTES`.
+const CHECK_DELAY_MS: u64 = 5_000;
+const CHECK_BYTES: u64 = 1 << 20;
 
 /// Charges the state of the retained log to the memory budget, and raises the log start when that is due.
 #[derive(Debug)]
 pub struct RetentionUpkeep {
-    budget: Arc<MemoryBudget>,
-    charged_bytes: usize,
-    /// The offset in the last `LogStart` record that this shard has proposed.
-    proposed_start: Offset,
-    /// The deadline of the timer that fires when the oldest retained records expire, if that timer is set.
+    charge: ShareCharge,
+    /// True while a `LogStart` record is in flight.
+    is_appending: bool,
+    /// The value of `HubState::applied_bytes` when the log start was last checked.
+    checked_bytes: u64,
+    /// The deadline of the timer, if it is set.
     deadline: Option<Time>,
 }
 
 impl RetentionUpkeep {
     pub fn new(budget: &Arc<MemoryBudget>) -> Self {
-        Self { budget: Arc::clone(budget), charged_bytes: 0, proposed_start: Offset(0), deadline: None }
+        Self { charge: ShareCharge::hub_state(budget), is_appending: false, checked_bytes: 0, deadline: None }
     }
 
     /// Updates the memory charge and the log start after records have been applied.
     #[inline]
     pub fn after_batch(&mut self, ctx: &mut LiveContext) {
-        let bytes = ctx.state.retained_log().map(|(log, _)| log.memory_bytes());
-        if bytes.is_some() || self.charged_bytes > 0 {
-            self.set_charge(bytes.unwrap_or(0));
+        let log = ctx.state.readable_log();
+        self.charge.set(log.map_or(0, RetainedLog::memory_bytes));
+        if log.is_none() || !is_responsible(ctx) {
+            return;
+        }
+        if ctx.state.subscriptions().is_some() && ctx.state.applied_bytes() < self.checked_bytes + CHECK_BYTES
+        {
+            ctx.timers.set_earlier(&mut self.deadline, ctx.now.plus_ms(CHECK_DELAY_MS), TIMER);
+        } else {
             self.raise_start_if_due(ctx);
         }
+    }
+
+    pub fn on_resolved(&mut self, validated: &ValidatedRecord) {
+        self.is_appending &= !matches!(validated.record.body, Body::LogStart(_));
     }
 
     pub fn on_timer(&mut self, ctx: &mut LiveContext) {
@@ -48,43 +67,32 @@ impl RetentionUpkeep {
         self.raise_start_if_due(ctx);
     }
 
-    /// In the leader's shard 0, proposes a new log start, or sets the timer for the next expiry. Does nothing
-    /// while a `LogStart` record is in flight.
+    /// Proposes a new log start, or sets the timer for the next expiry. Does nothing while a `LogStart` record
+    /// is in flight.
     fn raise_start_if_due(&mut self, ctx: &mut LiveContext) {
-        let Some((log, rule)) = ctx.state.retained_log() else { return };
-        let is_responsible = ctx.sessions.shard_id().index == 0 && ctx.role.leads(ctx.state);
-        if !is_responsible || log.start() < self.proposed_start {
+        let Some(log) = ctx.state.readable_log().filter(|_| is_responsible(ctx) && !self.is_appending) else {
             return;
-        }
-        // An in-memory log has one decoded record at each offset. A small record takes much more memory than
-        // its encoded size.
-        let bytes_per_offset = if ctx.config.is_log_in_memory { size_of::<Record>() as u64 } else { 0 };
-        let start =
-            log.start_within(rule.bytes_max, bytes_per_offset).max(log.unexpired_start(rule, ctx.now));
+        };
+        self.checked_bytes = ctx.state.applied_bytes();
+        let rule = ctx.state.rules().current().log_retention;
+        let start = rule.map_or(log.end(), |rule| {
+            log.start_within(rule.bytes_max, ctx.config.is_log_in_memory)
+                .max(log.unexpired_start(rule, ctx.now))
+        });
+        let first_needed = ctx.state.subscriptions().and_then(|subscriptions| subscriptions.first_needed());
+        let start = first_needed.map_or(start, |offset| start.min(log.start_of_span_at(offset)));
         if start > log.start() {
-            self.proposed_start = start;
+            self.is_appending = true;
             ctx.propose(Body::LogStart(start), Purpose::Background);
-        } else if let Some(expiry) = log.next_expiry(rule)
-            && self.deadline.is_none_or(|deadline| expiry < deadline)
+        } else if let Some(expiry) =
+            rule.and_then(|rule| log.next_expiry(rule)).filter(|time| *time > ctx.now)
         {
-            let timer = Timer::Feature(FeatureTimer::LogStart);
-            if let Some(later) = self.deadline.replace(expiry) {
-                ctx.timers.cancel(later, timer);
-            }
-            ctx.timers.set(expiry, timer);
-        }
-    }
-
-    fn set_charge(&mut self, bytes: usize) {
-        if bytes != self.charged_bytes {
-            self.budget.adjust_hub_state_bytes(bytes as isize - self.charged_bytes as isize);
-            self.charged_bytes = bytes;
+            ctx.timers.set_earlier(&mut self.deadline, expiry, TIMER);
         }
     }
 }
 
-impl Drop for RetentionUpkeep {
-    fn drop(&mut self) {
-        self.set_charge(0);
-    }
+/// Returns true in the leader's shard 0.
+fn is_responsible(ctx: &LiveContext) -> bool {
+    ctx.sessions.shard_id().index == 0 && ctx.role.leads(ctx.state)
 }

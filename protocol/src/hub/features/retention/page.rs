@@ -19,7 +19,7 @@
 
 use std::fmt;
 
-use super::retained_log::RetainedLog;
+use super::retained_log::{RetainedLog, SCAN_BYTES};
 use crate::hub::apply::messages::MessageSource;
 use crate::hub::{HistoryView, HubState};
 use crate::log::{LogEpoch, MessageRef, Offset, OffsetRange, Position, Record, Time};
@@ -29,8 +29,6 @@ use crate::wire::{GroupName, Message};
 pub const PAGE_SCAN_BYTES_MAX: u64 = 64 << 20;
 /// The size of payloads and metadata at which a page takes no further message, in bytes.
 pub const PAGE_BYTES_MAX: usize = 4 << 20;
-/// The size of the records in a scan, in bytes. It is rounded up to whole spans of the log's index.
-const SCAN_BYTES: u64 = 4 << 20;
 
 /// The place at which a page begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -165,13 +163,21 @@ impl PageReader {
     /// Starts a page of at most `messages_max` messages, which must be at least 1. `now` is the hub's time.
     pub fn new(group: GroupName, start: PageStart, messages_max: usize, epoch: LogEpoch, now: Time) -> Self {
         let offset_of = |position: Position| position.offset_in(epoch).unwrap_or(Offset(u64::MAX));
-        let all = Progress { next: at(Offset(0)), since: Some(Time(0)), missing: 0, until: Offset(u64::MAX) };
+        let all = Progress {
+            next: MessageRef::at(Offset(0)),
+            since: Some(Time(0)),
+            missing: 0,
+            until: Offset(u64::MAX),
+        };
         let (presumed, progress) = match start {
-            PageStart::After(position) => {
-                (offset_of(position), Progress { next: after(offset_of(position)), since: None, ..all })
-            }
+            PageStart::After(position) => (
+                offset_of(position),
+                Progress { next: MessageRef::after(offset_of(position)), since: None, ..all },
+            ),
             PageStart::Since(time) => (Offset(0), Progress { since: Some(time), ..all }),
-            PageStart::Last(missing) => (Offset(0), Progress { next: at(all.until), missing, ..all }),
+            PageStart::Last(missing) => {
+                (Offset(0), Progress { next: MessageRef::at(all.until), missing, ..all })
+            }
             PageStart::Continue(Cursor { position, progress, .. }) => (before(offset_of(position)), progress),
         };
         let now = if let PageStart::Continue(cursor) = start { now.max(cursor.now) } else { now };
@@ -213,9 +219,10 @@ impl PageReader {
         let buffer_start = buffer.as_ref().map(|buffer| {
             // A record may have several messages, and the buffer may have pruned only the first of them.
             let oldest = buffer.messages().next().map(|message| message.message_ref);
-            after(buffer.pruned()).min(oldest.unwrap_or(after(buffer.pruned())))
+            MessageRef::after(buffer.pruned()).min(oldest.unwrap_or(MessageRef::after(buffer.pruned())))
         });
-        let oldest = log_start.map(at).into_iter().chain(buffer_start).min().ok_or(PageError::NotKept)?;
+        let oldest =
+            log_start.map(MessageRef::at).into_iter().chain(buffer_start).min().ok_or(PageError::NotKept)?;
         // Ignore an empty buffer for `first` if there is a retained log. The buffer could give a position
         // before the log start. That position would be refused as soon as the buffer pruned a message, even
         // though the log still had all later messages.
@@ -229,7 +236,7 @@ impl PageReader {
             return Err(compacted);
         }
         let end = *self.end.get_or_insert(applied.min(self.progress.until));
-        let buffer_start = buffer_start.unwrap_or(after(end)).min(after(end));
+        let buffer_start = buffer_start.unwrap_or(MessageRef::after(end)).min(MessageRef::after(end));
         let now = self.now;
         let buffered = || {
             let messages = buffer.iter().flat_map(HistoryView::messages);
@@ -238,7 +245,7 @@ impl PageReader {
 
         let progress = &mut self.progress;
         if progress.missing > 0 {
-            (progress.until, progress.next) = (end, progress.next.min(after(end)));
+            (progress.until, progress.next) = (end, progress.next.min(MessageRef::after(end)));
             let top = progress.next;
             let older = buffered().rev().filter(|message| message.message_ref < top);
             for message in older.take(progress.missing as usize) {
@@ -249,7 +256,7 @@ impl PageReader {
             let to = progress.next.min(buffer_start);
             progress.next = to;
             if let Some(log) = log.filter(|_| to > oldest) {
-                let from = at(log.offset_before(last_offset(to), SCAN_BYTES)).max(oldest);
+                let from = MessageRef::at(log.offset_before(last_offset(to), SCAN_BYTES)).max(oldest);
                 return Ok(self.start_scan(log, from, to));
             }
             progress.missing = 0;
@@ -259,26 +266,31 @@ impl PageReader {
             // The log's index says where messages from this time begin. If that is the log start, skip
             // nothing: the buffer may have older messages that are wanted too.
             let skip_to = log.map(|log| log.start_since(since)).filter(|offset| Some(*offset) > log_start);
-            progress.next = progress.next.max(oldest).max(at(skip_to.unwrap_or_default()));
+            progress.next = progress.next.max(oldest).max(MessageRef::at(skip_to.unwrap_or_default()));
         }
         let next = progress.next;
         if next < oldest && self.messages.is_empty() {
             return Err(compacted);
         }
         // If `next` is no longer kept, return the messages so far. The next page then fails with `Compacted`.
-        if next < oldest || next >= after(end) || self.is_full {
+        if next < oldest || next >= MessageRef::after(end) || self.is_full {
             return Ok(None);
         }
         if let Some(log) = log.filter(|_| next < buffer_start) {
-            let to = log.offset_after(next.offset, SCAN_BYTES).map_or(buffer_start, at).min(buffer_start);
+            let to = log
+                .offset_after(next.offset, SCAN_BYTES)
+                .map_or(buffer_start, MessageRef::at)
+                .min(buffer_start);
             return Ok(self.start_scan(log, next, to));
         }
-        for message in buffered().filter(|message| (next..after(end)).contains(&message.message_ref)) {
+        for message in
+            buffered().filter(|message| (next..MessageRef::after(end)).contains(&message.message_ref))
+        {
             if !self.push(message.message_ref, message.message.clone(), message.published_at) {
                 return Ok(None);
             }
         }
-        self.progress.next = after(end);
+        self.progress.next = MessageRef::after(end);
         Ok(None)
     }
 
@@ -316,20 +328,20 @@ impl PageReader {
         }
         let Progress { next, missing, .. } = &mut self.progress;
         if *missing == 0 {
-            *next = after(offset).min(to);
-        } else if after(offset) >= to {
+            *next = MessageRef::after(offset).min(to);
+        } else if MessageRef::after(offset) >= to {
             let found = &self.scan.found;
             *next = found.len().checked_sub(*missing as usize).map_or(from, |index| found[index]);
             *missing = missing.saturating_sub(found.len() as u32);
         }
-        after(offset) < to
+        MessageRef::after(offset) < to
     }
 
     /// Ends the current scan because the store has trimmed the records before `first`. That happens if the
     /// log start has risen since the scan was planned, or if this gateway has yet to read that it has.
     pub fn on_trimmed(&mut self, first: Offset) {
         // Advance past the scan's first offset in any case, so that the same scan is never tried twice.
-        self.trimmed_before = first.max(after(self.scan.from.offset).offset);
+        self.trimmed_before = first.max(MessageRef::after(self.scan.from.offset).offset);
     }
 
     /// Adds a message to the page, unless the listing is still skipping messages that are too old. Returns
@@ -350,22 +362,12 @@ impl PageReader {
     pub fn finish(self) -> HistoryPage {
         let Self { epoch, now, progress, messages, scanned_bytes, .. } = self;
         let end = self.end.unwrap_or_default();
-        let has_more = progress.missing > 0 || progress.next < after(end);
+        let has_more = progress.missing > 0 || progress.next < MessageRef::after(end);
         let next =
             has_more.then(|| Cursor { position: Position::new(epoch, progress.next.offset), progress, now });
         let (first, end) = (Position::new(epoch, self.first), Position::new(epoch, end));
         HistoryPage { messages, first, end, next, scanned_bytes }
     }
-}
-
-/// Returns a reference to the first message of the record at `offset`.
-fn at(offset: Offset) -> MessageRef {
-    MessageRef { offset, part: 0 }
-}
-
-/// Returns the lowest reference that follows all messages of the record at `offset`.
-fn after(offset: Offset) -> MessageRef {
-    at(Offset(offset.0.saturating_add(1)))
 }
 
 fn before(offset: Offset) -> Offset {

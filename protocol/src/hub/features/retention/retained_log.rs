@@ -17,6 +17,9 @@ use crate::wire::GroupName;
 /// The number of ranges in the skip list at which the log start must rise, whatever the other limits allow.
 pub const SKIPPED_RANGES_MAX: usize = 500_000;
 
+/// The size of the records that one read of old records covers, in bytes. It is rounded up to whole spans.
+pub const SCAN_BYTES: u64 = 4 << 20;
+
 /// A span covers about 1/`SPAN_DIVISOR` of the retention period or of the retained bytes, whichever it
 /// reaches first. The constants below bound its duration and size. The log start rises by whole spans, so
 /// this sets how precisely the limits on age and size are met.
@@ -32,12 +35,16 @@ const DELETION_BYTES: usize = 80;
 /// The log start, and the data that a reader needs to search and interpret the records from there on.
 #[derive(Debug)]
 pub struct RetainedLog {
-    /// The first offset that may be read. Always the offset of a record plus one.
+    /// The first offset that may be read.
     start: Offset,
     /// The *index*: the retained records, divided into consecutive spans, oldest first.
     spans: VecDeque<LogSpan>,
     /// The sum of the spans' sizes.
     bytes: u64,
+    /// For each span, the value of `total_bytes` before its first record.
+    totals: VecDeque<u64>,
+    /// The size of all spans since this state was created or restored, including those that are gone.
+    total_bytes: u64,
     /// The skip list: the ignored records that have a message for a group, in log order.
     skipped: VecDeque<OffsetRange>,
     /// For each group whose history was deleted since the log start, the offset of the latest deletion.
@@ -55,9 +62,16 @@ impl RetainedLog {
     }
 
     pub fn restore(stored: RetainedLogCheckpoint) -> Self {
+        let (mut totals, mut bytes) = (VecDeque::new(), 0_u64);
+        for span in &stored.spans {
+            totals.push_back(bytes);
+            bytes = bytes.saturating_add(span.bytes);
+        }
         Self {
             start: Offset(stored.start),
-            bytes: stored.spans.iter().map(|span| span.bytes).fold(0, u64::saturating_add),
+            bytes,
+            totals,
+            total_bytes: bytes,
             spans: stored.spans.into(),
             skipped: stored.skipped.into(),
             deletion_bytes: deletion_bytes(&stored.deletions),
@@ -81,6 +95,34 @@ impl RetainedLog {
         self.start
     }
 
+    /// Returns the offset after the last span.
+    pub fn end(&self) -> Offset {
+        self.start_of_span(self.spans.len())
+    }
+
+    /// Returns the fold's time at the end of the oldest span.
+    pub fn oldest_time(&self) -> Option<Time> {
+        self.spans.front().map(|span| Time(span.time))
+    }
+
+    /// Returns the start of the span that contains `offset`.
+    pub fn start_of_span_at(&self, offset: Offset) -> Offset {
+        self.start_of_span(self.span_index(offset))
+    }
+
+    /// Returns the size of the spans from the one that contains `offset` on, as `start_within` counts it.
+    pub fn bytes_from(&self, offset: Offset, is_in_memory: bool) -> u64 {
+        let index = self.span_index(offset);
+        let bytes = self.totals.get(index).map_or(0, |before| self.total_bytes - before);
+        let offsets = self.end().0.saturating_sub(self.start_of_span(index).0);
+        bytes.saturating_add(offsets.saturating_mul(bytes_per_offset(is_in_memory)))
+    }
+
+    /// Returns the number of ranges in the skip list from `offset` on.
+    pub fn skipped_ranges_from(&self, offset: Offset) -> usize {
+        self.skipped.len() - self.skipped.partition_point(|range| range.end <= offset.0)
+    }
+
     /// Returns the approximate encoded size of the retained records, in bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes
@@ -88,24 +130,18 @@ impl RetainedLog {
 
     /// Returns the approximate memory of this state, in bytes.
     pub fn memory_bytes(&self) -> usize {
-        self.spans.len() * size_of::<LogSpan>()
+        self.spans.len() * (size_of::<LogSpan>() + size_of::<u64>())
             + self.skipped.len() * size_of::<OffsetRange>()
             + self.deletion_bytes
     }
 
     /// Accounts for the next record of the log, whether it took effect or not. `time` is the fold's time.
-    pub fn add(
-        &mut self,
-        offset: Offset,
-        record: &Record,
-        takes_effect: bool,
-        time: Time,
-        rule: LogRetention,
-    ) {
+    /// `period_ms` is about the time for which records are retained, which sets the duration of spans.
+    pub fn add(&mut self, offset: Offset, record: &Record, takes_effect: bool, time: Time, period_ms: u64) {
         match &record.body {
             // This record is not added to a span. That span would expire and cause another `LogStart` record,
             // so an idle hub would never stop writing.
-            &Body::LogStart(start) if takes_effect => return self.raise_start(start.min(offset)),
+            Body::LogStart(_) if takes_effect => return,
             Body::HistoryDeleted(group) if takes_effect => {
                 if self.deletions.insert(group.to_string(), offset.0).is_none() {
                     self.deletion_bytes += DELETION_BYTES + group.as_str().len();
@@ -118,7 +154,7 @@ impl RetainedLog {
                 _ => self.skipped.push_back(OffsetRange { start: offset.0, end: offset.0 + 1 }),
             },
         }
-        let span_ms = (u64::from(rule.seconds) * 1_000 / SPAN_DIVISOR).clamp(SPAN_MS_MIN, SPAN_MS_MAX);
+        let span_ms = (period_ms / SPAN_DIVISOR).clamp(SPAN_MS_MIN, SPAN_MS_MAX);
         let span_bytes = (self.bytes / SPAN_DIVISOR).clamp(SPAN_BYTES_MIN, SPAN_BYTES_MAX);
         let added = LogSpan { end: offset.0 + 1, time: time.0, bytes: record.encoded_bytes() as u64 };
         self.bytes = self.bytes.saturating_add(added.bytes);
@@ -126,16 +162,21 @@ impl RetainedLog {
             Some(last) if last.bytes < span_bytes && last.time / span_ms == time.0 / span_ms => {
                 *last = LogSpan { bytes: last.bytes + added.bytes, ..added };
             }
-            _ => self.spans.push_back(added),
+            _ => {
+                self.spans.push_back(added);
+                self.totals.push_back(self.total_bytes);
+            }
         }
+        self.total_bytes = self.total_bytes.saturating_add(added.bytes);
     }
 
     /// Raises the log start to `start`, if that is higher, and forgets everything about earlier records.
-    fn raise_start(&mut self, start: Offset) {
+    pub fn raise_start(&mut self, start: Offset) {
         self.start = self.start.max(start);
         let Offset(start) = self.start;
         while let Some(span) = self.spans.pop_front_if(|span| span.end <= start) {
             self.bytes = self.bytes.saturating_sub(span.bytes);
+            self.totals.pop_front();
         }
         self.skipped.drain(..self.skipped.partition_point(|range| range.end <= start));
         self.deletions.retain(|_, offset| *offset >= start);
@@ -164,9 +205,10 @@ impl RetainedLog {
     }
 
     /// Returns the lowest log start at which the records fit into `bytes_max` and the skip list is within its
-    /// limit. The size is the records' encoded size, plus an overhead of `bytes_per_offset` for each offset
-    /// that they cover.
-    pub fn start_within(&self, bytes_max: u64, bytes_per_offset: u64) -> Offset {
+    /// limit. The size is the records' encoded size, plus an overhead for each offset if the log
+    /// `is_in_memory`.
+    pub fn start_within(&self, bytes_max: u64, is_in_memory: bool) -> Offset {
+        let bytes_per_offset = bytes_per_offset(is_in_memory);
         let end = self.spans.back().map_or(0, |span| span.end);
         let (mut start, mut bytes) = (self.start.0, self.bytes);
         for span in &self.spans {
@@ -228,6 +270,12 @@ impl RetainedLog {
         let previous = index.checked_sub(1).and_then(|previous| self.spans.get(previous));
         previous.map_or(self.start, |span| Offset(span.end))
     }
+}
+
+/// Returns the size that each offset adds to the encoded records. An in-memory log has one decoded record at
+/// each offset, and a small record takes much more memory than its encoded size.
+fn bytes_per_offset(is_in_memory: bool) -> u64 {
+    if is_in_memory { size_of::<Record>() as u64 } else { 0 }
 }
 
 fn has_group_message(body: &Body) -> bool {

@@ -222,12 +222,9 @@ pub fn review(ctx: &mut LiveContext, key: SessionKey) {
             deadline = Some(deadline.map_or(due, |other| other.min(due)));
         }
     }
-    // A timer is never postponed, or frequent calls could keep it from firing.
     let current = &mut ctx.sessions[key].streams.get_or_insert_default().deadline;
-    if let Some(deadline) = deadline.filter(|deadline| current.is_none_or(|current| *deadline < current)) {
-        let timer = Timer::Feature(FeatureTimer::Streams(key));
-        current.replace(deadline).into_iter().for_each(|old| ctx.timers.cancel(old, timer));
-        ctx.timers.set(deadline, timer);
+    if let Some(deadline) = deadline {
+        ctx.timers.set_earlier(current, deadline, Timer::Feature(FeatureTimer::Streams(key)));
     }
 }
 

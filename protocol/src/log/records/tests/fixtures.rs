@@ -386,6 +386,7 @@ fn version_3_records() -> Vec<(&'static str, Record)> {
         user_id: Some(UserId::new("ada")),
         items,
         sequence_id: Some(120),
+        ..Transaction::default()
     };
     let producer = Some(ProducerEpoch { name_hash, offset: 300 });
     let ack_floor = |session, expired| AckFloor { session: Offset(session), sequence_id: 17, expired };

@@ -461,7 +461,13 @@ fn version_3_body() -> impl Strategy<Value = Body> {
         ),
         (published(), vec(item, 0..3), option::of(any::<u64>())).prop_map(
             |(Published { publisher, user_id, .. }, items, sequence_id)| {
-                Body::Transaction(Transaction { publisher, user_id, items, sequence_id })
+                Body::Transaction(Transaction {
+                    publisher,
+                    user_id,
+                    items,
+                    sequence_id,
+                    ..Transaction::default()
+                })
             }
         ),
     ]

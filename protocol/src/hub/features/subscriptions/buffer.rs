@@ -1,0 +1,158 @@
+//! The leader's copies of a subscription's messages.
+//!
+//! The leader keeps each message as it folds it, so workers that keep up cause no read of the log. Once the
+//! buffer is full, further messages form a *gap*, which scans fill later:
+//!
+//! ```text
+//! cursor                                                      newest message
+//!   |---- head: in memory ----|---- gap ----|---- tail: in memory ----|
+//! ```
+//!
+//! The *tail* collects the messages that are published during the last scans of a gap. Without it, a steady
+//! flow of messages would keep the gap from ever closing.
+
+use std::collections::VecDeque;
+
+use super::queue::Subscription;
+use super::scan::LogScan;
+use crate::hub::features::retention::retained_log::RetainedLog;
+use crate::log::{MessageRef, Offset, QueuedMessage, Time};
+
+/// Messages of one subscription that the leader has in memory.
+#[derive(Debug)]
+pub struct Buffer {
+    /// The first waiting messages, with none left out.
+    head: Messages,
+    gap: Option<Gap>,
+    /// The open messages that the last scan for them has found, to be delivered again or as dead letters.
+    open: Messages,
+}
+
+/// The part of the log that may have waiting messages which are not in memory.
+#[derive(Debug)]
+struct Gap {
+    start: MessageRef,
+    /// Set if a message is known to be at `start`: the time at which it was published.
+    published_at: Option<Time>,
+    /// The last offset of the gap and all messages after it, or `None` if the gap reaches to the log's end.
+    tail: Option<(Offset, Messages)>,
+}
+
+/// Messages in log order, and their memory in bytes.
+#[derive(Debug, Default)]
+struct Messages {
+    list: VecDeque<QueuedMessage>,
+    bytes: usize,
+}
+
+impl Messages {
+    fn extend(&mut self, messages: impl IntoIterator<Item = QueuedMessage>) {
+        self.list.extend(messages.into_iter().inspect(|message| self.bytes += message.memory_bytes()));
+    }
+
+    fn remove_before(&mut self, place: MessageRef) {
+        while let Some(message) = self.list.pop_front_if(|message| message.origin < place) {
+            self.bytes -= message.memory_bytes();
+        }
+    }
+}
+
+impl Buffer {
+    /// Creates an empty buffer.
+    pub fn new(subscription: &Subscription) -> Self {
+        let gap = Gap { start: subscription.cursor(), published_at: None, tail: None };
+        let gap = (!subscription.is_caught_up()).then_some(gap);
+        Self { head: Messages::default(), gap, open: Messages::default() }
+    }
+
+    /// Returns the approximate memory of the messages, in bytes.
+    pub fn bytes(&self) -> usize {
+        let tail = self.gap.as_ref().and_then(|gap| gap.tail.as_ref());
+        self.head.bytes + tail.map_or(0, |(_, tail)| tail.bytes) + self.open.bytes
+    }
+
+    /// Returns true if the buffer can use a message that has just been published.
+    pub fn follows_log(&self) -> bool {
+        self.gap.as_ref().is_none_or(|gap| gap.tail.is_some())
+    }
+
+    /// Adds a message that has just been published. If `is_kept` is false, it becomes part of the gap.
+    pub fn push(&mut self, message: QueuedMessage, is_kept: bool) {
+        match &mut self.gap {
+            None if is_kept => self.head.extend([message]),
+            None => {
+                self.gap =
+                    Some(Gap { start: message.origin, published_at: Some(message.published_at), tail: None });
+            }
+            Some(Gap { tail: Some((_, tail)), .. }) if is_kept => tail.extend([message]),
+            Some(gap) => gap.tail = None,
+        }
+    }
+
+    /// Frees the messages that the subscription no longer needs.
+    pub fn prune(&mut self, subscription: &Subscription) {
+        self.head.remove_before(subscription.cursor());
+        if !self.open.list.is_empty() && subscription.open().all(|open| open.is_leased()) {
+            self.open = Messages::default();
+        }
+    }
+
+    /// Returns the first waiting messages, with none left out.
+    pub fn waiting(&self) -> impl Iterator<Item = &QueuedMessage> {
+        self.head.list.iter()
+    }
+
+    /// Returns the time at which the first waiting message was published, if that is known.
+    pub fn first_published_at(&self) -> Option<Time> {
+        self.head.list.front().map(|message| message.published_at).or_else(|| self.gap.as_ref()?.published_at)
+    }
+
+    /// Returns the furthest place that the cursor can move to once the first `count` waiting messages are
+    /// taken.
+    pub fn cursor_after(&self, count: usize, subscription: &Subscription) -> MessageRef {
+        let next = self.head.list.get(count).map(|message| message.origin);
+        next.or(self.gap.as_ref().map(|gap| gap.start)).unwrap_or(subscription.newest().next())
+    }
+
+    /// Returns an open message, if it is in memory.
+    pub fn open_message(&self, origin: MessageRef) -> Option<&QueuedMessage> {
+        self.open.list.get(self.open.list.binary_search_by_key(&origin, |message| message.origin).ok()?)
+    }
+
+    /// Returns true if there is a gap, and the messages before it have less than `bytes` of memory.
+    pub fn is_low(&self, bytes: usize) -> bool {
+        self.gap.is_some() && self.head.bytes < bytes
+    }
+
+    /// Plans a scan of the start of the gap, if there is one.
+    pub fn scan_gap(
+        &mut self,
+        subscription: &Subscription,
+        log: &RetainedLog,
+        bytes_max: usize,
+    ) -> Option<LogScan> {
+        let gap = self.gap.as_mut()?;
+        let last = gap.tail.as_ref().map_or(subscription.newest().offset, |(last, _)| *last);
+        let scan = LogScan::new(subscription, log, gap.start, last, bytes_max);
+        if scan.last == last {
+            gap.tail.get_or_insert((last, Messages::default()));
+        }
+        Some(scan)
+    }
+
+    /// Takes the messages that a scan has found, even if it is incomplete.
+    pub fn fill(&mut self, scan: LogScan, subscription: &Subscription) {
+        if scan.wanted.is_some() {
+            self.open = Messages::default();
+            return self.open.extend(scan.messages);
+        }
+        let Some(Gap { tail, .. }) = self.gap.take() else { return };
+        self.head.extend(scan.messages);
+        let last = tail.as_ref().map_or(subscription.newest().offset, |(last, _)| *last);
+        if scan.next.offset > last {
+            self.head.extend(tail.into_iter().flat_map(|(_, tail)| tail.list));
+        } else {
+            self.gap = Some(Gap { start: scan.next, published_at: scan.next_published_at, tail });
+        }
+    }
+}

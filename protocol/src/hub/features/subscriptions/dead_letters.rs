@@ -1,0 +1,50 @@
+//! Builds the message that is published for a dead letter.
+
+use crate::log::{Audience, DeadReason, LogEpoch, Position, QueuedMessage, Selection, Sent, TransactionItem};
+use crate::wire::{GroupName, Metadata, SubscriptionName};
+
+/// A message that no worker will get any more.
+#[derive(Debug, Clone, Copy)]
+pub struct DeadLetter<'a> {
+    pub message: &'a QueuedMessage,
+    pub attempts: u32,
+    pub reason: DeadReason,
+}
+
+impl DeadLetter<'_> {
+    /// Returns the message for the dead letter group. Its metadata also says where it came from, and why.
+    pub fn to_item(
+        self,
+        subscription: &SubscriptionName,
+        group: &GroupName,
+        epoch: LogEpoch,
+    ) -> TransactionItem {
+        let Self { message, attempts, reason } = self;
+        let additions = [
+            ("reason", reason.as_str().to_owned()),
+            ("subscription", subscription.to_string()),
+            ("source-group", escape(message.group.as_str())),
+            ("position", Position::new(epoch, message.origin.offset).to_text()),
+            ("attempts", attempts.to_string()),
+        ];
+        let metadata = additions.iter().fold(message.metadata.clone(), |metadata, (key, value)| {
+            // The publisher's metadata is never dropped to make space, and the queue must not block. So an
+            // entry that exceeds a limit is left out.
+            let others = || metadata.iter().filter(|(other, _)| other != key);
+            let extended = Metadata::new(others().chain([(*key, value.as_str())]));
+            extended.or_else(|_| Metadata::new(others())).unwrap_or_default()
+        });
+        let selection = Selection::unfiltered(Audience::Group(group.clone()));
+        let message = Sent { selection, ttl_seconds: 0, payload: message.payload.clone(), metadata };
+        TransactionItem { message, no_echo: false }
+    }
+}
+
+/// Percent-encodes `%` and all bytes but printable ASCII, because a metadata value must be ASCII.
+fn escape(name: &str) -> String {
+    let escape_byte = |byte: u8| match byte {
+        b' '..=b'~' if byte != b'%' => char::from(byte).to_string(),
+        _ => format!("%{byte:02X}"),
+    };
+    name.bytes().map(escape_byte).collect()
+}

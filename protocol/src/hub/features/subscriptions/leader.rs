@@ -1,0 +1,246 @@
+//! Carries out the leader's duties for a hub's subscriptions: appends the records that [`Planner`] chooses,
+//! and keeps the messages for them in memory.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use super::buffer::Buffer;
+use super::plan::{Plan, Planner};
+use super::queue::Subscription;
+use super::scan::LogScan;
+use super::table::Subscriptions;
+use crate::hub::apply::messages::MessageSource;
+use crate::hub::timer::{APPEND_RETRY_MS, FeatureTimer};
+use crate::hub::{LiveContext, Output, Purpose, Timer, ValidatedRecord};
+use crate::log::{BacklogPolicy, MessageRef, Offset, Time};
+
+/// The maximum number of a hub's scans in flight.
+pub const SCANS_MAX: usize = 4;
+/// The memory for one subscription's buffer, in bytes. Scans may exceed it by half, and by one message.
+const BUFFER_BYTES_MAX: usize = 1 << 20;
+/// The memory that the buffers of a hub's subscriptions share equally, in bytes.
+const HUB_BUFFER_BYTES_MAX: usize = 8 << 20;
+/// The longest time for which leases don't expire after a start or an outage, in seconds. Workers need that
+/// time to reconnect and renew them.
+pub const EXPIRY_GRACE_SECONDS_MAX: u32 = 30;
+/// The backlog limits are checked whenever the log has grown by this many bytes.
+const BACKLOG_CHECK_BYTES: u64 = 64 << 10;
+
+/// The leader's state for all subscriptions of a hub. It is derived from the fold.
+#[derive(Debug)]
+pub struct Leader {
+    /// By subscription id.
+    duties: BTreeMap<Offset, Duty>,
+    /// The subscriptions for which something has changed since they were last planned.
+    changed: BTreeSet<Offset>,
+    /// The subscriptions that wait for their turn to scan.
+    scan_queue: VecDeque<Offset>,
+    scans_in_flight: usize,
+    /// The time at which this boot began to lead, or last could not append.
+    available_since: Time,
+    /// The sum of the duties' `counted_bytes`.
+    buffered_bytes: usize,
+    /// The value of `HubState::applied_bytes` at the last check of the backlog limits.
+    checked_bytes: u64,
+}
+
+/// The leader's state for one subscription.
+#[derive(Debug)]
+struct Duty {
+    buffer: Buffer,
+    /// The memory of `buffer` when the subscription was last planned, in bytes.
+    counted_bytes: usize,
+    /// True while a record is in flight. The next is planned from the fold that includes it.
+    is_appending: bool,
+    is_scanning: bool,
+    /// After a failed append or scan, the time of the next try.
+    paused_until: Time,
+    deadline: Option<Time>,
+}
+
+impl Duty {
+    fn new(subscription: &Subscription) -> Self {
+        Self {
+            buffer: Buffer::new(subscription),
+            counted_bytes: 0,
+            is_appending: false,
+            is_scanning: false,
+            paused_until: Time(0),
+            deadline: None,
+        }
+    }
+}
+
+impl Leader {
+    pub fn new(subscriptions: &Subscriptions, now: Time) -> Self {
+        let duties: BTreeMap<_, _> =
+            subscriptions.iter().map(|found| (found.created(), Duty::new(found))).collect();
+        Self {
+            changed: duties.keys().copied().collect(),
+            duties,
+            scan_queue: VecDeque::new(),
+            scans_in_flight: 0,
+            available_since: now,
+            buffered_bytes: 0,
+            checked_bytes: 0,
+        }
+    }
+
+    pub fn memory_bytes(&self) -> usize {
+        self.buffered_bytes + self.duties.len() * size_of::<Duty>()
+    }
+
+    pub fn is_scanning(&self) -> bool {
+        self.scans_in_flight > 0
+    }
+
+    /// Notes the subscriptions that a record has changed, and buffers its messages for them.
+    pub fn on_validated(&mut self, ctx: &LiveContext, validated: &ValidatedRecord) {
+        let Some(subscriptions) = ctx.state.subscriptions() else {
+            return self.changed.extend(self.duties.keys());
+        };
+        let effects = subscriptions.last_record();
+        for &id in &effects.changed {
+            if self.changed.insert(id)
+                && let Some(subscription) = subscriptions.by_id(id)
+            {
+                self.duties.entry(id).or_insert_with(|| Duty::new(subscription));
+            }
+        }
+        let Some(source) = MessageSource::published_by(&validated.record.body) else { return };
+        for &(id, part) in &effects.received {
+            let origin = MessageRef { offset: validated.offset, part };
+            if let Some(Duty { buffer, .. }) =
+                self.duties.get_mut(&id).filter(|duty| duty.buffer.follows_log())
+                && let Some(subscription) = subscriptions.by_id(id)
+                && let Some(message) = source.queued_message(origin, validated.record.time)
+            {
+                buffer.prune(subscription);
+                // Buffers are optional, so they must not use up the memory that requests need.
+                let has_memory = ctx.budget.hub_state_bytes() < ctx.budget.hub_state_bytes_max() / 2;
+                let fits =
+                    has_memory && buffer.bytes() + message.memory_bytes() <= buffer_bytes_max(subscriptions);
+                let is_awaited = || buffer.bytes() == 0 && subscription.workers.picker().pick(0).is_some();
+                let is_kept = fits || is_awaited();
+                buffer.push(message, is_kept);
+            }
+        }
+    }
+
+    /// Notes that the record in flight for a subscription has been read back, or has definitely failed. After
+    /// a failure, the next record waits until `retry_at`.
+    pub fn on_resolved(&mut self, id: Offset, retry_at: Time) {
+        if let Some(duty) = self.duties.get_mut(&id) {
+            (duty.is_appending, duty.paused_until) = (false, duty.paused_until.max(retry_at));
+            self.changed.insert(id);
+        }
+    }
+
+    pub fn on_timer(&mut self, id: Offset) {
+        if let Some(duty) = self.duties.get_mut(&id) {
+            duty.deadline = None;
+            self.changed.insert(id);
+        }
+    }
+
+    /// Starts the time anew in which no lease expires, because workers may have been unable to renew.
+    pub fn restart_grace(&mut self, now: Time) {
+        self.available_since = now;
+        self.changed.extend(self.duties.keys());
+    }
+
+    pub fn on_scanned(&mut self, ctx: &LiveContext, scan: LogScan) {
+        self.scans_in_flight = self.scans_in_flight.saturating_sub(1);
+        let id = scan.subscription;
+        let subscription = ctx.state.subscriptions().and_then(|subscriptions| subscriptions.by_id(id));
+        let Some((duty, subscription)) = self.duties.get_mut(&id).zip(subscription) else { return };
+        if !scan.is_complete() || (scan.wanted.is_some() && scan.messages.is_empty()) {
+            duty.paused_until = ctx.now.plus_ms(APPEND_RETRY_MS);
+        }
+        duty.is_scanning = false;
+        duty.buffer.fill(scan, subscription);
+        self.changed.insert(id);
+    }
+
+    /// Does the work that is due. While `is_isolated`, no lease expires.
+    pub fn run(&mut self, ctx: &mut LiveContext, is_isolated: bool) {
+        if let Some(subscriptions) = ctx.state.subscriptions()
+            && ctx.state.applied_bytes() >= self.checked_bytes + BACKLOG_CHECK_BYTES
+        {
+            self.checked_bytes = ctx.state.applied_bytes();
+            let may_skip = |found: &&Subscription| found.settings().on_backlog_full == BacklogPolicy::Skip;
+            self.changed.extend(subscriptions.iter().filter(may_skip).map(Subscription::created));
+        }
+        while self.scans_in_flight < SCANS_MAX
+            && let Some(id) = self.scan_queue.pop_front()
+        {
+            self.serve(ctx, id, is_isolated);
+        }
+        while let Some(id) = self.changed.pop_first() {
+            self.serve(ctx, id, is_isolated);
+        }
+    }
+
+    /// Starts the record and the scan that one subscription needs next, or else sets its timer.
+    fn serve(&mut self, ctx: &mut LiveContext, id: Offset, is_isolated: bool) {
+        let (state, timer) = (ctx.state, Timer::Feature(FeatureTimer::Subscription(id)));
+        let Some(duty) = self.duties.get_mut(&id) else { return };
+        self.buffered_bytes -= duty.counted_bytes;
+        let found = state.subscriptions().and_then(|all| Some((all, all.by_id(id)?, state.readable_log()?)));
+        let Some((subscriptions, subscription, log)) = found else {
+            duty.deadline.into_iter().for_each(|deadline| ctx.timers.cancel(deadline, timer));
+            self.duties.remove(&id);
+            return;
+        };
+        duty.buffer.prune(subscription);
+        duty.counted_bytes = duty.buffer.bytes();
+        self.buffered_bytes += duty.counted_bytes;
+        if duty.is_appending {
+            return;
+        }
+        if ctx.now < duty.paused_until {
+            return ctx.timers.set_earlier(&mut duty.deadline, duty.paused_until, timer);
+        }
+
+        let grace = subscription.settings().ack_wait_seconds.min(EXPIRY_GRACE_SECONDS_MAX);
+        let expiry_starts =
+            if is_isolated { Time(u64::MAX) } else { self.available_since.plus_seconds(grace.into()) };
+        let Plan { record, missing, needs_waiting, deadline } =
+            Planner::new(ctx, subscription, &duty.buffer, expiry_starts).plan();
+        if let Some(body) = record {
+            duty.is_appending = true;
+            ctx.propose(body, Purpose::Subscription(id));
+        }
+        if let Some(deadline) = deadline.filter(|deadline| *deadline < Time(u64::MAX)) {
+            ctx.timers.set_earlier(&mut duty.deadline, deadline, timer);
+        }
+
+        // Even without workers, the first waiting message must be found: its age decides when retention ends
+        // it, and the log before it can be trimmed.
+        let bytes_max = buffer_bytes_max(subscriptions) / 2;
+        let is_refill = needs_waiting && duty.buffer.is_low(bytes_max);
+        let is_search = duty.buffer.is_low(1) && duty.buffer.first_published_at().is_none();
+        if duty.is_scanning || (missing.is_empty() && !is_refill && !is_search) {
+            return;
+        }
+        if self.scans_in_flight >= SCANS_MAX {
+            return self.scan_queue.extend(Some(id).filter(|id| !self.scan_queue.contains(id)));
+        }
+        let scan = match missing.first().copied().zip(missing.last().copied()) {
+            Some((first, last)) => {
+                let mut scan = LogScan::new(subscription, log, first, last.offset, bytes_max);
+                scan.wanted = Some(missing);
+                Some(scan)
+            }
+            None => duty.buffer.scan_gap(subscription, log, if is_refill { bytes_max } else { 0 }),
+        };
+        if let Some(scan) = scan {
+            duty.is_scanning = true;
+            self.scans_in_flight += 1;
+            ctx.outputs.push_back(Output::Scan(Box::new(scan)));
+        }
+    }
+}
+
+fn buffer_bytes_max(subscriptions: &Subscriptions) -> usize {
+    BUFFER_BYTES_MAX.min(HUB_BUFFER_BYTES_MAX / subscriptions.len().max(1))
+}

@@ -1,0 +1,149 @@
+//! Durable subscriptions: named queues over groups, with competing workers.
+//!
+//! A subscription stores no messages. It is a *cursor* into the hub's log, which is not trimmed past it (R13),
+//! and a short list of *open* messages. The leader reads the next messages and appends them again in an
+//! `Assigned` record. The fold *leases* each to a *worker*: a subscribed session, or a *pull* over HTTP. The
+//! worker *settles* its lease in a transaction, which is ignored unless the lease is still current.
+//!
+//! The hub-wide state:
+//!
+//! * [`table`]: all subscriptions, and the validation of their records. `index` finds them by group.
+//! * [`queue`]: one subscription. `workers` chooses among its workers, and [`settings`] has its limits.
+//!
+//! The live side:
+//!
+//! * [`leader`]: appends the records that `plan` chooses: deliveries, expiries and `dead_letters`. It keeps
+//!   messages in a `buffer`, which a [`scan`] of the log fills.
+//! * [`pulls`]: answers the application's pulls.
+//! * [`status`]: answers queries.
+
+mod buffer;
+mod dead_letters;
+mod index;
+pub mod leader;
+mod plan;
+pub mod pulls;
+pub mod queue;
+pub mod scan;
+pub mod settings;
+pub mod status;
+pub mod table;
+pub mod workers;
+
+use std::sync::Arc;
+
+use crate::hub::apply::messages::MessageSource;
+use crate::hub::timer::APPEND_RETRY_MS;
+use crate::hub::{ApplyContext, LiveContext, ValidatedRecord};
+use crate::log::{Assigned, Offset, Time};
+use crate::session::{MemoryBudget, ShareCharge};
+use leader::Leader;
+use pulls::Pulls;
+use scan::LogScan;
+
+/// Delivers the messages of an `Assigned` record to the sessions that the fold has leased them to.
+pub fn deliver(ctx: &mut ApplyContext, assigned: &Assigned) {
+    let Some(subscriptions) = ctx.hub_state().subscriptions() else { return };
+    let source = MessageSource::Assigned(assigned);
+    for (lessee, part) in subscriptions.last_record().lessees.iter().zip(0..) {
+        let session = lessee.connection_id.as_ref().and_then(|id| ctx.sessions.find(id));
+        if let Some(key) = session.map(|session| session.key()) {
+            ctx.deliver(source, part, &[key]);
+        }
+    }
+}
+
+/// The live side of a hub's subscriptions in one shard.
+#[derive(Debug)]
+pub struct SubscriptionUpkeep {
+    pub pulls: Pulls,
+    /// Only in the leader's shard 0.
+    leader: Option<Box<Leader>>,
+    /// True from the hub's first subscription on. Until then this does no work.
+    is_used: bool,
+    is_isolated: bool,
+    charge: ShareCharge,
+}
+
+impl SubscriptionUpkeep {
+    pub fn new(budget: &Arc<MemoryBudget>) -> Self {
+        let charge = ShareCharge::hub_state(budget);
+        Self { pulls: Pulls::default(), leader: None, is_used: false, is_isolated: false, charge }
+    }
+
+    /// Returns true if no pull or scan is in flight.
+    pub fn is_idle(&self) -> bool {
+        self.pulls.is_empty() && !self.leader.as_ref().is_some_and(|leader| leader.is_scanning())
+    }
+
+    /// Reacts to a record right after its validation. A transaction is applied in batches, and in between the
+    /// leader must not plan from a state whose newest messages it has not seen.
+    #[inline]
+    pub fn on_validated(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
+        if self.is_used || ctx.state.subscriptions().is_some() {
+            self.observe(ctx, validated);
+        }
+    }
+
+    fn observe(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
+        self.is_used = true;
+        self.pulls.on_validated(ctx, validated);
+        if let Some(leader) = &mut self.leader {
+            leader.on_validated(ctx, validated);
+        } else if let Some(subscriptions) = ctx.state.subscriptions()
+            && ctx.sessions.shard_id().index == 0
+            && ctx.role.leads(ctx.state)
+        {
+            self.leader = Some(Box::new(Leader::new(subscriptions, ctx.now)));
+        }
+    }
+
+    /// Does the leader's work that has become due, and updates the memory charge. Call it after each input.
+    #[inline]
+    pub fn after_input(&mut self, ctx: &mut LiveContext) {
+        if self.is_used {
+            self.run(ctx);
+        }
+    }
+
+    fn run(&mut self, ctx: &mut LiveContext) {
+        let mut bytes = ctx.state.subscriptions().map_or(0, table::Subscriptions::memory_bytes);
+        if let Some(leader) = self.leader.as_mut().filter(|_| ctx.role.leads(ctx.state)) {
+            leader.run(ctx, self.is_isolated);
+            bytes += leader.memory_bytes();
+        }
+        self.charge.set(bytes);
+    }
+
+    /// Notes that the leader's record for the subscription `id` has been read back.
+    pub fn on_resolved(&mut self, id: Offset) {
+        self.leader.iter_mut().for_each(|leader| leader.on_resolved(id, Time(0)));
+    }
+
+    /// Notes that the leader's record for the subscription `id` has definitely not been stored.
+    pub fn on_failed(&mut self, id: Offset, now: Time) {
+        self.leader.iter_mut().for_each(|leader| leader.on_resolved(id, now.plus_ms(APPEND_RETRY_MS)));
+    }
+
+    pub fn on_timer(&mut self, id: Offset) {
+        self.leader.iter_mut().for_each(|leader| leader.on_timer(id));
+    }
+
+    pub fn on_scanned(&mut self, ctx: &LiveContext, scan: LogScan) {
+        if let Some(leader) = &mut self.leader {
+            leader.on_scanned(ctx, scan);
+        }
+    }
+
+    /// Notes that the log has not answered an append. Workers may have been unable to renew their leases.
+    pub fn on_stalled(&mut self, now: Time) {
+        self.leader.iter_mut().for_each(|leader| leader.restart_grace(now));
+    }
+
+    /// Sets whether the gateway is isolated from its cluster. No lease expires during isolation.
+    pub fn set_isolated(&mut self, now: Time, is_isolated: bool) {
+        if std::mem::replace(&mut self.is_isolated, is_isolated) != is_isolated {
+            self.on_stalled(now);
+        }
+    }
+}

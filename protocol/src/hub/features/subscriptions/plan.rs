@@ -1,0 +1,242 @@
+//! Decides the leader's next record for a subscription. The decision depends only on the fold, the buffered
+//! messages and the time, so a new leader needs no handover.
+
+use std::collections::BTreeSet;
+
+use super::buffer::Buffer;
+use super::dead_letters::DeadLetter;
+use super::queue::{Subscription, lease_bytes};
+use crate::hub::LiveContext;
+use crate::log::{
+    Advanced, Assigned, BacklogPolicy, Body, DeadReason, MessageRef, Offset, OpenMessage, OpenState,
+    QueuedMessage, Time, Transaction,
+};
+use crate::wire::GroupName;
+use crate::wire::limits::TRANSACTION_MESSAGES_MAX;
+
+/// The size up to which messages share one of the leader's records, in bytes. A larger message gets a record
+/// of its own.
+pub const LEADER_RECORD_BYTES_MAX: usize = 256 << 10;
+/// The approximate encoded size of a dead letter without its payload, metadata and group, in bytes.
+const DEAD_LETTER_BYTES: usize = 128;
+
+/// The work that is due for one subscription.
+pub struct Planner<'a> {
+    ctx: &'a LiveContext<'a>,
+    subscription: &'a Subscription,
+    buffer: &'a Buffer,
+    /// No lease expires before this time.
+    expiry_starts: Time,
+    /// The messages before this offset are beyond the backlog limit, and must be skipped.
+    skip_before: Offset,
+}
+
+/// The result of planning.
+#[derive(Debug, Default)]
+pub struct Plan {
+    /// The record to append, if any.
+    pub record: Option<Body>,
+    /// Open messages that are needed now and must be read from the log.
+    pub missing: BTreeSet<MessageRef>,
+    /// True if waiting messages are being used, so that the buffer should be filled.
+    pub needs_waiting: bool,
+    /// The next time at which work becomes due without any record.
+    pub deadline: Option<Time>,
+}
+
+impl<'a> Planner<'a> {
+    pub fn new(
+        ctx: &'a LiveContext<'a>,
+        subscription: &'a Subscription,
+        buffer: &'a Buffer,
+        expiry_starts: Time,
+    ) -> Self {
+        let (settings, is_in_memory) = (subscription.settings(), ctx.config.is_log_in_memory);
+        let must_skip = settings.on_backlog_full == BacklogPolicy::Skip
+            && ctx.state.backlog_bytes(subscription, is_in_memory) > settings.backlog_bytes_max;
+        let log = ctx.state.readable_log().filter(|_| must_skip);
+        let skip_before =
+            log.map_or(Offset(0), |log| log.start_within(settings.backlog_bytes_max, is_in_memory));
+        Self { ctx, subscription, buffer, expiry_starts, skip_before }
+    }
+
+    /// Returns the most urgent record. Records that free places come before deliveries, which need them.
+    pub fn plan(&self) -> Plan {
+        let has_credit = self.subscription.workers.picker().pick(0).is_some();
+        let is_overdue = self.buffer.first_published_at().is_some_and(|time| self.is_past_retention(time))
+            || self.subscription.cursor().offset < self.skip_before;
+        let mut missing = BTreeSet::new();
+        let record = (self.skip_backlog())
+            .or_else(|| self.expire_leases())
+            .or_else(|| self.end_dead_messages(&mut missing))
+            .or_else(|| has_credit.then(|| self.assign(&mut missing)).flatten())
+            .or_else(|| self.move_cursor());
+        let deadline = if record.is_none() { self.next_deadline() } else { None };
+        Plan { record, missing, needs_waiting: has_credit || is_overdue, deadline }
+    }
+
+    fn retention_end(&self, published_at: Time) -> Time {
+        published_at.plus_seconds(self.subscription.settings().retention_seconds.into())
+    }
+
+    fn is_past_retention(&self, published_at: Time) -> bool {
+        self.retention_end(published_at) <= self.ctx.now
+    }
+
+    fn dead_reason(&self, open: &OpenMessage) -> Option<DeadReason> {
+        match open.state {
+            OpenState::Dead(reason) => Some(reason),
+            OpenState::Backoff { .. } if self.is_past_retention(open.published_at) => {
+                Some(DeadReason::Expired)
+            }
+            OpenState::Backoff { .. } | OpenState::Leased { .. } => None,
+        }
+    }
+
+    /// Returns the size up to which messages share a record. It also fits a store with a lower limit.
+    fn record_bytes_max(&self) -> usize {
+        LEADER_RECORD_BYTES_MAX.min(self.ctx.config.response_bytes_max)
+    }
+
+    /// Returns the cursor after `messages`: open messages, and then the first waiting ones.
+    fn cursor_after(&self, messages: impl Iterator<Item = MessageRef>) -> MessageRef {
+        let waiting = messages.filter(|message| *message >= self.subscription.cursor());
+        self.buffer.cursor_after(waiting.count(), self.subscription)
+    }
+
+    fn advanced(&self, ended: Vec<MessageRef>) -> Box<Advanced> {
+        let (subscription, previous) = (self.subscription.name().clone(), self.subscription.previous());
+        let cursor = self.cursor_after(ended.iter().copied());
+        Box::new(Advanced { subscription, previous, expired_through: Time(0), ended, cursor })
+    }
+
+    /// Returns the record that drops as many of `messages` as fit, unless there are none.
+    fn skip(&self, messages: impl Iterator<Item = MessageRef>) -> Option<Body> {
+        let count_max = (self.record_bytes_max() / size_of::<MessageRef>()).max(1);
+        let ended: Vec<MessageRef> = messages.take(count_max).collect();
+        (!ended.is_empty()).then(|| Body::Advanced(self.advanced(ended)))
+    }
+
+    /// Drops the messages that are beyond the backlog limit, leased ones too.
+    fn skip_backlog(&self) -> Option<Body> {
+        let open = self.subscription.open().map(|open| open.delivery.message);
+        let messages = open.chain(self.buffer.waiting().map(|message| message.origin));
+        self.skip(messages.take_while(|message| message.offset < self.skip_before))
+    }
+
+    fn expire_leases(&self) -> Option<Body> {
+        let now = self.ctx.now;
+        let has_run_out =
+            |open: &OpenMessage| matches!(open.state, OpenState::Leased { until } if until <= now);
+        (self.expiry_starts <= now && self.subscription.open().any(has_run_out)).then(|| {
+            Body::Advanced(Box::new(Advanced { expired_through: now, ..*self.advanced(Vec::new()) }))
+        })
+    }
+
+    /// Publishes the dead letters, or skips them if nothing would store them.
+    fn end_dead_messages(&self, missing: &mut BTreeSet<MessageRef>) -> Option<Body> {
+        let open: Vec<_> =
+            self.subscription.open().filter_map(|open| Some((open, self.dead_reason(open)?))).collect();
+        let mut waiting = self
+            .buffer
+            .waiting()
+            .take_while(|message| self.is_past_retention(message.published_at))
+            .peekable();
+        if open.is_empty() && waiting.peek().is_none() {
+            return None;
+        }
+        let origins = open.iter().map(|(open, _)| open.delivery.message);
+        let (subscriptions, rules) = (self.ctx.state.subscriptions()?, self.ctx.state.rules());
+        let group = self.subscription.settings().dead_letter_group.as_ref();
+        let Some(group) = group.filter(|group| subscriptions.is_stored(group, rules)) else {
+            return self.skip(origins.chain(waiting.map(|message| message.origin)));
+        };
+        let open_letters = open.iter().map(|&(open, reason)| {
+            let message = self.buffer.open_message(open.delivery.message)?;
+            Some(DeadLetter { message, attempts: open.attempts, reason })
+        });
+        let waiting_letters =
+            waiting.map(|message| DeadLetter { message, attempts: 0, reason: DeadReason::Expired });
+        let record =
+            self.publish(open_letters.chain(waiting_letters.map(Some)).map_while(|letter| letter), group);
+        if record.is_none() {
+            missing.extend(origins);
+        }
+        record
+    }
+
+    /// Returns the transaction that publishes the first of `letters` and ends them, unless there are none.
+    fn publish(&self, letters: impl Iterator<Item = DeadLetter<'a>>, group: &GroupName) -> Option<Body> {
+        let mut letters = letters.take(TRANSACTION_MESSAGES_MAX).peekable();
+        // All messages of a transaction have the same user.
+        let user_id = letters.peek()?.message.user_id.clone();
+        let (mut items, mut ended, mut bytes) = (Vec::new(), Vec::new(), 0);
+        for letter in letters.take_while(|letter| letter.message.user_id == user_id) {
+            let item = letter.to_item(self.subscription.name(), group, *self.ctx.epoch);
+            bytes += item.message.content_bytes() + group.as_str().len() + DEAD_LETTER_BYTES;
+            if bytes > self.record_bytes_max() && !items.is_empty() {
+                break;
+            }
+            items.push(item);
+            ended.push(letter.message.origin);
+        }
+        let advanced = Some(self.advanced(ended));
+        Some(Body::Transaction(Transaction { user_id, items, advanced, ..Transaction::default() }))
+    }
+
+    /// Offers the messages that are due for another attempt, and then waiting ones, as far as the workers'
+    /// credit goes. If the first is not in memory, the others wait for it.
+    fn assign(&self, missing: &mut BTreeSet<MessageRef>) -> Option<Body> {
+        let is_due = |open: &&OpenMessage| {
+            matches!(open.state, OpenState::Backoff { until } if until <= self.ctx.now)
+                && self.dead_reason(open).is_none()
+        };
+        let due = || self.subscription.open().filter(is_due);
+        let retries =
+            due().map(|open| Some((self.buffer.open_message(open.delivery.message)?, open.attempts + 1)));
+        let waiting = self.buffer.waiting().take(self.subscription.free_places());
+        let waiting = waiting.take_while(|message| !self.is_past_retention(message.published_at));
+        let (mut picker, mut messages, mut bytes) = (self.subscription.workers.picker(), Vec::new(), 0);
+        for candidate in retries.chain(waiting.map(|message| Some((message, 1)))) {
+            let Some((message, attempt)) = candidate else {
+                if messages.is_empty() && missing.is_empty() {
+                    missing.extend(due().map(|open| open.delivery.message));
+                }
+                break;
+            };
+            bytes += message.encoded_bytes();
+            let fits = bytes <= self.record_bytes_max() || messages.is_empty();
+            if !fits || picker.pick(lease_bytes(message)).is_none() {
+                break;
+            }
+            messages.push(QueuedMessage { attempt, ..message.clone() });
+        }
+        (!messages.is_empty()).then(|| {
+            Body::Assigned(Box::new(Assigned {
+                subscription: self.subscription.name().clone(),
+                previous: self.subscription.previous(),
+                epoch_prefix: self.ctx.epoch.prefix(),
+                wait_seconds: self.subscription.settings().ack_wait_seconds,
+                cursor: self.cursor_after(messages.iter().map(|message| message.origin)),
+                messages,
+            }))
+        })
+    }
+
+    /// Moves the cursor over a stretch of the log that has no message for the subscription, so that the
+    /// stretch can be trimmed.
+    fn move_cursor(&self) -> Option<Body> {
+        let cursor = self.buffer.cursor_after(0, self.subscription);
+        (cursor > self.subscription.cursor()).then(|| Body::Advanced(self.advanced(Vec::new())))
+    }
+
+    fn next_deadline(&self) -> Option<Time> {
+        let open = self.subscription.open().flat_map(|open| match open.state {
+            OpenState::Leased { until } => [Some(until.max(self.expiry_starts)), None],
+            OpenState::Backoff { until } => [Some(until), Some(self.retention_end(open.published_at))],
+            OpenState::Dead(_) => [None, None],
+        });
+        let waiting = self.buffer.first_published_at().map(|time| self.retention_end(time));
+        open.chain([waiting]).flatten().filter(|time| *time > self.ctx.now).min()
+    }
+}

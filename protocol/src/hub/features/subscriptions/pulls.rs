@@ -1,0 +1,152 @@
+//! Pulls: the application's requests for a subscription's next messages.
+//!
+//! A pull is a worker that leaves with its first messages. It is answered from the fold, when messages are
+//! leased to it or when its `Leave` record takes effect. It is never answered by its timer alone, because an
+//! `Assigned` record may be in flight, and that lease would be lost.
+
+use std::collections::BTreeMap;
+
+use crate::hub::timer::FeatureTimer;
+use crate::hub::{
+    CommandError, CommandId, CommandResult, IgnoreReason, LiveContext, Output, PullRequest, PullResult,
+    Purpose, Timer, ValidatedRecord, Verdict,
+};
+use crate::log::{Body, MessageRef, Offset, SubscriptionError, Time, WorkerChange};
+use crate::session::Rejection;
+use crate::wire::SubscriptionName;
+
+/// The maximum number of messages that one pull may ask for.
+pub const PULL_MESSAGES_MAX: u32 = 100;
+
+/// The pulls that this shard has yet to answer.
+#[derive(Debug, Default)]
+pub struct Pulls {
+    by_id: BTreeMap<CommandId, Pull>,
+    /// The pulls whose `Join` record has taken effect, by its offset.
+    by_worker: BTreeMap<Offset, CommandId>,
+}
+
+#[derive(Debug)]
+struct Pull {
+    subscription: SubscriptionName,
+    /// The offset of its `Join` record, once that has taken effect.
+    worker: Option<Offset>,
+    /// The end of the wait. `None` once it has passed, or the pull is cancelled.
+    deadline: Option<Time>,
+}
+
+fn timer(id: CommandId) -> Timer {
+    Timer::Feature(FeatureTimer::Pull(id))
+}
+
+fn answer(ctx: &mut LiveContext, pull: CommandId, outcome: PullResult) {
+    ctx.outputs.push_back(Output::Pulled { pull, outcome });
+}
+
+fn error_of(rejection: Rejection) -> CommandError {
+    CommandResult::from(rejection).err().unwrap_or(CommandError::Unavailable)
+}
+
+impl Pulls {
+    pub fn is_empty(&self) -> bool {
+        self.by_id.is_empty()
+    }
+
+    /// Appends the record with which a pull joins its subscription.
+    pub fn start(&mut self, ctx: &mut LiveContext, request: PullRequest) {
+        let PullRequest { id, subscription, messages_max, wait_ms } = request;
+        if !ctx.role.is_live() {
+            return answer(ctx, id, Err(CommandError::Unavailable));
+        }
+        // A pull gets the messages of one record, which limits their size.
+        let body = Body::Worker(WorkerChange::Join {
+            subscription: subscription.clone(),
+            connection_id: None,
+            credit: messages_max.clamp(1, PULL_MESSAGES_MAX),
+            bytes_max: u64::MAX,
+        });
+        if let Err(rejection) = ctx.state.check_proposal(&body, ctx.now, ctx.budget) {
+            return answer(ctx, id, Err(error_of(rejection)));
+        }
+        let deadline = ctx.now.plus_ms(wait_ms);
+        ctx.timers.set(deadline, timer(id));
+        self.by_id.insert(id, Pull { subscription, worker: None, deadline: Some(deadline) });
+        ctx.propose(body, Purpose::Pull(id));
+    }
+
+    /// Handles a pull's `Join` record that has been read back, or has definitely failed (`None`).
+    pub fn on_resolved(&mut self, ctx: &mut LiveContext, id: CommandId, validated: Option<&ValidatedRecord>) {
+        match validated.map(|validated| (validated.verdict, validated.offset)) {
+            Some((Verdict::TakesEffect, offset)) => {
+                let Some(pull) = self.by_id.get_mut(&id) else { return };
+                pull.worker = Some(offset);
+                self.by_worker.insert(offset, id);
+                pull.leave_if_ended(ctx);
+            }
+            Some((Verdict::Ignored(IgnoreReason::Rejected(rejection)), _)) => {
+                self.finish(ctx, id, Err(error_of(rejection)));
+            }
+            _ => self.finish(ctx, id, Err(CommandError::Unavailable)),
+        }
+    }
+
+    /// Ends a pull's wait. It is answered once it has left its subscription.
+    pub fn end_wait(&mut self, ctx: &mut LiveContext, id: CommandId) {
+        if let Some(pull) = self.by_id.get_mut(&id)
+            && let Some(deadline) = pull.deadline.take()
+        {
+            ctx.timers.cancel(deadline, timer(id));
+            pull.leave_if_ended(ctx);
+        }
+    }
+
+    /// Answers the pulls whose workers a record has removed.
+    pub fn on_validated(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
+        if self.by_worker.is_empty() || !validated.takes_effect() {
+            return;
+        }
+        let mut answers: BTreeMap<CommandId, PullResult> = BTreeMap::new();
+        match &validated.record.body {
+            Body::Assigned(assigned) => {
+                let lessees =
+                    ctx.state.subscriptions().into_iter().flat_map(|all| &all.last_record().lessees);
+                for ((lessee, queued), part) in lessees.zip(&assigned.messages).zip(0..) {
+                    if let Some(id) = self.by_worker.get(&lessee.worker)
+                        && let Ok(messages) = answers.entry(*id).or_insert(Ok(Vec::new()))
+                    {
+                        let message = assigned.delivery(MessageRef { offset: validated.offset, part });
+                        messages.extend(message.map(|message| (message, queued.published_at)));
+                    }
+                }
+            }
+            Body::Worker(WorkerChange::Leave { worker, .. }) => {
+                answers.extend(self.by_worker.get(worker).map(|id| (*id, Ok(Vec::new()))));
+            }
+            Body::Subscription(change) if change.settings.is_none() => {
+                let pulls = self
+                    .by_id
+                    .iter()
+                    .filter(|(_, pull)| pull.worker.is_some() && pull.subscription == change.name);
+                answers.extend(pulls.map(|(id, _)| (*id, Err(SubscriptionError::NotFound.into()))));
+            }
+            _ => {}
+        }
+        answers.into_iter().for_each(|(id, outcome)| self.finish(ctx, id, outcome));
+    }
+
+    fn finish(&mut self, ctx: &mut LiveContext, id: CommandId, outcome: PullResult) {
+        let Some(Pull { worker, deadline, .. }) = self.by_id.remove(&id) else { return };
+        worker.into_iter().for_each(|worker| _ = self.by_worker.remove(&worker));
+        deadline.into_iter().for_each(|deadline| ctx.timers.cancel(deadline, timer(id)));
+        answer(ctx, id, outcome);
+    }
+}
+
+impl Pull {
+    fn leave_if_ended(&self, ctx: &mut LiveContext) {
+        if let (Some(worker), None) = (self.worker, self.deadline) {
+            let leave = WorkerChange::Leave { subscription: self.subscription.clone(), worker };
+            ctx.propose(Body::Worker(leave), Purpose::Background);
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! Reads a subscription's messages from the log. The driver does that outside the shard (R15).
+
+use std::collections::BTreeSet;
+
+use super::queue::{Patterns, Subscription};
+use crate::hub::apply::messages::MessageSource;
+use crate::hub::features::retention::retained_log::{RetainedLog, SCAN_BYTES};
+use crate::log::{MessageRef, Offset, OffsetRange, QueuedMessage, Record, Time};
+
+/// A request to read a part of the log, which collects its result.
+///
+/// It covers only records that the shard has validated, and has its own copy of their skip list. So it stays
+/// correct however the hub changes meanwhile.
+#[derive(Debug)]
+pub struct LogScan {
+    /// The id of the subscription.
+    pub(super) subscription: Offset,
+    patterns: Patterns,
+    /// The open messages to look for, or `None` to collect waiting messages.
+    pub(super) wanted: Option<BTreeSet<MessageRef>>,
+    /// The offset of the last record to read.
+    pub(super) last: Offset,
+    /// The records that the fold has ignored.
+    skipped: Vec<OffsetRange>,
+    /// The scan takes further messages while this many bytes of memory are left.
+    bytes_left: usize,
+    /// The messages found so far, in order.
+    pub(super) messages: Vec<QueuedMessage>,
+    /// The first place that has not been read.
+    pub(super) next: MessageRef,
+    /// Set if the scan has stopped at a message that did not fit: the time at which that was published.
+    pub(super) next_published_at: Option<Time>,
+}
+
+impl LogScan {
+    /// Plans a scan from `start` up to the record at `last`, or less if that is far. It takes messages until
+    /// they have `bytes_max` of memory. With 0 it only finds the first message.
+    pub(super) fn new(
+        subscription: &Subscription,
+        log: &RetainedLog,
+        start: MessageRef,
+        last: Offset,
+        bytes_max: usize,
+    ) -> Self {
+        let end = log.offset_after(start.offset, SCAN_BYTES);
+        let last = end.map_or(last, |end| last.min(Offset(end.0.saturating_sub(1))));
+        Self {
+            subscription: subscription.created(),
+            patterns: subscription.patterns().clone(),
+            wanted: None,
+            last,
+            skipped: log.skipped_between(start.offset, last),
+            bytes_left: bytes_max,
+            messages: Vec::new(),
+            next: start,
+            next_published_at: None,
+        }
+    }
+
+    /// Returns the offset from which the log must be read.
+    pub fn start(&self) -> Offset {
+        self.next.offset
+    }
+
+    /// Takes the log's next record. Pass the records in order and without gaps, until this returns false.
+    pub fn read(&mut self, offset: Offset, record: &Record) -> bool {
+        if self.is_complete() {
+            return false;
+        }
+        let range = self.skipped.get(self.skipped.partition_point(|range| range.end <= offset.0));
+        let takes_effect = offset <= self.last && range.is_none_or(|range| range.start > offset.0);
+        if let Some(source) = MessageSource::published_by(&record.body).filter(|_| takes_effect) {
+            for (part, group) in source.queued_parts() {
+                let origin = MessageRef { offset, part };
+                let is_wanted = self.wanted.as_ref().is_none_or(|wanted| wanted.contains(&origin));
+                if origin < self.next || !is_wanted || !self.patterns.matches(group) {
+                    continue;
+                }
+                if self.bytes_left == 0 {
+                    (self.next, self.next_published_at) = (origin, Some(record.time));
+                    return false;
+                }
+                if let Some(message) = source.queued_message(origin, record.time) {
+                    self.bytes_left = self.bytes_left.saturating_sub(message.memory_bytes());
+                    self.messages.push(message);
+                }
+            }
+        }
+        self.next = self.next.max(MessageRef::after(offset.min(self.last)));
+        !self.is_complete()
+    }
+
+    /// Returns false if the driver has stopped early, because the log could not be read.
+    pub(super) fn is_complete(&self) -> bool {
+        self.next_published_at.is_some() || self.next.offset > self.last
+    }
+}

@@ -1,0 +1,83 @@
+//! The limits of a subscription's settings.
+
+use std::ops::RangeInclusive;
+
+use crate::log::{DELAY_SECONDS_MAX, SubscriptionSettings};
+use crate::session::GroupPattern;
+
+/// The maximum number of group patterns in a subscription.
+pub const SUBSCRIPTION_PATTERNS_MAX: usize = 10;
+/// The highest value of `outstanding_max`.
+pub const OUTSTANDING_MAX: u32 = 1_000;
+/// The highest value of `deliveries_max`.
+pub const DELIVERIES_MAX: u32 = 100;
+/// One minute to 30 days.
+const RETENTION_SECONDS: RangeInclusive<u32> = 60..=30 * 86_400;
+
+/// The reason why a subscription's settings are invalid. Settings are named as in the REST API.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum SettingsError {
+    /// There is no pattern, or there are too many.
+    #[error("'groups' must have 1 to {SUBSCRIPTION_PATTERNS_MAX} patterns.")]
+    PatternCount,
+    /// The pattern at this index is invalid.
+    #[error("'groups[{0}]' is empty or too long, has too many asterisks, or has an invalid escape.")]
+    Pattern(usize),
+    /// A number is out of its range.
+    #[error("'{name}' must be between {} and {}.", range.start(), range.end())]
+    Range {
+        /// The setting.
+        name: &'static str,
+        /// The valid values.
+        range: RangeInclusive<u32>,
+    },
+    /// There are more delays than a message can have attempts.
+    #[error("'backoffSeconds' may have at most {DELIVERIES_MAX} delays.")]
+    BackoffCount,
+    /// The backlog limit is 0, which would refuse every publish.
+    #[error("'backlogMax' must be at least 1.")]
+    EmptyBacklog,
+    /// The subscription would get its own dead letters.
+    #[error("'deadLetterGroup' must not match 'groups'.")]
+    DeadLetterLoop,
+}
+
+impl SubscriptionSettings {
+    /// Checks the settings, as far as that needs no state.
+    ///
+    /// # Errors
+    /// Returns the first fault.
+    pub fn validate(&self) -> Result<(), SettingsError> {
+        if !(1..=SUBSCRIPTION_PATTERNS_MAX).contains(&self.groups.len()) {
+            return Err(SettingsError::PatternCount);
+        }
+        for (index, text) in self.groups.iter().enumerate() {
+            let pattern = GroupPattern::parse(text).ok_or(SettingsError::Pattern(index))?;
+            if self.dead_letter_group.as_ref().is_some_and(|group| pattern.matches_name(group.as_str())) {
+                return Err(SettingsError::DeadLetterLoop);
+            }
+        }
+        if self.backoff_seconds.len() > DELIVERIES_MAX as usize {
+            return Err(SettingsError::BackoffCount);
+        }
+        if self.backlog_max == Some(0) {
+            return Err(SettingsError::EmptyBacklog);
+        }
+        let longest_backoff = self.backoff_seconds.iter().copied().max().unwrap_or(0);
+        let numbers = [
+            ("ackWaitSeconds", self.ack_wait_seconds, 1..=DELAY_SECONDS_MAX),
+            ("deliveriesMax", self.deliveries_max, 1..=DELIVERIES_MAX),
+            ("backoffSeconds", longest_backoff, 0..=DELAY_SECONDS_MAX),
+            ("outstandingMax", self.outstanding_max, 1..=OUTSTANDING_MAX),
+            ("retentionSeconds", self.retention_seconds, RETENTION_SECONDS),
+        ];
+        let fault = numbers.into_iter().find(|(_, value, range)| !range.contains(value));
+        fault.map_or(Ok(()), |(name, _, range)| Err(SettingsError::Range { name, range }))
+    }
+
+    /// Returns the delay after a message's attempt number `attempt` has failed, in seconds.
+    pub(super) fn backoff_after(&self, attempt: u32) -> u32 {
+        let delay = self.backoff_seconds.get(attempt.saturating_sub(1) as usize);
+        delay.or(self.backoff_seconds.last()).copied().unwrap_or(0)
+    }
+}

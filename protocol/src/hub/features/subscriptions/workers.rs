@@ -1,0 +1,140 @@
+//! The workers of a subscription, and the choice among them. This is hub-wide state.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque, vec_deque};
+
+use crate::log::{Offset, SubscriptionError, Worker};
+use crate::wire::ConnectionId;
+
+/// The maximum number of workers of a subscription. All gateways must ignore the same records, so changing
+/// this number needs a new record version.
+pub const WORKERS_MAX: usize = 1_000;
+
+/// A subscription's workers, and the leases that count against their credit.
+#[derive(Debug, Default)]
+pub struct Workers {
+    /// Starts with the worker that has waited longest.
+    queue: VecDeque<Worker>,
+    /// The sessions in `queue`.
+    sessions: BTreeSet<ConnectionId>,
+    /// The leases of each session that has any. They outlive its worker, and count again if the session
+    /// subscribes again.
+    loads: BTreeMap<ConnectionId, Load>,
+}
+
+/// The number and size of a worker's leases.
+#[derive(Debug, Clone, Copy, Default)]
+struct Load {
+    leases: u32,
+    bytes: u64,
+}
+
+impl Load {
+    fn plus(self, bytes: u32) -> Self {
+        Self { leases: self.leases + 1, bytes: self.bytes + u64::from(bytes) }
+    }
+
+    fn fits(self, worker: &Worker) -> bool {
+        self.leases <= worker.credit && (self.leases == 1 || self.bytes <= worker.bytes_max)
+    }
+}
+
+impl Workers {
+    pub fn restore(queue: &[Worker]) -> Self {
+        let sessions = queue.iter().filter_map(|worker| worker.connection_id.clone()).collect();
+        Self { queue: queue.iter().cloned().collect(), sessions, loads: BTreeMap::new() }
+    }
+
+    pub fn len(&self) -> usize {
+        self.queue.len()
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = &Worker> {
+        self.queue.iter()
+    }
+
+    pub fn of_session(&self, id: &ConnectionId) -> Option<&Worker> {
+        self.sessions.get(id)?;
+        self.queue.iter().find(|worker| worker.connection_id.as_ref() == Some(id))
+    }
+
+    /// Adds a worker, in place of its session's earlier one.
+    pub fn add(&mut self, worker: Worker) -> Result<(), SubscriptionError> {
+        if worker.connection_id.as_ref().is_some_and(|id| self.sessions.contains(id)) {
+            self.remove_where(|other| other.connection_id == worker.connection_id);
+        } else if self.queue.len() >= WORKERS_MAX {
+            return Err(SubscriptionError::TooManyWorkers);
+        }
+        self.sessions.extend(worker.connection_id.clone());
+        self.queue.push_back(worker);
+        Ok(())
+    }
+
+    pub fn remove_where(&mut self, is_removed: impl Fn(&Worker) -> bool) {
+        let Self { queue, sessions, .. } = self;
+        queue.retain(|worker| {
+            let is_removed = is_removed(worker);
+            if is_removed && let Some(id) = &worker.connection_id {
+                sessions.remove(id);
+            }
+            !is_removed
+        });
+    }
+
+    /// Moves the workers that have got a message to the back of the queue, and removes the pulls among them.
+    pub fn mark_served(&mut self, served: impl Iterator<Item = Offset>) {
+        for joined in served {
+            let index = self.queue.iter().position(|worker| worker.joined == joined);
+            let worker = index.and_then(|index| self.queue.remove(index));
+            self.queue.extend(worker.filter(|worker| worker.connection_id.is_some()));
+        }
+    }
+
+    /// Counts a lease of `bytes` against a session's credit.
+    pub fn add_lease(&mut self, id: &ConnectionId, bytes: u32) {
+        let load = self.loads.entry(id.clone()).or_default();
+        *load = load.plus(bytes);
+    }
+
+    /// Reverses `add_lease`.
+    pub fn remove_lease(&mut self, id: &ConnectionId, bytes: u32) {
+        match self.loads.get_mut(id) {
+            Some(load) if load.leases > 1 => {
+                *load = Load { leases: load.leases - 1, bytes: load.bytes.saturating_sub(bytes.into()) };
+            }
+            _ => _ = self.loads.remove(id),
+        }
+    }
+
+    /// Starts choosing the workers for one record's messages.
+    pub fn picker(&self) -> Picker<'_> {
+        Picker { loads: &self.loads, unserved: self.queue.iter(), served: VecDeque::new() }
+    }
+}
+
+/// Deals messages to the workers in turn. The leader uses it to predict the fold's choice.
+#[derive(Debug)]
+pub struct Picker<'a> {
+    loads: &'a BTreeMap<ConnectionId, Load>,
+    unserved: vec_deque::Iter<'a, Worker>,
+    served: VecDeque<(&'a Worker, Load)>,
+}
+
+impl<'a> Picker<'a> {
+    /// Returns the next worker that has credit for a message of `bytes`.
+    pub fn pick(&mut self, bytes: u32) -> Option<&'a Worker> {
+        loop {
+            let (worker, load) = match self.unserved.next() {
+                Some(worker) => {
+                    let load = worker.connection_id.as_ref().and_then(|id| self.loads.get(id));
+                    (worker, load.copied().unwrap_or_default())
+                }
+                None => self.served.pop_front()?,
+            };
+            let load = load.plus(bytes);
+            if load.fits(worker) {
+                self.served.push_back((worker, load));
+                return Some(worker);
+            }
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! Charges state to one of the shares that come on top of the memory budget (R9).
+
+use std::sync::Arc;
+
+use super::MemoryBudget;
+
+/// An amount of memory that is charged to a share. Released on drop.
+#[derive(Debug)]
+pub struct ShareCharge {
+    budget: Arc<MemoryBudget>,
+    adjust: fn(&MemoryBudget, isize),
+    bytes: usize,
+}
+
+impl ShareCharge {
+    /// Returns an empty charge to the share for hub-wide state.
+    pub fn hub_state(budget: &Arc<MemoryBudget>) -> Self {
+        Self { budget: Arc::clone(budget), adjust: MemoryBudget::adjust_hub_state_bytes, bytes: 0 }
+    }
+
+    /// Returns an empty charge to the share for history.
+    pub fn history(budget: &Arc<MemoryBudget>) -> Self {
+        Self { budget: Arc::clone(budget), adjust: MemoryBudget::adjust_history_bytes, bytes: 0 }
+    }
+
+    /// Returns an empty charge to the share for pending notifications.
+    pub fn notifications(budget: &Arc<MemoryBudget>) -> Self {
+        Self { budget: Arc::clone(budget), adjust: MemoryBudget::adjust_notification_bytes, bytes: 0 }
+    }
+
+    /// Returns the charged amount, in bytes.
+    #[inline]
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Replaces the charged amount.
+    #[inline]
+    pub fn set(&mut self, bytes: usize) {
+        if bytes != self.bytes {
+            (self.adjust)(&self.budget, bytes as isize - self.bytes as isize);
+            self.bytes = bytes;
+        }
+    }
+}
+
+impl Drop for ShareCharge {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
