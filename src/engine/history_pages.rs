@@ -1,7 +1,6 @@
 //! Reads pages of a group's old messages. [`PageReader`] decides what to read, and this module fetches the
 //! records from the log. It runs in the caller's task, so that a long scan does not delay the hub (R15).
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::stream::StreamExt;
@@ -42,11 +41,7 @@ impl Engine {
         start: PageStart,
         messages_max: usize,
     ) -> Result<HistoryPage, ReadHistoryError> {
-        // Make the queries below wait until shard 0 has applied the log up to its current end. That is needed
-        // on a single gateway too, because another shard may have acknowledged a message that shard 0 has not
-        // applied yet.
-        let Offset(end) = hub.0.log.fetch_end().await.map_err(|_| ReadHistoryError::Unavailable)?;
-        hub.0.acked_offset.fetch_max(end.saturating_sub(1), Ordering::AcqRel);
+        hub.catch_up_with_publishes().await.map_err(|_| ReadHistoryError::Unavailable)?;
         let mut reader = PageReader::new(group, start, messages_max, hub.epoch(), hub.0.clock.now());
         let mut permit = None;
         loop {

@@ -3,7 +3,7 @@
 use axum::response::Response;
 use oncewire_protocol::hub::{Cursor, PageError, PageStart};
 use oncewire_protocol::log::{Position, Time};
-use oncewire_protocol::wire::{Message, UserId, encode_history_entry};
+use oncewire_protocol::wire::{Message, encode_history_entry};
 use serde::Serialize;
 use serde_json::value::RawValue;
 use time::format_description::well_known::Rfc3339;
@@ -15,7 +15,7 @@ use super::paging::{next_link, page_response};
 use super::query::Query;
 use super::{Request, RestApi};
 use crate::auth::ContinuationTokens;
-use crate::engine::{CommandTarget, HubHandle, Principal, ReadHistoryError};
+use crate::engine::{CommandTarget, ReadHistoryError};
 
 /// The maximum and default number of messages in a page.
 const PAGE_MESSAGES_MAX: u32 = 1000;
@@ -56,7 +56,14 @@ pub(super) async fn read(api: &RestApi, request: &Request) -> Result<Response, R
         start = PageStart::Continue(cursor.as_deref().and_then(Cursor::parse).ok_or_else(invalid)?);
     }
     let messages_max = page_size.unwrap_or(PAGE_MESSAGES_MAX).min(top.unwrap_or(u32::MAX));
-    let hub = find_hub(api, request).await?;
+    // Even an empty page contains positions, and a position needs the epoch of the hub's log.
+    let would_keep_messages = || {
+        let rules = api.engine.current_config().get().rules(call.hub.as_str());
+        !rules.history.is_empty() || rules.log_retention.is_some()
+    };
+    let CommandTarget::Hub(hub) = api.find_hub(request, would_keep_messages).await? else {
+        return Err(ReadHistoryError::Page(PageError::NotKept).into());
+    };
     let page = api.engine.read_history(&hub, group.clone(), start, messages_max as usize).await?;
     let remaining_top = top.map(|top| top.saturating_sub(page.messages.len() as u32));
     let next_link = page.next.filter(|_| remaining_top != Some(0)).map(|cursor| {
@@ -70,20 +77,6 @@ pub(super) async fn read(api: &RestApi, request: &Request) -> Result<Response, R
         next_link: next_link.transpose()?,
     };
     page_response(api, request, &page)
-}
-
-/// Returns the request's hub. A missing hub is created if the configuration gives it history or log
-/// retention. Even an empty page contains positions, and a position needs the epoch of the hub's log.
-async fn find_hub(api: &RestApi, Request { call, caller, .. }: &Request) -> Result<HubHandle, RestError> {
-    if let CommandTarget::Hub(hub) = api.engine.command_target(&call.hub).await? {
-        return Ok(hub);
-    }
-    let rules = api.engine.current_config().get().rules(call.hub.as_str());
-    if rules.history.is_empty() && rules.log_retention.is_none() {
-        return Err(ReadHistoryError::Page(PageError::NotKept).into());
-    }
-    let principal = Principal::new(caller.user().map(UserId::new).as_ref(), None);
-    api.engine.open_hub_for(&call.hub, principal, |_| Ok(())).await
 }
 
 /// Returns the start that `from`, `since` or `last` selects. Without them, it is the oldest kept message.

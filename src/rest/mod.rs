@@ -38,12 +38,13 @@ use axum::http::header::{CONTENT_TYPE, HOST, HeaderName};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, request};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get};
+use oncewire_protocol::wire::UserId;
 use url::Url;
 
 use crate::admin::API_SUPPORTED_VERSIONS;
 use crate::auth::{ContinuationTokens, RestAudience, TokenError, TokenRefusalReporter, bearer_token};
 use crate::config::{Config, Scheme};
-use crate::engine::{self, Engine};
+use crate::engine::{self, CommandTarget, Engine, Principal};
 use crate::identity::{Authenticator, Caller};
 use crate::telemetry::RestRefusal;
 use crate::traces::SpanIds;
@@ -147,9 +148,11 @@ fn metric_label(status: StatusCode) -> RestRefusal {
         StatusCode::NOT_FOUND => RestRefusal::NotFound,
         StatusCode::METHOD_NOT_ALLOWED => RestRefusal::MethodNotAllowed,
         StatusCode::CONFLICT => RestRefusal::Conflict,
+        StatusCode::GONE => RestRefusal::Gone,
         StatusCode::PRECONDITION_FAILED => RestRefusal::PreconditionFailed,
         StatusCode::PAYLOAD_TOO_LARGE => RestRefusal::TooLarge,
         StatusCode::UNSUPPORTED_MEDIA_TYPE => RestRefusal::UnsupportedMediaType,
+        StatusCode::TOO_MANY_REQUESTS => RestRefusal::TooManyRequests,
         StatusCode::NOT_IMPLEMENTED => RestRefusal::NotImplemented,
         StatusCode::SERVICE_UNAVAILABLE => RestRefusal::Unavailable,
         _ => RestRefusal::Other,
@@ -212,6 +215,22 @@ impl RestApi {
             tracing::debug!(path = head.uri.path(), %error, "token refused");
             Some(error)
         })
+    }
+
+    /// Returns the request's hub, and starts it if it is closed. A hub that does not exist is created only if
+    /// `should_create` returns true.
+    async fn find_hub(
+        &self,
+        Request { call, caller, .. }: &Request,
+        should_create: impl FnOnce() -> bool,
+    ) -> Result<CommandTarget, RestError> {
+        match self.engine.command_target(&call.hub).await? {
+            CommandTarget::NoHub if should_create() => {
+                let principal = Principal::new(caller.user().map(UserId::new).as_ref(), None);
+                self.engine.open_hub_for(&call.hub, principal, |_| Ok(())).await.map(CommandTarget::Hub)
+            }
+            target => Ok(target),
+        }
     }
 
     /// Returns the gateway's base URL: the first configured public URL, or else one built from the `Host`

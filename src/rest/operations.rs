@@ -5,7 +5,7 @@ use axum::body::Body;
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use oncewire_protocol::log::{Audience, Position, Producer, Selection, Sent};
-use oncewire_protocol::wire::{ConnectionId, GroupName, RewindOutcome, UserId};
+use oncewire_protocol::wire::{ConnectionId, GroupName, RewindOutcome};
 
 use super::audit::RequestAudit;
 use super::body::{self, BulkChange, ChargedBody, MediaType, MemoryCharge};
@@ -17,7 +17,7 @@ use super::{
     COMPLETE_HEADER, DUPLICATE_HEADER, POSITION_HEADER, REPEATABILITY_ID_HEADER, REWOUND_HEADER, Request,
     RestApi, dedup, history, list_connections, tokens, transaction,
 };
-use crate::engine::{Action, CommandError, CommandOutcome, CommandTarget, DeliveryAudit, Principal};
+use crate::engine::{Action, CommandError, CommandOutcome, CommandTarget, DeliveryAudit};
 
 /// Executes the operation of a request.
 pub(super) async fn run(
@@ -220,18 +220,12 @@ async fn execute(
     action: Action,
     body: &[u8],
 ) -> Result<Result<Done, CommandError>, RestError> {
-    let Request { call, head, caller, repeatability, .. } = request;
+    let Request { call, head, repeatability, .. } = request;
     let producer = if call.kind.publishes() { producers::presented_epoch(&head.headers)? } else { None };
     let key = dedup::idempotency_key(request, &api.config.hub(call.hub.as_str()), body)?;
-    let mut target = api.engine.command_target(&call.hub).await?;
     // The outcome of a repeatable request is stored in its hub, so start the hub even if it has no sessions.
-    if matches!(target, CommandTarget::NoHub)
-        && (repeatability.is_some() || api.engine.creates_hub(&call.hub, &action))
-    {
-        let principal = Principal::new(caller.user().map(UserId::new).as_ref(), None);
-        let hub = api.engine.open_hub_for(&call.hub, principal, |_| Ok::<_, RestError>(())).await?;
-        target = CommandTarget::Hub(hub);
-    }
+    let needs_hub = || repeatability.is_some() || api.engine.creates_hub(&call.hub, &action);
+    let target = api.find_hub(request, needs_hub).await?;
     let outcome = match target.execute_as(producer, action, key).await {
         Ok(outcome) => outcome,
         Err(error) => return Ok(Err(error)),

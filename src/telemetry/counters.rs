@@ -367,12 +367,16 @@ label_values! {
         MethodNotAllowed = "method_not_allowed",
         /// 409
         Conflict = "conflict",
+        /// 410
+        Gone = "gone",
         /// 412
         PreconditionFailed = "precondition_failed",
         /// 413
         TooLarge = "too_large",
         /// 415
         UnsupportedMediaType = "unsupported_media_type",
+        /// 429
+        TooManyRequests = "too_many_requests",
         /// 501
         NotImplemented = "not_implemented",
         /// 503

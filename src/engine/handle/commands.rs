@@ -225,10 +225,15 @@ impl HubHandle {
     /// Makes later queries wait until the shared log is applied up to its current end, which includes every
     /// command that any gateway has acknowledged. Does nothing outside a cluster.
     pub(in crate::engine) async fn catch_up(&self) -> Result<(), CommandError> {
-        if let Some(log) = &self.0.shared_log {
-            let Offset(end) = log.fetch_end().await.map_err(|_| CommandError::Unavailable)?;
-            self.0.acked_offset.fetch_max(end.saturating_sub(1), Ordering::AcqRel);
-        }
+        if self.0.shared_log.is_some() { self.catch_up_with_publishes().await } else { Ok(()) }
+    }
+
+    /// Like [`HubHandle::catch_up`], for queries that must also see every acknowledged publish of a client.
+    /// That takes a wait on a single gateway too, because one shard may acknowledge a message that another
+    /// has not applied yet.
+    pub(in crate::engine) async fn catch_up_with_publishes(&self) -> Result<(), CommandError> {
+        let Offset(end) = self.0.log.fetch_end().await.map_err(|_| CommandError::Unavailable)?;
+        self.0.acked_offset.fetch_max(end.saturating_sub(1), Ordering::AcqRel);
         Ok(())
     }
 
