@@ -147,9 +147,9 @@ impl Shared {
 
 /// Serves client sockets and `http_routes` until `shutdown` completes, then shuts down gracefully.
 ///
-/// Service continues as usual for [`Config::drain_delay_seconds`]. Then upgrades are refused, and all sockets
-/// are closed with 1001, spread over [`Config::drain_duration`]. Finally the listeners close, and the
-/// function returns when all sockets have ended, or after a few seconds.
+/// Service continues as usual for [`Config::drain_delay_seconds`]. Then pulls end, upgrades are
+/// refused, and all sockets are closed with 1001, spread over [`Config::drain_duration`]. Finally the
+/// listeners close, and the function returns when all sockets have ended, or after a few seconds.
 pub async fn serve(
     edge: Edge,
     listeners: Listeners,
@@ -179,6 +179,7 @@ pub async fn serve(
     if !delay.is_zero() {
         tokio::time::sleep(delay).await;
     }
+    shared.edge.engine.drain_pulls();
     shared.sockets.close_all(drain).await;
     shared.shutdown_token.cancel();
     // Each listener closes when its task ends. The runtime has already reported any panic.
@@ -212,7 +213,8 @@ pub async fn serve_admin(
     counters: Arc<Counters>,
 ) {
     let timeout = Duration::from_secs(config.request_timeout_seconds);
-    let router = routes::with_limits(router, ADMIN_CONNECTIONS_MAX, timeout, RequestAbort::Admin, &counters);
+    let router =
+        routes::with_limits(router, || ADMIN_CONNECTIONS_MAX, timeout, RequestAbort::Admin, &counters);
     let pool = Pool::new(ADMIN_CONNECTIONS_MAX, ADMIN_CONNECTIONS_MAX);
     let listener = Listener { pool, ..Listener::new(ListenerKind::Admin, &config, &admission, router) };
     let _cancel_on_drop = listener.shutdown_token.clone().drop_guard();

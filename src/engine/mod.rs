@@ -13,6 +13,8 @@
 //! * `cluster/` coordinates with the other gateways that share the store.
 //! * `rules.rs` keeps each hub's feature level and rules in line with the configuration.
 //! * `history_pages.rs` reads pages of a group's old messages.
+//! * `subscriptions.rs` runs pulls, and answers queries about durable subscriptions.
+//! * `scanner.rs` reads old records for both.
 //! * `audit.rs` runs the delivery audit.
 //! * `stats/` collects statistics for operators.
 //!
@@ -29,8 +31,10 @@ mod history_pages;
 mod hubs;
 mod principal;
 mod rules;
+mod scanner;
 mod shard;
 mod stats;
+mod subscriptions;
 mod unavailable;
 
 pub use audit::DeliveryAudit;
@@ -53,6 +57,7 @@ pub use stats::{
     EndedSession, HubClusterCounts, HubCounts, ReplayProgress, Throughput, ThroughputMeter,
     USER_BYTES_SHOWN_MAX,
 };
+pub use subscriptions::PullError;
 pub use unavailable::HubUnavailable;
 
 use std::collections::BTreeSet;
@@ -67,7 +72,6 @@ use oncewire_protocol::session::{
 };
 use oncewire_protocol::wire::{GroupName, HubName};
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
 
 use crate::config::{ActiveConfig, Config, EventFailure};
 use crate::store::{Store, StoreError};
@@ -77,7 +81,9 @@ use cluster::Node;
 use compactor::StorageMonitor;
 use fatal::FatalErrors;
 use hubs::HubRegistry;
+use scanner::Scanner;
 use stats::RecentSessionEnds;
+use subscriptions::Pulls;
 
 /// The approximate memory use of a session that has no socket, groups or messages.
 const SESSION_OVERHEAD_BYTES: usize = 2048;
@@ -112,8 +118,8 @@ pub(crate) struct EngineState {
     /// allow for the retained log. A store reports an unlimited capacity while it can't measure it, so using
     /// the latest value instead would make the rules change back and forth.
     store_capacity_bytes: AtomicU64,
-    /// Limits the number of requests for a page of history that scan a log at the same time.
-    scan_permits: Semaphore,
+    scanner: Arc<Scanner>,
+    pulls: Pulls,
     replay_progress: Arc<ReplayProgress>,
     /// Tracks whether the store is full.
     storage: Arc<StorageMonitor>,
@@ -176,6 +182,7 @@ impl Engine {
             node: config.node().zip(store.cluster()).map(|(name, cluster)| Node::new(name, cluster, boot)),
             current_config: ActiveConfig::new(Arc::clone(&config)),
             hubs: Mutex::new(HubRegistry::new(&config)),
+            pulls: Pulls::new(&config),
             config,
             store,
             boot,
@@ -185,7 +192,7 @@ impl Engine {
             hub_retention,
             rules_need_retry: AtomicBool::new(false),
             store_capacity_bytes: AtomicU64::new(u64::MAX),
-            scan_permits: Semaphore::new(history_pages::SCANNING_PAGES_MAX),
+            scanner: Arc::new(Scanner::new()),
             replay_progress: Arc::default(),
             storage: Arc::default(),
             fatal_errors: FatalErrors::default(),

@@ -193,18 +193,32 @@ impl Engine {
         Some(WantedRules { level: own.level.min(level), is_agreed, ..own })
     }
 
-    /// Returns the level and rules that a hub would get if this were its only gateway. Unless the hub's log
-    /// is in memory, the size of its retained log is capped at a fraction of the store's capacity.
+    /// Returns the level and rules that a hub would get if this were its only gateway.
     fn own_rules(&self, config: &Config, name: &HubName) -> WantedRules {
         let (level, mut rules) = (config.feature_level(), config.rules(name.as_str()));
-        if let Some(retention) = &mut rules.log_retention
-            && config.hub(name.as_str()).durability != Durability::Memory
-        {
-            let measured = self.0.store.capacity_bytes();
-            let capacity = self.0.store_capacity_bytes.fetch_min(measured, Ordering::Relaxed).min(measured);
-            retention.bytes_max = retention.bytes_max.min(capacity / LOG_RETENTION_DIVISOR);
+        if let Some(retention) = &mut rules.log_retention {
+            retention.bytes_max = self.retained_bytes_max(config, name);
         }
         WantedRules { level, rules, is_agreed: true, may_delete: config.confirms_rule_changes }
+    }
+
+    /// Returns the size limit of a hub's retained log, in bytes. Unless the log is in memory, the configured
+    /// limit is capped at a fraction of the store's capacity.
+    fn retained_bytes_max(&self, config: &Config, name: &HubName) -> u64 {
+        let configured = config.retained_bytes_max(name.as_str());
+        if config.hub(name.as_str()).durability == Durability::Memory {
+            return configured;
+        }
+        let measured = self.0.store.capacity_bytes();
+        let capacity = self.0.store_capacity_bytes.fetch_min(measured, Ordering::Relaxed).min(measured);
+        configured.min(capacity / LOG_RETENTION_DIVISOR)
+    }
+
+    /// Returns the size of the log, in bytes, that a subscription of a hub may keep from being trimmed. It is
+    /// twice the limit of the retained log, so that a subscription that begins at the log start is not at its
+    /// limit at once.
+    pub fn backlog_bytes_max(&self, name: &HubName) -> u64 {
+        self.retained_bytes_max(&self.0.current_config.get(), name).saturating_mul(2)
     }
 
     /// Records a hub's level and rules, and logs the changes since the last call.

@@ -39,8 +39,14 @@ pub enum Right {
     HubRead,
     /// Fence and remove producers.
     ProducerWrite,
-    /// Any of the four rights to send. A transaction is checked for this first. Once its body has been read,
-    /// each message is checked for its own right.
+    /// List subscriptions, and read their settings and counters.
+    SubscriptionRead,
+    /// Create, change and delete subscriptions.
+    SubscriptionWrite,
+    /// Pull and settle the messages of subscriptions.
+    SubscriptionConsume,
+    /// Any of the four rights to send, or the right to settle. A transaction is checked for this first. Once
+    /// its body has been read, each message and settlement is checked for its own right.
     AnySend,
 }
 
@@ -61,6 +67,9 @@ impl Right {
             Self::GenerateToken => "clientConnection/generateToken/action",
             Self::HubRead => "hub/read",
             Self::ProducerWrite => "producer/write",
+            Self::SubscriptionRead => "subscription/read",
+            Self::SubscriptionWrite => "subscription/write",
+            Self::SubscriptionConsume => "subscription/consume/action",
             Self::AnySend => "*/send/action",
         }
     }
@@ -70,14 +79,16 @@ impl Right {
     fn is_granted_by(self, claimed_right: &str) -> bool {
         match claimed_right {
             "owner" => true,
-            "reader" => {
-                matches!(self, Self::GroupRead | Self::UserRead | Self::ConnectionRead | Self::HubRead)
-            }
-            _ if self == Self::AnySend => {
-                [Self::HubSend, Self::GroupSend, Self::UserSend, Self::ConnectionSend]
-                    .iter()
-                    .any(|right| right.is_granted_by(claimed_right))
-            }
+            "reader" => self.name().ends_with("/read"),
+            _ if self == Self::AnySend => [
+                Self::HubSend,
+                Self::GroupSend,
+                Self::UserSend,
+                Self::ConnectionSend,
+                Self::SubscriptionConsume,
+            ]
+            .iter()
+            .any(|right| right.is_granted_by(claimed_right)),
             _ => claimed_right.strip_prefix(AZURE_PREFIX).unwrap_or(claimed_right) == self.name(),
         }
     }

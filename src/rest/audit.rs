@@ -16,9 +16,9 @@ use crate::telemetry::AuditEntry;
 pub(super) struct RequestAudit(Option<AuditEntry>);
 
 impl RequestAudit {
-    /// Starts the entry. Reads get none. Requests that publish get one only if the audit log is at DEBUG
-    /// level. Only the query parameters listed in this function are logged, because others may contain
-    /// secrets.
+    /// Starts the entry. Reads get none. Requests that publish, pull or settle messages get one only if the
+    /// audit log is at DEBUG level. Only the query parameters listed in this function are logged, because
+    /// others may contain secrets.
     pub(super) fn start(
         &mut self,
         actor: impl Display,
@@ -26,12 +26,18 @@ impl RequestAudit {
         kind: OperationKind,
         query: &Query,
     ) {
+        let is_routine = kind.is_send() || kind == OperationKind::Pull;
+        if is_routine && !AuditEntry::is_routine_enabled() {
+            return;
+        }
         let (action, parameters): (_, &[&str]) = match kind {
-            OperationKind::Send if AuditEntry::is_routine_enabled() => ("send", &["filter", "excluded"]),
-            OperationKind::Transaction if AuditEntry::is_routine_enabled() => ("transaction", &[]),
-            OperationKind::Send
-            | OperationKind::Transaction
-            | OperationKind::Audit
+            OperationKind::Send => ("send", &["filter", "excluded"]),
+            OperationKind::Transaction => ("transaction", &[]),
+            OperationKind::Pull => ("pull", &["max"]),
+            OperationKind::Settle => ("settle", &[]),
+            OperationKind::Audit
+            | OperationKind::GetSubscription
+            | OperationKind::ListSubscriptions
             | OperationKind::Exists
             | OperationKind::CheckPermission
             | OperationKind::ReadHistory
@@ -46,13 +52,15 @@ impl RequestAudit {
             OperationKind::DeleteHistory => ("delete_history", &[]),
             OperationKind::FenceProducer => ("fence_producer", &[]),
             OperationKind::RemoveProducer => ("remove_producer", &[]),
+            OperationKind::PutSubscription => ("put_subscription", &[]),
+            OperationKind::DeleteSubscription => ("delete_subscription", &[]),
             OperationKind::GenerateToken => {
                 ("generate_token", &["userId", "minutesToExpire", "role", "group"])
             }
         };
         let peer = head.extensions.get::<ConnectInfo<SocketAddr>>().map(|peer| peer.ip());
         let audit = AuditEntry::start(actor, peer, action, head.uri.path());
-        self.0 = Some(if kind.publishes() { audit.routine() } else { audit });
+        self.0 = Some(if is_routine { audit.routine() } else { audit });
         self.set_details(parameters.iter().flat_map(|name| query.get_all(name).map(|value| (*name, value))));
     }
 
@@ -74,7 +82,7 @@ impl RequestAudit {
 
     /// Sets the details, formatted as a query string. Only `&` is escaped, which keeps the pairs apart
     /// without inflating the entry.
-    fn set_details<'a>(&mut self, pairs: impl Iterator<Item = (&'a str, &'a str)>) {
+    pub(super) fn set_details<'a>(&mut self, pairs: impl Iterator<Item = (&'a str, &'a str)>) {
         let pairs: Vec<_> =
             pairs.map(|(name, value)| format!("{name}={}", value.replace('&', "%26"))).collect();
         if let Some(audit) = self.0.as_mut().filter(|_| !pairs.is_empty()) {

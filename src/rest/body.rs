@@ -168,6 +168,18 @@ pub(super) fn parse_object<'a, T: Deserialize<'a>>(json: &'a [u8]) -> Option<T> 
     serde_json::from_slice(json).ok().filter(|_| json.trim_ascii_start().starts_with(b"{"))
 }
 
+/// Like [`parse_object`], for valid JSON. The error names the property that is unknown, missing or invalid.
+pub(super) fn parse_fields<'a, T: Deserialize<'a>>(json: &'a [u8]) -> Result<T, String> {
+    if !json.trim_ascii_start().starts_with(b"{") {
+        return Err("expected a JSON object".to_owned());
+    }
+    serde_path_to_error::deserialize(&mut serde_json::Deserializer::from_slice(json)).map_err(|error| {
+        // Leave out the line and column, which are misleading if `json` is only a part of the body.
+        let text = error.to_string();
+        text.rsplit_once(" at line ").map_or(text.as_str(), |(reason, _)| reason).to_owned()
+    })
+}
+
 fn read_error(error: &(dyn Error + 'static), bytes_max: usize) -> RestError {
     let mut causes = std::iter::successors(Some(error), |&cause| cause.source());
     if causes.any(|cause| cause.is::<LengthLimitError>()) {
@@ -234,9 +246,9 @@ pub(super) struct BulkChange {
 
 /// Maximum number of groups in one request. With default settings, a session cannot be in more.
 const GROUPS_PER_REQUEST_MAX: usize = 20_000;
-/// Estimated ratio of the size of a `BulkChange` to the size of the body that it is parsed from. Even a very
-/// short group name takes 32 bytes once parsed.
-const BULK_SIZE_FACTOR: usize = 8;
+/// Estimated ratio of the size of a list of names to the size of the JSON that it is parsed from. Even a very
+/// short name takes 32 bytes once parsed.
+pub(super) const NAMES_SIZE_FACTOR: usize = 8;
 
 /// The JSON form of a `BulkChange`, before validation.
 #[derive(Deserialize)]
@@ -252,6 +264,12 @@ pub(super) struct CappedList<T, const MAX: usize> {
     pub(super) count: usize,
 }
 
+impl<T, const MAX: usize> Default for CappedList<T, MAX> {
+    fn default() -> Self {
+        Self { stored: Vec::new(), count: 0 }
+    }
+}
+
 impl<'de, T: Deserialize<'de>, const MAX: usize> Deserialize<'de> for CappedList<T, MAX> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct ListVisitor<T, const MAX: usize>(PhantomData<T>);
@@ -264,7 +282,7 @@ impl<'de, T: Deserialize<'de>, const MAX: usize> Deserialize<'de> for CappedList
             }
 
             fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<Self::Value, A::Error> {
-                let mut list = CappedList { stored: Vec::new(), count: 0 };
+                let mut list = CappedList::default();
                 while list.count < MAX {
                     let Some(element) = elements.next_element()? else { return Ok(list) };
                     list.stored.push(element);
@@ -284,7 +302,7 @@ impl<'de, T: Deserialize<'de>, const MAX: usize> Deserialize<'de> for CappedList
 impl BulkChange {
     /// Parses the body of a bulk operation. The content type must be JSON.
     pub(super) fn from_body(charset: &'static Encoding, body: &mut ChargedBody) -> Result<Self, RestError> {
-        Self::parse(&body.json(charset, BULK_SIZE_FACTOR)?)
+        Self::parse(&body.json(charset, NAMES_SIZE_FACTOR)?)
     }
 
     fn parse(json: &[u8]) -> Result<Self, RestError> {

@@ -10,6 +10,7 @@
 //! | a required header is missing, or a header is repeated or invalid | 400 | rejected |
 //! | `Repeatability-First-Sent` is older than the window, or more than [`CLOCK_AHEAD_SECONDS_MAX`] in the future | 412 | rejected |
 //! | the request may have been executed, but newer ones pushed it out of the window | 412 | rejected |
+//! | the operation is `:pull` | 400 | rejected |
 //! | a different request used the same id | 400 | rejected |
 //! | the request was not executed because of a problem in the hub or the gateway | 5xx | rejected |
 //! | any other first attempt or retry | the operation's own status | accepted |
@@ -61,9 +62,7 @@ impl RepeatabilityHeaders {
         window_seconds: u64,
         now: u64,
     ) -> Result<Option<Self>, RestError> {
-        let has_header = |name: &str| headers.get_all(name).iter().any(|value| !is_blank(value));
-        let names = [REPEATABILITY_ID_HEADER, REPEATABILITY_CLIENT_ID_HEADER, FIRST_SENT_HEADER];
-        if !names.into_iter().any(has_header) {
+        if !has_repeatability_header(headers) {
             return Ok(None);
         }
         let id = single_header(headers, REPEATABILITY_ID_HEADER)?
@@ -81,6 +80,21 @@ impl RepeatabilityHeaders {
         }
         Ok(Some(Self { id: id.to_owned(), client_id: client_id.map(str::to_owned), first_sent }))
     }
+}
+
+fn has_repeatability_header(headers: &HeaderMap) -> bool {
+    let has_header = |name: &str| headers.get_all(name).iter().any(|value| !is_blank(value));
+    [REPEATABILITY_ID_HEADER, REPEATABILITY_CLIENT_ID_HEADER, FIRST_SENT_HEADER].into_iter().any(has_header)
+}
+
+/// Fails if a pull has a repeatability header. Its response is not stored, so a retry could not get it again.
+pub(super) fn check_not_repeatable(headers: &HeaderMap) -> Result<(), RestError> {
+    if !has_repeatability_header(headers) {
+        return Ok(());
+    }
+    let message = "A pull is not repeatable. If its response is lost, its messages are delivered again when \
+                   their leases run out.";
+    Err(RestError::repeatability_rejected(StatusCode::BAD_REQUEST, REPEATABILITY_ID_HEADER, message))
 }
 
 /// Returns the value of a header that may appear only once. Blank values are ignored. Fails if the header is
@@ -148,7 +162,7 @@ pub(super) fn idempotency_key(
         // Also deduplicate `:fence`, which starts a new producer epoch. A late retry would otherwise start
         // yet another one, and so lock out the producer's newer instance.
         Idempotency::Sends | Idempotency::Strict => {
-            call.kind.publishes() || call.kind == OperationKind::FenceProducer
+            call.kind.is_send() || call.kind == OperationKind::FenceProducer
         }
         Idempotency::All => true,
         Idempotency::Off => false,

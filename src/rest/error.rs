@@ -3,19 +3,21 @@
 //! Applications may match on the codes and messages, so they are part of the API.
 
 use std::borrow::Cow;
+use std::fmt::Display;
 
 use axum::Json;
 use axum::http::header::{ALLOW, HeaderName, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use oncewire_protocol::hub::{PRODUCERS_MAX, PageError};
-use oncewire_protocol::log::{Position, RewindError};
+use oncewire_protocol::hub::{PRODUCERS_MAX, PageError, SUBSCRIPTIONS_MAX, WORKERS_MAX};
+use oncewire_protocol::log::{Position, RewindError, SubscriptionError};
 use serde::Serialize;
 
 use super::{CLIENT_REQUEST_ID_HEADER, FIRST_SENT_HEADER, REJECTED, REPEATABILITY_RESULT_HEADER};
 use crate::auth::TokenError;
 use crate::engine::{
-    CommandError, HubUnavailable, MEMBERSHIPS_PER_REQUEST_MAX, ReadHistoryError, TOO_MANY_HUBS_RETRY_SECONDS,
+    CommandError, HubUnavailable, MEMBERSHIPS_PER_REQUEST_MAX, PullError, ReadHistoryError,
+    TOO_MANY_HUBS_RETRY_SECONDS,
 };
 use crate::identity::Forbidden;
 
@@ -71,6 +73,12 @@ impl RestError {
         Self::new(StatusCode::BAD_REQUEST, "Error.BadRequest", target, message)
     }
 
+    /// Creates the 400 response to a body that is invalid for `reason`.
+    pub(super) fn invalid(target: &'static str, reason: impl Display) -> Self {
+        let reason = reason.to_string();
+        Self::bad_request(target, format!("The request body is invalid: {}.", reason.trim_end_matches('.')))
+    }
+
     pub(super) fn no_such_operation() -> Self {
         Self::new(StatusCode::NOT_FOUND, "Error.NotFound", "Request", "There is no such operation.")
     }
@@ -94,7 +102,7 @@ impl RestError {
 
     pub(super) fn unsupported_media_type() -> Self {
         let message = "The content type is not supported. A message is text/plain, application/json or \
-                       application/octet-stream, a transaction and the groups and filter of a change are \
+                       application/octet-stream, every other body is \
                        application/json; a charset has to be a known one.";
         let status = StatusCode::UNSUPPORTED_MEDIA_TYPE;
         Self::new(status, "Error.UnsupportedMediaType", "Content-Type", message)
@@ -151,6 +159,15 @@ impl RestError {
     fn compacted(target: &'static str, first: Position) -> Self {
         let message = "The messages after this position are no longer all kept, or it is from another log.";
         Self { first: Some(first), ..Self::new(StatusCode::GONE, "Error.History.Compacted", target, message) }
+    }
+
+    fn too_many_requests(target: &'static str, message: impl Into<Cow<'static, str>>) -> Self {
+        Self::new(StatusCode::TOO_MANY_REQUESTS, "Error.TooManyRequests", target, message)
+            .with_header(RETRY_AFTER, HeaderValue::from_static("1"))
+    }
+
+    pub(super) fn subscription_conflict(message: impl Into<Cow<'static, str>>) -> Self {
+        Self::new(StatusCode::CONFLICT, "Error.Subscription.Conflict", "Subscription", message)
     }
 
     fn conflict(message: impl Into<Cow<'static, str>>) -> Self {
@@ -211,6 +228,54 @@ impl From<ReadHistoryError> for RestError {
     }
 }
 
+impl From<SubscriptionError> for RestError {
+    fn from(error: SubscriptionError) -> Self {
+        match error {
+            SubscriptionError::Stale => Self::new(
+                StatusCode::CONFLICT,
+                "Error.Delivery.Stale",
+                "Delivery",
+                "A lease has run out or was already settled, or its subscription does not exist. Nothing was \
+                 settled or published.",
+            ),
+            SubscriptionError::NotFound => Self::not_found("Error.Subscription.NotExisted", "Subscription"),
+            SubscriptionError::TooManyWorkers => Self::too_many_requests(
+                "Subscription",
+                format!("The subscription has {WORKERS_MAX} workers already, counting pulls that wait."),
+            ),
+            SubscriptionError::TooManySubscriptions => Self::subscription_conflict(format!(
+                "The hub has {SUBSCRIPTIONS_MAX} subscriptions already. Delete those that are no longer used."
+            )),
+            SubscriptionError::GroupsChanged => Self::subscription_conflict(
+                "The subscription exists with other groups, which can't be changed. Create another one.",
+            ),
+            SubscriptionError::Compacted => Self::new(
+                StatusCode::GONE,
+                "Error.History.Compacted",
+                "from",
+                "The messages after this position are no longer all kept, or it is from another log. To start \
+                 at the oldest message that is kept, set from to first.",
+            ),
+            SubscriptionError::DeadLettersNotKept => Self::bad_request(
+                "deadLetterGroup",
+                "Nothing would keep the dead letters. First give deadLetterGroup a subscription or a history rule.",
+            ),
+        }
+    }
+}
+
+impl From<PullError> for RestError {
+    fn from(error: PullError) -> Self {
+        match error {
+            PullError::TooMany(limit) => Self::too_many_requests(
+                "Request",
+                format!("The gateway has {limit} pulls in progress, which is half of http_connections_max."),
+            ),
+            PullError::Command(error) => error.into(),
+        }
+    }
+}
+
 impl From<CommandError> for RestError {
     fn from(error: CommandError) -> Self {
         match error {
@@ -259,6 +324,7 @@ impl From<CommandError> for RestError {
                 ),
             ),
             CommandError::Rewind(error) => error.into(),
+            CommandError::Subscription(error) => error.into(),
             CommandError::BelowLevel => {
                 let message = "The hub's feature level is too low for this request. It rises when all gateways are \
                                upgraded, unless feature_level_max holds it back.";

@@ -109,7 +109,8 @@ fn format_time(Time(ms): Time) -> String {
     format!("{year:04}-{:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{ms:03}Z", u8::from(month))
 }
 
-fn to_entry((message, time): (Message, Time)) -> Result<Box<RawValue>, RestError> {
+/// Returns the JSON form of a message that was published at `time`.
+pub(super) fn to_entry((message, time): (Message, Time)) -> Result<Box<RawValue>, RestError> {
     serde_json::from_slice(&encode_history_entry(&message, &format_time(time)))
         .map_err(|_| RestError::unavailable())
 }

@@ -63,5 +63,11 @@ fn operation_name(kind: OperationKind) -> &'static str {
         OperationKind::FenceProducer => "fence_producer",
         OperationKind::RemoveProducer => "remove_producer",
         OperationKind::Audit => "audit",
+        OperationKind::PutSubscription => "put_subscription",
+        OperationKind::GetSubscription => "get_subscription",
+        OperationKind::ListSubscriptions => "list_subscriptions",
+        OperationKind::DeleteSubscription => "delete_subscription",
+        OperationKind::Pull => "pull",
+        OperationKind::Settle => "settle",
     }
 }

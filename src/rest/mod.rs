@@ -1,5 +1,5 @@
-//! The data-plane REST API, which applications use to send messages, manage groups and permissions, and query
-//! or close connections.
+//! The data-plane REST API, which applications use to send messages, manage groups and permissions, query or
+//! close connections, and consume durable subscriptions.
 //!
 //! Requests, responses and errors follow version 2024-12-01 of the Azure Web PubSub specification. A request
 //! is checked in this order, and the first failure is returned:
@@ -26,6 +26,7 @@ mod paging;
 mod producers;
 mod query;
 mod route;
+mod subscriptions;
 mod tokens;
 mod transaction;
 
@@ -53,7 +54,7 @@ use dedup::RepeatabilityHeaders;
 use error::{ErrorSummary, RestError};
 use metrics::RequestMetrics;
 use query::Query;
-use route::Call;
+use route::{Call, OperationKind};
 
 /// Response header that marks a duplicate. It is `true` if the same request has already succeeded, or if its
 /// message was already published under the same message id. A retry of a repeatable request gets exactly the
@@ -184,6 +185,9 @@ impl RouterState {
         caller.authorize(call.operation.right, call.hub.as_str())?;
         if let Some(name) = refused_parameter {
             return Err(RestError::bad_request(name, format!("This operation has no parameter `{name}`.")));
+        }
+        if call.kind == OperationKind::Pull {
+            dedup::check_not_repeatable(&head.headers)?;
         }
         let span = request_metrics.start_span(&head, &call);
         let window_seconds = self.api.config.hub(call.hub.as_str()).idempotency_window_seconds;

@@ -15,9 +15,10 @@ use super::query::Query;
 use super::route::{self, Call, OperationKind};
 use super::{
     COMPLETE_HEADER, DUPLICATE_HEADER, POSITION_HEADER, REPEATABILITY_ID_HEADER, REWOUND_HEADER, Request,
-    RestApi, dedup, history, list_connections, tokens, transaction,
+    RestApi, dedup, history, list_connections, subscriptions, tokens, transaction,
 };
 use crate::engine::{Action, CommandError, CommandOutcome, CommandTarget, DeliveryAudit};
+use crate::identity::Right;
 
 /// Executes the operation of a request.
 pub(super) async fn run(
@@ -47,8 +48,13 @@ pub(super) async fn run(
         OperationKind::FenceProducer => {
             Action::ChangeProducer(Producer { name_hash: call.producer()?.to_hash(), is_removed: false })
         }
+        OperationKind::DeleteSubscription => Action::DeleteSubscription(call.subscription()?.clone()),
+        OperationKind::PutSubscription => return subscriptions::put(api, request, body, audit).await,
+        OperationKind::GetSubscription => return subscriptions::get(api, request).await,
+        OperationKind::ListSubscriptions => return subscriptions::list(api, request).await,
+        OperationKind::Pull => return subscriptions::pull(api, request, body).await,
         OperationKind::Send => return send(api, request, body).await,
-        OperationKind::Transaction => return transact(api, request, body).await,
+        OperationKind::Transaction | OperationKind::Settle => return transact(api, request, body).await,
         OperationKind::Audit => return delivery_audit(api, call, query).await,
         OperationKind::Exists => return exists(api, call).await,
         OperationKind::BulkAddToGroups | OperationKind::BulkRemoveFromGroups => {
@@ -80,22 +86,27 @@ async fn send(api: &RestApi, request: &Request, body: Body) -> Result<Response, 
     build_response(request, execute(api, request, action, &body.bytes).await?)
 }
 
+/// Executes `:transaction`, or `:settle`, which is a transaction of one settlement.
 async fn transact(api: &RestApi, request: &Request, body: Body) -> Result<Response, RestError> {
-    if request.head.headers.keys().any(|name| name.as_str().starts_with(body::METADATA_PREFIX)) {
+    let Request { call, caller, head, .. } = request;
+    if head.headers.keys().any(|name| name.as_str().starts_with(body::METADATA_PREFIX)) {
         let message =
             "A transaction has no metadata or message id of its own. Make it idempotent with a request id.";
         return Err(RestError::bad_request("metadata", message));
     }
-    let charset = MediaType::from_headers(&request.head.headers)?.json_charset()?;
+    let charset = MediaType::from_headers(&head.headers)?.json_charset()?;
     let mut body = read_body(api, request, body).await?;
-    let items = transaction::parse(&body.json(charset, 1)?)?;
-    for item in &items {
-        request.caller.authorize(transaction::right_for(item), request.call.hub.as_str())?;
+    let json = body.json(charset, 1)?;
+    let (items, settlements) = match call.kind {
+        OperationKind::Settle => (Vec::new(), vec![transaction::parse_settle(&json, call.subscription()?)?]),
+        _ => transaction::parse(&json)?,
+    };
+    let right_to_settle = (!settlements.is_empty()).then_some(Right::SubscriptionConsume);
+    for right in items.iter().map(transaction::right_for).chain(right_to_settle) {
+        caller.authorize(right, call.hub.as_str())?;
     }
-    build_response(
-        request,
-        execute(api, request, Action::Transact { items, settlements: Vec::new() }, &body.bytes).await?,
-    )
+    let action = Action::Transact { items, settlements };
+    build_response(request, execute(api, request, action, &body.bytes).await?)
 }
 
 async fn delivery_audit(api: &RestApi, call: &Call, query: &Query) -> Result<Response, RestError> {
@@ -133,7 +144,12 @@ async fn change_groups_in_bulk(
     build_response(request, execute(api, request, action, &body.bytes).await?)
 }
 
-async fn read_body(api: &RestApi, request: &Request, body: Body) -> Result<ChargedBody, RestError> {
+/// Reads a request's body, within the limits on its size and on memory.
+pub(super) async fn read_body(
+    api: &RestApi,
+    request: &Request,
+    body: Body,
+) -> Result<ChargedBody, RestError> {
     let charge = MemoryCharge::new(api.engine.memory_budget(), &request.call.hub);
     body::read(&request.head.headers, body, api.config.http_body_bytes_max, charge).await
 }
@@ -196,9 +212,11 @@ async fn check_permission(api: &RestApi, call: &Call, query: &Query) -> Result<R
 }
 
 /// The result of an action that succeeded.
-struct Done {
+pub(super) struct Done {
     /// True if the response says that the request, or its message, is a duplicate.
-    is_duplicate: bool,
+    pub(super) is_duplicate: bool,
+    /// True if the action created a subscription.
+    pub(super) is_created: bool,
     /// For `:fence`, which starts a new producer epoch: the log position that identifies that epoch.
     new_epoch: Option<Position>,
     /// The position of the action's record, if the action published a message that can be read again, or
@@ -214,14 +232,14 @@ struct Done {
 /// message that can be read again, a message id or a producer.
 ///
 /// The outer error means that the action was not submitted. The inner result is the hub's response.
-async fn execute(
+pub(super) async fn execute(
     api: &RestApi,
     request: &Request,
     action: Action,
     body: &[u8],
 ) -> Result<Result<Done, CommandError>, RestError> {
     let Request { call, head, repeatability, .. } = request;
-    let producer = if call.kind.publishes() { producers::presented_epoch(&head.headers)? } else { None };
+    let producer = if call.kind.is_send() { producers::presented_epoch(&head.headers)? } else { None };
     let key = dedup::idempotency_key(request, &api.config.hub(call.hub.as_str()), body)?;
     // The outcome of a repeatable request is stored in its hub, so start the hub even if it has no sessions.
     let needs_hub = || repeatability.is_some() || api.engine.creates_hub(&call.hub, &action);
@@ -231,9 +249,7 @@ async fn execute(
         Err(error) => return Ok(Err(error)),
     };
     let (offset, position, rewind) = match outcome {
-        CommandOutcome::Executed | CommandOutcome::Duplicate | CommandOutcome::Created { .. } => {
-            (None, None, None)
-        }
+        CommandOutcome::Executed | CommandOutcome::Duplicate | CommandOutcome::Created => (None, None, None),
         CommandOutcome::NewEpoch { offset, .. } => (Some(offset), None, None),
         CommandOutcome::Positioned { position, rewind, .. } => (None, Some(position), rewind),
     };
@@ -248,19 +264,26 @@ async fn execute(
             is_duplicate = !hub.remembers_request(key).await?;
         }
     }
-    Ok(Ok(Done { is_duplicate, new_epoch, position, rewind }))
+    let is_created = outcome == CommandOutcome::Created;
+    Ok(Ok(Done { is_duplicate, is_created, new_epoch, position, rewind }))
 }
 
-/// Converts the hub's outcome of an action to the HTTP response.
-fn build_response(request: &Request, outcome: Result<Done, CommandError>) -> Result<Response, RestError> {
-    let Done { is_duplicate, new_epoch, position, rewind } = outcome.map_err(|error| match error {
+/// Converts the hub's refusal of an action to the HTTP error.
+pub(super) fn response_error(request: &Request, error: CommandError) -> RestError {
+    match error {
         CommandError::IdConflict if request.repeatability.is_some() => RestError::repeatability_rejected(
             StatusCode::BAD_REQUEST,
             REPEATABILITY_ID_HEADER,
             "Another request had this request id.",
         ),
         error => error.into(),
-    })?;
+    }
+}
+
+/// Converts the hub's outcome of an action to the HTTP response.
+fn build_response(request: &Request, outcome: Result<Done, CommandError>) -> Result<Response, RestError> {
+    let Done { is_duplicate, new_epoch, position, rewind, .. } =
+        outcome.map_err(|error| response_error(request, error))?;
     let mut response = match new_epoch {
         Some(position) => Json(NewEpoch::new(request.call.producer()?, position)).into_response(),
         None => request.call.operation.success_status.into_response(),

@@ -10,29 +10,47 @@ use super::body::MemoryCharge;
 use super::error::RestError;
 use super::{Request, RestApi};
 
-/// Serializes a page. The JSON stays charged to the memory budget until the response body is dropped, because
-/// the caller may read it slowly or not at all.
+/// A JSON response. It stays charged to the memory budget until the response body is dropped, because the
+/// caller may read it slowly or not at all.
+pub(super) struct ChargedJson {
+    json: Vec<u8>,
+    _charge: MemoryCharge,
+}
+
+impl ChargedJson {
+    /// Serializes and charges `value`. Also returns true if the budget had room for it.
+    pub(super) fn new(
+        api: &RestApi,
+        request: &Request,
+        value: &impl Serialize,
+    ) -> Result<(Self, bool), RestError> {
+        let json = serde_json::to_vec(value).map_err(|_| RestError::unavailable())?;
+        let mut charge = MemoryCharge::new(api.engine.memory_budget(), &request.call.hub);
+        let is_within_budget = charge.grow_to(json.capacity()).is_ok();
+        Ok((Self { json, _charge: charge }, is_within_budget))
+    }
+}
+
+impl AsRef<[u8]> for ChargedJson {
+    fn as_ref(&self) -> &[u8] {
+        &self.json
+    }
+}
+
+impl IntoResponse for ChargedJson {
+    fn into_response(self) -> Response {
+        ([(CONTENT_TYPE, "application/json")], Bytes::from_owner(self)).into_response()
+    }
+}
+
+/// Serializes a page. Fails if the memory budget has no room for it.
 pub(super) fn page_response(
     api: &RestApi,
     request: &Request,
     page: &impl Serialize,
 ) -> Result<Response, RestError> {
-    struct ChargedJson {
-        json: Vec<u8>,
-        _charge: MemoryCharge,
-    }
-
-    impl AsRef<[u8]> for ChargedJson {
-        fn as_ref(&self) -> &[u8] {
-            &self.json
-        }
-    }
-
-    let json = serde_json::to_vec(page).map_err(|_| RestError::unavailable())?;
-    let mut charge = MemoryCharge::new(api.engine.memory_budget(), &request.call.hub);
-    charge.grow_to(json.capacity())?;
-    let json = Bytes::from_owner(ChargedJson { json, _charge: charge });
-    Ok(([(CONTENT_TYPE, "application/json")], json).into_response())
+    let (json, is_within_budget) = ChargedJson::new(api, request, page)?;
+    if is_within_budget { Ok(json.into_response()) } else { Err(RestError::out_of_memory()) }
 }
 
 /// Builds the URL of the next page, reusing this request's path unchanged. `rows_max` becomes the parameter

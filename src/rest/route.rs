@@ -7,7 +7,7 @@ use std::borrow::Cow;
 
 use axum::http::{Method, StatusCode};
 use oncewire_protocol::log::{Audience, Permission, ProducerName};
-use oncewire_protocol::wire::{ConnectionId, GroupName, HubName, UserId};
+use oncewire_protocol::wire::{ConnectionId, GroupName, HubName, SubscriptionName, UserId};
 use percent_encoding::percent_decode_str;
 
 use super::error::RestError;
@@ -39,12 +39,21 @@ pub(super) enum OperationKind {
     RemoveProducer,
     /// Returns the hub's delivery audit.
     Audit,
+    /// Creates a subscription, or replaces its settings.
+    PutSubscription,
+    GetSubscription,
+    ListSubscriptions,
+    DeleteSubscription,
+    /// Waits for messages of a subscription, and leases them to the caller.
+    Pull,
+    /// Ends or renews one lease.
+    Settle,
 }
 
 impl OperationKind {
-    /// Returns true if the operation publishes messages.
-    pub(super) fn publishes(self) -> bool {
-        matches!(self, Self::Send | Self::Transaction)
+    /// Returns true if the operation counts as a send: it publishes or settles messages.
+    pub(super) fn is_send(self) -> bool {
+        matches!(self, Self::Send | Self::Transaction | Self::Settle)
     }
 }
 
@@ -95,36 +104,42 @@ macro_rules! operations {
 
 /// All operations under `/api/hubs/{hub}/`. The columns are the fields of [`Operation`], in order.
 const OPERATIONS: &[Operation] = &operations! {
-    POST   ":send"                                             Send                 HubSend         ACCEPTED   ["excluded", "filter", "messageTtlSeconds"];
-    POST   "groups/{group}/:send"                              Send                 GroupSend       ACCEPTED   ["excluded", "filter", "messageTtlSeconds"];
-    POST   "users/{user}/:send"                                Send                 UserSend        ACCEPTED   ["filter", "messageTtlSeconds"];
-    POST   "connections/{connection}/:send"                    Send                 ConnectionSend  ACCEPTED   ["messageTtlSeconds"];
-    POST   ":closeConnections"                                 Close                ConnectionWrite NO_CONTENT ["excluded", "reason"];
-    POST   "groups/{group}/:closeConnections"                  Close                ConnectionWrite NO_CONTENT ["excluded", "reason"];
-    POST   "users/{user}/:closeConnections"                    Close                ConnectionWrite NO_CONTENT ["excluded", "reason"];
-    DELETE "connections/{connection}"                          Close                ConnectionWrite NO_CONTENT ["reason"];
-    HEAD   "connections/{connection}"                          Exists               ConnectionRead  OK         [];
-    HEAD   "users/{user}"                                      Exists               UserRead        OK         [];
-    HEAD   "groups/{group}"                                    Exists               GroupRead       OK         [];
-    PUT    "groups/{group}/connections/{connection}"           AddToGroup           GroupWrite      OK         ["rewind"];
-    DELETE "groups/{group}/connections/{connection}"           RemoveFromGroup      GroupWrite      NO_CONTENT [];
-    PUT    "users/{user}/groups/{group}"                       AddToGroup           GroupWrite      OK         [];
-    DELETE "users/{user}/groups/{group}"                       RemoveFromGroup      GroupWrite      NO_CONTENT [];
-    DELETE "users/{user}/groups"                               RemoveFromAllGroups  GroupWrite      NO_CONTENT [];
-    DELETE "connections/{connection}/groups"                   RemoveFromAllGroups  GroupWrite      NO_CONTENT [];
-    POST   ":addToGroups"                                      BulkAddToGroups      GroupWrite      OK         [];
-    POST   ":removeFromGroups"                                 BulkRemoveFromGroups GroupWrite      OK         [];
-    PUT    "permissions/{permission}/connections/{connection}" GrantPermission      ConnectionWrite OK         ["targetName"];
-    DELETE "permissions/{permission}/connections/{connection}" RevokePermission     ConnectionWrite NO_CONTENT ["targetName"];
-    HEAD   "permissions/{permission}/connections/{connection}" CheckPermission      ConnectionRead  OK         ["targetName"];
-    GET    "groups/{group}/connections"                        ListConnections      GroupRead       OK         ["maxpagesize", "top", "continuationToken"];
-    GET    "groups/{group}/messages"                           ReadHistory          GroupHistory    OK         ["from", "since", "last", "maxpagesize", "top", "continuationToken"];
-    DELETE "groups/{group}/messages"                           DeleteHistory        GroupWrite      NO_CONTENT [];
-    POST   ":generateToken"                                    GenerateToken        GenerateToken   OK         ["userId", "role", "group", "minutesToExpire", "clientType"];
-    POST   ":transaction"                                      Transaction          AnySend         ACCEPTED   [];
-    POST   "producers/{name}/:fence"                           FenceProducer        ProducerWrite   OK         [];
-    DELETE "producers/{name}"                                  RemoveProducer       ProducerWrite   NO_CONTENT [];
-    GET    "audit"                                             Audit                HubRead         OK         ["connectionId"];
+    POST   ":send"                                             Send                 HubSend             ACCEPTED   ["excluded", "filter", "messageTtlSeconds"];
+    POST   "groups/{group}/:send"                              Send                 GroupSend           ACCEPTED   ["excluded", "filter", "messageTtlSeconds"];
+    POST   "users/{user}/:send"                                Send                 UserSend            ACCEPTED   ["filter", "messageTtlSeconds"];
+    POST   "connections/{connection}/:send"                    Send                 ConnectionSend      ACCEPTED   ["messageTtlSeconds"];
+    POST   ":closeConnections"                                 Close                ConnectionWrite     NO_CONTENT ["excluded", "reason"];
+    POST   "groups/{group}/:closeConnections"                  Close                ConnectionWrite     NO_CONTENT ["excluded", "reason"];
+    POST   "users/{user}/:closeConnections"                    Close                ConnectionWrite     NO_CONTENT ["excluded", "reason"];
+    DELETE "connections/{connection}"                          Close                ConnectionWrite     NO_CONTENT ["reason"];
+    HEAD   "connections/{connection}"                          Exists               ConnectionRead      OK         [];
+    HEAD   "users/{user}"                                      Exists               UserRead            OK         [];
+    HEAD   "groups/{group}"                                    Exists               GroupRead           OK         [];
+    PUT    "groups/{group}/connections/{connection}"           AddToGroup           GroupWrite          OK         ["rewind"];
+    DELETE "groups/{group}/connections/{connection}"           RemoveFromGroup      GroupWrite          NO_CONTENT [];
+    PUT    "users/{user}/groups/{group}"                       AddToGroup           GroupWrite          OK         [];
+    DELETE "users/{user}/groups/{group}"                       RemoveFromGroup      GroupWrite          NO_CONTENT [];
+    DELETE "users/{user}/groups"                               RemoveFromAllGroups  GroupWrite          NO_CONTENT [];
+    DELETE "connections/{connection}/groups"                   RemoveFromAllGroups  GroupWrite          NO_CONTENT [];
+    POST   ":addToGroups"                                      BulkAddToGroups      GroupWrite          OK         [];
+    POST   ":removeFromGroups"                                 BulkRemoveFromGroups GroupWrite          OK         [];
+    PUT    "permissions/{permission}/connections/{connection}" GrantPermission      ConnectionWrite     OK         ["targetName"];
+    DELETE "permissions/{permission}/connections/{connection}" RevokePermission     ConnectionWrite     NO_CONTENT ["targetName"];
+    HEAD   "permissions/{permission}/connections/{connection}" CheckPermission      ConnectionRead      OK         ["targetName"];
+    GET    "groups/{group}/connections"                        ListConnections      GroupRead           OK         ["maxpagesize", "top", "continuationToken"];
+    GET    "groups/{group}/messages"                           ReadHistory          GroupHistory        OK         ["from", "since", "last", "maxpagesize", "top", "continuationToken"];
+    DELETE "groups/{group}/messages"                           DeleteHistory        GroupWrite          NO_CONTENT [];
+    POST   ":generateToken"                                    GenerateToken        GenerateToken       OK         ["userId", "role", "group", "minutesToExpire", "clientType"];
+    POST   ":transaction"                                      Transaction          AnySend             ACCEPTED   [];
+    POST   "producers/{name}/:fence"                           FenceProducer        ProducerWrite       OK         [];
+    DELETE "producers/{name}"                                  RemoveProducer       ProducerWrite       NO_CONTENT [];
+    GET    "audit"                                             Audit                HubRead             OK         ["connectionId"];
+    PUT    "subscriptions/{subscription}"                      PutSubscription      SubscriptionWrite   OK         [];
+    GET    "subscriptions/{subscription}"                      GetSubscription      SubscriptionRead    OK         [];
+    GET    "subscriptions"                                     ListSubscriptions    SubscriptionRead    OK         [];
+    DELETE "subscriptions/{subscription}"                      DeleteSubscription   SubscriptionWrite   NO_CONTENT [];
+    POST   "subscriptions/{subscription}/:pull"                Pull                 SubscriptionConsume OK         ["max", "waitSeconds"];
+    POST   "subscriptions/{subscription}/:settle"              Settle               SubscriptionConsume NO_CONTENT [];
 };
 
 /// Number of path segments before an operation's pattern: `api`, `hubs` and the hub name.
@@ -161,8 +176,9 @@ pub(super) struct Call {
     connection_id: Option<ConnectionId>,
     permission: Option<Permission>,
     producer: Option<ProducerName>,
-    /// The zero-based indices of the path segments that name a group, a user, a connection or a producer.
-    /// These are case-sensitive when the path is compared with the URL in a token's `aud` claim.
+    subscription: Option<SubscriptionName>,
+    /// The zero-based indices of the path segments that name something in the hub, such as a group. These are
+    /// case-sensitive when the path is compared with the URL in a token's `aud` claim.
     pub(super) name_segments: Vec<usize>,
 }
 
@@ -240,6 +256,7 @@ impl RouteMatch<'_> {
             connection_id: None,
             permission: None,
             producer: None,
+            subscription: None,
             name_segments: Vec::new(),
         };
         for PathParameter { placeholder, index, segment } in path_parameters {
@@ -254,6 +271,7 @@ impl RouteMatch<'_> {
                 "connection" if !is_blank => call.connection_id = Some(ConnectionId::new(&text)),
                 "permission" => call.permission = Some(parse_permission(&text)?),
                 "name" => call.producer = Some(parse_producer_name(&text)?),
+                "subscription" => call.subscription = Some(parse_subscription_name(&text)?),
                 _ => return Err(RestError::bad_request("Request", format!("Invalid {placeholder} id."))),
             }
         }
@@ -264,6 +282,11 @@ impl RouteMatch<'_> {
 /// Validates a group name. `target` names the part of the request that an error refers to.
 pub(super) fn parse_group_name(target: &'static str, name: &str) -> Result<GroupName, RestError> {
     GroupName::new(name).map_err(|_| RestError::bad_request(target, "Invalid group name."))
+}
+
+fn parse_subscription_name(name: &str) -> Result<SubscriptionName, RestError> {
+    SubscriptionName::new(name)
+        .map_err(|error| RestError::bad_request("Request", format!("Invalid subscription name: {error}.")))
 }
 
 fn parse_producer_name(name: &str) -> Result<ProducerName, RestError> {
@@ -303,6 +326,11 @@ impl Call {
     /// Returns the producer in the path. Only for operations whose pattern has `{name}`.
     pub(super) fn producer(&self) -> Result<&ProducerName, RestError> {
         self.producer.as_ref().ok_or_else(RestError::no_such_operation)
+    }
+
+    /// Returns the subscription in the path. Only for operations whose pattern has `{subscription}`.
+    pub(super) fn subscription(&self) -> Result<&SubscriptionName, RestError> {
+        self.subscription.as_ref().ok_or_else(RestError::no_such_operation)
     }
 
     /// Returns the permission in the path. Only for operations whose pattern has `{permission}`.

@@ -1,28 +1,41 @@
-//! Parses the body of the REST operation `:transaction`, which publishes several messages atomically.
+//! Parses the bodies of the REST operations `:transaction`, which publishes and settles several messages
+//! atomically, and `:settle`.
 
 use bytes::Bytes;
-use oncewire_protocol::log::{Audience, Selection, Sent, TransactionItem};
-use oncewire_protocol::wire::limits::TRANSACTION_MESSAGES_MAX;
-use oncewire_protocol::wire::{ConnectionId, GroupName, UserId, decode_json_content};
+use oncewire_protocol::log::{Audience, DeliveryId, Selection, Sent, Settlement, TransactionItem};
+use oncewire_protocol::wire::limits::{TRANSACTION_MESSAGES_MAX, TRANSACTION_SETTLEMENTS_MAX};
+use oncewire_protocol::wire::{
+    ConnectionId, GroupName, Outcome, SubscriptionName, UserId, decode_json_content,
+};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 
-use super::body::{CappedList, parse_object};
+use super::body::{CappedList, parse_fields, parse_object};
 use super::error::RestError;
 use crate::identity::Right;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct TransactionBody<'a> {
-    #[serde(borrow)]
+    #[serde(borrow, default)]
     messages: CappedList<&'a RawValue, TRANSACTION_MESSAGES_MAX>,
-    /// Messages of a subscription to acknowledge. Subscriptions are not supported, so this must be absent or
-    /// empty.
-    settle: Option<Vec<IgnoredAny>>,
+    #[serde(borrow, default)]
+    settle: CappedList<&'a RawValue, TRANSACTION_SETTLEMENTS_MAX>,
     /// The sequence ack that a client's transaction can carry. It is parsed only to refuse it with a clear
     /// error.
     sequence_id: Option<IgnoredAny>,
+}
+
+/// The JSON form of a settlement, before validation.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct SettlementProperties {
+    /// Required in a transaction. `:settle` has the subscription in its path.
+    subscription: Option<String>,
+    delivery: String,
+    outcome: String,
+    delay_seconds: Option<u32>,
 }
 
 /// The properties of a message. Unknown properties are refused. If a misspelled `group` or a `filter` were
@@ -43,27 +56,73 @@ struct MessageProperties {
     no_echo: Option<bool>,
 }
 
-/// Returns the messages of a transaction. They share no memory with `json`.
-pub(super) fn parse(json: &[u8]) -> Result<Vec<TransactionItem>, RestError> {
-    let invalid = |message: String| RestError::bad_request("messages", message);
-    let TransactionBody { messages, settle, sequence_id } = parse_object(json).ok_or_else(|| {
-        invalid("The request body must be an object with only a list `messages`.".to_owned())
-    })?;
+/// Returns the messages and settlements of a transaction. They share no memory with `json`.
+pub(super) fn parse(json: &[u8]) -> Result<(Vec<TransactionItem>, Vec<Settlement>), RestError> {
+    let TransactionBody { messages, settle, sequence_id } =
+        parse_fields(json).map_err(|reason| RestError::invalid("Request", reason))?;
     if sequence_id.is_some() {
         return Err(RestError::bad_request("sequenceId", "Only a client has messages to acknowledge."));
     }
-    if settle.is_some_and(|settlements| !settlements.is_empty()) {
-        return Err(RestError::bad_request("settle", "Subscriptions are not supported."));
+    if messages.count > TRANSACTION_MESSAGES_MAX || messages.count + settle.count == 0 {
+        let message = format!(
+            "A transaction must have 1 to {TRANSACTION_MESSAGES_MAX} messages, or none if it settles."
+        );
+        return Err(RestError::bad_request("messages", message));
     }
-    if !(1..=TRANSACTION_MESSAGES_MAX).contains(&messages.count) {
-        return Err(invalid(format!("A transaction must have 1 to {TRANSACTION_MESSAGES_MAX} messages.")));
+    if settle.count > TRANSACTION_SETTLEMENTS_MAX {
+        let message = format!("A transaction may have {TRANSACTION_SETTLEMENTS_MAX} settlements at most.");
+        return Err(RestError::bad_request("settle", message));
     }
-    let items = messages.stored.iter().enumerate().map(|(index, json)| {
-        let message = parse_message(json.get().as_bytes());
-        let message = message.map_err(|reason| invalid(format!("messages[{index}]: {reason}.")))?;
-        Ok(TransactionItem { message, no_echo: false })
-    });
-    items.collect()
+    let items = parse_each("messages", &messages.stored, |json| {
+        Ok(TransactionItem { message: parse_message(json)?, no_echo: false })
+    })?;
+    let settlements = parse_each("settle", &settle.stored, |json| parse_settlement(json, None))?;
+    Settlement::validate_all(&settlements).map_err(|error| RestError::invalid("settle", error))?;
+    Ok((items, settlements))
+}
+
+/// Parses the elements of the list `name`. The error names the first one that is invalid.
+fn parse_each<T>(
+    name: &'static str,
+    elements: &[&RawValue],
+    parse: impl Fn(&[u8]) -> Result<T, String>,
+) -> Result<Vec<T>, RestError> {
+    let invalid = |index, reason| RestError::bad_request(name, format!("{name}[{index}]: {reason}."));
+    let parse = |(index, json): (usize, &&RawValue)| {
+        parse(json.get().as_bytes()).map_err(|reason| invalid(index, reason))
+    };
+    elements.iter().enumerate().map(parse).collect()
+}
+
+/// Parses the body of `:settle`, whose path names `subscription`.
+pub(super) fn parse_settle(json: &[u8], subscription: &SubscriptionName) -> Result<Settlement, RestError> {
+    let settlement =
+        parse_settlement(json, Some(subscription)).map_err(|reason| RestError::invalid("Request", reason))?;
+    Settlement::validate_all(std::slice::from_ref(&settlement))
+        .map_err(|error| RestError::invalid("Request", error))?;
+    Ok(settlement)
+}
+
+fn parse_settlement(json: &[u8], in_path: Option<&SubscriptionName>) -> Result<Settlement, String> {
+    let SettlementProperties { subscription, delivery, outcome, delay_seconds } = parse_fields(json)?;
+    let subscription = match (in_path, subscription) {
+        (Some(in_path), Some(name)) if name != in_path.as_str() => {
+            return Err("subscription differs from the one in the path".to_owned());
+        }
+        (Some(in_path), _) => in_path.clone(),
+        (None, Some(name)) => {
+            SubscriptionName::new(&name).map_err(|error| format!("invalid subscription name: {error}"))?
+        }
+        (None, None) => return Err("missing field `subscription`".to_owned()),
+    };
+    Ok(Settlement {
+        subscription,
+        delivery: DeliveryId::parse(&delivery)
+            .ok_or("delivery must be the id of a delivery, as :pull returns it")?,
+        outcome: Outcome::from_wire(&outcome)
+            .ok_or("outcome must be complete, abandon, deadLetter or renew")?,
+        delay_seconds,
+    })
 }
 
 fn parse_message(json: &[u8]) -> Result<Sent, String> {
@@ -105,7 +164,7 @@ mod tests {
     fn no_payload_keeps_the_body_alive() {
         let large = "x".repeat(100_000);
         let body = Bytes::from(format!(r#"{{"messages":[{{"data":"{large}"}},{{"data":1}}]}}"#));
-        let items = parse(&body).unwrap();
+        let (items, _) = parse(&body).unwrap();
         assert_eq!(items.len(), 2);
         assert!(items.iter().all(|item| !body.as_ptr_range().contains(&item.message.payload.bytes.as_ptr())));
     }

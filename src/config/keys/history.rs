@@ -63,15 +63,20 @@ impl Config {
 
     /// Returns a hub's log retention, or `None` if it is off.
     pub(super) fn log_retention(&self, hub: &str) -> Option<LogRetention> {
-        let settings = self.hub(hub);
+        let seconds = self.hub(hub).log_retention_seconds;
+        (seconds > 0).then(|| LogRetention { seconds, bytes_max: self.retained_bytes_max(hub) })
+    }
+
+    /// Returns a hub's `log_retention_bytes_max`, with its default and its cap on NATS.
+    pub fn retained_bytes_max(&self, hub: &str) -> u64 {
         let own = self.hubs.get(&hub.to_ascii_lowercase()).and_then(|hub| hub.log_retention_bytes_max);
-        let default = if settings.durability == Durability::Memory { 32 * MIB } else { GIB };
-        let mut bytes_max = own.or(self.log_retention_bytes_max).unwrap_or(default);
+        let default = if self.hub(hub).durability == Durability::Memory { 32 * MIB } else { GIB };
+        let bytes_max = own.or(self.log_retention_bytes_max).unwrap_or(default);
         if self.store == Store::Nats {
-            bytes_max = bytes_max.min(self.hub_log_bytes_max / LOG_RETENTION_DIVISOR);
+            bytes_max.min(self.hub_log_bytes_max / LOG_RETENTION_DIVISOR)
+        } else {
+            bytes_max
         }
-        let seconds = settings.log_retention_seconds;
-        (seconds > 0).then_some(LogRetention { seconds, bytes_max })
     }
 
     /// Returns the memory that the history of all hubs may use, in bytes.

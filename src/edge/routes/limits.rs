@@ -20,13 +20,13 @@ use crate::telemetry::{Counters, LabelValue as _, LogThrottle, RequestAbort};
 /// Body sizes are limited by the handlers, which can report the error in their API's own format.
 pub fn with_limits(
     router: Router,
-    requests_max: usize,
+    requests_max: impl Fn() -> usize + Send + Sync + 'static,
     timeout: Duration,
     label: RequestAbort,
     counters: &Arc<Counters>,
 ) -> Router {
     let limiter = Limiter {
-        requests_max,
+        requests_max: Box::new(requests_max),
         timeout,
         label,
         in_flight: Arc::default(),
@@ -39,7 +39,8 @@ pub fn with_limits(
 
 /// The limits and the state of one group of routes.
 struct Limiter {
-    requests_max: usize,
+    /// Returns the current concurrency limit.
+    requests_max: Box<dyn Fn() -> usize + Send + Sync>,
     timeout: Duration,
     label: RequestAbort,
     /// The number of requests that count against `requests_max`.
@@ -58,7 +59,7 @@ async fn enforce_limits(
 ) -> Result<Response, StatusCode> {
     let in_flight = Arc::clone(&limiter.in_flight);
     let (_in_flight_guard, previous) = CounterGuard::add(Arc::clone(&in_flight), 1);
-    if usize::try_from(previous).is_ok_and(|previous| previous >= limiter.requests_max) {
+    if usize::try_from(previous).is_ok_and(|previous| previous >= (limiter.requests_max)()) {
         return Err(limiter.reject_overloaded());
     }
     // Don't count an API request while it waits for its body, so that slow uploads can't use up

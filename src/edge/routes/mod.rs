@@ -21,8 +21,8 @@ use crate::config::ActiveConfig;
 use crate::telemetry::RequestAbort;
 pub(super) use limits::with_limits;
 
-/// The maximum number of concurrent API requests, not counting those that wait for their bodies. Further
-/// requests are answered with 503.
+/// The maximum number of concurrent API requests, not counting pulls and requests that wait for their bodies.
+/// Further requests are answered with 503.
 const API_REQUESTS_MAX: usize = 1024;
 /// The maximum number of concurrent demo requests, which need no token.
 const DEMO_REQUESTS_MAX: usize = 64;
@@ -52,9 +52,12 @@ pub(super) fn router(shared: &Arc<Shared>, http_routes: HttpRoutes) -> Router {
     let HttpRoutes { probes, api, demo } = http_routes;
     let timeout = Duration::from_secs(config.request_timeout_seconds);
     let counters = shared.edge.engine.counters();
-    let api = with_limits(api, API_REQUESTS_MAX, timeout, RequestAbort::Api, counters);
+    // Pulls have a limit of their own. If they counted here, idle workers could block all settlements.
+    let engine = shared.edge.engine.clone();
+    let api_requests_max = move || API_REQUESTS_MAX + engine.pull_count();
+    let api = with_limits(api, api_requests_max, timeout, RequestAbort::Api, counters);
     let demo_timeout = DEMO_TIMEOUT.min(timeout);
-    let demo = with_limits(demo, DEMO_REQUESTS_MAX, demo_timeout, RequestAbort::Demo, counters);
+    let demo = with_limits(demo, || DEMO_REQUESTS_MAX, demo_timeout, RequestAbort::Demo, counters);
     let cors = from_fn_with_state(shared.edge.engine.current_config().clone(), apply_cors);
     let http_router = probes.merge(api).merge(demo).layer(cors);
     let routes = with_prefixes(upgrade::router(shared).merge(http_router), &config.public_urls);
@@ -133,7 +136,7 @@ mod tests {
         let counters = Arc::<Counters>::default();
         let routes = Router::new().route("/slow", get(async || std::future::pending::<()>().await));
         let router =
-            with_limits(routes, API_REQUESTS_MAX, Duration::from_secs(30), RequestAbort::Api, &counters);
+            with_limits(routes, || API_REQUESTS_MAX, Duration::from_secs(30), RequestAbort::Api, &counters);
         assert_eq!(status(&router, "/slow").await, StatusCode::SERVICE_UNAVAILABLE);
         assert!(counters.http_requests_aborted.iter().any(|count| count == ("timed_out", 1)));
     }
@@ -147,7 +150,7 @@ mod tests {
         };
         let counters = Arc::<Counters>::default();
         let router = Router::new().route("/slow", get(slow));
-        let router = with_limits(router, DEMO_REQUESTS_MAX, DEMO_TIMEOUT, RequestAbort::Demo, &counters);
+        let router = with_limits(router, || DEMO_REQUESTS_MAX, DEMO_TIMEOUT, RequestAbort::Demo, &counters);
         let running: Vec<_> = (0..DEMO_REQUESTS_MAX)
             .map(|_| {
                 let router = router.clone();

@@ -12,7 +12,7 @@ use tokio::sync::mpsc::error::TrySendError;
 
 use super::HubState;
 use crate::engine::HubClock;
-use crate::engine::shard::{AttachReply, Inbox, ShardMessage};
+use crate::engine::shard::{AttachReply, Inbox, ShardMessage, send_from_drop};
 use crate::engine::stats::SocketCountGuard;
 
 /// A socket's handle to its session. Dropping it without [`AttachedSocket::close`] tells the session that the
@@ -116,15 +116,8 @@ impl AttachedSocket {
 
 impl Drop for AttachedSocket {
     fn drop(&mut self) {
-        if self.is_closed {
-            return;
-        }
-        let message = ShardMessage::Input(self.closed_input(SocketEnd::Lost));
-        if let Err(TrySendError::Full(message)) = self.shard.try_send(message)
-            && let Ok(runtime) = tokio::runtime::Handle::try_current()
-        {
-            let shard = self.shard.clone();
-            runtime.spawn(async move { shard.send(message).await });
+        if !self.is_closed {
+            send_from_drop(&self.shard, self.closed_input(SocketEnd::Lost));
         }
     }
 }

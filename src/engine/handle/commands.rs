@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 
 use oncewire_protocol::hub::{self, Action, CommandError, CommandId, CommandOutcome, Member, Shard};
 use oncewire_protocol::log::{
-    Audience, IdempotencyKey, Offset, Permission, ProducerEpoch, Refusal, Selection,
+    Audience, IdempotencyKey, Offset, Permission, ProducerEpoch, Refusal, Selection, SubscriptionError,
 };
 use oncewire_protocol::wire::{ConnectionId, GroupName};
 
@@ -66,6 +66,9 @@ fn result_without_sessions(action: &Action) -> Result<CommandOutcome, CommandErr
             Audience::User(_) => Err(CommandError::UnknownUser),
             Audience::All | Audience::Group(_) => Ok(CommandOutcome::Executed),
         },
+        Action::Transact { settlements, .. } if !settlements.is_empty() => {
+            Err(CommandError::Subscription(SubscriptionError::Stale))
+        }
         Action::Send(_) | Action::Transact { .. } | Action::Remove { .. } | Action::Close { .. } => {
             Ok(CommandOutcome::Executed)
         }
@@ -270,6 +273,9 @@ impl HubHandle {
             Action::Add { selection, .. }
             | Action::Remove { selection, .. }
             | Action::Close { selection, .. } => connection_of(selection),
+            // Shard 0 assigns the messages of subscriptions. It can append the next assignment together with
+            // a settlement of its own, which saves a sync.
+            Action::Transact { settlements, .. } if !settlements.is_empty() => return &self.0.shards[0],
             Action::Refuse(_) | Action::Transact { .. } | Action::ChangeProducer(_) => None,
             Action::PutSubscription { .. } | Action::DeleteSubscription(_) => None,
             Action::RaiseLevel(_) | Action::Configure { .. } | Action::DeleteHistory(_) => None,

@@ -255,7 +255,7 @@ impl HubHandle {
         &self.0.shards[usize::from(ShardId::index_for(connection_id, count))]
     }
 
-    fn next_id(&self) -> u64 {
+    pub(super) fn next_id(&self) -> u64 {
         self.0.next_id.fetch_add(1, Ordering::Relaxed)
     }
 }

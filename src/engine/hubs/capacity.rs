@@ -13,6 +13,7 @@ use oncewire_protocol::log::{Audience, Selection};
 use oncewire_protocol::wire::HubName;
 use tokio::sync::OwnedSemaphorePermit;
 
+use super::close::Keep;
 use super::open_hubs::{EvictionCandidate, is_within_fair_share};
 use super::{HubRegistry, Phase, Transition};
 use crate::engine::{Action, Engine, HubHandle, HubUnavailable, Principal};
@@ -173,7 +174,9 @@ impl Engine {
         }
         let (name, EvictionCandidate { is_empty, .. }) = hubs.open.select_victim(principal, |name| {
             let entry = hubs.entries.get(name)?;
-            let handle = entry.live_handle().filter(|handle| handle.is_only_handle())?;
+            let handle = entry
+                .live_handle()
+                .filter(|handle| handle.is_only_handle() && !handle.has_subscriptions())?;
             (handle.0.is_persistent || !entry.has_lasting_state).then(|| EvictionCandidate {
                 is_empty: !handle.0.counts.has_sessions(),
                 last_used_at: entry.last_used_at,
@@ -194,8 +197,7 @@ impl Engine {
 
     /// Ends a hub's sessions and closes it at once. `hub` must be its only handle, so that no request is
     /// using it. A hub with an in-memory log is removed instead. The hub stays open if it does not become
-    /// empty in time, or if its log is in memory and it has state that must not be lost, such as producers or
-    /// history.
+    /// empty in time, or if [`Keep::Open`] applies to it.
     async fn evict_hub(
         self,
         name: HubName,
@@ -203,7 +205,7 @@ impl Engine {
         has_sessions: bool,
     ) -> Result<(), HubUnavailable> {
         let close_sessions = async {
-            if !hub.0.is_persistent && self.check_lasting_state(&name, &hub).await {
+            if self.check_what_to_keep(&name, &hub).await == Keep::Open {
                 return false;
             }
             let selection = Selection::unfiltered(Audience::All);

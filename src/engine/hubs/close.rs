@@ -2,8 +2,8 @@
 //! shards and keeps its log; removing deletes the log.
 //!
 //! A hub has *lasting state* if it has producers, or if it has message ids, history or messages in its
-//! retained log that have not expired. Such a hub is never removed. A *transition* is the task that starts,
-//! closes or removes a hub. Lookups of the hub wait for it.
+//! retained log that have not expired. Such a hub is never removed. A hub with subscriptions is not even
+//! closed. A *transition* is the task that starts, closes or removes a hub. Lookups of the hub wait for it.
 
 use std::time::{Duration, Instant};
 
@@ -39,6 +39,18 @@ impl Default for HubRetention {
     }
 }
 
+/// What must be kept of a hub that has no sessions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Keep {
+    /// The hub may be removed.
+    Nothing,
+    /// The hub has lasting state. It may be closed, but not removed.
+    Log,
+    /// The hub must stay open. It has lasting state in an in-memory log, or it has subscriptions, whose
+    /// leases expire and whose backlog is monitored only while the hub runs.
+    Open,
+}
+
 impl Engine {
     /// Periodically closes idle, empty hubs and removes those that have long been unused. Never returns.
     pub async fn run_hub_sweeper(self) {
@@ -67,6 +79,7 @@ impl Engine {
                 // it. The next attempt to evict or close the hub checks again.
                 entry.has_lasting_state &= entry.live_handle().is_none();
                 match &entry.phase {
+                    Phase::Live(handle) if handle.has_subscriptions() => {}
                     // An in-memory log is dropped with its shards, so its hub stays open until it is due for
                     // removal.
                     Phase::Live(handle)
@@ -143,28 +156,34 @@ impl Engine {
         self.close_empty_hub(name, handle, should_remove).await
     }
 
-    /// Returns true if a hub has lasting state, and stores the result in its registry entry. Returns true as
-    /// well if its shards have ended and can't be asked.
-    pub(super) async fn check_lasting_state(&self, name: &HubName, handle: &HubHandle) -> bool {
+    /// Asks a hub what must be kept of it, and notes in its registry entry whether it has lasting state. If
+    /// its shards have ended and can't be asked, it counts as having lasting state.
+    pub(super) async fn check_what_to_keep(&self, name: &HubName, handle: &HubHandle) -> Keep {
         let now = handle.0.clock.now();
-        let query = handle.query_shard(&handle.0.shards[0], move |shard| shard.has_lasting_state(now));
-        let has_lasting_state = query.await.unwrap_or(true);
+        let query = move |shard: &Shard| (shard.has_lasting_state(now), shard.subscription_count() > 0);
+        let (has_lasting_state, has_subscriptions) =
+            handle.query_shard(&handle.0.shards[0], query).await.unwrap_or((true, false));
         if let Some(entry) = self.0.hubs.lock().entries.get_mut(name) {
             entry.has_lasting_state = has_lasting_state;
         }
-        has_lasting_state
+        if has_subscriptions || has_lasting_state && !handle.0.is_persistent {
+            Keep::Open
+        } else if has_lasting_state {
+            Keep::Log
+        } else {
+            Keep::Nothing
+        }
     }
 
-    /// Stops the shards of an empty hub, and then closes its log or removes it. A hub with lasting state is
-    /// closed instead of removed, or stays open if its log is in memory.
+    /// Stops the shards of an empty hub, and then closes its log or removes it, as far as [`Keep`] allows.
     pub(super) async fn close_empty_hub(
         self,
         name: HubName,
         handle: HubHandle,
         should_remove: bool,
     ) -> Result<(), HubUnavailable> {
-        let has_lasting_state = self.check_lasting_state(&name, &handle).await;
-        if has_lasting_state && !handle.0.is_persistent {
+        let keep = self.check_what_to_keep(&name, &handle).await;
+        if keep == Keep::Open {
             if let Some(entry) = self.0.hubs.lock().entries.get_mut(&name) {
                 (entry.phase, entry.last_used_at) = (Phase::Live(handle), Instant::now());
             }
@@ -173,7 +192,7 @@ impl Engine {
         let idle_ms = self.idle_time(&name).as_millis() as u64;
         let empty_since = Time(handle.0.clock.now().0.saturating_sub(idle_ms));
         handle.stop_shards().await;
-        if should_remove && !has_lasting_state {
+        if should_remove && keep == Keep::Nothing {
             return self.remove_hub(name).await;
         }
         match self.0.store.close_hub(&name, empty_since).await {

@@ -25,14 +25,17 @@ use futures_util::future::{BoxFuture, FutureExt, OptionFuture};
 use futures_util::stream::{self, BoxStream, FuturesUnordered, SelectAll, StreamExt};
 use oncewire_protocol::driver::{AppendHandle, ReplaySummary, ShardDriver, ShardOutput};
 use oncewire_protocol::hub::{
-    self, Attachment, CommandError, CommandId, CommandOutcome, Input, OpenError, OpenId, Shard, SocketEnd,
+    self, Attachment, CommandError, CommandId, CommandOutcome, Input, LogScan, OpenError, OpenId,
+    PullRequest, Shard, SocketEnd,
 };
 use oncewire_protocol::log::{Disconnected, FailureCertainty, NodeCheckpoint, Offset, Record, Time};
-use oncewire_protocol::wire::{HubName, UserId};
+use oncewire_protocol::wire::{HubName, Message, UserId};
+use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::compactor::Compactor;
 use super::fatal::FatalErrors;
+use super::scanner::Scanner;
 use super::stats::{LiveCounts, SessionEndReporter, ShardReplay};
 use super::{Engine, EngineState, FatalError, HubClock};
 use crate::config::Config;
@@ -50,6 +53,16 @@ pub(super) const TURN_INPUTS_MAX: usize = 256;
 /// The sending side of a shard's inbox. The shard ends when all senders are dropped.
 pub(super) type Inbox = mpsc::Sender<ShardMessage>;
 
+/// Sends an input to a shard without waiting, as a destructor must. If the inbox is full, a new task waits.
+pub(super) fn send_from_drop(shard: &Inbox, input: Input) {
+    if let Err(TrySendError::Full(message)) = shard.try_send(ShardMessage::Input(input))
+        && let Ok(runtime) = tokio::runtime::Handle::try_current()
+    {
+        let shard = shard.clone();
+        runtime.spawn(async move { shard.send(message).await });
+    }
+}
+
 /// A message in a shard's inbox.
 pub(super) enum ShardMessage {
     /// An input that is passed to the shard without a reply.
@@ -58,6 +71,8 @@ pub(super) enum ShardMessage {
     Open(OpenId, Input, oneshot::Sender<Result<AttachReply, OpenError>>),
     /// An application command, with the trace span of its request if that is sampled.
     Command(Box<hub::Command>, Option<SpanIds>, oneshot::Sender<CommandReply>),
+    /// A request for messages of a subscription.
+    Pull(Box<PullRequest>, oneshot::Sender<PullReply>),
     Query(Query),
     /// Asks if the shard has no sessions and no work in flight. It is answered after all earlier inbox
     /// messages.
@@ -78,6 +93,9 @@ pub(super) struct AttachReply {
 
 /// The result of a command, and the offset up to which the shard had applied the log by then.
 pub(super) type CommandReply = (Result<CommandOutcome, CommandError>, Option<Offset>);
+
+/// The messages that a pull has leased, each with the time at which it was published.
+pub(super) type PullReply = Result<Vec<(Message, Time)>, CommandError>;
 
 /// A read-only query that runs once the shard has applied the log up to `not_before`.
 pub(super) struct Query {
@@ -165,6 +183,9 @@ pub(super) struct ShardTask {
     config: watch::Receiver<Arc<Config>>,
     tail: Tail,
     inbox: mpsc::Receiver<ShardMessage>,
+    /// The address to which finished scans return. It is weak, so that it does not keep this task running.
+    own_inbox: mpsc::WeakSender<ShardMessage>,
+    scanner: Arc<Scanner>,
     /// The checkpoint write in flight, if any.
     checkpoint_write: Option<BoxFuture<'static, ()>>,
     /// Starts a turn when the hub's `compactor` has work or the event handler configuration changes. Both are
@@ -181,6 +202,7 @@ pub(super) struct ShardTask {
     /// The reply channels of the opens and resumes that have no outcome yet.
     pending_opens: HashMap<OpenId, oneshot::Sender<Result<AttachReply, OpenError>>>,
     pending_commands: HashMap<CommandId, oneshot::Sender<CommandReply>>,
+    pending_pulls: HashMap<CommandId, oneshot::Sender<PullReply>>,
     /// Queries that wait for more of the log to be applied.
     queries: Vec<Query>,
     /// The reply channels of `ShardMessage::Drain`.
@@ -218,6 +240,8 @@ impl ShardTask {
             config,
             tail: hub.log.tail(replay.start),
             inbox: inbox_rx,
+            own_inbox: inbox.downgrade(),
+            scanner: Arc::clone(&engine.0.scanner),
             checkpoint_write: None,
             wakeups: stream::select_all([
                 changes(hub.compactor.wakeups()),
@@ -230,6 +254,7 @@ impl ShardTask {
             appends: FuturesUnordered::new(),
             pending_opens: HashMap::new(),
             pending_commands: HashMap::new(),
+            pending_pulls: HashMap::new(),
             queries: Vec::new(),
             drain_waiters: Vec::new(),
             is_gone: false,
@@ -342,6 +367,8 @@ impl ShardTask {
             if self.driver.shard().id().index == 0 {
                 self.metrics.set_open_streams(self.driver.shard().open_stream_count());
                 self.hub.counts.retained_bytes.store(self.driver.shard().retained_bytes(), Ordering::Relaxed);
+                let has_subscriptions = self.driver.shard().subscription_count() > 0;
+                self.hub.counts.has_subscriptions.store(has_subscriptions, Ordering::Relaxed);
             }
             self.step_checkpoint();
             if self.driver.is_drained() {
@@ -432,6 +459,10 @@ impl ShardTask {
                 self.driver.handle(now, Input::Command(command));
                 self.metrics.on_command(self.driver.shard(), id, span);
             }
+            ShardMessage::Pull(request, reply) => {
+                self.pending_pulls.insert(request.id, reply);
+                self.driver.handle(now, Input::Pull(request));
+            }
             ShardMessage::Query(query) => self.queries.push(query),
             ShardMessage::IsIdle(reply) => {
                 // Checkpoints and trims must be finished too, because a closed hub does not trim its log.
@@ -476,7 +507,12 @@ impl ShardTask {
                         let _ = reply.send((outcome, self.driver.shard().applied_offset()));
                     }
                 }
-                ShardOutput::Pulled(..) | ShardOutput::Scan(_) => {}
+                ShardOutput::Pulled(pull, outcome) => {
+                    if let Some(reply) = self.pending_pulls.remove(&pull) {
+                        let _ = reply.send(outcome);
+                    }
+                }
+                ShardOutput::Scan(scan) => self.spawn_scan(scan),
                 ShardOutput::StartRecordStale => self.on_stale_start(),
                 ShardOutput::Fenced => self.on_declared_gone(),
                 ShardOutput::TooOld(level) => {
@@ -485,6 +521,24 @@ impl ShardTask {
                 }
             }
         }
+    }
+
+    /// Reads old records for a subscription in a new task, and returns the scan to the shard. After an error
+    /// the shard uses what was read, and asks for the rest later.
+    fn spawn_scan(&self, mut scan: Box<LogScan>) {
+        let (scanner, log) = (Arc::clone(&self.scanner), Arc::clone(&self.hub.log));
+        let (inbox, fatal_errors) = (self.own_inbox.clone(), self.fatal_errors.clone());
+        tokio::spawn(async move {
+            // A panic is fatal, because the subscription would wait for this scan forever.
+            let _guard = fatal_errors.panic_guard();
+            let permit = scanner.acquire().await;
+            let outcome = permit.scan(&*log, scan.start(), |offset, record| scan.read(offset, record)).await;
+            drop((permit, log));
+            if let Some(inbox) = inbox.upgrade() {
+                outcome.unwrap_or_else(|error| scanner.report(&error));
+                let _ = inbox.send(ShardMessage::Input(Input::Scanned(scan))).await;
+            }
+        });
     }
 
     /// Advances `seen_offset` after this boot's `NodeStarted` record was ignored, so that a new one is

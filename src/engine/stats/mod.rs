@@ -12,7 +12,7 @@ pub(super) use session_ends::{RecentSessionEnds, SessionEndReporter};
 pub use throughput::{Throughput, ThroughputMeter};
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use oncewire_protocol::hub::HolderCounts;
 use oncewire_protocol::log::NodeName;
@@ -74,6 +74,7 @@ pub(super) struct HubTotals {
 pub(super) struct LiveCounts {
     pub totals: Arc<HubTotals>,
     pub retained_bytes: AtomicU64,
+    pub has_subscriptions: AtomicBool,
     sessions: AtomicUsize,
     sockets: AtomicUsize,
     messages_in: AtomicU64,

@@ -9,6 +9,7 @@ use futures_util::future::join_all;
 use oncewire_soak::{Gateway, GatewayCommand};
 use oncewire_test_nats::Nats;
 use serde_json::Value;
+use tempfile::TempDir;
 
 use super::client::{Client, Encoding};
 use super::handler::Handler;
@@ -28,10 +29,11 @@ pub struct Deployment {
     /// The encoding of the current run, which has a hub of its own.
     pub encoding: Encoding,
     pub handler: Handler,
-    gateways: Vec<Gateway>,
+    pub gateways: Vec<Gateway>,
     connections: Cell<usize>,
+    _nats: Option<Nats>,
     /// Holds the configuration file and the data directory.
-    directory: PathBuf,
+    directory: TempDir,
 }
 
 impl Deployment {
@@ -42,6 +44,19 @@ impl Deployment {
 
     /// Like `run`, with additional settings.
     pub async fn run_with(store: Store, settings: &str, scenario: impl AsyncFn(&mut Self)) {
+        let mut this = Self::start(store, settings).await;
+        for encoding in Encoding::ALL {
+            this.encoding = encoding;
+            this.handler.reset();
+            scenario(&mut this).await;
+            for audit in this.audits().await {
+                assert_eq!(audit["balanced"], true, "{audit}");
+            }
+        }
+    }
+
+    /// Starts the gateways, for a test that needs only the JSON encoding.
+    pub async fn start(store: Store, settings: &str) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let nats = (store == Store::Nats).then(|| Nats::start(1).unwrap());
         let handler = Handler::start().await;
@@ -68,22 +83,8 @@ impl Deployment {
             Gateway::start(GatewayCommand { binary, arguments }).await.unwrap()
         };
         let gateways = join_all((0..if nats.is_some() { 3 } else { 1 }).map(start)).await;
-        let mut this = Self {
-            store,
-            encoding: Encoding::Json,
-            handler,
-            gateways,
-            connections: Cell::new(0),
-            directory: directory.path().into(),
-        };
-        for encoding in Encoding::ALL {
-            this.encoding = encoding;
-            this.handler.reset();
-            scenario(&mut this).await;
-            for audit in this.audits().await {
-                assert_eq!(audit["balanced"], true, "{audit}");
-            }
-        }
+        let (encoding, connections) = (Encoding::Json, Cell::new(0));
+        Self { store, encoding, handler, gateways, connections, _nats: nats, directory }
     }
 
     /// Kills all gateways with SIGKILL and restarts them. Does nothing with the memory store.
@@ -107,7 +108,7 @@ impl Deployment {
 
     /// Backs up the disk store, and returns the backup's path.
     pub fn back_up(&self) -> PathBuf {
-        let (data, backup) = (self.directory.join("data"), self.directory.join("backup"));
+        let (data, backup) = (self.directory.path().join("data"), self.directory.path().join("backup"));
         let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_oncewire"));
         let output =
             command.args(["log", "backup", "--data-dir"]).arg(data).arg("--to").arg(&backup).output();
@@ -126,7 +127,7 @@ impl Deployment {
 
     async fn restart_after(&mut self, change_files: impl FnOnce(&Path)) {
         join_all(self.gateways.iter_mut().map(async |gateway| gateway.kill().await.unwrap())).await;
-        change_files(&self.directory);
+        change_files(self.directory.path());
         join_all(self.gateways.iter_mut().map(async |gateway| gateway.restart().await.unwrap())).await;
     }
 

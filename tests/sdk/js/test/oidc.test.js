@@ -119,6 +119,29 @@ test("a transaction needs the right of each message, and fencing and the audit h
   assert.equal(JSON.parse(audit.body).published, 8, "a refused transaction publishes nothing");
 });
 
+test("reading, changing and consuming subscriptions are three rights, and a transaction that settles needs the third", async () => {
+  const [read, write, consume, send] = ["subscription/read", "subscription/write", "subscription/consume/action", "group/send/action"];
+  const [path, settlement] = ["/subscriptions/s", { delivery: "0123456789abcdef.1.0.2", outcome: "complete" }];
+  const settle = [{ subscription: "s", ...settlement }];
+  for (const [needed, request, status] of [
+    [[write], { method: "PUT", path, json: { groups: ["g"] } }, 201],
+    [[read], { method: "GET", path }, 200],
+    [[read], { method: "GET", path: "/subscriptions" }, 200],
+    [[consume], { path: "/subscriptions/none/:pull" }, 404],
+    [[consume], { path: `${path}/:settle`, json: settlement }, 409],
+    [[consume], { path: "/:transaction", json: { settle } }, 409],
+    [[consume, send], { path: "/:transaction", json: { messages: [{ group: "out", data: 1 }], settle } }, 409],
+    [[write], { method: "DELETE", path }, 204],
+  ]) {
+    const statusWith = (roles) => restStatus(gateway, issuer.sign({ roles }), { ...request, hub: "queues" });
+    for (const right of needed) {
+      assert.equal(await statusWith([read, write, consume, send].filter((other) => other !== right)), 403, right);
+      assert.ok(page("docs/operations/identity.md").prose.includes(`\`${right}\``), right);
+    }
+    assert.deepEqual([await statusWith(["reader"]), await statusWith(needed)], [request.method === "GET" ? 200 : 403, status]);
+  }
+});
+
 test("reading history needs a right that reader lacks, and deleting it needs group/write", async () => {
   const statuses = (method, ...rights) =>
     Promise.all(rights.map((right) => restStatus(gateway, issuer.sign({ roles: [right] }), { method, path: "/groups/g/messages", hub: "history" })));

@@ -1,0 +1,169 @@
+//! Queries about durable subscriptions, and *pulls*: requests that wait for a subscription's messages.
+//!
+//! A hub's shard 0 runs the pulls and their timers. It answers a pull only once the log has decided whether
+//! the pull gets messages, so an empty answer never hides a lease.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use oncewire_protocol::hub::{CommandId, Input, PullRequest, Shard, SubscriptionStatus};
+use oncewire_protocol::log::{LogEpoch, SubscriptionError, Time};
+use oncewire_protocol::wire::{HubName, Message, SubscriptionName};
+use tokio::sync::{Semaphore, oneshot};
+use tokio_util::sync::CancellationToken;
+
+use super::shard::{Inbox, ShardMessage, send_from_drop};
+use super::{CommandError, Engine, HubHandle};
+use crate::config::Config;
+
+/// The reason why a pull failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum PullError {
+    /// The gateway already has the most pulls that it allows. The value is that limit.
+    #[error("the limit of {0} pulls is reached")]
+    TooMany(usize),
+    /// The subscription does not exist or has too many workers, the hub is unavailable, or the gateway is
+    /// shutting down.
+    #[error(transparent)]
+    Command(#[from] CommandError),
+}
+
+/// The pulls in progress, across all hubs.
+pub(super) struct Pulls {
+    /// Half of `http_connections_max`, so that connections remain for settlements and other requests.
+    count_max: usize,
+    permits: Semaphore,
+    /// Cancelled when the gateway starts to drain.
+    drain_token: CancellationToken,
+}
+
+impl Pulls {
+    pub(super) fn new(config: &Config) -> Self {
+        let count_max = (config.http_connections_max / 2).max(1);
+        Self { count_max, permits: Semaphore::new(count_max), drain_token: CancellationToken::new() }
+    }
+}
+
+impl Engine {
+    /// Leases up to `messages_max` messages of a subscription, each with the time at which it was published.
+    /// Returns as soon as there are any. Returns none after `wait`, or when the gateway starts to drain.
+    ///
+    /// Dropping the future ends the pull. If messages were already assigned to it, their leases run out.
+    ///
+    /// # Errors
+    /// Fails if there are too many pulls, the subscription does not exist, the hub is unavailable, or the
+    /// gateway is draining.
+    pub async fn pull(
+        &self,
+        hub: &HubHandle,
+        subscription: SubscriptionName,
+        messages_max: u32,
+        wait: Duration,
+    ) -> Result<Vec<(Message, Time)>, PullError> {
+        let Pulls { count_max, permits, drain_token } = &self.0.pulls;
+        if drain_token.is_cancelled() {
+            return Err(CommandError::Unavailable.into());
+        }
+        let _permit = permits.try_acquire().map_err(|_| PullError::TooMany(*count_max))?;
+        // The fold would refuse the pull too, but a worker with a misspelled name would then append a record
+        // with each retry.
+        if hub.local_subscription(&subscription).await?.is_none()
+            && hub.subscription(&subscription).await?.is_none()
+        {
+            return Err(CommandError::Subscription(SubscriptionError::NotFound).into());
+        }
+        let (id, shard) = (CommandId(hub.next_id()), &hub.0.shards[0]);
+        let request = PullRequest { id, subscription, messages_max, wait_ms: wait.as_millis() as u64 };
+        let (reply, mut reply_rx) = oneshot::channel();
+        shard
+            .send(ShardMessage::Pull(Box::new(request), reply))
+            .await
+            .map_err(|_| CommandError::Unavailable)?;
+        let mut guard = CancelPullOnDrop(Some((shard, id)));
+        let outcome = match drain_token.run_until_cancelled(&mut reply_rx).await {
+            Some(outcome) => {
+                guard.0 = None;
+                outcome
+            }
+            None => {
+                drop(guard);
+                reply_rx.await
+            }
+        };
+        Ok(outcome.map_err(|_| CommandError::Unavailable)??)
+    }
+
+    /// Returns the number of pulls in progress.
+    pub fn pull_count(&self) -> usize {
+        self.0.pulls.count_max - self.0.pulls.permits.available_permits()
+    }
+
+    /// Ends the wait of all pulls and refuses new ones, so that workers move to another gateway.
+    pub fn drain_pulls(&self) {
+        self.0.pulls.drain_token.cancel();
+    }
+
+    /// Returns the subscriptions of all running hubs that have any, sorted by hub and name. It does not wait
+    /// for records that this gateway has yet to read.
+    pub async fn subscriptions(&self) -> Vec<(HubName, LogEpoch, Vec<SubscriptionStatus>)> {
+        let of_hub = async |name: HubName| {
+            let hub = self.peek_hub(&name).ok().flatten().filter(HubHandle::has_subscriptions)?;
+            let subscriptions = hub.query_shard(&hub.0.shards[0], all_subscriptions).await.ok()?;
+            Some((name, hub.epoch(), subscriptions))
+        };
+        join_all(self.hub_names().into_iter().map(of_hub)).await.into_iter().flatten().collect()
+    }
+}
+
+impl HubHandle {
+    /// Returns a subscription's settings and counters, or `None` if it does not exist. They reflect every
+    /// request that any gateway had acknowledged before the call.
+    ///
+    /// # Errors
+    /// Fails if the hub is unavailable.
+    pub async fn subscription(
+        &self,
+        name: &SubscriptionName,
+    ) -> Result<Option<SubscriptionStatus>, CommandError> {
+        self.catch_up_with_publishes().await?;
+        self.local_subscription(name).await
+    }
+
+    /// Like [`HubHandle::subscription`], for all subscriptions of the hub, sorted by name.
+    ///
+    /// # Errors
+    /// Fails if the hub is unavailable.
+    pub async fn subscriptions(&self) -> Result<Vec<SubscriptionStatus>, CommandError> {
+        self.catch_up_with_publishes().await?;
+        self.query_shard(&self.0.shards[0], all_subscriptions).await
+    }
+
+    async fn local_subscription(
+        &self,
+        name: &SubscriptionName,
+    ) -> Result<Option<SubscriptionStatus>, CommandError> {
+        let name = name.clone();
+        self.query_shard(&self.0.shards[0], move |shard| shard.subscription(&name)).await
+    }
+
+    /// Returns true if the hub had subscriptions at the end of shard 0's last turn.
+    pub(super) fn has_subscriptions(&self) -> bool {
+        self.0.counts.has_subscriptions.load(Ordering::Relaxed)
+    }
+}
+
+fn all_subscriptions(shard: &Shard) -> Vec<SubscriptionStatus> {
+    shard.subscriptions(None, usize::MAX)
+}
+
+/// Cancels the pull that it contains, if any, so that no message is leased to a caller that has gone.
+struct CancelPullOnDrop<'a>(Option<(&'a Inbox, CommandId)>);
+
+impl Drop for CancelPullOnDrop<'_> {
+    fn drop(&mut self) {
+        if let Some((shard, id)) = self.0 {
+            send_from_drop(shard, Input::CancelPull(id));
+        }
+    }
+}
