@@ -3,7 +3,6 @@
 //! Applications may match on the codes and messages, so they are part of the API.
 
 use std::borrow::Cow;
-use std::fmt::Display;
 
 use axum::Json;
 use axum::http::header::{ALLOW, HeaderName, RETRY_AFTER, WWW_AUTHENTICATE};
@@ -74,9 +73,8 @@ impl RestError {
     }
 
     /// Creates the 400 response to a body that is invalid for `reason`.
-    pub(super) fn invalid(target: &'static str, reason: impl Display) -> Self {
-        let reason = reason.to_string();
-        Self::bad_request(target, format!("The request body is invalid: {}.", reason.trim_end_matches('.')))
+    pub(super) fn invalid_body(reason: String) -> Self {
+        Self::bad_request("Request", format!("The request body is invalid: {reason}."))
     }
 
     pub(super) fn no_such_operation() -> Self {
@@ -330,9 +328,7 @@ impl From<CommandError> for RestError {
                                upgraded, unless feature_level_max holds it back.";
                 Self { message: message.into(), ..Self::unavailable() }
             }
-            CommandError::Unavailable | CommandError::Outdated | CommandError::Subscription(_) => {
-                Self::unavailable()
-            }
+            CommandError::Unavailable | CommandError::Outdated => Self::unavailable(),
         }
     }
 }

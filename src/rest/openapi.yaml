@@ -5,7 +5,7 @@ info:
   license: { name: Apache-2.0 }
   description: |
     Your server uses this API to publish and to manage connections. It is compatible with Azure Web PubSub, and adds
-    transactions, producers and the delivery audit.
+    history, transactions, producers, durable subscriptions and the delivery audit.
 
     A 2xx answer means that the change is in the hub's log and has taken effect. The gateway ignores query parameters that an
     operation does not list. `x-right` names the right that the token of an OpenID Connect provider needs.
@@ -648,8 +648,8 @@ paths:
       - $ref: "#/components/parameters/repeatabilityClient"
     post:
       operationId: sendTransaction
-      summary: Send several messages, all or nothing
-      description: It needs the right to send to each message's receivers.
+      summary: Send and settle several messages, all or nothing
+      description: It needs the right to send to each message's receivers, and `subscription/consume/action` if it settles.
       x-right: "*/send/action"
       parameters:
         - $ref: "#/components/parameters/producer"
@@ -708,6 +708,132 @@ paths:
         "401": { $ref: "#/components/responses/Unauthorized" }
         "403": { $ref: "#/components/responses/Forbidden" }
         "412": { $ref: "#/components/responses/TooOld" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+
+  /api/hubs/{hub}/subscriptions:
+    parameters:
+      - $ref: "#/components/parameters/hub"
+      - $ref: "#/components/parameters/apiVersion"
+      - $ref: "#/components/parameters/requestId"
+      - $ref: "#/components/parameters/repeatabilityId"
+      - $ref: "#/components/parameters/firstSent"
+      - $ref: "#/components/parameters/repeatabilityClient"
+    get:
+      operationId: listSubscriptions
+      summary: List the durable subscriptions
+      x-right: subscription/read
+      responses:
+        "200": { $ref: "#/components/responses/Subscriptions" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "412": { $ref: "#/components/responses/TooOld" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+
+  /api/hubs/{hub}/subscriptions/{subscription}:
+    parameters:
+      - $ref: "#/components/parameters/hub"
+      - $ref: "#/components/parameters/subscription"
+      - $ref: "#/components/parameters/apiVersion"
+      - $ref: "#/components/parameters/requestId"
+      - $ref: "#/components/parameters/repeatabilityId"
+      - $ref: "#/components/parameters/firstSent"
+      - $ref: "#/components/parameters/repeatabilityClient"
+    put:
+      operationId: putSubscription
+      summary: Create a durable subscription, or replace its settings
+      description: A setting that is left out gets its default. `groups` can't be changed.
+      x-right: subscription/write
+      requestBody: { $ref: "#/components/requestBodies/SubscriptionSettings" }
+      responses:
+        "200": { $ref: "#/components/responses/Subscription" }
+        "201": { $ref: "#/components/responses/Subscription" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "409": { $ref: "#/components/responses/SubscriptionConflict" }
+        "410": { $ref: "#/components/responses/Compacted" }
+        "412": { $ref: "#/components/responses/TooOld" }
+        "413": { $ref: "#/components/responses/TooLarge" }
+        "415": { $ref: "#/components/responses/UnsupportedType" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+    get:
+      operationId: getSubscription
+      summary: Get a subscription's settings and counters
+      x-right: subscription/read
+      responses:
+        "200": { $ref: "#/components/responses/Subscription" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "404": { $ref: "#/components/responses/NotFound" }
+        "412": { $ref: "#/components/responses/TooOld" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+    delete:
+      operationId: deleteSubscription
+      summary: Delete a subscription with its backlog and its leases
+      x-right: subscription/write
+      responses:
+        "204": { $ref: "#/components/responses/Done" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "412": { $ref: "#/components/responses/TooOld" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+
+  /api/hubs/{hub}/subscriptions/{subscription}/:pull:
+    parameters:
+      - $ref: "#/components/parameters/hub"
+      - $ref: "#/components/parameters/subscription"
+      - $ref: "#/components/parameters/apiVersion"
+    post:
+      operationId: pullMessages
+      summary: Wait for messages, and take a lease on each
+      description: >
+        It responds as soon as there is a message. It is not repeatable, so the `Repeatability` headers get 400. If its response is
+        lost, the leases run out, and the attempts count.
+      x-right: subscription/consume/action
+      parameters:
+        - $ref: "#/components/parameters/pullMax"
+        - $ref: "#/components/parameters/pullWait"
+      responses:
+        "200": { $ref: "#/components/responses/Deliveries" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "404": { $ref: "#/components/responses/NotFound" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+
+  /api/hubs/{hub}/subscriptions/{subscription}/:settle:
+    parameters:
+      - $ref: "#/components/parameters/hub"
+      - $ref: "#/components/parameters/subscription"
+      - $ref: "#/components/parameters/apiVersion"
+      - $ref: "#/components/parameters/requestId"
+      - $ref: "#/components/parameters/repeatabilityId"
+      - $ref: "#/components/parameters/firstSent"
+      - $ref: "#/components/parameters/repeatabilityClient"
+    post:
+      operationId: settleDelivery
+      summary: End or renew a lease
+      description: A retry with the same request id gets the first success.
+      x-right: subscription/consume/action
+      requestBody: { $ref: "#/components/requestBodies/Settlement" }
+      responses:
+        "204": { $ref: "#/components/responses/Done" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "409": { $ref: "#/components/responses/Conflict" }
+        "412": { $ref: "#/components/responses/TooOld" }
+        "413": { $ref: "#/components/responses/TooLarge" }
+        "415": { $ref: "#/components/responses/UnsupportedType" }
         "429": { $ref: "#/components/responses/TooMany" }
         "503": { $ref: "#/components/responses/Unavailable" }
 
@@ -782,6 +908,22 @@ components:
       required: true
       description: The producer. Case matters.
       schema: { type: string, pattern: '^[A-Za-z][A-Za-z0-9_.-]{0,127}$' }
+    subscription:
+      name: subscription
+      in: path
+      required: true
+      description: The subscription. Case matters.
+      schema: { $ref: "#/components/schemas/SubscriptionName" }
+    pullMax:
+      name: max
+      in: query
+      description: The most messages in the response.
+      schema: { type: integer, minimum: 1, maximum: 100, default: 1 }
+    pullWait:
+      name: waitSeconds
+      in: query
+      description: The longest wait for a message. It is cut to two thirds of `request_timeout_seconds`.
+      schema: { type: integer, minimum: 1, maximum: 20, default: 20 }
     messageId:
       name: x-webpubsub-metadata-message-id
       in: header
@@ -905,7 +1047,7 @@ components:
     requestId:
       name: x-ms-client-request-id
       in: header
-      description: Up to 256 ASCII characters. A send, transaction or fence that is retried with the same id is executed once.
+      description: Up to 256 ASCII characters. A send, transaction, settlement or fence that is retried with the same id is executed once.
       schema: { type: string }
     repeatabilityId:
       name: Repeatability-Request-ID
@@ -938,11 +1080,41 @@ components:
       content:
         application/json:
           schema:
+            description: It needs at least one message or settlement.
             type: object
-            required: [messages]
             additionalProperties: false
             properties:
-              messages: { type: array, minItems: 1, maxItems: 100, items: { $ref: "#/components/schemas/TransactionMessage" } }
+              messages: { type: array, nullable: true, maxItems: 100, items: { $ref: "#/components/schemas/TransactionMessage" } }
+              settle:
+                type: array
+                nullable: true
+                maxItems: 100
+                items:
+                  type: object
+                  required: [subscription, delivery, outcome]
+                  additionalProperties: false
+                  properties:
+                    subscription: { $ref: "#/components/schemas/SubscriptionName" }
+                    delivery: { $ref: "#/components/schemas/DeliveryId" }
+                    outcome: { $ref: "#/components/schemas/Outcome" }
+                    delaySeconds: { $ref: "#/components/schemas/Delay" }
+    Settlement:
+      required: true
+      content:
+        application/json:
+          schema:
+            type: object
+            required: [delivery, outcome]
+            additionalProperties: false
+            properties:
+              delivery: { $ref: "#/components/schemas/DeliveryId" }
+              outcome: { $ref: "#/components/schemas/Outcome" }
+              delaySeconds: { $ref: "#/components/schemas/Delay" }
+    SubscriptionSettings:
+      required: true
+      content:
+        application/json:
+          schema: { $ref: "#/components/schemas/SubscriptionSettings" }
     Selection:
       required: true
       content:
@@ -1079,6 +1251,56 @@ components:
               waiting: { type: integer, description: Messages that are still in an outbox. }
               endedUnacknowledged: { type: integer, description: Messages that were in an outbox when its session ended. }
               balanced: { type: boolean, description: "For each session, `owed` equals `delivered`, which equals the sum of the last four." }
+    Subscription:
+      description: The subscription.
+      content:
+        application/json:
+          schema: { $ref: "#/components/schemas/Subscription" }
+    Subscriptions:
+      description: All subscriptions of the hub, ordered by name.
+      content:
+        application/json:
+          schema:
+            type: object
+            required: [value]
+            properties:
+              value: { type: array, items: { $ref: "#/components/schemas/Subscription" } }
+    Deliveries:
+      description: The leased messages. The list is empty if the wait has ended without any.
+      content:
+        application/json:
+          schema:
+            type: object
+            required: [value]
+            properties:
+              value:
+                type: array
+                items:
+                  type: object
+                  required: [delivery, group, revision, time, dataType, data]
+                  properties:
+                    delivery:
+                      type: object
+                      required: [id, subscription, attempt, waitSeconds]
+                      properties:
+                        id: { $ref: "#/components/schemas/DeliveryId" }
+                        subscription: { type: string }
+                        attempt: { type: integer, description: 1 for the message's first delivery. }
+                        waitSeconds: { type: integer, description: How long the lease lasts unless it is renewed. }
+                    group: { type: string }
+                    revision: { type: integer }
+                    time: { type: string, format: date-time, description: When the message was published. }
+                    fromUserId: { type: string }
+                    dataType: { type: string, enum: [json, text, binary, protobuf] }
+                    data: { description: "By `dataType`: any JSON, a string, or base64." }
+                    metadata: { type: object, additionalProperties: { type: string } }
+    SubscriptionConflict:
+      description: The subscription exists with other groups, or the hub has 1,000 subscriptions.
+      headers:
+        x-ms-error-code: { $ref: "#/components/headers/ErrorCode" }
+      content:
+        application/json:
+          schema: { $ref: "#/components/schemas/Error" }
     Unhealthy:
       description: It takes no work.
       content:
@@ -1112,7 +1334,7 @@ components:
         application/json:
           schema: { $ref: "#/components/schemas/Error" }
     NotFound:
-      description: The connection or the user does not exist.
+      description: The connection, user or subscription does not exist.
       headers:
         x-ms-error-code: { $ref: "#/components/headers/ErrorCode" }
       content:
@@ -1120,8 +1342,9 @@ components:
           schema: { $ref: "#/components/schemas/Error" }
     Conflict:
       description: >
-        A connection would have too many groups or permissions, or the hub too many producers. Or the producer is fenced, another
-        message had this message id, or another request had this request id in `strict` mode.
+        A connection would have too many groups or permissions, or the hub too many producers. Or the producer is fenced, a
+        lease is not current (`Error.Delivery.Stale`), another message had this message id,
+        or another request had this request id in `strict` mode.
       headers:
         x-ms-error-code: { $ref: "#/components/headers/ErrorCode" }
       content:
@@ -1156,7 +1379,11 @@ components:
         application/json:
           schema: { $ref: "#/components/schemas/Error" }
     TooMany:
-      description: The caller's address, as a proxy reports it, has reached `connections_per_address_max`.
+      description: >
+        The caller's address, as a proxy reports it, has reached `connections_per_address_max`. Or, with `Retry-After`: a
+        subscription of the group has reached its `backlogMax`, or there are too many pulls or workers.
+      headers:
+        Retry-After: { $ref: "#/components/responses/Unavailable/headers/Retry-After" }
     Unavailable:
       description: The gateway, the hub or the token's issuer is not available now. Retry with the same request id.
       headers:
@@ -1196,6 +1423,84 @@ components:
       type: string
       pattern: '^[0-9a-f]{16}\.(0|[1-9][0-9]{0,18})$'
       example: 3f2a9c1e5b7d0864.17
+    SubscriptionName:
+      type: string
+      pattern: '^[A-Za-z][A-Za-z0-9_.-]{0,127}$'
+    DeliveryId:
+      description: >
+        Identifies a lease, as `EPOCH.REVISION.PART.LEASE`. The first three fields are the same in all deliveries of a message, and
+        so can serve as an idempotency key.
+      type: string
+      pattern: '^[0-9a-f]{16}\.(0|[1-9][0-9]{0,18})\.(0|[1-9][0-9]{0,3})\.(0|[1-9][0-9]{0,18})$'
+      example: 3f2a9c1e5b7d0864.17.0.21
+    Outcome:
+      type: string
+      enum: [complete, abandon, deadLetter, renew]
+    Delay:
+      description: For `abandon`, the seconds until the next attempt. Without it, `backoffSeconds` applies.
+      type: integer
+      nullable: true
+      minimum: 0
+      maximum: 43200
+    SubscriptionSettings:
+      type: object
+      required: [groups]
+      additionalProperties: false
+      properties:
+        groups:
+          description: Patterns for the groups. `?` and `*` match within a part between dots, and `**` across parts.
+          type: array
+          minItems: 1
+          maxItems: 10
+          items: { type: string, format: group-pattern }
+        from:
+          description: "Where a new subscription starts: now, at the oldest kept message, or after a position."
+          type: string
+          pattern: '^(new|first|[0-9a-f]{16}\.(0|[1-9][0-9]{0,18}))$'
+          default: new
+        ackWaitSeconds: { type: integer, minimum: 1, maximum: 43200, default: 30, description: How long a lease lasts. }
+        deliveriesMax: { type: integer, minimum: 1, maximum: 100, default: 10, description: The attempts before a message is dead. }
+        backoffSeconds:
+          description: The delay after each failed attempt. The last one repeats.
+          type: array
+          maxItems: 100
+          items: { type: integer, minimum: 0, maximum: 43200 }
+          default: [1, 5, 30]
+        outstandingMax: { type: integer, minimum: 1, maximum: 1000, default: 100, description: The most messages in progress. }
+        deadLetterGroup:
+          description: The group for dead messages. It needs a subscription or history of its own, and must not match `groups`.
+          type: string
+          nullable: true
+        retentionSeconds: { type: integer, minimum: 60, maximum: 2592000, default: 604800, description: The age at which a message is dead. }
+        backlogMax: { type: integer, format: int64, minimum: 1, nullable: true, description: The backlog at which publishes get 429. }
+        onBacklogFull: { type: string, enum: [refuse, skip], default: refuse, description: What happens at `backlogBytesMax`. }
+    Subscription:
+      type: object
+      required:
+        [name, groups, ackWaitSeconds, deliveriesMax, backoffSeconds, outstandingMax, retentionSeconds, onBacklogFull, position,
+         waiting, outstanding, leased, completed, redelivered, deadLettered, skipped, workers, backlogBytes, backlogBytesMax]
+      properties:
+        name: { type: string }
+        groups: { type: array, items: { type: string } }
+        ackWaitSeconds: { type: integer }
+        deliveriesMax: { type: integer }
+        backoffSeconds: { type: array, items: { type: integer } }
+        outstandingMax: { type: integer }
+        deadLetterGroup: { type: string }
+        retentionSeconds: { type: integer }
+        backlogMax: { type: integer }
+        onBacklogFull: { type: string, enum: [refuse, skip] }
+        position: { $ref: "#/components/schemas/Position" }
+        waiting: { type: integer, description: Messages that no worker has had yet. }
+        outstanding: { type: integer, description: "Messages that are leased, wait for their next attempt, or are about to become dead letters." }
+        leased: { type: integer, description: The outstanding messages that a worker has now. }
+        completed: { type: integer }
+        redelivered: { type: integer, description: Deliveries after a message's first. }
+        deadLettered: { type: integer }
+        skipped: { type: integer, description: Messages that were dropped. }
+        workers: { type: integer, description: Subscribed sockets and waiting pulls. }
+        backlogBytes: { type: integer, description: The size of the log that the subscription keeps from being trimmed. }
+        backlogBytesMax: { type: integer, description: The size at which `onBacklogFull` applies. }
     TransactionMessage:
       description: A message for one group, user or connection. Without any of the three, all connections get it.
       type: object

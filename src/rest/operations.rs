@@ -249,7 +249,9 @@ pub(super) async fn execute(
         Err(error) => return Ok(Err(error)),
     };
     let (offset, position, rewind) = match outcome {
-        CommandOutcome::Executed | CommandOutcome::Duplicate | CommandOutcome::Created => (None, None, None),
+        CommandOutcome::Executed | CommandOutcome::Duplicate | CommandOutcome::Created { .. } => {
+            (None, None, None)
+        }
         CommandOutcome::NewEpoch { offset, .. } => (Some(offset), None, None),
         CommandOutcome::Positioned { position, rewind, .. } => (None, Some(position), rewind),
     };
@@ -264,7 +266,7 @@ pub(super) async fn execute(
             is_duplicate = !hub.remembers_request(key).await?;
         }
     }
-    let is_created = outcome == CommandOutcome::Created;
+    let is_created = matches!(outcome, CommandOutcome::Created { .. });
     Ok(Ok(Done { is_duplicate, is_created, new_epoch, position, rewind }))
 }
 

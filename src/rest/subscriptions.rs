@@ -98,7 +98,7 @@ impl Settings {
             backlog_bytes_max,
             on_backlog_full,
         };
-        settings.validate().map_err(|error| RestError::invalid("Request", error))?;
+        settings.validate().map_err(|error| RestError::bad_request("Request", error.to_string()))?;
         Ok(settings)
     }
 }
@@ -159,8 +159,8 @@ pub(super) async fn put(
     let name = request.call.subscription()?;
     let charset = MediaType::from_headers(&request.head.headers)?.json_charset()?;
     let mut body = read_body(api, request, body).await?;
-    let settings: Settings = parse_fields(&body.json(charset, body::NAMES_SIZE_FACTOR)?)
-        .map_err(|reason| RestError::invalid("Request", reason))?;
+    let settings: Settings =
+        parse_fields(&body.json(charset, body::NAMES_SIZE_FACTOR)?).map_err(RestError::invalid_body)?;
     let groups = settings.groups.iter().map(|pattern| ("group", pattern.as_str()));
     let dead_letter_group = settings.dead_letter_group.as_deref().map(|group| ("deadLetterGroup", group));
     audit.set_details(groups.chain([("from", settings.from.as_str())]).chain(dead_letter_group));
@@ -217,8 +217,9 @@ pub(super) async fn pull(api: &RestApi, request: &Request, body: Body) -> Result
     // Leave a third of the request's time for the records that start and end the pull.
     let wait_max = Duration::from_secs(api.config.request_timeout_seconds) * 2 / 3;
     let wait = Duration::from_secs(wait_seconds.into()).min(wait_max);
-    // The server notices that a caller has disconnected only once it has read the request's body.
-    drop(read_body(api, request, body).await?);
+    // The server notices that a caller has disconnected only once it has read the request's body. The
+    // body has no meaning, so neither has an error.
+    drop(read_body(api, request, body).await);
     // Check the memory now. A refusal after the pull would use up an attempt of each message.
     MemoryCharge::new(api.engine.memory_budget(), &call.hub).grow_to(PULL_RESPONSE_BYTES)?;
     let CommandTarget::Hub(hub) = api.engine.command_target(&call.hub).await? else {

@@ -18,10 +18,10 @@ use crate::identity::Right;
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct TransactionBody<'a> {
-    #[serde(borrow, default)]
-    messages: CappedList<&'a RawValue, TRANSACTION_MESSAGES_MAX>,
-    #[serde(borrow, default)]
-    settle: CappedList<&'a RawValue, TRANSACTION_SETTLEMENTS_MAX>,
+    #[serde(borrow)]
+    messages: Option<CappedList<&'a RawValue, TRANSACTION_MESSAGES_MAX>>,
+    #[serde(borrow)]
+    settle: Option<CappedList<&'a RawValue, TRANSACTION_SETTLEMENTS_MAX>>,
     /// The sequence ack that a client's transaction can carry. It is parsed only to refuse it with a clear
     /// error.
     sequence_id: Option<IgnoredAny>,
@@ -59,7 +59,8 @@ struct MessageProperties {
 /// Returns the messages and settlements of a transaction. They share no memory with `json`.
 pub(super) fn parse(json: &[u8]) -> Result<(Vec<TransactionItem>, Vec<Settlement>), RestError> {
     let TransactionBody { messages, settle, sequence_id } =
-        parse_fields(json).map_err(|reason| RestError::invalid("Request", reason))?;
+        parse_fields(json).map_err(RestError::invalid_body)?;
+    let (messages, settle) = (messages.unwrap_or_default(), settle.unwrap_or_default());
     if sequence_id.is_some() {
         return Err(RestError::bad_request("sequenceId", "Only a client has messages to acknowledge."));
     }
@@ -77,7 +78,8 @@ pub(super) fn parse(json: &[u8]) -> Result<(Vec<TransactionItem>, Vec<Settlement
         Ok(TransactionItem { message: parse_message(json)?, no_echo: false })
     })?;
     let settlements = parse_each("settle", &settle.stored, |json| parse_settlement(json, None))?;
-    Settlement::validate_all(&settlements).map_err(|error| RestError::invalid("settle", error))?;
+    Settlement::validate_all(&settlements)
+        .map_err(|error| RestError::bad_request("settle", error.to_string()))?;
     Ok((items, settlements))
 }
 
@@ -96,10 +98,9 @@ fn parse_each<T>(
 
 /// Parses the body of `:settle`, whose path names `subscription`.
 pub(super) fn parse_settle(json: &[u8], subscription: &SubscriptionName) -> Result<Settlement, RestError> {
-    let settlement =
-        parse_settlement(json, Some(subscription)).map_err(|reason| RestError::invalid("Request", reason))?;
+    let settlement = parse_settlement(json, Some(subscription)).map_err(RestError::invalid_body)?;
     Settlement::validate_all(std::slice::from_ref(&settlement))
-        .map_err(|error| RestError::invalid("Request", error))?;
+        .map_err(|error| RestError::bad_request("Request", error.to_string()))?;
     Ok(settlement)
 }
 

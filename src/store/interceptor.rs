@@ -1,4 +1,4 @@
-//! A log wrapper that intercepts appends, tails and trims, for fault injection and for tests that delay
+//! A log wrapper that intercepts appends, tails, scans and trims, for fault injection and for tests that delay
 //! appends.
 
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use super::error::Result;
 use super::{Bounds, CheckpointChange, CheckpointStream, Log, LogHealth, Tail};
 
-/// Hooks that replace a log's append, tail and trim operations.
+/// Hooks that replace a log's append, tail, scan and trim operations.
 pub trait Interceptor: Send + Sync + 'static {
     /// Called instead of [`Log::append`] on `log`.
     fn append(&self, log: &Arc<dyn Log>, records: Vec<Arc<Record>>) -> BoxFuture<'static, Result<()>>;
@@ -18,6 +18,11 @@ pub trait Interceptor: Send + Sync + 'static {
     /// Called instead of [`Log::tail`] on `log`.
     fn tail(&self, log: &Arc<dyn Log>, from: Offset) -> Tail {
         log.tail(from)
+    }
+
+    /// Called instead of [`Log::scan`] on `log`.
+    fn scan(&self, log: &Arc<dyn Log>, from: Offset) -> Tail {
+        log.scan(from)
     }
 
     /// Called instead of [`Log::trim`] on `log`.
@@ -46,7 +51,7 @@ impl<I: Interceptor> Log for InterceptedLog<I> {
     }
 
     fn scan(&self, from: Offset) -> Tail {
-        self.log.scan(from)
+        self.interceptor.scan(&self.log, from)
     }
 
     fn bounds(&self) -> BoxFuture<'static, Result<Bounds>> {

@@ -486,7 +486,7 @@ config_tables! {
         /// Maximum size of the log that a hub keeps for `log_retention_seconds`, in bytes. Defaults to 1 GiB,
         /// and to 32 MiB for a log in memory. The gateway uses at most an eighth of the disk's size, of
         /// `hub_log_bytes_max` and of NATS's storage limit. This is a hub rule: lowering it needs
-        /// `oncewire rules apply`.
+        /// `oncewire rules apply`. A durable subscription may keep twice as much, as of its last `PUT`.
         ///
         /// Cost: a log in memory does not count against `message_memory_bytes_max`.
         #[schemars(extend("x-hub-override" = true))]

@@ -17,6 +17,7 @@ mod producers;
 mod repeatable;
 mod responses;
 mod sends;
+pub mod subscriptions;
 mod tokens;
 mod transactions;
 
@@ -81,9 +82,13 @@ fn transaction_request(address: SocketAddr, body: &Value) -> HttpRequest {
         .body(body.to_string())
 }
 
-/// Sends a request, and returns its status followed by its error code or by `duplicate`, if it has either.
+/// Sends a request, and returns the response's [`summary`].
 async fn outcome(request: &HttpRequest) -> String {
-    let response = request.send().await;
+    summary(&request.send().await)
+}
+
+/// Returns a response's status, followed by its error code or by `duplicate`, if it has either.
+fn summary(response: &HttpResponse) -> String {
     let details = response.headers().filter_map(|header| match header {
         ("x-oncewire-duplicate", "true") => Some(" duplicate".to_owned()),
         ("x-ms-error-code", code) => Some(format!(" {code}")),

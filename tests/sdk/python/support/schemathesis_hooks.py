@@ -13,6 +13,7 @@ schemathesis.auth.set_from_requests(Signed())
 quoted = strategies.text(max_size=20).map(lambda text: "'" + text.replace("'", "''") + "'")
 forms = strategies.sampled_from(["userId eq {}", "connectionId ne {}", "not ({} in groups)", "startswith(userId, {})"])
 schemathesis.openapi.format("filter", strategies.builds(str.format, forms, quoted))
+schemathesis.openapi.format("group-pattern", strategies.from_regex(r"[a-z.?]{1,20}\*{0,2}", fullmatch=True))
 
 request_numbers = count()
 
@@ -23,7 +24,9 @@ def before_call(context, case, kwargs):
     if any(name.startswith("Repeatability") and value for name, value in case.headers.items()):
         case.headers["Repeatability-Request-ID"] = str(next(request_numbers))
         case.headers["Repeatability-First-Sent"] = formatdate(usegmt=True)
-    # Only the gateway can make a continuation token or a producer epoch.
+    if case.path.endswith(":pull") and case.meta.generation.mode.is_positive:
+        case.query["waitSeconds"] = 1
+    # Only the gateway can make a continuation token, a producer epoch or a position.
     if case.meta.generation.mode.is_positive:
         case.query.pop("continuationToken", None)
         # A page of history has one start.
@@ -32,7 +35,14 @@ def before_call(context, case, kwargs):
         if "x-oncewire-producer" in case.headers:
             case.headers["x-oncewire-producer"] = "p@0123456789abcdef.1"
         if case.path.endswith(":transaction"):
-            case.body["messages"] = [consistent(message) for message in case.body["messages"]]
+            # It needs at least one part, and may settle a delivery only once.
+            case.body["messages"] = [consistent(message) for message in case.body.get("messages") or [{}]]
+            case.body["settle"] = list({part["delivery"]: part for part in case.body.get("settle") or []}.values())
+        if case.path.endswith("{subscription}") and case.method == "PUT":
+            # Nothing in a new hub keeps dead letters.
+            case.body.pop("deadLetterGroup", None)
+            if case.body.get("from") not in (None, "new"):
+                case.body["from"] = "first"
 
 
 def consistent(message):

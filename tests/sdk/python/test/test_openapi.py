@@ -54,6 +54,15 @@ def test_the_description_equals_the_table_of_operations(gateway):
     }
 
 
+def prepare_subscriptions(hub_url):
+    """Creates the subscriptions `a` and `b` for the group `a`, with some messages. Returns the id of a lease from `a`."""
+    for name in "ab":
+        requests.put(f"{hub_url}/subscriptions/{name}", json={"groups": ["a"], "ackWaitSeconds": 3600}, auth=Signed()).raise_for_status()
+    for _ in range(10):
+        requests.post(f"{hub_url}/groups/a/:send", json=1, auth=Signed()).raise_for_status()
+    return requests.post(f"{hub_url}/subscriptions/a/:pull", auth=Signed()).json()["value"][0]["delivery"]["id"]
+
+
 def test_each_operation_gives_exactly_the_statuses_that_are_described(start_gateway):
     history = "".join(f'[[hubs.{hub}.history]]\ngroups = "a"\n' for hub in ["readGroupHistory", "addConnectionToGroup"])
     gateway = start_gateway(toml=f'idempotency = "strict"\nhttp_body_bytes_max = 100\ngroups_per_session_max = 1\n{history}')
@@ -79,13 +88,19 @@ def test_each_operation_gives_exactly_the_statuses_that_are_described(start_gate
         url = client_url(gateway.endpoint, hub, user_id="ann", groups=["a"], roles=roles + wider)
         socket = websocket.create_connection(url, subprotocols=["json.webpubsub.azure.v1"])
         usual = json.loads(socket.recv()) | {"hub": hub, "group": "a", "permission": "sendToGroup", "auth": Signed()}
+        delivery = prepare_subscriptions(f"{gateway.endpoint}/api/hubs/{hub}") if "{subscription}" in path else None
         statuses = set()
         for attempt in (usual | changed for changed in attempts):
-            body = {"messages": [{"data": attempt["group"]}]} if hub == "sendTransaction" else {"groups": [attempt["group"]]}
+            group = attempt["group"]
+            body = {
+                "sendTransaction": {"messages": [{"data": group}]},
+                "putSubscription": {"groups": [group], "from": "0123456789abcdef.1" if group == "c" else "new"},
+                "settleDelivery": {"subscription": group, "delivery": delivery, "outcome": "renew"},
+            }.get(hub, {"groups": [group]})
             answer = requests.request(
                 method,
-                gateway.endpoint + path.format(name=attempt["group"], **attempt),
-                params={"targetName": attempt["group"], "connectionId": attempt["connectionId"], **attempt.get("query", {})},
+                gateway.endpoint + path.format(name=group, subscription=group, **attempt),
+                params={"targetName": group, "connectionId": attempt["connectionId"], **attempt.get("query", {})},
                 json=body if "requestBody" in operation else None,
                 headers=attempt.get("headers"),
                 auth=attempt["auth"],
