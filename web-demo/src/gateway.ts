@@ -35,14 +35,22 @@ export type SocketFault = "cut" | "stall" | "lose-next-ack";
 export interface NegotiateOptions {
   /** Selects one of the two hubs that compare the retry guard. */
   retryGuard?: boolean;
-  /** The groups that the session joins when it opens. */
-  groups?: string[];
 }
+
+class OfflineError extends Error {}
 
 /** Gets a client URL. */
 export async function negotiate(user: string, options: NegotiateOptions = {}): Promise<NegotiateResponse> {
-  const response = await post("demo/negotiate", { user, ...options });
-  return response.json();
+  try {
+    return await (await post("demo/negotiate", { user, ...options })).json();
+  } catch (cause) {
+    throw new OfflineError("the gateway gave no client URL", { cause });
+  }
+}
+
+/** Reports a client's error, except that of `negotiate`, which is expected while the gateway is down. */
+export function reportUnlessOffline(error: Error): void {
+  if (!(error instanceof OfflineError)) reportError(error);
 }
 
 export async function gatewayStatus(sessions: string[]): Promise<GatewayStatus> {

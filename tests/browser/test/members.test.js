@@ -1,10 +1,10 @@
-/** The chat's list of members must not depend on the order in which presence messages arrive. */
+/** A watcher's list of members must not depend on the order in which presence messages arrive. */
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
 import { importModule } from "../support/bundle.js";
 
-const { Members } = await importModule("chat/members.ts");
+const { MemberList } = await importModule("../../clients/typescript/src/presence.ts");
 
 function permutations(items) {
   if (items.length <= 1) return [items];
@@ -22,8 +22,8 @@ test("every order of the same presence messages gives the same members", () => {
     { event: "left", at: 6, ...member("Ada", "second tab") },
   ];
   for (const order of permutations(messages)) {
-    const members = new Members();
+    const members = new MemberList();
     for (const message of order) members.apply(message);
-    assert.deepEqual(members.names, ["Ada", "Grace"], JSON.stringify(order));
+    assert.deepEqual(members.members.map(({ userId }) => userId).sort(), ["Ada", "Grace"], JSON.stringify(order));
   }
 });

@@ -2,20 +2,18 @@
  * Publishes a canned answer as a stream, word by word, as a server would publish a language model's output.
  *
  * The demo has no application server, and the gateway's process gets killed, so the bot runs in the page. It has a session of
- * its own, which outlives the page: after a reload, the next page resumes it and continues the stream. The official client
- * can't resume the session of an earlier page, so the bot uses the JSON subprotocol directly.
+ * its own, which outlives the page: after a reload, the next page resumes it and continues the stream.
  */
-import { negotiate } from "../gateway.js";
-import { randomId } from "../random.js";
+import { OncewireClient, sessionStore } from "oncewire-client";
+
+import { negotiate, reportUnlessOffline } from "../gateway.js";
 
 const USER = "Bot";
-const STORAGE_KEY = "oncewire/chat-answer";
+/** Present in the storage while an answer is in progress. Only then does a page start the client by itself. */
+const BUSY_KEY = "oncewire/chat-answering";
 const PART_INTERVAL_MS = 120;
-const RECONNECT_DELAY_MS = 500;
 /** If the tab is closed, the gateway ends the stream after this time. */
 const IDLE_TIMEOUT_MS = 30_000;
-/** The close code with which the gateway refuses to resume a session. */
-const SESSION_GONE = 1008;
 
 export const ANSWER = `This answer is canned: no language model is involved. But it travels as a model's answer would, \
 in a stream with one word in each part. Try to break it while it is being written.
@@ -32,105 +30,66 @@ Whatever you tried, you have now read every word once, and in order.`;
 
 const PARTS = ANSWER.split(/(?<=\s)(?=\S)/);
 
-/** The state that the next page needs to continue a stream. */
-interface Progress {
-  group: string;
-  streamId: string;
-  /** The time at which the first part was due, in milliseconds since 1970. */
-  startedAt: number;
-  /** The number of the first part that is not acknowledged, from 1. It is 0 until the start is acknowledged. */
-  expected: number;
-  /** The URL that resumes the session, once there is one. */
-  resumeUrl?: string;
-}
-
 export class AnswerBot {
   readonly #onChange: () => void;
-  #progress: Progress | undefined;
-  #connectionId: string | undefined;
+  /** Resolves when the last client has given up the store. */
+  #idle = Promise.resolve();
+  #client: OncewireClient | undefined;
+  #isBusy = false;
 
   /** Continues the previous page's answer, if there is one. Calls `onChange` when `isBusy` changes. */
   constructor(onChange: () => void) {
     this.#onChange = onChange;
-    const stored = sessionStorage.getItem(STORAGE_KEY);
-    // The state is stored only between two pages, so that a duplicate of this tab does not take over the session.
-    sessionStorage.removeItem(STORAGE_KEY);
-    addEventListener("pageshow", () => sessionStorage.removeItem(STORAGE_KEY));
-    addEventListener("pagehide", () => this.#progress && sessionStorage.setItem(STORAGE_KEY, JSON.stringify(this.#progress)));
-    if (stored !== null) void this.#run(JSON.parse(stored));
+    if (sessionStorage.getItem(BUSY_KEY) !== null) this.#idle = this.#run(undefined);
   }
 
   get isBusy(): boolean {
-    return this.#progress !== undefined;
+    return this.#isBusy;
   }
 
-  /** The id of the bot's session, while it has a socket. */
+  /** The id of the bot's session, while it has one. */
   get connectionId(): string | undefined {
-    return this.#connectionId;
+    return this.#client?.connectionId;
   }
 
   /** Starts an answer in `group`, unless one is in progress. */
   answer(group: string): void {
-    if (this.isBusy) return;
-    void this.#run({ group, streamId: randomId(8), startedAt: Date.now(), expected: 0 });
-    this.#onChange();
+    if (this.#isBusy) return;
+    this.#setBusy(true);
+    this.#idle = this.#idle.then(() => this.#run(group));
   }
 
-  async #run(progress: Progress): Promise<void> {
-    this.#progress = progress;
-    // `negotiate` fails while the gateway is down.
-    while (!(await this.#publish(progress).catch(() => false))) {
-      await new Promise((resolve) => setTimeout(resolve, RECONNECT_DELAY_MS));
+  /** Publishes the rest of the stored stream, or else a new one in `group`. */
+  async #run(group: string | undefined): Promise<void> {
+    const client = new OncewireClient({ getUrl: async () => (await negotiate(USER)).url, store: sessionStore("chat-bot") });
+    client.on("error", reportUnlessOffline);
+    this.#client = client;
+    sessionStorage.setItem(BUSY_KEY, "true");
+    try {
+      // A duplicate of this tab finds no stream, because the original still owns the store.
+      const { streams, state } = await client.start();
+      const startedAt: number = streams[0] ? state : Date.now();
+      const stream = streams[0] ?? (group && (await client.openStream(group, { idleTimeoutMs: IDLE_TIMEOUT_MS, state: startedAt })));
+      if (!stream) return;
+      this.#setBusy(true);
+      // The clock decides which parts are due, because browsers slow down the timers of a background tab.
+      const timer = setInterval(() => {
+        const due = Math.min((Date.now() - startedAt) / PART_INTERVAL_MS + 1, PARTS.length);
+        for (const text of PARTS.slice(stream.nextPart - 1, Math.max(due, 0))) void stream.write({ text });
+        if (stream.nextPart > PARTS.length) stream.end().catch(() => {});
+      }, PART_INTERVAL_MS / 2);
+      await stream.closed.finally(() => clearInterval(timer));
+    } catch {
+      // The session or the stream was lost. The room shows the answer as interrupted.
+    } finally {
+      sessionStorage.removeItem(BUSY_KEY);
+      await client.close();
+      this.#setBusy(false);
     }
-    this.#progress = undefined;
-    this.#onChange();
   }
 
-  /** Publishes on one socket until it closes. Resolves to true if the stream is over, and to false if it can be resumed. */
-  async #publish(progress: Progress): Promise<boolean> {
-    const { group, streamId } = progress;
-    const url = new URL(progress.resumeUrl ?? (await negotiate(USER)).url);
-    const socket = new WebSocket(url, "json.reliable.webpubsub.azure.v1");
-    const send = (frame: object) => socket.readyState === WebSocket.OPEN && socket.send(JSON.stringify(frame));
-    // The gateway recognises a repeated start, part or end, so everything that is not acknowledged is sent again.
-    const start = () => send({ type: "sendToGroup", group, stream: { streamId, idleTimeoutMs: IDLE_TIMEOUT_MS } });
-    let next = Math.max(progress.expected, 1);
-    let isOver = false;
-
-    // The clock decides which parts are due, because browsers slow down the timers of a background tab.
-    const timer = setInterval(() => {
-      if (progress.expected === 0 || socket.readyState !== WebSocket.OPEN) return;
-      const due = Math.min((Date.now() - progress.startedAt) / PART_INTERVAL_MS + 1, PARTS.length);
-      for (; next <= due; next++) {
-        send({ type: "streamData", streamId, streamSequenceId: next, dataType: "text", data: PARTS[next - 1] });
-      }
-      if (next <= PARTS.length) return;
-      send({ type: "streamEnd", streamId });
-      clearInterval(timer);
-    }, PART_INTERVAL_MS / 2);
-
-    socket.onopen = () => {
-      this.#connectionId = url.searchParams.get("awps_connection_id") ?? undefined;
-      if (progress.resumeUrl !== undefined && progress.expected === 0) start();
-    };
-    socket.onmessage = ({ data }) => {
-      const frame = JSON.parse(data);
-      if (frame.event === "connected" && progress.resumeUrl === undefined) {
-        this.#connectionId = frame.connectionId;
-        url.searchParams.set("awps_connection_id", frame.connectionId);
-        url.searchParams.set("awps_reconnection_token", frame.reconnectionToken);
-        progress.resumeUrl = url.href;
-        start();
-      } else if (frame.type === "streamAck") {
-        progress.expected = frame.expectedSequenceId;
-      } else if (frame.type === "streamClosed") {
-        isOver = true;
-        socket.close(1000);
-      }
-    };
-    const { code } = await new Promise<CloseEvent>((resolve) => (socket.onclose = resolve));
-    clearInterval(timer);
-    this.#connectionId = undefined;
-    return isOver || code === SESSION_GONE;
+  #setBusy(isBusy: boolean): void {
+    this.#isBusy = isBusy;
+    this.#onChange();
   }
 }

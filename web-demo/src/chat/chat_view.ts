@@ -3,8 +3,8 @@
  */
 import { h, onClick, setText } from "../dom.js";
 import { gatewayStatus, injectFault, restartGateway } from "../gateway.js";
-import { TabOwnership } from "../protobuf-client/tab_ownership.js";
 import { AnswerBot } from "./answer_bot.js";
+import { NameLock } from "./name_lock.js";
 import { type Answer, type ChatMessage, Room } from "./room.js";
 import { NAME_CHARACTERS_MAX, TEXT_CHARACTERS_MAX } from "./payload.js";
 
@@ -35,8 +35,8 @@ export class ChatView {
   readonly #joinForm: HTMLElement;
   readonly #roomPanel: HTMLElement;
   readonly #items = new Map<ChatMessage | Answer, HTMLElement>();
-  /** The lock on this tab's user name. */
-  readonly #ownership = new TabOwnership(navigator.locks);
+  readonly #nameLock = new NameLock();
+  #isNameEdited = false;
   #currentRoom: Room | undefined;
   #isFollowing = true;
   #isScrollDue = false;
@@ -101,7 +101,8 @@ export class ChatView {
     );
     const lead = h("h1", {}, "A chat that ", h("em", {}, "misses nothing"), ", even in a tunnel.");
     this.element = h("div", { class: "chat" }, lead, this.#joinForm, this.#roomPanel);
-    void this.#restore(stored.user === null ? names : [stored.user, ...names], stored.room !== null);
+    this.#user.addEventListener("input", () => (this.#isNameEdited = true));
+    void this.#restore(stored.user, names, stored.room !== null);
   }
 
   show(): void {
@@ -109,22 +110,16 @@ export class ChatView {
   }
 
   /** Picks a name that no other tab uses, not even a duplicate of this one, and rejoins the room after a reload. */
-  async #restore(names: string[], wasInRoom: boolean): Promise<void> {
-    const proposed = this.#user.value;
-    const name = await this.#claimName(names);
-    // Don't overwrite a name that the user has typed in the meantime.
-    if (this.#user.value === proposed) this.#user.value = name;
-    if (wasInRoom && this.#currentRoom === undefined) await this.#enter();
-  }
-
-  /** Claims and returns the first name that no other tab uses. The claim lasts until the page is unloaded. */
-  async #claimName(names: string[]): Promise<string> {
-    const [first] = names;
-    if (!("locks" in navigator)) return first ?? "";
-    for (const name of names) {
-      if (await this.#ownership.claim(`of the chat, as ${name}`)) return name;
+  async #restore(storedName: string | null, names: string[], wasInRoom: boolean): Promise<void> {
+    const [navigation] = performance.getEntriesByType("navigation") as PerformanceNavigationTiming[];
+    // After a reload the name is this tab's own, although the previous page may still hold its lock.
+    if (storedName !== null && navigation?.type === "reload") {
+      this.#nameLock.keep(storedName);
+    } else {
+      const name = await this.#nameLock.takeFree(storedName === null ? names : [storedName, ...names]);
+      if (!this.#isNameEdited && this.#currentRoom === undefined) this.#user.value = name;
     }
-    return `${first} ${Math.ceil(Math.random() * 1_000)}`;
+    if (wasInRoom && this.#currentRoom === undefined) await this.#enter();
   }
 
   async #enter(): Promise<void> {
@@ -133,7 +128,7 @@ export class ChatView {
     sessionStorage.setItem(USER_KEY, user);
     sessionStorage.setItem(ROOM_KEY, name);
     // Claim a typed name too, so that a second tab doesn't pick it.
-    void this.#claimName([user]);
+    this.#nameLock.keep(user);
     [this.#joinForm.hidden, this.#roomPanel.hidden] = [true, false];
     this.#currentRoom?.leave();
     this.#items.clear();

@@ -1,12 +1,10 @@
 /**
  * The model of a chat room: its messages, their delivery receipts, streamed answers, and its members.
  */
-import type { GroupDataMessage } from "@azure/web-pubsub-client";
+import { ClosedError, type Message, OncewireClient, type StreamPosition } from "oncewire-client";
 
-import { injectFault, negotiate } from "../gateway.js";
-import { OfficialLink } from "../links/index.js";
+import { injectFault, negotiate, reportUnlessOffline } from "../gateway.js";
 import { randomId } from "../random.js";
-import { Members, type PresenceMessage } from "./members.js";
 import { type ChatPayload, parsePayload, RECEIPT_IDS_MAX } from "./payload.js";
 
 /** Receipts are batched for this long, so that a burst of messages needs only one publish. */
@@ -15,11 +13,8 @@ const RECEIPT_DELAY_MS = 100;
 /** The maximum number of recipient names recorded for one message. */
 const RECEIVED_BY_MAX = 100;
 
-/** The number of messages from history that a new session asks for. Each part of a stream counts as one. */
+/** The number of messages from history that a page asks for. Each part of a stream counts as one. */
 const REWIND_MESSAGES = 1_000;
-
-/** The suffix that turns a group's name into that of its companion group, in the demo's hub. */
-const PRESENCE_SUFFIX = "!presence";
 
 export interface ChatMessage {
   id: string;
@@ -58,12 +53,10 @@ export interface RoomListener {
 
 export class Room {
   readonly group: string;
-  readonly #link: OfficialLink;
+  readonly #client: OncewireClient;
   readonly #listener: RoomListener;
   readonly #messages = new Map<string, ChatMessage>();
   readonly #answers = new Map<string, Answer>();
-  #members = new Members();
-  #sessionCount = 0;
   /** The number of messages from history that have yet to arrive. */
   #rewoundLeft = 0;
   #pendingReceipts: ChatMessage[] = [];
@@ -74,58 +67,58 @@ export class Room {
     readonly user: string,
     listener: RoomListener,
   ) {
-    // Escaped, so that no room's name ends in the suffix.
+    // Escaped, so that no room's name ends in the suffix of presence.
     this.group = `room-${name.replace(/[%!]/g, (sign) => `%${sign.charCodeAt(0).toString(16)}`)}`;
     this.#listener = listener;
-    const getUrl = async () => {
-      const { url } = await negotiate(user, { groups: [this.group, this.group + PRESENCE_SUFFIX] });
-      return `${url}&oncewire_rewind=${REWIND_MESSAGES}`;
-    };
-    this.#link = new OfficialLink(getUrl, {
-      onMessage: (_group, _content, message) => message && this.#onMessage(message),
-      onSession: () => listener.onSocket(true),
-      trace: (event) => {
-        if (event.kind === "connected") this.#onSession(event.rewound ?? 0);
-        if (event.kind === "closed") listener.onSocket(false);
-        if (event.kind === "opened" && event.resuming) listener.onSocket(true);
-        if (event.kind === "publish") this.#onSent(parsePayload(event.content));
-      },
-    });
+    // The session is kept in memory, because a reloaded page has to get the whole conversation again anyway.
+    this.#client = new OncewireClient({ getUrl: async () => (await negotiate(user)).url });
+    this.#client.on("connected", () => listener.onSocket(true));
+    this.#client.on("disconnected", () => listener.onSocket(false));
+    this.#client.on("sessionLost", () => this.#interruptAnswers());
+    this.#client.on("frame", ({ frame }) => frame.type === "sendToGroup" && this.#onSent(parsePayload(frame.data)));
+    this.#client.on("error", reportUnlessOffline);
   }
 
   get connectionId(): string | undefined {
-    return this.#link.connectionId;
+    return this.#client.connectionId;
   }
 
-  /** Opens a session. Its access token joins it to the room's group and to the companion group. */
-  enter(): Promise<void> {
-    return this.#link.start();
+  /** Opens a session, joins the room's group with its history, and watches its members. */
+  async enter(): Promise<void> {
+    await this.#client.start();
+    const [{ rewound }] = await Promise.all([
+      this.#client.join(this.group, { rewind: String(REWIND_MESSAGES) }),
+      this.#client.watch(this.group, ({ members }) => {
+        // A user with several sessions appears once.
+        this.#listener.onMembers([...new Set(members.map(({ userId }) => userId ?? "anonymous"))].sort());
+      }),
+    ]);
+    this.#rewoundLeft = rewound ?? 0;
+    void this.#receive();
   }
 
   /** Asks the gateway to stall this connection. Resolves when the stall is over. */
   async freeze(milliseconds: number): Promise<void> {
-    await injectFault("stall", this.#link.connectionId ?? "", milliseconds);
+    await injectFault("stall", this.#client.connectionId ?? "", milliseconds);
     await new Promise((resolve) => setTimeout(resolve, milliseconds));
   }
 
   leave(): void {
     clearTimeout(this.#receiptTimer);
-    // After `stop()` alone, the session would stay a member for as long as the gateway waits for a resume.
-    this.#link.leave(this.group);
-    this.#link.stop();
+    void this.#client.close();
   }
 
   send(text: string): void {
     const id = randomId(16);
     const message: ChatMessage = { id, from: this.user, text, isMine: true, isSent: false, isAcked: false, receivedBy: [] };
     this.#show(message);
-    const acked = this.#link.publish(this.group, { say: { id, from: this.user, text } } satisfies ChatPayload);
+    const acked = this.#client.publish(this.group, { json: { say: { id, from: this.user, text } } satisfies ChatPayload });
     acked.then(
       () => {
         message.isAcked = true;
         this.#listener.onChange(message);
       },
-      (error: unknown) => reportError(error),
+      reportUnlessClosed,
     );
   }
 
@@ -136,12 +129,8 @@ export class Room {
     this.#listener.onChange(message);
   }
 
-  /** A session that replaces a lost one gets the history again, so messages and parts that are known must be dropped. */
-  #onSession(rewound: number): void {
-    this.#sessionCount++;
-    this.#rewoundLeft = rewound;
-    this.#members = new Members();
-    // The streams may have been lost too. If one continues, its next part corrects this.
+  /** The streams may have been lost with the session. If one continues, its next part corrects this. */
+  #interruptAnswers(): void {
     for (const answer of this.#answers.values()) {
       if (answer.state !== "streaming") continue;
       answer.state = "interrupted";
@@ -149,17 +138,15 @@ export class Room {
     }
   }
 
-  #onMessage(message: GroupDataMessage): void {
-    if (message.group !== this.group) {
-      this.#members.apply(message.data as PresenceMessage);
-      return this.#listener.onMembers(this.#members.names);
+  async #receive(): Promise<void> {
+    for await (const message of this.#client.messages()) {
+      if (message.stream === undefined) this.#onPayload(parsePayload(message.data.json));
+      else this.#onPart(message, message.stream);
+      if (this.#rewoundLeft > 0 && --this.#rewoundLeft === 0) this.#listener.onHistoryEnd();
     }
-    if (message.stream === undefined) this.#onPayload(parsePayload(message.data));
-    else this.#onPart(message, message.stream);
-    if (this.#rewoundLeft > 0 && --this.#rewoundLeft === 0 && this.#sessionCount === 1) this.#listener.onHistoryEnd();
   }
 
-  #onPart({ fromUserId, data }: GroupDataMessage, part: NonNullable<GroupDataMessage["stream"]>): void {
+  #onPart({ fromUserId, data }: Message, part: StreamPosition): void {
     const [id, from] = [part.streamId, fromUserId ?? "anonymous"];
     const answer = this.#answers.get(id) ?? { id, from, text: "", lastPart: 0, rewoundParts: 0, state: "streaming" };
     if (part.streamSequenceId <= answer.lastPart) return;
@@ -170,7 +157,7 @@ export class Room {
       answer.state = part.error ? "interrupted" : "complete";
     } else {
       answer.state = "streaming";
-      if (typeof data === "string") answer.text += data;
+      answer.text += data.text ?? "";
       if (this.#rewoundLeft > 0) answer.rewoundParts++;
     }
     this.#listener.onAnswer(answer);
@@ -204,7 +191,7 @@ export class Room {
     this.#pendingReceipts = [];
     while (ids.length > 0) {
       const receipt: ChatPayload = { receipt: { by: this.user, ids: ids.splice(0, RECEIPT_IDS_MAX) } };
-      this.#link.publish(this.group, receipt).catch(reportError);
+      this.#client.publish(this.group, { json: receipt }).catch(reportUnlessClosed);
     }
   }
 
@@ -212,4 +199,8 @@ export class Room {
     this.#messages.set(message.id, message);
     this.#listener.onChange(message);
   }
+}
+
+function reportUnlessClosed(error: unknown): void {
+  if (!(error instanceof ClosedError)) reportError(error);
 }

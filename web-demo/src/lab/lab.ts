@@ -1,8 +1,10 @@
 /**
  * The model of the reliability lab: two publishers, two subscribers, fault injection, and the state kept across a page reload.
  */
+import { SessionLostError } from "oncewire-client";
+
 import { gatewayStatus, type GatewayStatus, injectFault, restartGateway, type SocketFault } from "../gateway.js";
-import { SessionLostError, type TraceEvent } from "../protobuf-client/index.js";
+import type { TraceEvent } from "../links/index.js";
 import { randomId } from "../random.js";
 import { Incident, plural } from "./incident.js";
 import type { DeliveryChecker } from "./delivery_checker.js";
@@ -125,7 +127,7 @@ export class Lab {
     setInterval(() => this.#tick(), TICK_MS);
     addEventListener("pagehide", () => this.#save());
     if (this.#saved !== undefined) {
-      await this.#reportReload(this.#saved, published[1]?.isResumed === true, protobufStart?.isResumed === true);
+      await this.#reportReload(this.#saved, published[1]?.resumed === true, protobufStart?.resumed === true);
     }
   }
 

@@ -1,6 +1,8 @@
 /**
  * The lab's publishers and subscribers. Each has a client, counters and a socket state.
  */
+import { SessionLostError, type StartResult } from "oncewire-client";
+
 import {
   type Link,
   type LinkKind,
@@ -8,8 +10,8 @@ import {
   OfficialLink,
   ProtobufLink,
   type ProtobufLinkListener,
+  type TraceEvent,
 } from "../links/index.js";
-import { SessionLostError, type StartResult, type TraceEvent } from "../protobuf-client/index.js";
 import { negotiate } from "../gateway.js";
 import { randomId } from "../random.js";
 import { DeliveryChecker, parseChecker } from "./delivery_checker.js";
@@ -102,13 +104,6 @@ export abstract class Participant {
       this.kind === "official"
         ? new OfficialLink(getUrl, listener)
         : new ProtobufLink(`lab-${this.label}`, getUrl, { ...hooks, ...listener });
-  }
-
-  /** Connects. For a protobuf client, returns the state found from before a reload. */
-  protected async connect(): Promise<StartResult | undefined> {
-    if (this.link instanceof ProtobufLink) return this.link.resume();
-    await this.link.start();
-    return undefined;
   }
 
   #follow(event: TraceEvent): void {
@@ -234,16 +229,16 @@ export class Publisher extends Participant {
 
   async start(group: string): Promise<StartResult | undefined> {
     this.#group = group;
-    const started = await this.connect();
+    const started = await this.link.start();
     this.ackedUpTo = this.#state.nextNumber - 1;
-    for (const { request, settled } of started?.pending ?? []) {
-      const message = request.kind === "send" && request.payload.kind === "json" && asNumbered(request.payload.json);
+    for (const { data, result } of started?.pending ?? []) {
+      const message = asNumbered(data?.json);
       if (!message) continue;
       this.#state.nextNumber = Math.max(this.#state.nextNumber, message.number + 1);
       this.ackedUpTo = Math.min(this.ackedUpTo, message.number - 1);
       this.#inFlight++;
       if (!this.#awaitingAck.has(message.number)) this.#unsent.add(message.number);
-      const isAcked = this.#awaitOutcome(message.number, settled);
+      const isAcked = this.#awaitOutcome(message.number, result);
       this.#restoredOutcomes.push(isAcked);
       void isAcked.then((acked) => acked && this.#restoredAcked.push(message.number));
     }
@@ -345,8 +340,8 @@ export class Subscriber extends Participant {
   }
 
   async start(group: string): Promise<StartResult | undefined> {
-    const started = await this.connect();
-    if (!started?.isResumed) await this.link.join(group);
+    const started = await this.link.start();
+    await this.link.join(group);
     return started;
   }
 

@@ -1,23 +1,22 @@
 /**
- * The connection interface that the chat and the lab use, independent of the client library.
+ * The connection interface that the lab uses, independent of the client library.
  */
-import type { GroupDataMessage } from "@azure/web-pubsub-client";
+import type { StartResult } from "oncewire-client";
 
-import type { TraceListener } from "../protobuf-client/index.js";
+import type { TraceListener } from "./trace.js";
 
 export type LinkKind = "official" | "protobuf";
 
 /** The result of a successful publish. */
 export interface PublishResult {
-  ackId: number;
   /** True if the gateway had already executed the publish. */
   isDuplicate: boolean;
 }
 
 /** Receives a link's events. */
 export interface LinkListener {
-  /** Called once for each message. Only the official client passes the whole `message`. */
-  onMessage(group: string, content: unknown, message?: GroupDataMessage): void;
+  /** Called once for each message. */
+  onMessage(group: string, content: unknown): void;
   /** Called when a session starts. `isFirst` is false if it replaces a lost session. */
   onSession(connectionId: string, isFirst: boolean): void;
   trace?: TraceListener;
@@ -26,8 +25,8 @@ export interface LinkListener {
 export interface Link {
   readonly kind: LinkKind;
   readonly connectionId: string | undefined;
-  /** Connects. Resolves when the session is established. */
-  start(): Promise<void>;
+  /** Connects. Resolves when the session is established, to what the link has found from before a reload. */
+  start(): Promise<StartResult | undefined>;
   join(group: string): Promise<void>;
   /** Publishes JSON. Resolves when it is acknowledged, even if that takes several reconnects. */
   publish(group: string, content: unknown): Promise<PublishResult>;

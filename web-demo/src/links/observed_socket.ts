@@ -2,7 +2,7 @@
  * A WebSocket subclass that observes JSON frames without changing them. The official client has no API for its socket events,
  * so this is the only way to trace it.
  */
-import type { TraceEvent, TraceListener } from "../protobuf-client/index.js";
+import type { TraceEvent, TraceListener } from "./trace.js";
 
 /** A query parameter that associates a socket with its observer. The gateway ignores it. */
 const OBSERVER_PARAMETER = "observer";
@@ -93,7 +93,7 @@ class Observer {
   #connected(frame: Record<string, unknown>): void {
     this.#sent.clear();
     this.#largestSequenceId = 0;
-    this.#trace({ kind: "connected", connectionId: String(frame.connectionId), rewound: Number(frame.rewound ?? 0) });
+    this.#trace({ kind: "connected", connectionId: String(frame.connectionId) });
   }
 }
 

@@ -30,7 +30,7 @@ export class OfficialLink implements Link {
     // The client's own retries would use a new ack id each time, so the outbox retries instead.
     this.#client = new WebPubSubClient(credential, { messageRetryOptions: { maxRetries: 0 } });
     this.#outbox = new OrderedOutbox((group, content, ackId) => this.#attempt(group, content, ackId));
-    this.#client.on("group-message", ({ message }) => listener.onMessage(message.group, message.data, message));
+    this.#client.on("group-message", ({ message }) => listener.onMessage(message.group, message.data));
     this.#client.on("connected", ({ connectionId }) => {
       const isFirst = this.#connectionId === undefined;
       this.#connectionId = connectionId;
@@ -43,7 +43,7 @@ export class OfficialLink implements Link {
     return this.#connectionId;
   }
 
-  async start(): Promise<void> {
+  async start(): Promise<undefined> {
     const connected = new Promise<void>((resolve) => (this.#onConnected = resolve));
     // The client reconnects by itself only after its first successful connection.
     while (!this.#isStopped) {
@@ -69,11 +69,6 @@ export class OfficialLink implements Link {
         await new Promise((resolve) => setTimeout(resolve, 250));
       }
     }
-  }
-
-  /** Sends one request to leave `group`, and does not wait for its ack. */
-  leave(group: string): void {
-    this.#client.leaveGroup(group).catch(() => {});
   }
 
   publish(group: string, content: unknown): Promise<PublishResult> {

@@ -68,7 +68,7 @@ export class OrderedOutbox {
     this.#openAttempts++;
     try {
       const { isDuplicated } = await this.#attempt(entry.group, entry.content, entry.ackId);
-      this.#complete(entry, () => entry.resolve({ ackId: entry.ackId, isDuplicate: isDuplicated }));
+      this.#complete(entry, () => entry.resolve({ isDuplicate: isDuplicated }));
     } catch (error) {
       if (error instanceof PublishRefusedError) this.#complete(entry, () => entry.reject(error));
       else this.#needsRetry = true;

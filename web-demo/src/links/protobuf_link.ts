@@ -1,49 +1,53 @@
 /**
- * A link that uses the protobuf client, whose session survives a page reload.
+ * A link that uses Oncewire's own client with protobuf. Its session survives a page reload.
  */
-import { ProtobufClient, type StartResult } from "../protobuf-client/index.js";
+import { type FrameEvent, OncewireClient, sessionStore, type StartResult } from "oncewire-client";
+
+import { reportUnlessOffline } from "../gateway.js";
 import type { Link, LinkListener, PublishResult } from "./link.js";
+import type { TraceEvent } from "./trace.js";
+
+/** The most that the client allows. */
+const OUTSTANDING_MAX = 512;
 
 export interface ProtobufLinkListener extends LinkListener {
-  /** Returns the application state to store with the session. */
+  /** Returns the application state, which is stored together with each publish and each processed message. */
   saveState(): string;
-  /** Receives the stored application state, before any other callback. */
+  /** Receives the stored application state, before any message. */
   restoreState(application: string): void;
 }
 
 export class ProtobufLink implements Link {
   readonly kind = "protobuf";
-  readonly #client: ProtobufClient;
-  readonly #listener: LinkListener;
+  readonly #client: OncewireClient;
+  readonly #listener: ProtobufLinkListener;
 
   /** `name` identifies the session within the tab. */
   constructor(name: string, getUrl: () => Promise<string>, listener: ProtobufLinkListener) {
     this.#listener = listener;
-    this.#client = new ProtobufClient({
-      name,
-      getUrl,
-      onMessage: ({ group, payload }) => {
-        if (payload.kind === "json") listener.onMessage(group, payload.json);
-      },
-      saveState: () => listener.saveState(),
-      restoreState: (application) => listener.restoreState(application),
-      onSessionLost: () => this.#notifySession(false),
-      ...(listener.trace && { trace: listener.trace }),
+    const store = sessionStore(name);
+    this.#client = new OncewireClient({ getUrl, store, protocol: "protobuf", acknowledge: "processed", maxOutstanding: OUTSTANDING_MAX });
+    const trace = (event: TraceEvent | undefined) => event && listener.trace?.(event);
+    let isFirst = true;
+    this.#client.on("connected", ({ connectionId, resumed }) => {
+      trace({ kind: "opened", resuming: resumed });
+      trace(resumed ? { kind: "resumed" } : { kind: "connected", connectionId });
+      if (isFirst || !resumed) listener.onSession(connectionId, isFirst);
+      isFirst = false;
     });
+    this.#client.on("disconnected", ({ code }) => trace({ kind: "closed", code }));
+    this.#client.on("frame", (event) => trace(toTrace(event)));
+    this.#client.on("error", reportUnlessOffline);
   }
 
   get connectionId(): string | undefined {
     return this.#client.connectionId;
   }
 
-  async start(): Promise<void> {
-    await this.resume();
-  }
-
-  /** Like {@link start}, but returns the state found from before a reload. */
-  async resume(): Promise<StartResult> {
+  async start(): Promise<StartResult> {
     const started = await this.#client.start();
-    this.#notifySession(true);
+    if (typeof started.state === "string") this.#listener.restoreState(started.state);
+    void this.#receive();
     return started;
   }
 
@@ -51,15 +55,34 @@ export class ProtobufLink implements Link {
     await this.#client.join(group);
   }
 
-  publish(group: string, content: unknown): Promise<PublishResult> {
-    return this.#client.send(group, { kind: "json", json: content });
+  async publish(group: string, content: unknown): Promise<PublishResult> {
+    const { duplicate } = await this.#client.publish(group, { json: content }, { state: this.#listener.saveState() });
+    return { isDuplicate: duplicate };
   }
 
   stop(): void {
-    this.#client.stop();
+    void this.#client.close();
   }
 
-  #notifySession(isFirst: boolean): void {
-    this.#listener.onSession(this.#client.connectionId ?? "", isFirst);
+  async #receive(): Promise<void> {
+    for await (const message of this.#client.messages()) {
+      this.#listener.onMessage(message.group ?? "", message.data.json);
+      void message.processed({ state: this.#listener.saveState() });
+    }
+  }
+}
+
+function toTrace({ frame, repeat }: FrameEvent): TraceEvent | undefined {
+  switch (frame.type) {
+    case "sendToGroup":
+      return { kind: "publish", ackId: frame.ackId ?? 0, isRetry: repeat, group: frame.group, content: frame.data };
+    case "ack":
+      return { kind: "ack", ackId: frame.ackId, outcome: frame.success ? "success" : frame.error?.name === "Duplicate" ? "duplicate" : "refused" };
+    case "message":
+      return { kind: "message", sequenceId: frame.sequenceId, isRedelivery: repeat, group: frame.group ?? "", content: frame.data };
+    case "sequenceAck":
+      return { kind: "sequenceAck", sequenceId: frame.sequenceId };
+    default:
+      return undefined;
   }
 }

@@ -1,5 +1,5 @@
 /**
- * Events that describe the traffic on a client's sockets. The lab uses them for the official client too.
+ * Events that describe the traffic on a client's sockets, the same for both kinds of client.
  */
 
 /** The outcome that an ack reports. */
@@ -12,8 +12,8 @@ export type TraceEvent =
   | { kind: "resumed" }
   /** The socket closed. The code is 1006 if there was no close frame. */
   | { kind: "closed"; code: number }
-  /** The gateway started a new session. `rewound` is the number of messages from history that follow. */
-  | { kind: "connected"; connectionId: string; rewound?: number }
+  /** The gateway started a new session. */
+  | { kind: "connected"; connectionId: string }
   /** A publish was written to the socket. `isRetry` is true if it was sent before with the same ack id. */
   | { kind: "publish"; ackId: number; isRetry: boolean; group: string; content: unknown }
   | { kind: "ack"; ackId: number; outcome: AckOutcome }

@@ -1,0 +1,33 @@
+/**
+ * Checks the types and builds the package into `dist`, or into the directory given as the argument.
+ *
+ * npm installs a path as a link, without the dependencies of its target. So `dist` is committed, and `ws` is bundled into it.
+ */
+import { execFileSync } from "node:child_process";
+import { copyFileSync, rmSync } from "node:fs";
+import path from "node:path";
+import { fileURLToPath } from "node:url";
+
+import { build } from "esbuild";
+
+const root = path.dirname(fileURLToPath(import.meta.url));
+const out = path.resolve(process.argv[2] ?? path.join(root, "dist"));
+
+rmSync(path.join(out, "types"), { recursive: true, force: true });
+const tsc = path.join(root, "node_modules/typescript/bin/tsc");
+execFileSync(process.execPath, [tsc, "--project", root, "--outDir", path.join(out, "types")], { stdio: "inherit" });
+
+// Names stay as they are, so that stack traces can be read.
+const common = { absWorkingDir: root, bundle: true, format: "esm", target: "es2022", minifyWhitespace: true, minifySyntax: true, lineLimit: 500 };
+await build({ ...common, entryPoints: ["src/index.ts"], outfile: path.join(out, "browser.js"), platform: "browser" });
+await build({
+  ...common,
+  entryPoints: ["src/node/index.ts"],
+  outfile: path.join(out, "node.js"),
+  platform: "node",
+  // `ws` is a CommonJS module, and works without its optional native helpers.
+  banner: { js: 'import { createRequire as createWsRequire } from "node:module"; const require = createWsRequire(import.meta.url);' },
+  define: { "process.env.WS_NO_BUFFER_UTIL": "true", "process.env.WS_NO_UTF_8_VALIDATE": "true" },
+  external: ["bufferutil", "utf-8-validate"],
+});
+copyFileSync(path.join(root, "node_modules/ws/LICENSE"), path.join(out, "LICENSE.ws"));

@@ -1,0 +1,149 @@
+/** The frames of the reliable subprotocols. They have the shape of the JSON subprotocol, also where protobuf is on the wire. */
+export type Metadata = Record<string, string>;
+/** A payload on the wire. For `binary` and `protobuf`, `data` is base64 or bytes. */
+export interface Content {
+    dataType?: "text" | "json" | "binary" | "protobuf";
+    data?: unknown;
+    metadata?: Metadata;
+}
+export interface Publish extends Content {
+    group: string;
+    noEcho?: boolean;
+    ttlSeconds?: number;
+}
+export interface Settlement {
+    subscription: string;
+    delivery: string;
+    outcome: "complete" | "abandon" | "deadLetter" | "renew";
+    delaySeconds?: number;
+}
+/** A frame from the client. */
+export type Upstream = {
+    ackId?: number;
+} & (({
+    type: "sendToGroup";
+    stream?: {
+        streamId: string;
+        idleTimeoutMs?: number;
+    };
+} & Publish) | {
+    type: "joinGroup" | "leaveGroup";
+    group: string;
+    rewind?: string;
+} | ({
+    type: "event";
+    event: string;
+} & Content) | ({
+    type: "invoke";
+    target: "event";
+    event: string;
+    invocationId: string;
+} & Content) | {
+    type: "cancelInvocation";
+    invocationId: string;
+} | {
+    type: "transaction";
+    messages: Publish[];
+    settle: Settlement[];
+    sequenceId?: number;
+} | ({
+    type: "streamData";
+    streamId: string;
+    streamSequenceId?: number;
+} & Content) | {
+    type: "streamEnd";
+    streamId: string;
+    error?: {
+        message?: string;
+        userErrorCode?: string;
+    };
+} | {
+    type: "subscribe" | "unsubscribe";
+    subscription: string;
+    credit?: number;
+} | ({
+    type: "settle";
+} & Settlement) | {
+    type: "sequenceAck";
+    sequenceId: number;
+} | {
+    type: "ping";
+});
+export interface ErrorDetail {
+    name: string;
+    message?: string;
+}
+/** What the gateway says about a request. Which properties are present depends on the request. */
+export interface Response extends Content {
+    success?: boolean;
+    error?: ErrorDetail;
+    duplicate?: boolean;
+    position?: string;
+    rewound?: number;
+    complete?: boolean;
+}
+/** The place of a message in a stream. */
+export interface StreamPosition {
+    streamId: string;
+    /** The number of the part, from 1. */
+    streamSequenceId: number;
+    /** True for the terminal message, whose data is an empty text. */
+    endOfStream?: boolean;
+    /** On the terminal message of a stream that is incomplete. */
+    error?: ErrorDetail & {
+        userErrorCode?: string;
+    };
+}
+export interface MessageFrame extends Content {
+    type: "message";
+    sequenceId: number;
+    group?: string;
+    fromUserId?: string | null;
+    revision?: number;
+    stream?: StreamPosition;
+    delivery?: {
+        id: string;
+        subscription: string;
+        attempt: number;
+        waitSeconds: number;
+    };
+}
+export interface ConnectedFrame extends Response {
+    type: "system";
+    event: "connected";
+    connectionId: string;
+    userId?: string | null;
+    reconnectionToken: string;
+}
+export type StreamFrame = {
+    type: "streamAck" | "streamNack";
+    streamId: string;
+    expectedSequenceId: number;
+} | {
+    type: "streamClosed";
+    streamId: string;
+    error?: ErrorDetail;
+};
+/** A frame from the gateway. */
+export type Downstream = MessageFrame | ConnectedFrame | StreamFrame | {
+    type: "system";
+    event: "disconnected";
+    message?: string;
+} | ({
+    type: "ack";
+    ackId: number;
+} & Response) | ({
+    type: "invokeResponse";
+    invocationId: string;
+} & Response) | {
+    type: "pong";
+};
+/** The content of one WebSocket message. */
+export type Encoded = string | Uint8Array;
+export interface Codec {
+    subprotocol: string;
+    encode(frame: Upstream): Encoded;
+    /** Throws if the frame is malformed. A frame of a newer gateway may have a type that `Downstream` lacks. */
+    decode(encoded: Encoded): Downstream;
+}
+export declare const jsonCodec: Codec;

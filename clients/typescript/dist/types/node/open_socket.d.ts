@@ -1,0 +1,2 @@
+import type { OpenSocket } from "../socket.js";
+export declare const openSocket: OpenSocket;

@@ -1,0 +1,68 @@
+/** Small helpers for promises. */
+
+export interface Deferred<T> {
+  promise: Promise<T>;
+  resolve(value: T): void;
+  reject(error: unknown): void;
+}
+
+export function ignore(): void {}
+
+/** Returns `promise`, whose rejection is no longer reported as unhandled. */
+export function optional<T>(promise: Promise<T>): Promise<T> {
+  promise.catch(ignore);
+  return promise;
+}
+
+export function deferred<T = void>(): Deferred<T> {
+  const result = {} as Deferred<T>;
+  result.promise = optional(new Promise<T>((resolve, reject) => Object.assign(result, { resolve, reject })));
+  return result;
+}
+
+export function sleep(milliseconds: number): Promise<void> {
+  return new Promise((resolve) => setTimeout(resolve, milliseconds));
+}
+
+const BACKOFF_FIRST_MS = 50;
+/** After a failed publish, the gateway keeps the order of the retries for 4 s. */
+const BACKOFF_MAX_MS = 2_000;
+
+/** The delay before the next attempt, in milliseconds. It is random, so that clients don't all return at once. */
+export function backoff(failures: number): number {
+  return (Math.min(BACKOFF_FIRST_MS * 2 ** failures, BACKOFF_MAX_MS) * (1 + Math.random())) / 2;
+}
+
+/** A queue whose readers wait for items. Its owner limits its length. */
+export class Queue<T> {
+  readonly #items: T[] = [];
+  readonly #readers: ((item: T | undefined) => void)[] = [];
+  #isEnded = false;
+
+  push(item: T): void {
+    const reader = this.#readers.shift();
+    if (reader) reader(item);
+    else this.#items.push(item);
+  }
+
+  /** Resolves to `undefined` once the queue has ended and is empty. */
+  async take(): Promise<T | undefined> {
+    if (this.#items.length > 0 || this.#isEnded) return this.#items.shift();
+    return new Promise((resolve) => this.#readers.push(resolve));
+  }
+
+  /** Removes and returns all items. */
+  clear(): T[] {
+    return this.#items.splice(0);
+  }
+
+  end(): void {
+    this.#isEnded = true;
+    for (const reader of this.#readers.splice(0)) reader(undefined);
+  }
+}
+
+/** Returns 128 random bits as text. `crypto.randomUUID` is missing on pages without TLS. */
+export function randomId(): string {
+  return Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) => byte.toString(16).padStart(2, "0")).join("");
+}

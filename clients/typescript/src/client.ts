@@ -1,0 +1,571 @@
+/** The client: it owns the session, and routes frames between the connection and the features. */
+import { deferred, ignore, optional, randomId } from "./async.js";
+import { CLOSE_NORMAL, CLOSE_SESSION_ENDED, CLOSE_TO_RESUME, CODECS, Connection, type SocketEnd, type Target } from "./connection.js";
+import { ClosedError, HandshakeError, OutstandingLimitError, SessionLostError } from "./errors.js";
+import type { ConnectedFrame, Content, Downstream, MessageFrame, Metadata, Publish, Response, Upstream } from "./frames.js";
+import { Groups } from "./groups.js";
+import { type Envelope, Inbox, type Message } from "./inbox.js";
+import { Journal } from "./journal.js";
+import type * as Api from "./options.js";
+import { type Payload, toContent, toPayload } from "./payload.js";
+import { type Presence, Watchers } from "./presence.js";
+import { OUTSTANDING_MAX, type Request, Requests, STATE_KEY, streamIdOf, type SubmitOptions } from "./requests.js";
+import { memoryStore } from "./store.js";
+import { Streams, type StreamWriter } from "./streams.js";
+import { type Job, type Lease, type SubscribeOptions, type Subscription, Subscriptions } from "./subscriptions.js";
+
+const SESSION_KEY = "session";
+
+/** What it takes to resume a session. */
+interface Session {
+  connectionId: string;
+  reconnectionToken: string;
+  userId?: string;
+  /** The client URL without its access token. */
+  endpoint: string;
+  protocol: keyof typeof CODECS;
+}
+
+type Settings = Api.ClientOptions & Required<Omit<Api.ClientOptions, "watermark">>;
+
+/**
+ * A client whose session survives dropped sockets, restarts of the gateway and, with a store, restarts of the application.
+ *
+ * A request's promise settles with the gateway's final answer, however many reconnects that takes. It rejects with a
+ * `RefusedError`, a `SessionLostError` or a `ClosedError`. Requests are sent in the order of the calls.
+ */
+export class OncewireClient {
+  readonly #settings: Settings;
+  readonly #listeners = new Map<keyof Api.ClientEvents, Set<(event: any) => void>>();
+  readonly #journal: Journal;
+  readonly #connection: Connection;
+  readonly #requests: Requests;
+  readonly #inbox: Inbox;
+  readonly #groups: Groups;
+  readonly #watchers: Watchers;
+  readonly #streams: Streams;
+  readonly #subscriptions: Subscriptions;
+  /** Resolves when the store has been read. */
+  #restored: Promise<unknown> | undefined;
+  /** Resolves when the first session has a socket, to whether it was resumed. */
+  readonly #started = deferred<boolean>();
+  #hasStarted = false;
+  #stopped: Promise<void> | undefined;
+  #session: Session | undefined;
+  /** Set while a new session is being written to the store. */
+  #sessionStored: Promise<void> | undefined;
+  /** Set until the application has been told of a new session. */
+  #greeting: Api.JoinResult | undefined;
+  /** The endpoint of the latest attempt at a new session. */
+  #endpoint = "";
+  /** Counts the sockets that have ended, so that a late callback can tell whether its socket is still the current one. */
+  #socketCount = 0;
+  #isAttached = false;
+  /** The reason in the gateway's `disconnected` message. */
+  #farewell = "";
+
+  /** Throws a `TypeError` if an option is invalid. */
+  constructor(options: Api.ClientOptions) {
+    const settings = (this.#settings = withDefaults(options));
+    const journal = (this.#journal = new Journal(settings.store, (error) => this.#emit("error", error)));
+    this.#connection = new Connection(
+      {
+        target: () => this.#target(),
+        onResumed: () => this.#attach(),
+        onFrame: (frame, bytes) => this.#onFrame(frame, bytes),
+        onSent: (frame, repeat) => this.#emit("frame", { direction: "sent", frame, repeat }),
+        onEnd: (end) => this.#onSocketEnd(end),
+        onError: (error) => this.#emit("error", error),
+        ageRequests: () => this.#requests.age(),
+      },
+      settings.responseTimeoutMs,
+    );
+    const requests = (this.#requests = new Requests(
+      journal,
+      {
+        send: (frame, isRepeat) => this.#connection.send(frame, isRepeat),
+        measure: (frame) => byteLength(CODECS[this.#session?.protocol ?? settings.protocol].encode(frame)),
+        onOutcome: (request, response) => this.#onOutcome(request, response),
+      },
+      { outstanding: settings.maxOutstanding, messageBytes: settings.messageBytesMax },
+    ));
+    this.#inbox = new Inbox(journal, {
+      acknowledge: (sequenceId) => this.#acknowledge(sequenceId),
+      onBacklog: (backlog) => this.#emit("backlog", backlog),
+    });
+    this.#groups = new Groups(journal, requests, (rejoined) => {
+      if (rejoined.error || !this.#watchers.has(rejoined.group)) this.#emit("rejoined", rejoined);
+    });
+    this.#watchers = new Watchers(journal, requests);
+    this.#streams = new Streams(journal, requests, (frame) => this.#sendOnce(frame));
+    this.#subscriptions = new Subscriptions(requests);
+  }
+
+  /** The session's id, also while it has no socket. */
+  get connectionId(): string | undefined {
+    return this.#session?.connectionId;
+  }
+
+  /** The number of requests that are stored or sent, and have no outcome. */
+  get outstanding(): number {
+    return this.#requests.count;
+  }
+
+  /** Adds a listener, and returns the function that removes it. Add listeners before `start`, which may emit events. */
+  on<Name extends keyof Api.ClientEvents>(name: Name, listener: (event: Api.ClientEvents[Name]) => void): () => void {
+    const listeners = this.#listeners.get(name) ?? new Set();
+    this.#listeners.set(name, listeners.add(listener));
+    return () => void listeners.delete(listener);
+  }
+
+  /**
+   * Resumes the stored session or opens a new one. It keeps trying while the gateway is unreachable. It rejects with a
+   * `StoreError`, a `HandshakeError`, or a `ClosedError` if the client is stopped first. A client can be started once.
+   */
+  async start(): Promise<Api.StartResult> {
+    if (this.#restored || this.#stopped) throw new ClosedError("a client can be started only once");
+    try {
+      const restoring = this.#restore();
+      this.#restored = restoring.catch(ignore);
+      const { state, pending, streams } = await restoring;
+      if (!this.#stopped) this.#connection.start();
+      const resumed = await this.#started.promise;
+      return { resumed, state, pending, streams: streams.filter(({ id }) => this.#streams.isOpen(id)) };
+    } catch (error) {
+      await this.suspend().catch(ignore);
+      throw error;
+    }
+  }
+
+  /**
+   * Stops the client, and leaves the session and the outstanding requests in the store. The next client must resume the session
+   * within the gateway's `session_retention_seconds`.
+   */
+  suspend(): Promise<void> {
+    return this.#stop(true);
+  }
+
+  /** Stops the client and ends the session. Outstanding requests are rejected and forgotten, so wait for them first. */
+  close(): Promise<void> {
+    return this.#stop(false);
+  }
+
+  /** Joins a group. `rewind` asks for earlier messages: a count (`"20"`), a time (`"15m"`) or a position. A member gets none. */
+  async join(group: string, { rewind }: { rewind?: string } = {}): Promise<Api.JoinResult> {
+    const { position, rewound, complete } = await this.#request({ type: "joinGroup", group, rewind });
+    return { position, rewound, complete };
+  }
+
+  async leave(group: string): Promise<void> {
+    await this.#request({ type: "leaveGroup", group });
+  }
+
+  /** Publishes to a group, and resolves when the hub has stored the message. At `maxOutstanding`, it first waits for a place. */
+  async publish(group: string, data: Payload, options: Api.PublishOptions = {}): Promise<Api.PublishResult> {
+    return publishResult(await this.#request(this.#publishFrame(group, data, options), { state: options.state }));
+  }
+
+  /** Like `publish`, but rejects with an `OutstandingLimitError` instead of waiting for a place. */
+  async tryPublish(group: string, data: Payload, options: Api.PublishOptions = {}): Promise<Api.PublishResult> {
+    this.#checkRunning();
+    const frame = this.#publishFrame(group, data, options);
+    if (!this.#requests.hasCapacity(this.#requests.check(frame))) throw new OutstandingLimitError();
+    return publishResult(await this.#request(frame, { state: options.state }));
+  }
+
+  /** Resolves when there is a place for a request. A producer that does not wait for each ack waits for this instead. */
+  capacity(): Promise<void> {
+    return this.#requests.capacity();
+  }
+
+  /** The messages, each once and in order, until the client stops. Several iterations share them. */
+  async *messages(): AsyncGenerator<Message, void> {
+    for (let message; (message = await this.#inbox.take()); ) {
+      if (this.#settings.acknowledge === "received") void message.processed();
+      yield message;
+    }
+  }
+
+  /** Sends an event to the hub's event handler, and resolves when that has handled it. A reply arrives as a message. */
+  async sendEvent(event: string, data: Payload, options: { metadata?: Metadata } & Api.StateOption = {}): Promise<Api.PublishResult> {
+    const frame: Upstream = { type: "event", event, ...content(data, options.metadata) };
+    return publishResult(await this.#request(frame, { state: options.state }));
+  }
+
+  /** Calls the hub's event handler, and returns its response. After the code `InternalServerError`, the same id may be tried again. */
+  async invoke(event: string, data: Payload, { id = randomId(), metadata, signal, state }: Api.InvokeOptions = {}): Promise<Api.InvokeResult> {
+    this.#checkRunning();
+    signal?.throwIfAborted();
+    const request = this.#requests.submit({ type: "invoke", target: "event", event, invocationId: id, ...content(data, metadata) }, { state });
+    const cancel = () => {
+      if (request.copies > 0) this.#sendOnce({ type: "cancelInvocation", invocationId: id });
+      this.#requests.fail(request, signal?.reason);
+    };
+    signal?.addEventListener("abort", cancel);
+    return invokeResult(await request.result.promise.finally(() => signal?.removeEventListener("abort", cancel)));
+  }
+
+  /** Publishes messages, settles jobs and acknowledges an input in one step: all of it or nothing. */
+  async transaction(build: (transaction: Api.Transaction) => unknown, { state }: Api.StateOption = {}): Promise<Api.PublishResult> {
+    const frame: Upstream & { type: "transaction" } = { type: "transaction", messages: [], settle: [] };
+    const leases: Lease[] = [];
+    let message: Message | undefined;
+    const settle = (job: Job, outcome: "complete" | "abandon" | "deadLetter", delaySeconds?: number) => {
+      const lease = this.#subscriptions.leaseOf(job);
+      leases.push(lease);
+      frame.settle.push(lease.settlement(outcome, delaySeconds));
+    };
+    const building = build({
+      publish: (group, data, options = {}) => void frame.messages.push(publish(group, data, options)),
+      processed(input) {
+        if (message) throw new TypeError("a transaction has at most one input");
+        message = input;
+      },
+      complete: (job) => settle(job, "complete"),
+      abandon: (job, options) => settle(job, "abandon", options?.delaySeconds),
+      deadLetter: (job) => settle(job, "deadLetter"),
+    });
+    if (building instanceof Promise) await building;
+    if (message && frame.messages.length + frame.settle.length === 0) {
+      await message.processed({ state });
+      return { duplicate: false };
+    }
+
+    const input = message && this.#inbox.reserve(message);
+    try {
+      const turn = input && this.#inbox.waitForTurn(input);
+      if (turn) await turn;
+      // The input of a lost session can't be acknowledged, and won't come again either.
+      if (input && this.#inbox.isCurrent(input)) frame.sequenceId = input.sequenceId;
+      const outcome = this.#request(frame, { state, isUrgent: leases.length > 0 });
+      for (const lease of leases) lease.settleBy(outcome).catch(ignore);
+      return publishResult(await outcome);
+    } finally {
+      if (input) input.isInTransaction = false;
+      if (input && !this.#inbox.isCurrent(input)) void message?.processed();
+    }
+  }
+
+  /** Starts a stream in a group, and resolves when the hub has stored the start. */
+  async openStream(group: string, options: Api.StreamOptions = {}): Promise<StreamWriter> {
+    this.#checkRunning();
+    await this.#restored;
+    const { id = randomId(), idleTimeoutMs, noEcho, ttlSeconds, metadata, state } = options;
+    const stream = { streamId: id, idleTimeoutMs };
+    return this.#streams.open({ type: "sendToGroup", group, noEcho, ttlSeconds, metadata: { ...metadata }, stream }, id, state);
+  }
+
+  /**
+   * Follows the members of a group with presence, without joining it. `onChange` is called with the first list and after each
+   * change. `suffix` is that of the hub's presence rule.
+   */
+  async watch(group: string, onChange?: (presence: Presence) => void, { suffix = "!presence" } = {}): Promise<Presence> {
+    this.#checkRunning();
+    // A session that turns out to be lost during `start` forgets its groups.
+    await this.#started.promise;
+    return this.#watchers.watch(group + suffix, (presence) => this.#call(() => onChange?.(presence)));
+  }
+
+  /** Becomes a worker of a durable subscription. Each job's lease is renewed until the job is settled. */
+  subscribe(name: string, options: SubscribeOptions = {}): Subscription {
+    this.#checkRunning();
+    return this.#subscriptions.subscribe(name, options);
+  }
+
+  #checkRunning(): void {
+    if (!this.#restored) throw new ClosedError("the client has not been started");
+    if (this.#stopped) throw new ClosedError("the client has stopped");
+  }
+
+  #request(frame: Upstream, options?: SubmitOptions): Promise<Response> {
+    this.#checkRunning();
+    return this.#requests.submit(frame, options).result.promise;
+  }
+
+  /** Sends a frame that is not worth repeating. */
+  #sendOnce(frame: Upstream): void {
+    if (this.#isAttached) this.#connection.send(frame);
+  }
+
+  #acknowledge(sequenceId: number): void {
+    if (sequenceId > 0) this.#sendOnce({ type: "sequenceAck", sequenceId });
+  }
+
+  #publishFrame(group: string, data: Payload, { id, ...options }: Api.PublishOptions): Upstream {
+    if (id !== undefined) options.metadata = { ...options.metadata, [this.#settings.messageIdKey]: id };
+    return { type: "sendToGroup", ...publish(group, data, options) };
+  }
+
+  async #restore(): Promise<Omit<Api.StartResult, "resumed">> {
+    const stored = await this.#journal.open();
+    // It is read only now, because until the store was locked, another process could have advanced it.
+    const watermark = await this.#settings.watermark?.();
+    this.#session = stored.get<Session>(SESSION_KEY);
+    if (this.#session) this.#inbox.restore(this.#session.connectionId, stored, watermark);
+    this.#groups.restore(stored);
+    this.#watchers.restore(stored);
+    const streams = this.#streams.restore(stored);
+    const requests = this.#requests.restore(stored, this.#session !== undefined);
+    const withInput = requests.find(({ frame }) => frame.type === "transaction" && frame.sequenceId !== undefined);
+    if (withInput) this.#inbox.holdUntil(withInput.result.promise);
+    const pending = requests.map(({ frame, result }) => ({
+      ...this.#describe(frame),
+      result: optional(result.promise.then((response) => ({ ...publishResult(response), ...invokeResult(response) }))),
+    }));
+    return { state: stored.get(STATE_KEY), pending, streams };
+  }
+
+  #stop(keep: boolean): Promise<void> {
+    const error = new ClosedError("the client has stopped");
+    const stop = async () => {
+      this.#started.reject(error);
+      // While the store is being read, its content is not known. Otherwise all happens at once, since a page may be unloading.
+      if (!this.#hasStarted) await this.#restored;
+      this.#acknowledge(this.#inbox.storedId);
+      this.#isAttached = false;
+      const disconnected = this.#connection.stop(keep ? CLOSE_TO_RESUME : CLOSE_NORMAL);
+      this.#inbox.close();
+      this.#subscriptions.close(error);
+      this.#requests.close(error, keep);
+      this.#streams.closeAll(error, keep);
+      if (!keep) {
+        this.#groups.clear();
+        this.#groups.onSessionLost(true);
+        this.#journal.set(SESSION_KEY, (this.#session = undefined));
+      }
+      await disconnected;
+      await this.#journal.close();
+    };
+    return (this.#stopped ??= stop());
+  }
+
+  #target(): Target {
+    const session = this.#session;
+    if (!session) return { url: this.#newSessionUrl(), codec: CODECS[this.#settings.protocol], isResume: false };
+    const url = new URL(session.endpoint);
+    url.searchParams.set("awps_connection_id", session.connectionId);
+    url.searchParams.set("awps_reconnection_token", session.reconnectionToken);
+    url.searchParams.set("oncewire_sequence", String(this.#inbox.storedId));
+    // It lets the gateway notice that its log was rolled back. New messages would otherwise be dropped here as redeliveries.
+    url.searchParams.set("oncewire_received", String(this.#inbox.receivedId));
+    // This client keeps its ack ids, so the retry guard could only mistake a new message for a retry.
+    url.searchParams.set("oncewire_guard", "off");
+    return { url: url.href, codec: CODECS[session.protocol], isResume: true };
+  }
+
+  async #newSessionUrl(): Promise<string> {
+    const text = await this.#settings.getUrl();
+    // The errors of `URL` and `WebSocket` would quote the access token.
+    if (!/^(ws|http)s?:/i.test(text) || !URL.canParse(text)) throw new TypeError("getUrl must return a ws: or wss: URL");
+    const url = new URL(text.replace(/^http/i, "ws"));
+    url.hash = "";
+    const { href } = url;
+    for (const name of ["access_token", "oncewire_rewind"]) url.searchParams.delete(name);
+    this.#endpoint = url.href;
+    return href;
+  }
+
+  #onFrame(frame: Downstream, bytes: number): void {
+    const repeat = frame.type === "message" && this.#inbox.isRedelivery(frame);
+    this.#emit("frame", { direction: "received", frame: "reconnectionToken" in frame ? { ...frame, reconnectionToken: "" } : frame, repeat });
+    if (this.#stopped) return;
+    switch (frame.type) {
+      case "message":
+        return repeat ? undefined : this.#onMessage(frame, bytes);
+      case "ack":
+        return this.#requests.onAck(frame.ackId, frame);
+      case "invokeResponse":
+        return this.#onInvokeResponse(frame.invocationId, frame);
+      case "streamAck":
+      case "streamNack":
+      case "streamClosed":
+        return this.#streams.onFrame(frame);
+      case "system":
+        if (frame.event === "connected") this.#onConnected(frame);
+        if (frame.event === "disconnected") this.#farewell = frame.message ?? "";
+    }
+  }
+
+  #onMessage(frame: MessageFrame, bytes: number): void {
+    if (frame.delivery) {
+      this.#subscriptions.onDelivery(this.#envelope(frame), frame.delivery, this.#inbox.skip(frame, bytes));
+    } else if (this.#watchers.onMessage(frame) || !this.#groups.accept(frame)) {
+      void this.#inbox.skip(frame, bytes);
+    } else {
+      const { revision, stream } = frame;
+      this.#inbox.push(frame, bytes, { ...this.#envelope(frame), revision, stream, position: this.#groups.positionOf(frame) });
+    }
+  }
+
+  /** Each call with this id gets a response of its own. A mismatch is answered at once, so it belongs to a later call. */
+  #onInvokeResponse(id: string, response: Response): void {
+    const calls = this.#requests.filter((frame) => frame.type === "invoke" && frame.invocationId === id).filter(({ phase }) => phase === "sent");
+    const differs = ({ frame }: Request) => JSON.stringify(frame) !== JSON.stringify(calls[0]?.frame);
+    const call = (response.error?.name === "PayloadMismatch" && calls.find(differs)) || calls[0];
+    if (call) this.#requests.finish(call, response);
+  }
+
+  #onOutcome(request: Request, response: Response): void {
+    const { frame } = request;
+    if (!response.error) {
+      this.#groups.onPosition(response.position);
+      if (frame.type === "transaction" && frame.sequenceId !== undefined) this.#inbox.onCommitted(frame.sequenceId);
+    }
+    this.#groups.onOutcome(request, response);
+  }
+
+  #onConnected({ connectionId, reconnectionToken, userId, position, rewound, complete }: ConnectedFrame): void {
+    // A resumed session that publishes streams is greeted again.
+    if (this.#session) return;
+    this.#session = { connectionId, reconnectionToken, userId: userId || undefined, endpoint: this.#endpoint, protocol: this.#settings.protocol };
+    this.#journal.set(SESSION_KEY, this.#session);
+    this.#inbox.onSession(connectionId);
+    this.#groups.onPosition(position);
+    // After `start`, the application joins its groups itself. A rewind would bring nothing if the session were a member already.
+    if (this.#hasStarted) this.#groups.rejoin();
+    else this.#groups.clear();
+    this.#greeting = { position, rewound, complete };
+    this.#sessionStored = this.#journal.flush();
+    this.#attach();
+  }
+
+  /** Starts using a socket that has the session. A request may be sent only in a session that a restart would resume. */
+  #attach(): void {
+    const [socketCount, stored] = [this.#socketCount, this.#sessionStored];
+    if (stored) {
+      const retry = () => {
+        if (this.#sessionStored === stored) this.#sessionStored = undefined;
+        if (socketCount === this.#socketCount) this.#attach();
+      };
+      return void stored.then(retry, ignore);
+    }
+    if (this.#stopped || !this.#session) return;
+    const { connectionId, userId } = this.#session;
+    const event = { ...this.#greeting, connectionId, userId, resumed: !this.#greeting };
+    this.#greeting = undefined;
+    this.#isAttached = this.#hasStarted = true;
+    this.#started.resolve(event.resumed);
+    this.#subscriptions.attach();
+    this.#emit("connected", event);
+    this.#acknowledge(this.#inbox.storedId);
+    this.#requests.attach();
+  }
+
+  #onSocketEnd({ code, reason, status }: SocketEnd): void {
+    reason = this.#farewell || reason;
+    this.#farewell = "";
+    this.#socketCount++;
+    this.#isAttached = false;
+    this.#requests.detach();
+    this.#subscriptions.detach();
+    this.#emit("disconnected", { code, reason });
+    if (this.#stopped) return;
+    if (code === CLOSE_SESSION_ENDED && this.#session) this.#onSessionLost(this.#session, reason);
+    const isFinal = status !== undefined && status >= 400 && status < 500 && status !== 408 && status !== 429;
+    if (!isFinal) return;
+    if (this.#hasStarted) this.#emit("error", new HandshakeError(status));
+    else this.#started.reject(new HandshakeError(status));
+  }
+
+  #onSessionLost({ connectionId }: Session, reason: string): void {
+    this.#journal.set(SESSION_KEY, (this.#session = undefined));
+    const unknown = this.#requests.onSessionLost().map(({ frame }) => this.#describe(frame));
+    const dropped = this.#inbox.onSessionLost();
+    const groups = this.#groups.names.filter((group) => !this.#watchers.has(group));
+    this.#groups.onSessionLost(dropped > 0);
+    this.#streams.closeAll(new SessionLostError());
+    this.#watchers.onSessionLost();
+    // The store is written only after this function, so a crash can repeat the event but can't suppress it.
+    this.#emit("sessionLost", { connectionId, reason, unknown, groups, dropped });
+  }
+
+  #envelope(frame: Content & { group?: string; fromUserId?: string | null }): Envelope {
+    const { group, fromUserId, metadata = {} } = frame;
+    const idKey = this.#settings.messageIdKey.toLowerCase();
+    const id = Object.entries(metadata).find(([key]) => key.toLowerCase() === idKey)?.[1];
+    return { group, data: toPayload(frame), metadata, id, fromUserId: fromUserId ?? undefined };
+  }
+
+  #describe(frame: Upstream): Api.RequestInfo {
+    const message = (content: Content & { group?: string }) => {
+      const { group, data, metadata, id } = this.#envelope(content);
+      return { group, data, metadata, id };
+    };
+    const streamId = streamIdOf(frame);
+    if (streamId !== undefined) return { type: "stream", id: streamId, data: frame.type === "streamData" ? toPayload(frame) : undefined };
+    switch (frame.type) {
+      case "sendToGroup":
+        return { type: "publish", ...message(frame) };
+      case "transaction":
+        return { type: "transaction", messages: frame.messages.map((item) => ({ type: "publish", ...message(item) })) };
+      case "event":
+        return { type: "event", event: frame.event, ...message(frame) };
+      case "invoke":
+        return { type: "invoke", event: frame.event, ...message(frame), id: frame.invocationId };
+      case "joinGroup":
+      case "leaveGroup":
+        return { type: frame.type === "joinGroup" ? "join" : "leave", group: frame.group };
+      default:
+        return { type: "settle", id: "delivery" in frame ? frame.delivery : undefined };
+    }
+  }
+
+  #emit<Name extends keyof Api.ClientEvents>(name: Name, event: Api.ClientEvents[Name]): void {
+    const listeners = this.#listeners.get(name);
+    if (name === "error" && !listeners?.size) console.error("oncewire-client:", event);
+    for (const listener of listeners ?? []) this.#call(() => listener(event), name === "error");
+  }
+
+  /** Calls the application. Its exception must not leave a frame half handled. */
+  #call(callback: () => void, isErrorListener = false): void {
+    try {
+      callback();
+    } catch (error) {
+      if (isErrorListener) console.error("oncewire-client:", error);
+      else this.#emit("error", error as Error);
+    }
+  }
+}
+
+function withDefaults(options: Api.ClientOptions): Settings {
+  const {
+    store = memoryStore(),
+    acknowledge = "received",
+    maxOutstanding = 100,
+    protocol = "json",
+    messageIdKey = "message-id",
+    messageBytesMax = 1024 * 1024,
+    responseTimeoutMs = 5_000,
+  } = options;
+  const rules: [boolean, string][] = [
+    [typeof options.getUrl === "function", "getUrl must be a function"],
+    [["received", "processed"].includes(acknowledge), 'acknowledge must be "received" or "processed"'],
+    [!options.watermark || acknowledge === "processed", 'watermark needs acknowledge: "processed"'],
+    [Number.isInteger(maxOutstanding) && maxOutstanding >= 1 && maxOutstanding <= OUTSTANDING_MAX, `maxOutstanding must be 1 to ${OUTSTANDING_MAX}`],
+    [Object.hasOwn(CODECS, protocol), 'protocol must be "json" or "protobuf"'],
+    [messageBytesMax > 0 && responseTimeoutMs > 0 && responseTimeoutMs < 2 ** 31, "messageBytesMax and responseTimeoutMs must be positive"],
+  ];
+  for (const [holds, rule] of rules) if (!holds) throw new TypeError(rule);
+  return { ...options, store, acknowledge, maxOutstanding, protocol, messageIdKey, messageBytesMax, responseTimeoutMs };
+}
+
+function content(data: Payload, metadata: Metadata | undefined): Content {
+  return { ...toContent(data), metadata: metadata ? { ...metadata } : undefined };
+}
+
+function publish(group: string, data: Payload, { metadata, noEcho, ttlSeconds }: Api.MessageOptions): Publish {
+  return { group, ...content(data, metadata), noEcho, ttlSeconds };
+}
+
+function publishResult({ duplicate = false, position }: Response): Api.PublishResult {
+  return position === undefined ? { duplicate } : { duplicate, position };
+}
+
+function invokeResult(response: Response): Api.InvokeResult {
+  const { data, metadata = {}, duplicate = false } = response;
+  return { data: data === undefined ? undefined : toPayload(response), metadata, duplicate };
+}
+
+function byteLength(encoded: string | Uint8Array): number {
+  return (typeof encoded === "string" ? new TextEncoder().encode(encoded) : encoded).length;
+}

@@ -1,0 +1,223 @@
+/** Keeps one working socket to the gateway: it dials, notices a dead socket, and dials again. */
+import { openSocket } from "#open_socket";
+
+import { backoff, deferred } from "./async.js";
+import { type Codec, type Downstream, type Encoded, jsonCodec, type Upstream } from "./frames.js";
+import { protobufCodec } from "./protobuf.js";
+import type { Socket } from "./socket.js";
+
+export const CODECS = { json: jsonCodec, protobuf: protobufCodec };
+
+/** Ends the session. */
+export const CLOSE_NORMAL = 1000;
+/** Leaves the session waiting for a resume. After a close frame without a code, it would wait only briefly. */
+export const CLOSE_TO_RESUME = 4000;
+/** The gateway's code for a session that has ended. */
+export const CLOSE_SESSION_ENDED = 1008;
+const CLOSE_ABNORMAL = 1006;
+
+// Time is counted in timer ticks, so that a blocked event loop or a suspended machine does not make a good socket look dead.
+const TICKS_PER_TIMEOUT = 5;
+/** A socket that has been silent for this long gets a ping, even if no response is due. */
+const IDLE_TICKS = 3 * TICKS_PER_TIMEOUT;
+/** A gateway that answers pings but not requests may be cut off from its cluster. */
+const ACK_TICKS = 6 * TICKS_PER_TIMEOUT;
+/** The time for a new session, which may wait for the application's server and for a `connect` handler. */
+const CONNECT_TICKS = 6 * TICKS_PER_TIMEOUT;
+/** The time for the first attempt to resume. Later attempts get longer, up to `CONNECT_TICKS`. */
+const RESUME_TICKS = 2 * TICKS_PER_TIMEOUT;
+
+/** Where to connect. */
+export interface Target {
+  url: Promise<string> | string;
+  codec: Codec;
+  isResume: boolean;
+}
+
+export interface SocketEnd {
+  code: number;
+  reason: string;
+  status?: number;
+}
+
+export interface ConnectionOwner {
+  target(): Target;
+  /** Called before the first frame of a resumed session, which proves that the session still exists. */
+  onResumed(): void;
+  onFrame(frame: Downstream, bytes: number): void;
+  onSent(frame: Upstream, isRepeat: boolean): void;
+  /** Called when a socket or an attempt to open one has ended. */
+  onEnd(end: SocketEnd): void;
+  onError(error: Error): void;
+  /** Adds a tick to the age of the requests on this socket. Returns the oldest age, and that of an ack which should be prompt. */
+  ageRequests(): { any: number; prompt: number };
+}
+
+/** One socket, from the decision to dial until its end. */
+interface Attempt extends Pick<Target, "codec" | "isResume"> {
+  socket?: Socket;
+  isConfirmed: boolean;
+  ticks: number;
+  silentTicks: number;
+  /** The silent ticks at which a ping was sent, until a byte arrives. */
+  pingedAt?: number;
+  /** True if a message has arrived since the last tick. */
+  isReceiving: boolean;
+  receivedBytes: number;
+  bufferedBytes: number;
+}
+
+export class Connection {
+  readonly #owner: ConnectionOwner;
+  readonly #timeoutMs: number;
+  #attempt: Attempt | undefined;
+  /** A socket that a browser could not drop. Its close frame waits until the session is on another socket. */
+  #abandoned: Socket | undefined;
+  #failures = 0;
+  #ticker: ReturnType<typeof setInterval> | undefined;
+  #redialTimer: ReturnType<typeof setTimeout> | undefined;
+  #isRunning = false;
+  #onClosed: (() => void) | undefined;
+
+  constructor(owner: ConnectionOwner, responseTimeoutMs: number) {
+    this.#owner = owner;
+    this.#timeoutMs = responseTimeoutMs;
+  }
+
+  start(): void {
+    this.#isRunning = true;
+    this.#ticker = setInterval(() => this.#tick(), this.#timeoutMs / TICKS_PER_TIMEOUT);
+    globalThis.addEventListener?.("online", this.#onOnline);
+    void this.#dial();
+  }
+
+  /** Closes the socket with `code`, and waits for the gateway's reply for at most the response timeout. */
+  async stop(code: number): Promise<void> {
+    this.#isRunning = false;
+    clearInterval(this.#ticker);
+    clearTimeout(this.#redialTimer);
+    globalThis.removeEventListener?.("online", this.#onOnline);
+    this.#closeAbandoned();
+    const socket = this.#attempt?.socket;
+    if (socket) {
+      const closed = deferred();
+      const timer = setTimeout(closed.resolve, this.#timeoutMs);
+      this.#onClosed = closed.resolve;
+      socket.close(code);
+      await closed.promise;
+      clearTimeout(timer);
+      socket.terminate();
+    }
+    this.#attempt = undefined;
+  }
+
+  /** Does nothing without an open socket. */
+  send(frame: Upstream, isRepeat = false): void {
+    const attempt = this.#attempt;
+    if (!attempt?.socket) return;
+    attempt.socket.send(attempt.codec.encode(frame));
+    this.#owner.onSent(frame, isRepeat);
+  }
+
+  readonly #onOnline = (): void => {
+    if (!this.#attempt) void this.#dial();
+    else if (this.#attempt.isConfirmed) this.#ping(this.#attempt);
+  };
+
+  async #dial(): Promise<void> {
+    clearTimeout(this.#redialTimer);
+    const { url, codec, isResume } = this.#owner.target();
+    const attempt: Attempt = { codec, isResume, isConfirmed: false, isReceiving: false, ticks: 0, silentTicks: 0, receivedBytes: 0, bufferedBytes: 0 };
+    this.#attempt = attempt;
+    const isCurrent = () => this.#isRunning && this.#attempt === attempt;
+    try {
+      const address = await url;
+      if (!isCurrent()) return;
+      attempt.socket = openSocket(address, codec.subprotocol, {
+        // A resumed session gets no greeting, so a pong has to confirm it.
+        onOpen: () => isCurrent() && isResume && this.send({ type: "ping" }),
+        onMessage: (encoded) => isCurrent() && this.#onMessage(attempt, encoded),
+        onClose: (code, reason, status) => {
+          if (isCurrent()) this.#end(attempt, { code, reason, status });
+          else if (this.#attempt === attempt) this.#onClosed?.();
+        },
+      });
+    } catch (error) {
+      if (isCurrent()) this.#owner.onError(error as Error);
+      if (isCurrent()) this.#end(attempt, { code: CLOSE_ABNORMAL, reason: "there is no URL to connect to" });
+    }
+  }
+
+  #onMessage(attempt: Attempt, encoded: Encoded): void {
+    let frame: Downstream;
+    try {
+      frame = attempt.codec.decode(encoded);
+      attempt.isReceiving ||= frame.type === "message";
+    } catch {
+      return this.#drop(attempt, "the gateway sent a malformed frame");
+    }
+    const isFarewell = frame.type === "system" && frame.event === "disconnected";
+    if (!attempt.isConfirmed && !isFarewell) {
+      attempt.isConfirmed = true;
+      this.#closeAbandoned();
+      if (attempt.isResume) this.#owner.onResumed();
+    }
+    if (this.#isRunning) this.#owner.onFrame(frame, encoded.length);
+  }
+
+  #tick(): void {
+    const attempt = this.#attempt;
+    if (!attempt) return;
+    attempt.ticks++;
+    if (attempt.isConfirmed && attempt.socket) return this.#checkAlive(attempt, attempt.socket);
+    const limit = attempt.isResume ? RESUME_TICKS + this.#failures * TICKS_PER_TIMEOUT : CONNECT_TICKS;
+    if (attempt.ticks > Math.min(limit, CONNECT_TICKS)) this.#drop(attempt, "the gateway did not accept the connection in time");
+  }
+
+  #checkAlive(attempt: Attempt, { receivedBytes, bufferedBytes }: Socket): void {
+    // A write proves nothing, since the operating system accepts it even for a dead connection. A shrinking buffer does.
+    const isUploading = bufferedBytes < attempt.bufferedBytes;
+    const hasMoved = isUploading || receivedBytes > attempt.receivedBytes;
+    // Acks queue behind messages, so they are not late while those keep arriving.
+    const age = isUploading || attempt.isReceiving ? { any: 0, prompt: 0 } : this.#owner.ageRequests();
+    Object.assign(attempt, { receivedBytes, bufferedBytes, isReceiving: false });
+    attempt.silentTicks = hasMoved ? 0 : attempt.silentTicks + 1;
+    if (hasMoved) attempt.pingedAt = undefined;
+
+    if (attempt.pingedAt !== undefined && attempt.silentTicks - attempt.pingedAt >= TICKS_PER_TIMEOUT) {
+      this.#drop(attempt, "the gateway did not answer a ping");
+    } else if (age.prompt > ACK_TICKS) {
+      this.#drop(attempt, "the gateway did not acknowledge a request");
+    } else if (attempt.silentTicks >= IDLE_TICKS || (age.any >= TICKS_PER_TIMEOUT && attempt.silentTicks >= TICKS_PER_TIMEOUT - 1)) {
+      this.#ping(attempt);
+    }
+  }
+
+  #ping(attempt: Attempt): void {
+    if (attempt.pingedAt !== undefined) return;
+    attempt.pingedAt = attempt.silentTicks;
+    this.send({ type: "ping" });
+  }
+
+  #drop(attempt: Attempt, reason: string): void {
+    if (attempt.socket?.terminate() === false) {
+      this.#closeAbandoned();
+      this.#abandoned = attempt.socket;
+    }
+    this.#end(attempt, { code: CLOSE_ABNORMAL, reason });
+  }
+
+  #closeAbandoned(): void {
+    this.#abandoned?.close(CLOSE_TO_RESUME);
+    this.#abandoned = undefined;
+  }
+
+  #end(attempt: Attempt, end: SocketEnd): void {
+    this.#attempt = undefined;
+    // A session that is ended as soon as it begins counts as a failure, so that the attempts slow down.
+    const hasWorked = attempt.isConfirmed && (attempt.isResume || attempt.ticks > 0);
+    this.#failures = hasWorked ? 0 : this.#failures + 1;
+    this.#redialTimer = setTimeout(() => void this.#dial(), backoff(this.#failures));
+    this.#owner.onEnd(end);
+  }
+}

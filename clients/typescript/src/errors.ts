@@ -1,0 +1,56 @@
+/** The gateway refused a request, or would have refused it. */
+export class RefusedError extends Error {
+  override readonly name = "RefusedError";
+
+  constructor(
+    /** The gateway's name for the error, such as `Forbidden`, `BadRequest`, `PayloadMismatch`, `Compacted` or `Stale`. */
+    readonly code: string,
+    message: string,
+    /** With `Compacted`, the position right before the oldest message that is kept. */
+    readonly position?: string,
+  ) {
+    super(`${code}: ${message}`);
+  }
+}
+
+/** The session ended after the request was sent and before its outcome arrived. It may or may not have taken effect. */
+export class SessionLostError extends Error {
+  override readonly name = "SessionLostError";
+
+  constructor() {
+    super("the session ended, and the request may or may not have taken effect");
+  }
+}
+
+/** `tryPublish` would have had to wait. Nothing was stored or sent. */
+export class OutstandingLimitError extends Error {
+  override readonly name = "OutstandingLimitError";
+
+  constructor() {
+    super("too many requests are waiting for their outcome");
+  }
+}
+
+/** The client is not running, or the stream has been ended. A request that was already sent may still take effect. */
+export class ClosedError extends Error {
+  override readonly name = "ClosedError";
+}
+
+/** The gateway refused the URL that `getUrl` returned. Browsers hide the status, so this occurs only in Node.js. */
+export class HandshakeError extends Error {
+  override readonly name = "HandshakeError";
+
+  constructor(readonly status: number) {
+    super(`the gateway refused the connection with HTTP status ${status}`);
+  }
+}
+
+/** The store can't be read or written. `cause` has the underlying error, if there is one. */
+export class StoreError extends Error {
+  override readonly name: string = "StoreError";
+}
+
+/** Another client is using the store. */
+export class StoreLockedError extends StoreError {
+  override readonly name = "StoreLockedError";
+}

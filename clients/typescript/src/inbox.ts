@@ -1,0 +1,277 @@
+/**
+ * The messages that have arrived and are not yet processed. Sequence acks are cumulative, so the inbox stores, and only then
+ * acknowledges, the highest sequence id up to which everything is processed.
+ */
+import { type Deferred, deferred, ignore, Queue } from "./async.js";
+import { ClosedError } from "./errors.js";
+import type { Metadata, MessageFrame, StreamPosition } from "./frames.js";
+import type { Journal, Stored } from "./journal.js";
+import { copyJson, type Payload } from "./payload.js";
+import { STATE_KEY } from "./requests.js";
+
+/** The gateway's default limits for a session's unacknowledged messages. Beyond them, it ends the session. */
+const OUTBOX_MESSAGES_MAX = 30_000;
+const OUTBOX_BYTES_MAX = 32 * 1024 * 1024;
+
+/** Messages that are processed within this time share a sequence ack. */
+const ACK_DELAY_MS = 25;
+
+const WATERMARK_KEY = "watermark";
+
+/** What messages and jobs have in common. */
+export interface Envelope {
+  /** Absent if your server sent the message to the connection, its user or the whole hub. */
+  readonly group?: string;
+  readonly data: Payload;
+  readonly metadata: Metadata;
+  /** The publisher's message id, from the metadata. */
+  readonly id?: string;
+  /** The publisher's user. The protobuf subprotocol does not carry it. */
+  readonly fromUserId?: string;
+}
+
+export interface Message extends Envelope {
+  /** Increases within a session. Gaps are normal. */
+  readonly sequenceId: number;
+  /** In a group with history, the message's place in the hub's log. The messages of one transaction share it. */
+  readonly revision?: number;
+  /** In a group with history that this client has joined, the `rewind` that brings the messages of later revisions. */
+  readonly position?: string;
+  /** Set if the message is a part of a stream, or its end. */
+  readonly stream?: StreamPosition;
+  /** An opaque text that stands for this message and all before it. See the option `watermark`. */
+  readonly watermark: string;
+  /**
+   * Marks the message as processed. It is acknowledged once all earlier ones are processed too, and `state` is stored in the
+   * same write. Waiting for the result is optional: it resolves when the store has been written.
+   */
+  processed(options?: { state?: unknown }): Promise<void>;
+}
+
+export interface Backlog {
+  messages: number;
+  bytes: number;
+}
+
+export interface Entry {
+  readonly connectionId: string;
+  readonly sequenceId: number;
+  readonly bytes: number;
+  isProcessed: boolean;
+  /** True while a transaction that will acknowledge this message is open. */
+  isInTransaction?: boolean;
+  state?: unknown;
+  /** Resolves when all earlier messages are processed. */
+  turn?: Deferred<void>;
+}
+
+export interface InboxOwner {
+  acknowledge(sequenceId: number): void;
+  onBacklog(backlog: Backlog): void;
+}
+
+export class Inbox {
+  readonly #journal: Journal;
+  readonly #owner: InboxOwner;
+  readonly #entries = new WeakMap<Message, Entry>();
+  /** The messages that the application has not taken yet, including those of lost sessions. */
+  readonly #unread = new Queue<Message>();
+  /** The current session's messages from the oldest unprocessed one on. */
+  #window: Entry[] = [];
+  #connectionId = "";
+  /** The highest sequence ids that were received, processed, and stored as processed. */
+  #ids = { received: 0, processed: 0, stored: 0 };
+  /** The messages that are unread or in the window. */
+  readonly #backlog: Backlog = { messages: 0, bytes: 0 };
+  #hasWarned = false;
+  #ackTimer: ReturnType<typeof setTimeout> | undefined;
+  #hold: Promise<unknown> | undefined;
+  #isClosed = false;
+
+  constructor(journal: Journal, owner: InboxOwner) {
+    this.#journal = journal;
+    this.#owner = owner;
+  }
+
+  /** The highest sequence id that may be acknowledged. */
+  get storedId(): number {
+    return this.#ids.stored;
+  }
+
+  get receivedId(): number {
+    return this.#ids.received;
+  }
+
+  /** Continues a stored session, after the later of the store's and the application's watermark. */
+  restore(connectionId: string, stored: Stored, watermark: string | null | undefined): void {
+    const prefix = `${connectionId}:`;
+    const sequenceIdOf = (text?: string | null) => (text?.startsWith(prefix) && Number(text.slice(prefix.length))) || 0;
+    const id = Math.max(sequenceIdOf(stored.get(WATERMARK_KEY)), sequenceIdOf(watermark));
+    this.#connectionId = connectionId;
+    this.#ids = { received: id, processed: id, stored: id };
+  }
+
+  /** Gives out no message until `outcome` is known: a transaction from before the restart may still cover the first one. */
+  holdUntil(outcome: Promise<unknown>): void {
+    this.#hold = outcome.catch(ignore);
+  }
+
+  onSession(connectionId: string): void {
+    this.#connectionId = connectionId;
+  }
+
+  /**
+   * Keeps the unread messages, which nobody else has any more. If they would fill an outbox, it drops them instead, so that
+   * session after session can't exhaust the memory. Returns the number dropped.
+   */
+  onSessionLost(): number {
+    for (const entry of this.#window.splice(0)) {
+      entry.turn?.resolve();
+      if (entry.isProcessed) this.#count(entry, -1);
+    }
+    this.#connectionId = "";
+    this.#ids = { received: 0, processed: 0, stored: 0 };
+    if (!this.#isAbove(1)) return 0;
+    const dropped = this.#unread.clear();
+    for (const message of dropped) void this.#markProcessed(this.#entries.get(message)!, undefined);
+    return dropped.length;
+  }
+
+  isRedelivery({ sequenceId }: MessageFrame): boolean {
+    return sequenceId <= this.#ids.received;
+  }
+
+  /** Queues a message for the application. */
+  push(frame: MessageFrame, bytes: number, fields: Omit<Message, "sequenceId" | "watermark" | "processed">): void {
+    const entry = this.#track(frame, bytes);
+    const processed = ({ state }: { state?: unknown } = {}) => {
+      if (entry.isInTransaction) throw new TypeError("a transaction is acknowledging this message");
+      return this.#markProcessed(entry, copyJson(state));
+    };
+    const message = { ...fields, sequenceId: entry.sequenceId, watermark: `${entry.connectionId}:${entry.sequenceId}`, processed };
+    this.#entries.set(message, entry);
+    this.#unread.push(message);
+  }
+
+  /** Accounts for a message that the client has handled itself. Resolves when the store has been written. */
+  skip(frame: MessageFrame, bytes: number): Promise<void> {
+    return this.#markProcessed(this.#track(frame, bytes), undefined);
+  }
+
+  /** Returns the next message, or `undefined` once the client has stopped. */
+  async take(): Promise<Message | undefined> {
+    for (;;) {
+      const message = await this.#unread.take();
+      await this.#hold;
+      if (!message || this.#isClosed) return undefined;
+      if (!this.#entries.get(message)?.isProcessed) return message;
+    }
+  }
+
+  /** Reserves a message as the input of a transaction. */
+  reserve(message: Message): Entry {
+    const entry = this.#entries.get(message);
+    if (!entry) throw new TypeError("the message is not from this client");
+    if (entry.isProcessed || entry.isInTransaction) {
+      throw new TypeError('the message is already processed; a transaction needs the option acknowledge: "processed"');
+    }
+    entry.isInTransaction = true;
+    return entry;
+  }
+
+  /** Returns a promise if earlier messages are still unprocessed. */
+  waitForTurn(entry: Entry): Promise<void> | undefined {
+    if (!this.isCurrent(entry) || this.#window[0] === entry || this.#isClosed) return undefined;
+    return (entry.turn ??= deferred()).promise;
+  }
+
+  /** Returns false if the entry's session was lost. */
+  isCurrent(entry: Entry): boolean {
+    return entry.connectionId === this.#connectionId;
+  }
+
+  /** Records that a transaction has acknowledged this sequence id, whose message need not have arrived in this process. */
+  onCommitted(sequenceId: number): void {
+    this.#ids.received = Math.max(this.#ids.received, sequenceId);
+    for (const entry of this.#window) {
+      if (entry.sequenceId > sequenceId) break;
+      entry.isProcessed = true;
+    }
+    void this.#advance(sequenceId);
+  }
+
+  close(): void {
+    this.#isClosed = true;
+    clearTimeout(this.#ackTimer);
+    for (const entry of this.#window) entry.turn?.resolve();
+    this.#unread.clear();
+    this.#unread.end();
+  }
+
+  #track({ sequenceId }: MessageFrame, bytes: number): Entry {
+    const entry = { connectionId: this.#connectionId, sequenceId, bytes, isProcessed: false };
+    this.#ids.received = sequenceId;
+    this.#window.push(entry);
+    this.#count(entry, 1);
+    return entry;
+  }
+
+  #markProcessed(entry: Entry, state: unknown): Promise<void> {
+    if (this.#isClosed) {
+      const failure = deferred();
+      failure.reject(new ClosedError("the client has stopped, so the message is not marked as processed"));
+      return failure.promise;
+    }
+    if (entry.isProcessed) {
+      if (state !== undefined) throw new TypeError('the message is already processed; a state needs the option acknowledge: "processed"');
+      return this.#journal.flush();
+    }
+    entry.isProcessed = true;
+    entry.state = state;
+    if (this.isCurrent(entry)) return this.#advance(0);
+    this.#release(entry);
+    return this.#journal.flush();
+  }
+
+  /** Moves the watermark over the processed messages at the start of the window, and at least to `sequenceId`. */
+  #advance(sequenceId: number): Promise<void> {
+    while (this.#window[0]?.isProcessed) {
+      const entry = this.#window.shift()!;
+      sequenceId = Math.max(sequenceId, entry.sequenceId);
+      this.#release(entry);
+    }
+    this.#window[0]?.turn?.resolve();
+    const ids = this.#ids;
+    if (sequenceId <= ids.processed) return this.#journal.flush();
+    ids.processed = sequenceId;
+    this.#journal.set(WATERMARK_KEY, `${this.#connectionId}:${sequenceId}`);
+    const written = this.#journal.flush();
+    written.then(() => {
+      ids.stored = sequenceId;
+      if (this.#isClosed) return;
+      this.#ackTimer ??= setTimeout(() => {
+        this.#ackTimer = undefined;
+        this.#owner.acknowledge(this.#ids.stored);
+      }, ACK_DELAY_MS);
+    }, ignore);
+    return written;
+  }
+
+  #release(entry: Entry): void {
+    if (entry.state !== undefined) this.#journal.set(STATE_KEY, entry.state);
+    this.#count(entry, -1);
+  }
+
+  #count({ bytes }: Entry, sign: 1 | -1): void {
+    this.#backlog.messages += sign;
+    this.#backlog.bytes += sign * bytes;
+    if (!this.#isAbove(1 / 4)) this.#hasWarned = false;
+    if (this.#hasWarned || !this.#isAbove(1 / 2)) return;
+    this.#hasWarned = true;
+    this.#owner.onBacklog({ ...this.#backlog });
+  }
+
+  #isAbove(share: number): boolean {
+    return this.#backlog.messages >= share * OUTBOX_MESSAGES_MAX || this.#backlog.bytes >= share * OUTBOX_BYTES_MAX;
+  }
+}

@@ -1,0 +1,13 @@
+/** The package's entry point for browsers. */
+export { OncewireClient } from "./client.js";
+export * from "./errors.js";
+export type { Metadata, StreamPosition } from "./frames.js";
+export type { Rejoined } from "./groups.js";
+export type { Backlog, Envelope, Message } from "./inbox.js";
+export type * from "./options.js";
+export type { Payload } from "./payload.js";
+export type { Member, Presence } from "./presence.js";
+export { sessionStore } from "./session_store.js";
+export { type Changes, memoryStore, type Store } from "./store.js";
+export type { StreamWriter } from "./streams.js";
+export type { Job, SubscribeOptions, Subscription } from "./subscriptions.js";

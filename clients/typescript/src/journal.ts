@@ -1,0 +1,96 @@
+/** Collects the client's changes, and writes them to the store in order. Changes that are made together are stored together. */
+import { backoff, optional, sleep } from "./async.js";
+import { StoreError } from "./errors.js";
+import type { Store } from "./store.js";
+
+export class Journal {
+  readonly #store: Store;
+  readonly #onError: (error: Error) => void;
+  #changes = new Map<string, string | undefined>();
+  /** The last write that was queued. */
+  #tail = Promise.resolve();
+  #isWriteQueued = false;
+  #timer: ReturnType<typeof setTimeout> | undefined;
+  #isOpen = false;
+  readonly #flushSoon = () => void this.flush();
+
+  constructor(store: Store, onError: (error: Error) => void) {
+    this.#store = store;
+    this.#onError = onError;
+  }
+
+  /** Opens the store, and returns its decoded values. */
+  async open(): Promise<Stored> {
+    try {
+      const entries = await this.#store.open();
+      this.#isOpen = true;
+      globalThis.addEventListener?.("pagehide", this.#flushSoon);
+      return new Stored(new Map([...entries].map(([key, text]) => [key, JSON.parse(text)])));
+    } catch (cause) {
+      // The message of a syntax error quotes the text, which may be a token.
+      if (cause instanceof SyntaxError) throw new StoreError("the store is damaged");
+      throw cause instanceof StoreError ? cause : new StoreError(`the store can't be opened: ${cause}`, { cause });
+    }
+  }
+
+  /** Sets a JSON value, or deletes it if it is `undefined`. It is written soon, also without a `flush`. */
+  set(key: string, value: unknown): void {
+    if (!this.#isOpen) return;
+    this.#changes.set(key, JSON.stringify(value));
+    this.#timer ??= setTimeout(this.#flushSoon);
+  }
+
+  /** Resolves when all changes so far are stored. A failed write is repeated, so this rejects only after `close`. */
+  flush(): Promise<void> {
+    clearTimeout(this.#timer);
+    this.#timer = undefined;
+    if (this.#changes.size > 0 && !this.#isWriteQueued) {
+      this.#isWriteQueued = true;
+      this.#tail = optional(this.#tail.then(() => this.#write()));
+    }
+    return this.#tail;
+  }
+
+  async close(): Promise<void> {
+    if (!this.#isOpen) return;
+    this.#isOpen = false;
+    globalThis.removeEventListener?.("pagehide", this.#flushSoon);
+    await this.flush().finally(() => this.#store.close());
+  }
+
+  async #write(): Promise<void> {
+    this.#isWriteQueued = false;
+    let batch = new Map<string, string | undefined>();
+    for (let failures = 0; ; failures++) {
+      batch = new Map([...batch, ...this.#changes]);
+      this.#changes.clear();
+      try {
+        if (batch.size > 0) await this.#store.write(batch);
+        return;
+      } catch (cause) {
+        const error = new StoreError(`the store can't be written: ${cause}`, { cause });
+        if (!this.#isOpen) throw error;
+        this.#onError(error);
+      }
+      await sleep(backoff(failures));
+    }
+  }
+}
+
+/** The values that a store held when it was opened. */
+export class Stored {
+  readonly #values: Map<string, unknown>;
+
+  constructor(values: Map<string, unknown>) {
+    this.#values = values;
+  }
+
+  get<T>(key: string): T | undefined {
+    return this.#values.get(key) as T | undefined;
+  }
+
+  /** Returns the values whose keys start with `prefix`, by the rest of the key. */
+  list<T>(prefix: string): [string, T][] {
+    return [...this.#values].filter(([key]) => key.startsWith(prefix)).map(([key, value]) => [key.slice(prefix.length), value as T]);
+  }
+}

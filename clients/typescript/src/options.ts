@@ -1,0 +1,162 @@
+/** The options, results and events of `OncewireClient`. */
+import type { Downstream, Metadata, Upstream } from "./frames.js";
+import type { Rejoined } from "./groups.js";
+import type { Backlog, Message } from "./inbox.js";
+import type { Payload } from "./payload.js";
+import type { Store } from "./store.js";
+import type { StreamWriter } from "./streams.js";
+import type { Job } from "./subscriptions.js";
+
+export interface ClientOptions {
+  /** Returns a client URL with a valid access token. It is called for each attempt at a new session, and not to resume one. */
+  getUrl(): string | Promise<string>;
+  /** Where the session is kept. Default: `memoryStore()`. */
+  store?: Store;
+  /**
+   * When a message is acknowledged: when `messages()` gives it out (`received`, the default), or when the application calls
+   * `message.processed()`.
+   */
+  acknowledge?: "received" | "processed";
+  /**
+   * Returns the last `message.watermark` that the application has committed to its own database, if any. `start` calls it once,
+   * and the messages up to that one are not given out again. It needs `acknowledge: "processed"`.
+   */
+  watermark?(): string | null | undefined | Promise<string | null | undefined>;
+  /** How many requests may be without an outcome, from 1 to 512. Together they may have 2 MiB. Default: 100. */
+  maxOutstanding?: number;
+  /** The encoding on the wire. A resumed session keeps the one with which it began. Default: `json`. */
+  protocol?: "json" | "protobuf";
+  /** The metadata key for message ids. It must equal the hub's `message_id_metadata`. Default: `message-id`. */
+  messageIdKey?: string;
+  /** The gateway's `websocket_message_bytes_max`. The client refuses a larger request, which would end the session. Default: 1 MiB. */
+  messageBytesMax?: number;
+  /**
+   * How late a response may be before the client pings, and how long it then waits before it replaces the socket, in
+   * milliseconds. It also pings after 3 times this much silence, and redials if an ack takes 6 times as long. Default: 5000.
+   */
+  responseTimeoutMs?: number;
+}
+
+export interface StateOption {
+  /** Any JSON value. It is stored in the same write as the request, and the next `start` returns the latest one. */
+  state?: unknown;
+}
+
+export interface MessageOptions {
+  metadata?: Metadata;
+  /** If true, this session does not get the message. */
+  noEcho?: boolean;
+  /** How long the message may wait for a member, up to 300. Default: no limit. */
+  ttlSeconds?: number;
+}
+
+export interface PublishOptions extends MessageOptions, StateOption {
+  /** A message id. A hub with the rule `message_id_metadata` publishes each id once, whichever session sends it. */
+  id?: string;
+}
+
+export interface StreamOptions extends MessageOptions, StateOption {
+  /** Default: a random id. */
+  id?: string;
+  /** The gateway ends the stream after this long without a part or a keepalive. From 1,000 to 3,600,000; default 300,000. */
+  idleTimeoutMs?: number;
+}
+
+export interface InvokeOptions extends StateOption {
+  /** Within a session, the handler runs once for an id, and a repeat gets the stored response. Default: a random id. */
+  id?: string;
+  metadata?: Metadata;
+  /** Cancels the invocation. The handler may have run. */
+  signal?: AbortSignal;
+}
+
+export interface PublishResult {
+  /** True if the hub already had the request: an ack was lost, or the message id is known. It is a success. */
+  duplicate: boolean;
+  /** The request's place in the hub's log, if history keeps its message. */
+  position?: string;
+}
+
+/** The properties are set for a group with history. */
+export interface JoinResult {
+  /** The join's place in the hub's log. */
+  position?: string;
+  /** The number of earlier messages that come first. */
+  rewound?: number;
+  /** False if some of the messages that `rewind` asked for are gone. */
+  complete?: boolean;
+}
+
+export interface InvokeResult {
+  /** Absent if the handler's response had no body. */
+  data?: Payload;
+  metadata: Metadata;
+  /** True if this is the stored response to an earlier attempt. */
+  duplicate: boolean;
+}
+
+/** Collects the parts of a transaction: up to 100 messages, 100 jobs and one input. */
+export interface Transaction {
+  publish(group: string, data: Payload, options?: MessageOptions): void;
+  /** Acknowledges the message with the transaction. The transaction is sent once all earlier messages are processed. */
+  processed(message: Message): void;
+  complete(job: Job): void;
+  abandon(job: Job, options?: { delaySeconds?: number }): void;
+  deadLetter(job: Job): void;
+}
+
+/** Describes a request whose caller may no longer be there. */
+export interface RequestInfo {
+  type: "publish" | "transaction" | "event" | "invoke" | "join" | "leave" | "settle" | "stream";
+  group?: string;
+  event?: string;
+  data?: Payload;
+  metadata?: Metadata;
+  /** The id of the message, invocation, stream or delivery. */
+  id?: string;
+  /** The publishes of a transaction. */
+  messages?: RequestInfo[];
+}
+
+export interface StartResult {
+  /** True if the stored session continues. Otherwise the session is new, and only in the groups of its token. */
+  resumed: boolean;
+  /** The last `state` that was stored. It outlives sessions. */
+  state: any;
+  /** The requests that the previous client left without an outcome. They are being resent, so don't repeat them. */
+  pending: (RequestInfo & { result: Promise<PublishResult & InvokeResult> })[];
+  /** The streams that the previous client left open in this session. */
+  streams: StreamWriter[];
+}
+
+export interface SessionLost {
+  connectionId: string;
+  /** The gateway's explanation, for people. */
+  reason: string;
+  /** The requests that were sent and have no outcome, in order. They are not resent. Requests that were never sent are. */
+  unknown: RequestInfo[];
+  /** The groups that the session had joined. Unless `start` found the session lost, the client joins them again. */
+  groups: string[];
+  /** The number of unread messages that were dropped, because there were as many as an outbox holds. */
+  dropped: number;
+}
+
+/** A frame on the wire, in the shape of the JSON subprotocol. `repeat` is true if it was sent or received before. */
+export type FrameEvent = { direction: "sent"; frame: Upstream; repeat: boolean } | { direction: "received"; frame: Downstream; repeat: boolean };
+
+export interface ClientEvents {
+  /** The session has a socket. For a new one whose URL asked for a rewind, the properties of `JoinResult` are set. */
+  connected: JoinResult & { connectionId: string; userId?: string; resumed: boolean };
+  /** A socket, or an attempt to open one, has ended. The client dials again. */
+  disconnected: { code: number; reason: string };
+  /** The session can't be resumed, and its undelivered messages are gone. The client opens a new one. */
+  sessionLost: SessionLost;
+  /** The new session has joined one of the lost session's groups. */
+  rejoined: Rejoined;
+  /** The unprocessed messages have reached half of the gateway's default limit: 15,000 messages or 16 MiB. */
+  backlog: Backlog;
+  /** The store, `getUrl` or a listener has failed, and the client carries on. Without a listener, it goes to the console. */
+  error: Error;
+  /** For debugging and visualisation. Tokens are left out. */
+  frame: FrameEvent;
+}

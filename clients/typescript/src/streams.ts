@@ -1,0 +1,142 @@
+/** Publishing streams. A stream's start, parts and end are requests, so they are stored and resent like any other. */
+import { type Deferred, deferred, ignore, optional } from "./async.js";
+import { ClosedError, RefusedError } from "./errors.js";
+import type { StreamFrame, Upstream } from "./frames.js";
+import type { Journal, Stored } from "./journal.js";
+import { type Payload, toContent } from "./payload.js";
+import { type Requests, streamIdOf } from "./requests.js";
+
+const KEY_PREFIX = "stream/";
+
+/** One long message that is published in numbered parts. */
+export interface StreamWriter {
+  readonly id: string;
+  readonly group: string;
+  /** The number that the next part gets, from 1. After a restart, all earlier parts are in the hub or are being resent. */
+  readonly nextPart: number;
+  /** Resolves when the stream is complete. Rejects if it ends in any other way. */
+  readonly closed: Promise<void>;
+  /** Resolves when the hub has stored the part. Waiting is optional: if a part fails, so does `end`. */
+  write(data: Payload, options?: { state?: unknown }): Promise<void>;
+  /** Restarts the idle timeout, if there is a socket. */
+  keepAlive(): void;
+  /** Ends the stream after its parts, and returns `closed`. */
+  end(): Promise<void>;
+  /** Ends the stream as incomplete. Members get the error `UserError` with these details. */
+  abort(details?: { message?: string; userErrorCode?: string }): Promise<void>;
+}
+
+interface StoredStream {
+  group: string;
+  nextPart: number;
+  isEnding?: boolean;
+}
+
+export class Streams {
+  readonly #journal: Journal;
+  readonly #requests: Requests;
+  readonly #send: (frame: Upstream) => void;
+  readonly #open = new Map<string, Deferred<void>>();
+
+  constructor(journal: Journal, requests: Requests, send: (frame: Upstream) => void) {
+    this.#journal = journal;
+    this.#requests = requests;
+    this.#send = send;
+  }
+
+  restore(stored: Stored): StreamWriter[] {
+    return stored.list<StoredStream>(KEY_PREFIX).map(([id, stream]) => this.#writer(id, stream));
+  }
+
+  isOpen(id: string): boolean {
+    return this.#open.has(id);
+  }
+
+  async open(frame: Upstream & { type: "sendToGroup" }, id: string, state: unknown): Promise<StreamWriter> {
+    if (this.isOpen(id)) throw new RefusedError("BadRequest", "a stream with this id is open");
+    const stream = { group: frame.group, nextPart: 1 };
+    const { result } = this.#requests.submit(frame, { state, onAdmit: () => this.#journal.set(KEY_PREFIX + id, stream) });
+    const writer = this.#writer(id, stream);
+    await result.promise;
+    return writer;
+  }
+
+  onFrame(frame: StreamFrame): void {
+    const requests = this.#requests.filter((request) => streamIdOf(request) === frame.streamId);
+    if (frame.type === "streamClosed") {
+      const { error } = frame;
+      if (!error) for (const request of requests) this.#requests.finish(request, {});
+      return this.#close(frame.streamId, error && new RefusedError(error.name, error.message ?? ""));
+    }
+    for (const request of requests) {
+      const sent = request.frame;
+      const number = sent.type === "streamData" ? sent.streamSequenceId! : sent.type === "streamEnd" ? Infinity : 0;
+      if (number < frame.expectedSequenceId) this.#requests.finish(request, {});
+      else if (frame.type === "streamNack" && request.phase === "sent") this.#requests.retry(request);
+    }
+  }
+
+  /** Ends all streams. With `keep`, they stay in the store for the next client. */
+  closeAll(error: Error, keep = false): void {
+    for (const [id, closed] of this.#open) {
+      if (keep) closed.reject(error);
+      else this.#close(id, error);
+    }
+  }
+
+  #close(id: string, error: Error | undefined): void {
+    const closed = this.#open.get(id);
+    if (!closed) return;
+    this.#open.delete(id);
+    this.#journal.set(KEY_PREFIX + id, undefined);
+    this.#requests.failAll(({ frame }) => streamIdOf(frame) === id, error);
+    if (error) closed.reject(error);
+    else closed.resolve();
+  }
+
+  #writer(id: string, { group, nextPart, isEnding }: StoredStream): StreamWriter {
+    const closed = deferred();
+    this.#open.set(id, closed);
+    const isWritable = () => !isEnding && this.#open.get(id) === closed;
+    const submit = (frame: Upstream, after: StoredStream, state?: unknown) => {
+      const { result } = this.#requests.submit(frame, { state, onAdmit: () => this.#journal.set(KEY_PREFIX + id, after) });
+      ({ nextPart, isEnding } = after);
+      return result.promise;
+    };
+    const end = async (error?: { message?: string; userErrorCode?: string }) => {
+      if (isWritable()) submit({ type: "streamEnd", streamId: id, error }, { group, nextPart, isEnding: true });
+      await closed.promise;
+    };
+    const write = async (data: Payload, state: unknown) => {
+      if (!isWritable()) {
+        await closed.promise;
+        throw new ClosedError("the stream has ended");
+      }
+      let stored;
+      try {
+        const frame: Upstream = { type: "streamData", streamId: id, streamSequenceId: nextPart, ...toContent(data) };
+        stored = submit(frame, { group, nextPart: nextPart + 1 }, state);
+      } catch (error) {
+        // The caller need not be waiting, and the stream must not look complete without this part.
+        end({ message: "a part was invalid" }).catch(ignore);
+        throw error;
+      }
+      await stored;
+    };
+    return {
+      id,
+      group,
+      get nextPart() {
+        return nextPart;
+      },
+      closed: closed.promise,
+      write: (data, { state } = {}) => optional(write(data, state)),
+      keepAlive: () => void (isWritable() && this.#send({ type: "streamData", streamId: id })),
+      end: () => end(),
+      abort: ({ message, userErrorCode } = {}) =>
+        end({ message, userErrorCode }).catch((error) => {
+          if (error.code !== "UserError") throw error;
+        }),
+    };
+  }
+}

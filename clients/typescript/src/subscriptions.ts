@@ -1,0 +1,263 @@
+/** Workers on durable subscriptions: their jobs, and the leases that keep those jobs from going to other workers. */
+import { deferred, ignore, Queue } from "./async.js";
+import { RefusedError, SessionLostError } from "./errors.js";
+import type { MessageFrame, Response, Settlement, Upstream } from "./frames.js";
+import type { Envelope } from "./inbox.js";
+import type { Requests } from "./requests.js";
+
+/** A lease is renewed this often within its duration, so that one late renewal does not lose it. */
+const RENEWALS_PER_LEASE = 3;
+
+export interface SubscribeOptions {
+  /** How many unsettled jobs this client may have. Default: 1. */
+  credit?: number;
+  /** How long a job's lease is renewed, in seconds. A job that hangs goes to another worker after that. Default: no limit. */
+  renewForSeconds?: number;
+}
+
+/**
+ * A message of a subscription, leased to this client. Settle it with one of its methods, or in a transaction. They reject with
+ * the code `Stale` if the lease has ended. After any attempt to settle, the lease is no longer renewed.
+ */
+export interface Job extends Envelope {
+  readonly subscription: string;
+  /** The number of this delivery of the message, from 1. */
+  readonly attempt: number;
+  /** The same for every attempt at this message. Store it with effects outside the hub, to make them happen once. */
+  readonly key: string;
+  /** Aborted when the lease is known to have ended, or the client stops. Another worker will get the message. */
+  readonly signal: AbortSignal;
+  complete(): Promise<void>;
+  /** Gives the message back, to be delivered again after `delaySeconds` or the subscription's backoff. */
+  abandon(options?: { delaySeconds?: number }): Promise<void>;
+  deadLetter(): Promise<void>;
+}
+
+/**
+ * The jobs of a subscription. The iteration throws a `RefusedError` if the gateway refuses the subscription. Leaving it early
+ * unsubscribes, abandons the jobs that it has not given out, and stops renewing the one that it gave out last.
+ */
+export interface Subscription extends AsyncIterable<Job> {
+  /** Resolves when the gateway has first accepted this worker. */
+  readonly ready: Promise<void>;
+  /** Asks for no more jobs. The iteration ends after those that have arrived. */
+  close(): Promise<void>;
+}
+
+type Delivery = NonNullable<MessageFrame["delivery"]>;
+
+export class Lease {
+  readonly job: Job;
+  /** Resolves when the job may be given out, unless its signal is aborted. */
+  checked: Promise<unknown>;
+  readonly #delivery: Delivery;
+  readonly #requests: Requests;
+  readonly #onEnd: () => void;
+  readonly #abort = new AbortController();
+  #timer: ReturnType<typeof setTimeout> | undefined;
+  #renewUntil = 0;
+  #isSettling = false;
+  #hasEnded = false;
+
+  constructor(envelope: Envelope, delivery: Delivery, recorded: Promise<void>, requests: Requests, onEnd: () => void) {
+    this.#delivery = delivery;
+    this.#requests = requests;
+    this.#onEnd = onEnd;
+    this.checked = recorded.catch(ignore);
+    const settle = async (outcome: Settlement["outcome"], delaySeconds?: number) => {
+      const { result } = requests.submit({ type: "settle", ...this.settlement(outcome, delaySeconds) }, { isUrgent: true });
+      await this.settleBy(result.promise);
+    };
+    this.job = {
+      ...envelope,
+      subscription: delivery.subscription,
+      attempt: delivery.attempt,
+      // The last segment of a delivery id names the lease.
+      key: delivery.id.slice(0, delivery.id.lastIndexOf(".")),
+      signal: this.#abort.signal,
+      complete: () => settle("complete"),
+      abandon: ({ delaySeconds } = {}) => settle("abandon", delaySeconds),
+      deadLetter: () => settle("deadLetter"),
+    };
+  }
+
+  settlement(outcome: Settlement["outcome"], delaySeconds?: number): Settlement {
+    return { subscription: this.#delivery.subscription, delivery: this.#delivery.id, outcome, delaySeconds };
+  }
+
+  /** Starts renewing. A delivery that is not fresh may have waited in the outbox for longer than its lease. */
+  keep(isFresh: boolean, renewForSeconds: number): void {
+    this.#renewUntil = performance.now() + renewForSeconds * 1_000;
+    if (isFresh) this.#schedule();
+    else this.checked = Promise.all([this.checked, this.#renew()]);
+  }
+
+  /** Follows the request that settles this lease. Renewals go on meanwhile, because backpressure can hold up a transaction. */
+  async settleBy(outcome: Promise<Response>): Promise<void> {
+    this.#isSettling = true;
+    try {
+      await outcome;
+    } catch (error) {
+      if (!this.#hasEnded && isStale(error)) this.end(error);
+      throw error;
+    } finally {
+      this.end();
+    }
+  }
+
+  /** Stops renewing. With a reason, it also cancels the job. */
+  end(reason?: unknown): void {
+    this.#hasEnded = true;
+    clearTimeout(this.#timer);
+    this.#onEnd();
+    if (reason) this.#abort.abort(reason);
+  }
+
+  #schedule(): void {
+    if (this.#hasEnded) return;
+    this.#timer = setTimeout(() => {
+      if (performance.now() < this.#renewUntil) void this.#renew();
+      else this.end(new RefusedError("Stale", "the job has run for longer than renewForSeconds"));
+    }, (this.#delivery.waitSeconds * 1_000) / RENEWALS_PER_LEASE);
+  }
+
+  async #renew(): Promise<void> {
+    while (!this.#hasEnded) {
+      try {
+        const frame: Upstream = { type: "settle", ...this.settlement("renew") };
+        const { duplicate } = await this.#requests.submit(frame, { isUrgent: true, scope: "process" }).result.promise;
+        // A duplicate was executed before the socket dropped, which may be long ago.
+        if (!duplicate) return this.#schedule();
+      } catch (error) {
+        // A lease outlives its session. A renewal that follows the job's own settlement is refused, which means nothing.
+        if (error instanceof SessionLostError) continue;
+        if (!this.#isSettling) this.end(error);
+        return;
+      }
+    }
+  }
+}
+
+function isStale(error: unknown): boolean {
+  return error instanceof RefusedError && error.code === "Stale";
+}
+
+interface Worker {
+  readonly renewForSeconds: number;
+  readonly jobs: Queue<Lease>;
+  /** True once this socket's `subscribe` is acknowledged. Deliveries before that are from an earlier socket. */
+  isSubscribed: boolean;
+  subscribe(): void;
+  end(error?: unknown): void;
+}
+
+export class Subscriptions {
+  readonly #requests: Requests;
+  readonly #workers = new Map<string, Worker>();
+  /** The leases that have not ended. The credit limits their number. */
+  readonly #leases = new Set<Lease>();
+  readonly #leaseOf = new WeakMap<Job, Lease>();
+  /** The deliveries that a resumed session brought before the application subscribed again. */
+  #unclaimed: Lease[] = [];
+  #isAttached = false;
+
+  constructor(requests: Requests) {
+    this.#requests = requests;
+  }
+
+  subscribe(name: string, { credit = 1, renewForSeconds = Infinity }: SubscribeOptions): Subscription {
+    if (this.#workers.has(name)) throw new TypeError(`this client is already subscribed to ${name}`);
+    this.#requests.check({ type: "subscribe", subscription: name, credit });
+    const ready = deferred();
+    let failure: unknown;
+    let closing: Promise<void> | undefined;
+    const request = (frame: Upstream, onSuccess?: () => void) =>
+      this.#requests.submit(frame, { isUrgent: true, scope: "socket", onSuccess }).result.promise;
+    const worker: Worker = {
+      renewForSeconds,
+      jobs: new Queue(),
+      isSubscribed: false,
+      subscribe() {
+        worker.isSubscribed = false;
+        if (closing) return;
+        const accepted = request({ type: "subscribe", subscription: name, credit }, () => (worker.isSubscribed = true));
+        accepted.then(() => ready.resolve(), (error) => error instanceof RefusedError && worker.end((failure = error)));
+      },
+      end: (error) => {
+        if (this.#workers.get(name) === worker) this.#workers.delete(name);
+        if (error) ready.reject(error);
+        else ready.resolve();
+        worker.jobs.end();
+      },
+    };
+    const unsubscribe = async () => {
+      // A worker also ends with its socket, so no failure of this request matters.
+      if (this.#isAttached && this.#workers.get(name) === worker) await request({ type: "unsubscribe", subscription: name }).catch(ignore);
+      worker.end();
+    };
+    const close = () => (closing ??= unsubscribe());
+
+    this.#workers.set(name, worker);
+    for (const lease of this.#unclaimed.splice(0)) this.#route(lease);
+    if (this.#isAttached) worker.subscribe();
+    return {
+      ready: ready.promise,
+      close,
+      async *[Symbol.asyncIterator]() {
+        let lease: Lease | undefined;
+        try {
+          while ((lease = await worker.jobs.take())) {
+            await lease.checked;
+            if (!lease.job.signal.aborted) yield lease.job;
+          }
+          if (failure) throw failure;
+        } finally {
+          lease?.end();
+          await close();
+          await Promise.allSettled(worker.jobs.clear().map(({ job }) => job.abandon({ delaySeconds: 0 })));
+        }
+      },
+    };
+  }
+
+  /**
+   * Takes a delivery. It has been marked as processed, and `recorded` resolves when that is stored. So a job that crashes its
+   * worker does not come back with the session, but as a new attempt, and ends as a dead letter.
+   */
+  onDelivery(envelope: Envelope, delivery: Delivery, recorded: Promise<void>): void {
+    const lease: Lease = new Lease(envelope, delivery, recorded, this.#requests, () => this.#leases.delete(lease));
+    this.#leases.add(lease);
+    this.#leaseOf.set(lease.job, lease);
+    this.#route(lease);
+  }
+
+  leaseOf(job: Job): Lease {
+    const lease = this.#leaseOf.get(job);
+    if (!lease) throw new TypeError("the job is not from this client");
+    return lease;
+  }
+
+  /** Subscribes again, because a worker lasts only as long as its socket. */
+  attach(): void {
+    this.#isAttached = true;
+    for (const worker of this.#workers.values()) worker.subscribe();
+  }
+
+  detach(): void {
+    this.#isAttached = false;
+    for (const worker of this.#workers.values()) worker.isSubscribed = false;
+  }
+
+  close(error: Error): void {
+    this.#isAttached = false;
+    for (const worker of [...this.#workers.values()]) worker.end(error);
+    for (const lease of [...this.#leases]) lease.end(error);
+  }
+
+  #route(lease: Lease): void {
+    const worker = this.#workers.get(lease.job.subscription);
+    if (!worker) return void this.#unclaimed.push(lease);
+    lease.keep(worker.isSubscribed, worker.renewForSeconds);
+    worker.jobs.push(lease);
+  }
+}

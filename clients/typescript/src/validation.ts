@@ -1,0 +1,113 @@
+/**
+ * Checks requests before they are stored. The gateway answers a malformed frame by ending the session, which would also cost
+ * the other requests and the unprocessed messages. The limits are those of `protocol/src/wire/limits.rs`.
+ */
+import { RefusedError } from "./errors.js";
+import type { Content, Metadata, Publish, Settlement, Upstream } from "./frames.js";
+
+const GROUP_LENGTH_MAX = 1_024;
+const ID_BYTES_MAX = 1_024;
+const TTL_SECONDS_MAX = 300;
+const METADATA_BYTES_MAX = 8_192;
+const JSON_DEPTH_MAX = 128;
+const UINT32_MAX = 2 ** 32 - 1;
+
+const NAME = /^[A-Za-z][\w.-]{0,127}$/;
+const METADATA_KEY = /^[\w!#$%&'*+.^`|~-]{1,256}$/;
+const METADATA_VALUE = /^[\0-\x7f]{0,1024}$/;
+
+export function check(isValid: unknown, rule: string): asserts isValid {
+  if (!isValid) throw new RefusedError("BadRequest", rule);
+}
+
+/** Throws a `RefusedError` with the code `BadRequest` if the gateway could not decode the frame. */
+export function validate(frame: Upstream): void {
+  check(!isDeeper(frame, JSON_DEPTH_MAX), `JSON may be nested ${JSON_DEPTH_MAX} levels deep, including the request around it`);
+  switch (frame.type) {
+    case "sendToGroup":
+      checkPublish(frame);
+      if (!frame.stream) return checkPayload(frame);
+      checkId(frame.stream.streamId);
+      return checkInteger("idleTimeoutMs", frame.stream.idleTimeoutMs, UINT32_MAX);
+    case "joinGroup":
+    case "leaveGroup":
+      checkGroup(frame.group);
+      return checkOptionalText("rewind", frame.rewind);
+    case "event":
+    case "invoke":
+      if (frame.type === "invoke") checkId(frame.invocationId);
+      checkName(frame.event);
+      checkMetadata(frame.metadata);
+      return checkPayload(frame);
+    case "transaction":
+      frame.messages.forEach(checkPublish);
+      frame.messages.forEach(checkPayload);
+      return frame.settle.forEach(checkSettlement);
+    case "streamData":
+      return checkPayload(frame);
+    case "streamEnd":
+      checkOptionalText("message", frame.error?.message);
+      return checkOptionalText("userErrorCode", frame.error?.userErrorCode);
+    case "subscribe":
+      checkName(frame.subscription);
+      return checkInteger("credit", frame.credit, UINT32_MAX);
+    case "settle":
+      return checkSettlement(frame);
+  }
+}
+
+function checkPublish({ group, metadata, noEcho, ttlSeconds }: Publish): void {
+  checkGroup(group);
+  checkMetadata(metadata);
+  checkInteger("ttlSeconds", ttlSeconds, TTL_SECONDS_MAX);
+  check(noEcho === undefined || typeof noEcho === "boolean", "noEcho must be a boolean");
+}
+
+function checkSettlement({ delaySeconds }: Settlement): void {
+  checkInteger("delaySeconds", delaySeconds, UINT32_MAX);
+}
+
+function checkPayload({ dataType }: Content): void {
+  check(dataType, "the data must be one of { text }, { json }, { binary } and { protobuf }, and JSON must not be null");
+}
+
+function checkGroup(group: string): void {
+  const isValid = isText(group) && group.length <= GROUP_LENGTH_MAX && /\P{White_Space}/u.test(group);
+  check(isValid, `a group's name must not be blank, and may have ${GROUP_LENGTH_MAX} characters`);
+}
+
+function checkName(name: string): void {
+  check(isText(name) && NAME.test(name), "a name must be a letter, followed by up to 127 letters, digits and _ . -");
+}
+
+function checkId(id: string): void {
+  check(isText(id) && id !== "" && new TextEncoder().encode(id).length <= ID_BYTES_MAX, `an id must have 1 to ${ID_BYTES_MAX} bytes`);
+}
+
+function checkMetadata(metadata: Metadata = {}): void {
+  let bytes = 0;
+  for (const [key, value] of Object.entries(metadata)) {
+    check(METADATA_KEY.test(key), "a metadata key must be a valid HTTP header name of up to 256 characters");
+    check(isText(value) && METADATA_VALUE.test(value), "a metadata value or message id must be up to 1024 ASCII characters");
+    bytes += key.length + value.length;
+  }
+  check(bytes <= METADATA_BYTES_MAX, `metadata may have ${METADATA_BYTES_MAX} bytes`);
+}
+
+function checkInteger(name: string, value: number | undefined, max: number): void {
+  check(value === undefined || (Number.isInteger(value) && value >= 0 && value <= max), `${name} must be an integer from 0 to ${max}`);
+}
+
+function checkOptionalText(name: string, value: string | undefined): void {
+  check(value === undefined || isText(value), `${name} must be a string`);
+}
+
+/** Half of a surrogate pair has no encoding in UTF-8. */
+function isText(value: unknown): value is string {
+  return typeof value === "string" && !/\p{Surrogate}/u.test(value);
+}
+
+function isDeeper(value: unknown, levels: number): boolean {
+  if (typeof value !== "object" || value === null) return false;
+  return levels === 0 || Object.values(value).some((child) => isDeeper(child, levels - 1));
+}
