@@ -1,0 +1,147 @@
+/** Limits, and failures that a real gateway or disk can't be made to produce on demand. A scripted server plays the gateway. */
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { test } from "node:test";
+
+import { memoryStore, OncewireClient, OutstandingLimitError } from "oncewire-client";
+import { WebSocketServer } from "ws";
+
+import { clientOf, collect, next, numbers, until } from "./support/scene.js";
+
+/** A client of a server that greets, answers pings, and otherwise says only what the test tells it to. */
+async function setUp(t, options) {
+  const server = new WebSocketServer({ host: "127.0.0.1", port: 0 });
+  await once(server, "listening");
+  const peer = { frames: [], urls: [], say: (frame) => peer.socket.send(JSON.stringify(frame)) };
+  peer.ack = (ackId, name) => peer.say({ type: "ack", ackId, success: !name, error: name && { name } });
+  peer.deliver = (sequenceId, data = "") => peer.say({ type: "message", sequenceId, group: "g", dataType: "text", data });
+  peer.ackIds = () => peer.frames.flatMap(({ ackId }) => ackId ?? []);
+  server.on("connection", (socket, { url }) => {
+    peer.socket = socket.on("error", () => {});
+    peer.urls.push(new URL(url, "ws://peer").searchParams);
+    if (!url.includes("awps_")) peer.say({ type: "system", event: "connected", connectionId: `c${peer.urls.length}`, reconnectionToken: "secret" });
+    socket.on("message", (text) => {
+      const frame = JSON.parse(text);
+      peer.frames.push(frame);
+      if (frame.type === "ping") socket.send('{"type":"pong"}');
+    });
+  });
+  const getUrl = () => `ws://127.0.0.1:${server.address().port}/client/hubs/chat?access_token=secret&route=7`;
+  const client = clientOf(t, undefined, { getUrl, responseTimeoutMs: 600_000, ...options });
+  t.after(() => server.close());
+  await client.start();
+  const publish = (text = "") => client.publish("g", { text }).catch(() => {});
+  return { client, peer, publish };
+}
+
+/** A store whose writes fail while `isFull` is set. */
+function failingStore() {
+  const inner = memoryStore();
+  const store = { ...inner, write: (changes) => (store.isFull ? Promise.reject(new Error("full")) : inner.write(changes)) };
+  return store;
+}
+
+test("at maxOutstanding, publish waits and tryPublish fails", async (t) => {
+  const { client, peer, publish } = await setUp(t, { maxOutstanding: 512 });
+  numbers(511).forEach(() => publish());
+  client.tryPublish("g", { text: "the last place" }).catch(() => {});
+  await assert.rejects(client.tryPublish("g", { text: "" }), OutstandingLimitError);
+  void publish("waits");
+  let hasCapacity = false;
+  void client.capacity().then(() => (hasCapacity = true));
+  await until("512 publishes", () => peer.frames.length === 512);
+  peer.ack(1);
+  await until("the waiting one", () => peer.frames.at(-1).data === "waits");
+  assert.deepEqual([client.outstanding, hasCapacity], [512, false]);
+  peer.ack(2);
+  await until("capacity", () => hasCapacity);
+  for (const maxOutstanding of [0, 513, 1.5]) assert.throws(() => new OncewireClient({ getUrl() {}, maxOutstanding }), TypeError);
+});
+
+test("outstanding requests may have 2 MiB", async (t) => {
+  const { client, publish } = await setUp(t);
+  const overhead = JSON.stringify({ type: "sendToGroup", group: "g", dataType: "text", data: "", ackId: Number.MAX_SAFE_INTEGER }).length;
+  const text = (bytes) => "x".repeat(bytes - overhead);
+  for (const bytes of [1024 * 1024, 1024 * 1024 - 500]) void publish(text(bytes));
+  await assert.rejects(client.tryPublish("g", { text: text(501) }), OutstandingLimitError);
+  void publish(text(500));
+  assert.equal(client.outstanding, 3);
+});
+
+for (const name of ["InternalServerError", "TooManyRequests"]) {
+  test(`requests that get ${name} are sent again in order, under the same ack ids`, async (t) => {
+    const { peer, publish } = await setUp(t);
+    numbers(4).forEach(() => publish());
+    await until("the publishes", () => peer.frames.length === 4);
+    // One write, so that the refusals arrive together.
+    peer.socket._socket.cork();
+    for (const ackId of [4, 2, 1]) peer.ack(ackId, name);
+    peer.socket._socket.uncork();
+    await until("the retries", () => peer.frames.length === 7);
+    assert.deepEqual(peer.ackIds(), [1, 2, 3, 4, 1, 2, 4]);
+  });
+}
+
+test("nothing is sent or acknowledged before it is stored", async (t) => {
+  const store = failingStore();
+  const { client, peer, publish } = await setUp(t, { store });
+  const messages = collect(client);
+  store.isFull = true;
+  peer.deliver(1);
+  void publish();
+  await until("failed writes", () => messages.length === 1 && client.events.error.length >= 3);
+  peer.socket.terminate();
+  await until("the resume", () => client.events.connected.length === 2);
+  assert.deepEqual([peer.frames, client.events.error[0].name], [[{ type: "ping" }], "StoreError"]);
+  const resume = { route: "7", awps_connection_id: "c1", awps_reconnection_token: "secret", oncewire_guard: "off" };
+  assert.deepEqual(Object.fromEntries(peer.urls[1]), { ...resume, oncewire_sequence: "0", oncewire_received: "1" });
+  store.isFull = false;
+  await until("the publish and the ack", () => peer.frames.length === 3);
+  assert.doesNotMatch(JSON.stringify(client.events), /secret/);
+});
+
+test("a gateway that answers pings but no publish is left, unless it waits for an event handler", async (t) => {
+  const { client, peer, publish } = await setUp(t, { responseTimeoutMs: 200 });
+  const hasLeft = () => client.events.disconnected.some(({ reason }) => /did not acknowledge/.test(reason));
+  client.sendEvent("slow", { text: "" }).catch(() => {});
+  void publish();
+  await until("more pings than fit into the time for an ack", () => peer.frames.filter(({ type }) => type === "ping").length > 8);
+  assert.ok(!hasLeft());
+  await until("the event's ack", () => {
+    peer.ack(1);
+    return client.outstanding === 1;
+  });
+  await until("the redial", hasLeft);
+});
+
+test("backlog is reported at half an outbox, and a lost session's messages are dropped only at a whole one", async (t) => {
+  const { client, peer } = await setUp(t);
+  const loseSession = async (sessions) => {
+    peer.socket.close(1008);
+    await until("the next session", () => client.events.connected.length === sessions);
+  };
+  for (const id of numbers(29_999)) peer.deliver(id);
+  await loseSession(2);
+  assert.deepEqual([client.events.backlog.map(({ messages }) => messages), client.events.sessionLost[0].dropped], [[15_000], 0]);
+  peer.deliver(1);
+  await loseSession(3);
+  assert.equal(client.events.sessionLost[1].dropped, 30_000);
+  peer.deliver(1, "new");
+  assert.equal((await next(client.messages())).data.text, "new");
+});
+
+test("a malformed frame, a failing listener and a failing getUrl cost no message", async (t) => {
+  const { client, peer } = await setUp(t);
+  client.on("frame", () => assert.fail("a bug in the application"));
+  peer.socket.send("{");
+  await until("the resume", () => client.events.connected.length === 2);
+  peer.say({ type: "fromTheFuture" });
+  peer.deliver(1, "arrives");
+  assert.equal((await next(client.messages())).data.text, "arrives");
+
+  const other = clientOf(t, undefined, { getUrl: () => "ws://[?access_token=secret" });
+  const started = assert.rejects(other.start(), { name: "ClosedError" });
+  await until("a second attempt", () => other.events.error.length > 1);
+  assert.doesNotMatch(other.events.error[0].message, /secret/);
+  await Promise.all([other.close(), started]);
+});

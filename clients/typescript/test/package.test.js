@@ -1,0 +1,49 @@
+/** The package as a user gets it. */
+import assert from "node:assert/strict";
+import { execFile } from "node:child_process";
+import { cp, mkdir, readFile, writeFile } from "node:fs/promises";
+import path from "node:path";
+import { test } from "node:test";
+import { fileURLToPath } from "node:url";
+import { promisify } from "node:util";
+import { gzipSync } from "node:zlib";
+
+import { temporaryDirectory } from "./support/scene.js";
+
+const root = fileURLToPath(new URL("..", import.meta.url));
+
+test("each build has at most 40 KB gzipped", async () => {
+  for (const name of ["browser.js", "node.js"]) {
+    const { length } = gzipSync(await readFile(path.join(root, "dist", name)));
+    assert.ok(length <= 40_000, `${name} has ${length} bytes`);
+  }
+});
+
+test("it installs by path from a fresh clone, with types", async (t) => {
+  const directory = await temporaryDirectory(t);
+  const application = path.join(directory, "application");
+  await cp(root, path.join(directory, "clients/typescript"), { recursive: true, filter: (file) => path.basename(file) !== "node_modules" });
+  await mkdir(application);
+  await writeFile(path.join(application, "package.json"), '{ "type": "module" }');
+  await writeFile(
+    path.join(application, "main.ts"),
+    `import { fileStore, type Message, OncewireClient } from "oncewire-client";
+     const client = new OncewireClient({ getUrl: () => "ws://localhost", store: fileStore("store") });
+     export const textOf = (message: Message): string | undefined => message.data.text;
+     // @ts-expect-error A payload is of one kind.
+     export const wrong = () => client.publish("group", { text: "a", json: 1 });
+     console.log(client.outstanding);`,
+  );
+  const run = (command, ...args) =>
+    promisify(execFile)(command, args, { cwd: application }).catch((error) => assert.fail(`${error.message}${error.stdout}`));
+  await run("npm", "install", "--offline", "--no-audit", "../clients/typescript");
+  await run(process.execPath, path.join(root, "node_modules/typescript/bin/tsc"), "--strict", "--module", "nodenext", "main.ts");
+  assert.equal((await run(process.execPath, "main.js")).stdout, "0\n");
+});
+
+test("the README's samples are those of the guide, which run as tests", async () => {
+  const [readme, guide] = await Promise.all(["README.md", "../../docs/start/typescript.md"].map((file) => readFile(path.join(root, file), "utf8")));
+  const blocks = readme.match(/^```(js|sh)\n.*?^```$/gms);
+  assert.ok(blocks.length > 0);
+  for (const block of blocks) assert.ok(guide.includes(block), block);
+});

@@ -1,0 +1,163 @@
+/** Sockets that are cut, sockets that are dead without saying so, and sessions that are gone. */
+import assert from "node:assert/strict";
+
+import { fileStore, SessionLostError } from "oncewire-client";
+
+import { clientOf, collect, CONFIG, connect, Deployment, DOWN, numbers, observe, onEachDeployment, PROTOCOLS, publishAll } from "./support/scene.js";
+import { serviceOf, temporaryDirectory, unplug, until, within } from "./support/scene.js";
+
+const responseTimeoutMs = 500;
+
+const noticed = (client) => until("the end of the socket", () => client.events.disconnected.find(({ reason }) => /did not answer a ping/.test(reason)));
+
+onEachDeployment("broken sockets", async (t, deployment) => {
+  for (const protocol of PROTOCOLS) {
+    await t.test(`random cuts while 1,000 messages are published and received in ${protocol}`, async (t) => {
+      const routes = [await deployment.route(), await deployment.route()];
+      for (const [seed, route] of routes.entries()) await route.cutAtRandom(seed, 8_000);
+      const [producer, consumer] = [await connect(t, routes[0], { protocol }), await connect(t, routes[1], { protocol })];
+      await consumer.join(protocol);
+      const messages = collect(consumer);
+      await publishAll(producer, protocol, numbers(1_001));
+      await until("the last message", () => messages.at(-1)?.data.json === 1_001);
+      assert.deepEqual(messages.map(({ data }) => data.json), numbers(1_001));
+      for (const route of routes) assert.ok((await route.cuts()) > 0);
+    });
+  }
+
+  await t.test("a proxy that swallows all bytes while 1,000 messages are published", async (t) => {
+    const route = await deployment.route();
+    const [all, client] = [await observe(t, await deployment.route(), "zombie"), await connect(t, route, { responseTimeoutMs })];
+    await publishAll(client, "zombie", numbers(300));
+    await route.proxy.strike("server_dies");
+    await publishAll(client, "zombie", numbers(1_000).slice(300));
+    await noticed(client);
+    assert.deepEqual(await all(), numbers(1_000));
+    assert.deepEqual(client.events.sessionLost, []);
+  });
+
+  await t.test("an idle client notices a dead socket, and gets what it has missed", async (t) => {
+    const route = await deployment.route();
+    const [client, producer] = [await connect(t, route, { responseTimeoutMs }), await connect(t, await deployment.route())];
+    await client.join("idle");
+    const messages = collect(client);
+    await route.proxy.strike("server_dies");
+    await producer.publish("idle", { text: "missed" });
+    await noticed(client);
+    await until("the message", () => messages.length === 1);
+  });
+
+  await t.test("a frozen gateway while 1,000 messages are published", async (t) => {
+    const route = await deployment.route();
+    const client = await connect(t, route, { responseTimeoutMs });
+    await client.join("frozen");
+    const messages = collect(client);
+    await publishAll(client, "frozen", numbers(300));
+    const { gateway } = route;
+    const isAlone = deployment.gateways.length === 1;
+    deployment.down.add(gateway);
+    gateway.process.child.kill("SIGSTOP");
+    try {
+      const published = publishAll(client, "frozen", numbers(1_001).slice(300));
+      await until("a redial", () => client.events.disconnected.length > 0);
+      if (isAlone) gateway.process.child.kill("SIGCONT");
+      await published;
+    } finally {
+      await deployment.crash(gateway);
+    }
+    await until("the last message", () => messages.at(-1)?.data.json === 1_001);
+    assert.deepEqual(messages.map(({ data }) => data.json), numbers(1_001));
+    assert.deepEqual(client.events.sessionLost, []);
+  });
+});
+
+onEachDeployment("lost sessions", async (t, deployment) => {
+  const service = serviceOf(deployment.gateways[0]);
+
+  /** Ends a client's session while it has no socket, after calling `meanwhile`. */
+  async function endSession(route, client, meanwhile) {
+    const plug = await unplug(route, client);
+    await service.closeConnection(client.connectionId);
+    await meanwhile();
+    await plug();
+    await until("the rejoin", () => client.events.rejoined.length > 0);
+  }
+
+  await t.test("history fills the gap, and repeats no message of a transaction", async (t) => {
+    const route = await deployment.route();
+    const [client, producer] = [await connect(t, route), await connect(t, deployment.gateways[0])];
+    await client.join("kept.gap");
+    const messages = collect(client);
+    await producer.transaction((transaction) => numbers(3).forEach((json) => transaction.publish("kept.gap", { json })));
+    await until("the transaction", () => messages.length === 3);
+    await endSession(route, client, () => publishAll(producer, "kept.gap", [4, 5]));
+    await publishAll(producer, "kept.gap", [6]);
+    await until("the last message", () => messages.at(-1).data.json === 6);
+    assert.deepEqual(messages.map(({ data }) => data.json), numbers(6));
+    assert.deepEqual(client.events.rejoined, [{ group: "kept.gap", complete: true }]);
+  });
+
+  await t.test("a gap that is longer than the history is reported, and filled as far as possible", async (t) => {
+    const route = await deployment.route();
+    const [client, producer] = [await connect(t, route), await connect(t, deployment.gateways[0])];
+    await client.join("kept.long");
+    const messages = collect(client);
+    await endSession(route, client, () => publishAll(producer, "kept.long", numbers(30)));
+    await until("the last message", () => messages.at(-1)?.data.json === 30);
+    assert.deepEqual(messages.map(({ data }) => data.json), numbers(30).slice(10));
+    assert.deepEqual(client.events.rejoined, [{ group: "kept.long", complete: false }]);
+  });
+
+  await t.test("the input of a lost session acknowledges nothing in the next one", async (t) => {
+    const route = await deployment.route();
+    const [outputs, client] = [await observe(t, deployment.gateways[0], "out"), await connect(t, route, { acknowledge: "processed" })];
+    await client.join("in");
+    const messages = collect(client);
+    await publishAll(client, "in", [1]);
+    await until("the input", () => messages.length === 1);
+    const transform = (message) => client.transaction((transaction) => [transaction.publish("out", message.data), transaction.processed(message)]);
+    let unsent;
+    await endSession(route, client, () => void (unsent = transform(messages[0])));
+    await unsent;
+    await publishAll(client, "in", [2]);
+    await until("the next input", () => messages.length === 2);
+    assert.equal(messages[1].sequenceId, messages[0].sequenceId);
+    await transform(messages[1]);
+    assert.deepEqual(await outputs(), [1, 2]);
+  });
+
+  await t.test("after a wipe, sessionLost lists exactly the unknown requests", async (t) => {
+    const [route, directory] = [await deployment.route(), await temporaryDirectory(t)];
+    const [all, client] = [await observe(t, deployment.gateways[0], "wiped"), await connect(t, route)];
+    const stopped = await connect(t, route, { store: fileStore(directory) });
+    await Promise.all([client.join("wiped"), stopped.join("wiped")]);
+    await publishAll(client, "wiped", [1, 2]);
+    await route.proxy.stall(DOWN);
+    const unknown = [3, 4].map((json) => assert.rejects(client.publish("wiped", { json }, { id: `id-${json}` }), SessionLostError));
+    const interrupted = assert.rejects(stopped.publish("other", { text: "stored" }), { name: "ClosedError" });
+    await until("the messages whose acks are lost", () => all.messages.length === 4);
+    const plug = await unplug(route, client);
+    await Promise.all([stopped.suspend(), interrupted]);
+    const neverSent = publishAll(client, "wiped", [5, 6]);
+
+    // The route now leads to gateways that have never seen the hub.
+    const [before, empty] = [deployment.gateways, await Deployment.start(t, deployment.gateways.length, { toml: CONFIG })];
+    deployment.gateways = empty.gateways;
+    const allAfter = await observe(t, empty.gateways[0], "wiped");
+    await route.proxy.resume(DOWN);
+    await plug();
+    await Promise.all([...unknown, neverSent]);
+    assert.equal(client.events.sessionLost.length, 1);
+    const [lost] = client.events.sessionLost;
+    assert.deepEqual(lost.unknown.map(({ type, group, data, id }) => [type, group, data.json, id]), [3, 4].map((n) => ["publish", "wiped", n, `id-${n}`]));
+    assert.deepEqual([lost.groups, client.events.rejoined], [["wiped"], [{ group: "wiped", complete: false }]]);
+    assert.deepEqual(await allAfter(), [5, 6]);
+
+    const restarted = clientOf(t, route, { store: fileStore(directory) });
+    const { resumed, pending } = await within("the start", restarted.start());
+    await assert.rejects(pending[0].result, SessionLostError);
+    assert.deepEqual([resumed, restarted.events.sessionLost[0].unknown.map(({ data }) => data)], [false, [{ text: "stored" }]]);
+    await Promise.all([client.close(), restarted.close()]);
+    deployment.gateways = before;
+  });
+});

@@ -1,0 +1,143 @@
+/** Workers on durable subscriptions. */
+import assert from "node:assert/strict";
+import path from "node:path";
+
+import { memoryStore, OutstandingLimitError } from "oncewire-client";
+
+import { callRest } from "../../../tests/sdk/js/support/service.js";
+import { connect, DOWN, IS_FULL_SIZE, next, numbers, observe, onEachDeployment, PROTOCOLS, publishAll, run } from "./support/scene.js";
+import { temporaryDirectory, unplug, until, urlOf, within } from "./support/scene.js";
+
+const KILLS = IS_FULL_SIZE ? 20 : 2;
+
+onEachDeployment("subscriptions", async (t, deployment) => {
+  const [first, last] = [deployment.gateways[0], deployment.gateways.at(-1)];
+  const producer = await connect(t, first);
+  const status = (name) => callRest(first, "GET", `chat/subscriptions/${name}`);
+  let count = 0;
+
+  /** Creates a subscription to the group of the same name. Its leases don't run out unless the test asks for that. */
+  async function create(settings) {
+    const name = `queue-${++count}`;
+    await callRest(first, "PUT", `chat/subscriptions/${name}`, { groups: [name], ackWaitSeconds: 3_600, backoffSeconds: [0], ...settings });
+    return name;
+  }
+
+  const jobsOf = (client, name, options) => client.subscribe(name, options)[Symbol.asyncIterator]();
+
+  /** Ends a lease behind its worker's back. */
+  function takeAway(client, name) {
+    const { delivery } = client.frames("message").at(-1);
+    return callRest(first, "POST", `chat/subscriptions/${name}/:settle`, { delivery: delivery.id, outcome: "abandon", delaySeconds: 0 });
+  }
+
+  for (const protocol of PROTOCOLS) {
+    await t.test(`each outcome, and a completion in a transaction, in ${protocol}`, async (t) => {
+      const dead = await create();
+      const name = await create({ outstandingMax: 1, deadLetterGroup: dead });
+      const [outputs, client] = [await observe(t, first, `${name}-output`), await connect(t, last, { protocol })];
+      await publishAll(producer, name, numbers(3));
+      const jobs = jobsOf(client, name);
+      const abandoned = await next(jobs);
+      await abandoned.abandon({ delaySeconds: 0 });
+      const again = await next(jobs);
+      assert.deepEqual([again.data.json, again.attempt, again.key, again.group], [1, 2, abandoned.key, name]);
+      await assert.rejects(abandoned.complete(), { code: "Stale" });
+      await again.complete();
+      await (await next(jobs)).deadLetter();
+      const job = await next(jobs);
+      await client.transaction((transaction) => [transaction.publish(`${name}-output`, job.data), transaction.complete(job)]);
+      assert.deepEqual([await outputs(), job.signal.aborted], [[3], false]);
+      assert.equal((await next(jobsOf(client, dead))).data.json, 2);
+      await jobs.return();
+      assert.equal((await status(name)).completed, 2);
+    });
+  }
+
+  await t.test("a missing subscription or role ends the iteration with the gateway's error", async (t) => {
+    await assert.rejects(jobsOf(await connect(t, first), "missing").next(), { code: "BadRequest" });
+    await assert.rejects(jobsOf(await connect(t, first, { claims: { roles: [] } }), await create()).next(), { code: "Forbidden" });
+  });
+
+  await t.test("a running job is renewed, and Stale cancels it", async (t) => {
+    const [name, client] = [await create({ ackWaitSeconds: 3, deliveriesMax: 100 }), await connect(t, last)];
+    await publishAll(producer, name, [1]);
+    const job = await next(jobsOf(client, name));
+    // On an overloaded machine, the lease can run out before the test takes it away.
+    await until("two renewals", () => client.frames("settle").length >= 2 || job.signal.aborted);
+    assert.equal(client.frames("settle")[0].outcome, "renew");
+    await takeAway(client, name).catch(() => {});
+    await until("the cancellation", () => job.signal.aborted);
+    assert.equal(job.signal.reason.code, "Stale");
+  });
+
+  await t.test("a job that hangs is given up after renewForSeconds", async (t) => {
+    const [name, client] = [await create({ ackWaitSeconds: 1, deliveriesMax: 100 }), await connect(t, last)];
+    await publishAll(producer, name, [1]);
+    const jobs = jobsOf(client, name, { renewForSeconds: 0 });
+    const [hung, again] = [await next(jobs), await next(jobs)];
+    assert.equal(again.key, hung.key);
+    await until("the cancellation", () => hung.signal.aborted);
+  });
+
+  await t.test("a worker subscribes again after a resume, and drops a job that went stale in its outbox", async (t) => {
+    const [name, route] = [await create(), await deployment.route()];
+    const client = await connect(t, route);
+    const subscription = client.subscribe(name);
+    await subscription.ready;
+    await route.proxy.stall(DOWN);
+    await publishAll(producer, name, [1]);
+    await until("the lease", async () => (await status(name)).outstanding === 1);
+    const plug = await unplug(route, client);
+    await route.proxy.resume(DOWN);
+    // The delivery's id is known only once it arrives, so all leases are ended by creating the subscription anew.
+    await callRest(first, "DELETE", `chat/subscriptions/${name}`);
+    await callRest(first, "PUT", `chat/subscriptions/${name}`, { groups: [name], ackWaitSeconds: 3_600 });
+    await publishAll(producer, name, [2]);
+    await plug();
+    assert.equal((await next(subscription[Symbol.asyncIterator]())).data.json, 2);
+    assert.deepEqual(client.frames("message").map(({ data }) => data), [1, 2]);
+  });
+
+  await t.test("a completion that was stored but not sent survives a restart", async (t) => {
+    const [name, route, store] = [await create(), await deployment.route(), memoryStore()];
+    const client = await connect(t, route, { store });
+    await publishAll(producer, name, [1]);
+    const job = await next(jobsOf(client, name));
+    const plug = await unplug(route, client);
+    await Promise.all([assert.rejects(job.complete(), { name: "ClosedError" }), client.suspend()]);
+    await plug();
+    await within("the completion", (await connect(t, route, { store })).started.pending[0].result);
+    assert.equal((await status(name)).completed, 1);
+  });
+
+  await t.test("a worker that is killed during its jobs publishes one output for each", async (t) => {
+    const name = await create({ ackWaitSeconds: 1, deliveriesMax: 100, outstandingMax: 1 });
+    const settings = { url: await urlOf(await deployment.route()), directory: path.join(await temporaryDirectory(t), "store") };
+    const start = (crash) => run(t, "worker", { ...settings, group: name, output: `${name}-output`, crash });
+    const outputs = await observe(t, first, `${name}-output`);
+    await publishAll(producer, name, numbers(KILLS + 1));
+    for (const kill of numbers(KILLS)) await start(kill % 2 ? `job ${kill}` : `sent transaction ${kill}`).crashed();
+    const worker = start();
+    await until("all completions", async () => (await status(name)).completed === KILLS + 1);
+    await worker.kill();
+    assert.deepEqual(await outputs(), numbers(KILLS + 1));
+  });
+
+  await t.test("slow consumer: the producer waits for it, and loses nothing", async (t) => {
+    const name = await create({ backlogMax: 3, outstandingMax: 1 });
+    // One client has both roles, so its completions must pass its own waiting publishes.
+    const client = await connect(t, first, { maxOutstanding: 1 });
+    const published = publishAll(client, name, numbers(8));
+    await until("backpressure", () => client.frames("ack").some(({ error }) => error?.name === "TooManyRequests"));
+    await assert.rejects(client.tryPublish(name, { json: 0 }), OutstandingLimitError);
+    assert.deepEqual([...new Set(client.frames("sendToGroup").map(({ ackId, data }) => `${ackId}: ${data}`))], ["1: 1", "2: 2", "3: 3", "4: 4"]);
+    const jobs = jobsOf(client, name);
+    for (const number of numbers(8)) {
+      const job = await next(jobs);
+      assert.equal(job.data.json, number);
+      await job.complete();
+    }
+    await published;
+  });
+});
