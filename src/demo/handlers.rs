@@ -31,10 +31,6 @@ pub(super) struct NegotiateRequest {
     /// Selects one of the demo's three hubs: the one with the retry guard on if true, the one with it off if
     /// false, and the chat hub if absent.
     retry_guard: Option<bool>,
-    /// The groups that the session joins when it opens. If the page adds a `rewind` parameter to the returned
-    /// URL, these are the groups whose history it gets.
-    #[serde(default)]
-    groups: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -49,13 +45,13 @@ struct NegotiateResponse {
 pub(super) async fn negotiate(
     State(demo): State<Arc<Demo>>,
     Extension(BaseUrl(base)): Extension<BaseUrl>,
-    JsonBody(NegotiateRequest { user, retry_guard, groups }): JsonBody<NegotiateRequest>,
+    JsonBody(NegotiateRequest { user, retry_guard }): JsonBody<NegotiateRequest>,
 ) -> Result<Response, DemoError> {
     if user.trim().is_empty() || user.len() > USER_BYTES_MAX {
         return Err(DemoError::BadUser);
     }
     let hub = retry_guard.map_or(HUB, |is_on| DEMO_GUARD_HUBS[usize::from(is_on)]);
-    let url = client_url(&demo, &base, hub, &user, &groups).map_err(|_| DemoError::SigningFailed)?;
+    let url = client_url(&demo, &base, hub, &user).map_err(|_| DemoError::SigningFailed)?;
     Ok(json_response(NegotiateResponse { url: url.into(), hub, user_id: user }))
 }
 
@@ -64,20 +60,14 @@ pub(super) async fn negotiate(
 ///
 /// If public URLs are configured, the gateway accepts only tokens signed for one of those URLs. So if
 /// `base_url` is another URL, such as a loopback address, the token is signed for the first public URL.
-fn client_url(
-    demo: &Demo,
-    base_url: &Url,
-    hub: &str,
-    user: &str,
-    groups: &[String],
-) -> Result<Url, SignError> {
+fn client_url(demo: &Demo, base_url: &Url, hub: &str, user: &str) -> Result<Url, SignError> {
     let now_unix_seconds = engine::wall_clock().unix_seconds();
     let grant = ClientGrant {
         endpoint: base_url,
         hub,
         user_id: Some(user),
         roles: &["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"].map(str::to_owned),
-        groups,
+        groups: &[],
         validity_seconds: TOKEN_VALIDITY_SECONDS,
     };
     let mut url = demo.access_keys.client_url(&grant, now_unix_seconds)?;

@@ -359,6 +359,8 @@ export class OncewireClient {
     if (!/^(ws|http)s?:/i.test(text) || !URL.canParse(text)) throw new TypeError("getUrl must return a ws: or wss: URL");
     const url = new URL(text.replace(/^http/i, "ws"));
     url.hash = "";
+    // After a `TooManyRequests`, the gateway then keeps later publishes from passing the refused one.
+    url.searchParams.set("oncewire_order", "strict");
     const { href } = url;
     for (const name of ["access_token", "oncewire_rewind"]) url.searchParams.delete(name);
     this.#endpoint = url.href;

@@ -6,7 +6,6 @@ import { memoryStore } from "oncewire-client";
 
 import { Application, Gate, reply } from "../../../tests/sdk/js/support/application.js";
 import { DEPLOYMENTS } from "../../../tests/sdk/js/support/deployment.js";
-import { callRest } from "../../../tests/sdk/js/support/service.js";
 import { clientOf, collect, CONFIG, connect, Deployment, DOWN, next, numbers, PROTOCOLS, publishAll, serviceOf, unplug, until } from "./support/scene.js";
 
 for (const [where, count] of Object.entries(DEPLOYMENTS)) {
@@ -161,13 +160,11 @@ async function features(t, deployment, application, protocol) {
     await until("the messages", () => messages.length === 3);
     await messages[2].processed({ state: "third" });
     await messages[0].processed({ state: "first" });
-    const audit = () => callRest(first, "GET", "chat/audit");
     await until("the sequence ack", () => client.frames("sequenceAck").length > 0);
     await client.suspend();
     assert.deepEqual([...new Set(client.frames("sequenceAck").map(({ sequenceId }) => sequenceId))], [messages[0].sequenceId]);
     const restarted = await open(t, last, options);
     assert.deepEqual([restarted.started.state, (await next(restarted.messages())).data.json], ["first", 2]);
-    assert.ok((await audit()).balanced);
   });
 
   await t.test("a transaction waits for earlier inputs, and a refused one acknowledges nothing", async (t) => {

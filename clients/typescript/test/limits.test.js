@@ -93,7 +93,7 @@ test("nothing is sent or acknowledged before it is stored", async (t) => {
   peer.socket.terminate();
   await until("the resume", () => client.events.connected.length === 2);
   assert.deepEqual([peer.frames, client.events.error[0].name], [[{ type: "ping" }], "StoreError"]);
-  const resume = { route: "7", awps_connection_id: "c1", awps_reconnection_token: "secret", oncewire_guard: "off" };
+  const resume = { route: "7", oncewire_order: "strict", awps_connection_id: "c1", awps_reconnection_token: "secret", oncewire_guard: "off" };
   assert.deepEqual(Object.fromEntries(peer.urls[1]), { ...resume, oncewire_sequence: "0", oncewire_received: "1" });
   store.isFull = false;
   await until("the publish and the ack", () => peer.frames.length === 3);

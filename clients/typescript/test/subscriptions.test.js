@@ -140,4 +140,16 @@ onEachDeployment("subscriptions", async (t, deployment) => {
     }
     await published;
   });
+
+  await t.test("slow consumer: many outstanding publishes keep their order", async (t) => {
+    const name = await create({ backlogMax: 3, outstandingMax: 1 });
+    const published = publishAll(producer, name, numbers(30));
+    const jobs = jobsOf(await connect(t, last), name);
+    for (const number of numbers(30)) {
+      const job = await next(jobs);
+      assert.equal(job.data.json, number);
+      await job.complete();
+    }
+    await published;
+  });
 });

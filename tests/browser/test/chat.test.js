@@ -135,3 +135,13 @@ test("an answer that is lost with the gateway's memory is shown as interrupted",
   await ada.waitForSelector("#chat-ask:enabled");
   await members(ada, ["Ada"]);
 });
+
+test("a reload keeps the user's name although its lock is still held", async (t) => {
+  const gateway = await DevGateway.start(t);
+  const browser = await Browser.launch(gateway);
+  const ada = await enter(browser, gateway, "Ada", "lobby");
+  // This page stands in for a previous page that a busy machine is slow to unload.
+  await enter(browser, gateway, "Ada", "kitchen");
+  await ada.reload();
+  assert.equal(await ada.textContent('.room-state[data-open="true"]'), "You are Ada in lobby.");
+});

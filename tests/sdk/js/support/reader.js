@@ -138,6 +138,10 @@ install)
     ln -s "${nodeModules}/@azure/web-pubsub" node_modules/@azure/web-pubsub
     exec ln -s "${nodeModules}/web-pubsub-client-1.1" node_modules/@azure/web-pubsub-client
   fi
+  if [ "$*" = ../oncewire/clients/typescript ]; then
+    mkdir node_modules
+    exec ln -s "${repositoryFile("clients/typescript")}" node_modules/oncewire-client
+  fi
   for package in "$@"; do [ -d "${nodeModules}/$package" ]; done
   ln -s "${nodeModules}" node_modules ;;
 *) exit 1 ;;

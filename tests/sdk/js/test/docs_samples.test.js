@@ -440,6 +440,38 @@ test("the presence guide's handler gets joined and left", async (t) => {
   assert.deepEqual(handler.lines, ["listening", "ada joined room.7", "ada left room.7"]);
 });
 
+test("the samples for the TypeScript client do what the guide says", async (t) => {
+  const [reader, guide] = [await Reader.start(t), page("docs/start/typescript.md")];
+  await reader.run(guide.block("sh", "npm install")).done();
+  const samples = { hello: "lobby", producer: "producer-session", consumer: "consumer-session", invoices: "invoices-session", worker: "subscribe(", tour: "openStream" };
+  for (const [name, word] of Object.entries(samples)) await reader.paste(`${name}.mjs`, guide.block("js", word));
+  await dev(reader, guide.block("sh", "oncewire dev").replace("oncewire dev", "").trimEnd());
+  const run = (commands) => reader.run(guide.block("sh", "export CLIENT_URL") + commands);
+  const start = (name) => run(`exec node ${name}.mjs`);
+  assert.deepEqual(await start("hello").done(), ["ada: hello"]);
+
+  const [consumer, invoices] = [start("consumer"), start("invoices")];
+  for (const program of [consumer, invoices]) await program.printed(/^waiting for orders$/);
+  const producer = start("producer");
+  await consumer.printed(/^1 orders/);
+  for (const { child } of [producer, consumer]) child.kill("SIGKILL");
+  await Promise.all([producer.ended, consumer.ended]);
+  const restarted = start("consumer");
+  await start("producer").done();
+  await restarted.printed(/^waiting for orders$/);
+  await run("oncewire listen invoices --rewind 1 --count 1").printed(/invoice \d+/);
+  const totals = async () => JSON.parse(await readFile(path.join(reader.folder, "totals.json"), "utf8"));
+  await until("all orders", async () => (await totals()).orders >= 1_000, 600_000);
+  assert.equal((await totals()).sum, 500_500);
+
+  const tour = start("tour");
+  for (const line of [/^here: ada$/, /^complete$/]) await tour.printed(line);
+  assert.deepEqual(tour.lines.filter((line) => !line.startsWith("here")), ["{ order: 1000 }", "one", "two", "complete"]);
+
+  await run(guide.block("sh", "subscription create")).done();
+  await start("worker").printed(/^attempt 1: water the plants$/);
+});
+
 test("the documented repository commands exist", async () => {
   const { stdout } = await promisify(execFile)(repositoryFile(README.block("sh", "tests/run").trim()), ["--list"]);
   assert.match(stdout, /^sdk-js$/m);
