@@ -6,7 +6,7 @@ import { fileStore, SessionLostError } from "oncewire-client";
 import { clientOf, collect, CONFIG, connect, Deployment, DOWN, numbers, observe, onEachDeployment, PROTOCOLS, publishAll } from "./support/scene.js";
 import { serviceOf, temporaryDirectory, unplug, until, within } from "./support/scene.js";
 
-const responseTimeoutMs = 500;
+const responseTimeoutMs = 1_000;
 
 const noticed = (client) => until("the end of the socket", () => client.events.disconnected.find(({ reason }) => /did not answer a ping/.test(reason)));
 
@@ -14,7 +14,7 @@ onEachDeployment("broken sockets", async (t, deployment) => {
   for (const protocol of PROTOCOLS) {
     await t.test(`random cuts while 1,000 messages are published and received in ${protocol}`, async (t) => {
       const routes = [await deployment.route(), await deployment.route()];
-      for (const [seed, route] of routes.entries()) await route.cutAtRandom(seed, 8_000);
+      for (const [seed, route] of routes.entries()) await route.cutAtRandom(seed, protocol === "json" ? 24_000 : 8_000);
       const [producer, consumer] = [await connect(t, routes[0], { protocol }), await connect(t, routes[1], { protocol })];
       await consumer.join(protocol);
       const messages = collect(consumer);

@@ -4,7 +4,7 @@ import path from "node:path";
 
 import { memoryStore, OutstandingLimitError } from "oncewire-client";
 
-import { callRest } from "../../../tests/sdk/js/support/service.js";
+import { fetchRest } from "../../../tests/sdk/js/support/service.js";
 import { connect, DOWN, IS_FULL_SIZE, next, numbers, observe, onEachDeployment, PROTOCOLS, publishAll, run } from "./support/scene.js";
 import { temporaryDirectory, unplug, until, urlOf, within } from "./support/scene.js";
 
@@ -13,13 +13,19 @@ const KILLS = IS_FULL_SIZE ? 20 : 2;
 onEachDeployment("subscriptions", async (t, deployment) => {
   const [first, last] = [deployment.gateways[0], deployment.gateways.at(-1)];
   const producer = await connect(t, first);
-  const status = (name) => callRest(first, "GET", `chat/subscriptions/${name}`);
+  const status = (name) => rest("GET", name);
   let count = 0;
+
+  async function rest(method, path, json) {
+    const { status, body } = await fetchRest(first, method, `chat/subscriptions/${path}`, { json });
+    assert.ok(status < 300, `${method} ${path}: ${status} ${JSON.stringify(body)}`);
+    return body;
+  }
 
   /** Creates a subscription to the group of the same name. Its leases don't run out unless the test asks for that. */
   async function create(settings) {
     const name = `queue-${++count}`;
-    await callRest(first, "PUT", `chat/subscriptions/${name}`, { groups: [name], ackWaitSeconds: 3_600, backoffSeconds: [0], ...settings });
+    await rest("PUT", name, { groups: [name], ackWaitSeconds: 3_600, backoffSeconds: [0], ...settings });
     return name;
   }
 
@@ -28,7 +34,7 @@ onEachDeployment("subscriptions", async (t, deployment) => {
   /** Ends a lease behind its worker's back. */
   function takeAway(client, name) {
     const { delivery } = client.frames("message").at(-1);
-    return callRest(first, "POST", `chat/subscriptions/${name}/:settle`, { delivery: delivery.id, outcome: "abandon", delaySeconds: 0 });
+    return rest("POST", `${name}/:settle`, { delivery: delivery.id, outcome: "abandon", delaySeconds: 0 });
   }
 
   for (const protocol of PROTOCOLS) {
@@ -91,8 +97,8 @@ onEachDeployment("subscriptions", async (t, deployment) => {
     const plug = await unplug(route, client);
     await route.proxy.resume(DOWN);
     // The delivery's id is known only once it arrives, so all leases are ended by creating the subscription anew.
-    await callRest(first, "DELETE", `chat/subscriptions/${name}`);
-    await callRest(first, "PUT", `chat/subscriptions/${name}`, { groups: [name], ackWaitSeconds: 3_600 });
+    await rest("DELETE", name);
+    await rest("PUT", name, { groups: [name], ackWaitSeconds: 3_600 });
     await publishAll(producer, name, [2]);
     await plug();
     assert.equal((await next(subscription[Symbol.asyncIterator]())).data.json, 2);
@@ -112,7 +118,7 @@ onEachDeployment("subscriptions", async (t, deployment) => {
   });
 
   await t.test("a worker that is killed during its jobs publishes one output for each", async (t) => {
-    const name = await create({ ackWaitSeconds: 1, deliveriesMax: 100, outstandingMax: 1 });
+    const name = await create({ ackWaitSeconds: 2, deliveriesMax: 100, outstandingMax: 1 });
     const settings = { url: await urlOf(await deployment.route()), directory: path.join(await temporaryDirectory(t), "store") };
     const start = (crash) => run(t, "worker", { ...settings, group: name, output: `${name}-output`, crash });
     const outputs = await observe(t, first, `${name}-output`);

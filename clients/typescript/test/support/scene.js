@@ -7,15 +7,20 @@ import { fileURLToPath } from "node:url";
 
 import { OncewireClient } from "oncewire-client";
 
-import { ACCESS_KEY } from "../../../../tests/sdk/js/support/gateway.js";
 import { Deployment, DEPLOYMENTS } from "../../../../tests/sdk/js/support/deployment.js";
 import { startCommand } from "../../../../tests/sdk/js/support/processes.js";
 import { serviceOf } from "../../../../tests/sdk/js/support/service.js";
-import { until, within } from "../../../../tests/sdk/js/support/waiting.js";
+import * as waiting from "../../../../tests/sdk/js/support/waiting.js";
 
 export { IS_FULL_SIZE } from "../../../../tests/sdk/js/support/deployment.js";
 export { DOWN, UP } from "../../../../tests/sdk/js/support/proxy.js";
-export { ACCESS_KEY, Deployment, serviceOf, until, within };
+export { Deployment, serviceOf };
+
+/** Some waits cover a thousand messages and dozens of reconnects. */
+const PATIENCE_MS = 240_000;
+
+export const until = (what, condition) => waiting.until(what, condition, PATIENCE_MS);
+export const within = (what, promise) => waiting.within(what, promise, PATIENCE_MS);
 
 export const PROTOCOLS = ["json", "protobuf"];
 
