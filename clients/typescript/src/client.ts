@@ -16,6 +16,9 @@ import { type Job, type Lease, type SubscribeOptions, type Subscription, Subscri
 
 const SESSION_KEY = "session";
 
+/** One in this many failed attempts to resume asks `getUrl` for the address, in case the gateway has moved. */
+const RESUMES_PER_URL = 5;
+
 /** What it takes to resume a session. */
 interface Session {
   connectionId: string;
@@ -56,8 +59,10 @@ export class OncewireClient {
   #sessionStored: Promise<void> | undefined;
   /** Set until the application has been told of a new session. */
   #greeting: Api.JoinResult | undefined;
-  /** The endpoint of the latest attempt at a new session. */
+  /** The endpoint in the latest result of `getUrl`. */
   #endpoint = "";
+  /** True if the current attempt has called `getUrl`. */
+  #isUrlFresh = false;
   /** Counts the sockets that have ended, so that a late callback can tell whether its socket is still the current one. */
   #socketCount = 0;
   #isAttached = false;
@@ -70,7 +75,7 @@ export class OncewireClient {
     const journal = (this.#journal = new Journal(settings.store, (error) => this.#emit("error", error)));
     this.#connection = new Connection(
       {
-        target: () => this.#target(),
+        target: (failures) => this.#target(failures),
         onResumed: () => this.#attach(),
         onFrame: (frame, bytes) => this.#onFrame(frame, bytes),
         onSent: (frame, repeat) => this.#emit("frame", { direction: "sent", frame, repeat }),
@@ -98,7 +103,7 @@ export class OncewireClient {
     });
     this.#watchers = new Watchers(journal, requests);
     this.#streams = new Streams(journal, requests, (frame) => this.#sendOnce(frame));
-    this.#subscriptions = new Subscriptions(requests);
+    this.#subscriptions = new Subscriptions(journal, requests);
   }
 
   /** The session's id, also while it has no socket. */
@@ -306,6 +311,7 @@ export class OncewireClient {
     this.#watchers.restore(stored);
     const streams = this.#streams.restore(stored);
     const requests = this.#requests.restore(stored, this.#session !== undefined);
+    this.#subscriptions.restore(stored);
     const withInput = requests.find(({ frame }) => frame.type === "transaction" && frame.sequenceId !== undefined);
     if (withInput) this.#inbox.holdUntil(withInput.result.promise);
     const pending = requests.map(({ frame, result }) => ({
@@ -339,9 +345,21 @@ export class OncewireClient {
     return (this.#stopped ??= stop());
   }
 
-  #target(): Target {
+  #target(failures: number): Target {
     const session = this.#session;
-    if (!session) return { url: this.#newSessionUrl(), codec: CODECS[this.#settings.protocol], isResume: false };
+    this.#isUrlFresh = !session || failures % RESUMES_PER_URL === RESUMES_PER_URL - 1;
+    const url = session ? this.#resumeUrl(session) : this.#freshUrl().then(({ href }) => href);
+    return { url, codec: CODECS[session?.protocol ?? this.#settings.protocol], isResume: session !== undefined };
+  }
+
+  async #resumeUrl(session: Session): Promise<string> {
+    if (this.#isUrlFresh) {
+      await this.#freshUrl();
+      if (this.#session === session && session.endpoint !== this.#endpoint) {
+        session.endpoint = this.#endpoint;
+        this.#journal.set(SESSION_KEY, session);
+      }
+    }
     const url = new URL(session.endpoint);
     url.searchParams.set("awps_connection_id", session.connectionId);
     url.searchParams.set("awps_reconnection_token", session.reconnectionToken);
@@ -350,10 +368,11 @@ export class OncewireClient {
     url.searchParams.set("oncewire_received", String(this.#inbox.receivedId));
     // This client keeps its ack ids, so the retry guard could only mistake a new message for a retry.
     url.searchParams.set("oncewire_guard", "off");
-    return { url: url.href, codec: CODECS[session.protocol], isResume: true };
+    return url.href;
   }
 
-  async #newSessionUrl(): Promise<string> {
+  /** Asks the application for a URL, and remembers its endpoint. */
+  async #freshUrl(): Promise<URL> {
     const text = await this.#settings.getUrl();
     // The errors of `URL` and `WebSocket` would quote the access token.
     if (!/^(ws|http)s?:/i.test(text) || !URL.canParse(text)) throw new TypeError("getUrl must return a ws: or wss: URL");
@@ -361,10 +380,10 @@ export class OncewireClient {
     url.hash = "";
     // After a `TooManyRequests`, the gateway then keeps later publishes from passing the refused one.
     url.searchParams.set("oncewire_order", "strict");
-    const { href } = url;
-    for (const name of ["access_token", "oncewire_rewind"]) url.searchParams.delete(name);
-    this.#endpoint = url.href;
-    return href;
+    const endpoint = new URL(url);
+    for (const name of ["access_token", "oncewire_rewind"]) endpoint.searchParams.delete(name);
+    this.#endpoint = endpoint.href;
+    return url;
   }
 
   #onFrame(frame: Downstream, bytes: number): void {
@@ -390,9 +409,10 @@ export class OncewireClient {
 
   #onMessage(frame: MessageFrame, bytes: number): void {
     if (frame.delivery) {
-      this.#subscriptions.onDelivery(this.#envelope(frame), frame.delivery, this.#inbox.skip(frame, bytes));
+      this.#inbox.skip(frame, bytes);
+      this.#subscriptions.onDelivery(this.#envelope(frame), frame.delivery);
     } else if (this.#watchers.onMessage(frame) || !this.#groups.accept(frame)) {
-      void this.#inbox.skip(frame, bytes);
+      this.#inbox.skip(frame, bytes);
     } else {
       const { revision, stream } = frame;
       this.#inbox.push(frame, bytes, { ...this.#envelope(frame), revision, stream, position: this.#groups.positionOf(frame) });
@@ -463,7 +483,7 @@ export class OncewireClient {
     this.#emit("disconnected", { code, reason });
     if (this.#stopped) return;
     if (code === CLOSE_SESSION_ENDED && this.#session) this.#onSessionLost(this.#session, reason);
-    const isFinal = status !== undefined && status >= 400 && status < 500 && status !== 408 && status !== 429;
+    const isFinal = this.#isUrlFresh && status !== undefined && status >= 400 && status < 500 && status !== 408 && status !== 429;
     if (!isFinal) return;
     if (this.#hasStarted) this.#emit("error", new HandshakeError(status));
     else this.#started.reject(new HandshakeError(status));

@@ -29,7 +29,7 @@ const RESUME_TICKS = 2 * TICKS_PER_TIMEOUT;
 
 /** Where to connect. */
 export interface Target {
-  url: Promise<string> | string;
+  url: Promise<string>;
   codec: Codec;
   isResume: boolean;
 }
@@ -41,7 +41,8 @@ export interface SocketEnd {
 }
 
 export interface ConnectionOwner {
-  target(): Target;
+  /** `failures` counts the attempts since the last socket that worked. */
+  target(failures: number): Target;
   /** Called before the first frame of a resumed session, which proves that the session still exists. */
   onResumed(): void;
   onFrame(frame: Downstream, bytes: number): void;
@@ -126,7 +127,7 @@ export class Connection {
 
   async #dial(): Promise<void> {
     clearTimeout(this.#redialTimer);
-    const { url, codec, isResume } = this.#owner.target();
+    const { url, codec, isResume } = this.#owner.target(this.#failures);
     const attempt: Attempt = { codec, isResume, isConfirmed: false, isReceiving: false, ticks: 0, silentTicks: 0, receivedBytes: 0, bufferedBytes: 0 };
     this.#attempt = attempt;
     const isCurrent = () => this.#isRunning && this.#attempt === attempt;

@@ -94,7 +94,9 @@ export class Groups {
     this.#joined.set(group, position !== undefined);
     this.#journal.set(KEY_PREFIX + group, position !== undefined);
     if (!request.isRejoin) return;
-    const hasGap = this.#incomplete.delete(group) || !frame.rewind?.includes(".");
+    // A session that its token has put into the group gets no rewind, which shows in the missing repeats.
+    const isRewound = frame.rewind?.includes(".") && (rewound ?? 0) >= (this.#progress.get(group)?.repeats ?? 0);
+    const hasGap = this.#incomplete.delete(group) || !isRewound;
     this.#onRejoined({ group, complete: complete === true && !hasGap });
   }
 

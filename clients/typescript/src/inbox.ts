@@ -153,9 +153,9 @@ export class Inbox {
     this.#unread.push(message);
   }
 
-  /** Accounts for a message that the client has handled itself. Resolves when the store has been written. */
-  skip(frame: MessageFrame, bytes: number): Promise<void> {
-    return this.#markProcessed(this.#track(frame, bytes), undefined);
+  /** Accounts for a message that the client has handled itself. */
+  skip(frame: MessageFrame, bytes: number): void {
+    void this.#markProcessed(this.#track(frame, bytes), undefined);
   }
 
   /** Returns the next message, or `undefined` once the client has stopped. */

@@ -8,7 +8,7 @@ import type { StreamWriter } from "./streams.js";
 import type { Job } from "./subscriptions.js";
 
 export interface ClientOptions {
-  /** Returns a client URL with a valid access token. It is called for each attempt at a new session, and not to resume one. */
+  /** Returns a client URL with a valid access token. It is called for a new session, and when resuming keeps failing. */
   getUrl(): string | Promise<string>;
   /** Where the session is kept. Default: `memoryStore()`. */
   store?: Store;

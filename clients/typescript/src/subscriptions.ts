@@ -3,7 +3,10 @@ import { deferred, ignore, Queue } from "./async.js";
 import { RefusedError, SessionLostError } from "./errors.js";
 import type { MessageFrame, Response, Settlement, Upstream } from "./frames.js";
 import type { Envelope } from "./inbox.js";
+import type { Journal, Stored } from "./journal.js";
 import type { Requests } from "./requests.js";
+
+const KEY_PREFIX = "lease/";
 
 /** A lease is renewed this often within its duration, so that one late renewal does not lose it. */
 const RENEWALS_PER_LEASE = 3;
@@ -152,6 +155,7 @@ interface Worker {
 }
 
 export class Subscriptions {
+  readonly #journal: Journal;
   readonly #requests: Requests;
   readonly #workers = new Map<string, Worker>();
   /** The leases that have not ended. The credit limits their number. */
@@ -160,9 +164,22 @@ export class Subscriptions {
   /** The deliveries that a resumed session brought before the application subscribed again. */
   #unclaimed: Lease[] = [];
   #isAttached = false;
+  #isClosed = false;
 
-  constructor(requests: Requests) {
+  constructor(journal: Journal, requests: Requests) {
+    this.#journal = journal;
     this.#requests = requests;
+  }
+
+  /**
+   * Abandons the jobs that the previous client left, which would otherwise use up the credit until their leases run out. A
+   * settlement that it has stored goes first, and this one is then refused.
+   */
+  restore(stored: Stored): void {
+    for (const [delivery, subscription] of stored.list<string>(KEY_PREFIX)) {
+      const { result } = this.#requests.submit({ type: "settle", subscription, delivery, outcome: "abandon" }, { isUrgent: true, scope: "process" });
+      void result.promise.catch(ignore).then(() => this.#forget(delivery));
+    }
   }
 
   subscribe(name: string, { credit = 1, renewForSeconds = Infinity }: SubscribeOptions): Subscription {
@@ -221,11 +238,14 @@ export class Subscriptions {
   }
 
   /**
-   * Takes a delivery. It has been marked as processed, and `recorded` resolves when that is stored. So a job that crashes its
-   * worker does not come back with the session, but as a new attempt, and ends as a dead letter.
+   * Takes a delivery, which the inbox already counts as processed. The job is given out once that is stored. So a job that
+   * crashes its worker does not come back with the session, but as a new attempt, and in the end becomes a dead letter.
    */
-  onDelivery(envelope: Envelope, delivery: Delivery, recorded: Promise<void>): void {
-    const lease: Lease = new Lease(envelope, delivery, recorded, this.#requests, () => this.#leases.delete(lease));
+  onDelivery(envelope: Envelope, delivery: Delivery): void {
+    this.#journal.set(KEY_PREFIX + delivery.id, delivery.subscription);
+    const lease: Lease = new Lease(envelope, delivery, this.#journal.flush(), this.#requests, () => {
+      if (this.#leases.delete(lease)) this.#forget(delivery.id);
+    });
     this.#leases.add(lease);
     this.#leaseOf.set(lease.job, lease);
     this.#route(lease);
@@ -250,8 +270,13 @@ export class Subscriptions {
 
   close(error: Error): void {
     this.#isAttached = false;
+    this.#isClosed = true;
     for (const worker of [...this.#workers.values()]) worker.end(error);
     for (const lease of [...this.#leases]) lease.end(error);
+  }
+
+  #forget(delivery: string): void {
+    if (!this.#isClosed) this.#journal.set(KEY_PREFIX + delivery, undefined);
   }
 
   #route(lease: Lease): void {

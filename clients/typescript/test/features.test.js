@@ -178,7 +178,7 @@ async function features(t, deployment, application, protocol) {
     const second = transform(messages[1], "allowed");
     await assert.rejects(transform(messages[0], "forbidden"), { code: "Forbidden" });
     assert.deepEqual([client.frames("transaction").length, client.frames("sequenceAck")], [1, []]);
-    await Promise.all([transform(messages[0], "allowed"), second]);
+    assert.deepEqual(await Promise.all([transform(messages[0], "allowed"), second]), [{ duplicate: false }, { duplicate: false }]);
     const sent = client.frames("transaction").map(({ ackId, sequenceId }) => [ackId - 2 ** 52, sequenceId]);
     assert.deepEqual(sent, [[1, 1], [1, 1], [2, 2]]);
   });
@@ -203,6 +203,13 @@ async function features(t, deployment, application, protocol) {
     await client.publish("g", { json: "\ud800" });
     await client.publish("g", { text: "x".repeat(1024 * 1024 - 100) });
     assert.deepEqual(client.events.sessionLost, []);
+  });
+
+  await t.test("a stored session is resumed at a new address", async (t) => {
+    const [route, store] = [await deployment.route(), memoryStore()];
+    await (await open(t, route, { store })).suspend();
+    await route.proxy.refuse();
+    assert.ok((await open(t, last, { store })).started.resumed);
   });
 
   await t.test("start rejects a refused token, and close ends the session", async (t) => {

@@ -118,7 +118,7 @@ onEachDeployment("subscriptions", async (t, deployment) => {
   });
 
   await t.test("a worker that is killed during its jobs publishes one output for each", async (t) => {
-    const name = await create({ ackWaitSeconds: 2, deliveriesMax: 100, outstandingMax: 1 });
+    const name = await create({ outstandingMax: 1 });
     const settings = { url: await urlOf(await deployment.route()), directory: path.join(await temporaryDirectory(t), "store") };
     const start = (crash) => run(t, "worker", { ...settings, group: name, output: `${name}-output`, crash });
     const outputs = await observe(t, first, `${name}-output`);
@@ -128,6 +128,16 @@ onEachDeployment("subscriptions", async (t, deployment) => {
     await until("all completions", async () => (await status(name)).completed === KILLS + 1);
     await worker.kill();
     assert.deepEqual(await outputs(), numbers(KILLS + 1));
+  });
+
+  await t.test("a job that crashes its worker each time becomes a dead letter", async (t) => {
+    const name = await create({ deliveriesMax: 2, deadLetterGroup: await create() });
+    const settings = { url: await urlOf(await deployment.route()), directory: await temporaryDirectory(t), group: name, crash: "job 1" };
+    await publishAll(producer, name, [1]);
+    for (const _ of numbers(2)) await run(t, "worker", settings).crashed();
+    const worker = run(t, "worker", settings);
+    await until("the dead letter", async () => (await status(name)).deadLettered === 1);
+    await worker.kill();
   });
 
   await t.test("slow consumer: the producer waits for it, and loses nothing", async (t) => {

@@ -11,7 +11,7 @@ export declare const CLOSE_TO_RESUME = 4000;
 export declare const CLOSE_SESSION_ENDED = 1008;
 /** Where to connect. */
 export interface Target {
-    url: Promise<string> | string;
+    url: Promise<string>;
     codec: Codec;
     isResume: boolean;
 }
@@ -21,7 +21,8 @@ export interface SocketEnd {
     status?: number;
 }
 export interface ConnectionOwner {
-    target(): Target;
+    /** `failures` counts the attempts since the last socket that worked. */
+    target(failures: number): Target;
     /** Called before the first frame of a resumed session, which proves that the session still exists. */
     onResumed(): void;
     onFrame(frame: Downstream, bytes: number): void;

@@ -74,8 +74,8 @@ export declare class Inbox {
     isRedelivery({ sequenceId }: MessageFrame): boolean;
     /** Queues a message for the application. */
     push(frame: MessageFrame, bytes: number, fields: Omit<Message, "sequenceId" | "watermark" | "processed">): void;
-    /** Accounts for a message that the client has handled itself. Resolves when the store has been written. */
-    skip(frame: MessageFrame, bytes: number): Promise<void>;
+    /** Accounts for a message that the client has handled itself. */
+    skip(frame: MessageFrame, bytes: number): void;
     /** Returns the next message, or `undefined` once the client has stopped. */
     take(): Promise<Message | undefined>;
     /** Reserves a message as the input of a transaction. */

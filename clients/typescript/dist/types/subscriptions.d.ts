@@ -1,5 +1,6 @@
 import type { MessageFrame, Response, Settlement } from "./frames.js";
 import type { Envelope } from "./inbox.js";
+import type { Journal, Stored } from "./journal.js";
 import type { Requests } from "./requests.js";
 export interface SubscribeOptions {
     /** How many unsettled jobs this client may have. Default: 1. */
@@ -53,13 +54,18 @@ export declare class Lease {
 }
 export declare class Subscriptions {
     #private;
-    constructor(requests: Requests);
+    constructor(journal: Journal, requests: Requests);
+    /**
+     * Abandons the jobs that the previous client left, which would otherwise use up the credit until their leases run out. A
+     * settlement that it has stored goes first, and this one is then refused.
+     */
+    restore(stored: Stored): void;
     subscribe(name: string, { credit, renewForSeconds }: SubscribeOptions): Subscription;
     /**
-     * Takes a delivery. It has been marked as processed, and `recorded` resolves when that is stored. So a job that crashes its
-     * worker does not come back with the session, but as a new attempt, and ends as a dead letter.
+     * Takes a delivery, which the inbox already counts as processed. The job is given out once that is stored. So a job that
+     * crashes its worker does not come back with the session, but as a new attempt, and in the end becomes a dead letter.
      */
-    onDelivery(envelope: Envelope, delivery: Delivery, recorded: Promise<void>): void;
+    onDelivery(envelope: Envelope, delivery: Delivery): void;
     leaseOf(job: Job): Lease;
     /** Subscribes again, because a worker lasts only as long as its socket. */
     attach(): void;
