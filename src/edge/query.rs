@@ -39,6 +39,8 @@ pub(super) struct Query<'a> {
     received: Option<Cow<'a, str>>,
     /// The `oncewire_guard` of a resume: `on` or `off`.
     guard: Option<Cow<'a, str>>,
+    /// The `oncewire_order` parameter, whose only value is `strict`.
+    order: Option<Cow<'a, str>>,
 }
 
 /// The error for a parameter with an invalid value. Holds the parameter's name.
@@ -84,6 +86,7 @@ impl<'a> Query<'a> {
             () if is_named("oncewire_sequence") => &mut self.sequence,
             () if is_named("oncewire_received") => &mut self.received,
             () if is_named("oncewire_guard") => &mut self.guard,
+            () if is_named("oncewire_order") => &mut self.order,
             () => return None,
         })
     }
@@ -91,6 +94,14 @@ impl<'a> Query<'a> {
     /// Returns the rewind for the groups that a new session starts in, if the client asks for one.
     pub(super) fn rewind(&self) -> Result<Option<Rewind>, RewindError> {
         self.rewind.as_deref().map(Rewind::parse).transpose()
+    }
+
+    /// Returns true if no publish of the client may overtake one that a subscription's backlog has refused.
+    pub(super) fn is_order_strict(&self) -> Result<bool, InvalidParameter> {
+        match self.order.as_deref() {
+            Some(text) if !text.eq_ignore_ascii_case("strict") => Err(InvalidParameter("oncewire_order")),
+            order => Ok(order.is_some()),
+        }
     }
 
     /// Returns the optional parameters of a resume.

@@ -8,8 +8,9 @@ use axum::Json;
 use axum::http::header::{ALLOW, HeaderName, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use oncewire_protocol::hub::{PRODUCERS_MAX, PageError, SUBSCRIPTIONS_MAX, WORKERS_MAX};
+use oncewire_protocol::hub::{BacklogLimit, PRODUCERS_MAX, PageError, SUBSCRIPTIONS_MAX, WORKERS_MAX};
 use oncewire_protocol::log::{Position, RewindError, SubscriptionError};
+use oncewire_protocol::wire::SubscriptionName;
 use serde::Serialize;
 
 use super::{CLIENT_REQUEST_ID_HEADER, FIRST_SENT_HEADER, REJECTED, REPEATABILITY_RESULT_HEADER};
@@ -130,6 +131,19 @@ impl RestError {
     pub(super) fn out_of_memory() -> Self {
         let message = "The gateway is short of memory.";
         Self::new(StatusCode::SERVICE_UNAVAILABLE, "Error.ServiceUnavailable", "Request", message)
+            .with_header(RETRY_AFTER, HeaderValue::from_static("1"))
+    }
+
+    /// Creates the response to a publish that the backlog of `subscription` has refused. The name is `None`
+    /// if the subscription has been deleted since.
+    pub(super) fn backlog_full(limit: BacklogLimit, subscription: Option<SubscriptionName>) -> Self {
+        let (status, code) = match limit {
+            BacklogLimit::Messages => (StatusCode::TOO_MANY_REQUESTS, "Error.TooManyRequests"),
+            BacklogLimit::Bytes => (StatusCode::SERVICE_UNAVAILABLE, "Error.ServiceUnavailable"),
+        };
+        let message =
+            subscription.map_or("A subscription's backlog is full.".to_owned(), |name| limit.explain(&name));
+        Self::new(status, code, "Subscription", message)
             .with_header(RETRY_AFTER, HeaderValue::from_static("1"))
     }
 
@@ -277,6 +291,7 @@ impl From<PullError> for RestError {
 impl From<CommandError> for RestError {
     fn from(error: CommandError) -> Self {
         match error {
+            CommandError::BacklogFull(full) => Self::backlog_full(full.limit, None),
             CommandError::UnknownConnection => Self::not_found("Error.Connection.NotExisted", "Connection"),
             CommandError::UnknownUser => Self::not_found("Error.User.NotExisted", "User"),
             CommandError::Permission(error) => Self::conflict(error.to_string()),

@@ -246,6 +246,9 @@ pub(super) async fn execute(
     let target = api.find_hub(request, needs_hub).await?;
     let outcome = match target.execute_as(producer, action, key).await {
         Ok(outcome) => outcome,
+        Err(CommandError::BacklogFull(full)) => {
+            return Err(RestError::backlog_full(full.limit, target.subscription_name(full.created).await));
+        }
         Err(error) => return Ok(Err(error)),
     };
     let (offset, position, rewind) = match outcome {

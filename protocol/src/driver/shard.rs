@@ -17,7 +17,8 @@ use crate::hub::{
     Input, LogScan, OpenError, OpenId, Output, PullResult, SessionEnded, Shard, Stats, UserEvent,
 };
 use crate::log::{
-    Body, CheckpointChange, Disconnected, FailureCertainty, Offset, PresenceNotification, Record, Time,
+    Body, CheckpointChange, Disconnected, FailureCertainty, Offset, PresenceNotification, Record,
+    ReserveClass, Time,
 };
 
 /// Owns a shard and orders its inputs, appends, checkpoint steps, startup and shutdown.
@@ -48,9 +49,8 @@ struct MergedAppend {
     records: Vec<Arc<Record>>,
     /// True if further records may be added. See `ShardDriver::merge_append`.
     is_mergeable: bool,
-    /// True if all records are *essential*: of a kind that may use the space that a full log keeps in
-    /// reserve.
-    is_essential: bool,
+    /// Determines how much of a full log's reserve the records may use.
+    class: ReserveClass,
 }
 
 /// Startup progress. The shard first replays the existing log, and becomes live when it applies this boot's
@@ -269,7 +269,7 @@ impl ShardDriver {
     /// append.
     ///
     /// Merged records fail together, so a record must not be merged with one that the log might refuse for a
-    /// reason of its own. A full disk accepts only essential records, so those are never merged with others.
+    /// reason of its own. A full disk accepts only some classes of record, so classes are never mixed.
     /// A shared log also refuses a record that is too large, as a handler's reply or a transaction may be. In
     /// a shared log, therefore, only clients' publishes, joins and leaves are merged.
     fn merge_append(&mut self, append: AppendId, records: Vec<Arc<Record>>) {
@@ -277,9 +277,8 @@ impl ShardDriver {
             matches!(record.body, Body::Published(_) | Body::Joined { .. } | Body::Left { .. })
         };
         let is_mergeable = !self.shard.is_shared() || records.iter().all(is_request);
-        let is_essential = records.iter().all(|record| record.body.is_essential());
-        let can_merge =
-            |last: &&mut MergedAppend| last.is_mergeable && is_mergeable && last.is_essential == is_essential;
+        let class = ReserveClass::of_all(&records);
+        let can_merge = |last: &&mut MergedAppend| last.is_mergeable && is_mergeable && last.class == class;
         match self.merged_appends.back_mut().filter(can_merge) {
             Some(last) => {
                 last.ids.push(append);
@@ -287,7 +286,7 @@ impl ShardDriver {
             }
             None => {
                 let ids = vec![append];
-                self.merged_appends.push_back(MergedAppend { ids, records, is_mergeable, is_essential });
+                self.merged_appends.push_back(MergedAppend { ids, records, is_mergeable, class });
             }
         }
     }

@@ -16,6 +16,7 @@ use super::context::RecordOptions;
 use super::features::dedup::pending::PendingRequests;
 use super::features::history::{positions, rewind};
 use super::features::reports;
+use super::features::subscriptions::backpressure::BacklogFull;
 use super::{
     Action, Command, CommandError, CommandId, CommandOutcome, CommandResult, IgnoreReason, LiveContext,
     MEMBERSHIPS_PER_REQUEST_MAX, Output, Purpose, SessionTable, ShardConfig, ValidatedRecord, Verdict,
@@ -68,6 +69,14 @@ pub fn execute(ctx: &mut LiveContext, pending: &mut PendingRequests, command: Co
         ctx.stats.record_rejection(rejection);
         return respond_without_record(ctx, command, rejection_outcome(ctx, &body, rejection));
     }
+    if let Some(mut admission) =
+        ctx.backpressure.admission(ctx.state, ctx.proposer, ctx.config.is_log_in_memory)
+        && let Err((subscription, limit)) = admission.admit(&body, true)
+    {
+        let full = BacklogFull { created: subscription.created(), limit };
+        return respond(ctx, command, Err(CommandError::BacklogFull(full)));
+    }
+    ctx.backpressure.on_append(ctx.proposer.next_counter());
     if let Some(key) = &idempotency_key {
         pending.insert(key);
     }

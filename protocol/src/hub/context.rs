@@ -14,6 +14,7 @@ use super::features::history::check::RewindCheck;
 use super::features::presence::suspended::SuspendedGroups;
 use super::features::reports::pending::Reports;
 use super::features::rules::HubRules;
+use super::features::subscriptions::backpressure::Backpressure;
 use super::proposals::Proposal;
 use super::sessions::table::{SessionMut, UncoveredSessions};
 use super::{
@@ -270,6 +271,8 @@ pub struct LiveContext<'a> {
     pub handoffs: &'a mut PendingHandoffs,
     /// The contents of the shard's next `Report` record.
     pub reports: &'a mut Reports,
+    /// Checks publishes against the backlog limits of subscriptions.
+    pub backpressure: &'a mut Backpressure,
     /// The actions for the driver to carry out.
     pub outputs: &'a mut VecDeque<Output>,
     /// The socket writers that have new data.

@@ -58,6 +58,7 @@ pub use features::retention::page::{
 pub use features::retry_guard::GUARD_PING_INTERVAL_MS;
 pub use features::rules::{LEVEL_EXACTLY_ONCE, LEVEL_HISTORY, LEVEL_SUBSCRIPTIONS, RulesStatus, WantedRules};
 pub use features::streams::STREAM_PING_INTERVAL_MS;
+pub use features::subscriptions::backpressure::{BacklogFull, BacklogLimit};
 pub use features::subscriptions::leader::{EXPIRY_GRACE_SECONDS_MAX, SCANS_MAX};
 pub use features::subscriptions::pulls::PULL_MESSAGES_MAX;
 pub use features::subscriptions::scan::LogScan;
@@ -100,6 +101,7 @@ use apply::verdict::{IgnoreReason, ValidatedRecord, Verdict};
 use context::{ApplyContext, Change, Effects, EndCause, EndedSession, LiveContext};
 use dispatch::Dispatcher;
 use features::reports::{self, pending::Reports};
+use features::subscriptions::backpressure::Backpressure;
 use features::{Features, RecordClass, classify, invocations, retry_guard, streams, webhooks};
 use output::CommandResult;
 use ownership::pending::PendingHandoffs;
@@ -139,6 +141,8 @@ pub struct Shard {
     handoffs: PendingHandoffs,
     /// The facts that wait to be logged in a `Report` record.
     reports: Reports,
+    /// Checks publishes against the backlog limits of subscriptions.
+    backpressure: Backpressure,
     /// The sessions whose retention has run out, and that wait to be ended.
     expiry: Expiry,
     /// This shard's part in choosing sessions to end when memory is short.
@@ -169,6 +173,7 @@ impl Shard {
             timers: Timers::default(),
             handoffs: PendingHandoffs::default(),
             reports: Reports::default(),
+            backpressure: Backpressure::default(),
             expiry: Expiry::default(),
             eviction: Eviction::default(),
             effects: Effects::default(),
@@ -402,6 +407,7 @@ impl Shard {
             timers: &mut self.timers,
             handoffs: &mut self.handoffs,
             reports: &mut self.reports,
+            backpressure: &mut self.backpressure,
             outputs,
             wakers,
             overflowed,

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::features::subscriptions::backpressure::BacklogFull;
 use super::{
     AppendId, CallId, CommandId, LogScan, MEMBERSHIPS_PER_REQUEST_MAX, OpenId, PRODUCERS_MAX, SessionHandle,
 };
@@ -86,6 +87,13 @@ pub struct Attachment {
 }
 
 impl Attachment {
+    /// Declares that the client retries each refused publish, in order and under its old ack id. If a
+    /// subscription's `backlog_max` refuses a publish, the later ones are then refused too, so that they
+    /// can't overtake it. Call it before passing any request.
+    pub fn require_strict_order(&self) {
+        self.outbox.lock().is_order_strict = true;
+    }
+
     /// Handles pings and sequence acks immediately, since they need no append. Returns any other message,
     /// which the caller must pass to the shard in [`Input::Requests`](super::Input::Requests). A sequence ack
     /// is returned too if it reveals a rollback: its id is one that the log never assigned (R12).
@@ -251,6 +259,9 @@ pub enum CommandError {
     /// changed since the command was checked.
     #[error("the hub's feature level or rules have changed in the meantime")]
     Outdated,
+    /// A subscription's backlog is at a limit. The command may be retried.
+    #[error("a subscription's backlog is full")]
+    BacklogFull(BacklogFull),
     /// The command could not be stored, or memory is short. It may be retried.
     #[error("the hub is not available now")]
     Unavailable,

@@ -28,6 +28,10 @@ impl CounterSet {
         }
     }
 
+    pub fn contains(&self, counter: u64) -> bool {
+        self.0.binary_search(&counter).is_ok()
+    }
+
     pub fn remove_below(&mut self, limit: u64) {
         self.0.drain(..self.0.partition_point(|counter| *counter < limit));
     }

@@ -44,6 +44,11 @@ impl Proposer {
         (Key { append, ack, request: None }, self.last_time)
     }
 
+    /// Returns the counter of the key that `next_key` returns next.
+    pub fn next_counter(&self) -> u64 {
+        self.next_counter
+    }
+
     /// Advances the proposer's time to at least `time`, which comes from the clock or from the log.
     pub fn advance_time(&mut self, time: Time) {
         self.last_time = self.last_time.max(time);
@@ -58,6 +63,11 @@ impl Proposer {
     /// stored.
     pub fn resolve(&mut self, counter: u64) {
         self.unresolved.remove(counter);
+    }
+
+    /// Returns true if the record with this counter, which `next_key` has returned, is resolved.
+    pub fn is_resolved(&self, counter: u64) -> bool {
+        !self.unresolved.contains(counter)
     }
 
     /// Returns true if `key` has this proposer's boot and shard.

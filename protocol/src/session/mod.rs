@@ -53,8 +53,8 @@ pub use rates::{Backlog, RATE_WAIT_MS_MAX, RateLimits, RatesPerSecond, Throttle,
 pub use receipts::Receipts;
 pub use reconnect_loop::ReconnectLoopDetector;
 pub use requests::{
-    AckIdStatus, AckWindow, AppendOutcome, Arrival, BatchWork, HubChecks, Join, JoinLimits, RETRIES_MAX,
-    RETRY_WAIT_MS, Rejection, Request, RequestQueue, ResolvedRequest, Slot, ack_for_applied,
+    AckIdStatus, AckWindow, AppendOutcome, Arrival, BacklogCheck, BatchWork, HubChecks, Join, JoinLimits,
+    RETRIES_MAX, RETRY_WAIT_MS, Rejection, Request, RequestQueue, ResolvedRequest, Slot, ack_for_applied,
 };
 pub use retry_guard::{RetryGuard, UNCONFIRMED_MAX};
 pub use state::{NextBatch, Phase, Session};

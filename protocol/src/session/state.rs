@@ -6,9 +6,7 @@ use parking_lot::Mutex;
 
 use super::requests::retry_order::{Attempt, RetryOrder};
 use super::requests::rewind_refusal;
-use super::requests::validation::{
-    PendingGroups, RequestValidator, out_of_order_error, raw_refusal_close, refusal,
-};
+use super::requests::validation::{PendingGroups, RequestValidator, raw_refusal_close, refusal};
 use super::streams::{StreamBatch, StreamStep};
 use super::{
     AckWindow, AppendOutcome, AttachId, BatchWork, CallOutcome, EventCall, HubChecks, Invocations, Join,
@@ -22,7 +20,7 @@ use crate::log::{
     HandlerState, MessageRef, Offset, Opened, Ownership, Permission, ProducerEpoch, Proposer, Record, Rewind,
     SessionCheckpoint, SessionIdentity, Time, chunk_of,
 };
-use crate::wire::{AckError, Close, Downstream, Encoding, ReconnectionToken, Upstream};
+use crate::wire::{AckError, Close, Downstream, Encoding, ErrorName, ReconnectionToken, Upstream};
 
 /// All state that belongs to one connection id.
 #[derive(Debug)]
@@ -56,6 +54,8 @@ pub struct Session {
     /// the attempt. Only one such cancellation is allowed. Otherwise a client that keeps moving between
     /// gateways could escape eviction and hold any amount of memory.
     pub was_end_cancelled: bool,
+    /// True if the current socket has subscribed, so that the session's workers must leave when it ends.
+    pub has_workers: bool,
     /// The session's lifecycle phase.
     pub phase: Phase,
     /// The session's connection state, and the counters that number its events for event handlers.
@@ -145,6 +145,7 @@ impl Session {
             retention_seconds: opened.retention_seconds,
             expires_at: None,
             was_end_cancelled: false,
+            has_workers: false,
             phase: Phase::Live,
             events: SessionEvents { state: opened.state.clone(), ..SessionEvents::default() },
             invocations: None,
@@ -310,6 +311,7 @@ impl Session {
             owed,
             reconnect_loop: ReconnectLoopDetector::default(),
             user_permit: None,
+            has_workers: false,
             throttle: None,
             last_active_at: Time(0),
             lost_attachment: None,
@@ -403,7 +405,7 @@ impl Session {
         now: Time,
         proposer: &mut Proposer,
         join_limits: JoinLimits<'_>,
-        hub: HubChecks<'_>,
+        mut hub: HubChecks<'_>,
     ) -> NextBatch {
         let is_raw = self.identity.subprotocol.encoding() == Encoding::Raw;
         let mut close = None;
@@ -463,7 +465,15 @@ impl Session {
                     resume_token.take_if(|_| outbox.lock().is_current(socket));
                     let streams = streams.get_or_insert_default();
                     let batch = stream_batch.get_or_insert_with(|| {
-                        StreamBatch::new(identity, validator.permissions, hub.open_streams, socket, now)
+                        let refusal = hub.stream_refusal.clone();
+                        StreamBatch::new(
+                            identity,
+                            validator.permissions,
+                            hub.open_streams,
+                            refusal,
+                            socket,
+                            now,
+                        )
                     });
                     if let Some(slot) =
                         ack.and_then(|ack| validator.check_reused_ack_id(ack, ack_ids_in_batch))
@@ -524,19 +534,38 @@ impl Session {
                     }
                     _ => {}
                 }
-                let attempt = || Attempt::new(ack?.ack_id, &body, batch);
+                let is_strict = || outbox.lock().is_order_strict;
+                let attempt = || {
+                    let attempt = Attempt::new(ack?.ack_id, &body, batch)?;
+                    Some(if is_strict() { attempt.ignoring_content() } else { attempt })
+                };
+                let new_order = || Box::new(RetryOrder::new(now, outbox.lock().is_attached()));
                 if let Some(order) = retry_order
                     && attempt().is_some_and(|attempt| !order.admit(attempt))
                 {
-                    return Slot::Response(refusal(message, out_of_order_error()));
+                    return Slot::Response(refusal(message, order.refusal()));
                 }
-                let Err(rejection) = (hub.check)(&body) else { return append(ack, body) };
+                let Err(rejection) = (hub.check)(&body) else {
+                    let verdict = hub.check_backlog.as_mut().map(|check| check(&body, ack.is_some()));
+                    let Some(Err(error)) = verdict else { return append(ack, body) };
+                    // `backlog_max` concerns only some groups, and many clients don't retry after it. So it
+                    // holds up later publishes only on request, or if they wait for this one already.
+                    let holds_order = error.name != ErrorName::TooManyRequests
+                        || is_strict()
+                        || retry_order.as_ref().is_some_and(|order| !order.is_finished(now));
+                    if let Some(attempt) = attempt().filter(|_| holds_order) {
+                        retry_order.get_or_insert_with(new_order).on_backlog_full(
+                            now,
+                            attempt,
+                            error.clone(),
+                        );
+                    }
+                    close = is_raw.then_some(Close::NOT_STORED);
+                    return Slot::Response(refusal(message, error));
+                };
                 if let (Rejection::NoMemory, Some(attempt)) = (rejection, attempt()) {
                     // The client will retry, so later publishes must wait for that, as after a failed append.
-                    let is_attached = outbox.lock().is_attached();
-                    let order =
-                        retry_order.get_or_insert_with(|| Box::new(RetryOrder::new(now, is_attached)));
-                    order.on_append_failed(now, vec![attempt]);
+                    retry_order.get_or_insert_with(new_order).on_append_failed(now, vec![attempt]);
                 }
                 close =
                     (is_raw && rejection == Rejection::CompanionGroup).then(|| raw_refusal_close(message));

@@ -155,6 +155,12 @@ pub struct TransactionMessage {
 }
 
 impl Upstream {
+    /// Returns true if the request subscribes, unsubscribes, or settles a delivery.
+    pub fn is_from_worker(&self) -> bool {
+        matches!(self, Self::Subscribe { .. } | Self::Unsubscribe { .. } | Self::Settle { .. })
+            || matches!(self, Self::Transaction { settlements, .. } if !settlements.is_empty())
+    }
+
     /// Returns the request's ack id, if the client wants an ack.
     pub fn ack_id(&self) -> Option<AckId> {
         match self {

@@ -131,7 +131,8 @@ impl Handshake {
     ) -> Result<(Response, OnUpgrade, Outcome), Refusal> {
         let now = engine::wall_clock().unix_seconds();
         let validation = validate(&head, path_hub, &self.shared.edge.identity, &self.config, now);
-        let UpgradeRequest { websocket_key, mut selection, kind } = self.with_deadline(validation).await?;
+        let UpgradeRequest { websocket_key, mut selection, kind, is_order_strict } =
+            self.with_deadline(validation).await?;
         let on_upgrade = head.extensions.remove::<OnUpgrade>().ok_or(Refusal::NotAnUpgrade)?;
         if self.shared.sockets.is_closing() {
             return Err(Refusal::Unavailable);
@@ -146,6 +147,9 @@ impl Handshake {
             UpgradeKind::Resume(params) => resume::resume(self, &params, &selection).await?,
             UpgradeKind::MalformedResume => resume::refuse_malformed(self),
         };
+        if is_order_strict && let Outcome::Attached(client) = &outcome {
+            client.socket.attachment().require_strict_order();
+        }
         Ok((switching_protocols(&websocket_key, selection.offered_name.as_deref()), on_upgrade, outcome))
     }
 

@@ -34,6 +34,8 @@ pub(super) struct UpgradeRequest {
     pub selection: SubprotocolSelection,
     /// A new session or a resume.
     pub kind: UpgradeKind,
+    /// True if the URL has `oncewire_order=strict`.
+    pub is_order_strict: bool,
 }
 
 /// The subprotocol selected for a socket.
@@ -83,6 +85,12 @@ pub(super) struct ResumeParams {
     pub options: ResumeOptions,
 }
 
+impl From<InvalidParameter> for Refusal {
+    fn from(InvalidParameter(name): InvalidParameter) -> Self {
+        Self::BadParameter(name)
+    }
+}
+
 /// Validates an upgrade request. `path_hub` is the decoded hub name from the path, and takes precedence over
 /// the hub in the query.
 pub(super) async fn validate(
@@ -113,7 +121,7 @@ pub(super) async fn validate(
         let params = authenticate(request, hub, &query, identity, config, now_unix_seconds).await?;
         UpgradeKind::NewSession(params)
     };
-    Ok(UpgradeRequest { websocket_key, selection, kind })
+    Ok(UpgradeRequest { websocket_key, selection, kind, is_order_strict: query.is_order_strict()? })
 }
 
 /// Returns the client's access token from the query, or else from the `Authorization` header.
@@ -164,7 +172,7 @@ fn parse_resume(hub: &str, query: &Query<'_>, subprotocol: Subprotocol) -> Resul
         hub,
         connection_id: ConnectionId::new(connection_id),
         reconnection_token: token.clone().into_owned(),
-        options: query.resume_options().map_err(|InvalidParameter(name)| Refusal::BadParameter(name))?,
+        options: query.resume_options()?,
     }))
 }
 

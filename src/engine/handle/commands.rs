@@ -12,7 +12,7 @@ use oncewire_protocol::hub::{self, Action, CommandError, CommandId, CommandOutco
 use oncewire_protocol::log::{
     Audience, IdempotencyKey, Offset, Permission, ProducerEpoch, Refusal, Selection, SubscriptionError,
 };
-use oncewire_protocol::wire::{ConnectionId, GroupName};
+use oncewire_protocol::wire::{ConnectionId, GroupName, SubscriptionName};
 
 use super::{HubHandle, request};
 use crate::engine::shard::{Inbox, ShardMessage};
@@ -33,6 +33,12 @@ pub enum CommandTarget {
 }
 
 impl CommandTarget {
+    /// Returns the name of the subscription that the record at `created` has created, if it still exists.
+    pub async fn subscription_name(&self, created: Offset) -> Option<SubscriptionName> {
+        let Self::Hub(hub) = self else { return None };
+        hub.query_shard(&hub.0.shards[0], move |shard| shard.subscription_name(created)).await.ok()?
+    }
+
     /// Executes an application command; see [`HubHandle::execute_as`]. `producer` is the producer that the
     /// request claims to come from, with its producer epoch, as the text `NAME@POSITION`.
     ///

@@ -10,13 +10,14 @@
 //! | Free space below | Effect |
 //! |---|---|
 //! | 3 reserves | Logs are trimmed early. |
-//! | 1 reserve | Publishes and other records that are not essential are refused. |
+//! | 1 reserve | Publishes and other ordinary records are refused. |
+//! | 1/2 reserve | The workers of subscriptions can no longer get or settle messages. |
 //! | 1/4 reserve | Checkpoints can no longer copy messages from the log. |
 //! | a margin of at most 1 MiB | Checkpoints are refused. Only essential writes continue. |
 //!
 //! Another process may take all free space. For that case a *ballast* file occupies some space in advance,
-//! and is deleted when a checkpoint or an essential record needs it. Publishes and message copies never get
-//! that space.
+//! and is deleted when a checkpoint or an essential record needs it. Publishes, workers and message copies
+//! never get that space.
 
 use std::fs::{self, File};
 use std::io;
@@ -61,8 +62,10 @@ const LOW_SPACE_PERIOD: Duration = Duration::from_secs(30);
 /// The kinds of writes, in the order in which they are refused as space runs out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Priority {
-    /// Publishes, new sessions, new hubs, and all other records that are not essential.
+    /// Publishes, new sessions, new hubs, and all other ordinary records.
     Publish,
+    /// The records with which workers drain the backlog of a subscription.
+    Worker,
     /// Unacknowledged messages that a checkpoint copies from the log, so that the log can be trimmed past
     /// them. They can be large, so they are refused before the rest of the checkpoint.
     MessageCopy,
@@ -263,6 +266,7 @@ impl State {
     fn fits(&self, priority: Priority, bytes: u64) -> bool {
         let min_free = match priority {
             Priority::Publish => self.reserve_bytes() + self.missing_ballast_bytes(),
+            Priority::Worker => self.reserve_bytes() / 2 + self.missing_ballast_bytes(),
             Priority::MessageCopy => self.reserve_bytes() / 4 + self.missing_ballast_bytes(),
             Priority::Checkpoint => self.target_ballast_bytes().min(self.reserve_bytes() / 2) / 4,
             Priority::Essential => 0,

@@ -240,6 +240,9 @@ impl Features {
             Change::Ended(ended) => {
                 webhooks::notify_disconnected(ctx, ended);
                 self.streams.on_session_ended(ctx, ended);
+                if ended.session.has_workers {
+                    subscriptions::sockets::remove_workers(ctx, &ended.session.identity.connection_id);
+                }
             }
             Change::BootsChanged { .. } => {
                 self.notifications.take_over_from_gone_notifiers(ctx);
@@ -260,6 +263,7 @@ impl Features {
     pub fn on_resolved(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
         self.ack_floors.on_resolved(ctx, validated);
         self.presence.on_resolved(ctx, validated);
+        subscriptions::sockets::on_resolved(ctx, validated);
         self.retention.on_resolved(validated);
     }
 

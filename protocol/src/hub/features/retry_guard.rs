@@ -21,6 +21,12 @@ pub fn apply_request(ctx: &mut ApplyContext) {
     let (record, offset) = (ctx.record, ctx.offset);
     let original = match record.body {
         Body::RetrySuppressed { original, .. } => Some(original),
+        // A worker renews a lease with equal requests, so a later one must not pass for a retry.
+        Body::Transaction(ref transaction)
+            if transaction.items.is_empty() && transaction.sequence_id.is_none() =>
+        {
+            return;
+        }
         Body::Published(_) | Body::Transaction(_) | Body::Handled { .. }
             if ctx.rules().is_retry_guard_on() =>
         {

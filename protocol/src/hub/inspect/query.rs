@@ -115,6 +115,11 @@ impl Shard {
         Some(self.status_of(self.state.subscriptions()?.get(name)?))
     }
 
+    /// Returns the name of the subscription that the record at `created` has created, if it still exists.
+    pub fn subscription_name(&self, created: Offset) -> Option<SubscriptionName> {
+        Some(self.state.subscriptions()?.by_id(created)?.name().clone())
+    }
+
     /// Returns up to `count_max` subscriptions in the order of their names, starting after the name `after`.
     pub fn subscriptions(
         &self,

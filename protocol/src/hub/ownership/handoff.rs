@@ -3,7 +3,7 @@
 //! After a move, the outbox runs a *resume check*: it tests the client's next sequence ack for an id that the
 //! log never assigned, which would reveal a rollback (R12).
 
-use crate::hub::features::{history, invocations, reports, streams};
+use crate::hub::features::{history, invocations, reports, streams, subscriptions};
 use crate::hub::sessions::{end, expiry, requests};
 use crate::hub::{LiveContext, Purpose, SessionKey, ValidatedRecord};
 use crate::log::{Body, BootId, NodeGone, Release};
@@ -161,6 +161,9 @@ pub fn process_ownership_changes(ctx: &mut LiveContext) {
                 // shorten it.
                 expiry::start_retention(ctx, key, ctx.now);
             }
+        }
+        if ctx.sessions[key].has_workers && !ctx.sessions[key].outbox.lock().is_attached() {
+            subscriptions::sockets::on_socket_ended(ctx, key);
         }
         streams::review(ctx, key);
         invocations::start_waiting(ctx, key);

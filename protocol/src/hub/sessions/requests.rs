@@ -4,6 +4,7 @@
 //! expensive to validate, so that other sessions get their turn.
 
 use super::{end, rate_limit};
+use crate::hub::features::subscriptions::backpressure::BacklogLimit;
 use crate::hub::features::{history, invocations, reports, streams};
 use crate::hub::{
     AppendId, CallId, CallKind, Eviction, IgnoreReason, LiveContext, Output, SessionHandle, SessionKey,
@@ -11,8 +12,8 @@ use crate::hub::{
 };
 use crate::log::{Body, FailureCertainty};
 use crate::session::{
-    AppendOutcome, Arrival, CloseRequest, EventCall, HubChecks, Join, JoinLimits, NextBatch, Phase, Request,
-    Session,
+    AppendOutcome, Arrival, BacklogCheck, CloseRequest, EventCall, HubChecks, Join, JoinLimits, NextBatch,
+    Phase, Request, Session,
 };
 use crate::wire::{Close, Downstream, Encoding, ErrorName};
 
@@ -104,8 +105,19 @@ pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
     let plan_rewind = |Join { group, rewind, is_new, outbox }: Join<'_>| {
         rewinds.plan(rewind, std::slice::from_ref(group), |_| is_new, || outbox.lock().free_capacity())
     };
+    let admission = ctx.backpressure.admission(ctx.state, ctx.proposer, ctx.config.is_log_in_memory);
+    let oversized = admission.as_ref().and_then(|admission| admission.oversized);
+    let mut check_backlog = admission.map(|mut admission| {
+        move |body: &Body, has_ack_id: bool| {
+            admission
+                .admit(body, has_ack_id)
+                .map_err(|(subscription, limit)| limit.to_ack_error(subscription.name()))
+        }
+    });
     let hub = HubChecks {
         check: &mut check,
+        check_backlog: check_backlog.as_mut().map(|check| check as &mut BacklogCheck),
+        stream_refusal: oversized.map(|subscription| BacklogLimit::Bytes.to_ack_error(subscription.name())),
         plan_rewind: &plan_rewind,
         original_position: &|body, why| {
             history::positions::of_original(rewinds.state, *rewinds.epoch, body, why)
@@ -118,6 +130,7 @@ pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
         ctx.timers.set_pause(ctx.now, key);
     }
     let batch = session.requests.batch_number();
+    records.last().into_iter().for_each(|last| ctx.backpressure.on_append(last.key.append.counter));
     ctx.append(AppendId::Batch { session: key, number: batch }, records);
     if let Some(EventCall { id, event, payload, metadata }) = call {
         let subject = ctx.sessions[key].event_subject();

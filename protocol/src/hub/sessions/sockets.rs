@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::{end, expiry, rate_limit, requests};
 use crate::hub::context::RecordOptions;
-use crate::hub::features::{history, retry_guard};
+use crate::hub::features::{history, retry_guard, subscriptions};
 use crate::hub::proposals::SessionReservation;
 use crate::hub::{
     Attachment, ConnectedEvent, LiveContext, NewSession, OpenError, OpenId, OpenRequest, Output, Purpose,
@@ -200,15 +200,17 @@ pub fn on_closed(ctx: &mut LiveContext, handle: SessionHandle, end: SocketEnd) {
         SocketEnd::Violation(_) => EndReason::ProtocolViolation,
     };
     session.phase = Phase::Finishing(reason);
+    subscriptions::sockets::on_socket_ended(ctx, key);
     requests::end_if_awaiting_call(ctx, key);
     requests::append_next_batch(ctx, key);
 }
 
-/// Updates a session that has lost its socket and may be resumed. Drops the rate-limited requests that the
-/// client will resend, and records the disconnect, to detect a client that keeps reconnecting without
+/// Updates a session that has lost its socket and may be resumed. Drops its workers and the rate-limited
+/// requests that the client will resend, and records the disconnect, to detect a client that keeps reconnecting without
 /// progress. Also stops the clock on the time that the client has to retry its failed publishes (R7).
 fn on_detached(ctx: &mut LiveContext, key: SessionKey, is_closed_by_client: bool) {
     rate_limit::drop_resendable(ctx, key);
+    subscriptions::sockets::on_socket_ended(ctx, key);
     let session = &mut ctx.sessions[key];
     let first_unacked_id = session.outbox.lock().first_unacknowledged().map(|(id, _)| id);
     session.reconnect_loop.on_disconnect(ctx.now, is_closed_by_client, first_unacked_id);

@@ -3,6 +3,7 @@
 mod ack_floor;
 mod append_failures;
 mod audit;
+mod backpressure;
 mod checkpoints;
 mod cluster;
 mod commands;
@@ -46,3 +47,4 @@ mod takeovers;
 mod transactions;
 mod user_limit;
 mod webhooks;
+mod workers;

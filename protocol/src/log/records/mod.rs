@@ -60,6 +60,8 @@ pub(super) use subscription::{decode_delivery_id, decode_message_ref, decode_sub
 pub use transaction::{Transaction, TransactionItem};
 pub use webhook::{Disconnected, EventId, EventSubject, HandlerReply, HandlerState, Invoked};
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use prost::Message as _;
 
@@ -359,11 +361,13 @@ pub struct BodyInfo {
     pub class: ReserveClass,
 }
 
-/// Determines whether a full log still accepts a record.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// Determines whether a full log still accepts a record. A higher class is refused later.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ReserveClass {
     /// Refused when the log is full.
     Ordinary,
+    /// May use half of the reserve. Such a record lets workers drain a backlog that fills the log.
+    Draining,
     /// Accepted until the log exceeds its size limit by a fixed reserve. Such a record starts a gateway, ends
     /// or moves sessions, ends a stream, revokes a permission, changes the hub's level, rules or producers,
     /// or frees space.
@@ -373,11 +377,19 @@ pub enum ReserveClass {
     Unconditional,
 }
 
+impl ReserveClass {
+    /// Returns the class of an append, which is the lowest of its records.
+    #[inline]
+    pub fn of_all(records: &[Arc<Record>]) -> Self {
+        records.iter().map(|record| record.body.info().class).min().unwrap_or(Self::Unconditional)
+    }
+}
+
 impl Body {
     /// Returns the record's name, format version, and treatment when the log is full.
     #[inline]
     pub fn info(&self) -> BodyInfo {
-        use ReserveClass::{Essential, Ordinary, Unconditional};
+        use ReserveClass::{Draining, Essential, Ordinary, Unconditional};
         let join_version = |rewind: &Option<Box<RewindPlan>>| if rewind.is_some() { 4 } else { 1 };
         let (name, version, class) = match self {
             Self::Booted { .. } => ("boots", 1, Essential),
@@ -413,22 +425,25 @@ impl Body {
             Self::Report(_) => ("reports", 3, Essential),
             Self::RetrySuppressed { .. } => ("retries suppressed", 3, Ordinary),
             Self::Invoked(_) => ("invocations", 3, Ordinary),
-            Self::Transaction(transaction) => ("transactions", transaction.version(), Ordinary),
+            Self::Transaction(Transaction { settlements, advanced: None, .. }) if settlements.is_empty() => {
+                ("transactions", 3, Ordinary)
+            }
+            Self::Transaction(_) => ("settlements and dead letters", 5, Draining),
             Self::HistoryDeleted(_) => ("deletions of history", 4, Essential),
             Self::Streamed(streamed) if streamed.is_end() => ("stream ends", 4, Essential),
             Self::Streamed(_) => ("stream starts and parts", 4, Ordinary),
             Self::Subscription(_) => ("changes of subscriptions", 5, Essential),
-            Self::Worker(WorkerChange::Join { .. }) => ("workers joined", 5, Ordinary),
+            Self::Worker(WorkerChange::Join { .. }) => ("workers joined", 5, Draining),
             Self::Worker(_) => ("workers left", 5, Essential),
-            Self::Assigned(_) => ("deliveries to workers", 5, Ordinary),
+            Self::Assigned(_) => ("deliveries to workers", 5, Draining),
             Self::Advanced(_) => ("advances of subscriptions", 5, Essential),
         };
         BodyInfo { name, version, class }
     }
 
-    /// Returns true if a full log may still accept the record. See [`ReserveClass`].
+    /// Returns true if the record may use all of a full log's reserve. See [`ReserveClass`].
     pub fn is_essential(&self) -> bool {
-        self.info().class != ReserveClass::Ordinary
+        self.info().class >= ReserveClass::Essential
     }
 
     /// Returns the number of messages and their bytes of payload and metadata, if a client or the application

@@ -36,11 +36,6 @@ pub struct TransactionItem {
 }
 
 impl Transaction {
-    /// Returns the lowest record version that can represent the transaction.
-    pub(super) fn version(&self) -> u8 {
-        if self.settlements.is_empty() && self.advanced.is_none() { 3 } else { 5 }
-    }
-
     pub(super) fn size(&self) -> Size {
         let size = Size::of(self.publisher.as_ref().map_or("", ConnectionId::as_str))
             .add_text(self.user_id.as_ref().map_or("", UserId::as_str))

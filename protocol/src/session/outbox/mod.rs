@@ -149,6 +149,9 @@ pub struct Outbox {
     /// assigned, but messages are not stored.
     is_freed: bool,
     is_attached: bool,
+    /// True once a socket has asked that no publish overtakes one that a subscription's backlog has refused.
+    /// It outlasts that socket, as the socket's queued requests do.
+    pub(crate) is_order_strict: bool,
     subprotocol: Subprotocol,
     request_limits: RequestLimits,
     ack_floor_tracker: AckFloorTracker,
@@ -204,6 +207,7 @@ impl Outbox {
             request_bytes: 0,
             attach_id: AttachId(0),
             is_attached: false,
+            is_order_strict: false,
             is_freed: false,
             closing: None,
             writer_waker: None,
@@ -395,6 +399,11 @@ impl Outbox {
         };
         // This runs twice per delivery, so the common case is checked first.
         is_over(1) && (self.restored_up_to.is_none() || is_over(2))
+    }
+
+    /// Returns the limits on the queued messages.
+    pub fn limits(&self) -> OutboxLimits {
+        self.limits
     }
 
     /// Returns the number and size of the messages that fit in addition to the queued ones.

@@ -132,7 +132,9 @@ impl Cost {
             | Upstream::LeaveGroup { .. }
             | Upstream::Subscribe { .. }
             | Upstream::Unsubscribe { .. } => (0, 1),
-            Upstream::Transaction { messages, .. } => (messages.len().max(1) as u64, 0),
+            Upstream::Transaction { messages, settlements, .. } => {
+                (messages.len().max(settlements.len()).max(1) as u64, 0)
+            }
             _ => (1, 0),
         };
         Self { messages, bytes: request.bytes as u64, joins }

@@ -23,17 +23,20 @@ pub(super) mod retry_order;
 #[cfg(test)]
 mod tests;
 pub(super) mod validation;
+mod workers;
 
 pub use ack_window::{AckIdStatus, AckWindow};
 pub use retry_order::{RETRIES_MAX, RETRY_WAIT_MS};
-pub use validation::{HubChecks, Join, JoinLimits, Rejection};
+pub use validation::{BacklogCheck, HubChecks, Join, JoinLimits, Rejection};
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use super::limits::shrink_if_empty;
 use super::{AttachId, Reservation};
-use crate::log::{AckKey, AppendKey, Body, FailureCertainty, Position, Record, RewindError, Time};
+use crate::log::{
+    AckKey, AppendKey, Body, FailureCertainty, Position, Record, ReserveClass, RewindError, Time,
+};
 use crate::wire::{AckError, AckId, Downstream, ErrorName, PositionFields, Upstream};
 
 /// A request whose validation takes more than this many steps is *costly*, and its steps count towards
@@ -156,6 +159,8 @@ pub struct RequestQueue {
     /// True once an attempt to append the batch has had an unknown outcome. A later failure then no longer
     /// proves that the batch is not in the log.
     is_in_doubt: bool,
+    /// True from a failed append until an ordinary record is applied. The log may be full meanwhile.
+    may_be_full: bool,
     /// The steps spent on costly requests since the last pause.
     steps: u32,
     /// True once the session has completed its first pause.
@@ -211,7 +216,8 @@ impl RequestQueue {
     /// also stops at a request from another socket than the batch's first, because after a resume the client
     /// may repeat a request that is in this batch. And it stops after a join with a rewind, because the next
     /// rewind is limited by the space that this one leaves in the outbox. A record that ends a stream is the
-    /// last of its batch too.
+    /// last of its batch too. While the log may be full, a worker's requests are not mixed with others,
+    /// because a batch fails as a whole and a full log accepts only the former.
     ///
     /// `steps` returns the cost of validating a request. `classify` returns a request's slot, given its
     /// arrival time, the ack ids of the records that are already in the batch, and the queue, in which it is
@@ -227,9 +233,12 @@ impl RequestQueue {
         self.is_in_doubt = false;
         self.batch_arrival = self.oldest_arrival().unwrap_or_default();
         let mut call = None;
+        let is_from_worker = |(_, request): &(Arrival, Request)| request.message.is_from_worker();
+        let only_from_worker = self.queue.front().filter(|_| self.may_be_full).map(is_from_worker);
         while !self.is_paused()
             && let Some((arrival, Request { message, .. })) = self.queue.front()
             && arrival.socket == self.batch_arrival.socket
+            && only_from_worker.is_none_or(|only| only == message.is_from_worker())
         {
             let steps = steps(message);
             if steps > CHEAP_STEPS_MAX {
@@ -319,6 +328,7 @@ impl RequestQueue {
     /// Records a failed attempt to append the batch. Returns true if the batch is certainly not in the log,
     /// which requires that every attempt so far has definitely failed.
     pub fn record_failure(&mut self, certainty: FailureCertainty) -> bool {
+        self.may_be_full = true;
         self.is_in_doubt |= certainty == FailureCertainty::Indefinite;
         !self.is_in_doubt
     }
@@ -330,6 +340,9 @@ impl RequestQueue {
                 && record.key.append == *key
             {
                 *outcome = new_outcome;
+                if self.may_be_full && new_outcome == AppendOutcome::Applied {
+                    self.may_be_full = record.body.info().class != ReserveClass::Ordinary;
+                }
                 if let (AppendOutcome::Rejected(why, original), Some(ack)) = (new_outcome, record.key.ack) {
                     self.reject_duplicates(ack, why, original);
                 }

@@ -6,6 +6,9 @@
 //! publish that is next in order is not retried in time, the client is assumed not to retry, and the order is
 //! forgotten.
 //!
+//! A transaction that settles a delivery has no place in this order. It may be what makes space for the
+//! refused publishes.
+//!
 //! This state is kept in memory only, because it arises when the log can't be written.
 
 use std::collections::VecDeque;
@@ -13,7 +16,7 @@ use std::collections::VecDeque;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::log::{Audience, Body, Time};
-use crate::wire::AckId;
+use crate::wire::{AckError, AckId, ErrorName};
 
 /// The time for which later publishes are refused while the retry that is next in order does not arrive, in
 /// milliseconds. The Python client pauses up to 3.2 s between retries.
@@ -44,6 +47,8 @@ pub struct RetryOrder {
     /// next in order is admitted. Once `early_retries_left` is negative, only a retry with its original ack
     /// id sets it.
     is_retry_in_flight: bool,
+    /// The error of the first expected retry, if a subscription's backlog refused it.
+    backlog_error: Option<AckError>,
 }
 
 /// A publish or transaction that has an ack id.
@@ -59,7 +64,8 @@ pub struct Attempt {
 }
 
 impl Attempt {
-    /// Returns the attempt to append `body`, or `None` unless that record is a publish or a transaction.
+    /// Returns the attempt to append `body`, or `None` unless that record is a publish, or a transaction that
+    /// settles nothing.
     pub fn new(ack_id: AckId, body: &Body, batch_number: u64) -> Option<Self> {
         let hash =
             |seed, group: &str, payload: &[u8]| xxh3_64_with_seed(payload, seed ^ xxh3_64(group.as_bytes()));
@@ -67,7 +73,7 @@ impl Attempt {
             Body::Published(published) => {
                 hash(0, published.groups.first()?.as_str(), &published.payload.bytes)
             }
-            Body::Transaction(transaction) => {
+            Body::Transaction(transaction) if transaction.settlements.is_empty() => {
                 let seed = transaction.sequence_id.unwrap_or_default();
                 transaction.items.iter().fold(seed, |seed, item| match &item.message.selection.audience {
                     Audience::Group(group) => hash(seed, group.as_str(), &item.message.payload.bytes),
@@ -77,6 +83,11 @@ impl Attempt {
             _ => return None,
         };
         Some(Self { ack_id, content_hash, batch_number })
+    }
+
+    /// Returns an attempt that only its ack id identifies, for a client that never retries under another.
+    pub fn ignoring_content(self) -> Self {
+        Self { content_hash: self.ack_id, ..self }
     }
 
     /// Returns true if this is a retry of `earlier`. Equal messages with different ack ids in one batch are
@@ -97,6 +108,7 @@ impl RetryOrder {
             paused_at,
             early_retries_left: 0,
             is_retry_in_flight: false,
+            backlog_error: None,
         }
     }
 
@@ -107,7 +119,23 @@ impl RetryOrder {
         self.expected_retries.truncate(RETRIES_MAX);
         self.expected_retries.shrink_to(RETRIES_MAX);
         self.early_retries_left = EARLY_RETRIES_MAX * self.expected_retries.len() as i64;
+        self.backlog_error = None;
         self.extend_deadline(now);
+    }
+
+    /// Like `on_append_failed`, for a publish that a subscription's backlog has refused with `error`.
+    pub fn on_backlog_full(&mut self, now: Time, attempt: Attempt, error: AckError) {
+        self.on_append_failed(now, vec![attempt]);
+        self.backlog_error = Some(error);
+    }
+
+    /// Returns the error for a publish that `admit` refuses.
+    pub fn refusal(&self) -> AckError {
+        self.backlog_error.clone().unwrap_or_else(|| AckError {
+            name: ErrorName::InternalServerError,
+            message: "An earlier message could not be stored. Send that one again first, then this one."
+                .to_owned(),
+        })
     }
 
     /// Returns true if this publish may be appended: no retry is expected, or it is the retry that is next in

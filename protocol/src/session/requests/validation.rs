@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::workers::WorkerValidator;
 use super::{AckIdStatus, AckWindow, Slot, reused_ack_id_error};
 use crate::log::{
     AckKey, Audience, Body, OpenStreamsById, Permission, Position, Published, Rewind, RewindError,
@@ -86,10 +87,18 @@ impl Rejection {
 /// The rewind for a join's record, or `None` if the join involves no history.
 type CheckedRewind = Result<Option<Box<RewindPlan>>, RewindError>;
 
+/// See [`HubChecks::check_backlog`].
+pub type BacklogCheck<'a> = dyn FnMut(&Body, bool) -> Result<(), AckError> + 'a;
+
 /// The hub-wide inputs to the validation of a session's requests.
 pub struct HubChecks<'a> {
     /// Checks a record against the hub-wide state before it is appended.
     pub check: &'a mut dyn FnMut(&Body) -> Result<(), Rejection>,
+    /// Checks a record against the backlog limits of subscriptions, as the last step before it is appended.
+    /// Its second argument is true if the request has an ack id. `None` if the hub has no subscriptions.
+    pub check_backlog: Option<&'a mut BacklogCheck<'a>>,
+    /// The error for every stream start and part, while a subscription's backlog stops all publishes.
+    pub stream_refusal: Option<AckError>,
     /// The time after a resume in which the retry guard recognises retries, in milliseconds.
     pub guard_period_ms: u64,
     /// The session's open streams.
@@ -209,6 +218,8 @@ impl RequestValidator<'_> {
     /// to send, if there is one.
     pub fn build_body(&self, message: &Upstream) -> Result<Body, Option<Downstream>> {
         let connection_id = || self.identity.connection_id.clone();
+        let worker = WorkerValidator { identity: self.identity, permissions: self.permissions };
+        let refuse = |error| refusal(message, error);
         match message {
             Upstream::JoinGroup { group, .. } => {
                 self.require_permission(message, Permission::JoinLeaveGroup, group, "join group")?;
@@ -231,13 +242,19 @@ impl RequestValidator<'_> {
                 }))
             }
             Upstream::GroupState { .. } => Err(refusal(message, unsupported_error("Group state"))),
-            Upstream::Subscribe { .. } | Upstream::Unsubscribe { .. } | Upstream::Settle { .. } => {
-                Err(refusal(message, unsupported_error("Subscriptions")))
+            Upstream::Subscribe { subscription, credit, .. } => {
+                worker.subscribe(subscription, *credit, self.outbox.lock().limits()).map_err(refuse)
             }
+            Upstream::Unsubscribe { subscription, .. } => worker.unsubscribe(subscription).map_err(refuse),
+            Upstream::Settle { settle, .. } => Ok(Body::Transaction(Transaction {
+                publisher: Some(connection_id()),
+                settlements: worker.settlements(std::slice::from_ref(settle)).map_err(refuse)?,
+                ..Transaction::default()
+            })),
             Upstream::Transaction { messages, sequence_id, settlements, .. } => {
-                self.check_transaction(messages.len(), *sequence_id, settlements.len()).map_err(|text| {
-                    refusal(message, AckError { name: ErrorName::BadRequest, message: text })
-                })?;
+                self.check_transaction(messages.len(), *sequence_id, settlements.len())
+                    .map_err(|message| refuse(AckError { name: ErrorName::BadRequest, message }))?;
+                let settlements = worker.settlements(settlements).map_err(refuse)?;
                 for TransactionMessage { group, .. } in messages {
                     self.require_permission(message, Permission::SendToGroup, group, "send to group")?;
                 }
@@ -246,7 +263,8 @@ impl RequestValidator<'_> {
                     user_id: self.identity.user_id.clone(),
                     items: messages.iter().cloned().map(into_item).collect(),
                     sequence_id: *sequence_id,
-                    ..Transaction::default()
+                    settlements,
+                    advanced: None,
                 }))
             }
             // Events and invocations do not get here: they are passed to their handler. Stream requests have
@@ -260,8 +278,7 @@ impl RequestValidator<'_> {
         }
     }
 
-    /// Checks a transaction's number of messages, sequence id and number of `settle` entries. Such entries
-    /// report the outcome of messages from a subscription, which the gateway does not support. The error is
+    /// Checks that a transaction is not empty, and its number of messages and its sequence id. The error is
     /// the text for a `BadRequest` ack.
     fn check_transaction(
         &self,
@@ -271,11 +288,12 @@ impl RequestValidator<'_> {
     ) -> Result<(), String> {
         let last_id = || self.outbox.lock().sequence_ids().last;
         match sequence_id {
-            _ if settlements > 0 => Err(unsupported_error("Subscriptions").message),
             _ if messages > TRANSACTION_MESSAGES_MAX => {
                 Err(format!("A transaction may have at most {TRANSACTION_MESSAGES_MAX} messages."))
             }
-            None if messages == 0 => Err("A transaction needs a message or a sequence id.".to_owned()),
+            None if messages + settlements == 0 => {
+                Err("A transaction needs a message, a settlement or a sequence id.".to_owned())
+            }
             Some(_) if !self.identity.subprotocol.is_reliable() => {
                 Err("This subprotocol has no sequence ids to acknowledge.".to_owned())
             }
@@ -330,13 +348,6 @@ fn unsupported_error(feature: &str) -> AckError {
 /// Returns the error for a join that the memory budget refuses. The client may retry with the same ack id.
 fn low_memory_error() -> AckError {
     let message = "The gateway is short of memory: no group can be joined now.".to_owned();
-    AckError { name: ErrorName::InternalServerError, message }
-}
-
-/// Returns the error for a publish that would overtake a failed one.
-pub fn out_of_order_error() -> AckError {
-    let message =
-        "An earlier message could not be stored. Send that one again first, then this one.".to_owned();
     AckError { name: ErrorName::InternalServerError, message }
 }
 

@@ -40,6 +40,8 @@ pub struct StreamBatch<'a> {
     open: &'a OpenStreamsById,
     /// The streams that have records in the batch, each with its next number after them.
     pending: BTreeMap<StreamId, (Arc<Stream>, u64)>,
+    /// The error for every start and part, while the hub accepts no messages.
+    refusal: Option<StreamError>,
     /// The socket that the batch's requests came from.
     socket: AttachId,
     now: Time,
@@ -50,10 +52,12 @@ impl<'a> StreamBatch<'a> {
         identity: &'a SessionIdentity,
         permissions: &'a Permissions,
         open: &'a OpenStreamsById,
+        refusal: Option<AckError>,
         socket: AttachId,
         now: Time,
     ) -> Self {
-        Self { identity, permissions, open, pending: BTreeMap::new(), socket, now }
+        let refusal = refusal.map(|AckError { name, message }| StreamError::new(name, message));
+        Self { identity, permissions, open, pending: BTreeMap::new(), refusal, socket, now }
     }
 
     /// Validates a request, given as its stream id, action, ack id and arrival time. `later` yields the
@@ -107,10 +111,10 @@ impl<'a> StreamBatch<'a> {
                 return StreamStep::Respond(Slot::Stream { response, ack: None });
             }
             _ if !self.may_publish(&stream.options.group) => Err(forbidden_error(&stream.options.group)),
-            StreamAction::Part { number, payload } => {
+            StreamAction::Part { number, payload } => self.check_accepts_messages().map(|()| {
                 (progress.active_at, progress.owes_ack) = (Some(self.now), true);
-                Ok(StreamChange::Parts(collect_parts(id, *number, payload, later)))
-            }
+                StreamChange::Parts(collect_parts(id, *number, payload, later))
+            }),
             StreamAction::KeepAlive => {
                 progress.active_at = Some(self.now);
                 return StreamStep::Respond(Slot::Response(None));
@@ -182,6 +186,7 @@ impl<'a> StreamBatch<'a> {
         if self.open.len() + starting >= OPEN_STREAMS_MAX {
             return Err(bad_request(format!("The connection already has {OPEN_STREAMS_MAX} open streams.")));
         }
+        self.check_accepts_messages()?;
         let SessionIdentity { connection_id, user_id, .. } = self.identity.clone();
         let stream = Arc::new(Stream { connection_id, user_id, id: id.clone(), options: options.clone() });
         let start = Streamed { stream, number: 1, change: StreamChange::Start };
@@ -190,6 +195,10 @@ impl<'a> StreamBatch<'a> {
             .map_err(|AckError { name, message }| StreamError::new(name, message))?;
         streams.progress(id).socket = Some(self.socket);
         Ok(self.push(start))
+    }
+
+    fn check_accepts_messages(&self) -> Result<(), StreamError> {
+        self.refusal.clone().map_or(Ok(()), Err)
     }
 
     /// Returns the open stream with this id, and its next number.

@@ -15,7 +15,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use oncewire_protocol::log::{FailureCertainty, Offset, Record};
+use oncewire_protocol::log::{FailureCertainty, Offset, Record, ReserveClass};
 use tokio::sync::oneshot;
 
 use super::files::LogFiles;
@@ -282,8 +282,11 @@ impl Committer {
         }
         let mut claims = Vec::new();
         for append in std::mem::take(&mut self.appends) {
-            let is_essential = append.records.iter().all(|record| record.body.is_essential());
-            let priority = if is_essential { Priority::Essential } else { Priority::Publish };
+            let priority = match ReserveClass::of_all(&append.records) {
+                ReserveClass::Ordinary => Priority::Publish,
+                ReserveClass::Draining => Priority::Worker,
+                ReserveClass::Essential | ReserveClass::Unconditional => Priority::Essential,
+            };
             match space.claim(priority, append.bytes) {
                 Ok(claim) => {
                     claims.push(claim);

@@ -56,6 +56,8 @@ const CONCURRENT_GATEWAYS: u64 = 4;
 pub enum Priority {
     /// Publishes, new sessions and other new work.
     Publish,
+    /// The records with which workers drain the backlog of a subscription.
+    Worker,
     /// A checkpoint write that copies many bytes of unacknowledged messages.
     MessageCopy,
     /// Records that move, acknowledge or end sessions.
@@ -301,6 +303,8 @@ impl Limit {
             // Requiring its size on top of the reserve would refuse large publishes before `pressure` reports
             // `Full`. Only that report makes the hub's leader trim the log at once.
             Priority::Publish => CONCURRENT_GATEWAYS * in_flight_bytes + reserve.max(bytes + reserve / 2),
+            // Workers stop a little before message copies, without which the log could not be trimmed.
+            Priority::Worker => CONCURRENT_GATEWAYS * in_flight_bytes + bytes + reserve / 2 + reserve / 16,
             Priority::MessageCopy => CONCURRENT_GATEWAYS * in_flight_bytes + bytes + reserve / 2,
             Priority::Session => in_flight_bytes + bytes + reserve / 4,
             Priority::Checkpoint => in_flight_bytes + bytes + reserve / 8,
@@ -388,6 +392,7 @@ mod tests {
             let with_free = |free| Limit::new(Usage { used: capacity - free, capacity }, Instant::now());
             for (write, free) in [
                 (Priority::Publish, reserve),
+                (Priority::Worker, reserve / 2 + reserve / 16 + 10),
                 (Priority::MessageCopy, reserve / 2 + 10),
                 (Priority::Session, reserve / 4 + 10),
                 (Priority::Checkpoint, reserve / 8 + 10),

@@ -41,6 +41,7 @@ pub const RESERVE_BYTES: u64 = 64 << 20;
 pub fn fits_reserve(body: &Body, excess: u64) -> bool {
     match body.info().class {
         ReserveClass::Ordinary => false,
+        ReserveClass::Draining => excess < RESERVE_BYTES / 2,
         ReserveClass::Essential => excess < RESERVE_BYTES,
         ReserveClass::Unconditional => true,
     }
@@ -98,10 +99,13 @@ impl Append {
     /// Fails if NATS has too little space for this append. Never fails for an append that is partly sent, or
     /// that has only `ReserveClass::Unconditional` records.
     fn check_space(&self, space: &SpaceTracker) -> Result<()> {
-        if !self.is_unsent() || self.fits_reserve(u64::MAX) {
-            return Ok(());
-        }
-        let priority = if self.fits_reserve(0) { Priority::Session } else { Priority::Publish };
+        let priority = match ReserveClass::of_all(&self.records) {
+            _ if !self.is_unsent() => return Ok(()),
+            ReserveClass::Ordinary => Priority::Publish,
+            ReserveClass::Draining => Priority::Worker,
+            ReserveClass::Essential => Priority::Session,
+            ReserveClass::Unconditional => return Ok(()),
+        };
         space.check(priority, self.encoded.as_bytes().len())
     }
 }

@@ -15,8 +15,11 @@
 //! * [`leader`]: appends the records that `plan` chooses: deliveries, expiries and `dead_letters`. It keeps
 //!   messages in a `buffer`, which a [`scan`] of the log fills.
 //! * [`pulls`]: answers the application's pulls.
+//! * [`sockets`]: removes a session's workers when its socket ends.
+//! * [`backpressure`]: refuses publishes while a backlog is full.
 //! * [`status`]: answers queries.
 
+pub mod backpressure;
 mod buffer;
 mod dead_letters;
 mod index;
@@ -26,6 +29,7 @@ pub mod pulls;
 pub mod queue;
 pub mod scan;
 pub mod settings;
+pub mod sockets;
 pub mod status;
 pub mod table;
 pub mod workers;

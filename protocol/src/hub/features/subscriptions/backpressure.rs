@@ -1,0 +1,188 @@
+//! Refuses publishes while a subscription's backlog is at one of its two limits:
+//!
+//! | Limit | Counts | Refuses |
+//! |---|---|---|
+//! | `backlog_max` | waiting and open messages | publishes to the subscription's groups |
+//! | `backlog_bytes_max` | the log that the subscription keeps from being trimmed | all publishes of the hub |
+//!
+//! Both are checked only before the append (R4). A shard counts its own appends in flight against
+//! `backlog_max`, so only those of other shards and gateways can exceed it. A publish is refused and never
+//! held back, because it would block the settlements that its session sends after it.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use super::queue::Subscription;
+use super::table::Subscriptions;
+use crate::hub::HubState;
+use crate::hub::apply::messages::MessageSource;
+use crate::log::{BacklogPolicy, Body, Offset, Proposer, Settlement};
+use crate::wire::{AckError, ErrorName, Outcome, SubscriptionName};
+
+/// The sizes of all backlogs are measured again after this many bytes of log, not for each publish (R15).
+const MEASURE_INTERVAL_BYTES: u64 = 16 << 10;
+
+/// The refusal of a publish because of a subscription's backlog.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BacklogFull {
+    /// Identifies the subscription, by the offset of the record that created it.
+    pub created: Offset,
+    /// The limit that is reached.
+    pub limit: BacklogLimit,
+}
+
+/// One of the limits on a subscription's backlog.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BacklogLimit {
+    /// The number of messages, `backlog_max`.
+    Messages,
+    /// The size of the log, `backlog_bytes_max`.
+    Bytes,
+}
+
+impl BacklogLimit {
+    /// Returns the text of the refusal, for the publisher.
+    pub fn explain(self, subscription: &SubscriptionName) -> String {
+        match self {
+            Self::Messages => format!(
+                "The subscription '{subscription}' has reached its backlogMax. Send the message again later."
+            ),
+            Self::Bytes => format!(
+                "The hub accepts no messages, because the subscription '{subscription}' is too far behind. \
+                 Run its workers, or delete it."
+            ),
+        }
+    }
+
+    /// Returns the error for a client's ack.
+    pub(in crate::hub) fn to_ack_error(self, subscription: &SubscriptionName) -> AckError {
+        let name = match self {
+            Self::Messages => ErrorName::TooManyRequests,
+            Self::Bytes => ErrorName::InternalServerError,
+        };
+        AckError { name, message: self.explain(subscription) }
+    }
+}
+
+/// One shard's state for checking the limits.
+#[derive(Debug, Default)]
+pub struct Backpressure {
+    /// The admitted messages that may not be in the fold yet, oldest first. Each has the key counter of its
+    /// append's last record, and the creation offset of a subscription with a `backlog_max` that takes it.
+    in_flight: VecDeque<(u64, Offset)>,
+    /// The subscriptions of the admitted messages whose append has not begun, one entry per message.
+    admitted: Vec<Offset>,
+    /// The number of entries in `in_flight` and `admitted` for each subscription.
+    counts: BTreeMap<Offset, u64>,
+    /// The value of `HubState::applied_bytes` from which the backlogs' sizes must be measured again.
+    measure_at_bytes: u64,
+    /// The subscription that was at its byte limit at the last measurement, if any.
+    oversized: Option<SubscriptionName>,
+}
+
+/// Checks the records of one append.
+pub struct Admission<'a, 'b> {
+    backpressure: &'b mut Backpressure,
+    subscriptions: &'a Subscriptions,
+    /// A subscription that is at its byte limit, so that the hub refuses all publishes.
+    pub oversized: Option<&'a Subscription>,
+}
+
+impl Backpressure {
+    /// Starts checking the records of an append. Returns `None` if the hub has no subscriptions. Call
+    /// [`Backpressure::on_append`] afterwards.
+    #[inline]
+    pub fn admission<'a>(
+        &mut self,
+        state: &'a HubState,
+        proposer: &Proposer,
+        is_log_in_memory: bool,
+    ) -> Option<Admission<'a, '_>> {
+        let subscriptions = state.subscriptions()?;
+        self.forget_resolved(proposer);
+        let oversized = self.find_oversized(state, subscriptions, is_log_in_memory);
+        Some(Admission { backpressure: self, subscriptions, oversized })
+    }
+
+    /// Counts the admitted messages as in flight until the record with the key counter `last` is resolved.
+    /// That is the last record of their append.
+    #[inline]
+    pub fn on_append(&mut self, last: u64) {
+        if !self.admitted.is_empty() {
+            self.in_flight.extend(self.admitted.drain(..).map(|created| (last, created)));
+        }
+    }
+
+    fn forget_resolved(&mut self, proposer: &Proposer) {
+        while let Some((_, created)) =
+            self.in_flight.pop_front_if(|(counter, _)| proposer.is_resolved(*counter))
+        {
+            match self.counts.get_mut(&created) {
+                Some(count) if *count > 1 => *count -= 1,
+                _ => _ = self.counts.remove(&created),
+            }
+        }
+    }
+
+    fn find_oversized<'a>(
+        &mut self,
+        state: &HubState,
+        subscriptions: &'a Subscriptions,
+        is_log_in_memory: bool,
+    ) -> Option<&'a Subscription> {
+        if self.oversized.is_none() && state.applied_bytes() < self.measure_at_bytes {
+            return None;
+        }
+        let is_oversized = |subscription: &&Subscription| {
+            let settings = subscription.settings();
+            settings.on_backlog_full == BacklogPolicy::Refuse
+                && state.backlog_bytes(subscription, is_log_in_memory) >= settings.backlog_bytes_max
+        };
+        let previous = self.oversized.as_ref().and_then(|name| subscriptions.get(name));
+        let found = previous.into_iter().chain(subscriptions.iter()).find(is_oversized);
+        self.oversized = found.map(|subscription| subscription.name().clone());
+        self.measure_at_bytes = state.applied_bytes() + MEASURE_INTERVAL_BYTES;
+        found
+    }
+}
+
+impl<'a> Admission<'a, '_> {
+    /// Checks a record that is otherwise ready to be appended, and counts its messages if it is admitted.
+    /// `can_refuse` is false if its sender would not learn of a refusal, which exempts it from `backlog_max`.
+    /// Subscriptions take no stream parts, so streams are not checked here.
+    pub fn admit(&mut self, body: &Body, can_refuse: bool) -> Result<(), (&'a Subscription, BacklogLimit)> {
+        let settlements = match body {
+            Body::Published(_) | Body::Sent(_) => &[][..],
+            Body::Transaction(transaction) if !transaction.items.is_empty() => &transaction.settlements,
+            _ => return Ok(()),
+        };
+        if let Some(subscription) = self.oversized.filter(|_| settlements.is_empty()) {
+            return Err((subscription, BacklogLimit::Bytes));
+        }
+        let Backpressure { admitted, counts, .. } = &mut *self.backpressure;
+        let earlier = admitted.len();
+        for (_, group) in MessageSource::published_by(body).into_iter().flat_map(MessageSource::queued_parts)
+        {
+            for subscription in self.subscriptions.matching(group) {
+                let Some(backlog_max) = subscription.settings().backlog_max else { continue };
+                let in_flight = counts.get(&subscription.created()).copied().unwrap_or(0);
+                let is_full = subscription.backlog().saturating_add(in_flight) >= backlog_max;
+                if is_full && can_refuse && !completes(settlements, subscription) {
+                    admitted.truncate(earlier);
+                    return Err((subscription, BacklogLimit::Messages));
+                }
+                admitted.push(subscription.created());
+            }
+        }
+        admitted[earlier..].iter().for_each(|created| *counts.entry(*created).or_default() += 1);
+        Ok(())
+    }
+}
+
+/// Returns true if a settlement completes a delivery of `subscription`. Its transaction may then publish to
+/// the full subscription, or a worker that queues follow-up work could never finish.
+fn completes(settlements: &[Settlement], subscription: &Subscription) -> bool {
+    let completes = |settlement: &Settlement| {
+        settlement.outcome == Outcome::Complete && settlement.subscription == *subscription.name()
+    };
+    settlements.iter().any(completes)
+}

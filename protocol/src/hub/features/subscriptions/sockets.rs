@@ -1,0 +1,54 @@
+//! Ties the workers of a session to its socket. A worker leaves when the socket that subscribed ends, so that
+//! an absent client uses up no attempts. Its leases stay.
+//!
+//! The gateway that appended a worker's `Join` record also makes it leave. If that gateway is gone, the fold
+//! removes its workers.
+
+use crate::hub::{LiveContext, Purpose, SessionKey, ValidatedRecord};
+use crate::log::{Body, Offset, WorkerChange};
+use crate::wire::{ConnectionId, SubscriptionName};
+
+/// Handles a record that this shard proposed. If it has added a session's worker whose socket or session has
+/// ended in the meantime, the worker leaves again. Call it before the session's request is answered.
+#[inline]
+pub fn on_resolved(ctx: &mut LiveContext, validated: &ValidatedRecord) {
+    let Body::Worker(WorkerChange::Join { subscription, connection_id: Some(id), .. }) =
+        &validated.record.body
+    else {
+        return;
+    };
+    let found = ctx.state.subscriptions().and_then(|all| all.get(subscription)?.workers.of_session(id));
+    if found.is_none_or(|worker| worker.joined != validated.offset) {
+        return;
+    }
+    if let Some(session) = validated.session.and_then(|key| ctx.sessions.get_mut(key))
+        && session.requests.oldest_arrival().is_some_and(|arrival| session.is_attached_to(arrival.socket))
+    {
+        session.has_workers = true;
+    } else {
+        propose_leave(ctx, subscription.clone(), validated.offset);
+    }
+}
+
+/// Makes a session's workers leave, because its socket has ended or is being replaced.
+#[inline]
+pub fn on_socket_ended(ctx: &mut LiveContext, key: SessionKey) {
+    if std::mem::take(&mut ctx.sessions[key].has_workers) {
+        let id = ctx.sessions[key].identity.connection_id.clone();
+        remove_workers(ctx, &id);
+    }
+}
+
+/// Makes the workers leave that this gateway has added for a session.
+pub fn remove_workers(ctx: &mut LiveContext, id: &ConnectionId) {
+    let Some(subscriptions) = ctx.state.subscriptions() else { return };
+    for (subscription, worker) in subscriptions.workers_of(id) {
+        if worker.boot == ctx.boot {
+            propose_leave(ctx, subscription.clone(), worker.joined);
+        }
+    }
+}
+
+fn propose_leave(ctx: &mut LiveContext, subscription: SubscriptionName, worker: Offset) {
+    ctx.propose(Body::Worker(WorkerChange::Leave { subscription, worker }), Purpose::Background);
+}

@@ -1,0 +1,78 @@
+//! Validates the requests of a session that works for a subscription, and builds their records (R4).
+//!
+//! Whether a subscription exists or a lease is current is left to the fold. This gateway may lag behind the
+//! one that the client has heard it from.
+
+use crate::log::{Body, DeliveryId, SessionIdentity, Settlement, WorkerChange};
+use crate::session::{OutboxLimits, Permissions};
+use crate::wire::{AckError, ErrorName, Settle, SubscriptionName};
+
+/// The parts of a session that decide what it may do as a worker.
+pub struct WorkerValidator<'a> {
+    pub identity: &'a SessionIdentity,
+    pub permissions: &'a Permissions,
+}
+
+impl WorkerValidator<'_> {
+    /// Returns the record of a `subscribe` request.
+    pub fn subscribe(&self, name: &str, credit: u32, outbox: OutboxLimits) -> Result<Body, AckError> {
+        let subscription = parse_name(name)?;
+        if !self.identity.subprotocol.is_reliable() {
+            return Err(bad_request("A worker needs a reliable subprotocol."));
+        }
+        if credit == 0 {
+            return Err(bad_request("'credit' must be at least 1."));
+        }
+        self.require_access(&subscription)?;
+        // Leases may fill half of the outbox, so that a large credit does not overflow it.
+        let OutboxLimits { messages_max, bytes_max } = outbox;
+        Ok(Body::Worker(WorkerChange::Join {
+            subscription,
+            connection_id: Some(self.identity.connection_id.clone()),
+            credit: credit.min(u32::try_from(messages_max / 2).unwrap_or(u32::MAX)).max(1),
+            bytes_max: bytes_max as u64 / 2,
+        }))
+    }
+
+    /// Returns the record of an `unsubscribe` request.
+    pub fn unsubscribe(&self, name: &str) -> Result<Body, AckError> {
+        let subscription = parse_name(name)?;
+        self.require_access(&subscription)?;
+        let connection_id = self.identity.connection_id.clone();
+        Ok(Body::Worker(WorkerChange::Unsubscribe { subscription, connection_id }))
+    }
+
+    /// Returns the settlements of a `settle` request or a transaction, as the record needs them.
+    pub fn settlements(&self, requests: &[Settle]) -> Result<Vec<Settlement>, AckError> {
+        let settlements = requests.iter().map(parse_settlement).collect::<Result<Vec<_>, _>>()?;
+        Settlement::validate_all(&settlements).map_err(|error| bad_request(error.to_string()))?;
+        settlements.iter().try_for_each(|settlement| self.require_access(&settlement.subscription))?;
+        Ok(settlements)
+    }
+
+    fn require_access(&self, subscription: &SubscriptionName) -> Result<(), AckError> {
+        if self.permissions.allows_subscription(subscription) {
+            return Ok(());
+        }
+        let message = format!("The client does not have the role 'oncewire.subscribe.{subscription}'.");
+        Err(AckError { name: ErrorName::Forbidden, message })
+    }
+}
+
+fn parse_settlement(settle: &Settle) -> Result<Settlement, AckError> {
+    Ok(Settlement {
+        subscription: parse_name(&settle.subscription)?,
+        delivery: DeliveryId::parse(&settle.delivery)
+            .ok_or_else(|| bad_request("'delivery' is not the id of a delivery."))?,
+        outcome: settle.outcome,
+        delay_seconds: settle.delay_seconds,
+    })
+}
+
+fn parse_name(name: &str) -> Result<SubscriptionName, AckError> {
+    SubscriptionName::new(name).map_err(|error| bad_request(format!("'subscription' is not valid: {error}.")))
+}
+
+fn bad_request(message: impl Into<String>) -> AckError {
+    AckError { name: ErrorName::BadRequest, message: message.into() }
+}
