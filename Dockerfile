@@ -17,7 +17,7 @@ WORKDIR /source
 # The dependencies get a layer of their own, which is built again only when they change.
 COPY --from=manifests /manifests .
 RUN cargo build --locked --profile dist --package oncewire --lib \
-    && cargo clean --profile dist --package oncewire --package oncewire-protocol \
+    && cargo clean --profile dist --package oncewire --package oncewire-client --package oncewire-protocol \
     && find . -name '*.rs' -not -path './target/*' -delete
 COPY . .
 RUN cargo rustc --locked --profile dist --package oncewire --bin oncewire -- -C target-feature=+crt-static \

@@ -174,7 +174,7 @@ fn imports_run_one_way() {
 
 #[test]
 fn files_have_no_import_cycles() {
-    for source_root in ["src/", "protocol/src/"] {
+    for source_root in ["src/", "protocol/src/", "clients/rust/src/"] {
         let cycles = cycles::modules_with_cycles(source_root);
         assert!(cycles.is_empty(), "{}", cycles.into_values().collect::<String>());
     }
@@ -243,7 +243,7 @@ fn the_checker_depends_on_no_oncewire_crate() {
 
 #[test]
 fn files_stay_short() {
-    for dir in ["src", "protocol", "tests"] {
+    for dir in ["src", "protocol", "clients/rust", "tests"] {
         for (file, text) in rust_files(dir).into_iter().filter(|(file, _)| !file.ends_with("/generated.rs")) {
             let lines = text.lines().count();
             assert!(lines <= FILE_LINES_MAX, "{file} has {lines} lines");
@@ -253,7 +253,7 @@ fn files_stay_short() {
 
 #[test]
 fn the_source_has_no_todo_markers() {
-    for (file, text) in ["src", "protocol/src"].into_iter().flat_map(rust_files) {
+    for (file, text) in ["src", "protocol/src", "clients/rust/src"].into_iter().flat_map(rust_files) {
         for (line, number) in text.lines().zip(1..) {
             for marker in ["TODO", "FIXME", "XXX"] {
                 assert!(!line.contains(marker), "{file}:{number} contains {marker}");

@@ -16,6 +16,7 @@
 //! reconnect loop. If the session can't be resumed, the client opens a new one, and pauses first unless the
 //! old session lasted at least `connect_retry_ms`.
 
+use super::probe::{Probe, ProbeAction};
 use super::sequence::{Arrival, SequenceTracker};
 use super::{Client, ClientTime, Frame, Output, Recovery, SocketId};
 use crate::wire::{
@@ -47,6 +48,9 @@ pub(super) struct OpenSocket {
     ping_at: Option<ClientTime>,
     /// The deadline for the `connected` message of a new session. The socket is abandoned if it passes.
     connected_deadline: Option<ClientTime>,
+    /// True while requests wait for proof that the gateway has accepted the resume.
+    awaits_confirmation: bool,
+    probe: Probe,
 }
 
 /// The client's view of its session, from the `connected` message on.
@@ -59,6 +63,15 @@ pub(super) struct Session {
 }
 
 impl Session {
+    pub(super) fn restore(now: ClientTime, recovery: Recovery, acknowledged: SequenceId) -> Self {
+        Self {
+            connection_id: recovery.connection_id,
+            reconnection_token: Some(recovery.reconnection_token),
+            started_at: now,
+            sequence: SequenceTracker::after(acknowledged),
+        }
+    }
+
     pub(super) fn connection_id(&self) -> &ConnectionId {
         &self.connection_id
     }
@@ -84,8 +97,36 @@ impl Client {
     }
 
     /// Returns true if a request can be sent now.
-    pub(super) fn can_send(&self) -> bool {
-        self.open_socket().is_some() && (self.session.is_some() || self.settings.requests_before_connected)
+    pub fn can_send(&self) -> bool {
+        matches!(&self.state, State::Open(open) if !open.awaits_confirmation)
+            && (self.session.is_some() || self.settings.requests_before_connected)
+    }
+
+    /// Returns the credentials for resuming the current session, or `None` if it can't be resumed.
+    pub fn recovery(&self) -> Option<Recovery> {
+        self.session.as_ref().and_then(Session::recovery)
+    }
+
+    /// Schedules a sequence ack for the current session's messages up to and including `id`.
+    pub fn acknowledge(&mut self, now: ClientTime, id: SequenceId) {
+        if let Some(session) = &mut self.session {
+            session.sequence.acknowledge(now, id, self.settings.sequence_ack_ms);
+        }
+    }
+
+    /// Notes that a frame was sent to which the gateway must respond.
+    pub(super) fn expect_response(&mut self, now: ClientTime) {
+        if let State::Open(open) = &mut self.state {
+            open.probe.expect_response(now);
+        }
+    }
+
+    pub(super) fn on_traffic(&mut self, now: ClientTime, socket: SocketId) {
+        if let State::Open(open) = &mut self.state
+            && open.socket == socket
+        {
+            open.probe.on_traffic(now, self.requests.len() > 0);
+        }
     }
 
     pub(super) fn start(&mut self, now: ClientTime) {
@@ -113,6 +154,7 @@ impl Client {
         if socket != expected_socket {
             return;
         }
+        let awaits_confirmation = self.settings.confirm_resume && self.session.is_some();
         self.state = State::Open(OpenSocket {
             socket,
             opened_at: now,
@@ -120,16 +162,27 @@ impl Client {
             has_received: false,
             ping_at: self.settings.ping_interval_ms.map(|ms| now.plus_ms(ms)),
             connected_deadline: self.session.is_none().then_some(deadline),
+            awaits_confirmation,
+            probe: Probe::new(now),
         });
         if let Some(session) = self.session.as_mut() {
             if self.settings.restart_ack_timer_on_resume {
                 session.sequence.restart_ack_timer(now, self.settings.sequence_ack_ms);
             }
-            self.outputs.push_back(Output::Recovered);
-            self.resend_requests(now);
+            if awaits_confirmation {
+                self.send_message(&Upstream::Ping);
+                self.expect_response(now);
+            } else {
+                self.on_resumed(now);
+            }
         } else if self.can_send() {
             self.send_unsent_requests(now);
         }
+    }
+
+    fn on_resumed(&mut self, now: ClientTime) {
+        self.outputs.push_back(Output::Recovered);
+        self.resend_requests(now);
     }
 
     pub(super) fn on_closed(&mut self, now: ClientTime, socket: SocketId, code: Option<u16>) {
@@ -156,17 +209,22 @@ impl Client {
             State::Open(open) if open.socket == socket => {
                 open.last_received_at = now;
                 open.has_received = true;
+                if matches!(received, ServerMessage::Control(Downstream::Ack { .. })) {
+                    open.probe.on_ack(now);
+                }
             }
             _ => return,
         }
         self.recovery_deadline = None;
+        let is_alive = !matches!(received, ServerMessage::Control(Downstream::Disconnected { .. }));
         match received {
             ServerMessage::Message { message, sequence_id } => {
                 let arrival = sequence_id.and_then(|id| self.record_sequence_id(now, id));
                 if arrival.is_none_or(|arrival| arrival.is_new) {
                     self.outputs.push_back(Output::Deliver { message, sequence_id });
                 }
-                if self.settings.quick_ack && arrival.is_some_and(|arrival| arrival.is_jump) {
+                let is_quick = self.settings.quick_ack && self.settings.acknowledge_on_receipt;
+                if is_quick && arrival.is_some_and(|arrival| arrival.is_jump) {
                     self.send_sequence_ack();
                 }
             }
@@ -191,6 +249,13 @@ impl Client {
             ) => self.outputs.push_back(Output::Response(response)),
             ServerMessage::Control(Downstream::Pong) | ServerMessage::Unknown => {}
         }
+        self.on_traffic(now, socket);
+        if is_alive
+            && let State::Open(open) = &mut self.state
+            && std::mem::take(&mut open.awaits_confirmation)
+        {
+            self.on_resumed(now);
+        }
     }
 
     /// Handles the loss of a socket or a failed attempt: reconnects, pauses, or abandons the session.
@@ -202,8 +267,7 @@ impl Client {
             State::Idle | State::Waiting { .. } | State::Connecting { .. } => false,
         };
         self.requests.stop_timers();
-        let is_recoverable = self.session.as_ref().is_some_and(|session| session.recovery().is_some());
-        if !is_recoverable || is_session_over {
+        if self.recovery().is_none() || is_session_over {
             self.abandon_session(now);
             return;
         }
@@ -241,7 +305,7 @@ impl Client {
     fn connect(&mut self, now: ClientTime) {
         self.last_socket_id += 1;
         let socket = SocketId(self.last_socket_id);
-        let recovery = self.session.as_ref().and_then(Session::recovery);
+        let recovery = self.recovery();
         self.state = State::Connecting { socket, deadline: now.plus_ms(self.settings.connect_timeout_ms) };
         self.outputs.push_back(Output::Connect { socket, recovery });
     }
@@ -277,7 +341,7 @@ impl Client {
             sequence: SequenceTracker::default(),
         });
         if let State::Open(open) = &mut self.state {
-            open.connected_deadline = None;
+            (open.connected_deadline, open.awaits_confirmation) = (None, false);
         }
         self.outputs.push_back(Output::Connected { connection_id, user_id });
         self.rejoin(now);
@@ -285,8 +349,13 @@ impl Client {
 
     /// Records a message's sequence id. Returns `None` if there is no session.
     fn record_sequence_id(&mut self, now: ClientTime, id: SequenceId) -> Option<Arrival> {
-        let ack_ms = self.settings.sequence_ack_ms;
-        self.session.as_mut().map(|session| session.sequence.record(now, id, ack_ms))
+        let sequence = &mut self.session.as_mut()?.sequence;
+        let arrival = sequence.record(id);
+        // A duplicate is acknowledged again, because the earlier ack may not have arrived.
+        if self.settings.acknowledge_on_receipt || sequence.is_acknowledged(id) {
+            sequence.acknowledge(now, id, self.settings.sequence_ack_ms);
+        }
+        Some(arrival)
     }
 
     fn send_sequence_ack(&mut self) {
@@ -302,7 +371,8 @@ impl Client {
             State::Waiting { deadline } | State::Connecting { deadline, .. } => Some(*deadline),
             State::Open(open) => {
                 let sequence_ack = self.session.as_ref().and_then(|session| session.sequence.ack_deadline());
-                [open.ping_at, self.idle_deadline(open), open.connected_deadline, sequence_ack]
+                let probe = self.next_probe(open).map(|(time, _)| time);
+                [open.ping_at, self.idle_deadline(open), open.connected_deadline, sequence_ack, probe]
                     .into_iter()
                     .flatten()
                     .min()
@@ -326,11 +396,15 @@ impl Client {
             State::Open(open) => {
                 let has_expired =
                     |deadline: Option<ClientTime>| deadline.is_some_and(|deadline| now >= deadline);
-                if has_expired(self.idle_deadline(open)) || has_expired(open.connected_deadline) {
+                let probe = self.next_probe(open).filter(|(time, _)| now >= *time).map(|(_, action)| action);
+                if has_expired(self.idle_deadline(open))
+                    || has_expired(open.connected_deadline)
+                    || probe == Some(ProbeAction::Reconnect)
+                {
                     self.abandon_socket(now);
                     return;
                 }
-                if has_expired(open.ping_at) {
+                if has_expired(open.ping_at) || probe == Some(ProbeAction::Ping) {
                     self.send_ping(now);
                 }
                 if has_expired(self.session.as_ref().and_then(|session| session.sequence.ack_deadline())) {
@@ -343,6 +417,7 @@ impl Client {
     fn send_ping(&mut self, now: ClientTime) {
         if let State::Open(open) = &mut self.state {
             open.ping_at = self.settings.ping_interval_ms.map(|ms| now.plus_ms(ms));
+            open.probe.on_ping(now);
         }
         self.send_message(&Upstream::Ping);
     }
@@ -353,6 +428,12 @@ impl Client {
             self.outputs.push_back(Output::CloseSocket { socket, code: None });
             self.on_socket_lost(now, false);
         }
+    }
+
+    fn next_probe(&self, open: &OpenSocket) -> Option<(ClientTime, ProbeAction)> {
+        let settings = self.settings.probe?;
+        let awaits_ack_since = self.requests.awaits_gateway_since().filter(|_| !open.awaits_confirmation);
+        Some(open.probe.next_action(settings, awaits_ack_since))
     }
 
     fn idle_deadline(&self, open: &OpenSocket) -> Option<ClientTime> {

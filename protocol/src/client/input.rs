@@ -80,6 +80,12 @@ pub enum Input {
         /// The message.
         received: ServerMessage,
     },
+    /// Bytes have arrived, or the peer has made room for more. This keeps a socket that is slowly carrying a
+    /// large message from being taken for dead.
+    Traffic {
+        /// The socket that carried the bytes.
+        socket: SocketId,
+    },
     /// The socket was closed or lost.
     Closed {
         /// The closed socket.
@@ -123,7 +129,8 @@ pub enum Output {
         user_id: Option<UserId>,
     },
     /// A socket for resuming the session has opened, and the pending requests have been resent. If the
-    /// gateway refuses the resume, it closes the socket with 1008 and [`Output::SessionLost`] follows.
+    /// gateway refuses the resume, it closes the socket with 1008 and [`Output::SessionLost`] follows. With
+    /// [`confirm_resume`](super::ClientSettings::confirm_resume), this waits for the socket's first frame.
     Recovered,
     /// The client has given up the session: it could not be resumed, the gateway replaced it, or the client
     /// was stopped. A new session follows unless the client was stopped.

@@ -15,6 +15,7 @@
 
 mod connection;
 mod input;
+mod probe;
 mod requests;
 mod sequence;
 mod settings;
@@ -22,16 +23,33 @@ mod settings;
 mod tests;
 
 pub use input::{ClientTime, Frame, Input, Outcome, Output, Recovery, RequestError, SocketId};
-pub use settings::{ClientSettings, QUICK_ACK_JUMP};
+pub use settings::{ClientSettings, ProbeSettings, QUICK_ACK_JUMP};
 
 use std::collections::{BTreeSet, VecDeque};
 
 use connection::{Session, State};
-use requests::{MembershipChange, PendingRequest, RequestQueue};
+use requests::{PendingRequest, RequestKind, RequestQueue};
 
 use crate::wire::{
     AckId, ConnectionId, Encoding, FrameKind, GroupName, SequenceId, Upstream, encode_upstream,
 };
+
+/// The ack id of a transaction is this number plus the sequence id of its input, so that a second attempt at
+/// the same input is recognised. [`Client::allocate_ack_id`] stays below it.
+pub const INPUT_ACK_ID_BASE: AckId = 1 << 52;
+
+/// The state that a client takes over from an earlier process.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct SavedState {
+    /// The session to resume, if there was one.
+    pub recovery: Option<Recovery>,
+    /// The sequence id up to which that session's messages are done. They are not delivered again.
+    pub acknowledged: SequenceId,
+    /// An ack id above all that were allocated.
+    pub next_ack_id: AckId,
+    /// The requests without an outcome, in order. Each may have been sent in that session.
+    pub requests: Vec<Upstream>,
+}
 
 /// The protocol state machine of one client, across reconnects and sessions.
 #[derive(Debug)]
@@ -65,6 +83,23 @@ impl Client {
         }
     }
 
+    /// Like [`Client::new`], but continues where an earlier process stopped. Requests without an ack id are
+    /// dropped, and the limits on pending requests are not checked.
+    pub fn restore(settings: ClientSettings, now: ClientTime, saved: SavedState) -> Self {
+        let mut client = Self::new(settings);
+        client.next_ack_id = saved.next_ack_id.max(1);
+        client.session = saved.recovery.map(|recovery| Session::restore(now, recovery, saved.acknowledged));
+        for request in &saved.requests {
+            let Some(ack_id) = request.ack_id() else { continue };
+            let mut pending = PendingRequest::new(ack_id, client.encode(request), RequestKind::of(request));
+            if client.session.is_some() {
+                pending.mark_sent(now);
+            }
+            client.requests.push(pending);
+        }
+        client
+    }
+
     /// Handles one input.
     pub fn handle(&mut self, now: ClientTime, input: Input) {
         match input {
@@ -74,6 +109,7 @@ impl Client {
             Input::ConnectFailed { socket } => self.on_closed(now, socket, None),
             Input::Frame { socket, frame } => self.on_frame(now, socket, &frame),
             Input::Received { socket, received } => self.on_received(now, socket, received),
+            Input::Traffic { socket } => self.on_traffic(now, socket),
             Input::Closed { socket, code } => self.on_closed(now, socket, code),
             Input::Timeout => {
                 self.fire_connection_timers(now);
@@ -89,12 +125,17 @@ impl Client {
         ack_id
     }
 
+    /// Returns the id that [`Client::allocate_ack_id`] returns next.
+    pub fn next_ack_id(&self) -> AckId {
+        self.next_ack_id
+    }
+
     /// Submits a request. A request with an ack id is queued until it can be sent, and results in an
     /// [`Output::Outcome`]. A request without one is sent immediately and is not tracked.
     ///
-    /// This client acknowledges each message on receipt, whatever the application does with it. An
-    /// [`Upstream::Transaction`] can carry a `sequence_id`, to acknowledge received messages only if the
-    /// transaction succeeds. With this client, those messages are acknowledged even if it fails.
+    /// An [`Upstream::Transaction`] can carry a `sequence_id`, to acknowledge received messages only if the
+    /// transaction succeeds. That needs [`ClientSettings::acknowledge_on_receipt`] to be off. Such a
+    /// transaction is never sent in a later session, where the id would name another message.
     ///
     /// # Errors
     /// Fails if a limit is reached, the ack id is already pending, or a request without an ack id cannot be
@@ -105,6 +146,9 @@ impl Client {
                 return Err(RequestError::NotConnected);
             }
             self.send_message(&request);
+            if matches!(request, Upstream::Invoke { .. } | Upstream::Stream { .. }) {
+                self.expect_response(now);
+            }
             return Ok(());
         };
         let frame = self.encode(&request);
@@ -116,21 +160,20 @@ impl Client {
         {
             return Err(RequestError::TooManyPending);
         }
-        let membership = match request {
-            Upstream::JoinGroup { group, .. } => MembershipChange::Join(group),
-            Upstream::LeaveGroup { group, .. } => MembershipChange::Leave(group),
-            _ => MembershipChange::Unchanged,
-        };
-        if let MembershipChange::Join(group) = &membership
+        let kind = RequestKind::of(&request);
+        if let RequestKind::Join(group) = &kind
             && self.settings.auto_rejoin
             && !self.has_rejoin_capacity(group)
         {
             return Err(RequestError::TooManyGroups);
         }
         // Keep `allocate_ack_id` from later returning an id that the caller has chosen.
-        self.next_ack_id = self.next_ack_id.max(ack_id.wrapping_add(1));
-        let position = self.requests.push(PendingRequest::new(ack_id, frame, membership, false));
-        if self.can_send() && !self.requests.is_backing_off() {
+        if ack_id < INPUT_ACK_ID_BASE {
+            self.next_ack_id = self.next_ack_id.max(ack_id + 1);
+        }
+        let may_overtake = kind == RequestKind::Settlement;
+        let position = self.requests.push(PendingRequest::new(ack_id, frame, kind));
+        if self.can_send() && (may_overtake || !self.requests.is_backing_off()) {
             self.send_pending(now, position);
         }
         Ok(())

@@ -2,19 +2,42 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Client, ClientTime, Frame, Outcome, Output};
+use super::{Client, ClientSettings, ClientTime, Frame, Outcome, Output};
 use crate::wire::{AckError, AckId, ErrorName, GroupName, Upstream};
 
 /// A request's position in the queue. Never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct QueuePosition(u64);
 
-/// A request's effect on the client's group memberships.
+/// The kinds of request that the queue treats differently.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum MembershipChange {
-    Unchanged,
+pub(super) enum RequestKind {
     Join(GroupName),
+    /// A join that the client generated to restore a membership in a new session.
+    Rejoin(GroupName),
     Leave(GroupName),
+    /// Its ack, and those of later requests, wait for the event handler.
+    Event,
+    /// It does not wait for the retries of other requests: its lease is running, and completing a message
+    /// may be what makes room for them.
+    Settlement,
+    /// A transaction that names a sequence id, and so is valid only in the current session.
+    SessionBound,
+    Other,
+}
+
+impl RequestKind {
+    pub(super) fn of(request: &Upstream) -> Self {
+        match request {
+            Upstream::JoinGroup { group, .. } => Self::Join(group.clone()),
+            Upstream::LeaveGroup { group, .. } => Self::Leave(group.clone()),
+            Upstream::Event { .. } => Self::Event,
+            Upstream::Settle { .. } => Self::Settlement,
+            Upstream::Transaction { sequence_id: Some(_), .. } => Self::SessionBound,
+            Upstream::Transaction { settlements, .. } if !settlements.is_empty() => Self::Settlement,
+            _ => Self::Other,
+        }
+    }
 }
 
 /// The event that a pending request is waiting for.
@@ -31,42 +54,63 @@ pub(super) enum WaitReason {
 pub(super) struct PendingRequest {
     pub(super) ack_id: AckId,
     pub(super) frame: Frame,
-    pub(super) membership: MembershipChange,
-    /// True for a join that the client generated to restore a membership in a new session.
-    pub(super) is_rejoin: bool,
+    kind: RequestKind,
     /// True once the request has been sent in the current session.
     pub(super) is_sent: bool,
+    /// The time of the latest send. Meaningless unless `is_sent`.
+    sent_at: ClientTime,
     wait_reason: WaitReason,
     /// The number of times that the request was sent in the current session, minus the acks received for it.
     /// While this is nonzero, the request may have been executed.
     unacked_copies: u32,
     /// The retries used so far, counted against `request_retries_max`.
     retries: u32,
+    /// The pause before the latest retry, in milliseconds.
+    retry_pause_ms: Option<u64>,
     /// The time at which the ack timeout or the retry pause ends (see `wait_reason`), or `None` if no timer
     /// is running.
     deadline: Option<ClientTime>,
 }
 
 impl PendingRequest {
-    pub(super) fn new(ack_id: AckId, frame: Frame, membership: MembershipChange, is_rejoin: bool) -> Self {
+    pub(super) fn new(ack_id: AckId, frame: Frame, kind: RequestKind) -> Self {
         Self {
             ack_id,
             frame,
-            membership,
-            is_rejoin,
+            kind,
             is_sent: false,
+            sent_at: ClientTime::default(),
             wait_reason: WaitReason::Ack,
             unacked_copies: 0,
             retries: 0,
+            retry_pause_ms: None,
             deadline: None,
         }
     }
 
+    pub(super) fn mark_sent(&mut self, now: ClientTime) {
+        (self.is_sent, self.sent_at) = (true, now);
+        self.unacked_copies = self.unacked_copies.saturating_add(1);
+        self.wait_reason = WaitReason::Ack;
+    }
+
     /// Consumes one retry. Returns false if none is left.
-    fn try_consume_retry(&mut self, retries_max: u32) -> bool {
-        let has_retry = self.retries < retries_max;
+    fn try_consume_retry(&mut self, settings: &ClientSettings) -> bool {
+        let has_retry = self.retries < settings.request_retries_max
+            && (self.kind != RequestKind::Event || self.retries < settings.event_retries_max);
         self.retries += u32::from(has_retry);
         has_retry
+    }
+
+    /// Starts to wait for a retry, and returns the pause before it, in milliseconds.
+    fn back_off(&mut self, settings: &ClientSettings) -> u64 {
+        self.wait_reason = WaitReason::Retry;
+        let pause_ms = self.retry_pause_ms.map(|ms| ms.saturating_mul(2)).or(settings.first_retry_ms);
+        *self.retry_pause_ms.insert(pause_ms.unwrap_or(u64::MAX).min(settings.request_retry_ms))
+    }
+
+    fn is_rejoin(&self) -> bool {
+        matches!(self.kind, RequestKind::Rejoin(_))
     }
 
     fn reset_for_new_session(&mut self) {
@@ -84,7 +128,7 @@ pub(super) struct RequestQueue {
     queue: BTreeMap<QueuePosition, PendingRequest>,
     by_ack_id: BTreeMap<AckId, QueuePosition>,
     deadlines: BTreeSet<(ClientTime, QueuePosition)>,
-    /// The end of the pause that follows an ack with `InternalServerError`. The failed requests are then
+    /// The end of the pause that follows an ack with a temporary error. The failed requests are then
     /// resent in order, before any new one.
     retry_at: Option<ClientTime>,
     bytes: usize,
@@ -106,10 +150,18 @@ impl RequestQueue {
 
     /// Returns the groups that pending requests would join.
     pub(super) fn joining_groups(&self) -> impl Iterator<Item = &GroupName> {
-        self.queue.values().filter_map(|pending| match &pending.membership {
-            MembershipChange::Join(group) => Some(group),
-            MembershipChange::Leave(_) | MembershipChange::Unchanged => None,
+        self.queue.values().filter_map(|pending| match &pending.kind {
+            RequestKind::Join(group) | RequestKind::Rejoin(group) => Some(group),
+            _ => None,
         })
+    }
+
+    /// Returns the time at which the first request that awaits its ack was sent. Returns `None` if there is
+    /// none, or if it is an event, whose handler may take long.
+    pub(super) fn awaits_gateway_since(&self) -> Option<ClientTime> {
+        let mut requests = self.queue.values();
+        let first = requests.find(|pending| pending.is_sent && pending.wait_reason == WaitReason::Ack)?;
+        (first.kind != RequestKind::Event).then_some(first.sent_at)
     }
 
     /// Appends a request to the queue.
@@ -205,13 +257,12 @@ impl Client {
     /// Sends a request and starts its ack timeout.
     pub(super) fn send_pending(&mut self, now: ClientTime, position: QueuePosition) {
         let Some(pending) = self.requests.get_mut(position) else { return };
-        pending.is_sent = true;
-        pending.unacked_copies = pending.unacked_copies.saturating_add(1);
-        pending.wait_reason = WaitReason::Ack;
+        pending.mark_sent(now);
         let frame = pending.frame.clone();
         let deadline = self.settings.ack_timeout_ms.map(|ms| now.plus_ms(ms));
         self.requests.set_deadline(position, deadline);
         self.send(frame);
+        self.expect_response(now);
     }
 
     /// Resends all pending requests after a resume, in their original order.
@@ -240,7 +291,7 @@ impl Client {
                 let ack_id = self.allocate_ack_id();
                 let join = Upstream::JoinGroup { group: group.clone(), ack_id: Some(ack_id), rewind: None };
                 let frame = self.encode(&join);
-                self.requests.push(PendingRequest::new(ack_id, frame, MembershipChange::Join(group), true));
+                self.requests.push(PendingRequest::new(ack_id, frame, RequestKind::Rejoin(group)));
             }
             for pending in unsent {
                 self.requests.push(pending);
@@ -258,31 +309,21 @@ impl Client {
         let may_have_happened = pending.unacked_copies > 0;
         let outcome = match error {
             None => Outcome::Done,
-            Some(error) => match error.name {
-                ErrorName::Duplicate => Outcome::Duplicate,
-                ErrorName::InternalServerError
-                    if pending.try_consume_retry(self.settings.request_retries_max) =>
-                {
-                    pending.wait_reason = WaitReason::Retry;
-                    let retry_at =
-                        *self.requests.retry_at.get_or_insert(now.plus_ms(self.settings.request_retry_ms));
+            Some(error) if error.name == ErrorName::Duplicate => Outcome::Duplicate,
+            Some(error) => {
+                let should_retry = match error.name {
+                    ErrorName::InternalServerError => pending.try_consume_retry(&self.settings),
+                    ErrorName::TooManyRequests => self.settings.retry_too_many_requests,
+                    _ => false,
+                };
+                if should_retry {
+                    let pause_ms = pending.back_off(&self.settings);
+                    let retry_at = *self.requests.retry_at.get_or_insert(now.plus_ms(pause_ms));
                     self.requests.set_deadline(position, Some(retry_at));
                     return;
                 }
-                ErrorName::InternalServerError
-                | ErrorName::Forbidden
-                | ErrorName::PayloadMismatch
-                | ErrorName::TooManyRequests
-                | ErrorName::Stale
-                | ErrorName::NotKept
-                | ErrorName::StreamNotFound
-                | ErrorName::InvalidSequenceId
-                | ErrorName::IdleTimeout
-                | ErrorName::UserError
-                | ErrorName::Cancelled
-                | ErrorName::Compacted
-                | ErrorName::BadRequest => Outcome::Refused { error, may_have_happened },
-            },
+                Outcome::Refused { error, may_have_happened }
+            }
         };
         self.complete_request(position, outcome);
     }
@@ -292,8 +333,8 @@ impl Client {
     fn complete_request(&mut self, position: QueuePosition, outcome: Outcome) {
         let Some(pending) = self.requests.remove(position) else { return };
         let succeeded = matches!(outcome, Outcome::Done | Outcome::Duplicate);
-        match pending.membership {
-            MembershipChange::Join(group) if pending.is_rejoin => {
+        match pending.kind {
+            RequestKind::Rejoin(group) => {
                 if !succeeded {
                     self.groups.remove(&group);
                     let error = if let Outcome::Refused { error, .. } = outcome { Some(error) } else { None };
@@ -301,10 +342,10 @@ impl Client {
                 }
                 return;
             }
-            MembershipChange::Join(group) if succeeded && self.settings.auto_rejoin => {
+            RequestKind::Join(group) if succeeded && self.settings.auto_rejoin => {
                 self.groups.insert(group);
             }
-            MembershipChange::Leave(group) if succeeded => {
+            RequestKind::Leave(group) if succeeded => {
                 self.groups.remove(&group);
             }
             _ => {}
@@ -316,10 +357,9 @@ impl Client {
     /// sends the requests that waited for the end of the pause after a failure.
     pub(super) fn fire_request_timers(&mut self, now: ClientTime) {
         for position in self.requests.expired(now) {
-            let retries_max = self.settings.request_retries_max;
             let may_send = self.requests.get_mut(position).is_some_and(|pending| match pending.wait_reason {
                 WaitReason::Retry => true,
-                WaitReason::Ack => pending.try_consume_retry(retries_max),
+                WaitReason::Ack => pending.try_consume_retry(&self.settings),
             });
             if may_send {
                 self.send_pending(now, position);
@@ -333,24 +373,27 @@ impl Client {
     }
 
     /// Handles the loss of the session. The next session can't recognize the old session's ack ids as
-    /// duplicates. Requests that were definitely not executed stay queued. The others become `Unknown`,
+    /// duplicates. Requests that were definitely not executed stay queued, unless they name a sequence id. The others become `Unknown`,
     /// unless `resend_to_new_session` allows a retry. Pending rejoins are dropped, and a group with a pending
     /// leave is not rejoined.
     pub(super) fn requeue_after_session_loss(&mut self) {
         for mut pending in self.requests.drain() {
-            if let MembershipChange::Leave(group) = &pending.membership {
+            if let RequestKind::Leave(group) = &pending.kind {
                 self.groups.remove(group);
             }
-            if pending.is_rejoin {
+            if pending.is_rejoin() {
                 continue;
             }
             let is_in_doubt = pending.unacked_copies > 0;
             let may_resend = self.settings.resend_to_new_session;
-            if !is_in_doubt || (may_resend && pending.try_consume_retry(self.settings.request_retries_max)) {
+            if pending.kind != RequestKind::SessionBound
+                && (!is_in_doubt || (may_resend && pending.try_consume_retry(&self.settings)))
+            {
                 pending.reset_for_new_session();
                 self.requests.push(pending);
             } else {
-                self.outputs.push_back(Output::Outcome { ack_id: pending.ack_id, outcome: Outcome::Unknown });
+                let outcome = if is_in_doubt { Outcome::Unknown } else { Outcome::NotExecuted };
+                self.outputs.push_back(Output::Outcome { ack_id: pending.ack_id, outcome });
             }
         }
     }
@@ -358,7 +401,7 @@ impl Client {
     /// Completes all pending requests when the client stops.
     pub(super) fn abandon_requests(&mut self) {
         for pending in self.requests.drain() {
-            if !pending.is_rejoin {
+            if !pending.is_rejoin() {
                 let outcome =
                     if pending.unacked_copies > 0 { Outcome::Unknown } else { Outcome::NotExecuted };
                 self.outputs.push_back(Output::Outcome { ack_id: pending.ack_id, outcome });

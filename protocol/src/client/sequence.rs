@@ -18,23 +18,39 @@ pub(super) struct Arrival {
 #[derive(Debug, Default)]
 pub(super) struct SequenceTracker {
     largest: SequenceId,
+    /// The id that the next sequence ack carries.
+    acknowledged: SequenceId,
     ack_deadline: Option<ClientTime>,
 }
 
 impl SequenceTracker {
+    /// Creates the state of a session whose messages up to `acknowledged` are done.
+    pub(super) fn after(acknowledged: SequenceId) -> Self {
+        Self { largest: acknowledged, acknowledged, ack_deadline: None }
+    }
+
     /// Returns the largest id seen, or 0 before the first.
     pub(super) fn largest(&self) -> SequenceId {
         self.largest
     }
 
-    /// Records a message's id, and schedules an ack in `ack_ms` milliseconds unless one is already scheduled.
-    /// Duplicates are acknowledged too, because the earlier ack may not have arrived.
-    pub(super) fn record(&mut self, now: ClientTime, id: SequenceId, ack_ms: u64) -> Arrival {
+    /// Records a message's id.
+    pub(super) fn record(&mut self, id: SequenceId) -> Arrival {
         let is_new = id > self.largest;
         let is_jump = is_new && id - self.largest > QUICK_ACK_JUMP;
         self.largest = self.largest.max(id);
-        self.ack_deadline.get_or_insert(now.plus_ms(ack_ms));
         Arrival { is_new, is_jump }
+    }
+
+    /// Returns true if an ack that covers `id` was sent or is scheduled.
+    pub(super) fn is_acknowledged(&self, id: SequenceId) -> bool {
+        id <= self.acknowledged
+    }
+
+    /// Schedules an ack that covers `id` in `ack_ms` milliseconds, or sooner if one is already scheduled.
+    pub(super) fn acknowledge(&mut self, now: ClientTime, id: SequenceId, ack_ms: u64) {
+        self.acknowledged = self.acknowledged.max(id.min(self.largest));
+        self.ack_deadline.get_or_insert(now.plus_ms(ack_ms));
     }
 
     /// Restarts the ack timer for a new socket, if an ack is pending.
@@ -52,6 +68,6 @@ impl SequenceTracker {
     /// Clears the ack timer and returns the id to acknowledge.
     pub(super) fn take_ack(&mut self) -> SequenceId {
         self.ack_deadline = None;
-        self.largest
+        self.acknowledged
     }
 }

@@ -15,6 +15,13 @@ pub struct ClientSettings {
     pub connect_retry_ms: u64,
     /// The timeout for one attempt, including the `connected` message of a new session.
     pub connect_timeout_ms: u64,
+    /// If true, requests are resent after a resume only once a frame has arrived, which the client asks for
+    /// with a ping. That costs a round trip. In return, a request that was submitted while disconnected is
+    /// never sent into a session that has ended, so its outcome does not become unknown.
+    pub confirm_resume: bool,
+    /// If true, each message is acknowledged because it has arrived. If false, only
+    /// [`Client::acknowledge`](super::Client::acknowledge) acknowledges messages.
+    pub acknowledge_on_receipt: bool,
     /// The delay before a sequence id is acknowledged. Without an open socket, the ack waits for the resume.
     pub sequence_ack_ms: u64,
     /// If true, a jump in sequence ids is acknowledged immediately. See [`QUICK_ACK_JUMP`].
@@ -26,8 +33,14 @@ pub struct ClientSettings {
     pub ack_timeout_ms: Option<u64>,
     /// Pause before a request that failed with `InternalServerError` is sent again under the same ack id.
     pub request_retry_ms: u64,
+    /// If set, a request's first retry comes after this pause, which then doubles up to `request_retry_ms`.
+    pub first_retry_ms: Option<u64>,
     /// The maximum number of retries after a failure or timeout. Resending after a resume does not count.
     pub request_retries_max: u32,
+    /// A further limit on the retries of an event, each of which calls the event handler again.
+    pub event_retries_max: u32,
+    /// If true, a request that gets `TooManyRequests` is retried under the same ack id, without limit.
+    pub retry_too_many_requests: bool,
     /// The maximum number of pending requests.
     pub pending_requests_max: usize,
     /// The maximum total size of the pending requests' frames, in bytes.
@@ -36,6 +49,8 @@ pub struct ClientSettings {
     pub ping_interval_ms: Option<u64>,
     /// The idle timeout: the socket is abandoned if nothing arrives for this long. `None` disables it.
     pub idle_timeout_ms: Option<u64>,
+    /// How to detect a socket that is open but dead. `None` leaves that to the idle timeout.
+    pub probe: Option<ProbeSettings>,
     /// If true, requests are sent as soon as the socket opens, without waiting for the gateway's `connected`
     /// message. If the socket is lost before that message arrives, the session can't be resumed, and the
     /// outcome of those requests is unknown.
@@ -52,6 +67,18 @@ pub struct ClientSettings {
     pub stop_code: Option<u16>,
 }
 
+/// When to test a socket with a ping, and when to replace it. Durations are in milliseconds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ProbeSettings {
+    /// The silence after which the client sends a ping.
+    pub silence_ms: u64,
+    /// The same while a response is due. Also the time allowed for any traffic after the ping.
+    pub response_timeout_ms: u64,
+    /// The time without an ack after which a socket is replaced even though pings are answered, because its
+    /// gateway may be cut off from the log. The time does not run while an event handler is being waited for.
+    pub ack_timeout_ms: u64,
+}
+
 /// The largest gap between consecutive sequence ids that does not trigger a quick (immediate) ack.
 pub const QUICK_ACK_JUMP: u64 = 300;
 
@@ -62,16 +89,22 @@ impl Default for ClientSettings {
             recovery_window_ms: 30_000,
             connect_retry_ms: 1_000,
             connect_timeout_ms: 10_000,
+            confirm_resume: false,
+            acknowledge_on_receipt: true,
             sequence_ack_ms: 1_000,
             quick_ack: true,
             restart_ack_timer_on_resume: false,
             ack_timeout_ms: Some(30_000),
             request_retry_ms: 1_000,
+            first_retry_ms: None,
             request_retries_max: 3,
+            event_retries_max: u32::MAX,
+            retry_too_many_requests: false,
             pending_requests_max: 1024,
             pending_bytes_max: 4 * 1024 * 1024,
             ping_interval_ms: Some(20_000),
             idle_timeout_ms: Some(120_000),
+            probe: None,
             requests_before_connected: false,
             auto_rejoin: true,
             rejoin_groups_max: 1000,

@@ -179,6 +179,25 @@ impl Upstream {
             }
         }
     }
+
+    /// Returns the request's field for an ack id, or `None` if its kind can't have one.
+    pub fn ack_id_mut(&mut self) -> Option<&mut Option<AckId>> {
+        match self {
+            Self::JoinGroup { ack_id, .. }
+            | Self::LeaveGroup { ack_id, .. }
+            | Self::SendToGroup { ack_id, .. }
+            | Self::Transaction { ack_id, .. }
+            | Self::Subscribe { ack_id, .. }
+            | Self::Unsubscribe { ack_id, .. }
+            | Self::Settle { ack_id, .. }
+            | Self::Event { ack_id, .. }
+            | Self::Stream { ack_id, .. }
+            | Self::GroupState { ack_id, .. } => Some(ack_id),
+            Self::SequenceAck { .. } | Self::Ping | Self::Invoke { .. } | Self::CancelInvocation { .. } => {
+                None
+            }
+        }
+    }
 }
 
 /// A control message from the gateway to one client. Control messages have no sequence id.

@@ -482,6 +482,17 @@ test("the documented repository commands exist", async () => {
   assert.deepEqual(example.scripts, { start: "node server.js", chat: "node client.js" });
 });
 
+test("the commands of the Rust guide give a client URL and a subscription with a task", async (t) => {
+  const guide = page("docs/start/rust.md");
+  const reader = await Reader.start(t);
+  await dev(reader);
+  const url = reader.run(`${guide.block("sh", "CLIENT_URL")}echo "$CLIENT_URL"`);
+  await url.printed(/^ws:.*access_token=/);
+  await reader.run(guide.block("sh", "subscription create")).done();
+  // tests/client/guide.rs runs the programs.
+  for (const { language, text } of guide.blocks) if (language === "rust") guide.block("rust", text);
+});
+
 test("every code block is tested; docs/architecture/testing.md has the rules", () => {
   // tests/sdk/go and tests/sdk/java check the same for their pages.
   const elsewhere = [page("docs/start/go.md"), page("docs/start/java.md")];

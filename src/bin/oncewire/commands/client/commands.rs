@@ -70,9 +70,18 @@ pub fn parse(line: &str, next_ack_id: impl FnOnce() -> AckId) -> Result<Command,
         (name, "") => Ok(GroupName::new(name)?),
         _ => Err(ParseError::ExpectedOneName),
     };
-    let parse_publish = |data_type, ack_id| {
+    let parse_publish = |data_type, ack_id| -> Result<Upstream, ParseError> {
         let (group, data) = split_word(arguments)?;
-        publish_request(GroupName::new(group)?, data_type, data, Metadata::default(), ack_id)
+        let (group, payload, metadata) =
+            (GroupName::new(group)?, parse_payload(data_type, data)?, Metadata::default());
+        Ok(Upstream::SendToGroup {
+            group,
+            payload,
+            metadata,
+            ack_id: Some(ack_id),
+            no_echo: false,
+            ttl_seconds: 0,
+        })
     };
     let request = match verb {
         "join" => Upstream::JoinGroup { group: parse_group()?, ack_id: Some(next_ack_id()), rewind: None },
@@ -95,22 +104,11 @@ pub fn parse(line: &str, next_ack_id: impl FnOnce() -> AckId) -> Result<Command,
     Ok(Command::Request(request))
 }
 
-/// Builds a request that sends `data` to a group.
+/// Converts the text of a command to a payload.
 ///
 /// # Errors
 /// Fails if `data` is not valid for `data_type`.
-pub fn publish_request(
-    group: GroupName,
-    data_type: DataType,
-    data: &str,
-    metadata: Metadata,
-    ack_id: AckId,
-) -> Result<Upstream, ParseError> {
-    let (payload, ack_id) = (parse_payload(data_type, data)?, Some(ack_id));
-    Ok(Upstream::SendToGroup { group, payload, metadata, ack_id, no_echo: false, ttl_seconds: 0 })
-}
-
-fn parse_payload(data_type: DataType, data: &str) -> Result<Payload, ParseError> {
+pub fn parse_payload(data_type: DataType, data: &str) -> Result<Payload, ParseError> {
     match data_type {
         DataType::Text => Ok(Payload { kind: PayloadKind::Text, bytes: data.to_owned().into() }),
         DataType::Json => Payload::json(data.trim().to_owned().into()).ok_or(ParseError::InvalidData("JSON")),

@@ -3,20 +3,31 @@
 //! At a prompt, a failed command is reported and the user can continue. In a script, each command waits for
 //! the previous one, and the first error ends the run.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
+use bytes::Bytes;
 use console::style;
-use oncewire_protocol::wire::{AckId, Upstream};
+use futures_util::future::{BoxFuture, OptionFuture};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
+use oncewire_client::{Ack, Builder, Client, Direction, Error, Event, Message, PendingAck};
+use oncewire_protocol::wire::{
+    AckId, Downstream, Encoding, FrameKind, GroupName, ServerMessage, Upstream, decode_downstream,
+};
 use rustyline::ExternalPrinter;
 use serde_json::json;
+use tokio::sync::mpsc;
 
 use super::commands::{Command, HELP, parse};
+use super::connector::{Connector, Notices, describe_stop};
 use super::input::{self, Lines};
 use super::output::{self, escape_controls, escaped_failure};
 use super::runner::{self, OnSignal};
-use super::session::{Event, Session};
 use super::target::ConnectionArgs;
 use crate::failure::{Failure, print, usage_failure};
+
+/// The maximum number of waiting messages that are printed before an ack, so that a flood can't hide it.
+const MESSAGES_BEFORE_ACK_MAX: usize = 100;
 
 /// Arguments of `client`.
 #[derive(Debug, clap::Args)]
@@ -45,52 +56,114 @@ pub struct ClientArgs {
 pub fn run(args: &ClientArgs) -> Result<(), Failure> {
     let is_interactive = std::io::IsTerminal::is_terminal(&std::io::stdin());
     let on_signal = if is_interactive { OnSignal::Terminate } else { OnSignal::CloseSession };
-    runner::run(&args.connection, on_signal, async |session| {
-        session.shows_frames = args.frames;
-        let (is_json, pending_requests) = (args.json, BTreeMap::new());
-        Repl { session, is_json, is_interactive, has_quit: false, printer: None, pending_requests }
-            .run()
-            .await
+    runner::run(&args.connection, on_signal, async |connector| {
+        let (report_sender, reports) = mpsc::unbounded_channel();
+        let repl = Repl {
+            client: None,
+            display_url: connector.display_url.clone(),
+            is_json: args.json,
+            is_interactive,
+            shows_frames: args.frames,
+            has_quit: false,
+            printer: None,
+            next_ack_id: 1,
+            pending: FuturesUnordered::new(),
+            groups: BTreeSet::new(),
+            notices: Notices::default(),
+            report_sender,
+            reports,
+        };
+        repl.run(connector).await
     })
 }
 
+/// What the client's callbacks pass to the loop, which alone may print.
+enum Report {
+    Event(Event),
+    Frame(Direction, Bytes),
+}
+
+/// What the loop has waited for.
+enum Step {
+    Report(Report),
+    Message(Result<Message, Error>),
+    Outcome(Upstream, Result<Ack, Error>),
+}
+
 /// The read-eval-print loop of `oncewire client`.
-struct Repl<'a> {
-    session: &'a mut Session,
+struct Repl {
+    /// `None` after the session is lost.
+    client: Option<Client>,
+    display_url: String,
     /// True if the output is one JSON object per line (`--json`).
     is_json: bool,
     /// True if standard input is a terminal.
     is_interactive: bool,
+    shows_frames: bool,
     has_quit: bool,
     /// Prints above the prompt. `None` if there is no prompt.
     printer: Option<Box<dyn ExternalPrinter>>,
-    /// A description of each pending request, such as "join lobby".
-    pending_requests: BTreeMap<AckId, String>,
+    /// Above all ack ids so far, including those that the user has chosen.
+    next_ack_id: AckId,
+    pending: FuturesUnordered<BoxFuture<'static, Step>>,
+    /// The groups that a new session joins again.
+    groups: BTreeSet<GroupName>,
+    notices: Notices,
+    report_sender: mpsc::UnboundedSender<Report>,
+    /// While printing blocks, nothing is acknowledged, so the gateway's outbox limit bounds this queue.
+    reports: mpsc::UnboundedReceiver<Report>,
 }
 
-impl Repl<'_> {
-    async fn run(mut self) -> Result<(), Failure> {
-        while !(self.session.is_open() && self.session.is_idle()) {
-            self.print_next_event().await?;
-        }
+impl Repl {
+    async fn run(mut self, connector: &mut Connector) -> Result<(), Failure> {
+        self.connect(connector).await?;
         let mut lines = self.open_input();
         while !self.has_quit {
-            let is_ready = self.is_interactive || self.session.is_idle();
+            let is_ready = self.is_interactive || self.pending.is_empty();
             let result = tokio::select! {
                 entry = lines.recv(), if is_ready => match entry {
-                    Some(entry) => entry.map_err(usage_failure)?.lines().try_for_each(|line| self.execute(line)),
+                    Some(entry) => self.execute_all(&entry.map_err(usage_failure)?, connector).await,
                     None => break,
                 },
-                result = self.print_next_event() => result,
+                step = self.next_step() => self.print_step(step),
             };
             result.or_else(|failure| self.report_or_fail(failure))?;
         }
         self.printer = None;
-        if !self.pending_requests.is_empty() {
+        if !self.pending.is_empty() {
             self.print_notice("waiting for the last acks; press Ctrl-C to give up");
         }
-        while !self.session.is_idle() {
-            self.print_next_event().await?;
+        while !self.pending.is_empty() {
+            let step = self.next_step().await;
+            self.print_step(step)?;
+        }
+        self.print_reports()
+    }
+
+    /// Opens a session, and joins the groups of the previous one.
+    async fn connect(&mut self, connector: &mut Connector) -> Result<(), Failure> {
+        let (events, frames) = (self.report_sender.clone(), self.report_sender.clone());
+        let configure = |builder: Builder| {
+            builder.on_event(move |event| drop(events.send(Report::Event(event)))).on_frame(
+                move |direction, frame| {
+                    drop(frames.send(Report::Frame(direction, Bytes::copy_from_slice(frame))));
+                },
+            )
+        };
+        let mut connecting = std::pin::pin!(connector.connect(configure));
+        self.client = Some(loop {
+            tokio::select! {
+                result = &mut connecting => break result?,
+                Some(report) = self.reports.recv() => self.print_report(report)?,
+            }
+        });
+        self.print_reports()?;
+        for group in self.groups.clone() {
+            let join =
+                Upstream::JoinGroup { group: group.clone(), ack_id: Some(self.next_ack_id), rewind: None };
+            if let Err(error) = self.submit(join)?.await {
+                self.print_notice(&format!("could not rejoin {group}: {error}"));
+            }
         }
         Ok(())
     }
@@ -109,32 +182,34 @@ impl Repl<'_> {
         input::stdin_lines()
     }
 
-    /// Parses and runs one line of input. A request is only sent; its outcome arrives later as an event.
-    fn execute(&mut self, line: &str) -> Result<(), Failure> {
-        if self.has_quit || line.trim().is_empty() {
-            return Ok(());
+    /// Runs the lines of an entry, up to the first that fails.
+    async fn execute_all(&mut self, entry: &str, connector: &mut Connector) -> Result<(), Failure> {
+        for line in entry.lines().filter(|line| !line.trim().is_empty()) {
+            if !self.has_quit {
+                self.execute(line, connector).await?;
+            }
         }
-        let command = parse(line, || self.session.next_ack_id()).map_err(|error| {
+        Ok(())
+    }
+
+    /// Parses and runs one line of input. A request is only sent; its outcome is printed later.
+    async fn execute(&mut self, line: &str, connector: &mut Connector) -> Result<(), Failure> {
+        let command = parse(line, || self.next_ack_id).map_err(|error| {
             let verb = line.split_whitespace().next().unwrap_or_default();
             Failure::Usage(escape_controls(&format!("{verb:.20}: {error}")))
         })?;
         match command {
-            Command::Request(_) | Command::DropSocket if !self.session.is_open() => {
-                return Err(escaped_failure("there is no session"));
-            }
             Command::Request(request) => {
-                let pending_request = request.ack_id().map(|ack_id| (ack_id, describe(&request)));
-                self.session.request(request).map_err(escaped_failure)?;
-                self.pending_requests.extend(pending_request);
+                let outcome = self.submit(request.clone())?;
+                self.pending.push(outcome.map(|result| Step::Outcome(request, result)).boxed());
             }
             Command::ToggleFrames => {
-                self.session.shows_frames ^= true;
-                let state = if self.session.shows_frames { "shown" } else { "hidden" };
-                self.print_notice(&format!("frames are {state}"));
+                self.shows_frames ^= true;
+                self.print_notice(if self.shows_frames { "frames are shown" } else { "frames are hidden" });
             }
-            Command::DropSocket => self.session.drop_socket(),
-            Command::Connect if self.session.is_open() => self.print_notice("a session is already open"),
-            Command::Connect => self.session.connect(),
+            Command::DropSocket => self.client()?.reconnect(),
+            Command::Connect if self.client.is_some() => self.print_notice("a session is already open"),
+            Command::Connect => self.connect(connector).await?,
             Command::Help if self.is_json => HELP.lines().for_each(|line| self.print_notice(line)),
             Command::Help => self.print(HELP)?,
             Command::Quit => self.has_quit = true,
@@ -142,38 +217,116 @@ impl Repl<'_> {
         Ok(())
     }
 
-    /// Waits for the next session event and prints it. Fails if the session is lost, a request has failed, or
-    /// printing fails. Cancel safe.
-    async fn print_next_event(&mut self) -> Result<(), Failure> {
-        match self.session.next().await.map_err(escaped_failure)? {
-            Event::Connected { connection_id, user_id, .. } if self.is_json => {
-                let (id, user) = (connection_id.as_str(), user_id.as_ref().map(|user| user.as_str()));
-                let object =
-                    json!({"type": "system", "event": "connected", "connectionId": id, "userId": user});
-                self.print(&output::json_line(&object.to_string()))
+    fn client(&self) -> Result<&Client, Failure> {
+        self.client.as_ref().ok_or_else(|| escaped_failure("there is no session"))
+    }
+
+    fn submit(&mut self, request: Upstream) -> Result<PendingAck, Failure> {
+        self.next_ack_id = self.next_ack_id.max(request.ack_id().map_or(0, |ack_id| ack_id.wrapping_add(1)));
+        self.client()?.try_request(request).map_err(escaped_failure)
+    }
+
+    /// Waits for something to print. Cancel safe.
+    async fn next_step(&mut self) -> Step {
+        let message = OptionFuture::from(self.client.as_ref().map(Client::next_message));
+        tokio::select! {
+            // The outcomes of a lost session's requests come before the loss.
+            biased;
+            Some(step) = self.pending.next() => step,
+            Some(result) = message => Step::Message(result),
+            Some(report) = self.reports.recv() => Step::Report(report),
+            else => std::future::pending().await,
+        }
+    }
+
+    /// Fails if the session is lost, a request has failed, or printing fails.
+    fn print_step(&mut self, step: Step) -> Result<(), Failure> {
+        if !matches!(step, Step::Report(_)) {
+            self.print_reports()?;
+        }
+        match step {
+            Step::Report(report) => self.print_report(report),
+            Step::Message(Ok(message)) => self.print_message(message),
+            Step::Message(Err(error)) => {
+                self.client = None;
+                Err(escaped_failure(describe_stop(&error)))
             }
-            Event::Connected { display_url, connection_id, user_id } => {
-                let user = user_id.map(|user| format!(" as {user}")).unwrap_or_default();
-                let line = format!("connected to {display_url}{user}, connection id {connection_id}");
-                self.print(&escape_controls(&line))
-            }
-            Event::Message(_, frame) if self.is_json => self.print(&output::json_line(&frame)),
-            Event::Message(message, _) => self.print(&output::format_message(&message)),
-            Event::Outcome(ack_id, result) => {
-                let request = self.pending_requests.remove(&ack_id).unwrap_or_default();
-                if self.is_json {
-                    let ack = json!({"type": "ack", "ackId": ack_id, "success": result.is_ok()});
-                    self.print(&ack.to_string())?;
-                } else if result.is_ok() {
-                    self.print(&format!("{} {}", style("ok:").green(), escape_controls(&request)))?;
+            Step::Outcome(request, result) => {
+                // Keep the order on the wire: a publisher gets its own message before the ack.
+                for _ in 0..MESSAGES_BEFORE_ACK_MAX {
+                    let next = self.client.as_ref().and_then(|client| client.next_message().now_or_never());
+                    let Some(Ok(message)) = next else { break };
+                    self.print_message(message)?;
                 }
-                result.map_err(|reason| escaped_failure(format!("{request}: {reason}")))
-            }
-            Event::Notice(text) => {
-                self.print_notice(&text);
-                Ok(())
+                self.print_outcome(&request, result)
             }
         }
+    }
+
+    fn print_message(&mut self, message: Message) -> Result<(), Failure> {
+        self.print(&if self.is_json {
+            output::frame_line(&message)
+        } else {
+            output::format_message(&message)
+        })?;
+        message.processed();
+        Ok(())
+    }
+
+    fn print_outcome(&mut self, request: &Upstream, result: Result<Ack, Error>) -> Result<(), Failure> {
+        let description = describe(request);
+        match request.ack_id() {
+            Some(ack_id) if self.is_json => {
+                self.print(&json!({"type": "ack", "ackId": ack_id, "success": result.is_ok()}).to_string())?;
+            }
+            Some(_) if result.is_ok() => {
+                self.print(&format!("{} {}", style("ok:").green(), escape_controls(&description)))?;
+            }
+            _ => {}
+        }
+        result.map_err(|error| escaped_failure(format!("{description}: {error}")))?;
+        match request {
+            Upstream::JoinGroup { group, .. } => self.groups.insert(group.clone()),
+            Upstream::LeaveGroup { group, .. } => self.groups.remove(group),
+            _ => false,
+        };
+        Ok(())
+    }
+
+    /// Prints the reports that are waiting now.
+    fn print_reports(&mut self) -> Result<(), Failure> {
+        for _ in 0..self.reports.len() {
+            let Ok(report) = self.reports.try_recv() else { break };
+            self.print_report(report)?;
+        }
+        Ok(())
+    }
+
+    fn print_report(&mut self, report: Report) -> Result<(), Failure> {
+        let event = match report {
+            Report::Event(event) => event,
+            Report::Frame(direction, frame) => {
+                let text = String::from_utf8_lossy(&frame);
+                match direction {
+                    Direction::Sent if self.shows_frames => self.print_notice(&format!("→ {text}")),
+                    Direction::Received if self.shows_frames => self.print_notice(&format!("← {text}")),
+                    Direction::Received if is_response(&frame) => self.print_notice(&text),
+                    _ => {}
+                }
+                return Ok(());
+            }
+        };
+        if let Some(text) = self.notices.describe(&event) {
+            self.print_notice(&text);
+        }
+        let Event::Connected { connection_id, user_id } = event else { return Ok(()) };
+        let (id, user) = (connection_id.as_str(), user_id.as_ref().map(|user| user.as_str()));
+        if self.is_json {
+            let object = json!({"type": "system", "event": "connected", "connectionId": id, "userId": user});
+            return self.print(&output::json_line(&object.to_string()));
+        }
+        let user = user.map(|user| format!(" as {user}")).unwrap_or_default();
+        self.print(&escape_controls(&format!("connected to {}{user}, connection id {id}", self.display_url)))
     }
 
     /// Prints the failure at a prompt, so that the user can continue. In a script, or if standard output is
@@ -188,7 +341,7 @@ impl Repl<'_> {
         } else {
             self.print_notice(&format!("error: {message}"));
         }
-        if !self.session.is_open() && self.session.is_idle() {
+        if self.client.is_none() {
             self.print_notice("\"connect\" opens a new session.");
         }
         Ok(())
@@ -208,6 +361,21 @@ impl Repl<'_> {
     fn print_above_prompt(&mut self, line: &str) -> bool {
         self.printer.as_mut().is_some_and(|printer| printer.print(format!("{line}\n")).is_ok())
     }
+}
+
+/// Returns true if the frame responds to an invocation or a stream, which the user has written as JSON.
+fn is_response(frame: &Bytes) -> bool {
+    use Downstream::{InvokeFailed, InvokeResponse, StreamAck, StreamClosed, StreamNack};
+    matches!(
+        decode_downstream(Encoding::Json, FrameKind::Text, frame),
+        Ok(ServerMessage::Control(
+            InvokeResponse(_)
+                | InvokeFailed { .. }
+                | StreamAck { .. }
+                | StreamNack { .. }
+                | StreamClosed { .. }
+        ))
+    )
 }
 
 /// Describes a request for the line that reports its outcome.

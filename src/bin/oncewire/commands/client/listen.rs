@@ -1,19 +1,19 @@
 //! `oncewire listen`: joins groups and prints incoming messages.
 
-use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
 use std::os::fd::AsFd as _;
 
-use oncewire_protocol::log::{Rewind, RewindError};
-use oncewire_protocol::wire::{GroupName, Upstream};
+use oncewire_client::{Client, ErrorName};
+use oncewire_protocol::log::Rewind;
+use oncewire_protocol::wire::GroupName;
 use tokio::io::Interest;
 use tokio::net::unix::pipe;
 
+use super::connector::{Connector, describe_stop};
 use super::output::{self, escaped_failure, print_notice};
 use super::runner::{self, OnSignal};
-use super::session::{Event, Session};
 use super::target::ConnectionArgs;
-use crate::failure::{Failure, print, usage_failure};
+use crate::failure::{Failure, print};
 
 /// Arguments of `listen`.
 #[derive(Debug, clap::Args)]
@@ -50,63 +50,57 @@ pub struct ListenArgs {
 /// Listens until `--count` messages have arrived, a join fails, the session is lost, or standard output is
 /// closed.
 pub fn run(args: &ListenArgs) -> Result<(), Failure> {
-    runner::run(&args.connection, OnSignal::CloseSession, async |session| {
+    runner::run(&args.connection, OnSignal::CloseSession, async |connector| {
         tokio::select! {
-            outcome = listen(session, args) => outcome,
+            outcome = listen(connector, args) => outcome,
             Some(()) = stdout_closed() => Err(Failure::BrokenPipe),
         }
     })
 }
 
-/// Joins the groups once the session has opened, and prints messages until `count` is reached.
-async fn listen(
-    session: &mut Session,
-    ListenArgs { groups, rewind, json, count, connection }: &ListenArgs,
-) -> Result<(), Failure> {
-    let is_terminal = std::io::stdout().is_terminal();
-    let mut pending_joins = BTreeMap::new();
-    let mut printed_count = 0;
-    while Some(printed_count) != *count {
-        match session.next().await.map_err(escaped_failure)? {
-            Event::Connected { .. } if groups.is_empty() => {
-                print_notice("listening, without joining a group")
-            }
-            Event::Connected { .. } => {
-                for group in groups {
-                    let ack_id = session.next_ack_id();
-                    pending_joins.insert(ack_id, group.as_str());
-                    let rewind = rewind.map(|rewind| rewind.to_string().into());
-                    let join = Upstream::JoinGroup { group: group.clone(), ack_id: Some(ack_id), rewind };
-                    session.request(join).map_err(usage_failure)?;
-                }
-            }
-            Event::Outcome(ack_id, result) => {
-                let group = pending_joins.remove(&ack_id).unwrap_or_default();
-                result.map_err(|reason| {
-                    let lacks_history = reason.contains(&RewindError::NoHistory.to_string());
-                    let advice = if lacks_history { history_advice(connection) } else { String::new() };
-                    escaped_failure(format!("can't join {group}: {reason}{advice}"))
-                })?;
-                print_notice(&format!("listening to {group}"));
-            }
-            Event::Message(message, frame) => {
-                match (json, is_terminal) {
-                    (true, _) => print(&output::json_line(&frame))?,
-                    (false, true) => print(&output::format_message(&message))?,
-                    (false, false) => print(&output::payload_text(&message))?,
-                }
-                printed_count += 1;
-            }
-            Event::Notice(text) => print_notice(&text),
-        }
+/// Joins the groups, and prints messages until `--count` is reached.
+async fn listen(connector: &mut Connector, args: &ListenArgs) -> Result<(), Failure> {
+    let client = connector.connect(|builder| builder).await?;
+    if args.groups.is_empty() {
+        print_notice("listening, without joining a group");
     }
+    for group in &args.groups {
+        join(&client, group.as_str(), args).await?;
+    }
+    let is_terminal = std::io::stdout().is_terminal();
+    for _ in 0..args.count.unwrap_or(u64::MAX) {
+        let message = client.next_message().await.map_err(|error| escaped_failure(describe_stop(&error)))?;
+        match (args.json, is_terminal) {
+            (true, _) => print(&output::frame_line(&message))?,
+            (false, true) => print(&output::format_message(&message))?,
+            (false, false) => print(&output::payload_text(&message))?,
+        }
+        message.processed();
+    }
+    Ok(())
+}
+
+async fn join(client: &Client, group: &str, args: &ListenArgs) -> Result<(), Failure> {
+    let result = match args.rewind {
+        Some(rewind) => client.join_with_rewind(group, &rewind.to_string()).await,
+        None => client.join(group).await,
+    };
+    let ack = result.map_err(|error| {
+        let is_rewind_refused = args.rewind.is_some() && error.name() == Some(ErrorName::BadRequest);
+        let advice = if is_rewind_refused { history_advice(&args.connection) } else { String::new() };
+        escaped_failure(format!("can't join {group}: {error}{advice}"))
+    })?;
+    if ack.rewind.is_some_and(|rewind| !rewind.is_complete) {
+        print_notice("the rewind is incomplete: its oldest messages are missing");
+    }
+    print_notice(&format!("listening to {group}"));
     Ok(())
 }
 
 /// Returns the sentence that tells the user how to turn history on for the hub.
 fn history_advice(connection: &ConnectionArgs) -> String {
     let hub = connection.hub.as_ref().map(|hub| format!(" {}", hub.as_str())).unwrap_or_default();
-    format!(" Add a history rule to the configuration, or start `oncewire dev --history{hub}`")
+    format!(" To keep history, add a rule to the configuration, or start `oncewire dev --history{hub}`")
 }
 
 /// Completes when the pipe on standard output is closed, so that `listen | head -1` does not wait for a

@@ -8,27 +8,28 @@ use std::io::Write as _;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use console::style;
-use oncewire_protocol::wire::{Message, PayloadKind, Sender};
+use oncewire_client::Message;
 
 use crate::failure::Failure;
 
 /// Formats a message for display: group, sender and data.
 pub fn format_message(message: &Message) -> String {
-    let (source, user) = match &message.sender {
-        Sender::Group { group, user_id } => (format!("[{group}]"), user_id.as_ref()),
-        Sender::Server => ("(server)".to_owned(), None),
-    };
-    let user =
-        user.map(|user| format!("{}: ", style(escape_controls(user.as_str())).bold())).unwrap_or_default();
+    let source = message.group().map_or_else(|| "(server)".to_owned(), |group| format!("[{group}]"));
+    let user = message
+        .user_id()
+        .map(|user| format!("{}: ", style(escape_controls(user)).bold()))
+        .unwrap_or_default();
     format!("{} {user}{}", style(escape_controls(&source)).cyan(), escape_controls(&payload_text(message)))
 }
 
 /// Returns a message's payload as text. Binary data is base64-encoded.
 pub fn payload_text(message: &Message) -> Cow<'_, str> {
-    match message.payload.kind {
-        PayloadKind::Text | PayloadKind::Json => String::from_utf8_lossy(&message.payload.bytes),
-        PayloadKind::Binary | PayloadKind::Any => BASE64_STANDARD.encode(&message.payload.bytes).into(),
-    }
+    message.text().map_or_else(|| BASE64_STANDARD.encode(&message.payload().bytes).into(), Cow::from)
+}
+
+/// Returns the frame of a message on one line.
+pub fn frame_line(message: &Message) -> String {
+    json_line(&String::from_utf8_lossy(message.frame()))
 }
 
 /// Puts a JSON value on one line. The value is not parsed, so large numbers keep their digits.

@@ -1,12 +1,16 @@
 //! Runs a command with a session, and closes the session when the command succeeds, fails or is interrupted.
 
+use std::time::Duration;
+
 use tokio::sync::oneshot;
 
-use super::session::Session;
-use super::socket::CLOSE_TIMEOUT;
+use super::connector::Connector;
 use super::target::ConnectionArgs;
 use crate::failure::Failure;
 use crate::process::signals::StopSignals;
+
+/// The time that an interrupted command has to close its session.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The reaction to SIGINT and SIGTERM.
 #[derive(PartialEq)]
@@ -26,21 +30,22 @@ pub enum OnSignal {
 pub fn run(
     args: &ConnectionArgs,
     on_signal: OnSignal,
-    command: impl AsyncFnOnce(&mut Session) -> Result<(), Failure>,
+    command: impl AsyncFnOnce(&mut Connector) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    // The worker thread handles signals even while this thread is blocked on a full pipe.
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+    // The workers keep the session alive and handle signals, even while this thread is blocked on a full pipe.
+    // One of them may be blocked too, by printing a notice.
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let outcome = runtime.block_on(async {
-        let mut session = Session::new(args)?;
+        let mut connector = Connector::new(args)?;
         let (interrupt_tx, interrupt_rx) = oneshot::channel();
         if on_signal == OnSignal::CloseSession {
             tokio::spawn(exit_on_signal(StopSignals::listen()?, interrupt_tx));
         }
         let outcome = tokio::select! {
-            outcome = command(&mut session) => outcome,
+            outcome = command(&mut connector) => outcome,
             Ok(code) = interrupt_rx => Err(Failure::ExitCode(code)),
         };
-        session.close().await;
+        connector.close().await;
         outcome
     });
     // Do not wait for a hung DNS lookup.
@@ -48,13 +53,12 @@ pub fn run(
     outcome
 }
 
-/// Waits for a signal, and sends its exit code to `run`, which interrupts the command. `run` then has up to
-/// `CLOSE_TIMEOUT` to close the session. If the process is still running after twice that time, for example
-/// because printing blocks, this function exits it.
+/// Waits for a signal, and sends its exit code to `run`, which interrupts the command. If the process is still
+/// running after `CLOSE_TIMEOUT`, for example because printing blocks, this function exits it.
 async fn exit_on_signal(mut signals: StopSignals, interrupt_tx: oneshot::Sender<u8>) {
     let code = 128 + signals.next().await.as_raw() as u8;
     if interrupt_tx.send(code).is_ok() {
-        tokio::time::sleep(2 * CLOSE_TIMEOUT).await;
+        tokio::time::sleep(CLOSE_TIMEOUT).await;
         std::process::exit(code.into());
     }
 }

@@ -3,13 +3,14 @@
 use std::io::IsTerminal as _;
 
 use clap::builder::NonEmptyStringValueParser;
+use oncewire_client::{Client, Content, Error};
 use oncewire_protocol::wire::{GroupName, Metadata};
 
-use super::commands::{DataType, publish_request};
+use super::commands::{DataType, parse_payload};
+use super::connector::describe_stop;
 use super::input;
 use super::output::{escaped_failure, print_notice};
 use super::runner::{self, OnSignal};
-use super::session::{Event, Session};
 use super::target::ConnectionArgs;
 use crate::failure::{Failure, usage_failure};
 
@@ -52,50 +53,68 @@ pub struct SendArgs {
 
 /// Sends until the input ends or a message fails.
 pub fn run(args: &SendArgs) -> Result<(), Failure> {
-    let metadata = Metadata::new(args.id.iter().map(|id| (&args.id_key, id)));
-    let metadata = metadata.map_err(|error| usage_failure(format!("--id or --id-key: {error}")))?;
-    runner::run(&args.connection, OnSignal::CloseSession, async |session| {
-        send(session, args, &metadata).await
+    Metadata::new(args.id.iter().map(|id| (&args.id_key, id)))
+        .map_err(|error| usage_failure(format!("--id or --id-key: {error}")))?;
+    runner::run(&args.connection, OnSignal::CloseSession, async |connector| {
+        let client = connector.connect(|builder| builder.message_id_key(&args.id_key)).await?;
+        let mut sent_count = 0;
+        let error = tokio::select! {
+            // If the session is lost during a publish, that error says more.
+            biased;
+            result = send(&client, args, &mut sent_count) => return result,
+            error = discard_messages(&client) => describe_stop(&error),
+        };
+        Err(escaped_failure(if sent_count == 0 {
+            error
+        } else {
+            format!("after message {sent_count}: {error}")
+        }))
     })
 }
 
-/// Publishes the message argument, or else each line of standard input, with `metadata` attached.
+/// Publishes the message argument, or else each line of standard input. Sends one at a time, so that nothing
+/// follows a message that fails.
 async fn send(
-    session: &mut Session,
+    client: &Client,
     SendArgs { group, message, data_type, id, .. }: &SendArgs,
-    metadata: &Metadata,
+    sent_count: &mut u64,
 ) -> Result<(), Failure> {
-    session.shows_duplicates = id.is_some();
     let mut lines = match message {
         Some(message) => input::spawn_reader(std::iter::once(Ok(message.clone()))),
         None => input::stdin_lines(),
     };
-    let mut message_number = 0_u64;
+    if message.is_none() && std::io::stdin().is_terminal() {
+        print_notice("Type one message per line. Press Ctrl-D to finish.");
+    }
+    while let Some(line) = lines.recv().await {
+        let number = *sent_count + 1;
+        if id.is_some() && number > 1 {
+            return Err(usage_failure("--id names one message, but the input has a second line"));
+        }
+        let usage_error =
+            |error: &dyn std::error::Error| Failure::Usage(format!("message {number}: {error}"));
+        let line = line.map_err(|error| usage_error(&error))?;
+        let payload = parse_payload(*data_type, &line).map_err(|error| usage_error(&error))?;
+        let content = id.iter().fold(Content::from(payload), Content::id);
+        let ack = client.publish(group.as_str(), content).await.map_err(|error| match error {
+            Error::Invalid(_) => usage_error(&error),
+            error => escaped_failure(format!("message {number}: {error}")),
+        })?;
+        if id.is_some() && ack.is_duplicate {
+            print_notice("duplicate: the gateway has this message already, and did not publish it again");
+        }
+        *sent_count = number;
+    }
+    Ok(())
+}
+
+/// Acknowledges incoming messages, which would otherwise fill the session's outbox. Returns the reason why the
+/// client has stopped.
+async fn discard_messages(client: &Client) -> Error {
     loop {
-        // Send one at a time, so that later messages cannot overtake one that must be resent.
-        let is_ready = session.is_open() && session.is_idle();
-        tokio::select! {
-            line = lines.recv(), if is_ready => {
-                let Some(line) = line else { return Ok(()) };
-                message_number += 1;
-                if id.is_some() && message_number > 1 {
-                    return Err(usage_failure("--id names one message, but the input has a second line"));
-                }
-                let usage_error = |error: &dyn std::error::Error| Failure::Usage(format!("message {message_number}: {error}"));
-                let line = line.map_err(|error| usage_error(&error))?;
-                let request = publish_request(group.clone(), *data_type, &line, metadata.clone(), session.next_ack_id());
-                session.request(request.map_err(|error| usage_error(&error))?).map_err(escaped_failure)?;
-            }
-            event = session.next() => match event {
-                Ok(Event::Connected { .. }) if message.is_none() && std::io::stdin().is_terminal() => {
-                    print_notice("Type one message per line. Press Ctrl-D to finish.");
-                }
-                Ok(Event::Notice(text)) => print_notice(&text),
-                Ok(Event::Outcome(_, Err(reason))) => return Err(escaped_failure(format!("message {message_number}: {reason}"))),
-                Ok(_) => {}
-                Err(error) if message_number == 0 => return Err(escaped_failure(error)),
-                Err(error) => return Err(escaped_failure(format!("after message {message_number}: {error}"))),
-            },
+        match client.next_message().await {
+            Ok(message) => message.processed(),
+            Err(error) => return error,
         }
     }
 }

@@ -1,0 +1,222 @@
+//! Configures and starts a client.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use tokio::sync::{Mutex, mpsc, oneshot};
+use tokio_rustls::rustls::ClientConfig;
+
+use crate::client::Client;
+use crate::driver::{Driver, EventCallback, FrameCallback, Setup, Snapshot, StoreWriter};
+use crate::error::Error;
+use crate::event::{Direction, Event};
+use crate::handle::Handle;
+use crate::settings::{Acknowledge, OUTSTANDING_MAX, Protocol, Settings};
+use crate::socket::{Dialer, UrlSource};
+use crate::store::Store;
+use crate::watermark::Watermark;
+
+impl Client {
+    /// Starts to configure a client for a *client URL*: the `ws` or `wss` URL of a hub, with an access token.
+    /// A resume needs no token, but a new session does, so a long-lived client should use
+    /// [`Client::builder_with`].
+    pub fn builder(url: impl Into<String>) -> Builder {
+        let url = url.into();
+        Self::builder_with(move || std::future::ready(Ok::<_, std::convert::Infallible>(url.clone())))
+    }
+
+    /// Like [`Client::builder`], but calls `get_url` before each attempt to connect. If that fails before a
+    /// resume, the previous URL is used.
+    pub fn builder_with<F, E>(get_url: impl Fn() -> F + Send + Sync + 'static) -> Builder
+    where
+        F: Future<Output = Result<String, E>> + Send + 'static,
+        E: Into<Box<dyn std::error::Error + Send + Sync>>,
+    {
+        Builder {
+            get_url: Box::new(move || get_url().map(|result| result.map_err(Into::into)).boxed()),
+            settings: Settings::default(),
+            store: None,
+            watermark: None,
+            tls: None,
+            on_event: None,
+            on_frame: None,
+        }
+    }
+}
+
+/// The settings of a client that is not connected yet.
+#[must_use]
+pub struct Builder {
+    get_url: UrlSource,
+    settings: Settings,
+    store: Option<Box<dyn Store>>,
+    watermark: Option<Watermark>,
+    tls: Option<Arc<ClientConfig>>,
+    on_event: Option<EventCallback>,
+    on_frame: Option<FrameCallback>,
+}
+
+impl Builder {
+    /// Keeps the session in `store`, and continues the one that is there. By default, the session ends with
+    /// the process.
+    pub fn store(mut self, store: impl Store) -> Self {
+        self.store = Some(Box::new(store));
+        self
+    }
+
+    /// Sets when messages are acknowledged. The default is [`Acknowledge::Received`].
+    pub fn acknowledge(mut self, acknowledge: Acknowledge) -> Self {
+        self.settings.acknowledge = acknowledge;
+        self
+    }
+
+    /// Skips the messages up to and including a watermark that the application has saved itself. It is ignored
+    /// unless it is from the session in the store.
+    pub fn watermark(mut self, watermark: impl Into<Option<Watermark>>) -> Self {
+        self.watermark = watermark.into();
+        self
+    }
+
+    /// Sets the encoding. The default is JSON. A store that holds a session keeps that session's encoding.
+    pub fn protocol(mut self, protocol: Protocol) -> Self {
+        self.settings.protocol = protocol;
+        self
+    }
+
+    /// Sets how many requests may be without an outcome, from 1 to [`OUTSTANDING_MAX`]. The default is 100.
+    /// Their size is limited to [`OUTSTANDING_BYTES_MAX`](crate::OUTSTANDING_BYTES_MAX). Settlements do not
+    /// count.
+    pub fn max_outstanding(mut self, count: u32) -> Self {
+        self.settings.max_outstanding = count;
+        self
+    }
+
+    /// Sets the size of the largest request, in bytes. It must not exceed the gateway's
+    /// `websocket_message_bytes_max`. The default of both is 1 MiB.
+    pub fn message_bytes_max(mut self, bytes: usize) -> Self {
+        self.settings.message_bytes_max = bytes;
+        self
+    }
+
+    /// Sets how many bytes of messages may wait for the application, each counting 1 KiB more than its frame.
+    /// The default is 32 MiB, like the gateway's outbox. Further messages stay in that outbox, and the client
+    /// fetches them by a resume once the application has caught up.
+    pub fn backlog_bytes_max(mut self, bytes: usize) -> Self {
+        self.settings.backlog_bytes_max = bytes;
+        self
+    }
+
+    /// Sets the metadata key of message ids. It must be the hub's `message_id_metadata`. The default is
+    /// `message-id`.
+    pub fn message_id_key(mut self, key: impl Into<String>) -> Self {
+        self.settings.message_id_key = key.into();
+        self
+    }
+
+    /// Sets how fast a dead socket is detected. The default is 5 s.
+    ///
+    /// The client sends a ping when a response is this late, or after three times as much silence. If no byte
+    /// then moves for this long, it resumes on a new socket. It also does so when no ack has come for six
+    /// times as long, unless it is waiting for an event handler.
+    pub fn response_timeout(mut self, timeout: Duration) -> Self {
+        self.settings.response_timeout = timeout;
+        self
+    }
+
+    /// Sets how long the client tries to resume before it gives its session up, and how long it tries to open
+    /// its first session. By default, only the gateway ends a session, and the first one is tried for 60 s.
+    pub fn reconnect_timeout(mut self, timeout: Duration) -> Self {
+        self.settings.reconnect_timeout = Some(timeout);
+        self
+    }
+
+    /// Limits the retries of a request that fails with `InternalServerError`. They start after 25 ms, and slow
+    /// down to one a second. By default there is no limit, so that no later publish can overtake it.
+    pub fn retries_max(mut self, count: u32) -> Self {
+        self.settings.retries_max = count;
+        self
+    }
+
+    /// Makes the client stop with [`Error::SessionLost`] when its session is lost. By default it opens a new
+    /// session, and rejoins its groups after the last message that it has received from each.
+    pub fn stop_on_session_loss(mut self) -> Self {
+        self.settings.stop_on_session_loss = true;
+        self
+    }
+
+    /// Sets the TLS configuration for `wss`. By default, the system's certificate authorities are trusted.
+    pub fn tls(mut self, config: impl Into<Arc<ClientConfig>>) -> Self {
+        self.tls = Some(config.into());
+        self
+    }
+
+    /// Calls `callback` with each event. It runs in the client's task, so it must not block. Without a
+    /// callback, the events that need attention are logged as warnings, through `tracing`.
+    pub fn on_event(mut self, callback: impl FnMut(Event) + Send + 'static) -> Self {
+        self.on_event = Some(Box::new(callback));
+        self
+    }
+
+    /// Calls `callback` with each data frame, for debugging. The reconnection token is replaced by `***`. The
+    /// callback must not block.
+    pub fn on_frame(mut self, callback: impl FnMut(Direction, &[u8]) + Send + 'static) -> Self {
+        self.on_frame = Some(Box::new(callback));
+        self
+    }
+
+    /// Starts the client, and waits until it has resumed the stored session or opened a new one.
+    ///
+    /// A stored session is tried until the gateway accepts or refuses it. Without one, only a busy gateway is
+    /// tried again.
+    ///
+    /// # Errors
+    /// Fails if a setting is invalid, the store can't be read or written, or no session can be opened.
+    pub async fn connect(self) -> Result<Client, Error> {
+        let Self { get_url, mut settings, store, watermark, tls, on_event, on_frame } = self;
+        if !(1..=OUTSTANDING_MAX).contains(&settings.max_outstanding) {
+            return Err(Error::invalid("max_outstanding", format!("it must be 1 to {OUTSTANDING_MAX}")));
+        }
+        if settings.response_timeout.as_millis() == 0 {
+            return Err(Error::invalid("response_timeout", "it must be at least 1 ms"));
+        }
+        let store = store.map(StoreWriter::new);
+        let mut snapshot = match &store {
+            Some(store) => store.load().await.map_err(Error::store)?,
+            None => Snapshot::default(),
+        };
+        if snapshot.session.recovery.is_some() || !snapshot.session.requests.is_empty() {
+            settings.protocol = snapshot.protocol;
+        }
+        if let Some((recovery, watermark)) = snapshot.session.recovery.as_ref().zip(watermark)
+            && recovery.connection_id == watermark.connection_id
+        {
+            snapshot.session.acknowledged = snapshot.session.acknowledged.max(watermark.sequence_id);
+        }
+
+        let (command_sender, commands) = mpsc::unbounded_channel();
+        let (messages, inbox) = mpsc::unbounded_channel();
+        let (ready, is_resumed) = oneshot::channel();
+        let stop_reason = Arc::new(OnceLock::new());
+        let handle = Handle::new(settings.clone(), command_sender, Arc::clone(&stop_reason));
+        let restored_state = snapshot.state.clone();
+        let dialer = Dialer::new(get_url, tls, settings.protocol);
+        let setup =
+            Setup { settings, dialer, store, commands, messages, stop_reason, ready, on_event, on_frame };
+        let capacity_for = |request: &_| handle.try_capacity(handle.check(request).unwrap_or_default()).ok();
+        tokio::spawn(Driver::new(setup, snapshot, capacity_for).run());
+        let is_resumed = is_resumed.await.unwrap_or_else(|_| Err(handle.stopped()))?;
+        Ok(Client {
+            handle: Arc::new(handle),
+            inbox: Arc::new(Mutex::new(inbox)),
+            is_resumed,
+            restored_state,
+        })
+    }
+}
+
+impl std::fmt::Debug for Builder {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Builder").field("settings", &self.settings).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,299 @@
+//! The client's main type.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::Stream;
+use oncewire_protocol::wire::{
+    EventName, InvokeResponse, Metadata, Payload, StreamOptions, TransactionMessage, Upstream,
+};
+use tokio::sync::{Mutex, mpsc, oneshot};
+
+use crate::command::{Ack, AckIdSource, Command, Received, UnreadBytes};
+use crate::content::{Content, group_name};
+use crate::error::Error;
+use crate::handle::{Handle, PendingAck, SweepOnDrop, UNASSIGNED};
+use crate::message::Message;
+use crate::presence::Presence;
+use crate::settings::Acknowledge;
+use crate::stream::StreamWriter;
+use crate::subscription::Subscription;
+use crate::transaction::Transaction;
+
+/// The default suffix of the group that carries another group's presence messages.
+const PRESENCE_SUFFIX: &str = "!presence";
+
+/// A session with a hub, which outlives sockets and, with a store, processes.
+///
+/// Clones share the session. Calls wait while there is no socket, without a time limit. Dropping a call's
+/// future does not take back a request that the client has accepted.
+///
+/// When the last clone is dropped, and with it all messages, jobs and streams, the client suspends in the
+/// background. Call [`Client::suspend`] or [`Client::close`] to wait for that before the process exits.
+#[derive(Debug, Clone)]
+pub struct Client {
+    pub(crate) handle: Arc<Handle>,
+    pub(crate) inbox: Arc<Mutex<mpsc::UnboundedReceiver<(Received, UnreadBytes)>>>,
+    pub(crate) is_resumed: bool,
+    pub(crate) restored_state: Option<Bytes>,
+}
+
+impl Client {
+    /// Returns true if the client started by resuming the session of an earlier process.
+    pub fn is_resumed(&self) -> bool {
+        self.is_resumed
+    }
+
+    /// Returns the last state that an earlier process saved with [`Content::state`] or
+    /// [`Message::processed_with_state`]. It outlives sessions.
+    pub fn restored_state(&self) -> Option<&Bytes> {
+        self.restored_state.as_ref()
+    }
+
+    /// Joins a group. Joining it again changes nothing.
+    ///
+    /// # Errors
+    /// Fails if the name is invalid, or with the name `Forbidden` if the session lacks the role.
+    pub async fn join(&self, group: &str) -> Result<Ack, Error> {
+        self.request(Upstream::JoinGroup { group: group_name(group)?, ack_id: UNASSIGNED, rewind: None })
+            .await
+    }
+
+    /// Joins a group that keeps history, and first gets earlier messages: the last so many (`"20"`), those of
+    /// a time (`"90s"`, `"15m"`, `"2h"`), or those after a [position](Message::position). A session that is in
+    /// the group already gets none.
+    ///
+    /// # Errors
+    /// Also fails with the name `Compacted` if the position is older than the history, and `BadRequest` if the
+    /// group has no history or the rewind is invalid or too large. The session has then not joined.
+    pub async fn join_with_rewind(&self, group: &str, rewind: &str) -> Result<Ack, Error> {
+        let (group, rewind) = (group_name(group)?, Some(rewind.into()));
+        self.request(Upstream::JoinGroup { group, ack_id: UNASSIGNED, rewind }).await
+    }
+
+    /// Leaves a group.
+    ///
+    /// # Errors
+    /// Fails as [`Client::join`] does.
+    pub async fn leave(&self, group: &str) -> Result<Ack, Error> {
+        self.request(Upstream::LeaveGroup { group: group_name(group)?, ack_id: UNASSIGNED }).await
+    }
+
+    /// Publishes a message, and waits until the gateway has stored it.
+    ///
+    /// The publish first waits while [`Builder::max_outstanding`](crate::Builder::max_outstanding) requests
+    /// have no outcome. Temporary failures are retried, and keep the order. That includes `TooManyRequests`,
+    /// which says that a subscription's backlog is full.
+    ///
+    /// # Errors
+    /// Fails if the content is invalid or too large, the gateway refuses it, or the client stops. Fails with
+    /// [`Error::Unknown`] if the session is lost before the ack arrives.
+    pub async fn publish(&self, group: &str, content: impl Into<Content>) -> Result<Ack, Error> {
+        self.enqueue(group, content).await?.await
+    }
+
+    /// Like [`Client::publish`], but waits only for capacity, so that many messages can be on their way.
+    ///
+    /// # Errors
+    /// Fails if the content is invalid or too large.
+    pub async fn enqueue(&self, group: &str, content: impl Into<Content>) -> Result<PendingAck, Error> {
+        let (request, state) = self.publish_request(group, content.into())?;
+        self.handle.enqueue(request, AckIdSource::Counter, state).await
+    }
+
+    /// Like [`Client::enqueue`], but does not wait.
+    ///
+    /// # Errors
+    /// Also fails with [`Error::OutstandingLimit`] if there is no capacity.
+    pub fn try_publish(&self, group: &str, content: impl Into<Content>) -> Result<PendingAck, Error> {
+        let (request, state) = self.publish_request(group, content.into())?;
+        let capacity = self.handle.try_capacity(self.handle.check(&request)?)?;
+        Ok(self.handle.submit(request, AckIdSource::Counter, state, Some(capacity)))
+    }
+
+    /// Sends an event to the hub's event handler, and waits until it is handled. The handler's response, if
+    /// any, arrives as a message.
+    ///
+    /// # Errors
+    /// Fails as [`Client::publish`] does, and with the name `InternalServerError` if the handler still fails
+    /// after three retries.
+    pub async fn send_event(&self, event: &str, content: impl Into<Content>) -> Result<Ack, Error> {
+        let mut content = content.into();
+        let state = content.state.take();
+        let (event, payload, metadata) = self.event_parts(event, content)?;
+        let request = Upstream::Event { event, payload, metadata, ack_id: UNASSIGNED };
+        self.handle.enqueue(request, AckIdSource::Counter, state).await?.await
+    }
+
+    /// Calls the hub's event handler and returns its response. Dropping the future cancels the call.
+    ///
+    /// After a resume, the call is repeated under its id, and gets the stored response if the handler has
+    /// answered. Calls are not in the store. To get the response after a restart, give the call an
+    /// [id](Content::id) and repeat it.
+    ///
+    /// # Errors
+    /// Fails as [`Client::publish`] does, but is not retried. With the name `InternalServerError` the handler
+    /// may have been called, and with `NotKept` it was.
+    pub async fn invoke(&self, event: &str, content: impl Into<Content>) -> Result<InvokeResponse, Error> {
+        let mut content = content.into();
+        let id = content.id.take().unwrap_or_else(|| uuid::Uuid::new_v4().to_string());
+        let (event, payload, metadata) = self.event_parts(event, content)?;
+        let request = Upstream::Invoke { invocation_id: id.clone(), event, payload: Some(payload), metadata };
+        let bytes = self.handle.check(&request)?;
+        let _sweep = SweepOnDrop(Arc::clone(&self.handle));
+        let (reply, response) = oneshot::channel();
+        let submit =
+            |capacity| self.handle.send(Command::Invoke { id, request: Box::new(request), capacity, reply });
+        self.handle.with_capacity(bytes, submit).await?;
+        response.await.unwrap_or_else(|_| Err(self.handle.stopped()))
+    }
+
+    /// Starts a transaction.
+    pub fn transaction(&self) -> Transaction<'_> {
+        Transaction::new(&self.handle)
+    }
+
+    /// Opens a stream to a group.
+    ///
+    /// # Errors
+    /// Fails if the name is invalid, or the gateway refuses the stream.
+    pub async fn open_stream(&self, group: &str) -> Result<StreamWriter, Error> {
+        self.open_stream_with(StreamOptions::new(group_name(group)?)).await
+    }
+
+    /// Opens a stream with metadata, another idle timeout, or other options.
+    ///
+    /// # Errors
+    /// Fails if an option is invalid, or the gateway refuses the stream.
+    pub async fn open_stream_with(&self, options: StreamOptions) -> Result<StreamWriter, Error> {
+        StreamWriter::open(&self.handle, options).await
+    }
+
+    /// Watches who is in a group for which the hub has a presence rule. This joins the group's companion
+    /// group, `GROUP!presence`, whose messages then go to the result and not to [`Client::next_message`].
+    ///
+    /// # Errors
+    /// Fails as [`Client::join`] does, and if this client already watches the group.
+    pub async fn watch(&self, group: &str) -> Result<Presence, Error> {
+        self.watch_with_suffix(group, PRESENCE_SUFFIX).await
+    }
+
+    /// Like [`Client::watch`], for a presence rule with another suffix.
+    ///
+    /// # Errors
+    /// Fails as [`Client::watch`] does.
+    pub async fn watch_with_suffix(&self, group: &str, suffix: &str) -> Result<Presence, Error> {
+        Presence::start(&self.handle, group_name(&format!("{group}{suffix}"))?).await
+    }
+
+    /// Becomes a worker of a durable subscription, which leases it up to `credit` jobs at a time (1 to 1,000).
+    ///
+    /// # Errors
+    /// Fails with the name `Forbidden` if the session lacks the role, with `BadRequest` if there is no such
+    /// subscription or the credit is out of range, and if this client is already a worker of it.
+    pub async fn subscribe(&self, subscription: &str, credit: u32) -> Result<Subscription, Error> {
+        Subscription::start(&self.handle, subscription, credit).await
+    }
+
+    /// Waits for the next message. Each message goes to one caller. Cancel safe.
+    ///
+    /// # Errors
+    /// Fails with the reason why the client has stopped. After a failure, the messages that had arrived come
+    /// first.
+    pub async fn next_message(&self) -> Result<Message, Error> {
+        let entry = self.inbox.lock().await.recv().await;
+        let is_closed = matches!(self.handle.stop_reason(), Some(Error::Closed));
+        let (received, _) = entry.filter(|_| !is_closed).ok_or_else(|| self.handle.stopped())?;
+        if self.handle.settings.acknowledge == Acknowledge::Received {
+            self.handle.send(Command::Processed(received.watermark.clone(), None));
+        }
+        Ok(Message { received, handle: Arc::clone(&self.handle) })
+    }
+
+    /// Returns the results of [`Client::next_message`] as a stream, which ends after the first error.
+    pub fn messages(&self) -> impl Stream<Item = Result<Message, Error>> + Send + Unpin + use<> {
+        Box::pin(futures_util::stream::unfold(Some(self.clone()), |client| async move {
+            let result = client.as_ref()?.next_message().await;
+            let client = client.filter(|_| result.is_ok());
+            Some((result, client))
+        }))
+    }
+
+    /// Sends a request of the wire protocol as it is, for tools and for debugging. One with an ack id is
+    /// stored and resent like any other. One without is sent once, and succeeds when it is queued for the
+    /// socket. After a raw `subscribe`, deliveries arrive as ordinary messages.
+    ///
+    /// # Errors
+    /// Fails as [`Client::try_publish`] does. The outcome is [`Error::Invalid`] if the ack id is in use, or
+    /// there is neither an ack id nor a socket.
+    pub fn try_request(&self, request: Upstream) -> Result<PendingAck, Error> {
+        let capacity = self.handle.try_capacity(self.handle.check(&request)?)?;
+        Ok(match request.ack_id() {
+            Some(ack_id) => self.handle.submit(request, AckIdSource::Given(ack_id), None, Some(capacity)),
+            None => self.handle.pending_ack(|reply| Command::SendOnce(Box::new(request), reply)),
+        })
+    }
+
+    /// Waits until the store holds all requests that were accepted and all messages that were marked as
+    /// processed before this call. It needs no socket.
+    ///
+    /// # Errors
+    /// Fails if the client has stopped.
+    pub async fn save(&self) -> Result<(), Error> {
+        self.handle.call(Command::Save).await
+    }
+
+    /// Waits until all outstanding requests have an outcome, including those of an earlier process, and then
+    /// does what [`Client::save`] does.
+    ///
+    /// # Errors
+    /// Fails if the client has stopped. The failures of single requests are not reported here.
+    pub async fn flush(&self) -> Result<(), Error> {
+        self.handle.drain().await;
+        self.save().await
+    }
+
+    /// Drops the socket and resumes the session on a new one, for example after the network has changed.
+    pub fn reconnect(&self) {
+        self.handle.send(Command::Reconnect);
+    }
+
+    /// Stops the client, and keeps its session and outstanding requests in the store. The next process must
+    /// resume the session within the gateway's `session_retention_seconds`. Without a store, this is
+    /// [`Client::close`].
+    ///
+    /// # Errors
+    /// Fails if the store can't be written, or the client had stopped already.
+    pub async fn suspend(&self) -> Result<(), Error> {
+        self.handle.call(|reply| Command::Stop { should_keep_session: true, reply }).await
+    }
+
+    /// Stops the client and ends its session. Outstanding requests fail, so call [`Client::flush`] first.
+    /// Without a socket, the session is left to expire.
+    ///
+    /// # Errors
+    /// Fails if the store can't be written, or the client had stopped already.
+    pub async fn close(&self) -> Result<(), Error> {
+        self.handle.call(|reply| Command::Stop { should_keep_session: false, reply }).await
+    }
+
+    async fn request(&self, request: Upstream) -> Result<Ack, Error> {
+        self.handle.enqueue(request, AckIdSource::Counter, None).await?.await
+    }
+
+    fn publish_request(&self, group: &str, mut content: Content) -> Result<(Upstream, Option<Bytes>), Error> {
+        let state = content.state.take();
+        let TransactionMessage { group, payload, metadata, no_echo, ttl_seconds } =
+            content.into_message(group, &self.handle.settings.message_id_key)?;
+        Ok((
+            Upstream::SendToGroup { group, payload, metadata, ack_id: UNASSIGNED, no_echo, ttl_seconds },
+            state,
+        ))
+    }
+
+    fn event_parts(&self, event: &str, content: Content) -> Result<(EventName, Payload, Metadata), Error> {
+        let event = EventName::new(event).map_err(|error| Error::invalid("event", error))?;
+        let (payload, metadata) = content.into_parts(&self.handle.settings.message_id_key)?;
+        Ok((event, payload, metadata))
+    }
+}

@@ -1,0 +1,142 @@
+//! The messages between the application's side of the client and the driver.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use bytes::Bytes;
+use oncewire_protocol::wire::{
+    self, AckId, Delivery, GroupName, InvokeResponse, Payload, RewindOutcome, StreamError, StreamId,
+    StreamOptions, Upstream,
+};
+use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
+
+use crate::error::Error;
+use crate::roster::Roster;
+use crate::watermark::Watermark;
+
+pub(crate) type Reply<T> = oneshot::Sender<Result<T, Error>>;
+
+/// A request's share of the limits on outstanding requests and bytes, which is returned on drop.
+pub(crate) type Capacity = [OwnedSemaphorePermit; 2];
+
+/// The result of a request that has succeeded.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Ack {
+    /// True if an earlier attempt had already been executed, so that this one changed nothing.
+    pub is_duplicate: bool,
+    /// The request's place in the hub's log, if its group keeps history.
+    pub position: Option<String>,
+    /// For a join of a group with history: how many earlier messages follow, and whether any are missing.
+    pub rewind: Option<RewindOutcome>,
+}
+
+pub(crate) enum Command {
+    Request(Box<Submission>),
+    /// Sends a request that has no ack id, if there is a socket.
+    SendOnce(Box<Upstream>, Reply<Ack>),
+    /// Marks a message as processed, and gives the application's state after it.
+    Processed(Watermark, Option<Bytes>),
+    /// Replies once all messages before this one are processed.
+    AwaitTurn(Watermark, Reply<()>),
+    Invoke {
+        id: String,
+        request: Box<Upstream>,
+        capacity: Capacity,
+        reply: Reply<InvokeResponse>,
+    },
+    Stream(StreamId, StreamCommand),
+    Subscribe {
+        name: String,
+        credit: u32,
+        jobs: mpsc::UnboundedSender<Result<Lease, Error>>,
+        reply: Reply<()>,
+    },
+    /// The job with this delivery id was dropped.
+    Release(String),
+    /// Sends the presence messages of this companion group to a roster.
+    Watch(GroupName, watch::Sender<Roster>, Reply<()>),
+    /// The receiver of an invocation, a subscription or a roster was closed.
+    Sweep,
+    /// Replies once the effects of all earlier commands are in the store.
+    Save(Reply<()>),
+    Reconnect,
+    Stop {
+        should_keep_session: bool,
+        reply: Reply<()>,
+    },
+}
+
+/// A request that gets an ack.
+pub(crate) struct Submission {
+    pub request: Upstream,
+    pub ack_id: AckIdSource,
+    pub state: Option<Bytes>,
+    /// `None` for a request that settles a job, which must not wait for the publishes that it makes room for.
+    pub capacity: Option<Capacity>,
+    pub reply: Reply<Ack>,
+}
+
+pub(crate) enum AckIdSource {
+    Counter,
+    /// The application has chosen the id.
+    Given(AckId),
+    /// The request is a transaction that marks this message as processed.
+    Input(Watermark),
+}
+
+pub(crate) enum StreamCommand {
+    /// Opens the stream. `failure` gets the reason if it ends unexpectedly.
+    Open {
+        options: Box<StreamOptions>,
+        failure: Arc<std::sync::OnceLock<Error>>,
+        reply: Reply<()>,
+    },
+    Write(Payload, Capacity),
+    KeepAlive,
+    End(Option<Box<StreamError>>, Reply<()>),
+}
+
+/// A message as the driver hands it over.
+#[derive(Debug)]
+pub(crate) struct Received {
+    pub message: wire::Message,
+    pub frame: Bytes,
+    pub watermark: Watermark,
+    pub position: Option<String>,
+}
+
+impl Received {
+    /// Returns the size with which the message counts against the backlog limit, in bytes. The addition makes
+    /// the default limit about 30,000 small messages, like the gateway's outbox.
+    pub fn backlog_bytes(&self) -> usize {
+        self.frame.len() + 1024
+    }
+}
+
+/// Counts the size of a message that the application has not taken yet in a total, until it is dropped.
+pub(crate) struct UnreadBytes {
+    total: Arc<AtomicUsize>,
+    bytes: usize,
+}
+
+impl UnreadBytes {
+    pub fn add(total: &Arc<AtomicUsize>, bytes: usize) -> Self {
+        total.fetch_add(bytes, Ordering::Relaxed);
+        Self { total: Arc::clone(total), bytes }
+    }
+}
+
+impl Drop for UnreadBytes {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
+/// A subscription's message as the driver hands it over.
+pub(crate) struct Lease {
+    pub received: Received,
+    pub delivery: Delivery,
+    /// The sender is dropped when the lease ends. The value is true if this client has settled it.
+    pub is_settled: watch::Receiver<bool>,
+}

@@ -1,0 +1,139 @@
+//! What a client sends: data, metadata and options.
+
+use bytes::Bytes;
+use oncewire_protocol::wire::{GroupName, Metadata, Payload, PayloadKind, TransactionMessage};
+
+use crate::error::Error;
+
+/// The data of a message, an event or an invocation, with its options.
+///
+/// Strings convert to text, byte vectors to binary data, and [`serde_json::Value`] to JSON. The content is
+/// checked when it is sent.
+#[derive(Debug, Clone)]
+#[must_use]
+pub struct Content {
+    payload: Payload,
+    metadata: Vec<(String, String)>,
+    pub(crate) id: Option<String>,
+    no_echo: bool,
+    ttl_seconds: u16,
+    pub(crate) state: Option<Bytes>,
+}
+
+impl Content {
+    /// Creates text.
+    pub fn text(text: impl Into<String>) -> Self {
+        Payload { kind: PayloadKind::Text, bytes: text.into().into() }.into()
+    }
+
+    /// Creates binary data.
+    pub fn binary(bytes: impl Into<Bytes>) -> Self {
+        Payload { kind: PayloadKind::Binary, bytes: bytes.into() }.into()
+    }
+
+    /// Serializes `value` as JSON. A client can't send a bare `null`.
+    ///
+    /// # Errors
+    /// Fails with [`Error::Invalid`] if `value` has no JSON form.
+    pub fn json(value: &impl serde::Serialize) -> Result<Self, Error> {
+        let bytes = serde_json::to_vec(value).map_err(|error| Error::invalid("JSON", error))?;
+        Ok(Payload { kind: PayloadKind::Json, bytes: bytes.into() }.into())
+    }
+
+    /// Sets the message id, or the id of an invocation.
+    ///
+    /// A hub with the rule `message_id_metadata` publishes a message id once, whichever session sends it. It
+    /// does not check the ids in transactions and events.
+    pub fn id(mut self, id: impl Into<String>) -> Self {
+        self.id = Some(id.into());
+        self
+    }
+
+    /// Adds a metadata entry. The key must be valid as an HTTP header name, and the value must be ASCII.
+    pub fn metadata(mut self, key: impl Into<String>, value: impl Into<String>) -> Self {
+        self.metadata.push((key.into(), value.into()));
+        self
+    }
+
+    /// Keeps the message from being delivered to the session that publishes it.
+    pub fn no_echo(mut self) -> Self {
+        self.no_echo = true;
+        self
+    }
+
+    /// Sets the time after which the message is no longer delivered, up to 300 seconds.
+    pub fn ttl_seconds(mut self, seconds: u16) -> Self {
+        self.ttl_seconds = seconds;
+        self
+    }
+
+    /// Saves `state` in the same write as this publish or event. The next process gets the latest state from
+    /// [`Client::restored_state`](crate::Client::restored_state), and so knows exactly how far this one got.
+    pub fn state(mut self, state: impl Into<Bytes>) -> Self {
+        self.state = Some(state.into());
+        self
+    }
+
+    /// Returns the payload, and the metadata with the id under `id_key`.
+    pub(crate) fn into_parts(self, id_key: &str) -> Result<(Payload, Metadata), Error> {
+        let is_valid = match self.payload.kind {
+            PayloadKind::Text => Payload::text(self.payload.bytes.clone()).is_some(),
+            PayloadKind::Json => Payload::json(self.payload.bytes.clone()).is_some(),
+            PayloadKind::Binary | PayloadKind::Any => true,
+        };
+        if !is_valid {
+            return Err(Error::invalid("data", "it does not have its data type, or is nested too deeply"));
+        }
+        let entries = self.metadata.into_iter().chain(self.id.map(|id| (id_key.to_owned(), id)));
+        Ok((self.payload, Metadata::new(entries).map_err(|error| Error::invalid("metadata", error))?))
+    }
+
+    pub(crate) fn into_message(self, group: &str, id_key: &str) -> Result<TransactionMessage, Error> {
+        let (group, no_echo, ttl_seconds) = (group_name(group)?, self.no_echo, self.ttl_seconds);
+        let (payload, metadata) = self.into_parts(id_key)?;
+        Ok(TransactionMessage { group, payload, metadata, no_echo, ttl_seconds })
+    }
+
+    /// Returns the payload of a stream's part.
+    pub(crate) fn into_part(self) -> Result<Payload, Error> {
+        let has_options = self.no_echo || self.ttl_seconds != 0 || self.id.is_some() || self.state.is_some();
+        if has_options || !self.metadata.is_empty() {
+            return Err(Error::invalid("part", "options and metadata belong to the whole stream"));
+        }
+        Ok(self.into_parts("")?.0)
+    }
+}
+
+pub(crate) fn group_name(name: &str) -> Result<GroupName, Error> {
+    GroupName::new(name).map_err(|error| Error::invalid("group", error))
+}
+
+impl From<Payload> for Content {
+    fn from(payload: Payload) -> Self {
+        Self { payload, metadata: Vec::new(), id: None, no_echo: false, ttl_seconds: 0, state: None }
+    }
+}
+
+impl From<&str> for Content {
+    fn from(text: &str) -> Self {
+        Self::text(text)
+    }
+}
+
+impl From<String> for Content {
+    fn from(text: String) -> Self {
+        Self::text(text)
+    }
+}
+
+impl From<Vec<u8>> for Content {
+    fn from(bytes: Vec<u8>) -> Self {
+        Self::binary(bytes)
+    }
+}
+
+impl From<serde_json::Value> for Content {
+    fn from(value: serde_json::Value) -> Self {
+        Payload { kind: PayloadKind::Json, bytes: value.to_string().into() }.into()
+    }
+}

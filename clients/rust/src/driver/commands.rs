@@ -1,0 +1,91 @@
+//! Carries out the application's commands.
+
+use oncewire_protocol::client::{INPUT_ACK_ID_BASE, Input};
+use oncewire_protocol::wire::{AckId, Upstream};
+
+use super::session::{Effect, Origin};
+use super::{Driver, Stop};
+use crate::command::{Ack, AckIdSource, Command, Submission};
+use crate::error::Error;
+
+impl Driver {
+    pub(super) fn on_command(&mut self, command: Command) {
+        let session = &mut self.session;
+        match command {
+            Command::Request(submission) => self.submit(*submission),
+            Command::SendOnce(request, reply) => {
+                self.has_raw_subscription |= matches!(*request, Upstream::Subscribe { .. });
+                let no_socket = || Error::invalid("request", "it has no ack id, and there is no socket");
+                let result = session.send(*request).then(Ack::default).ok_or_else(no_socket);
+                session.reply(reply, result);
+            }
+            Command::Processed(message, state) => {
+                self.inbox.mark_processed(session, &mut self.groups, &message, state);
+            }
+            Command::AwaitTurn(message, reply) => self.inbox.await_turn(session, &message, reply),
+            Command::Invoke { id, request, capacity, reply } => {
+                self.invocations.start(session, id, *request, capacity, reply);
+            }
+            Command::Stream(id, command) => self.streams.on_command(session, id, command),
+            Command::Subscribe { name, credit, jobs, reply } => {
+                self.workers.subscribe(session, name, credit, jobs, reply);
+            }
+            Command::Release(delivery) => self.workers.release(session, &delivery),
+            Command::Watch(group, roster, reply) => session.reply(reply, self.watchers.add(group, roster)),
+            Command::Sweep => self.sweep(),
+            Command::Save(reply) => session.effects.push(Effect::ConfirmSave(reply)),
+            Command::Reconnect => self.reconnect("the connection dropped"),
+            Command::Stop { should_keep_session, reply } => {
+                self.stop = Some(Stop { reason: Error::Closed, should_keep_session, reply: Some(reply) });
+            }
+        }
+        self.process_outputs(None);
+    }
+
+    /// Drops the socket, so that the protocol resumes on a new one.
+    pub(super) fn reconnect(&mut self, reason: &str) {
+        if let Some(socket) = self.connection.id() {
+            self.lose_socket(|connection| connection.drop_socket(reason));
+            self.session.handle(Input::Closed { socket, code: None });
+        }
+    }
+
+    fn submit(&mut self, Submission { request, ack_id: source, state, capacity, reply }: Submission) {
+        let ack_id = match self.choose_ack_id(&source) {
+            Ok(ack_id) => ack_id,
+            Err(error) => return self.session.reply(reply, Err(error)),
+        };
+        let input = if let AckIdSource::Input(input) = source { Some(input) } else { None };
+        self.has_raw_subscription |= matches!(request, Upstream::Subscribe { .. });
+        self.groups.on_request(&request);
+        self.inbox.set_state(&mut self.session, state);
+        let origin = Origin::Application { reply: Some(reply), input, _capacity: capacity };
+        self.session.submit_as(ack_id, request, origin);
+    }
+
+    fn choose_ack_id(&mut self, source: &AckIdSource) -> Result<AckId, Error> {
+        let ack_id = match source {
+            AckIdSource::Counter => self.session.protocol.allocate_ack_id(),
+            AckIdSource::Given(ack_id) => *ack_id,
+            AckIdSource::Input(input) => {
+                // The session may have been lost while the transaction waited for capacity.
+                self.inbox.find(&self.session, input)?;
+                INPUT_ACK_ID_BASE + input.sequence_id
+            }
+        };
+        if self.session.outstanding.contains_key(&ack_id) {
+            return Err(Error::invalid("request", "one with this ack id or input is outstanding"));
+        }
+        Ok(ack_id)
+    }
+
+    fn sweep(&mut self) {
+        self.invocations.sweep(&mut self.session);
+        self.workers.sweep(&mut self.session);
+        for group in self.watchers.sweep() {
+            let leave = Upstream::LeaveGroup { group, ack_id: None };
+            self.groups.on_request(&leave);
+            self.session.submit(leave, Origin::Cleanup);
+        }
+    }
+}

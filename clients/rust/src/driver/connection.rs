@@ -1,0 +1,137 @@
+//! The current socket, the pauses between attempts, and the reason why the last one ended.
+
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use oncewire_protocol::client::{Frame, SocketId};
+use oncewire_protocol::wire::ReconnectionToken;
+use tokio_tungstenite::tungstenite::protocol::CloseFrame;
+
+use crate::event::Direction;
+use crate::socket::{Dialer, Resume, Socket, SocketEvent};
+
+/// The longest pause before an attempt to connect grows by this much with each failed attempt.
+const BACKOFF_STEP: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
+
+pub(crate) type FrameCallback = Box<dyn FnMut(Direction, &[u8]) + Send>;
+
+pub(super) struct Connection {
+    dialer: Arc<Dialer>,
+    /// The socket that the protocol wants. It is not dialled until the store is up to date.
+    id: Option<SocketId>,
+    socket: Option<Socket>,
+    /// True once the gateway has accepted the session on this socket.
+    is_established: bool,
+    /// The number of attempts since a socket was last established.
+    attempts: u32,
+    /// Why the last socket or attempt ended, for people.
+    pub reason: String,
+    /// True if `reason` is why the gateway has ended the session. The refused resume would only hide it.
+    is_reason_final: bool,
+    /// The text of the gateway's `disconnected` message on this socket.
+    pub farewell: Option<String>,
+    on_frame: Option<FrameCallback>,
+}
+
+impl Connection {
+    pub fn new(dialer: Arc<Dialer>, on_frame: Option<FrameCallback>) -> Self {
+        Self {
+            dialer,
+            id: None,
+            socket: None,
+            is_established: false,
+            attempts: 0,
+            reason: String::new(),
+            is_reason_final: false,
+            farewell: None,
+            on_frame,
+        }
+    }
+
+    pub fn id(&self) -> Option<SocketId> {
+        self.id
+    }
+
+    pub fn is_established(&self) -> bool {
+        self.is_established
+    }
+
+    pub fn expect(&mut self, id: SocketId) {
+        (self.id, self.socket) = (Some(id), None);
+    }
+
+    /// Opens the socket `id`, unless the protocol has given it up. The pause is random, so that the clients of
+    /// a failed gateway do not return all at once.
+    pub fn dial(&mut self, id: SocketId, resume: Option<Resume>) {
+        if self.id == Some(id) {
+            let delay = BACKOFF_STEP.saturating_mul(self.attempts).min(BACKOFF_MAX).mul_f64(rand::random());
+            self.attempts = self.attempts.saturating_add(1);
+            self.socket = Some(self.dialer.dial(delay, resume));
+        }
+    }
+
+    pub fn on_established(&mut self) {
+        (self.is_established, self.attempts, self.is_reason_final) = (true, 0, false);
+    }
+
+    /// Drops the socket without a close frame.
+    pub fn drop_socket(&mut self, reason: &str) {
+        if !self.is_reason_final {
+            self.reason = reason.to_owned();
+        }
+        (self.id, self.socket, self.is_established, self.farewell) = (None, None, false, None);
+    }
+
+    /// Drops the socket that the peer has closed.
+    pub fn on_closed(&mut self, frame: Option<&CloseFrame>) {
+        let Some(frame) = frame else { return self.drop_socket("the connection dropped") };
+        let explanation = self.farewell.take().unwrap_or_else(|| frame.reason.to_string());
+        self.drop_socket(format!("the gateway closed with code {}. {explanation}", frame.code).trim_end());
+        self.is_reason_final |= matches!(u16::from(frame.code), 1000 | 1003 | 1007 | 1009);
+    }
+
+    /// Queues a frame, unless its socket is gone.
+    pub fn send(&mut self, id: SocketId, frame: Frame) {
+        if let Some(socket) = self.socket.as_mut().filter(|_| self.id == Some(id)) {
+            if let Some(on_frame) = &mut self.on_frame {
+                on_frame(Direction::Sent, &frame.data);
+            }
+            socket.send(frame);
+        }
+    }
+
+    /// Shows a received frame to the application's callback, without the `token` that it contains.
+    pub fn report_frame(&mut self, frame: &[u8], token: Option<&ReconnectionToken>) {
+        let Some(on_frame) = &mut self.on_frame else { return };
+        let token = token.map(|token| token.0.as_bytes()).filter(|token| !token.is_empty());
+        let find =
+            |token: &[u8]| Some((frame.windows(token.len()).position(|part| part == token)?, token.len()));
+        match token.and_then(find) {
+            Some((start, length)) => {
+                on_frame(Direction::Received, &[&frame[..start], b"***", &frame[start + length..]].concat());
+            }
+            None => on_frame(Direction::Received, frame),
+        }
+    }
+
+    pub fn poll(&mut self, context: &mut Context<'_>) -> Poll<(SocketId, SocketEvent)> {
+        match self.id.zip(self.socket.as_mut()) {
+            Some((id, socket)) => socket.poll(context).map(|event| (id, event)),
+            None => Poll::Pending,
+        }
+    }
+
+    /// Returns the socket's id if its peer has shown a sign of life since the last call.
+    pub fn take_traffic(&mut self) -> Option<SocketId> {
+        self.id.filter(|_| self.socket.as_mut().is_some_and(Socket::take_traffic))
+    }
+
+    /// Ends the session, if there is a socket.
+    pub async fn close(&mut self) {
+        if let Some(socket) = self.socket.take() {
+            socket.close().await;
+        }
+    }
+}

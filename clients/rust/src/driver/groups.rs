@@ -1,0 +1,216 @@
+//! The groups that the application has joined, and how far it has read each. After a lost session, the next
+//! one joins them again, and continues from their history.
+
+use std::collections::BTreeMap;
+
+use oncewire_protocol::wire::{ErrorName, GroupName, Upstream};
+
+use super::session::{Origin, Session};
+use crate::command::Ack;
+use crate::error::Error;
+use crate::event::Event;
+
+/// A place in a group's history.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub(super) struct Cursor {
+    #[prost(uint64, tag = 1)]
+    revision: u64,
+    /// The number of messages with this revision that were received, or 0 if the place is after all of them.
+    /// The messages of a transaction share a revision, so a session can be lost in the middle of one.
+    #[prost(uint32, tag = 2)]
+    parts: u32,
+    /// The number of those messages that a rewind has yet to repeat.
+    #[prost(uint32, tag = 3)]
+    repeats: u32,
+}
+
+/// The stored state of a group.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct Group {
+    /// True once a join has succeeded, in any session.
+    #[prost(bool, tag = 1)]
+    is_joined: bool,
+    #[prost(bool, tag = 2)]
+    needs_rejoin: bool,
+    /// The application's rewind, which a rejoin repeats until there is a cursor.
+    #[prost(string, optional, tag = 3)]
+    rewind: Option<String>,
+    /// The first half of the group's positions, if it keeps history.
+    #[prost(string, optional, tag = 4)]
+    epoch: Option<String>,
+    /// The place after the last message that was processed.
+    #[prost(message, optional, tag = 5)]
+    processed: Option<Cursor>,
+    /// The number of rewinds that the gateway has refused for the current rejoin.
+    #[prost(uint32, tag = 6)]
+    refused_rewinds: u32,
+}
+
+impl Group {
+    fn rejoin_rewind(&self) -> Option<String> {
+        let Some((epoch, cursor)) = self.epoch.as_ref().zip(self.processed) else {
+            return self.rewind.clone();
+        };
+        Some(format!("{epoch}.{}", cursor.revision.saturating_sub(u64::from(cursor.parts > 0))))
+    }
+
+    /// Continues after `position`, or without history if there is none.
+    fn restart_at(&mut self, position: Option<&str>) {
+        let parts = position.and_then(parse_position);
+        self.epoch = parts.map(|(epoch, _)| epoch.to_owned());
+        self.processed = parts.map(|(_, revision)| Cursor { revision, parts: 0, repeats: 0 });
+        self.rewind = None;
+    }
+}
+
+fn parse_position(position: &str) -> Option<(&str, u64)> {
+    let (epoch, revision) = position.split_once('.')?;
+    Some((epoch, revision.parse().ok()?))
+}
+
+/// What a group's history says about a message that has arrived.
+pub(super) struct Arrival {
+    pub position: Option<String>,
+    /// The group's cursor once the message is processed.
+    pub cursor: Cursor,
+    /// True if the previous session has delivered the message.
+    pub is_repeat: bool,
+}
+
+pub(super) struct Groups {
+    groups: BTreeMap<GroupName, Group>,
+    /// The place after the last message that was received, where that is ahead of `Group::processed`.
+    received: BTreeMap<GroupName, Cursor>,
+}
+
+impl Groups {
+    pub fn new(groups: BTreeMap<GroupName, Group>) -> Self {
+        Self { groups, received: BTreeMap::new() }
+    }
+
+    pub fn stored(&self) -> BTreeMap<GroupName, Group> {
+        self.groups.clone()
+    }
+
+    /// Notes a request before it is sent. After a resume, a group's messages can arrive before the join's ack.
+    pub fn on_request(&mut self, request: &Upstream) {
+        match request {
+            Upstream::JoinGroup { group, rewind, .. } => {
+                let new = || Group { rewind: rewind.as_deref().map(str::to_owned), ..Group::default() };
+                self.groups.entry(group.clone()).or_insert_with(new);
+            }
+            Upstream::LeaveGroup { group, .. } => self.remove(group),
+            _ => {}
+        }
+    }
+
+    /// Notes the outcome of the application's join, which is no longer outstanding.
+    pub fn on_joined(&mut self, session: &Session, name: &GroupName, result: &Result<Ack, Error>) {
+        let Some(group) = self.groups.get_mut(name) else { return };
+        let is_joining = || {
+            let mut requests = session.outstanding.values().map(|outstanding| &outstanding.request);
+            requests.any(|request| matches!(request, Upstream::JoinGroup { group, .. } if group == name))
+        };
+        match result {
+            Ok(ack) if !group.is_joined => {
+                group.is_joined = true;
+                note_position(group, ack);
+            }
+            Err(_) if !group.is_joined && !is_joining() => self.remove(name),
+            _ => {}
+        }
+    }
+
+    /// Advances a group's cursor. Returns `None` if the application has not joined the group.
+    pub fn on_message(&mut self, name: &GroupName, revision: u64) -> Option<Arrival> {
+        let group = self.groups.get(name)?;
+        let previous = self.received.get(name).copied().or(group.processed);
+        let (cursor, is_repeat) = match previous.filter(|cursor| cursor.revision == revision) {
+            Some(cursor) if cursor.repeats > 0 => (Cursor { repeats: cursor.repeats - 1, ..cursor }, true),
+            Some(cursor) => (Cursor { parts: cursor.parts + 1, ..cursor }, false),
+            None => (Cursor { revision, parts: 1, repeats: 0 }, false),
+        };
+        self.received.insert(name.clone(), cursor);
+        let position = group.epoch.as_ref().map(|epoch| format!("{epoch}.{revision}"));
+        Some(Arrival { position, cursor, is_repeat })
+    }
+
+    pub fn on_processed(&mut self, name: &GroupName, cursor: Cursor) {
+        if let Some(group) = self.groups.get_mut(name) {
+            group.processed = Some(cursor);
+        }
+    }
+
+    /// Continues each group after its last *received* message, since the application still gets those.
+    pub fn on_session_lost(&mut self) {
+        for (name, group) in &mut self.groups {
+            let cursor = self.received.remove(name).or(group.processed);
+            group.processed = cursor.map(|cursor| Cursor { repeats: cursor.parts, ..cursor });
+            group.needs_rejoin = group.is_joined;
+        }
+    }
+
+    /// Sends the rejoins that are due and not outstanding.
+    pub fn rejoin(&self, session: &mut Session) {
+        let has_rejoins =
+            session.outstanding.values().any(|request| matches!(request.origin, Origin::Rejoin));
+        for (name, group) in self.groups.iter().filter(|(_, group)| group.needs_rejoin) {
+            let is_outstanding = has_rejoins
+                && session.outstanding.values().any(|outstanding| {
+                    matches!(outstanding.origin, Origin::Rejoin)
+                        && matches!(&outstanding.request, Upstream::JoinGroup { group, .. } if group == name)
+                });
+            if !is_outstanding {
+                submit_rejoin(session, name, group);
+            }
+        }
+    }
+
+    /// Reports a rejoin, or tries it again with as much history as is left.
+    pub fn on_rejoined(&mut self, session: &mut Session, request: Upstream, result: Result<Ack, Error>) {
+        let Upstream::JoinGroup { group: name, rewind, .. } = &request else { return };
+        let Some(group) = self.groups.get_mut(name).filter(|group| group.needs_rejoin) else { return };
+        match result {
+            Ok(ack) => {
+                let has_all = rewind.is_some() && ack.rewind.is_some_and(|rewind| rewind.is_complete);
+                let is_complete = has_all && group.refused_rewinds == 0;
+                (group.needs_rejoin, group.refused_rewinds) = (false, 0);
+                note_position(group, &ack);
+                session.emit(Event::Rejoined { group: name.clone(), is_complete });
+            }
+            Err(Error::Refused { name: ErrorName::Compacted | ErrorName::BadRequest, position, .. })
+                if rewind.is_some() =>
+            {
+                // A busy group can outrun its oldest position again and again.
+                group.restart_at(position.as_deref().filter(|_| group.refused_rewinds == 0));
+                group.refused_rewinds += 1;
+                submit_rejoin(session, name, group);
+            }
+            Err(error @ Error::Refused { .. }) => {
+                self.remove(name);
+                session.emit(Event::Failed { request: Box::new(request), error });
+            }
+            // The next session tries again.
+            Err(_) => {}
+        }
+    }
+
+    fn remove(&mut self, name: &GroupName) {
+        self.groups.remove(name);
+        self.received.remove(name);
+    }
+}
+
+/// Takes the epoch from a join's ack. The ack's position is a cursor only if no earlier messages follow.
+fn note_position(group: &mut Group, ack: &Ack) {
+    let Some((epoch, revision)) = ack.position.as_deref().and_then(parse_position) else { return };
+    group.epoch = Some(epoch.to_owned());
+    if ack.rewind.is_none_or(|rewind| rewind.rewound == 0) && group.processed.is_none() {
+        group.processed = Some(Cursor { revision, parts: 0, repeats: 0 });
+    }
+}
+
+fn submit_rejoin(session: &mut Session, name: &GroupName, group: &Group) {
+    let rewind = group.rejoin_rewind().map(Into::into);
+    session.submit(Upstream::JoinGroup { group: name.clone(), ack_id: None, rewind }, Origin::Rejoin);
+}

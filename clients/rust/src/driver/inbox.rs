@@ -1,0 +1,167 @@
+//! Hands messages to the application, and tracks up to where all of them are processed.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use bytes::Bytes;
+use oncewire_protocol::wire::{GroupName, SequenceId};
+use tokio::sync::mpsc;
+
+use super::groups::{Cursor, Groups};
+use super::session::Session;
+use crate::command::{Received, Reply, UnreadBytes};
+use crate::error::Error;
+use crate::event::Event;
+use crate::watermark::Watermark;
+
+/// A message that is not acknowledged.
+struct Entry {
+    sequence_id: SequenceId,
+    bytes: usize,
+    is_processed: bool,
+    cursor: Option<(GroupName, Cursor)>,
+    /// The application's state after this message.
+    state: Option<Bytes>,
+    /// The transaction that waits for the earlier messages.
+    waiter: Option<Reply<()>>,
+}
+
+pub(super) struct Inbox {
+    messages: mpsc::UnboundedSender<(Received, UnreadBytes)>,
+    /// The size of the messages that the application has not taken, including those of lost sessions.
+    unread_bytes: Arc<AtomicUsize>,
+    bytes_max: usize,
+    /// The current session's messages after `processed`. The gateway's outbox limit bounds their number.
+    entries: VecDeque<Entry>,
+    entry_bytes: usize,
+    has_warned: bool,
+    /// The current session's messages up to this id are all processed.
+    pub processed: SequenceId,
+    /// The application's own state, for the store.
+    pub state: Option<Bytes>,
+}
+
+impl Inbox {
+    pub fn new(
+        messages: mpsc::UnboundedSender<(Received, UnreadBytes)>,
+        bytes_max: usize,
+        processed: SequenceId,
+        state: Option<Bytes>,
+    ) -> Self {
+        let (unread_bytes, entries) = (Arc::default(), VecDeque::new());
+        Self {
+            messages,
+            unread_bytes,
+            bytes_max,
+            entries,
+            entry_bytes: 0,
+            has_warned: false,
+            processed,
+            state,
+        }
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.unread_bytes.load(Ordering::Relaxed) > self.bytes_max
+    }
+
+    pub fn is_half_empty(&self) -> bool {
+        self.unread_bytes.load(Ordering::Relaxed) <= self.bytes_max / 2
+    }
+
+    /// Notes a new message as unprocessed. `cursor` is its group's place in history after it.
+    pub fn track(&mut self, session: &mut Session, received: &Received, cursor: Option<(GroupName, Cursor)>) {
+        let (sequence_id, bytes) = (received.watermark.sequence_id, received.backlog_bytes());
+        self.entries.push_back(Entry {
+            sequence_id,
+            bytes,
+            is_processed: false,
+            cursor,
+            state: None,
+            waiter: None,
+        });
+        self.entry_bytes += bytes;
+        if self.entry_bytes >= self.bytes_max / 2 && !std::mem::replace(&mut self.has_warned, true) {
+            session.emit(Event::Backlog { messages: self.entries.len() });
+        }
+    }
+
+    pub fn deliver(&mut self, session: &mut Session, received: Received) {
+        let (messages, unread) =
+            (self.messages.clone(), UnreadBytes::add(&self.unread_bytes, received.backlog_bytes()));
+        session.notify(move || drop(messages.send((received, unread))));
+    }
+
+    /// Marks a message as processed, and acknowledges all that are processed without a gap.
+    pub fn mark_processed(
+        &mut self,
+        session: &mut Session,
+        groups: &mut Groups,
+        message: &Watermark,
+        state: Option<Bytes>,
+    ) {
+        let Ok(index) = self.find(session, message) else {
+            return self.set_state(session, state);
+        };
+        let entry = &mut self.entries[index];
+        (entry.is_processed, entry.state) = (true, state.or(entry.state.take()));
+        while let Some(entry) = self.entries.pop_front_if(|entry| entry.is_processed) {
+            self.processed = entry.sequence_id;
+            self.entry_bytes -= entry.bytes;
+            self.set_state(session, entry.state);
+            if let Some((group, cursor)) = entry.cursor {
+                groups.on_processed(&group, cursor);
+            }
+            if let Some(waiter) = entry.waiter {
+                session.reply(waiter, Ok(()));
+            }
+            session.is_dirty = true;
+            session.protocol.acknowledge(session.now(), self.processed);
+        }
+        self.has_warned &= self.entry_bytes >= self.bytes_max / 4;
+        if let Some(waiter) = self.entries.front_mut().and_then(|entry| entry.waiter.take()) {
+            let _ = waiter.send(Ok(()));
+        }
+    }
+
+    pub fn set_state(&mut self, session: &mut Session, state: Option<Bytes>) {
+        if state.is_some() {
+            (self.state, session.is_dirty) = (state, true);
+        }
+    }
+
+    /// Replies once all messages before `message` are processed.
+    pub fn await_turn(&mut self, session: &Session, message: &Watermark, reply: Reply<()>) {
+        let result = match self.find(session, message) {
+            Ok(0) => Ok(()),
+            Ok(index) if self.entries[index].waiter.as_ref().is_none_or(Reply::is_closed) => {
+                self.entries[index].waiter = Some(reply);
+                return;
+            }
+            Ok(_) => Err(Error::invalid("transaction", "another one is processing this message")),
+            Err(error) => Err(error),
+        };
+        let _ = reply.send(result);
+    }
+
+    /// Returns the index of a message of the current session that is not acknowledged.
+    pub fn find(&self, session: &Session, message: &Watermark) -> Result<usize, Error> {
+        if session.protocol.connection_id() != Some(&message.connection_id) {
+            return Err(Error::SessionLost("the message is from an earlier session".to_owned()));
+        }
+        let index = self.entries.binary_search_by_key(&message.sequence_id, |entry| entry.sequence_id);
+        index.map_err(|_| Error::invalid("transaction", "its message is already acknowledged"))
+    }
+
+    /// Forgets the lost session's messages. Those that the application has not taken still reach it.
+    pub fn on_session_lost(&mut self, session: &mut Session, error: &Error) {
+        for entry in std::mem::take(&mut self.entries) {
+            self.set_state(session, entry.state);
+            if let Some(waiter) = entry.waiter {
+                session.reply(waiter, Err(error.clone()));
+            }
+        }
+        (self.processed, self.entry_bytes, self.has_warned) = (0, 0, false);
+    }
+}

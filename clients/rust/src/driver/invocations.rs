@@ -1,0 +1,65 @@
+//! Calls of the event handler that have no response yet.
+
+use indexmap::IndexMap;
+use oncewire_protocol::wire::{InvokeResponse, Upstream};
+
+use super::session::Session;
+use crate::command::{Capacity, Reply};
+use crate::error::Error;
+
+struct Invocation {
+    request: Upstream,
+    /// True if it was sent in the current session.
+    is_sent: bool,
+    reply: Reply<InvokeResponse>,
+    _capacity: Capacity,
+}
+
+/// The calls by invocation id, in order.
+#[derive(Default)]
+pub(super) struct Invocations(IndexMap<String, Invocation>);
+
+impl Invocations {
+    pub fn start(
+        &mut self,
+        session: &mut Session,
+        id: String,
+        request: Upstream,
+        capacity: Capacity,
+        reply: Reply<InvokeResponse>,
+    ) {
+        if self.0.contains_key(&id) {
+            return session.reply(reply, Err(Error::invalid("invocation id", "a call with it is running")));
+        }
+        let is_sent = session.send(request.clone());
+        self.0.insert(id, Invocation { request, is_sent, reply, _capacity: capacity });
+    }
+
+    pub fn resend(&mut self, session: &mut Session) {
+        for invocation in self.0.values_mut() {
+            invocation.is_sent |= session.send(invocation.request.clone());
+        }
+    }
+
+    pub fn finish(&mut self, session: &mut Session, id: &str, result: Result<InvokeResponse, Error>) {
+        if let Some(invocation) = self.0.shift_remove(id) {
+            session.reply(invocation.reply, result);
+        }
+    }
+
+    /// Cancels the calls that nobody waits for.
+    pub fn sweep(&mut self, session: &mut Session) {
+        for (invocation_id, _) in self.0.extract_if(.., |_, invocation| invocation.reply.is_closed()) {
+            session.send(Upstream::CancelInvocation { invocation_id });
+        }
+    }
+
+    /// Fails the calls that were sent, because the next session would execute them again. Returns them.
+    pub fn on_session_lost(&mut self, session: &mut Session, error: &Error) -> Vec<Upstream> {
+        let fail = |(_, invocation): (_, Invocation)| {
+            session.reply(invocation.reply, Err(error.clone().unknown_if(true)));
+            invocation.request
+        };
+        self.0.extract_if(.., |_, invocation| invocation.is_sent).map(fail).collect()
+    }
+}

@@ -1,0 +1,337 @@
+//! The task that owns the socket and all state of a client.
+//!
+//! The protocol crate's state machine decides when to connect, ping, resend and acknowledge. The driver feeds
+//! it, and passes its outputs to one module per feature.
+//!
+//! One rule makes restarts safe: **an effect waits until the state that led to it is in the store.** So a
+//! request is saved before it is sent, a message is saved as processed before it is acknowledged, and a
+//! session is saved before the application sees its messages. Reading the socket never waits, and all changes
+//! during one write share the next.
+
+mod commands;
+mod connection;
+mod groups;
+mod inbox;
+mod invocations;
+mod outputs;
+mod session;
+mod snapshot;
+mod store_writer;
+mod streams;
+mod watchers;
+mod workers;
+
+pub(crate) use connection::FrameCallback;
+pub(crate) use session::EventCallback;
+pub(crate) use snapshot::Snapshot;
+pub(crate) use store_writer::StoreWriter;
+
+use std::io;
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use oncewire_protocol::client::{Input, Outcome, Output};
+use oncewire_protocol::wire::{Upstream, encode_upstream};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, Sleep};
+
+use crate::command::{Capacity, Command, Received, Reply, UnreadBytes};
+use crate::error::Error;
+use crate::event::Event;
+use crate::settings::Settings;
+use crate::socket::Dialer;
+use connection::Connection;
+use groups::Groups;
+use inbox::Inbox;
+use invocations::Invocations;
+use session::{Effect, Session};
+use streams::Streams;
+use watchers::Watchers;
+use workers::Workers;
+
+/// The maximum number of frames, and of commands, that are handled before the other kind gets its turn.
+const BATCH_MAX: usize = 32;
+/// The pause before a failed write to the store is repeated.
+const STORE_RETRY_PAUSE: Duration = Duration::from_millis(500);
+
+/// What the builder gives the driver.
+pub(crate) struct Setup {
+    pub settings: Settings,
+    pub dialer: Arc<Dialer>,
+    pub store: Option<StoreWriter>,
+    pub commands: mpsc::UnboundedReceiver<Command>,
+    pub messages: mpsc::UnboundedSender<(Received, UnreadBytes)>,
+    pub stop_reason: Arc<OnceLock<Error>>,
+    /// Gets true if the stored session is resumed, and false if a new one is opened.
+    pub ready: Reply<bool>,
+    pub on_event: Option<EventCallback>,
+    pub on_frame: Option<FrameCallback>,
+}
+
+/// A write to the store, and the effects that wait for it.
+struct Write {
+    done: BoxFuture<'static, io::Result<()>>,
+    effects: Vec<Effect>,
+}
+
+/// The decision to stop.
+struct Stop {
+    reason: Error,
+    /// If true and there is a store, the session and its requests stay for the next process.
+    should_keep_session: bool,
+    reply: Option<Reply<()>>,
+}
+
+pub(crate) struct Driver {
+    settings: Settings,
+    commands: mpsc::UnboundedReceiver<Command>,
+    connection: Connection,
+    session: Session,
+    inbox: Inbox,
+    groups: Groups,
+    watchers: Watchers,
+    invocations: Invocations,
+    streams: Streams,
+    workers: Workers,
+    store: Option<StoreWriter>,
+    write: Option<Write>,
+    timer: Pin<Box<Sleep>>,
+    /// Set until the client has a session for the first time.
+    ready: Option<Reply<bool>>,
+    /// The requests whose outcome has become unknown, for the event that reports the lost session.
+    unknown: Vec<Upstream>,
+    /// True if a message on the current socket was ignored because the inbox is full. All later ones must be
+    /// ignored too, until a resume brings them again.
+    is_ignoring_messages: bool,
+    /// True if the application has sent a `subscribe` itself, and so handles deliveries itself.
+    has_raw_subscription: bool,
+    ping_frame: Bytes,
+    stop: Option<Stop>,
+    stop_reason: Arc<OnceLock<Error>>,
+}
+
+impl Driver {
+    /// `capacity_for` reserves capacity for a stored request.
+    pub fn new(
+        setup: Setup,
+        snapshot: Snapshot,
+        capacity_for: impl FnMut(&Upstream) -> Option<Capacity>,
+    ) -> Self {
+        let Setup { settings, dialer, store, commands, messages, stop_reason, ready, on_event, on_frame } =
+            setup;
+        Self {
+            commands,
+            connection: Connection::new(dialer, on_frame),
+            inbox: Inbox::new(
+                messages,
+                settings.backlog_bytes_max,
+                snapshot.session.acknowledged,
+                snapshot.state,
+            ),
+            session: Session::new(&settings, snapshot.session, on_event, capacity_for),
+            groups: Groups::new(snapshot.groups),
+            watchers: Watchers::new(snapshot.watched),
+            invocations: Invocations::default(),
+            streams: Streams::default(),
+            workers: Workers::default(),
+            store,
+            write: None,
+            timer: Box::pin(tokio::time::sleep_until(Instant::now())),
+            ready: Some(ready),
+            unknown: Vec::new(),
+            is_ignoring_messages: false,
+            has_raw_subscription: false,
+            ping_frame: encode_upstream(settings.protocol.subprotocol().encoding(), &Upstream::Ping),
+            stop: None,
+            stop_reason,
+            settings,
+        }
+    }
+
+    pub async fn run(mut self) {
+        self.session.handle(Input::Start);
+        let stop = loop {
+            std::future::poll_fn(|context| self.poll_turn(context)).await;
+            if let Some(stop) = self.stop.take() {
+                break stop;
+            }
+        };
+        self.shut_down(stop).await;
+    }
+
+    /// Does the work that is ready. Returns `Pending` if there was none.
+    fn poll_turn(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        let mut has_worked = false;
+        // Read before the timers fire, or a process that was paused would take its socket for dead.
+        for _ in 0..BATCH_MAX {
+            let Poll::Ready((socket, event)) = self.connection.poll(context) else { break };
+            self.on_socket_event(socket, event);
+            has_worked = true;
+            if self.stop.is_some() {
+                return Poll::Ready(());
+            }
+        }
+        if let Some(socket) = self.connection.take_traffic() {
+            self.session.handle(Input::Traffic { socket });
+        }
+        for _ in 0..BATCH_MAX {
+            let Poll::Ready(command) = self.commands.poll_recv(context) else { break };
+            match command {
+                Some(command) => self.on_command(command),
+                None => self.fail(Error::Closed),
+            }
+            has_worked = true;
+            if self.stop.is_some() {
+                return Poll::Ready(());
+            }
+        }
+        if self.is_ignoring_messages && self.inbox.is_half_empty() {
+            self.reconnect("the client fetches the messages that it had no room for");
+        }
+        self.workers.fire_timers(&mut self.session);
+        self.session.handle(Input::Timeout);
+        self.process_outputs(None);
+        has_worked |= self.stop.is_some() || self.poll_store(context) || self.poll_timer(context);
+        if has_worked { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    /// Returns true if a timer is due.
+    fn poll_timer(&mut self, context: &mut Context<'_>) -> bool {
+        let next = self.session.protocol.poll_timeout().into_iter().chain(self.workers.next_deadline()).min();
+        let Some(deadline) = next.and_then(|time| self.session.instant(time)) else { return false };
+        if self.timer.deadline() != deadline {
+            self.timer.as_mut().reset(deadline);
+        }
+        self.timer.poll_unpin(context).is_ready()
+    }
+
+    /// Starts or finishes a write, or carries out the effects that need none. Returns true if it did.
+    fn poll_store(&mut self, context: &mut Context<'_>) -> bool {
+        if let Some(mut write) = self.write.take() {
+            match write.done.poll_unpin(context) {
+                Poll::Pending => {
+                    self.write = Some(write);
+                    return false;
+                }
+                Poll::Ready(Ok(())) => self.carry_out(write.effects),
+                Poll::Ready(Err(error)) => {
+                    self.session.emit(Event::StoreFailed(Arc::new(error)));
+                    self.write = self.start_write(STORE_RETRY_PAUSE, write.effects);
+                }
+            }
+        } else if self.session.is_dirty && self.store.is_some() {
+            self.write = self.start_write(Duration::ZERO, Vec::new());
+        } else if self.session.effects.is_empty() {
+            return false;
+        } else {
+            let effects = std::mem::take(&mut self.session.effects);
+            self.carry_out(effects);
+        }
+        true
+    }
+
+    /// Saves the current state. `effects` are those that a failed write has left. Returns `None` if there is
+    /// no store.
+    fn start_write(&mut self, delay: Duration, mut effects: Vec<Effect>) -> Option<Write> {
+        let store = self.store.as_ref()?;
+        let snapshot = Snapshot {
+            protocol: self.settings.protocol,
+            session: self.session.saved_state(self.inbox.processed),
+            groups: self.groups.stored(),
+            watched: self.watchers.stored(),
+            state: self.inbox.state.clone(),
+        };
+        effects.append(&mut self.session.effects);
+        // While the store fails, each attempt to connect would leave its effects behind.
+        effects.retain(|effect| match effect {
+            Effect::Dial(socket, _) | Effect::Send(socket, _) => self.connection.id() == Some(*socket),
+            Effect::Notify(_) | Effect::ConfirmSave(_) => true,
+        });
+        self.session.is_dirty = false;
+        Some(Write { done: store.save(delay, snapshot), effects })
+    }
+
+    fn carry_out(&mut self, effects: Vec<Effect>) {
+        for effect in effects {
+            match effect {
+                Effect::Dial(socket, resume) => self.connection.dial(socket, resume),
+                Effect::Send(socket, frame) => self.connection.send(socket, frame),
+                Effect::Notify(action) => action(),
+                Effect::ConfirmSave(reply) => drop(reply.send(Ok(()))),
+            }
+        }
+    }
+
+    /// Stops the client, and leaves the session to the next process.
+    fn fail(&mut self, reason: Error) {
+        self.stop.get_or_insert(Stop { reason, should_keep_session: true, reply: None });
+    }
+
+    async fn shut_down(mut self, Stop { reason, should_keep_session, reply }: Stop) {
+        let _ = self.stop_reason.set(reason.clone());
+        self.commands.close();
+        let is_session_kept = should_keep_session && self.store.is_some();
+        if !is_session_kept {
+            self.give_up_session(&reason);
+        }
+        self.invocations.on_session_lost(&mut self.session, &reason);
+        self.streams.on_session_lost(&mut self.session, &reason);
+
+        let mut effects = Vec::new();
+        if let Some(write) = self.write.take() {
+            // The last write replaces this one, but must not overtake it.
+            let _ = write.done.await;
+            effects = write.effects;
+        }
+        let result = match self.start_write(Duration::ZERO, effects) {
+            Some(write) => {
+                self.session.effects = write.effects;
+                write.done.await.map_err(Error::store)
+            }
+            None => Ok(()),
+        };
+        // Release the store's lock before the application learns that the client has stopped.
+        self.store = None;
+        for (_, outstanding) in std::mem::take(&mut self.session.outstanding) {
+            if let session::Origin::Application { reply: Some(reply), .. } = outstanding.origin {
+                self.session.reply(reply, Err(reason.clone().unknown_if(true)));
+            }
+        }
+        let mut effects = std::mem::take(&mut self.session.effects);
+        // Outcomes are true even if they could not be saved.
+        effects.retain(|effect| result.is_ok() || matches!(effect, Effect::Notify(_)));
+        self.carry_out(effects);
+        if !is_session_kept {
+            self.connection.close().await;
+        }
+        drop(self);
+        if let Some(reply) = reply {
+            let _ = reply.send(result);
+        }
+    }
+
+    /// Acknowledges what is processed, fails the outstanding requests, and forgets the session.
+    fn give_up_session(&mut self, reason: &Error) {
+        if self.inbox.processed > 0 {
+            self.session.send(Upstream::SequenceAck { sequence_id: self.inbox.processed });
+        }
+        self.session.handle(Input::Stop);
+        while let Some(output) = self.session.protocol.poll_output() {
+            match output {
+                Output::Send { socket, frame } => self.session.effects.push(Effect::Send(socket, frame)),
+                Output::Outcome { ack_id, outcome } => {
+                    self.finish_request(ack_id, Err(reason.clone().unknown_if(outcome == Outcome::Unknown)));
+                }
+                _ => {}
+            }
+        }
+        self.session.outstanding.clear();
+        self.inbox.on_session_lost(&mut self.session, reason);
+        (self.groups, self.watchers) = (Groups::new(Default::default()), Watchers::new(Vec::new()));
+    }
+}

@@ -1,0 +1,295 @@
+//! Passes what happens on the socket to the protocol, and the protocol's outputs to the features.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use oncewire_protocol::client::{Frame, Input, Outcome, Output, SocketId};
+use oncewire_protocol::wire::{
+    AckId, ConnectionId, Downstream, ErrorName, Message, Sender, SequenceId, ServerMessage, Upstream,
+    decode_downstream,
+};
+
+use super::Driver;
+use super::connection::Connection;
+use super::session::{Effect, Origin, Outstanding};
+use crate::command::{Ack, Received};
+use crate::error::{ConnectError, Error};
+use crate::event::Event;
+use crate::socket::{Resume, SocketEvent};
+use crate::watermark::Watermark;
+
+/// The default time for which a client tries to open its first session.
+const FIRST_SESSION_TIMEOUT: Duration = Duration::from_secs(60);
+
+impl Driver {
+    pub(super) fn on_socket_event(&mut self, socket: SocketId, event: SocketEvent) {
+        match event {
+            SocketEvent::Frame(frame) => return self.on_frame(socket, frame),
+            SocketEvent::Opened => self.session.handle(Input::Opened { socket }),
+            SocketEvent::Failed(error) => {
+                self.on_connect_failed(error);
+                self.session.handle(Input::ConnectFailed { socket });
+            }
+            SocketEvent::Closed(frame) => {
+                let was_established = self.connection.is_established();
+                self.lose_socket(|connection| connection.on_closed(frame.as_ref()));
+                if !was_established && self.session.protocol.connection_id().is_none() {
+                    self.on_connect_failed(ConnectError::Closed(self.connection.reason.clone()));
+                }
+                self.session.handle(Input::Closed { socket, code: frame.map(|frame| frame.code.into()) });
+            }
+        }
+        self.process_outputs(None);
+    }
+
+    fn on_frame(&mut self, socket: SocketId, Frame { kind, data }: Frame) {
+        let mut received =
+            match decode_downstream(self.settings.protocol.subprotocol().encoding(), kind, &data) {
+                Ok(received) => received,
+                Err(error) => return self.fail(Error::Protocol(error)),
+            };
+        let mut token = None;
+        match &received {
+            ServerMessage::Message { .. } if self.is_ignoring_messages || self.inbox.is_full() => {
+                // Reading must go on, because the application may be waiting for an ack behind this message.
+                self.is_ignoring_messages = true;
+                received = ServerMessage::Unknown;
+            }
+            ServerMessage::Control(Downstream::Connected { reconnection_token, .. }) => {
+                token = reconnection_token.clone();
+                self.session.is_dirty = true;
+            }
+            ServerMessage::Control(Downstream::Ack { ack_id, position, .. }) => {
+                if let Some(outstanding) = self.session.outstanding.get_mut(ack_id) {
+                    outstanding.position.clone_from(position);
+                }
+            }
+            _ => {}
+        }
+        self.connection.report_frame(&data, token.as_ref());
+        let refusal = match &received {
+            ServerMessage::Control(Downstream::Ack { ack_id, error: Some(error), .. }) => {
+                Some((*ack_id, error.clone()))
+            }
+            _ => None,
+        };
+        self.session.handle(Input::Received { socket, received });
+        self.process_outputs(Some(&data));
+        if let Some((_, error)) = refusal.filter(|(ack_id, _)| self.session.outstanding.contains_key(ack_id))
+        {
+            self.session.emit(Event::Retrying(error));
+        }
+    }
+
+    /// Handles all outputs of the protocol. `frame` is the frame that has caused them, if any.
+    pub(super) fn process_outputs(&mut self, frame: Option<&Bytes>) {
+        while let Some(output) = self.session.protocol.poll_output() {
+            match output {
+                Output::Connect { socket, recovery } => {
+                    self.connection.expect(socket);
+                    let (processed, received) =
+                        (self.inbox.processed, self.session.protocol.largest_sequence_id());
+                    let resume = recovery.map(|recovery| Resume { recovery, processed, received });
+                    self.session.effects.push(Effect::Dial(socket, resume));
+                }
+                // A slow store must not make the socket look dead.
+                Output::Send { socket, frame } if frame.data == self.ping_frame => {
+                    self.connection.send(socket, frame)
+                }
+                Output::Send { socket, frame } => self.session.effects.push(Effect::Send(socket, frame)),
+                Output::CloseSocket { .. } if self.connection.is_established() => {
+                    self.lose_socket(|connection| connection.drop_socket(&ConnectError::Timeout.to_string()));
+                }
+                Output::CloseSocket { .. } => self.on_connect_failed(ConnectError::Timeout),
+                Output::Connected { connection_id, user_id } => {
+                    self.session.emit(Event::Connected { connection_id, user_id });
+                    self.on_established(false);
+                }
+                Output::Recovered => {
+                    self.session.emit(Event::Resumed);
+                    self.on_established(true);
+                }
+                Output::SessionLost { connection_id } => self.on_session_lost(connection_id),
+                Output::Deliver { message, sequence_id } => {
+                    self.on_message(
+                        message,
+                        sequence_id.unwrap_or_default(),
+                        frame.cloned().unwrap_or_default(),
+                    );
+                }
+                Output::Outcome { ack_id, outcome } => self.on_outcome(ack_id, outcome),
+                Output::Disconnected { message } => self.connection.farewell = Some(message),
+                Output::Response(response) => self.on_response(response),
+                // The driver rejoins groups and decodes frames itself.
+                Output::RejoinFailed { .. } | Output::Undecodable(_) => {}
+            }
+        }
+    }
+
+    /// Reports the end of the socket, which `drop_socket` must drop.
+    pub(super) fn lose_socket(&mut self, drop_socket: impl FnOnce(&mut Connection)) {
+        let was_established = self.connection.is_established();
+        drop_socket(&mut self.connection);
+        self.is_ignoring_messages = false;
+        self.workers.on_disconnected();
+        if was_established {
+            self.session.emit(Event::Disconnected { reason: self.connection.reason.clone() });
+        }
+    }
+
+    /// Stops the client if another attempt is pointless. A session is never given up here: only the gateway
+    /// knows that it has ended (R10).
+    fn on_connect_failed(&mut self, error: ConnectError) {
+        self.lose_socket(|connection| connection.drop_socket(&error.to_string()));
+        let timeout = self.settings.reconnect_timeout.unwrap_or(FIRST_SESSION_TIMEOUT);
+        let is_worth_waiting = error.is_busy() && Duration::from_millis(self.session.now().0) < timeout;
+        let is_hopeless = error.is_final() || (self.ready.is_some() && !is_worth_waiting);
+        if is_hopeless && self.session.protocol.connection_id().is_none() {
+            self.fail(Error::Connect(Arc::new(error)));
+        } else {
+            self.session.emit(Event::ConnectFailed(Arc::new(error)));
+        }
+    }
+
+    fn on_established(&mut self, is_resumed: bool) {
+        self.connection.on_established();
+        if let Some(ready) = self.ready.take() {
+            self.session.reply(ready, Ok(is_resumed));
+        }
+        self.groups.rejoin(&mut self.session);
+        self.workers.resubscribe(&mut self.session);
+        self.streams.resend(&mut self.session);
+        self.invocations.resend(&mut self.session);
+    }
+
+    fn on_session_lost(&mut self, connection_id: ConnectionId) {
+        let reason = self.connection.reason.clone();
+        let (error, session) = (Error::SessionLost(reason.clone()), &mut self.session);
+        let mut unknown = std::mem::take(&mut self.unknown);
+        unknown.extend(self.invocations.on_session_lost(session, &error));
+        self.streams.on_session_lost(session, &error);
+        self.inbox.on_session_lost(session, &error);
+        self.groups.on_session_lost();
+        self.watchers.on_session_lost();
+        session.is_dirty = true;
+        session.emit(Event::SessionLost { connection_id, reason, unknown });
+        if self.settings.stop_on_session_loss {
+            self.fail(error);
+        }
+    }
+
+    fn on_message(&mut self, message: Message, sequence_id: SequenceId, frame: Bytes) {
+        let Some(connection_id) = self.session.protocol.connection_id().cloned() else { return };
+        let watermark = Watermark { connection_id, sequence_id };
+        let delivery = message.delivery().filter(|_| !self.has_raw_subscription).cloned();
+        let group = match &message.sender {
+            Sender::Group { group, .. } if message.delivery().is_none() => Some(group.clone()),
+            _ => None,
+        };
+        let is_presence =
+            group.as_ref().is_some_and(|group| self.watchers.on_message(group, &message.payload.bytes));
+        let arrival = group
+            .as_ref()
+            .zip(message.revision)
+            .and_then(|(group, revision)| self.groups.on_message(group, revision));
+        let is_repeat = arrival.as_ref().is_some_and(|arrival| arrival.is_repeat);
+        let cursor = group.zip(arrival.as_ref().map(|arrival| arrival.cursor));
+        let position = arrival.and_then(|arrival| arrival.position);
+        let received = Received { message, frame, watermark: watermark.clone(), position };
+        self.inbox.track(&mut self.session, &received, cursor);
+        match delivery {
+            // A job is acknowledged on receipt, because its lease protects it. Otherwise a job that crashes its
+            // worker would come back with the session forever, without using up its attempts.
+            Some(delivery) => self.workers.on_delivery(&mut self.session, received, delivery),
+            None if is_presence || is_repeat => {}
+            None => return self.inbox.deliver(&mut self.session, received),
+        }
+        self.inbox.mark_processed(&mut self.session, &mut self.groups, &watermark, None);
+    }
+
+    fn on_outcome(&mut self, ack_id: AckId, outcome: Outcome) {
+        let Some(outstanding) = self.session.outstanding.get_mut(&ack_id) else { return };
+        let (position, rewind) =
+            outstanding.position.take().map(|fields| (fields.position, fields.rewind)).unzip();
+        let has_input = matches!(outstanding.origin, Origin::Application { input: Some(_), .. });
+        let success =
+            |is_duplicate| Ok(Ack { is_duplicate, position: position.clone(), rewind: rewind.flatten() });
+        let session_lost = || Error::SessionLost(self.connection.reason.clone());
+        let result = match outcome {
+            Outcome::Done => success(false),
+            Outcome::Duplicate => success(true),
+            // An earlier process has committed other outputs for this input.
+            Outcome::Refused { error, .. } if has_input && error.name == ErrorName::PayloadMismatch => {
+                success(true)
+            }
+            // The gateway recognises a duplicate before any other refusal, so only a failure leaves doubt.
+            Outcome::Refused { error, may_have_happened } => {
+                let is_in_doubt = may_have_happened && error.name == ErrorName::InternalServerError;
+                Err(Error::Refused { name: error.name, message: error.message, position }
+                    .unknown_if(is_in_doubt))
+            }
+            Outcome::NotExecuted => Err(session_lost()),
+            Outcome::Unknown => {
+                if matches!(outstanding.origin, Origin::Application { .. }) {
+                    self.unknown.push(outstanding.request.clone());
+                }
+                Err(session_lost().unknown_if(true))
+            }
+        };
+        self.finish_request(ack_id, result);
+    }
+
+    pub(super) fn finish_request(&mut self, ack_id: AckId, result: Result<Ack, Error>) {
+        let session = &mut self.session;
+        let Some(Outstanding { request, origin, .. }) = session.outstanding.shift_remove(&ack_id) else {
+            return;
+        };
+        session.is_dirty |= !matches!(origin, Origin::Subscribe | Origin::Renew);
+        if let Upstream::LeaveGroup { group, .. } = &request {
+            self.watchers.on_left(group);
+        }
+        match origin {
+            Origin::Rejoin => self.groups.on_rejoined(session, request, result),
+            Origin::Subscribe => self.workers.on_subscribed(session, &request, result),
+            Origin::Renew => self.workers.on_renewed(session, &request, result),
+            Origin::Cleanup => {}
+            Origin::Application { reply, input, .. } => {
+                if let Upstream::JoinGroup { group, .. } = &request {
+                    self.groups.on_joined(session, group, &result);
+                }
+                self.workers.on_outcome(session, &request, &result);
+                if let Some(input) = input.filter(|_| result.is_ok()) {
+                    self.inbox.mark_processed(session, &mut self.groups, &input, None);
+                }
+                match (reply.filter(|reply| !reply.is_closed()), result) {
+                    (Some(reply), result) => session.reply(reply, result),
+                    (None, Err(error)) => session.emit(Event::Failed { request: Box::new(request), error }),
+                    (None, Ok(_)) => {}
+                }
+            }
+        }
+    }
+
+    fn on_response(&mut self, response: Downstream) {
+        let session = &mut self.session;
+        match response {
+            Downstream::InvokeResponse(response) => {
+                self.invocations.finish(session, &response.invocation_id.clone(), Ok(*response));
+            }
+            Downstream::InvokeFailed { invocation_id, error } => {
+                self.invocations.finish(session, &invocation_id, Err(Error::refused(error)));
+            }
+            Downstream::StreamAck { stream_id, next_number } => {
+                self.streams.on_ack(session, &stream_id, next_number)
+            }
+            Downstream::StreamNack { stream_id, next_number, .. } => {
+                self.streams.on_nack(session, &stream_id, next_number);
+            }
+            Downstream::StreamClosed { stream_id, error } => {
+                self.streams.on_closed(session, &stream_id, error)
+            }
+            _ => {}
+        }
+    }
+}

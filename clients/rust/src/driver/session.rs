@@ -1,0 +1,160 @@
+//! The protocol's state machine with its outstanding requests, and the effects that wait for the store.
+
+use std::time::Duration;
+
+use indexmap::IndexMap;
+use oncewire_protocol::client::{self, ClientTime, Frame, Input, SavedState, SocketId};
+use oncewire_protocol::wire::{AckId, PositionFields, SequenceId, Upstream};
+use tokio::time::Instant;
+
+use crate::command::{Ack, Capacity, Reply};
+use crate::error::Error;
+use crate::event::Event;
+use crate::settings::Settings;
+use crate::socket::Resume;
+use crate::watermark::Watermark;
+
+pub(crate) type EventCallback = Box<dyn FnMut(Event) + Send>;
+
+/// Something that the gateway or the application can observe. It happens only once the state that led to it is
+/// in the store, so that the next process never contradicts it.
+pub(super) enum Effect {
+    Dial(SocketId, Option<Resume>),
+    Send(SocketId, Frame),
+    /// Hands a message or a result to the application.
+    Notify(Box<dyn FnOnce() + Send>),
+    /// Tells the application that the state is in the store.
+    ConfirmSave(Reply<()>),
+}
+
+/// The part of the client that wants a request's outcome.
+pub(super) enum Origin {
+    /// `reply` is `None` for a request of an earlier process.
+    Application {
+        reply: Option<Reply<Ack>>,
+        input: Option<Watermark>,
+        _capacity: Option<Capacity>,
+    },
+    Rejoin,
+    Subscribe,
+    Renew,
+    /// The client tidies up after something that the application has dropped.
+    Cleanup,
+}
+
+pub(super) struct Outstanding {
+    pub request: Upstream,
+    pub origin: Origin,
+    /// The fields of the latest ack.
+    pub position: Option<Box<PositionFields>>,
+}
+
+impl Outstanding {
+    /// Returns true if the next process must resend the request. It need not resend a transaction with an
+    /// input: if that was not executed, the input comes again.
+    fn is_durable(&self) -> bool {
+        matches!(self.origin, Origin::Application { input: None, .. } | Origin::Cleanup)
+    }
+}
+
+pub(super) struct Session {
+    pub protocol: client::Client,
+    /// The requests without an outcome, in order.
+    pub outstanding: IndexMap<AckId, Outstanding>,
+    /// The effects since the last write to the store began.
+    pub effects: Vec<Effect>,
+    /// True if the state has changed since the last write to the store began.
+    pub is_dirty: bool,
+    on_event: Option<EventCallback>,
+    /// Time zero on the protocol's clock.
+    started_at: Instant,
+}
+
+impl Session {
+    pub fn new(
+        settings: &Settings,
+        saved: SavedState,
+        on_event: Option<EventCallback>,
+        mut capacity_for: impl FnMut(&Upstream) -> Option<Capacity>,
+    ) -> Self {
+        // If the limit was lowered, the newest requests get the capacity, so it is free only when all are done.
+        let restore = |request: &Upstream| {
+            let origin = Origin::Application { reply: None, input: None, _capacity: capacity_for(request) };
+            Some((request.ack_id()?, Outstanding { request: request.clone(), origin, position: None }))
+        };
+        let mut outstanding: IndexMap<_, _> = saved.requests.iter().rev().filter_map(restore).collect();
+        outstanding.reverse();
+        let protocol = client::Client::restore(settings.for_protocol(), ClientTime(0), saved);
+        Self {
+            protocol,
+            outstanding,
+            effects: Vec::new(),
+            is_dirty: false,
+            on_event,
+            started_at: Instant::now(),
+        }
+    }
+
+    pub fn now(&self) -> ClientTime {
+        ClientTime(self.started_at.elapsed().as_millis() as u64)
+    }
+
+    /// Returns the instant of a time, or `None` if it is too far ahead.
+    pub fn instant(&self, time: ClientTime) -> Option<Instant> {
+        self.started_at.checked_add(Duration::from_millis(time.0))
+    }
+
+    pub fn handle(&mut self, input: Input) {
+        self.protocol.handle(self.now(), input);
+    }
+
+    /// Sends a request that has no ack id. Returns false if there is no socket.
+    pub fn send(&mut self, request: Upstream) -> bool {
+        self.protocol.request(self.now(), request).is_ok()
+    }
+
+    /// Submits a request under the next ack id, and returns that id.
+    pub fn submit(&mut self, request: Upstream, origin: Origin) -> AckId {
+        let ack_id = self.protocol.allocate_ack_id();
+        self.submit_as(ack_id, request, origin);
+        ack_id
+    }
+
+    /// Submits a request under an ack id that is not outstanding.
+    pub fn submit_as(&mut self, ack_id: AckId, mut request: Upstream, origin: Origin) {
+        if let Some(slot) = request.ack_id_mut() {
+            *slot = Some(ack_id);
+        }
+        // This can't fail: the id is free, and the protocol's own limits are off.
+        let _ = self.protocol.request(self.now(), request.clone());
+        // A transaction with an input changes neither the stored requests nor the ack id counter.
+        self.is_dirty |= !matches!(origin, Origin::Application { input: Some(_), .. });
+        self.outstanding.insert(ack_id, Outstanding { request, origin, position: None });
+    }
+
+    pub fn notify(&mut self, action: impl FnOnce() + Send + 'static) {
+        self.effects.push(Effect::Notify(Box::new(action)));
+    }
+
+    pub fn reply<T: Send + 'static>(&mut self, reply: Reply<T>, result: Result<T, Error>) {
+        self.notify(move || drop(reply.send(result)));
+    }
+
+    pub fn emit(&mut self, event: Event) {
+        match &mut self.on_event {
+            Some(on_event) => on_event(event),
+            None if event.is_warning() => tracing::warn!(?event, "oncewire client"),
+            None => tracing::debug!(?event, "oncewire client"),
+        }
+    }
+
+    pub fn saved_state(&self, acknowledged: SequenceId) -> SavedState {
+        let durable = self.outstanding.values().filter(|outstanding| outstanding.is_durable());
+        SavedState {
+            recovery: self.protocol.recovery(),
+            acknowledged,
+            next_ack_id: self.protocol.next_ack_id(),
+            requests: durable.map(|outstanding| outstanding.request.clone()).collect(),
+        }
+    }
+}

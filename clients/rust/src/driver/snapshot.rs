@@ -1,0 +1,142 @@
+//! The value in the store, and its encoding.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use bytes::Bytes;
+use oncewire_protocol::client::{Recovery, SavedState};
+use oncewire_protocol::wire::{ConnectionId, GroupName, ReconnectionToken, decode_upstream, encode_upstream};
+use prost::Message as _;
+
+use super::groups::Group;
+use crate::settings::Protocol;
+
+/// Raise it for a change that an older client must not ignore.
+const FORMAT_VERSION: u32 = 1;
+
+/// All that a later process needs to continue.
+#[derive(Debug, Default, PartialEq)]
+pub(crate) struct Snapshot {
+    pub protocol: Protocol,
+    pub session: SavedState,
+    pub(super) groups: BTreeMap<GroupName, Group>,
+    /// The companion groups whose messages are not for the application.
+    pub(super) watched: Vec<GroupName>,
+    /// The application's own state.
+    pub state: Option<Bytes>,
+}
+
+#[derive(prost::Message)]
+struct Stored {
+    #[prost(bool, tag = 1)]
+    is_protobuf: bool,
+    #[prost(string, optional, tag = 2)]
+    connection_id: Option<String>,
+    #[prost(string, tag = 3)]
+    reconnection_token: String,
+    #[prost(uint64, tag = 4)]
+    processed: u64,
+    #[prost(uint64, tag = 5)]
+    next_ack_id: u64,
+    /// The frames of the outstanding requests.
+    #[prost(bytes = "bytes", repeated, tag = 6)]
+    requests: Vec<Bytes>,
+    #[prost(btree_map = "string, message", tag = 7)]
+    groups: BTreeMap<String, Group>,
+    #[prost(string, repeated, tag = 8)]
+    watched: Vec<String>,
+    #[prost(bytes = "bytes", optional, tag = 9)]
+    state: Option<Bytes>,
+    /// It has the highest tag, and so is written last. A value that was cut short lacks it.
+    #[prost(uint32, tag = 100)]
+    version: u32,
+}
+
+impl Snapshot {
+    pub(super) fn encode(self) -> Vec<u8> {
+        let SavedState { recovery, acknowledged, next_ack_id, requests } = self.session;
+        let encoding = self.protocol.subprotocol().encoding();
+        let stored = Stored {
+            is_protobuf: self.protocol == Protocol::Protobuf,
+            connection_id: recovery.as_ref().map(|recovery| recovery.connection_id.to_string()),
+            reconnection_token: recovery.map(|recovery| recovery.reconnection_token.0).unwrap_or_default(),
+            processed: acknowledged,
+            next_ack_id,
+            requests: requests.iter().map(|request| encode_upstream(encoding, request)).collect(),
+            groups: self.groups.into_iter().map(|(name, group)| (name.to_string(), group)).collect(),
+            watched: self.watched.iter().map(GroupName::to_string).collect(),
+            state: self.state,
+            version: FORMAT_VERSION,
+        };
+        stored.encode_to_vec()
+    }
+
+    pub(super) fn decode(value: &[u8]) -> io::Result<Self> {
+        let text = "its content is damaged, or was written by a newer client";
+        Self::try_decode(value).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, text))
+    }
+
+    fn try_decode(value: &[u8]) -> Option<Self> {
+        let stored = Stored::decode(value).ok().filter(|stored| stored.version == FORMAT_VERSION)?;
+        let protocol = if stored.is_protobuf { Protocol::Protobuf } else { Protocol::Json };
+        let request =
+            |frame| decode_upstream(protocol.subprotocol().encoding(), protocol.frame_kind(), frame).ok();
+        let group = |(name, group): (String, Group)| Some((GroupName::new(&name).ok()?, group));
+        let session = SavedState {
+            recovery: stored.connection_id.map(|id| Recovery {
+                connection_id: ConnectionId::new(&id),
+                reconnection_token: ReconnectionToken(stored.reconnection_token),
+            }),
+            acknowledged: stored.processed,
+            next_ack_id: stored.next_ack_id,
+            requests: stored.requests.iter().map(request).collect::<Option<_>>()?,
+        };
+        Some(Self {
+            protocol,
+            session,
+            groups: stored.groups.into_iter().map(group).collect::<Option<_>>()?,
+            watched: stored.watched.iter().map(|name| GroupName::new(name).ok()).collect::<Option<_>>()?,
+            state: stored.state,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use oncewire_protocol::wire::Upstream;
+
+    use super::*;
+
+    fn sample(protocol: Protocol) -> Snapshot {
+        let group = GroupName::new("g").unwrap();
+        let recovery = Recovery {
+            connection_id: ConnectionId::new("c"),
+            reconnection_token: ReconnectionToken("t".into()),
+        };
+        let requests = vec![Upstream::LeaveGroup { group: group.clone(), ack_id: Some(6) }];
+        Snapshot {
+            protocol,
+            session: SavedState { recovery: Some(recovery), acknowledged: 41, next_ack_id: 7, requests },
+            groups: [(group.clone(), Group::default())].into(),
+            watched: vec![group],
+            state: Some("state".into()),
+        }
+    }
+
+    #[test]
+    fn a_value_is_read_back_and_each_truncation_is_refused() {
+        for protocol in [Protocol::Json, Protocol::Protobuf] {
+            let value = sample(protocol).encode();
+            assert_eq!(Snapshot::decode(&value).unwrap(), sample(protocol));
+            for length in 0..value.len() {
+                assert!(Snapshot::decode(&value[..length]).is_err(), "{length} bytes");
+            }
+        }
+    }
+
+    #[test]
+    fn a_newer_format_is_refused() {
+        let value = Stored { version: FORMAT_VERSION + 1, ..Stored::default() }.encode_to_vec();
+        assert_eq!(Snapshot::decode(&value).unwrap_err().kind(), io::ErrorKind::InvalidData);
+    }
+}

@@ -1,0 +1,146 @@
+//! The streams that the application is writing. Each keeps its parts until the gateway has stored them.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, OnceLock};
+
+use oncewire_protocol::wire::{
+    AckError, ErrorName, Payload, StreamAction, StreamError, StreamId, StreamOptions, Upstream,
+};
+
+use super::session::Session;
+use crate::command::{Capacity, Reply, StreamCommand};
+use crate::error::Error;
+
+struct Stream {
+    id: StreamId,
+    /// Set until the gateway has confirmed the start.
+    start: Option<(Box<StreamOptions>, Reply<()>)>,
+    /// The parts that are not stored yet.
+    parts: VecDeque<(Payload, Capacity)>,
+    /// The number of the first of `parts`.
+    first_number: u64,
+    /// The number from which the parts were resent after a refusal on this socket. Each part after a gap is
+    /// refused, and one resend answers all those refusals.
+    resent_from: Option<u64>,
+    end: Option<(Option<Box<StreamError>>, Reply<()>)>,
+    failure: Arc<OnceLock<Error>>,
+}
+
+impl Stream {
+    fn send(&self, session: &mut Session, action: StreamAction) {
+        session.send(Upstream::Stream { stream_id: self.id.clone(), action, ack_id: None });
+    }
+
+    fn send_parts(&self, session: &mut Session, first_index: usize) {
+        for ((payload, _), number) in
+            self.parts.range(first_index..).zip(self.first_number + first_index as u64..)
+        {
+            self.send(session, StreamAction::Part { number, payload: payload.clone() });
+        }
+    }
+
+    /// Sends the end once all parts are stored. It has no number, so it must not overtake a refused part.
+    fn send_end_if_due(&self, session: &mut Session) {
+        if let Some((error, _)) = self.end.as_ref().filter(|_| self.start.is_none() && self.parts.is_empty())
+        {
+            self.send(session, StreamAction::End(error.clone()));
+        }
+    }
+
+    fn fail(self, session: &mut Session, error: Error) {
+        let _ = self.failure.set(error.clone());
+        for reply in self.start.map(|(_, reply)| reply).into_iter().chain(self.end.map(|(_, reply)| reply)) {
+            session.reply(reply, Err(error.clone()));
+        }
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Streams(BTreeMap<StreamId, Stream>);
+
+impl Streams {
+    pub fn on_command(&mut self, session: &mut Session, id: StreamId, command: StreamCommand) {
+        match (command, self.0.get_mut(&id)) {
+            (StreamCommand::Open { options, failure, reply }, _) => {
+                let (start, parts) = (Some((options.clone(), reply)), VecDeque::new());
+                let stream = Stream {
+                    id: id.clone(),
+                    start,
+                    parts,
+                    first_number: 1,
+                    resent_from: None,
+                    end: None,
+                    failure,
+                };
+                stream.send(session, StreamAction::Start(options));
+                self.0.insert(id, stream);
+            }
+            (StreamCommand::Write(payload, capacity), Some(stream)) => {
+                stream.parts.push_back((payload, capacity));
+                stream.send_parts(session, stream.parts.len() - 1);
+            }
+            (StreamCommand::KeepAlive, Some(stream)) => stream.send(session, StreamAction::KeepAlive),
+            (StreamCommand::End(error, reply), Some(stream)) if stream.end.is_none() => {
+                stream.end = Some((error, reply));
+                stream.send_end_if_due(session);
+            }
+            // The stream has ended, and its writer finds the reason in `failure`.
+            _ => {}
+        }
+    }
+
+    pub fn resend(&mut self, session: &mut Session) {
+        for stream in self.0.values_mut() {
+            stream.resent_from = None;
+            if let Some((options, _)) = &stream.start {
+                stream.send(session, StreamAction::Start(options.clone()));
+            }
+            stream.send_parts(session, 0);
+            stream.send_end_if_due(session);
+        }
+    }
+
+    /// Handles the news that all parts before `next_number` are stored.
+    pub fn on_ack(&mut self, session: &mut Session, id: &StreamId, next_number: u64) {
+        let Some(stream) = self.0.get_mut(id) else { return };
+        let was_waiting = stream.start.is_some() || !stream.parts.is_empty();
+        if let Some((_, reply)) = stream.start.take() {
+            session.reply(reply, Ok(()));
+        }
+        while stream.first_number < next_number && stream.parts.pop_front().is_some() {
+            stream.first_number += 1;
+        }
+        if was_waiting {
+            stream.send_end_if_due(session);
+        }
+    }
+
+    /// Handles the news that the part `next_number` is missing.
+    pub fn on_nack(&mut self, session: &mut Session, id: &StreamId, next_number: u64) {
+        if let Some(stream) = self.0.get_mut(id)
+            && stream.resent_from.replace(next_number) != Some(next_number)
+        {
+            stream.send_parts(session, 0);
+        }
+    }
+
+    pub fn on_closed(&mut self, session: &mut Session, id: &StreamId, error: Option<AckError>) {
+        let Some(mut stream) = self.0.remove(id) else { return };
+        // The gateway confirms an abort by repeating its error.
+        match (error.filter(|error| error.name != ErrorName::UserError), stream.end.take()) {
+            (None, Some((_, reply))) => session.reply(reply, Ok(())),
+            (error, end) => {
+                stream.end = end;
+                stream.fail(session, error.map_or(Error::Closed, Error::refused));
+            }
+        }
+    }
+
+    /// Fails all streams. One whose end was requested may be complete all the same.
+    pub fn on_session_lost(&mut self, session: &mut Session, error: &Error) {
+        for stream in std::mem::take(&mut self.0).into_values() {
+            let may_be_complete = stream.end.is_some();
+            stream.fail(session, error.clone().unknown_if(may_be_complete));
+        }
+    }
+}

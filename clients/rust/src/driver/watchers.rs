@@ -1,0 +1,64 @@
+//! Routes presence messages to the rosters of watched groups.
+
+use std::collections::BTreeMap;
+
+use oncewire_protocol::wire::GroupName;
+use tokio::sync::watch;
+
+use crate::error::Error;
+use crate::roster::Roster;
+
+/// The rosters by companion group. A group that only an earlier process has watched has none, and its messages
+/// are dropped.
+pub(super) struct Watchers(BTreeMap<GroupName, Option<watch::Sender<Roster>>>);
+
+impl Watchers {
+    pub fn new(stored: Vec<GroupName>) -> Self {
+        Self(stored.into_iter().map(|group| (group, None)).collect())
+    }
+
+    pub fn stored(&self) -> Vec<GroupName> {
+        self.0.keys().cloned().collect()
+    }
+
+    pub fn add(&mut self, group: GroupName, roster: watch::Sender<Roster>) -> Result<(), Error> {
+        let slot = self.0.entry(group).or_default();
+        if slot.is_some() {
+            return Err(Error::invalid("group", "this client already watches it"));
+        }
+        *slot = Some(roster);
+        Ok(())
+    }
+
+    /// Applies a message of `group`. Returns false if the group is not watched.
+    pub fn on_message(&self, group: &GroupName, data: &[u8]) -> bool {
+        let Some(roster) = self.0.get(group) else { return false };
+        if let Some(roster) = roster {
+            roster.send_if_modified(|roster| roster.apply(data));
+        }
+        true
+    }
+
+    /// Drops the rosters that nobody reads, and returns their groups, which the session must leave.
+    pub fn sweep(&mut self) -> Vec<GroupName> {
+        let closed = self
+            .0
+            .iter_mut()
+            .filter_map(|(group, roster)| roster.take_if(|roster| roster.is_closed()).map(|_| group.clone()));
+        closed.collect()
+    }
+
+    /// Forgets a group that the session has left, unless it is watched again.
+    pub fn on_left(&mut self, group: &GroupName) {
+        if self.0.get(group).is_some_and(Option::is_none) {
+            self.0.remove(group);
+        }
+    }
+
+    /// Empties the rosters. The next session gets new lists, whose offsets may be from another log.
+    pub fn on_session_lost(&self) {
+        for roster in self.0.values().flatten() {
+            roster.send_replace(Roster::default());
+        }
+    }
+}

@@ -1,0 +1,268 @@
+//! The client's workers of durable subscriptions, and the leases of their jobs.
+
+use std::collections::BTreeMap;
+
+use oncewire_protocol::client::ClientTime;
+use oncewire_protocol::wire::{AckId, Delivery, ErrorName, Outcome, Settle, Upstream};
+use tokio::sync::{mpsc, watch};
+
+use super::session::{Origin, Session};
+use crate::command::{Ack, Lease, Received, Reply};
+use crate::error::Error;
+
+/// A lease is renewed after this fraction of its time, which leaves room for a slow renewal and a resume.
+const RENEWALS_PER_LEASE: u64 = 3;
+
+struct Worker {
+    credit: u32,
+    jobs: mpsc::UnboundedSender<Result<Lease, Error>>,
+    /// Set until the first `subscribe` has an outcome.
+    reply: Option<Reply<()>>,
+    /// The latest `subscribe`. An earlier one was for another socket, and ended with it.
+    ack_id: Option<AckId>,
+    /// True once that request has succeeded. A job that arrives earlier has waited in the outbox.
+    is_subscribed: bool,
+}
+
+struct HeldLease {
+    delivery: Delivery,
+    is_settled: watch::Sender<bool>,
+    /// The job, until the application may have it.
+    withheld: Option<Lease>,
+    timer: Timer,
+}
+
+#[derive(Clone, Copy)]
+enum Timer {
+    RenewAt(ClientTime),
+    /// A renewal that was submitted at this time has no outcome yet.
+    RenewingSince(ClientTime),
+    /// The job arrived while there was no worker, as it does after a restart. It is forgotten at this time,
+    /// when its lease has run out.
+    UnclaimedUntil(ClientTime),
+}
+
+#[derive(Default)]
+pub(super) struct Workers {
+    workers: BTreeMap<String, Worker>,
+    /// The leases by delivery id. The credits limit their number.
+    leases: BTreeMap<String, HeldLease>,
+    /// No timer is due before this time.
+    next_deadline: Option<ClientTime>,
+}
+
+impl Workers {
+    pub fn subscribe(
+        &mut self,
+        session: &mut Session,
+        name: String,
+        credit: u32,
+        jobs: mpsc::UnboundedSender<Result<Lease, Error>>,
+        reply: Reply<()>,
+    ) {
+        if self.workers.contains_key(&name) {
+            return session
+                .reply(reply, Err(Error::invalid("subscription", "this client is already its worker")));
+        }
+        for lease in self.leases.values_mut().filter(|lease| lease.delivery.subscription == name) {
+            if matches!(lease.timer, Timer::UnclaimedUntil(_)) {
+                renew(session, lease);
+            }
+        }
+        let mut worker = Worker { credit, jobs, reply: Some(reply), ack_id: None, is_subscribed: false };
+        if session.protocol.can_send() {
+            submit_subscribe(session, &name, &mut worker);
+        }
+        self.workers.insert(name, worker);
+    }
+
+    pub fn on_disconnected(&mut self) {
+        for worker in self.workers.values_mut() {
+            (worker.ack_id, worker.is_subscribed) = (None, false);
+        }
+    }
+
+    /// Subscribes on a new socket. That needs a new ack id, or it would be taken for a duplicate.
+    pub fn resubscribe(&mut self, session: &mut Session) {
+        for (name, worker) in &mut self.workers {
+            submit_subscribe(session, name, worker);
+        }
+    }
+
+    pub fn on_subscribed(&mut self, session: &mut Session, request: &Upstream, result: Result<Ack, Error>) {
+        let Upstream::Subscribe { subscription: name, ack_id, .. } = request else { return };
+        let Some(worker) = self.workers.get_mut(name).filter(|worker| worker.ack_id == *ack_id) else {
+            return;
+        };
+        let result = match result {
+            Ok(_) => Ok(()),
+            Err(error @ Error::Refused { .. }) => Err(error),
+            // The next session subscribes again.
+            Err(_) => return,
+        };
+        worker.is_subscribed = true;
+        if let Some(reply) = worker.reply.take() {
+            session.reply(reply, result.clone());
+        }
+        if let Err(error) = result
+            && let Some(Worker { jobs, .. }) = self.workers.remove(name)
+        {
+            session.notify(move || drop(jobs.send(Err(error))));
+        }
+    }
+
+    pub fn on_delivery(&mut self, session: &mut Session, received: Received, delivery: Delivery) {
+        let (is_settled, receiver) = watch::channel(false);
+        let job = Lease { received, delivery: delivery.clone(), is_settled: receiver };
+        let timer = Timer::UnclaimedUntil(session.now().plus_ms(wait_ms(&delivery)));
+        let mut lease = HeldLease { delivery, is_settled, withheld: Some(job), timer };
+        match self.workers.get(&lease.delivery.subscription) {
+            Some(worker) if worker.is_subscribed => {
+                lease.timer = renew_after(session.now(), &lease.delivery);
+                hand_over(session, worker, &mut lease);
+            }
+            // The lease may have run out in the outbox.
+            Some(_) => renew(session, &mut lease),
+            None => {}
+        }
+        self.schedule(lease.timer);
+        self.leases.insert(lease.delivery.id.clone(), lease);
+    }
+
+    pub fn on_renewed(&mut self, session: &mut Session, request: &Upstream, result: Result<Ack, Error>) {
+        let Upstream::Settle { settle: Settle { delivery: id, .. }, .. } = request else { return };
+        let Some(lease) = self.leases.get_mut(id) else { return };
+        let Timer::RenewingSince(since) = lease.timer else { return };
+        match result {
+            Ok(_) => {
+                let timer = renew_after(since, &lease.delivery);
+                lease.timer = timer;
+                match self.workers.get(&lease.delivery.subscription) {
+                    Some(worker) => hand_over(session, worker, lease),
+                    None if lease.withheld.is_some() => return self.release(session, id),
+                    None => {}
+                }
+                self.schedule(timer);
+            }
+            Err(Error::Refused { name, .. }) if name != ErrorName::InternalServerError => {
+                self.leases.remove(id);
+            }
+            // A lease outlives its session, so the next one renews it.
+            Err(_) => {
+                lease.timer = Timer::RenewAt(session.now());
+                self.schedule(Timer::RenewAt(session.now()));
+            }
+        }
+    }
+
+    /// Notes the outcome of one of the application's requests, which may settle jobs.
+    pub fn on_outcome(&mut self, session: &mut Session, request: &Upstream, result: &Result<Ack, Error>) {
+        let settlements = match request {
+            Upstream::Settle { settle, .. } => std::slice::from_ref(settle),
+            Upstream::Transaction { settlements, .. } => settlements,
+            _ => return,
+        };
+        for Settle { delivery: id, .. } in settlements {
+            match result {
+                Ok(_) => {
+                    if let Some(lease) = self.leases.remove(id) {
+                        lease.is_settled.send_replace(true);
+                    }
+                }
+                // The error does not say which lease is stale, or whether it is the producer. A renewal does.
+                Err(error) if error.name() == Some(ErrorName::Stale) => {
+                    if let Some(lease @ HeldLease { timer: Timer::RenewAt(_), .. }) = self.leases.get_mut(id)
+                    {
+                        renew(session, lease);
+                    }
+                }
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// Abandons a job that the application has dropped without settling it.
+    pub fn release(&mut self, session: &mut Session, id: &str) {
+        if let Some(lease) = self.leases.remove(id) {
+            session.submit(settle_request(&lease.delivery, Outcome::Abandon), Origin::Cleanup);
+        }
+    }
+
+    /// Unsubscribes the workers that the application has dropped.
+    pub fn sweep(&mut self, session: &mut Session) {
+        for (subscription, _) in self.workers.extract_if(.., |_, worker| worker.jobs.is_closed()) {
+            session.submit(Upstream::Unsubscribe { subscription, ack_id: None }, Origin::Cleanup);
+        }
+    }
+
+    pub fn next_deadline(&self) -> Option<ClientTime> {
+        self.next_deadline
+    }
+
+    pub fn fire_timers(&mut self, session: &mut Session) {
+        let now = session.now();
+        if self.next_deadline.is_none_or(|deadline| now < deadline) {
+            return;
+        }
+        self.leases.retain(|_, lease| match lease.timer {
+            // The subscription was dropped while the job was on its way to it.
+            Timer::RenewAt(_) if lease.is_settled.is_closed() => {
+                session.submit(settle_request(&lease.delivery, Outcome::Abandon), Origin::Cleanup);
+                false
+            }
+            Timer::RenewAt(time) if time <= now => {
+                renew(session, lease);
+                true
+            }
+            Timer::UnclaimedUntil(time) => now < time,
+            Timer::RenewAt(_) | Timer::RenewingSince(_) => true,
+        });
+        self.next_deadline = self.leases.values().filter_map(|lease| lease.timer.deadline()).min();
+    }
+
+    fn schedule(&mut self, timer: Timer) {
+        self.next_deadline = self.next_deadline.into_iter().chain(timer.deadline()).min();
+    }
+}
+
+impl Timer {
+    fn deadline(self) -> Option<ClientTime> {
+        match self {
+            Self::RenewAt(time) | Self::UnclaimedUntil(time) => Some(time),
+            Self::RenewingSince(_) => None,
+        }
+    }
+}
+
+fn submit_subscribe(session: &mut Session, name: &str, worker: &mut Worker) {
+    let request = Upstream::Subscribe { subscription: name.to_owned(), credit: worker.credit, ack_id: None };
+    (worker.ack_id, worker.is_subscribed) = (Some(session.submit(request, Origin::Subscribe)), false);
+}
+
+fn hand_over(session: &mut Session, worker: &Worker, lease: &mut HeldLease) {
+    if let Some(job) = lease.withheld.take() {
+        let jobs = worker.jobs.clone();
+        session.notify(move || drop(jobs.send(Ok(job))));
+    }
+}
+
+fn renew(session: &mut Session, lease: &mut HeldLease) {
+    lease.timer = Timer::RenewingSince(session.now());
+    session.submit(settle_request(&lease.delivery, Outcome::Renew), Origin::Renew);
+}
+
+fn renew_after(start: ClientTime, delivery: &Delivery) -> Timer {
+    Timer::RenewAt(start.plus_ms(wait_ms(delivery) / RENEWALS_PER_LEASE))
+}
+
+fn wait_ms(delivery: &Delivery) -> u64 {
+    u64::from(delivery.wait_seconds.max(1)) * 1000
+}
+
+fn settle_request(delivery: &Delivery, outcome: Outcome) -> Upstream {
+    let Delivery { id, subscription, .. } = delivery.clone();
+    Upstream::Settle {
+        settle: Settle { subscription, delivery: id, outcome, delay_seconds: None },
+        ack_id: None,
+    }
+}

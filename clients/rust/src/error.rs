@@ -1,0 +1,131 @@
+//! The client's errors. None of them contains a token.
+
+use std::fmt::Display;
+use std::io;
+use std::sync::Arc;
+
+use oncewire_protocol::wire::{AckError, DecodeError, ErrorName};
+
+/// The reason why a call failed. A request that fails was not executed, unless the error is
+/// [`Error::Unknown`] or the event handler has failed.
+#[derive(Debug, Clone, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// An argument or a setting is invalid. Nothing was sent.
+    #[error("{0}")]
+    Invalid(String),
+    /// The request exceeds [`Builder::message_bytes_max`](crate::Builder::message_bytes_max). It was not
+    /// sent, because the gateway would end the session.
+    #[error("the request has {bytes} bytes, but the limit is {limit}")]
+    TooLarge {
+        /// The size of the encoded request.
+        bytes: usize,
+        /// The limit, in bytes.
+        limit: usize,
+    },
+    /// Too many requests, or too many bytes, have no outcome yet.
+    #[error("too many requests are outstanding")]
+    OutstandingLimit,
+    /// The gateway refused the request.
+    #[error("{}: {message}", name.as_str())]
+    Refused {
+        /// The error's name on the wire.
+        name: ErrorName,
+        /// The gateway's explanation, for people.
+        message: String,
+        /// With [`ErrorName::Compacted`], the position right before the oldest message that is kept.
+        position: Option<String>,
+    },
+    /// The request may have been executed, or is still in the store and will be resent by the next process.
+    /// Holds the reason why this client will not learn its outcome.
+    #[error("it may or may not have been executed: {0}")]
+    Unknown(Box<Error>),
+    /// The session has ended, or could not be resumed in time. Holds the reason, for people.
+    #[error("the session is lost: {0}")]
+    SessionLost(String),
+    /// No session could be opened.
+    #[error(transparent)]
+    Connect(Arc<ConnectError>),
+    /// The store could not be read or written, or its content is damaged.
+    #[error("the session store failed: {0}")]
+    Store(Arc<io::Error>),
+    /// The gateway sent a frame that is not valid. The client stops, because the frame may be a message.
+    #[error("the gateway sent an invalid frame: {0}")]
+    Protocol(DecodeError),
+    /// The client was closed or suspended.
+    #[error("the client is closed")]
+    Closed,
+}
+
+impl Error {
+    /// Returns the error's name if the gateway refused the request.
+    pub fn name(&self) -> Option<ErrorName> {
+        match self {
+            Self::Refused { name, .. } => Some(*name),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn invalid(what: &str, problem: impl Display) -> Self {
+        Self::Invalid(format!("invalid {what}: {problem}"))
+    }
+
+    pub(crate) fn refused(AckError { name, message }: AckError) -> Self {
+        Self::Refused { name, message, position: None }
+    }
+
+    pub(crate) fn store(error: io::Error) -> Self {
+        Self::Store(Arc::new(error))
+    }
+
+    /// Returns this error, as [`Error::Unknown`] if the request may have been executed.
+    pub(crate) fn unknown_if(self, may_have_happened: bool) -> Self {
+        if may_have_happened { Self::Unknown(Box::new(self)) } else { self }
+    }
+}
+
+/// The reason why an attempt to open a socket failed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ConnectError {
+    /// The client URL could not be obtained, or is not a `ws` or `wss` URL.
+    #[error("no client URL: {0}")]
+    Url(Box<dyn std::error::Error + Send + Sync>),
+    /// The TCP connection failed.
+    #[error("{0}")]
+    Network(io::Error),
+    /// The TLS handshake failed.
+    #[error("TLS failed: {0}")]
+    Tls(io::Error),
+    /// The server refused the upgrade.
+    #[error("{status} {reason}: {body}")]
+    Refused {
+        /// The HTTP status.
+        status: u16,
+        /// The status's standard phrase, such as `Unauthorized`.
+        reason: &'static str,
+        /// The beginning of the response's body.
+        body: String,
+    },
+    /// The WebSocket handshake failed for another reason.
+    #[error("the WebSocket handshake failed: {0}")]
+    Handshake(Box<dyn std::error::Error + Send + Sync>),
+    /// The socket was closed before the session had started. Holds the reason, for people.
+    #[error("{0}")]
+    Closed(String),
+    /// The gateway did not respond in time.
+    #[error("the gateway did not respond")]
+    Timeout,
+}
+
+impl ConnectError {
+    /// Returns true if the gateway is there, but can't take the client now.
+    pub fn is_busy(&self) -> bool {
+        matches!(self, Self::Refused { status: 429 | 503, .. } | Self::Closed(_) | Self::Timeout)
+    }
+
+    /// Returns true if the gateway has rejected the URL or its token, so that waiting does not help.
+    pub(crate) fn is_final(&self) -> bool {
+        matches!(self, Self::Refused { status: 400 | 401 | 403 | 410, .. })
+    }
+}

@@ -1,0 +1,85 @@
+//! What the client reports besides messages and outcomes.
+
+use std::io;
+use std::sync::Arc;
+
+use oncewire_protocol::wire::{AckError, ConnectionId, GroupName, Upstream, UserId};
+
+use crate::error::{ConnectError, Error};
+
+/// A change in the client's state, for [`Builder::on_event`](crate::Builder::on_event).
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub enum Event {
+    /// A new session has started.
+    Connected {
+        /// The session's id.
+        connection_id: ConnectionId,
+        /// The session's user, unless it is anonymous.
+        user_id: Option<UserId>,
+    },
+    /// The socket is lost. The client tries to resume the session.
+    Disconnected {
+        /// The reason, for people.
+        reason: String,
+    },
+    /// An attempt to open a socket has failed, and will be repeated.
+    ConnectFailed(Arc<ConnectError>),
+    /// The gateway has accepted a resume. Nothing was lost.
+    Resumed,
+    /// The session has ended, so messages may be missing. This is reported before the store forgets the
+    /// session, so a crash can repeat the report but not lose it.
+    SessionLost {
+        /// The id of the lost session.
+        connection_id: ConnectionId,
+        /// The reason, for people.
+        reason: String,
+        /// The requests that may or may not have been executed, in order. They are not sent again. All other
+        /// outstanding requests were not executed, and are sent in the next session.
+        unknown: Vec<Upstream>,
+    },
+    /// After a lost session, the new one has joined a group again.
+    Rejoined {
+        /// The group.
+        group: GroupName,
+        /// True if the group's history has supplied all messages that were published in between.
+        is_complete: bool,
+    },
+    /// A request was refused for now, and will be sent again.
+    Retrying(AckError),
+    /// A request has failed for which nobody waits: it is from an earlier process, its future was dropped, or
+    /// it was to rejoin a group.
+    Failed {
+        /// The request.
+        request: Box<Upstream>,
+        /// The reason.
+        error: Error,
+    },
+    /// Unprocessed messages have reached half of [`Builder::backlog_bytes_max`](crate::Builder::backlog_bytes_max).
+    /// The gateway ends the session when they fill its outbox.
+    Backlog {
+        /// The number of messages that are not acknowledged.
+        messages: usize,
+    },
+    /// A write to the store has failed, and will be repeated. Requests and messages wait until it succeeds.
+    StoreFailed(Arc<io::Error>),
+}
+
+impl Event {
+    /// Returns true for the events that an application should not overlook.
+    pub(crate) fn is_warning(&self) -> bool {
+        matches!(
+            self,
+            Self::SessionLost { .. } | Self::Failed { .. } | Self::Backlog { .. } | Self::StoreFailed(_)
+        )
+    }
+}
+
+/// The direction of a frame, for [`Builder::on_frame`](crate::Builder::on_frame).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Direction {
+    /// To the gateway.
+    Sent,
+    /// From the gateway.
+    Received,
+}

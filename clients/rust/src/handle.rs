@@ -1,0 +1,166 @@
+//! The application's connection to the driver: checks requests, waits for capacity, and sends commands.
+
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use oncewire_protocol::wire::{AckId, Upstream, decode_upstream, encode_upstream};
+use tokio::sync::{Mutex, Semaphore, mpsc, oneshot};
+
+use crate::command::{Ack, AckIdSource, Capacity, Command, Reply, Submission};
+use crate::error::Error;
+use crate::settings::{OUTSTANDING_BYTES_MAX, Settings};
+
+/// Stands in for the ack id that the driver assigns. No id has a longer encoding.
+pub(crate) const UNASSIGNED: Option<AckId> = Some(AckId::MAX);
+
+/// The driver runs as long as a handle exists.
+#[derive(Debug)]
+pub(crate) struct Handle {
+    pub settings: Settings,
+    commands: mpsc::UnboundedSender<Command>,
+    stop_reason: Arc<OnceLock<Error>>,
+    requests: Arc<Semaphore>,
+    bytes: Arc<Semaphore>,
+    /// Keeps the callers that wait for capacity in order.
+    queue: Mutex<()>,
+}
+
+impl Handle {
+    pub fn new(
+        settings: Settings,
+        commands: mpsc::UnboundedSender<Command>,
+        stop_reason: Arc<OnceLock<Error>>,
+    ) -> Self {
+        let requests = Arc::new(Semaphore::new(settings.max_outstanding as usize));
+        let bytes = Arc::new(Semaphore::new(OUTSTANDING_BYTES_MAX as usize));
+        Self { settings, commands, stop_reason, requests, bytes, queue: Mutex::new(()) }
+    }
+
+    /// Returns the reason why the driver has stopped, or `None` if it is running.
+    pub fn stop_reason(&self) -> Option<&Error> {
+        self.stop_reason.get()
+    }
+
+    /// Returns the error for a call that found the driver gone.
+    pub fn stopped(&self) -> Error {
+        self.stop_reason().cloned().unwrap_or(Error::Closed)
+    }
+
+    /// Sends a command. If the driver has stopped, the command's reply reports that.
+    pub fn send(&self, command: Command) {
+        let _ = self.commands.send(command);
+    }
+
+    /// Sends a command and waits for its reply.
+    pub async fn call<T>(&self, command: impl FnOnce(Reply<T>) -> Command) -> Result<T, Error> {
+        let (reply, response) = oneshot::channel();
+        self.send(command(reply));
+        response.await.unwrap_or_else(|_| Err(self.stopped()))
+    }
+
+    /// Returns the size of the request's frame, in bytes. Fails for a frame that would end the session.
+    pub fn check(&self, request: &Upstream) -> Result<usize, Error> {
+        let Settings { protocol, message_bytes_max: limit, .. } = self.settings;
+        let encoding = protocol.subprotocol().encoding();
+        let frame = encode_upstream(encoding, request);
+        if frame.len() > limit {
+            return Err(Error::TooLarge { bytes: frame.len(), limit });
+        }
+        decode_upstream(encoding, protocol.frame_kind(), &frame)
+            .map_err(|error| Error::invalid("request", error))?;
+        Ok(frame.len())
+    }
+
+    /// Waits until a request of this size fits, and then calls `submit`. Callers are served in order.
+    pub async fn with_capacity<T>(
+        &self,
+        bytes: usize,
+        submit: impl FnOnce(Capacity) -> T,
+    ) -> Result<T, Error> {
+        let _turn = self.queue.lock().await;
+        let request = Arc::clone(&self.requests).acquire_owned().await.map_err(|_| self.stopped())?;
+        let bytes =
+            Arc::clone(&self.bytes).acquire_many_owned(permits(bytes)).await.map_err(|_| self.stopped())?;
+        Ok(submit([request, bytes]))
+    }
+
+    pub fn try_capacity(&self, bytes: usize) -> Result<Capacity, Error> {
+        let request = Arc::clone(&self.requests).try_acquire_owned();
+        let bytes = Arc::clone(&self.bytes).try_acquire_many_owned(permits(bytes));
+        request.and_then(|request| Ok([request, bytes?])).map_err(|_| Error::OutstandingLimit)
+    }
+
+    /// Waits until no request is outstanding.
+    pub async fn drain(&self) {
+        let _turn = self.queue.lock().await;
+        let _ = self.requests.acquire_many(self.settings.max_outstanding).await;
+    }
+
+    /// Checks a request, waits for capacity, and submits it.
+    pub async fn enqueue(
+        &self,
+        request: Upstream,
+        ack_id: AckIdSource,
+        state: Option<Bytes>,
+    ) -> Result<PendingAck, Error> {
+        let bytes = self.check(&request)?;
+        self.with_capacity(bytes, |capacity| self.submit(request, ack_id, state, Some(capacity))).await
+    }
+
+    /// Submits a request that has been checked.
+    pub fn submit(
+        &self,
+        request: Upstream,
+        ack_id: AckIdSource,
+        state: Option<Bytes>,
+        capacity: Option<Capacity>,
+    ) -> PendingAck {
+        self.pending_ack(|reply| {
+            Command::Request(Box::new(Submission { request, ack_id, state, capacity, reply }))
+        })
+    }
+
+    pub fn pending_ack(&self, command: impl FnOnce(Reply<Ack>) -> Command) -> PendingAck {
+        let (reply, response) = oneshot::channel();
+        self.send(command(reply));
+        PendingAck { response, stop_reason: Arc::clone(&self.stop_reason) }
+    }
+}
+
+fn permits(bytes: usize) -> u32 {
+    u32::try_from(bytes).unwrap_or(u32::MAX).min(OUTSTANDING_BYTES_MAX)
+}
+
+/// Tells the driver that a receiver was closed. It must be dropped after that receiver.
+#[derive(Debug)]
+pub(crate) struct SweepOnDrop(pub Arc<Handle>);
+
+impl Drop for SweepOnDrop {
+    fn drop(&mut self) {
+        self.0.send(Command::Sweep);
+    }
+}
+
+/// The outcome of a request that the client has accepted.
+///
+/// Dropping this future does not cancel the request. A failure is then reported as
+/// [`Event::Failed`](crate::Event::Failed).
+#[derive(Debug)]
+pub struct PendingAck {
+    response: oneshot::Receiver<Result<Ack, Error>>,
+    stop_reason: Arc<OnceLock<Error>>,
+}
+
+impl Future for PendingAck {
+    type Output = Result<Ack, Error>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        // A driver that stops in order answers each request that it has read. Without a reason, it was aborted.
+        Pin::new(&mut self.response).poll(context).map(|response| {
+            let aborted = || Error::Closed.unknown_if(true);
+            response.unwrap_or_else(|_| Err(self.stop_reason.get().cloned().unwrap_or_else(aborted)))
+        })
+    }
+}

@@ -1,0 +1,83 @@
+//! A client for the Oncewire gateway, for tokio.
+//!
+//! The gateway delivers each acknowledged message to a session exactly once. This crate extends that to the
+//! application: its session survives a restart of the process, and it acknowledges a message only after the
+//! application has processed it.
+//!
+//! ```no_run
+//! use oncewire_client::{Acknowledge, Client, FileStore};
+//!
+//! # async fn run(url: &str) -> Result<(), Box<dyn std::error::Error>> {
+//! let client = Client::builder(url)
+//!     .store(FileStore::open("session")?)
+//!     .acknowledge(Acknowledge::Processed)
+//!     .connect()
+//!     .await?;
+//! client.join("orders").await?;
+//! client.publish("orders", "tea").await?;
+//! loop {
+//!     let message = client.next_message().await?;
+//!     println!("{:?}", message.text());
+//!     message.processed();
+//! }
+//! # }
+//! ```
+//!
+//! # Guarantees
+//!
+//! Within one session:
+//!
+//! * A request is executed at most once, and is resent in its original order until it has an outcome. With a
+//!   [`Store`], it is saved before it is sent, so the next process resends it.
+//! * Messages arrive in order. With [`Acknowledge::Processed`] and a store, a restarted process gets those
+//!   that it had not processed. To process each *exactly* once, save its [`Watermark`] together with its
+//!   effect, or make the effect a [`Transaction`].
+//!
+//! If the session is lost, [`Event::SessionLost`] lists the requests whose outcome is unknown. Work that must
+//! outlive sessions belongs in a [`Subscription`].
+//!
+//! # Structure
+//!
+//! One task, the *driver*, owns the socket and the state of the session. [`Client`] and the values that it
+//! returns send commands to that task, which runs until all of them are dropped.
+
+mod builder;
+mod client;
+mod command;
+mod content;
+mod driver;
+mod error;
+mod event;
+mod handle;
+mod message;
+mod presence;
+mod roster;
+mod settings;
+mod socket;
+mod store;
+mod stream;
+mod subscription;
+mod transaction;
+mod watermark;
+
+pub use builder::Builder;
+pub use client::Client;
+pub use command::Ack;
+pub use content::Content;
+pub use error::{ConnectError, Error};
+pub use event::{Direction, Event};
+pub use handle::PendingAck;
+pub use message::Message;
+/// The protocol's message types, some of which appear in this crate's interface.
+pub use oncewire_protocol::wire;
+pub use oncewire_protocol::wire::{ErrorName, InvokeResponse, StreamOptions, Upstream as Request};
+pub use presence::Presence;
+pub use roster::Member;
+pub use settings::{Acknowledge, OUTSTANDING_BYTES_MAX, OUTSTANDING_MAX, Protocol};
+pub use store::{FileStore, Store};
+pub use stream::StreamWriter;
+pub use subscription::{Job, Subscription};
+/// The TLS library, for [`Builder::tls`].
+pub use tokio_rustls::rustls;
+pub use transaction::Transaction;
+pub use watermark::Watermark;

@@ -1,0 +1,115 @@
+//! A received message.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use oncewire_protocol::wire::{Metadata, Payload, PayloadKind, Sender, StreamPart};
+
+use crate::command::{Command, Received};
+use crate::handle::Handle;
+use crate::watermark::Watermark;
+
+/// A message from a group or from the application's server.
+///
+/// With [`Acknowledge::Processed`](crate::Acknowledge::Processed), a message that is dropped without
+/// [`Message::processed`] holds back the acknowledgement of all later ones, and comes again after a restart.
+pub struct Message {
+    pub(crate) received: Received,
+    pub(crate) handle: Arc<Handle>,
+}
+
+impl Message {
+    /// Returns the group, or `None` if the server has sent the message to a connection, a user or everybody.
+    pub fn group(&self) -> Option<&str> {
+        match &self.received.message.sender {
+            Sender::Group { group, .. } => Some(group.as_str()),
+            Sender::Server => None,
+        }
+    }
+
+    /// Returns the publisher's user, if it has one. The protobuf encoding does not carry it.
+    pub fn user_id(&self) -> Option<&str> {
+        match &self.received.message.sender {
+            Sender::Group { user_id, .. } => user_id.as_ref().map(|user_id| user_id.as_str()),
+            Sender::Server => None,
+        }
+    }
+
+    /// Returns the data and its type.
+    pub fn payload(&self) -> &Payload {
+        &self.received.message.payload
+    }
+
+    /// Returns the data if it is text or JSON.
+    pub fn text(&self) -> Option<&str> {
+        let Payload { kind: PayloadKind::Text | PayloadKind::Json, bytes } = self.payload() else {
+            return None;
+        };
+        std::str::from_utf8(bytes).ok()
+    }
+
+    /// Parses the data as JSON.
+    ///
+    /// # Errors
+    /// Fails if the data is not the JSON of a `T`.
+    pub fn json<'a, T: serde::Deserialize<'a>>(&'a self) -> serde_json::Result<T> {
+        serde_json::from_slice(&self.payload().bytes)
+    }
+
+    /// Returns the metadata.
+    pub fn metadata(&self) -> &Metadata {
+        &self.received.message.metadata
+    }
+
+    /// Returns the id that the publisher gave the message.
+    pub fn id(&self) -> Option<&str> {
+        self.metadata().get_ignoring_case(&self.handle.settings.message_id_key)
+    }
+
+    /// Returns the message's offset in the hub's log, if its group keeps history. The messages of one
+    /// transaction share it, and so can consecutive parts of a stream.
+    pub fn revision(&self) -> Option<u64> {
+        self.received.message.revision
+    }
+
+    /// Returns the rewind that continues after this message's revision in a new session. It is known if the
+    /// group keeps history and this client has joined it.
+    pub fn position(&self) -> Option<&str> {
+        self.received.position.as_deref()
+    }
+
+    /// Returns the message's place in its stream, if it is a part or the terminal message of one.
+    pub fn stream(&self) -> Option<&StreamPart> {
+        self.received.message.stream()
+    }
+
+    /// Returns the message's place in its session.
+    pub fn watermark(&self) -> &Watermark {
+        &self.received.watermark
+    }
+
+    /// Returns the frame that carried the message, for tools that pass it on unchanged.
+    pub fn frame(&self) -> &Bytes {
+        &self.received.frame
+    }
+
+    /// Marks the message as processed. Once all earlier ones are too, the client saves that and then
+    /// acknowledges them. This does not wait; [`Client::save`](crate::Client::save) does.
+    pub fn processed(self) {
+        self.handle.send(Command::Processed(self.received.watermark, None));
+    }
+
+    /// Like [`Message::processed`], and saves `state` in the same write. If `state` is all that the message
+    /// changes, it takes effect exactly once: the next process gets
+    /// [`Client::restored_state`](crate::Client::restored_state), and the messages after it.
+    pub fn processed_with_state(self, state: impl Into<Bytes>) {
+        self.handle.send(Command::Processed(self.received.watermark, Some(state.into())));
+    }
+}
+
+impl std::fmt::Debug for Message {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Received { message, watermark, .. } = &self.received;
+        f.debug_struct("Message").field("watermark", watermark).field("message", message).finish()
+    }
+}

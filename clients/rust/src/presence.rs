@@ -1,0 +1,46 @@
+//! The members of a watched group.
+
+use std::sync::Arc;
+
+use oncewire_protocol::wire::{GroupName, Upstream};
+use tokio::sync::watch;
+
+use crate::command::{AckIdSource, Command};
+use crate::error::Error;
+use crate::handle::{Handle, SweepOnDrop, UNASSIGNED};
+use crate::roster::{Member, Roster};
+
+/// The current members of a group, from [`Client::watch`](crate::Client::watch). Dropping it stops watching.
+#[derive(Debug)]
+pub struct Presence {
+    roster: watch::Receiver<Roster>,
+    sweep: SweepOnDrop,
+}
+
+impl Presence {
+    pub(crate) async fn start(handle: &Arc<Handle>, group: GroupName) -> Result<Self, Error> {
+        let (sender, roster) = watch::channel(Roster::default());
+        let presence = Self { roster, sweep: SweepOnDrop(Arc::clone(handle)) };
+        handle.call(|reply| Command::Watch(group.clone(), sender, reply)).await?;
+        // Only a new watcher gets the full list, and an earlier process may have left this session a watcher.
+        let leave = Upstream::LeaveGroup { group: group.clone(), ack_id: UNASSIGNED };
+        for request in [leave, Upstream::JoinGroup { group, ack_id: UNASSIGNED, rewind: None }] {
+            handle.enqueue(request, AckIdSource::Counter, None).await?.await?;
+        }
+        Ok(presence)
+    }
+
+    /// Returns the members, sorted by connection id. Returns `None` until the gateway has sent the list,
+    /// which it does not do while the group is too large, or if no presence rule matches the group.
+    pub fn members(&self) -> Option<Vec<Member>> {
+        self.roster.borrow().members()
+    }
+
+    /// Waits until the members have changed since the last call. Cancel safe.
+    ///
+    /// # Errors
+    /// Fails if the client has stopped.
+    pub async fn changed(&mut self) -> Result<(), Error> {
+        self.roster.changed().await.map_err(|_| self.sweep.0.stopped())
+    }
+}

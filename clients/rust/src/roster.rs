@@ -1,0 +1,148 @@
+//! Builds the list of a group's members from presence messages.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use serde::Deserialize;
+
+/// The number of departures that are remembered, so that an older list which arrives after one does not bring
+/// the member back.
+const DEPARTURES_MAX: usize = 10_000;
+
+/// A session in a watched group.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Member {
+    /// The session's id.
+    pub connection_id: String,
+    /// The session's user, unless it is anonymous.
+    pub user_id: Option<String>,
+}
+
+/// The data of a presence message. `at` is an offset in the hub's log. Messages about different members can
+/// overtake each other and the full list, so for each member the largest `at` wins.
+#[derive(Deserialize)]
+#[serde(tag = "event", rename_all = "camelCase")]
+enum Notification {
+    Present {
+        at: u64,
+        members: Vec<Member>,
+    },
+    Joined {
+        at: u64,
+        #[serde(flatten)]
+        member: Member,
+    },
+    Left {
+        at: u64,
+        #[serde(flatten)]
+        member: Member,
+    },
+    Suspended,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Roster {
+    /// The offset of the latest full list, or `None` while there is no valid one.
+    listed_at: Option<u64>,
+    /// The members by connection id, each with the offset of the latest news about it.
+    members: BTreeMap<String, (u64, Member)>,
+    /// The offsets and connection ids of the departures after `listed_at`.
+    departures: VecDeque<(u64, String)>,
+}
+
+impl Roster {
+    /// Returns the members, sorted by connection id, or `None` while there is no valid list.
+    pub fn members(&self) -> Option<Vec<Member>> {
+        self.listed_at.map(|_| self.members.values().map(|(_, member)| member.clone()).collect())
+    }
+
+    /// Applies the data of a presence message, and returns true if `members` may have changed.
+    pub fn apply(&mut self, data: &[u8]) -> bool {
+        let is_news = |at| self.listed_at.is_none_or(|listed_at| at > listed_at);
+        match serde_json::from_slice(data) {
+            Ok(Notification::Present { at, members }) if self.listed_at <= Some(at) => {
+                self.listed_at = Some(at);
+                self.members.retain(|_, (joined_at, _)| *joined_at > at);
+                self.departures.retain(|(left_at, _)| *left_at > at);
+                for member in members {
+                    if !self.departures.iter().any(|(_, id)| *id == member.connection_id) {
+                        self.members.entry(member.connection_id.clone()).or_insert((at, member));
+                    }
+                }
+            }
+            Ok(Notification::Joined { at, member }) if is_news(at) => {
+                self.members.insert(member.connection_id.clone(), (at, member));
+            }
+            Ok(Notification::Left { at, member }) if is_news(at) => {
+                self.members.remove(&member.connection_id);
+                if self.departures.len() == DEPARTURES_MAX {
+                    self.departures.pop_front();
+                }
+                self.departures.push_back((at, member.connection_id));
+            }
+            Ok(Notification::Suspended) => {
+                *self = Self::default();
+                return true;
+            }
+            _ => return false,
+        }
+        self.listed_at.is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn change(roster: &mut Roster, event: &str, at: u64, id: &str) -> bool {
+        let data = json!({"event": event, "at": at, "connectionId": id, "userId": null, "members": 1});
+        roster.apply(data.to_string().as_bytes())
+    }
+
+    fn list(roster: &mut Roster, at: u64, ids: &[&str]) -> bool {
+        let members: Vec<_> = ids.iter().map(|id| json!({"connectionId": id, "userId": "u"})).collect();
+        roster.apply(json!({"event": "present", "at": at, "members": members}).to_string().as_bytes())
+    }
+
+    fn ids(roster: &Roster) -> Vec<String> {
+        roster.members().unwrap().into_iter().map(|member| member.connection_id).collect()
+    }
+
+    #[test]
+    fn the_latest_offset_wins_whatever_the_order_of_arrival() {
+        let mut roster = Roster::default();
+        change(&mut roster, "joined", 5, "gone");
+        change(&mut roster, "joined", 11, "new");
+        change(&mut roster, "left", 12, "leaver");
+        assert_eq!(roster.members(), None);
+        assert!(list(&mut roster, 10, &["leaver", "old"]));
+        assert_eq!(ids(&roster), ["new", "old"]);
+        assert!(!change(&mut roster, "left", 9, "old"));
+        assert!(!change(&mut roster, "joined", 10, "gone"));
+        assert!(!list(&mut roster, 8, &["gone"]));
+        assert_eq!(ids(&roster), ["new", "old"]);
+    }
+
+    #[test]
+    fn a_suspended_group_has_no_list_until_the_next_one_arrives() {
+        let mut roster = Roster::default();
+        list(&mut roster, 1, &["a"]);
+        assert!(roster.apply(br#"{"event":"suspended"}"#));
+        assert!(!roster.apply(br#"{"event":"resumed"}"#));
+        assert_eq!(roster.members(), None);
+        list(&mut roster, 7, &["b"]);
+        assert_eq!(ids(&roster), ["b"]);
+    }
+
+    #[test]
+    fn only_the_latest_departures_are_remembered() {
+        let mut roster = Roster::default();
+        for number in 0..=DEPARTURES_MAX as u64 {
+            change(&mut roster, "left", 2 + number, &number.to_string());
+        }
+        list(&mut roster, 1, &["0", "1"]);
+        assert_eq!(ids(&roster), ["0"]);
+    }
+}

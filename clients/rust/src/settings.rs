@@ -1,0 +1,119 @@
+//! The client's settings, limits and defaults.
+
+use std::time::Duration;
+
+use oncewire_protocol::client::{ClientSettings, ProbeSettings};
+use oncewire_protocol::wire::limits::WEBSOCKET_MESSAGE_BYTES_MAX;
+use oncewire_protocol::wire::{FrameKind, Subprotocol};
+
+/// The highest value of [`Builder::max_outstanding`](crate::Builder::max_outstanding).
+pub const OUTSTANDING_MAX: u32 = 512;
+/// The maximum total size of the outstanding requests, in bytes. A larger request is sent alone.
+pub const OUTSTANDING_BYTES_MAX: u32 = 2 * 1024 * 1024;
+
+/// The moment at which a message counts as done, so that the gateway may forget it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Acknowledge {
+    /// When [`Client::next_message`](crate::Client::next_message) returns it. A crash can lose the message
+    /// that is being processed.
+    #[default]
+    Received,
+    /// When the application calls [`Message::processed`](crate::Message::processed), or a transaction does so.
+    Processed,
+}
+
+/// The encoding of the frames.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Protocol {
+    /// `json.reliable.webpubsub.azure.v1`
+    #[default]
+    Json,
+    /// `protobuf.reliable.webpubsub.azure.v1`, which carries binary data without base64.
+    Protobuf,
+}
+
+impl Protocol {
+    pub(crate) fn subprotocol(self) -> Subprotocol {
+        match self {
+            Self::Json => Subprotocol::JsonReliable,
+            Self::Protobuf => Subprotocol::ProtobufReliable,
+        }
+    }
+
+    pub(crate) fn frame_kind(self) -> FrameKind {
+        match self {
+            Self::Json => FrameKind::Text,
+            Self::Protobuf => FrameKind::Binary,
+        }
+    }
+}
+
+/// The builder's methods of the same names describe the fields.
+#[derive(Debug, Clone)]
+pub(crate) struct Settings {
+    pub protocol: Protocol,
+    pub acknowledge: Acknowledge,
+    pub max_outstanding: u32,
+    pub message_bytes_max: usize,
+    pub backlog_bytes_max: usize,
+    pub message_id_key: String,
+    pub response_timeout: Duration,
+    pub reconnect_timeout: Option<Duration>,
+    pub retries_max: u32,
+    pub stop_on_session_loss: bool,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            protocol: Protocol::default(),
+            acknowledge: Acknowledge::default(),
+            max_outstanding: 100,
+            message_bytes_max: WEBSOCKET_MESSAGE_BYTES_MAX,
+            backlog_bytes_max: 32 * 1024 * 1024,
+            message_id_key: "message-id".to_owned(),
+            response_timeout: Duration::from_secs(5),
+            reconnect_timeout: None,
+            retries_max: u32::MAX,
+            stop_on_session_loss: false,
+        }
+    }
+}
+
+impl Settings {
+    /// Returns the settings of the protocol's state machine.
+    pub fn for_protocol(&self) -> ClientSettings {
+        let to_ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        let response_timeout_ms = to_ms(self.response_timeout);
+        ClientSettings {
+            subprotocol: self.protocol.subprotocol(),
+            recovery_window_ms: self.reconnect_timeout.map_or(u64::MAX, to_ms),
+            connect_retry_ms: 100,
+            connect_timeout_ms: response_timeout_ms.saturating_mul(2).max(10_000),
+            confirm_resume: true,
+            acknowledge_on_receipt: false,
+            // Short enough that a fast consumer never fills its outbox.
+            sequence_ack_ms: 50,
+            first_retry_ms: Some(25),
+            // The gateway keeps the order of failed publishes only if they are retried within 4 s.
+            request_retry_ms: 1_000,
+            request_retries_max: self.retries_max,
+            event_retries_max: 3,
+            retry_too_many_requests: true,
+            probe: Some(ProbeSettings {
+                silence_ms: response_timeout_ms.saturating_mul(3),
+                response_timeout_ms,
+                ack_timeout_ms: response_timeout_ms.saturating_mul(6),
+            }),
+            ack_timeout_ms: None,
+            ping_interval_ms: None,
+            idle_timeout_ms: None,
+            // Callers wait for capacity before they submit a request.
+            pending_requests_max: usize::MAX,
+            pending_bytes_max: usize::MAX,
+            // The driver rejoins groups itself, with a rewind.
+            auto_rejoin: false,
+            ..ClientSettings::default()
+        }
+    }
+}

@@ -1,0 +1,281 @@
+//! A single WebSocket connection, independent of any session.
+
+use std::collections::VecDeque;
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, SinkExt as _, StreamExt as _};
+use oncewire_protocol::client::{Frame, Recovery};
+use oncewire_protocol::wire::{FrameKind, SequenceId};
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::sync::OnceCell;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use tokio_rustls::rustls::crypto::ring;
+use tokio_rustls::rustls::pki_types::ServerName;
+use tokio_rustls::rustls::{ClientConfig, RootCertStore};
+use tokio_tungstenite::tungstenite::protocol::CloseFrame;
+use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
+use tokio_tungstenite::tungstenite::{self, ClientRequestBuilder, Message, Utf8Bytes};
+use tokio_tungstenite::{WebSocketStream, client_async};
+use tokio_util::either::Either;
+use url::Url;
+
+use crate::error::ConnectError;
+use crate::settings::Protocol;
+
+/// The timeout for the gateway's reply to a close frame.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The maximum number of characters kept from an error response. A proxy may send a whole page.
+const ERROR_BODY_CHARS_MAX: usize = 300;
+
+pub(crate) type UrlSource = Box<
+    dyn Fn() -> BoxFuture<'static, Result<String, Box<dyn std::error::Error + Send + Sync>>> + Send + Sync,
+>;
+
+type Stream = WebSocketStream<Either<WatchedTcp, TlsStream<WatchedTcp>>>;
+
+/// What a resume tells the gateway.
+pub(crate) struct Resume {
+    pub recovery: Recovery,
+    /// Acknowledges the messages up to this id, so that they are not sent again.
+    pub processed: SequenceId,
+    /// The client drops messages up to this id. If the log was rolled back and has not assigned it, the gateway
+    /// ends the session.
+    pub received: SequenceId,
+}
+
+/// Opens sockets.
+pub(crate) struct Dialer {
+    get_url: UrlSource,
+    last_url: Mutex<Option<Url>>,
+    tls: OnceCell<Arc<ClientConfig>>,
+    protocol: Protocol,
+}
+
+impl Dialer {
+    pub fn new(get_url: UrlSource, tls: Option<Arc<ClientConfig>>, protocol: Protocol) -> Arc<Self> {
+        Arc::new(Self { get_url, last_url: Mutex::new(None), tls: OnceCell::new_with(tls), protocol })
+    }
+
+    /// Starts to connect after `delay`.
+    pub fn dial(self: &Arc<Self>, delay: Duration, resume: Option<Resume>) -> Socket {
+        let dialer = Arc::clone(self);
+        let connect = async move {
+            tokio::time::sleep(delay).await;
+            dialer.handshake(dialer.url(resume).await?).await
+        };
+        Socket::Connecting(connect.boxed())
+    }
+
+    async fn url(&self, resume: Option<Resume>) -> Result<Url, ConnectError> {
+        let url = (self.get_url)().await.and_then(|text| match Url::parse(&text)? {
+            url if matches!(url.scheme(), "ws" | "wss") => Ok(url),
+            _ => Err("the scheme must be ws or wss".into()),
+        });
+        let mut last_url = self.last_url.lock();
+        let mut url = match url {
+            Ok(url) => last_url.insert(url).clone(),
+            Err(error) => last_url.clone().filter(|_| resume.is_some()).ok_or(ConnectError::Url(error))?,
+        };
+        // After `TooManyRequests`, later publishes must not overtake the refused one.
+        url.query_pairs_mut().append_pair("oncewire_order", "strict");
+        if let Some(Resume { recovery, processed, received }) = resume {
+            let pairs: Vec<_> =
+                url.query_pairs().into_owned().filter(|(key, _)| key != "access_token").collect();
+            url.query_pairs_mut()
+                .clear()
+                .extend_pairs(pairs)
+                .append_pair("awps_connection_id", recovery.connection_id.as_str())
+                .append_pair("awps_reconnection_token", &recovery.reconnection_token.0)
+                .append_pair("oncewire_sequence", &processed.to_string())
+                .append_pair("oncewire_received", &received.to_string())
+                // This client keeps its ack ids, so the retry guard could only lose its messages.
+                .append_pair("oncewire_guard", "off");
+        }
+        Ok(url)
+    }
+
+    async fn handshake(&self, url: Url) -> Result<Stream, ConnectError> {
+        let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+        let port = url.port_or_known_default().unwrap_or_default();
+        let stream = TcpStream::connect((host, port)).await.map_err(ConnectError::Network)?;
+        stream.set_nodelay(true).map_err(ConnectError::Network)?;
+        let tcp = WatchedTcp { stream, has_traffic: false, is_write_blocked: false };
+        let transport = match url.scheme() {
+            "wss" => Either::Right(self.start_tls(host, tcp).await.map_err(ConnectError::Tls)?),
+            _ => Either::Left(tcp),
+        };
+        let uri = url.as_str().parse().map_err(|error| ConnectError::Url(Box::new(error)))?;
+        let subprotocol = self.protocol.subprotocol().name().unwrap_or_default();
+        match client_async(ClientRequestBuilder::new(uri).with_sub_protocol(subprotocol), transport).await {
+            Ok((stream, _)) => Ok(stream),
+            Err(tungstenite::Error::Http(response)) => {
+                let body = String::from_utf8_lossy(response.body().as_deref().unwrap_or_default());
+                Err(ConnectError::Refused {
+                    status: response.status().as_u16(),
+                    reason: response.status().canonical_reason().unwrap_or_default(),
+                    body: body.trim().chars().take(ERROR_BODY_CHARS_MAX).collect(),
+                })
+            }
+            Err(error) => Err(ConnectError::Handshake(Box::new(error))),
+        }
+    }
+
+    async fn start_tls(&self, host: &str, tcp: WatchedTcp) -> io::Result<TlsStream<WatchedTcp>> {
+        let load = || async { tokio::task::spawn_blocking(system_tls_config).await? };
+        let config = self.tls.get_or_try_init(load).await?;
+        let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+        TlsConnector::from(Arc::clone(config)).connect(name, tcp).await
+    }
+}
+
+fn system_tls_config() -> io::Result<Arc<ClientConfig>> {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
+    let builder = builder.with_safe_default_protocol_versions().map_err(io::Error::other)?;
+    Ok(Arc::new(builder.with_root_certificates(roots).with_no_client_auth()))
+}
+
+/// What happened on a socket. It must be dropped after `Failed` or `Closed`.
+pub(crate) enum SocketEvent {
+    Opened,
+    Failed(ConnectError),
+    Frame(Frame),
+    /// Holds the peer's close frame, if it sent one.
+    Closed(Option<CloseFrame>),
+}
+
+/// A socket, or an attempt to open one. Dropping it sends no close frame, so the gateway keeps the session.
+pub(crate) enum Socket {
+    Connecting(BoxFuture<'static, Result<Stream, ConnectError>>),
+    /// `send_queue` needs no limit of its own: the client limits its outstanding requests, and drops a socket
+    /// on which nothing moves.
+    Open {
+        stream: Box<Stream>,
+        send_queue: VecDeque<Message>,
+    },
+}
+
+impl Socket {
+    /// Queues a frame, which [`Socket::poll`] writes. Does nothing while connecting.
+    pub fn send(&mut self, Frame { kind, data }: Frame) {
+        if let Self::Open { send_queue, .. } = self {
+            send_queue.extend(match kind {
+                FrameKind::Text => Utf8Bytes::try_from(data).ok().map(Message::Text),
+                FrameKind::Binary => Some(Message::Binary(data)),
+            });
+        }
+    }
+
+    /// Writes queued frames and polls for the next event. A blocked write does not delay reading.
+    pub fn poll(&mut self, context: &mut Context<'_>) -> Poll<SocketEvent> {
+        let frame = |kind, data: Bytes| Poll::Ready(SocketEvent::Frame(Frame { kind, data }));
+        match self {
+            Self::Connecting(connect) => Poll::Ready(match ready!(connect.poll_unpin(context)) {
+                Ok(stream) => {
+                    *self = Self::Open { stream: Box::new(stream), send_queue: VecDeque::new() };
+                    SocketEvent::Opened
+                }
+                Err(error) => SocketEvent::Failed(error),
+            }),
+            Self::Open { stream, send_queue } => loop {
+                // Ignore write errors. Reading will fail too, but may first return the gateway's close frame
+                // with its reason.
+                let _ = poll_write_queue(stream, send_queue, context);
+                match ready!(stream.poll_next_unpin(context)) {
+                    Some(Ok(Message::Text(text))) => return frame(FrameKind::Text, text.into()),
+                    Some(Ok(Message::Binary(data))) => return frame(FrameKind::Binary, data),
+                    Some(Ok(Message::Close(frame))) => return Poll::Ready(SocketEvent::Closed(frame)),
+                    Some(Ok(_)) => {}
+                    Some(Err(_)) | None => return Poll::Ready(SocketEvent::Closed(None)),
+                }
+            },
+        }
+    }
+
+    /// Returns true if the peer has shown a sign of life since the last call.
+    pub fn take_traffic(&mut self) -> bool {
+        let Self::Open { stream, .. } = self else { return false };
+        let tcp = match stream.get_mut() {
+            Either::Left(tcp) => tcp,
+            Either::Right(tls) => tls.get_mut().0,
+        };
+        std::mem::take(&mut tcp.has_traffic)
+    }
+
+    /// Closes with code 1000, which ends the session, and waits up to `CLOSE_TIMEOUT` for the reply.
+    pub async fn close(mut self) {
+        let Self::Open { send_queue, .. } = &mut self else { return };
+        send_queue.push_back(Message::Close(Some(CloseFrame { code: CloseCode::Normal, reason: "".into() })));
+        let close_reply = async {
+            while let SocketEvent::Frame(_) = std::future::poll_fn(|context| self.poll(context)).await {}
+        };
+        // If the gateway does not reply, the session expires on its own.
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, close_reply).await;
+    }
+}
+
+fn poll_write_queue(
+    stream: &mut Stream,
+    send_queue: &mut VecDeque<Message>,
+    context: &mut Context<'_>,
+) -> Poll<tungstenite::Result<()>> {
+    loop {
+        ready!(stream.poll_ready_unpin(context))?;
+        match send_queue.pop_front() {
+            Some(message) => stream.start_send_unpin(message)?,
+            None => return stream.poll_flush_unpin(context),
+        }
+    }
+}
+
+/// A TCP stream that notes signs of life from its peer. A write alone is none, because the kernel accepts it
+/// on a dead connection too. A write that had to wait is one, because the peer has made room for it.
+pub(crate) struct WatchedTcp {
+    stream: TcpStream,
+    has_traffic: bool,
+    is_write_blocked: bool,
+}
+
+impl AsyncRead for WatchedTcp {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let result = Pin::new(&mut self.stream).poll_read(context, buffer);
+        self.has_traffic |= result.is_ready();
+        result
+    }
+}
+
+impl AsyncWrite for WatchedTcp {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        data: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let result = Pin::new(&mut self.stream).poll_write(context, data);
+        self.has_traffic |= self.is_write_blocked && result.is_ready();
+        // tokio also returns `Pending` to make a busy task yield.
+        self.is_write_blocked = result.is_pending() && tokio::task::coop::has_budget_remaining();
+        result
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}

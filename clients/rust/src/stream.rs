@@ -1,0 +1,108 @@
+//! Publishes one long message in parts.
+
+use std::sync::{Arc, OnceLock};
+
+use oncewire_protocol::wire::limits::STREAM_ERROR_BYTES_MAX;
+use oncewire_protocol::wire::{ErrorName, StreamAction, StreamError, StreamId, StreamOptions, Upstream};
+use tokio::sync::oneshot;
+
+use crate::command::{Command, StreamCommand};
+use crate::content::Content;
+use crate::error::Error;
+use crate::handle::Handle;
+
+/// An open stream, from [`Client::open_stream`](crate::Client::open_stream). Members get each part once and
+/// in order, and then one terminal message.
+///
+/// Dropping the writer aborts the stream. A stream continues after a resume, but is not in the store: after a
+/// crash, the gateway ends it at its idle timeout.
+#[derive(Debug)]
+pub struct StreamWriter {
+    id: StreamId,
+    handle: Arc<Handle>,
+    /// The reason why the stream has ended unexpectedly.
+    failure: Arc<OnceLock<Error>>,
+}
+
+impl StreamWriter {
+    pub(crate) async fn open(handle: &Arc<Handle>, options: StreamOptions) -> Result<Self, Error> {
+        let (id, options) = (StreamId::new(&uuid::Uuid::new_v4().to_string()), Box::new(options));
+        let action = StreamAction::Start(options.clone());
+        handle.check(&Upstream::Stream { stream_id: id.clone(), action, ack_id: None })?;
+        let failure = Arc::default();
+        let writer = Self { id: id.clone(), handle: Arc::clone(handle), failure: Arc::clone(&failure) };
+        handle.call(|reply| Command::Stream(id, StreamCommand::Open { options, failure, reply })).await?;
+        Ok(writer)
+    }
+
+    /// Returns the id that members see.
+    pub fn id(&self) -> &str {
+        self.id.as_str()
+    }
+
+    /// Sends a part. It counts as an outstanding request until the gateway has stored it, and this waits only
+    /// for capacity.
+    ///
+    /// # Errors
+    /// Fails if the part is invalid or has options of its own, or if the stream has ended.
+    pub async fn write(&mut self, part: impl Into<Content>) -> Result<(), Error> {
+        let payload = part.into().into_part()?;
+        let action = StreamAction::Part { number: u64::from(u32::MAX), payload: payload.clone() };
+        let bytes =
+            self.handle.check(&Upstream::Stream { stream_id: self.id.clone(), action, ack_id: None })?;
+        self.handle
+            .with_capacity(bytes, |capacity| self.send(StreamCommand::Write(payload, capacity)))
+            .await?;
+        self.check_open()
+    }
+
+    /// Restarts the stream's idle timeout without sending a part.
+    pub fn keep_alive(&self) {
+        self.send(StreamCommand::KeepAlive);
+    }
+
+    /// Ends the stream, and waits until all parts and the end are stored.
+    ///
+    /// # Errors
+    /// Fails if the stream has ended for another reason, such as its idle timeout or the loss of the session.
+    pub async fn end(self) -> Result<(), Error> {
+        self.finish(None).await
+    }
+
+    /// Like [`StreamWriter::end`], but members get the error `UserError` with `message`, which is cut to
+    /// 1,024 bytes.
+    ///
+    /// # Errors
+    /// Fails if the stream has ended for another reason.
+    pub async fn abort(self, message: &str) -> Result<(), Error> {
+        self.finish(Some(user_error(message))).await
+    }
+
+    async fn finish(&self, error: Option<Box<StreamError>>) -> Result<(), Error> {
+        let result = self
+            .handle
+            .call(|reply| Command::Stream(self.id.clone(), StreamCommand::End(error, reply)))
+            .await;
+        result.map_err(|error| self.failure.get().cloned().unwrap_or(error))
+    }
+
+    fn check_open(&self) -> Result<(), Error> {
+        self.failure.get().or(self.handle.stop_reason()).cloned().map_or(Ok(()), Err)
+    }
+
+    fn send(&self, command: StreamCommand) {
+        self.handle.send(Command::Stream(self.id.clone(), command));
+    }
+}
+
+impl Drop for StreamWriter {
+    /// The driver ignores this end if the stream already has one.
+    fn drop(&mut self) {
+        self.send(StreamCommand::End(Some(user_error("The writer was dropped.")), oneshot::channel().0));
+    }
+}
+
+fn user_error(message: &str) -> Box<StreamError> {
+    let message = &message[..message.floor_char_boundary(STREAM_ERROR_BYTES_MAX)];
+    Box::new(StreamError::new(ErrorName::UserError, message))
+}

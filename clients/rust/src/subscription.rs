@@ -1,0 +1,148 @@
+//! A worker of a durable subscription, and its jobs.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use oncewire_protocol::wire::{Delivery, Outcome, Settle, Upstream};
+use tokio::sync::{mpsc, watch};
+
+use crate::command::{AckIdSource, Command, Lease};
+use crate::error::Error;
+use crate::handle::{Handle, UNASSIGNED};
+use crate::message::Message;
+
+/// One worker of a durable subscription, from [`Client::subscribe`](crate::Client::subscribe).
+///
+/// It subscribes again after each resume and in each new session. Dropping it unsubscribes, and abandons the
+/// jobs that were not taken.
+#[derive(Debug)]
+pub struct Subscription {
+    leases: mpsc::UnboundedReceiver<Result<Lease, Error>>,
+    handle: Arc<Handle>,
+}
+
+impl Subscription {
+    pub(crate) async fn start(handle: &Arc<Handle>, name: &str, credit: u32) -> Result<Self, Error> {
+        let name = name.to_owned();
+        handle.check(&Upstream::Subscribe { subscription: name.clone(), credit, ack_id: UNASSIGNED })?;
+        let (jobs, leases) = mpsc::unbounded_channel();
+        let subscription = Self { leases, handle: Arc::clone(handle) };
+        handle.call(|reply| Command::Subscribe { name, credit, jobs, reply }).await?;
+        Ok(subscription)
+    }
+
+    /// Waits for the next job. Cancel safe.
+    ///
+    /// # Errors
+    /// Fails if the client has stopped, or if the gateway refuses to subscribe again, for example because the
+    /// subscription was deleted.
+    pub async fn next(&mut self) -> Result<Job, Error> {
+        loop {
+            let lease = self.leases.recv().await.ok_or_else(|| self.handle.stopped())??;
+            let job = Job::new(lease, &self.handle);
+            if !job.is_cancelled() {
+                return Ok(job);
+            }
+        }
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        self.leases.close();
+        // Unsubscribe first, or the abandoned jobs could be assigned to this worker again.
+        self.handle.send(Command::Sweep);
+        while let Ok(Ok(lease)) = self.leases.try_recv() {
+            self.handle.send(Command::Release(lease.delivery.id));
+        }
+    }
+}
+
+/// A message of a subscription, leased to this worker.
+///
+/// The client renews the lease until the job is settled, so a job that hangs needs a timeout of its own.
+/// Dropping a job abandons it. A message may be processed more than once: its effects happen once if they are
+/// in the [`Transaction`](crate::Transaction) that completes it, or are saved together with [`Job::key`].
+#[derive(Debug)]
+pub struct Job {
+    message: Message,
+    delivery: Delivery,
+    is_settled: watch::Receiver<bool>,
+}
+
+impl Job {
+    fn new(Lease { received, delivery, is_settled }: Lease, handle: &Arc<Handle>) -> Self {
+        Self { message: Message { received, handle: Arc::clone(handle) }, delivery, is_settled }
+    }
+
+    /// Returns the message.
+    pub fn message(&self) -> &Message {
+        &self.message
+    }
+
+    /// Returns the number of this delivery of the message, from 1.
+    pub fn attempt(&self) -> u32 {
+        self.delivery.attempt
+    }
+
+    /// Returns the message's idempotency key, which is the same in each attempt.
+    pub fn key(&self) -> &str {
+        self.delivery.id.rsplit_once('.').map_or(&self.delivery.id, |(key, _lease)| key)
+    }
+
+    /// Returns true if the lease is lost or the client has stopped. Another worker may then have the message.
+    pub fn is_cancelled(&self) -> bool {
+        self.is_settled.has_changed().is_err() && !*self.is_settled.borrow()
+    }
+
+    /// Completes when [`Job::is_cancelled`] becomes true. Race it against the work, as in `tokio::select!`.
+    pub async fn cancelled(&self) {
+        if self.is_settled.clone().wait_for(|is_settled| *is_settled).await.is_ok() {
+            std::future::pending::<()>().await;
+        }
+    }
+
+    /// Reports that the job is done.
+    ///
+    /// # Errors
+    /// Fails with the name [`Stale`](crate::ErrorName::Stale) if the lease was lost.
+    pub async fn complete(self) -> Result<(), Error> {
+        self.settle(Outcome::Complete, None).await
+    }
+
+    /// Gives the message back for another attempt, after `delay` or else after the subscription's backoff.
+    /// The delay is rounded up to seconds. After its last attempt, the message is dead-lettered.
+    ///
+    /// # Errors
+    /// Fails with the name [`Stale`](crate::ErrorName::Stale) if the lease was lost.
+    pub async fn abandon(self, delay: Option<Duration>) -> Result<(), Error> {
+        self.settle(Outcome::Abandon, delay).await
+    }
+
+    /// Sends the message to the subscription's dead-letter group, without further attempts.
+    ///
+    /// # Errors
+    /// Fails with the name [`Stale`](crate::ErrorName::Stale) if the lease was lost.
+    pub async fn dead_letter(self) -> Result<(), Error> {
+        self.settle(Outcome::DeadLetter, None).await
+    }
+
+    async fn settle(&self, outcome: Outcome, delay: Option<Duration>) -> Result<(), Error> {
+        let request = Upstream::Settle { settle: self.settlement(outcome, delay), ack_id: UNASSIGNED };
+        self.message.handle.submit(request, AckIdSource::Counter, None, None).await.map(drop)
+    }
+
+    pub(crate) fn settlement(&self, outcome: Outcome, delay: Option<Duration>) -> Settle {
+        let Delivery { id, subscription, .. } = self.delivery.clone();
+        let to_seconds =
+            |delay: Duration| u32::try_from(delay.as_millis().div_ceil(1000)).unwrap_or(u32::MAX);
+        Settle { subscription, delivery: id, outcome, delay_seconds: delay.map(to_seconds) }
+    }
+}
+
+impl Drop for Job {
+    /// The driver ignores this if the lease has ended.
+    fn drop(&mut self) {
+        self.message.handle.send(Command::Release(std::mem::take(&mut self.delivery.id)));
+    }
+}

@@ -1,0 +1,102 @@
+//! Publishes several messages and finishes their input, all or nothing.
+
+use std::time::Duration;
+
+use oncewire_protocol::wire::{Outcome, Settle, Upstream};
+
+use crate::command::{Ack, AckIdSource, Command};
+use crate::content::Content;
+use crate::error::Error;
+use crate::handle::{Handle, UNASSIGNED};
+use crate::message::Message;
+use crate::subscription::Job;
+
+/// Up to 100 publishes and 100 settlements, and the acknowledgement of one message, that take effect together
+/// or not at all. From [`Client::transaction`](crate::Client::transaction).
+#[derive(Debug)]
+#[must_use = "a transaction does nothing until it is committed"]
+pub struct Transaction<'a> {
+    handle: &'a Handle,
+    messages: Vec<(String, Content)>,
+    settlements: Vec<Settle>,
+    inputs: Vec<&'a Message>,
+}
+
+impl<'a> Transaction<'a> {
+    pub(crate) fn new(handle: &'a Handle) -> Self {
+        Self { handle, messages: Vec::new(), settlements: Vec::new(), inputs: Vec::new() }
+    }
+
+    /// Adds a message for a group.
+    pub fn publish(mut self, group: &str, content: impl Into<Content>) -> Self {
+        self.messages.push((group.to_owned(), content.into()));
+        self
+    }
+
+    /// Marks `message` as processed, so that the outputs are published once for it, even across crashes. This
+    /// needs [`Acknowledge::Processed`](crate::Acknowledge::Processed), and works for one message per
+    /// transaction.
+    ///
+    /// The commit first waits until all earlier messages are processed, because an acknowledgement covers them
+    /// too. If an earlier process has committed a transaction for this message, this one changes nothing and
+    /// succeeds as a duplicate.
+    pub fn processed(mut self, message: &'a Message) -> Self {
+        self.inputs.push(message);
+        self
+    }
+
+    /// Completes a job, as [`Job::complete`] does.
+    pub fn complete(self, job: &'a Job) -> Self {
+        self.settle(job.settlement(Outcome::Complete, None))
+    }
+
+    /// Abandons a job, as [`Job::abandon`] does.
+    pub fn abandon(self, job: &'a Job, delay: Option<Duration>) -> Self {
+        self.settle(job.settlement(Outcome::Abandon, delay))
+    }
+
+    /// Dead-letters a job, as [`Job::dead_letter`] does.
+    pub fn dead_letter(self, job: &'a Job) -> Self {
+        self.settle(job.settlement(Outcome::DeadLetter, None))
+    }
+
+    /// Sends the transaction and waits for its outcome. If it fails, its input stays unprocessed.
+    ///
+    /// # Errors
+    /// Fails as [`Client::publish`](crate::Client::publish) does, with the name
+    /// [`Stale`](crate::ErrorName::Stale) if a job's lease was lost, with [`Error::SessionLost`] if the input
+    /// is from a lost session, and with [`Error::Invalid`] if the input is already processed.
+    pub async fn commit(self) -> Result<Ack, Error> {
+        let Self { handle, messages, settlements, inputs } = self;
+        if inputs.len() > 1 || messages.iter().any(|(_, content)| content.state.is_some()) {
+            return Err(Error::invalid("transaction", "it can process only one message, and has no state"));
+        }
+        let input = inputs.first().map(|message| message.watermark().clone());
+        let id_key = &handle.settings.message_id_key;
+        let messages = messages.into_iter().map(|(group, content)| content.into_message(&group, id_key));
+        let has_settlements = !settlements.is_empty();
+        let request = Upstream::Transaction {
+            messages: messages.collect::<Result<_, _>>()?,
+            sequence_id: input.as_ref().map(|input| input.sequence_id),
+            settlements,
+            ack_id: UNASSIGNED,
+        };
+        let bytes = handle.check(&request)?;
+        if let Some(input) = input.clone() {
+            handle.call(|reply| Command::AwaitTurn(input, reply)).await?;
+        }
+        let ack_id = input.map_or(AckIdSource::Counter, AckIdSource::Input);
+        if has_settlements {
+            return handle.submit(request, ack_id, None, None).await;
+        }
+        handle
+            .with_capacity(bytes, |capacity| handle.submit(request, ack_id, None, Some(capacity)))
+            .await?
+            .await
+    }
+
+    fn settle(mut self, settlement: Settle) -> Self {
+        self.settlements.push(settlement);
+        self
+    }
+}

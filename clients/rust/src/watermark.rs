@@ -1,0 +1,38 @@
+//! The mark up to which a session's messages are processed.
+
+use std::fmt;
+use std::str::FromStr;
+
+use oncewire_protocol::wire::{ConnectionId, SequenceId};
+
+use crate::error::Error;
+
+/// The place of a message in its session, written as `CONNECTIONID:SEQUENCEID`.
+///
+/// To process each message exactly once, process them in order, and save the watermark of each in the same
+/// database transaction as its effect. After a restart, pass the saved one to
+/// [`Builder::watermark`](crate::Builder::watermark).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Watermark {
+    /// The session. Each session numbers its messages from 1.
+    pub connection_id: ConnectionId,
+    /// The message's sequence id. The ids increase, with gaps.
+    pub sequence_id: SequenceId,
+}
+
+impl fmt::Display for Watermark {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.connection_id, self.sequence_id)
+    }
+}
+
+impl FromStr for Watermark {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self, Error> {
+        let parts = text.rsplit_once(':').and_then(|(id, number)| Some((id, number.parse().ok()?)));
+        let (connection_id, sequence_id) =
+            parts.ok_or_else(|| Error::invalid("watermark", "expected CONNECTIONID:SEQUENCEID"))?;
+        Ok(Self { connection_id: ConnectionId::new(connection_id), sequence_id })
+    }
+}

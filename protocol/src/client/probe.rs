@@ -1,0 +1,67 @@
+//! Detects a socket that is open but leads nowhere, for example because a gateway is frozen or a router has
+//! forgotten the connection.
+
+use super::ClientTime;
+use super::settings::ProbeSettings;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum ProbeAction {
+    Reconnect,
+    Ping,
+}
+
+/// The signs of life of one socket.
+#[derive(Debug)]
+pub(super) struct Probe {
+    last_traffic_at: ClientTime,
+    last_ack_at: ClientTime,
+    /// The start of the silence during which a response has been due.
+    awaits_response_since: Option<ClientTime>,
+    /// The time of the first ping since the last traffic.
+    pinged_at: Option<ClientTime>,
+}
+
+impl Probe {
+    pub(super) fn new(now: ClientTime) -> Self {
+        Self { last_traffic_at: now, last_ack_at: now, awaits_response_since: None, pinged_at: None }
+    }
+
+    pub(super) fn expect_response(&mut self, now: ClientTime) {
+        self.awaits_response_since.get_or_insert(now);
+    }
+
+    pub(super) fn on_traffic(&mut self, now: ClientTime, has_pending_requests: bool) {
+        (self.last_traffic_at, self.pinged_at) = (now, None);
+        self.awaits_response_since = has_pending_requests.then_some(now);
+    }
+
+    pub(super) fn on_ack(&mut self, now: ClientTime) {
+        self.last_ack_at = now;
+    }
+
+    pub(super) fn on_ping(&mut self, now: ClientTime) {
+        self.pinged_at.get_or_insert(now);
+    }
+
+    /// Returns what to do next and when, unless traffic comes first. `awaits_ack_since` is the time at which
+    /// the request was sent whose ack is due next.
+    pub(super) fn next_action(
+        &self,
+        settings: ProbeSettings,
+        awaits_ack_since: Option<ClientTime>,
+    ) -> (ClientTime, ProbeAction) {
+        let after_silence = match self.pinged_at {
+            Some(time) => (time.plus_ms(settings.response_timeout_ms), ProbeAction::Reconnect),
+            None => {
+                let idle_at = self.last_traffic_at.plus_ms(settings.silence_ms);
+                let late_at =
+                    self.awaits_response_since.map(|time| time.plus_ms(settings.response_timeout_ms));
+                (late_at.map_or(idle_at, |late_at| late_at.min(idle_at)), ProbeAction::Ping)
+            }
+        };
+        // Acks of other requests restart the time: a gateway that limits the rate is slow, but not stuck.
+        let stuck_at =
+            awaits_ack_since.map(|time| time.max(self.last_ack_at).plus_ms(settings.ack_timeout_ms));
+        stuck_at.map_or(after_silence, |time| after_silence.min((time, ProbeAction::Reconnect)))
+    }
+}

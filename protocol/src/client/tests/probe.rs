@@ -1,0 +1,87 @@
+//! The detection of dead sockets.
+
+use super::*;
+use crate::client::ProbeSettings;
+use crate::wire::EventName;
+
+const PING: &str = r#"send {"type":"ping"}"#;
+const PONG: &str = r#"{"type":"pong"}"#;
+const REDIAL: [&str; 2] = ["close", "connect to recover c1 with token-c1"];
+
+fn probing() -> Harness {
+    let probe =
+        Some(ProbeSettings { silence_ms: 15_000, response_timeout_ms: 5_000, ack_timeout_ms: 30_000 });
+    Harness::connected_with(ClientSettings { probe, ack_timeout_ms: None, ..no_keepalive() })
+}
+
+/// Asserts that nothing happens for `ms` milliseconds, and then `expected` does.
+#[track_caller]
+fn expect_after(harness: &mut Harness, ms: u64, expected: &[&str]) {
+    harness.wait_ms(ms - 1);
+    harness.expect(&[]);
+    harness.wait_ms(1);
+    harness.expect(expected);
+}
+
+fn answer_pings(harness: &mut Harness, count: usize) {
+    for _ in 0..count {
+        expect_after(harness, 5_000, &[PING]);
+        harness.receive(PONG);
+    }
+}
+
+#[test]
+fn a_silent_socket_is_pinged_and_then_replaced() {
+    let mut harness = probing();
+    expect_after(&mut harness, 15_000, &[PING]);
+    harness.receive(PONG);
+    expect_after(&mut harness, 15_000, &[PING]);
+    expect_after(&mut harness, 5_000, &REDIAL);
+}
+
+#[test]
+fn a_late_ack_brings_the_ping_forward_and_the_request_is_resent_on_the_next_socket() {
+    let mut harness = probing();
+    harness.request(publish("a", 1));
+    harness.expect(&[&sent_publish("a", 1)]);
+    expect_after(&mut harness, 5_000, &[PING]);
+    expect_after(&mut harness, 5_000, &REDIAL);
+    harness.open();
+    harness.expect(&["recovered", &sent_publish("a", 1)]);
+}
+
+#[test]
+fn the_bytes_of_an_unfinished_frame_keep_the_socket() {
+    let mut harness = probing();
+    expect_after(&mut harness, 15_000, &[PING]);
+    for _ in 0..10 {
+        harness.wait_ms(4_999);
+        harness.input(Input::Traffic { socket: harness.socket });
+    }
+    harness.expect(&[]);
+}
+
+#[test]
+fn a_gateway_that_answers_pings_but_no_publish_is_left_after_the_ack_timeout() {
+    let mut harness = probing();
+    harness.request(publish("a", 1));
+    harness.request(publish("b", 2));
+    harness.expect(&[&sent_publish("a", 1), &sent_publish("b", 2)]);
+    answer_pings(&mut harness, 5);
+    harness.receive(&success(1));
+    harness.expect(&["1 done"]);
+    answer_pings(&mut harness, 5);
+    expect_after(&mut harness, 5_000, &REDIAL);
+}
+
+#[test]
+fn a_slow_event_handler_causes_no_reconnect() {
+    let mut harness = probing();
+    let (event, metadata) = (EventName::new("slow").unwrap(), Metadata::default());
+    let payload = Payload::text("x".into()).unwrap();
+    harness.request(Upstream::Event { event, payload, metadata, ack_id: Some(1) });
+    harness.request(publish("a", 2));
+    harness.drain();
+    harness.outputs.clear();
+    answer_pings(&mut harness, 20);
+}

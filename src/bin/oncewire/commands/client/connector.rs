@@ -1,0 +1,140 @@
+//! Opens the session of the `client`, `send` and `listen` commands, and puts its events and errors into words.
+//!
+//! A lost session is an error here. Azure's client SDKs silently open a new one, but a script needs to know
+//! that it may have missed messages.
+
+use std::future::ready;
+use std::sync::Arc;
+use std::time::Duration;
+
+use oncewire::http::tls_config;
+use oncewire_client::rustls::ClientConfig;
+use oncewire_client::{Acknowledge, Builder, Client, ConnectError, Error, Event, OUTSTANDING_MAX};
+
+use super::output::{escaped_failure, print_notice};
+use super::target::{ConnectionArgs, Target};
+use crate::failure::{Failure, usage_failure};
+
+/// Opens sessions as the connection flags say, and closes the latest.
+pub struct Connector {
+    /// The client URL without its query, which contains the token.
+    pub display_url: String,
+    target: Arc<Target>,
+    tls: Option<Arc<ClientConfig>>,
+    retry_seconds: u32,
+    client: Option<Client>,
+}
+
+impl Connector {
+    /// Checks the flags.
+    ///
+    /// # Errors
+    /// Fails if they are invalid.
+    pub fn new(args: &ConnectionArgs) -> Result<Self, Failure> {
+        let target = Arc::new(Target::new(args)?);
+        let url = target.url()?;
+        let tls = (url.scheme() == "wss").then(|| tls_config(args.tls_ca.as_deref()).map(Arc::new));
+        Ok(Self {
+            display_url: url.origin().ascii_serialization() + url.path(),
+            target,
+            tls: tls.transpose().map_err(usage_failure)?,
+            retry_seconds: args.retry_seconds,
+            client: None,
+        })
+    }
+
+    /// Opens a session whose notices go to standard error. `configure` can change the client's settings.
+    ///
+    /// # Errors
+    /// Fails, with advice for the user, if no session can be opened.
+    pub async fn connect(&mut self, configure: impl FnOnce(Builder) -> Builder) -> Result<Client, Failure> {
+        let target = Arc::clone(&self.target);
+        let get_url = move || {
+            let url = target.url().map(String::from);
+            ready(url.map_err(|failure| failure.into_code_and_message().1.unwrap_or_default()))
+        };
+        let mut notices = Notices::default();
+        let mut builder = Client::builder_with(get_url)
+            .acknowledge(Acknowledge::Processed)
+            .stop_on_session_loss()
+            .reconnect_timeout(Duration::from_secs(self.retry_seconds.into()))
+            // Retries slow down to one a second.
+            .retries_max(self.retry_seconds)
+            .max_outstanding(OUTSTANDING_MAX)
+            // Only the gateway knows its limit.
+            .message_bytes_max(usize::MAX)
+            .on_event(move |event| notices.describe(&event).iter().for_each(|text| print_notice(text)));
+        if let Some(tls) = &self.tls {
+            builder = builder.tls(Arc::clone(tls));
+        }
+        let client = configure(builder).connect().await.map_err(|error| {
+            let advice = if let Error::Connect(error) = &error { self.advice_for(error) } else { "" };
+            escaped_failure(format!("can't connect to {}: {error}{advice}", self.display_url))
+        })?;
+        Ok(self.client.insert(client).clone())
+    }
+
+    /// Ends the session. Without an open socket, it is left to expire.
+    pub async fn close(self) {
+        if let Some(client) = self.client {
+            // This fails only if the session is lost, which the command has reported.
+            let _ = client.close().await;
+        }
+    }
+
+    fn advice_for(&self, error: &ConnectError) -> &'static str {
+        match (error, self.target.is_dev()) {
+            (ConnectError::Refused { status: 401, .. }, true) => {
+                ". This is not `oncewire dev`: give its connection string with --connect"
+            }
+            (ConnectError::Network(_), true) => {
+                ". Start `oncewire dev`, or name another gateway with --connect"
+            }
+            (ConnectError::Network(_), false) => ". Check the address, and that the gateway is running",
+            (ConnectError::Tls(_), _) => {
+                ". To trust a private certificate, use --tls-ca. A self-signed one needs CA:FALSE"
+            }
+            (ConnectError::Handshake(_), _) => ". Check the port, and whether it needs TLS",
+            _ => "",
+        }
+    }
+}
+
+/// Turns events into notices for the user, with one notice for each series of retries.
+#[derive(Default)]
+pub struct Notices {
+    is_connecting: bool,
+    /// The error of the last request that was retried.
+    last_refusal: String,
+}
+
+impl Notices {
+    /// Returns the notice for `event`, if it needs one.
+    pub fn describe(&mut self, event: &Event) -> Option<String> {
+        match event {
+            Event::Disconnected { reason } => {
+                self.is_connecting = true;
+                Some(format!("{}; trying to resume", reason.trim_end_matches('.')))
+            }
+            Event::ConnectFailed(error) => (!std::mem::replace(&mut self.is_connecting, true))
+                .then(|| format!("the gateway is busy ({error}); trying again")),
+            Event::Connected { .. } | Event::Resumed => {
+                self.is_connecting = false;
+                matches!(event, Event::Resumed).then(|| "resumed the session".to_owned())
+            }
+            Event::Retrying(error) if error.message != self.last_refusal => {
+                self.last_refusal.clone_from(&error.message);
+                Some(format!("trying again after {}: {}", error.name.as_str(), error.message))
+            }
+            _ => None,
+        }
+    }
+}
+
+/// Returns the text for the reason why the client has stopped.
+pub fn describe_stop(error: &Error) -> String {
+    match error {
+        Error::SessionLost(reason) => format!("the session is lost, so messages may be missing: {reason}"),
+        error => error.to_string(),
+    }
+}

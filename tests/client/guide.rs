@@ -1,0 +1,85 @@
+//! Runs the programs of docs/start/rust.md and of the crate's README.
+
+use crate::support::{Setup, run, soon};
+
+/// Compiles each sample as a module, and defines `SAMPLES` and `run_sample`.
+macro_rules! samples {
+    ($($name:ident),+) => {
+        $(
+            #[allow(clippy::print_stderr, reason = "a sample prints its events")]
+            mod $name {
+                include!(concat!("samples/", stringify!($name), ".rs"));
+
+                pub fn run() {
+                    main().unwrap();
+                }
+            }
+        )+
+
+        /// The samples' sources, in the order of the guide.
+        const SAMPLES: &[&str] = &[$(include_str!(concat!("samples/", stringify!($name), ".rs"))),+];
+
+        pub fn run_sample(name: &str) {
+            match name {
+                $(stringify!($name) => $name::run(),)+
+                _ => panic!("no such sample"),
+            }
+        }
+    };
+}
+
+samples!(hello, producer, ledger, receipts, worker, room);
+
+fn rust_blocks(page: &str) -> Vec<&str> {
+    page.split("```rust\n").skip(1).map(|rest| rest.split_once("```").unwrap().0).collect()
+}
+
+#[test]
+fn the_pages_show_the_samples_that_are_tested() {
+    assert_eq!(rust_blocks(include_str!("../../docs/start/rust.md")), SAMPLES);
+    assert_eq!(rust_blocks(include_str!("../../clients/rust/README.md")), SAMPLES[..1]);
+}
+
+#[test]
+fn the_short_samples_print_what_the_guide_says() {
+    run(Setup::Json, async |hub| {
+        for (sample, output) in [("sample hello", "hello"), ("sample room", "one long answer, for ann")] {
+            let mut process = hub.spawn(sample);
+            assert_eq!(process.line().await, output);
+            process.succeeds().await;
+        }
+    });
+}
+
+#[test]
+fn the_payments_add_up_although_their_consumers_are_killed() {
+    run(Setup::Json, async |hub| {
+        let observer = hub.bystander(&["receipts"]).await;
+        let (mut ledger, mut receipts) = (hub.spawn("sample ledger"), hub.spawn("sample receipts"));
+        ledger.wait_for("balance 0").await;
+        receipts.wait_for("waiting for payments").await;
+        let mut producer = hub.spawn("sample producer");
+        ledger.wait_for("balance 55").await;
+        ledger.kill().await;
+        receipts.kill().await;
+        assert_eq!(producer.line().await, "published 100 payments");
+        producer.succeeds().await;
+        assert_eq!(hub.spawn("sample producer").line().await, "published 0 payments");
+
+        let (mut ledger, _receipts) = (hub.spawn("sample ledger"), hub.spawn("sample receipts"));
+        ledger.wait_for("balance 5050").await;
+        for amount in 1..=100 {
+            let receipt = soon(observer.next_message()).await.unwrap();
+            assert_eq!(receipt.text().unwrap(), format!("received {amount}"));
+        }
+    });
+}
+
+#[test]
+fn the_worker_does_a_task_from_before_its_start() {
+    run(Setup::Json, async |hub| {
+        hub.rest("PUT", "subscriptions/shouting", r#"{"groups":["tasks"]}"#).await;
+        hub.publish("tasks", ["hello"]).await;
+        assert_eq!(hub.spawn("sample worker").line().await, "HELLO");
+    });
+}

@@ -1,0 +1,17 @@
+use oncewire_client::{Acknowledge, Client, FileStore};
+
+#[tokio::main]
+async fn main() -> anyhow::Result<()> {
+    let client = Client::builder(std::env::var("CLIENT_URL")?)
+        .store(FileStore::open("receipts-session")?)
+        .acknowledge(Acknowledge::Processed)
+        .connect()
+        .await?;
+    client.join("payments").await?;
+    println!("waiting for payments");
+    loop {
+        let payment = client.next_message().await?;
+        let receipt = format!("received {}", payment.json::<u64>()?);
+        client.transaction().publish("receipts", receipt).processed(&payment).commit().await?;
+    }
+}

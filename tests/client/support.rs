@@ -1,0 +1,396 @@
+//! Gateways behind proxies, clients in this process, and clients in processes of their own.
+
+use std::future::ready;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use axum::http::HeaderMap;
+use futures_util::future::join_all;
+use oncewire_client::{Builder, Client, Event, Protocol};
+use oncewire_proxy::{Action, Direction, Proxy};
+use oncewire_soak::{Gateway, GatewayCommand};
+use oncewire_test_nats::Nats;
+use serde_json::Value;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, Lines};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::process::{Child, ChildStdout, Command};
+use tokio::sync::{Semaphore, mpsc};
+
+use crate::token::Token;
+
+/// Turns a hang into a failure. No passing test waits this long for one step.
+const STEP_TIMEOUT: Duration = Duration::from_secs(120);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Setup {
+    Json,
+    Protobuf,
+    /// Three gateways on NATS. Each socket of a client goes to the next one, so every resume is a takeover.
+    Cluster,
+}
+
+/// Runs a scenario, or else the program that this process was started for.
+pub fn run(setup: Setup, scenario: impl AsyncFnOnce(&mut Hub)) {
+    if let Ok(program) = std::env::var("PROGRAM") {
+        return crate::programs::run(&program, protocol(setup));
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async { scenario(&mut Hub::start(setup).await).await });
+}
+
+fn protocol(setup: Setup) -> Protocol {
+    if setup == Setup::Protobuf { Protocol::Protobuf } else { Protocol::Json }
+}
+
+/// Returns `full` if `ONCEWIRE_FULL_SIZE` is set, and `usual` otherwise.
+pub fn size(usual: u64, full: u64) -> u64 {
+    if std::env::var_os("ONCEWIRE_FULL_SIZE").is_some() { full } else { usual }
+}
+
+/// Awaits `future`, and panics if it hangs.
+#[track_caller]
+pub fn soon<T>(future: impl Future<Output = T>) -> impl Future<Output = T> {
+    let caller = std::panic::Location::caller();
+    async move {
+        let result = tokio::time::timeout(STEP_TIMEOUT, future).await;
+        result.unwrap_or_else(|_| panic!("nothing happened for a long time: {caller}"))
+    }
+}
+
+/// Returns a builder whose attempts to connect take the URLs in turn. It is patient, so that on a slow machine
+/// it does not leave a socket that a test has stalled for a moment.
+pub fn builder(urls: Vec<String>, protocol: Protocol) -> Builder {
+    let attempts = AtomicUsize::new(0);
+    let next_url = move || urls[attempts.fetch_add(1, Ordering::Relaxed) % urls.len()].clone();
+    Client::builder_with(move || ready(std::io::Result::Ok(next_url())))
+        .protocol(protocol)
+        .response_timeout(Duration::from_secs(15))
+}
+
+/// Returns the numbers in `range` as texts.
+pub fn numbers(range: std::ops::Range<u64>) -> Vec<String> {
+    range.map(|number| number.to_string()).collect()
+}
+
+/// Returns the texts of the client's messages before the text `end`, and marks them as processed.
+pub async fn texts_until_end(client: &Client) -> Vec<String> {
+    let mut texts = Vec::new();
+    loop {
+        let message = soon(client.next_message()).await.unwrap();
+        let text = message.text().unwrap().to_owned();
+        message.processed();
+        if text == "end" {
+            return texts;
+        }
+        texts.push(text);
+    }
+}
+
+/// The hub `chat`. Groups named `kept.*` have history, and `room` has history and presence.
+pub struct Hub {
+    pub setup: Setup,
+    pub gateways: Vec<Gateway>,
+    pub handler: Arc<Handler>,
+    /// One for each gateway. The client under test connects through them.
+    proxies: Vec<Proxy>,
+    spawn_count: usize,
+    _nats: Option<Nats>,
+    directory: tempfile::TempDir,
+}
+
+/// Answers an event with its body and the number of the call. The event `held` first waits for a permit.
+pub struct Handler {
+    pub calls: AtomicUsize,
+    pub releases: Semaphore,
+}
+
+impl Handler {
+    async fn respond(self: Arc<Self>, headers: HeaderMap, body: String) -> impl axum::response::IntoResponse {
+        let event = headers.get("ce-eventname");
+        let number = self.calls.fetch_add(usize::from(event.is_some()), Ordering::Relaxed) + 1;
+        if event.is_some_and(|event| event == "held") {
+            self.releases.acquire().await.unwrap().forget();
+        }
+        ([("webhook-allowed-origin", "*")], format!("{body} #{number}"))
+    }
+}
+
+impl Hub {
+    async fn start(setup: Setup) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let handler = Arc::new(Handler { calls: AtomicUsize::new(0), releases: Semaphore::new(0) });
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (handler_address, serving) = (listener.local_addr().unwrap(), Arc::clone(&handler));
+        let router = axum::Router::new().fallback(move |headers, body| serving.respond(headers, body));
+        tokio::spawn(axum::serve(listener, router).into_future());
+
+        let nats = (setup == Setup::Cluster).then(|| Nats::start(1).unwrap());
+        let storage = match &nats {
+            Some(nats) => format!(
+                "store = 'nats'\nnats_urls = {:?}\nnats_monitor_urls = {:?}\nnats_replicas = 1\n\
+                 nats_prefix = 'ow'\nallow_single_replica = true\nhub_log_bytes_max = 268435456",
+                nats.urls(),
+                nats.monitor_urls()
+            ),
+            None => format!("data_dir = {:?}", directory.path().join("data")),
+        };
+        let settings = format!(
+            "{storage}
+            session_retention_seconds = 600
+            [hubs.chat]
+            message_id_metadata = 'message-id'
+            retry_guard_seconds = 60
+            history = [{{ groups = 'kept.*' }}, {{ groups = 'room' }}]
+            presence = [{{ groups = 'room' }}]
+            event_handlers = [{{ url_template = 'http://{handler_address}/', user_event_pattern = 'echo,held' }}]"
+        );
+        let file = directory.path().join("oncewire.toml");
+        std::fs::write(&file, settings).unwrap();
+
+        let start = async |number| {
+            let mut arguments = vec![format!("--config={}", file.display())];
+            arguments.extend(nats.is_some().then(|| format!("--node-name=gw-{number}")));
+            let binary = env!("CARGO_BIN_EXE_oncewire").into();
+            let gateway = Gateway::start(GatewayCommand { binary, arguments }).await.unwrap();
+            (Proxy::start(([127, 0, 0, 1], 0).into(), gateway.address()).await.unwrap(), gateway)
+        };
+        let count = if nats.is_some() { 3 } else { 1 };
+        let (proxies, gateways) = join_all((0..count).map(start)).await.into_iter().unzip();
+        Self { setup, gateways, handler, proxies, spawn_count: 0, _nats: nats, directory }
+    }
+
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.directory.path().join(name)
+    }
+
+    /// Returns a builder for the client under test. It connects through the proxies, to the first gateway first.
+    pub fn builder(&self) -> Builder {
+        self.builder_for(&all_roles())
+    }
+
+    pub fn builder_for(&self, token: &Token) -> Builder {
+        builder(self.proxies.iter().map(|proxy| url(proxy.address(), token)).collect(), protocol(self.setup))
+    }
+
+    /// Connects a client in `groups` that faults of the proxies do not affect, to the last gateway first.
+    pub async fn bystander(&self, groups: &[&str]) -> Client {
+        let running = self.gateways.iter().rev().filter(|gateway| gateway.process_id().is_some());
+        let urls = running.map(|gateway| url(gateway.address(), &all_roles()));
+        let client = soon(builder(urls.collect(), protocol(self.setup)).connect()).await.unwrap();
+        for group in groups {
+            soon(client.join(group)).await.unwrap();
+        }
+        client
+    }
+
+    /// Publishes texts in order, in a session of its own.
+    pub async fn publish(&self, group: &str, texts: impl IntoIterator<Item = impl Into<String>>) {
+        let client = self.bystander(&[]).await;
+        for text in texts {
+            soon(client.publish(group, text.into())).await.unwrap();
+        }
+        client.close().await.unwrap();
+    }
+
+    /// Swallows the bytes in one direction, on present and future sockets.
+    pub fn stall(&self, direction: Direction) {
+        self.proxies.iter().for_each(|proxy| proxy.stall(direction));
+    }
+
+    pub fn resume(&self, direction: Direction) {
+        self.proxies.iter().for_each(|proxy| proxy.resume(direction));
+    }
+
+    /// Applies an action to the present sockets.
+    pub fn inject(&self, action: Action) {
+        for proxy in &self.proxies {
+            proxy.inject_all(action);
+        }
+    }
+
+    /// Cuts the present sockets, which loses what was swallowed, and lets later ones work.
+    pub async fn cut(&self) {
+        self.set_refusing(true);
+        self.inject(Action::CutRst);
+        for proxy in &self.proxies {
+            let stopped = proxy.report().accepted;
+            soon(proxy.wait_for(oncewire_proxy::Totals { stopped, ..Default::default() })).await;
+            Direction::BOTH.into_iter().for_each(|direction| proxy.resume(direction));
+        }
+        self.set_refusing(false);
+    }
+
+    pub fn set_refusing(&self, is_refusing: bool) {
+        self.proxies.iter().for_each(|proxy| proxy.refuse(if is_refusing { u64::MAX } else { 0 }));
+    }
+
+    /// Returns the gateway of the client under test. A gateway that was still starting the hub has sent it on.
+    pub fn current_gateway(&mut self) -> &mut Gateway {
+        let index = self.proxies.iter().position(|proxy| proxy.report().forwarding > 0);
+        &mut self.gateways[index.unwrap_or_default()]
+    }
+
+    /// Kills one gateway with SIGKILL, and starts it again.
+    pub async fn restart(&mut self, number: usize) {
+        let index = number % self.gateways.len();
+        self.gateways[index].kill().await.unwrap();
+        self.gateways[index].restart().await.unwrap();
+    }
+
+    /// Kills all gateways, and starts them on an empty store.
+    pub async fn wipe(&mut self) {
+        join_all(self.gateways.iter_mut().map(async |gateway| gateway.kill().await.unwrap())).await;
+        let settings = std::fs::read_to_string(self.path("oncewire.toml")).unwrap();
+        std::fs::write(self.path("oncewire.toml"), settings.replace("prefix = 'ow", "prefix = 'owx"))
+            .unwrap();
+        if self.setup != Setup::Cluster {
+            std::fs::remove_dir_all(self.path("data")).unwrap();
+        }
+        join_all(self.gateways.iter_mut().map(async |gateway| gateway.restart().await.unwrap())).await;
+    }
+
+    /// Sends a REST request for the hub until it is not answered 503, and returns the body of its success.
+    pub async fn rest(&self, method: &str, path: &str, body: &str) -> Value {
+        let address = self.gateways.last().unwrap().address();
+        let target = format!("/api/hubs/chat/{path}?api-version=2024-12-01");
+        let request = format!(
+            "{method} {target} HTTP/1.1\r\nhost: {address}\r\nauthorization: Bearer {}\r\nconnection: close\r\n\
+             content-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
+            Token::bare().sign(&format!("http://{address}{target}")),
+            body.len()
+        );
+        soon(async {
+            loop {
+                let (mut stream, mut response) = (TcpStream::connect(address).await.unwrap(), String::new());
+                stream.write_all(request.as_bytes()).await.unwrap();
+                stream.read_to_string(&mut response).await.unwrap();
+                if !response.starts_with("HTTP/1.1 503") {
+                    assert!(response.starts_with("HTTP/1.1 2"), "{response}");
+                    return serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1)
+                        .unwrap_or_default();
+                }
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        })
+        .await
+    }
+
+    /// Ends a session, as the application's server can.
+    pub async fn end_session(&self, connection_id: &str) {
+        self.rest("DELETE", &format!("connections/{connection_id}"), "").await;
+    }
+
+    /// Starts one of the `programs` in the hub's directory. The first connects to the first gateway, and each
+    /// later one to the next.
+    pub fn spawn(&mut self, program: &str) -> Process {
+        let mut urls: Vec<_> = self.proxies.iter().map(|proxy| url(proxy.address(), &all_roles())).collect();
+        urls.rotate_left(self.spawn_count % self.proxies.len());
+        self.spawn_count += 1;
+        Process::start(program, &urls, self.directory.path())
+    }
+}
+
+fn all_roles() -> Token {
+    Token::user("ann").role("oncewire.subscribe")
+}
+
+fn url(address: SocketAddr, token: &Token) -> String {
+    let token = token.sign(&format!("http://{address}/client/hubs/chat"));
+    format!("ws://{address}/client/hubs/chat?access_token={token}")
+}
+
+/// A client in a process of its own, which is killed on drop.
+pub struct Process {
+    child: Child,
+    lines: Lines<BufReader<ChildStdout>>,
+}
+
+impl Process {
+    /// Runs the current test again, which finds `PROGRAM` set and runs that instead.
+    fn start(program: &str, urls: &[String], directory: &Path) -> Self {
+        let mut child = Command::new(std::env::current_exe().unwrap())
+            .args([
+                std::thread::current().name().unwrap(),
+                "--exact",
+                "--include-ignored",
+                "--nocapture",
+                "-q",
+            ])
+            .envs([("PROGRAM", program), ("URLS", &urls.join(" ")), ("CLIENT_URL", &urls[0])])
+            .current_dir(directory)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .kill_on_drop(true)
+            .spawn()
+            .unwrap();
+        Self { lines: BufReader::new(child.stdout.take().unwrap()).lines(), child }
+    }
+
+    /// Returns the next line that the program prints, without those of the test harness.
+    pub async fn line(&mut self) -> String {
+        loop {
+            let line = soon(self.lines.next_line()).await.unwrap().expect("the program has ended");
+            if !line.is_empty() && line != "running 1 test" {
+                return line;
+            }
+        }
+    }
+
+    /// Skips lines up to and including `expected`.
+    pub async fn wait_for(&mut self, expected: &str) {
+        while self.line().await != expected {}
+    }
+
+    /// Lets the program continue after a pause.
+    pub async fn proceed(&mut self) {
+        self.child.stdin.as_mut().unwrap().write_all(b"\n").await.unwrap();
+    }
+
+    /// Sends SIGKILL, and waits until the process is gone.
+    pub async fn kill(mut self) {
+        self.child.kill().await.unwrap();
+    }
+
+    pub async fn succeeds(mut self) {
+        while soon(self.lines.next_line()).await.unwrap().is_some() {}
+        assert!(soon(self.child.wait()).await.unwrap().success());
+    }
+}
+
+/// The events of a client.
+pub struct Events(mpsc::UnboundedReceiver<Event>);
+
+impl Events {
+    /// Connects a client, and returns it with its events.
+    pub async fn connect(builder: Builder) -> (Client, Self) {
+        let (sender, events) = mpsc::unbounded_channel();
+        let builder = builder.on_event(move |event| drop(sender.send(event)));
+        (soon(builder.connect()).await.unwrap(), Self(events))
+    }
+
+    /// Skips events up to the first that `select` accepts.
+    pub async fn find<T>(&mut self, select: impl Fn(Event) -> Option<T>) -> T {
+        loop {
+            if let Some(found) = select(soon(self.0.recv()).await.unwrap()) {
+                return found;
+            }
+        }
+    }
+
+    pub async fn wait_for(&mut self, is_wanted: impl Fn(&Event) -> bool) {
+        self.find(|event| is_wanted(&event).then_some(())).await;
+    }
+
+    /// Returns the id of the next new session.
+    pub async fn connection_id(&mut self) -> String {
+        self.find(|event| match event {
+            Event::Connected { connection_id, .. } => Some(connection_id.to_string()),
+            _ => None,
+        })
+        .await
+    }
+}
