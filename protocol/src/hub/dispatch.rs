@@ -132,9 +132,7 @@ impl Dispatcher<'_> {
 
     /// Gives up a failed append, or schedules its retry.
     pub fn on_append_failed(&mut self, append: AppendId, certainty: FailureCertainty) {
-        if certainty == FailureCertainty::Indefinite {
-            self.features.subscriptions.on_stalled(self.ctx.now);
-        }
+        self.features.subscriptions.on_append_failed(self.ctx.now, certainty);
         let is_resolved = match append {
             AppendId::Batch { session, number } => {
                 requests::on_batch_failed(&mut self.ctx, session, number, certainty)
@@ -185,7 +183,7 @@ impl Dispatcher<'_> {
                 requests::append_next_batch(ctx, key);
             }
             Purpose::Pull(id) => features.subscriptions.pulls.on_resolved(ctx, id, None),
-            Purpose::Subscription(id) => features.subscriptions.on_failed(id, ctx.now),
+            Purpose::Subscription(id) => features.subscriptions.on_not_stored(id, ctx.now),
             Purpose::End(_) | Purpose::Background => {}
         }
         true

@@ -43,6 +43,7 @@ mod session_ends;
 mod shared_checkpoints;
 mod sockets;
 mod streams;
+mod subscriptions;
 mod takeovers;
 mod transactions;
 mod user_limit;

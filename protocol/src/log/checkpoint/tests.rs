@@ -691,6 +691,72 @@ fn version_3_hub_encoding_is_stable_and_a_higher_level_is_refused() {
 }
 
 #[test]
+fn the_encoding_of_a_subscription_is_stable() {
+    let place = |offset| MessageRef { offset: Offset(offset), part: 1 };
+    let open = |state| OpenMessage {
+        delivery: crate::log::DeliveryId { epoch_prefix: 0, message: place(5), lease: Offset(6) },
+        attempts: 2,
+        published_at: Time(3),
+        bytes: 4,
+        connection_id: Some(ConnectionId::new("c")),
+        state,
+    };
+    let states = [
+        OpenState::Leased { until: Time(9) },
+        OpenState::Backoff { until: Time(9) },
+        OpenState::Dead(DeadReason::DeliveriesExceeded),
+    ];
+    let subscription = SubscriptionCheckpoint {
+        name: crate::wire::SubscriptionName::new("q").unwrap(),
+        settings: crate::log::SubscriptionSettings::default(),
+        created: Offset(1),
+        previous: Offset(6),
+        cursor: place(7),
+        newest: place(8),
+        waiting: 2,
+        counts: crate::log::SubscriptionCounts {
+            received: 1,
+            delivered: 2,
+            redelivered: 3,
+            completed: 4,
+            dead_lettered: 5,
+            skipped: 6,
+            expired_leases: 7,
+        },
+        open: states.map(open).to_vec(),
+        workers: vec![Worker {
+            joined: Offset(2),
+            boot: BootId(3),
+            connection_id: None,
+            credit: 4,
+            bytes_max: 5,
+        }],
+    };
+    let hub = HubCheckpoint {
+        chunk_offsets: vec![Offset(9); usize::from(CHUNKS)],
+        rules: Some(RulesCheckpoint { level: 5, ..RulesCheckpoint::default() }),
+        subscriptions: vec![subscription],
+        ..HubCheckpoint::default()
+    };
+    let open =
+        [0x4a, 21, 0x0a, 8, 0x12, 4, 0x08, 5, 0x10, 1, 0x18, 6, 0x10, 2, 0x18, 3, 0x20, 4, 0x2a, 1, b'c'];
+    let expected = [
+        &[5, 0x1a, 0x80, 0x08][..],
+        &[0; CHUNKS as usize],
+        &[0x5a, 2, 0x08, 5],
+        &[0xda, 0x01, 0x94, 0x01, 0x0a, 1, b'q'],
+        &[0x12, 23, 0x10, 30, 0x18, 10, 0x22, 3, 1, 5, 30, 0x28, 100, 0x38, 0x80, 0xf5, 0x24],
+        &[0x48, 0x80, 0x80, 0x80, 0x80, 0x08, 0x50, 1],
+        &[0x18, 1, 0x20, 6, 0x2a, 4, 0x08, 7, 0x10, 1, 0x32, 4, 0x08, 8, 0x10, 1, 0x38, 2],
+        &[0x42, 14, 0x08, 1, 0x10, 2, 0x18, 3, 0x20, 4, 0x28, 5, 0x30, 6, 0x38, 7],
+        &[&open[..], &[0x30, 9], &open, &[0x38, 9], &open, &[0x40, 2]].concat(),
+        &[0x52, 15, 0x08, 2, 0x19, 3, 0, 0, 0, 0, 0, 0, 0, 0x28, 4, 0x30, 5],
+    ];
+    assert_eq!(hub.encode(Offset(9)), expected.concat());
+    assert_eq!(HubCheckpoint::decode(hub.encode(Offset(9)), Offset(9)), Ok(hub));
+}
+
+#[test]
 fn the_encoding_of_presence_state_is_stable() {
     use crate::log::{PresenceKind, PresenceNotification};
     let group = GroupName::new("g").unwrap();

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::buffer::Buffer;
+use super::forecast::{self, Forecast};
 use super::plan::{Plan, Planner};
 use super::queue::Subscription;
 use super::scan::LogScan;
@@ -11,7 +12,7 @@ use super::table::Subscriptions;
 use crate::hub::apply::messages::MessageSource;
 use crate::hub::timer::{APPEND_RETRY_MS, FeatureTimer};
 use crate::hub::{LiveContext, Output, Purpose, Timer, ValidatedRecord};
-use crate::log::{BacklogPolicy, MessageRef, Offset, Time};
+use crate::log::{BacklogPolicy, Body, MessageRef, Offset, Time};
 
 /// The maximum number of a hub's scans in flight.
 pub const SCANS_MAX: usize = 4;
@@ -35,8 +36,10 @@ pub struct Leader {
     /// The subscriptions that wait for their turn to scan.
     scan_queue: VecDeque<Offset>,
     scans_in_flight: usize,
-    /// The time at which this boot began to lead, or last could not append.
-    available_since: Time,
+    /// The counter in the key of this shard's last record that the forecasts include.
+    forecast_through: u64,
+    /// This shard's records up to this counter are taken to be no longer in flight.
+    resolved_through: u64,
     /// The sum of the duties' `counted_bytes`.
     buffered_bytes: usize,
     /// The value of `HubState::applied_bytes` at the last check of the backlog limits.
@@ -49,6 +52,9 @@ struct Duty {
     buffer: Buffer,
     /// The memory of `buffer` when the subscription was last planned, in bytes.
     counted_bytes: usize,
+    forecast: Forecast,
+    /// The time at which this boot began to lead, or the log was last unavailable.
+    available_since: Time,
     /// True while a record is in flight. The next is planned from the fold that includes it.
     is_appending: bool,
     is_scanning: bool,
@@ -58,10 +64,12 @@ struct Duty {
 }
 
 impl Duty {
-    fn new(subscription: &Subscription) -> Self {
+    fn new(subscription: &Subscription, now: Time) -> Self {
         Self {
             buffer: Buffer::new(subscription),
             counted_bytes: 0,
+            forecast: Forecast::default(),
+            available_since: now,
             is_appending: false,
             is_scanning: false,
             paused_until: Time(0),
@@ -73,13 +81,14 @@ impl Duty {
 impl Leader {
     pub fn new(subscriptions: &Subscriptions, now: Time) -> Self {
         let duties: BTreeMap<_, _> =
-            subscriptions.iter().map(|found| (found.created(), Duty::new(found))).collect();
+            subscriptions.iter().map(|found| (found.created(), Duty::new(found, now))).collect();
         Self {
             changed: duties.keys().copied().collect(),
             duties,
             scan_queue: VecDeque::new(),
             scans_in_flight: 0,
-            available_since: now,
+            forecast_through: 0,
+            resolved_through: 0,
             buffered_bytes: 0,
             checked_bytes: 0,
         }
@@ -98,21 +107,31 @@ impl Leader {
         let Some(subscriptions) = ctx.state.subscriptions() else {
             return self.changed.extend(self.duties.keys());
         };
-        let effects = subscriptions.last_record();
+        let (record, effects) = (&validated.record, subscriptions.last_record());
+        if ctx.proposer.is_own_key(&record.key.append) {
+            self.resolved_through = self.resolved_through.max(record.key.append.counter);
+        }
         for &id in &effects.changed {
             if self.changed.insert(id)
                 && let Some(subscription) = subscriptions.by_id(id)
             {
-                self.duties.entry(id).or_insert_with(|| Duty::new(subscription));
+                self.duties.entry(id).or_insert_with(|| Duty::new(subscription, ctx.now));
             }
         }
-        let Some(source) = MessageSource::published_by(&validated.record.body) else { return };
+        // A lease counts from its record's timestamp, so a stalled log may have used up much of it.
+        if let Body::Assigned(assigned) = &record.body
+            && ctx.now > record.time.plus_ms(u64::from(assigned.wait_seconds) * 1_000 / 2)
+            && let Some(duty) = effects.changed.first().and_then(|id| self.duties.get_mut(id))
+        {
+            duty.available_since = ctx.now;
+        }
+        let Some(source) = MessageSource::published_by(&record.body) else { return };
         for &(id, part) in &effects.received {
             let origin = MessageRef { offset: validated.offset, part };
             if let Some(Duty { buffer, .. }) =
                 self.duties.get_mut(&id).filter(|duty| duty.buffer.follows_log())
                 && let Some(subscription) = subscriptions.by_id(id)
-                && let Some(message) = source.queued_message(origin, validated.record.time)
+                && let Some(message) = source.queued_message(origin, record.time)
             {
                 buffer.prune(subscription);
                 // Buffers are optional, so they must not use up the memory that requests need.
@@ -144,8 +163,32 @@ impl Leader {
 
     /// Starts the time anew in which no lease expires, because workers may have been unable to renew.
     pub fn restart_grace(&mut self, now: Time) {
-        self.available_since = now;
+        self.duties.values_mut().for_each(|duty| duty.available_since = now);
         self.changed.extend(self.duties.keys());
+    }
+
+    /// Stops counting on the records in flight.
+    pub fn discard_forecasts(&mut self) {
+        self.resolved_through = self.resolved_through.max(self.forecast_through);
+    }
+
+    /// Adds the records that this shard has proposed since the last call to the forecasts.
+    fn update_forecasts(&mut self, ctx: &LiveContext) {
+        let Some(subscriptions) = ctx.state.subscriptions() else { return };
+        let Self { duties, changed, forecast_through, .. } = self;
+        let known = *forecast_through;
+        let newest_first = ctx.outputs.iter().rev().flat_map(|output| match output {
+            Output::Append { records, .. } => records.iter().rev(),
+            _ => [].iter().rev(),
+        });
+        for record in newest_first.take_while(|record| record.key.append.counter > known) {
+            let counter = record.key.append.counter;
+            *forecast_through = counter.max(*forecast_through);
+            forecast::predict(&record.body, subscriptions, |id, capacity| {
+                duties.get_mut(&id).into_iter().for_each(|duty| duty.forecast.add(counter, capacity));
+                changed.insert(id);
+            });
+        }
     }
 
     pub fn on_scanned(&mut self, ctx: &LiveContext, scan: LogScan) {
@@ -163,6 +206,7 @@ impl Leader {
 
     /// Does the work that is due. While `is_isolated`, no lease expires.
     pub fn run(&mut self, ctx: &mut LiveContext, is_isolated: bool) {
+        self.update_forecasts(ctx);
         if let Some(subscriptions) = ctx.state.subscriptions()
             && ctx.state.applied_bytes() >= self.checked_bytes + BACKLOG_CHECK_BYTES
         {
@@ -192,6 +236,7 @@ impl Leader {
             return;
         };
         duty.buffer.prune(subscription);
+        duty.forecast.remove_through(self.resolved_through);
         duty.counted_bytes = duty.buffer.bytes();
         self.buffered_bytes += duty.counted_bytes;
         if duty.is_appending {
@@ -203,9 +248,9 @@ impl Leader {
 
         let grace = subscription.settings().ack_wait_seconds.min(EXPIRY_GRACE_SECONDS_MAX);
         let expiry_starts =
-            if is_isolated { Time(u64::MAX) } else { self.available_since.plus_seconds(grace.into()) };
+            if is_isolated { Time(u64::MAX) } else { duty.available_since.plus_seconds(grace.into()) };
         let Plan { record, missing, needs_waiting, deadline } =
-            Planner::new(ctx, subscription, &duty.buffer, expiry_starts).plan();
+            Planner::new(ctx, subscription, &duty.buffer, duty.forecast.total(), expiry_starts).plan();
         if let Some(body) = record {
             duty.is_appending = true;
             ctx.propose(body, Purpose::Subscription(id));

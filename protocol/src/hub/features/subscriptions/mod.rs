@@ -13,7 +13,7 @@
 //! The live side:
 //!
 //! * [`leader`]: appends the records that `plan` chooses: deliveries, expiries and `dead_letters`. It keeps
-//!   messages in a `buffer`, which a [`scan`] of the log fills.
+//!   messages in a `buffer`, which a [`scan`] of the log fills. `forecast` saves it a write per delivery.
 //! * [`pulls`]: answers the application's pulls.
 //! * [`sockets`]: removes a session's workers when its socket ends.
 //! * [`backpressure`]: refuses publishes while a backlog is full.
@@ -22,6 +22,7 @@
 pub mod backpressure;
 mod buffer;
 mod dead_letters;
+mod forecast;
 mod index;
 pub mod leader;
 mod plan;
@@ -39,7 +40,7 @@ use std::sync::Arc;
 use crate::hub::apply::messages::MessageSource;
 use crate::hub::timer::APPEND_RETRY_MS;
 use crate::hub::{ApplyContext, LiveContext, ValidatedRecord};
-use crate::log::{Assigned, Offset, Time};
+use crate::log::{Assigned, FailureCertainty, Offset, Time};
 use crate::session::{MemoryBudget, ShareCharge};
 use leader::Leader;
 use pulls::Pulls;
@@ -125,7 +126,7 @@ impl SubscriptionUpkeep {
     }
 
     /// Notes that the leader's record for the subscription `id` has definitely not been stored.
-    pub fn on_failed(&mut self, id: Offset, now: Time) {
+    pub fn on_not_stored(&mut self, id: Offset, now: Time) {
         self.leader.iter_mut().for_each(|leader| leader.on_resolved(id, now.plus_ms(APPEND_RETRY_MS)));
     }
 
@@ -139,15 +140,20 @@ impl SubscriptionUpkeep {
         }
     }
 
-    /// Notes that the log has not answered an append. Workers may have been unable to renew their leases.
-    pub fn on_stalled(&mut self, now: Time) {
-        self.leader.iter_mut().for_each(|leader| leader.restart_grace(now));
+    /// Notes that any of this shard's appends has failed.
+    pub fn on_append_failed(&mut self, now: Time, certainty: FailureCertainty) {
+        let Some(leader) = &mut self.leader else { return };
+        leader.discard_forecasts();
+        // A definite failure may just be a full store, which only the end of leases can help to drain.
+        if certainty == FailureCertainty::Indefinite {
+            leader.restart_grace(now);
+        }
     }
 
     /// Sets whether the gateway is isolated from its cluster. No lease expires during isolation.
     pub fn set_isolated(&mut self, now: Time, is_isolated: bool) {
         if std::mem::replace(&mut self.is_isolated, is_isolated) != is_isolated {
-            self.on_stalled(now);
+            self.leader.iter_mut().for_each(|leader| leader.restart_grace(now));
         }
     }
 }

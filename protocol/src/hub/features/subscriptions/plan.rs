@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use super::buffer::Buffer;
 use super::dead_letters::DeadLetter;
+use super::forecast::Capacity;
 use super::queue::{Subscription, lease_bytes};
 use crate::hub::LiveContext;
 use crate::log::{
@@ -25,6 +26,8 @@ pub struct Planner<'a> {
     ctx: &'a LiveContext<'a>,
     subscription: &'a Subscription,
     buffer: &'a Buffer,
+    /// The capacity that records in flight will add.
+    expected: Capacity,
     /// No lease expires before this time.
     expiry_starts: Time,
     /// The messages before this offset are beyond the backlog limit, and must be skipped.
@@ -49,6 +52,7 @@ impl<'a> Planner<'a> {
         ctx: &'a LiveContext<'a>,
         subscription: &'a Subscription,
         buffer: &'a Buffer,
+        expected: Capacity,
         expiry_starts: Time,
     ) -> Self {
         let (settings, is_in_memory) = (subscription.settings(), ctx.config.is_log_in_memory);
@@ -57,12 +61,12 @@ impl<'a> Planner<'a> {
         let log = ctx.state.readable_log().filter(|_| must_skip);
         let skip_before =
             log.map_or(Offset(0), |log| log.start_within(settings.backlog_bytes_max, is_in_memory));
-        Self { ctx, subscription, buffer, expiry_starts, skip_before }
+        Self { ctx, subscription, buffer, expected, expiry_starts, skip_before }
     }
 
     /// Returns the most urgent record. Records that free places come before deliveries, which need them.
     pub fn plan(&self) -> Plan {
-        let has_credit = self.subscription.workers.picker().pick(0).is_some();
+        let has_credit = self.expected.credit > 0 || self.subscription.workers.picker().pick(0).is_some();
         let is_overdue = self.buffer.first_published_at().is_some_and(|time| self.is_past_retention(time))
             || self.subscription.cursor().offset < self.skip_before;
         let mut missing = BTreeSet::new();
@@ -194,9 +198,10 @@ impl<'a> Planner<'a> {
         let due = || self.subscription.open().filter(is_due);
         let retries =
             due().map(|open| Some((self.buffer.open_message(open.delivery.message)?, open.attempts + 1)));
-        let waiting = self.buffer.waiting().take(self.subscription.free_places());
+        let waiting = self.buffer.waiting().take(self.subscription.free_places() + self.expected.places);
         let waiting = waiting.take_while(|message| !self.is_past_retention(message.published_at));
         let (mut picker, mut messages, mut bytes) = (self.subscription.workers.picker(), Vec::new(), 0);
+        let mut expected_credit = 0..self.expected.credit;
         for candidate in retries.chain(waiting.map(|message| Some((message, 1)))) {
             let Some((message, attempt)) = candidate else {
                 if messages.is_empty() && missing.is_empty() {
@@ -206,7 +211,7 @@ impl<'a> Planner<'a> {
             };
             bytes += message.encoded_bytes();
             let fits = bytes <= self.record_bytes_max() || messages.is_empty();
-            if !fits || picker.pick(lease_bytes(message)).is_none() {
+            if !fits || (picker.pick(lease_bytes(message)).is_none() && expected_credit.next().is_none()) {
                 break;
             }
             messages.push(QueuedMessage { attempt, ..message.clone() });
@@ -224,10 +229,13 @@ impl<'a> Planner<'a> {
     }
 
     /// Moves the cursor over a stretch of the log that has no message for the subscription, so that the
-    /// stretch can be trimmed.
+    /// stretch can be trimmed. The log start rises by whole spans, so a shorter move is not worth a record.
     fn move_cursor(&self) -> Option<Body> {
         let cursor = self.buffer.cursor_after(0, self.subscription);
-        (cursor > self.subscription.cursor()).then(|| Body::Advanced(self.advanced(Vec::new())))
+        let (log, old) = (self.ctx.state.readable_log()?, self.subscription.cursor());
+        let is_worthwhile =
+            cursor > self.subscription.newest() || log.start_of_span_at(cursor.offset) > old.offset;
+        (cursor > old && is_worthwhile).then(|| Body::Advanced(self.advanced(Vec::new())))
     }
 
     fn next_deadline(&self) -> Option<Time> {

@@ -52,6 +52,10 @@ impl Workers {
         self.queue.iter()
     }
 
+    pub fn has_session(&self, id: &ConnectionId) -> bool {
+        self.sessions.contains(id)
+    }
+
     pub fn of_session(&self, id: &ConnectionId) -> Option<&Worker> {
         self.sessions.get(id)?;
         self.queue.iter().find(|worker| worker.connection_id.as_ref() == Some(id))

@@ -3,7 +3,8 @@
 use std::path::PathBuf;
 
 use super::*;
-use crate::wire::{ErrorName, StreamError, StreamId, StreamOptions};
+use crate::log::MessageRef;
+use crate::wire::{ErrorName, Outcome, StreamError, StreamId, StreamOptions, SubscriptionName};
 
 /// Returns the directory with the fixtures of a record version.
 pub(super) fn fixture_dir(version: u8) -> PathBuf {
@@ -30,6 +31,7 @@ pub(super) fn expected_records() -> Vec<(&'static str, Record)> {
         version_3_records(),
         history_records(),
         stream_records(),
+        subscription_records(),
     ]
     .concat()
 }
@@ -496,6 +498,73 @@ fn stream_records() -> Vec<(&'static str, Record)> {
         ("stream-parts", step(7, StreamChange::Parts(parts))),
         ("stream-end", step(9, StreamChange::End { error: Some(error), start_offset: Some(Offset(300)) })),
     ]
+}
+
+fn subscription_records() -> Vec<(&'static str, Record)> {
+    let plain_record = |body| fixture_record(2, 1, None, None, body);
+    let (name, c1) = (|| SubscriptionName::new("q").unwrap(), || ConnectionId::new("c-1"));
+    let settings = SubscriptionSettings {
+        groups: vec!["jobs.*".to_owned()],
+        ack_wait_seconds: 300,
+        deliveries_max: 3,
+        backoff_seconds: vec![30, 120],
+        outstanding_max: 64,
+        dead_letter_group: Some(group_name("dead")),
+        retention_seconds: 600,
+        backlog_max: Some(1_000),
+        backlog_bytes_max: 4_096,
+        on_backlog_full: BacklogPolicy::Skip,
+    };
+    let change =
+        |settings, start| Body::Subscription(Box::new(SubscriptionChange { name: name(), settings, start }));
+    let (origin, previous) = (MessageRef { offset: Offset(17), part: 2 }, Offset(300));
+    let messages = vec![QueuedMessage {
+        origin,
+        published_at: Time(1_000),
+        attempt: 2,
+        group: group_name("jobs.a"),
+        user_id: Some(UserId::new("ada")),
+        payload: Payload { kind: PayloadKind::Text, bytes: "hi".into() },
+        metadata: Metadata::new([("k", "v")]).unwrap(),
+    }];
+    let cursor = origin.next();
+    let assigned =
+        Assigned { subscription: name(), previous, epoch_prefix: 0xab, wait_seconds: 30, messages, cursor };
+    let advanced = Box::new(Advanced {
+        subscription: name(),
+        previous,
+        expired_through: Time(2_000),
+        ended: vec![origin],
+        cursor,
+    });
+    let delivery = DeliveryId { epoch_prefix: 0xab, message: origin, lease: Offset(40) };
+    let settlements = vec![Settlement {
+        subscription: name(),
+        delivery,
+        outcome: Outcome::Abandon,
+        delay_seconds: Some(60),
+    }];
+    let join =
+        WorkerChange::Join { subscription: name(), connection_id: Some(c1()), credit: 8, bytes_max: 1_024 };
+    let bodies = [
+        ("subscription", change(Some(settings.clone()), SubscriptionStart::After(Offset(7)))),
+        ("subscription-first", change(Some(settings), SubscriptionStart::First)),
+        ("subscription-deleted", change(None, SubscriptionStart::New)),
+        ("worker-join", Body::Worker(join)),
+        (
+            "worker-unsubscribe",
+            Body::Worker(WorkerChange::Unsubscribe { subscription: name(), connection_id: c1() }),
+        ),
+        ("worker-leave", Body::Worker(WorkerChange::Leave { subscription: name(), worker: previous })),
+        ("assigned", Body::Assigned(Box::new(assigned))),
+        ("advanced", Body::Advanced(advanced.clone())),
+        (
+            "transaction-dead-letters",
+            Body::Transaction(Transaction { advanced: Some(advanced), ..Transaction::default() }),
+        ),
+        ("transaction-settlement", Body::Transaction(Transaction { settlements, ..Transaction::default() })),
+    ];
+    bodies.into_iter().map(|(name, body)| (name, plain_record(body))).collect()
 }
 
 pub(super) fn fixture_record(

@@ -8,7 +8,7 @@ use proptest::sample::select;
 use super::*;
 use crate::filter::Filter;
 use crate::log::{BootId, Confirmation, MessageIdRules};
-use crate::wire::{Metadata, Payload, PayloadKind, UserId};
+use crate::wire::{Metadata, Outcome, Payload, PayloadKind, UserId};
 use fixtures::{fixture_dir, read_fixture};
 
 mod fixtures;
@@ -125,6 +125,10 @@ fn stored_numbers_never_change() {
     ];
     for (number, reason) in reasons {
         assert_eq!((reason.to_stored(), EndReason::from_stored(number)), (number, Ok(reason)));
+    }
+    let outcomes = [Outcome::Complete, Outcome::Abandon, Outcome::DeadLetter, Outcome::Renew];
+    for (number, outcome) in (1..).zip(outcomes) {
+        assert_eq!((outcome.to_stored(), Outcome::from_stored(number)), (number, Ok(outcome)));
     }
     let refusals = [
         (1, Refusal::UnknownConnection),

@@ -1,0 +1,68 @@
+//! Predicts the capacity that this shard's records in flight will add to a subscription.
+//!
+//! The leader appends an `Assigned` record right behind them, without waiting to read them back. A completion
+//! and the next delivery then share one write to the store. A wrong prediction is harmless, because the fold
+//! leases only as many messages as it can.
+
+use std::collections::VecDeque;
+
+use super::table::Subscriptions;
+use crate::log::{Body, Offset, WorkerChange};
+use crate::wire::Outcome;
+
+/// Capacity for further leases.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Capacity {
+    /// The number of messages that workers can take.
+    pub credit: usize,
+    /// The number of messages that can be opened.
+    pub places: usize,
+}
+
+/// The capacity that each record in flight will add to one subscription, by the counter in the record's key.
+#[derive(Debug, Default)]
+pub struct Forecast(VecDeque<(u64, Capacity)>);
+
+impl Forecast {
+    pub fn add(&mut self, counter: u64, capacity: Capacity) {
+        self.0.push_back((counter, capacity));
+    }
+
+    /// Forgets the records up to `counter`, which are no longer in flight.
+    pub fn remove_through(&mut self, counter: u64) {
+        self.0.retain(|(other, _)| *other > counter);
+    }
+
+    pub fn total(&self) -> Capacity {
+        self.0.iter().fold(Capacity::default(), |sum, (_, added)| Capacity {
+            credit: sum.credit + added.credit,
+            places: sum.places + added.places,
+        })
+    }
+}
+
+/// Passes the capacity that a record will add, if it takes effect, to `add` with the subscription's id.
+pub fn predict(body: &Body, subscriptions: &Subscriptions, mut add: impl FnMut(Offset, Capacity)) {
+    match body {
+        Body::Worker(WorkerChange::Join { subscription, credit, .. }) => {
+            if let Some(subscription) = subscriptions.get(subscription) {
+                add(subscription.created(), Capacity { credit: *credit as usize, places: 0 });
+            }
+        }
+        // Other outcomes are left out: an abandoned message may have to be delivered before the next one.
+        Body::Transaction(transaction) => {
+            for settlement in
+                transaction.settlements.iter().filter(|settlement| settlement.outcome == Outcome::Complete)
+            {
+                if let Some(subscription) = subscriptions.get(&settlement.subscription)
+                    && let Some(open) = subscription.leased(settlement.delivery)
+                {
+                    let is_subscribed =
+                        open.connection_id.as_ref().is_some_and(|id| subscription.workers.has_session(id));
+                    add(subscription.created(), Capacity { credit: is_subscribed.into(), places: 1 });
+                }
+            }
+        }
+        _ => {}
+    }
+}

@@ -1,0 +1,246 @@
+//! Leases, credit, and the number of writes that a delivery takes.
+
+use super::*;
+use crate::log::FailureCertainty;
+
+#[test]
+fn a_failed_attempt_is_repeated_after_its_backoff_until_the_message_is_dead() {
+    let settings =
+        SubscriptionSettings { deliveries_max: 4, backoff_seconds: vec![2, 5], ..with_dead_letters() };
+    let mut world = world_with(settings);
+    world.publish_to("g", "a");
+    let mut job = world.pull_one("q");
+    for (attempt, backoff_ms) in [(2, 2_000), (3, 5_000), (4, 5_000)] {
+        world.execute(job.settle(Outcome::Abandon)).unwrap();
+        world.pass_ms(backoff_ms - 1);
+        let pull = world.start_pull("q", 1);
+        world.commit_all();
+        assert!(world.pulled(pull).is_none());
+        world.pass_ms(1);
+        job = world.pulled(pull).unwrap().remove(0);
+        assert_eq!(job.attempt(), attempt);
+    }
+    world.pass_ms(ACK_WAIT_MS);
+    assert_eq!(world.pull_one("dead").0.metadata.get_ignoring_case("reason"), Some("deliveriesMax"));
+    let counts = world.status("q").counts;
+    assert_eq!(
+        (counts.delivered, counts.redelivered, counts.expired_leases, counts.dead_lettered),
+        (4, 3, 1, 1)
+    );
+}
+
+#[test]
+fn a_worker_that_was_overtaken_publishes_nothing() {
+    let mut world = world_with(over("g"));
+    let watcher = world.open_in("watcher", &["out"]);
+    world.publish_to("g", "a");
+    world.publish_to("g", "b");
+    let (slow, other) = (world.pull_one("q"), world.pull_one("q"));
+    world.pass_ms(ACK_WAIT_MS - 1);
+    world.execute(other.settle(Outcome::Renew)).unwrap();
+    world.pass_ms(1);
+    let fast = world.pull_one("q");
+    let finish = |job: &Job, text| Action::Transact {
+        items: vec![item("out", text)],
+        settlements: vec![other.settlement(Outcome::Complete), job.settlement(Outcome::Complete)],
+    };
+    assert_eq!(world.execute_with(finish(&slow, "slow"), request_key(1), None), STALE);
+    assert_eq!(world.status("q").leased, 2, "the current lease is not settled either");
+    for outcome in [CommandOutcome::Executed, CommandOutcome::Duplicate] {
+        assert_eq!(world.execute_with(finish(&fast, "fast"), request_key(1), None), Ok(outcome));
+    }
+    assert_eq!(world.execute(finish(&fast, "again")), STALE);
+    assert_eq!(world.read_frames(&watcher), ["1 fast"]);
+}
+
+#[test]
+fn a_settlement_that_is_fenced_of_another_epoch_or_repeated_changes_nothing() {
+    let mut world = world_with(over("g"));
+    world.publish_to("g", "a");
+    let job = world.pull_one("q");
+    let fenced = Some(crate::log::ProducerEpoch::FENCED);
+    assert_eq!(
+        world.execute_with(job.settle(Outcome::Complete), None, fenced),
+        Err(CommandError::ProducerFenced)
+    );
+    let current = job.settlement(Outcome::Complete);
+    let foreign =
+        Settlement { delivery: DeliveryId { epoch_prefix: 1, ..current.delivery }, ..current.clone() };
+    for settlements in [vec![foreign], vec![current.clone(), current]] {
+        assert_eq!(world.execute(Action::Transact { items: Vec::new(), settlements }), STALE);
+    }
+    assert_eq!(world.status("q").leased, 1);
+}
+
+#[test]
+fn sessions_take_turns_within_their_credit() {
+    let mut world = world_with(over("g"));
+    let (alice, bob) = (world.open("alice"), world.open("bob"));
+    world.add_worker("alice", 3, u64::MAX);
+    world.add_worker("bob", 2, u64::MAX);
+    world.publish_to("g", "1");
+    let items = (2..=7).map(|number| item("g", &number.to_string())).collect();
+    world.execute(Action::Transact { items, settlements: Vec::new() }).unwrap();
+    assert_eq!(summaries(&world.jobs_of(&alice)), ["1/1", "3/1", "5/1"]);
+    assert_eq!(summaries(&world.jobs_of(&bob)), ["2/1", "4/1"]);
+    assert_eq!(world.record_summaries().last().unwrap(), "assigned 4", "one record serves both");
+
+    world.add_worker("bob", 2, u64::MAX);
+    assert_eq!(world.jobs_of(&bob).len(), 2, "its earlier leases still count");
+    world.execute(world.jobs_of(&bob)[0].settle(Outcome::Complete)).unwrap();
+    assert_eq!(summaries(&world.jobs_of(&bob)), ["2/1", "4/1", "6/1"]);
+    assert_eq!(audit_of([&world.shard]).imbalance, 0);
+}
+
+#[test]
+fn only_a_sessions_first_lease_may_exceed_its_byte_limit() {
+    let mut world = world_with(over("g"));
+    let alice = world.open("alice");
+    ["too large", "1", "23", "4"].into_iter().for_each(|text| world.publish_to("g", text));
+    world.add_worker("alice", 9, 3);
+    assert_eq!(summaries(&world.jobs_of(&alice)), ["too large/1"]);
+    world.execute(world.jobs_of(&alice)[0].settle(Outcome::Complete)).unwrap();
+    assert_eq!(summaries(&world.jobs_of(&alice)[1..]), ["1/1", "23/1"]);
+}
+
+#[test]
+fn a_completion_and_the_next_delivery_share_a_write_and_need_no_read() {
+    let mut world = world_with(SubscriptionSettings { outstanding_max: 1, ..over("g") });
+    let alice = world.open("alice");
+    world.add_worker("alice", 1, u64::MAX);
+    (0..5).for_each(|number| world.publish_to("g", &number.to_string()));
+    for number in 0..4 {
+        world.command(world.jobs_of(&alice)[number].settle(Outcome::Complete));
+        assert_eq!((world.appends.len(), world.scans.len()), (2, 0));
+        world.store();
+        world.store();
+        world.apply();
+        assert_eq!((world.jobs_of(&alice).len(), world.appends.len()), (number + 2, 0));
+    }
+}
+
+#[test]
+fn a_pull_and_its_delivery_share_a_write() {
+    let mut world = world_with(over("g"));
+    world.publish_to("g", "a");
+    let pull = world.start_pull("q", 1);
+    world.store();
+    world.store();
+    world.apply();
+    assert_eq!(summaries(&world.pulled(pull).unwrap()), ["a/1"]);
+    assert_eq!(world.status("q").workers, 0);
+}
+
+#[test]
+fn a_delivery_behind_a_completion_that_failed_leases_nothing() {
+    let mut world = world_with(SubscriptionSettings { outstanding_max: 1, ..over("g") });
+    let alice = world.open("alice");
+    world.add_worker("alice", 9, u64::MAX);
+    ["a", "b"].into_iter().for_each(|text| world.publish_to("g", text));
+    let complete = world.jobs_of(&alice)[0].settle(Outcome::Complete);
+    world.command(complete.clone());
+    world.fail(FailureCertainty::Definite);
+    world.commit_all();
+    assert_eq!((summaries(&world.jobs_of(&alice)), world.status("q").waiting), (vec!["a/1".to_owned()], 1));
+    world.execute(complete).unwrap();
+    assert_eq!(summaries(&world.jobs_of(&alice)), ["a/1", "b/1"]);
+}
+
+#[test]
+fn a_delivery_that_is_not_stored_is_planned_again_and_one_stored_twice_counts_once() {
+    let mut world = world_with(over("g"));
+    let alice = world.open("alice");
+    world.add_worker("alice", 9, u64::MAX);
+    world.command(send_action(to_group("g"), "a"));
+    world.store();
+    world.apply();
+    world.fail(FailureCertainty::Definite);
+    assert_eq!(world.pending_record_count(), 0);
+    world.wait_ms(100);
+    world.fail_but_store();
+    world.pass_ms(100);
+    assert_eq!(world.record_summaries().iter().filter(|summary| *summary == "assigned 1").count(), 2);
+    assert_eq!(summaries(&world.jobs_of(&alice)), ["a/1"]);
+}
+
+#[test]
+fn leases_and_unacknowledged_deliveries_survive_a_restart_but_workers_do_not() {
+    for restart in [World::restart, World::restart_from_checkpoint] {
+        let mut world = world_with(over("g"));
+        let alice = world.open("alice");
+        world.add_worker("alice", 1, u64::MAX);
+        ["a", "b"].into_iter().for_each(|text| world.publish_to("g", text));
+        let job = world.jobs_of(&alice).remove(0);
+        world.now = world.now.plus_ms(2 * ACK_WAIT_MS);
+        restart(&mut world);
+        assert_eq!(world.jobs_of(&alice)[0].0, job.0);
+        assert_eq!(world.status("q").workers, 0);
+        world.add_worker("alice", 1, u64::MAX);
+        world.pass_ms(ACK_WAIT_MS - 1);
+        assert_eq!(world.jobs_of(&alice).len(), 1, "the lease takes its credit, and has not expired");
+        world.execute(job.settle(Outcome::Complete)).unwrap();
+        assert_eq!(summaries(&world.jobs_of(&alice)), ["a/1", "b/1"]);
+    }
+}
+
+#[test]
+fn no_lease_expires_until_one_ack_wait_after_an_outage() {
+    let isolate = |world: &mut World| {
+        world.start_pull("q", 1);
+        world.commit_all();
+        world.handle(Input::SetIsolated(true));
+        world.pass_ms(5 * ACK_WAIT_MS);
+        world.handle(Input::SetIsolated(false));
+    };
+    let time_out = |world: &mut World| {
+        world.pull_one("q");
+        world.pass_ms(ACK_WAIT_MS - 1);
+        world.command(send_action(to_group("other"), "x"));
+        world.fail_but_store();
+        world.apply();
+    };
+    let stall = |world: &mut World| {
+        world.start_pull("q", 1);
+        world.now = world.now.plus_ms(2 * ACK_WAIT_MS);
+        world.commit_all();
+    };
+    for outage in [isolate, time_out, stall] {
+        let mut world = world_with(over("g"));
+        world.publish_to("g", "a");
+        outage(&mut world);
+        world.pass_ms(ACK_WAIT_MS - 1);
+        assert_eq!(world.status("q").leased, 1);
+        world.pass_ms(1);
+        assert_eq!(world.status("q").leased, 0);
+    }
+}
+
+#[test]
+fn retention_ends_waiting_messages_and_those_in_backoff_but_not_leased_ones() {
+    let settings = SubscriptionSettings {
+        retention_seconds: 60,
+        ack_wait_seconds: 600,
+        backoff_seconds: vec![600],
+        outstanding_max: 2,
+        ..with_dead_letters()
+    };
+    for has_restarted in [false, true] {
+        let mut world = world_with(settings.clone());
+        ["leased", "backoff", "waiting"].into_iter().for_each(|text| world.publish_to("g", text));
+        let jobs = world.pull("q", 2);
+        world.execute(jobs[1].settle(Outcome::Abandon)).unwrap();
+        world.pass_ms(59_999);
+        world.publish_to("g", "new");
+        if has_restarted {
+            world.restart_from_checkpoint();
+            world.commit_all();
+        }
+        assert_eq!(world.status("q").counts.dead_lettered, 0);
+        world.pass_ms(1);
+        let letters = world.pull("dead", 9);
+        assert_eq!(summaries(&letters), ["backoff/1", "waiting/1"]);
+        assert_eq!(letters[1].0.metadata.get_ignoring_case("reason"), Some("retention"));
+        world.execute(jobs[0].settle(Outcome::Complete)).unwrap();
+        assert_eq!(summaries(&world.pull("q", 9)), ["new/1"]);
+    }
+}
