@@ -73,7 +73,8 @@
 //! * It is a join that rewinds from a position which the log has not reached.
 //! * Its session has ended.
 //! * In a shared log, the gateway that wrote it is gone, or is too old for the hub's feature level.
-//! * It carries a condition that no longer holds, such as the number that a stream expects next.
+//! * It carries a condition that no longer holds, such as the number that a stream expects next, or the lease
+//!   that a worker settles.
 //!
 //! A record's condition may depend only on hub-wide state or on the record's own session, and its effect on
 //! other sessions only on hub-wide state, so that all shards and gateways reach the same result. Hub-wide
@@ -116,6 +117,9 @@
 //!
 //! If it is unknown whether an append succeeded, the append is retried with the same key. The fold ignores
 //! the second copy.
+//!
+//! The leader's duties, such as assigning a subscription's messages, are derived from the fold. So a new
+//! leader needs no handover.
 //!
 //! A record is written only if the hub's *feature level* allows its version. The level is in the log, and
 //! rises only when every gateway can read that version.
@@ -162,8 +166,10 @@
 //!
 //! The log is never trimmed past data that a live session still needs. The few messages that an idle session
 //! still needs are copied into the checkpoint, so that the session cannot block trimming. The checkpoint also
-//! stores the messages that groups keep for late joiners. A hub with log retention has a *log start*, which
-//! only a record can raise, and its log is never trimmed past that.
+//! stores the messages that groups keep for late joiners. A hub with log retention or a subscription has a
+//! *log start*, which only a record can raise, and its log is never trimmed past that. The log start never
+//! passes a message that a subscription still needs. A subscription drops a message only by a record that
+//! counts it.
 //!
 //! ## R14: Stored positions advance only through records
 //!
@@ -171,6 +177,9 @@
 //! a message changes the hub's state, one record both makes that change and advances the position. If the
 //! effect is outside the hub, the position advances only after the effect. A record that replaces a stored
 //! value, such as the hub's rules, also names the old one, and is ignored if that differs.
+//!
+//! Each of the leader's records for a subscription names the one before it in this way, so its cursor skips
+//! and repeats nothing, whichever appends fail.
 //!
 //! Sequence acks therefore go into the log, as *ack floors*: the sequence id up to which a client has
 //! acknowledged everything. An ack floor is appended at most one second after the ack, or immediately once

@@ -191,13 +191,20 @@ impl Leader {
         }
     }
 
-    pub fn on_scanned(&mut self, ctx: &LiveContext, scan: LogScan) {
+    pub fn on_scanned(&mut self, ctx: &LiveContext, mut scan: LogScan) {
         self.scans_in_flight = self.scans_in_flight.saturating_sub(1);
         let id = scan.subscription;
         let subscription = ctx.state.subscriptions().and_then(|subscriptions| subscriptions.by_id(id));
         let Some((duty, subscription)) = self.duties.get_mut(&id).zip(subscription) else { return };
         if !scan.is_complete() || (scan.wanted.is_some() && scan.messages.is_empty()) {
             duty.paused_until = ctx.now.plus_ms(APPEND_RETRY_MS);
+        }
+        // A subscription that starts in the retained log does not get history that had been deleted by then.
+        if let Some(log) = ctx.state.readable_log().filter(|_| scan.wanted.is_none()) {
+            scan.messages.retain(|message| {
+                let visible_from = log.start_after_deletion(&message.group);
+                message.origin.offset >= visible_from || visible_from > id
+            });
         }
         duty.is_scanning = false;
         duty.buffer.fill(scan, subscription);

@@ -206,6 +206,20 @@ fn a_subscription_can_start_in_the_retained_log() {
 }
 
 #[test]
+fn deleting_history_hides_messages_only_from_later_subscriptions() {
+    let mut world = world_with(over("g"));
+    world.publish_to("g", "0");
+    world.execute(put("before", over("g"), SubscriptionStart::First)).unwrap();
+    world.execute(Action::DeleteHistory(group("g"))).unwrap();
+    world.publish_to("g", "1");
+    world.execute(put("after", over("g"), SubscriptionStart::First)).unwrap();
+    world.restart();
+    for (subscription, expected) in [("q", &[0, 1][..]), ("before", &[0, 1]), ("after", &[1])] {
+        assert_eq!(drain(&mut world, subscription), expected);
+    }
+}
+
+#[test]
 fn only_the_skip_policy_drops_the_oldest_messages_at_the_byte_limit() {
     const LIMIT: u64 = 2 << 20;
     let limited =

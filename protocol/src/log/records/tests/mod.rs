@@ -148,8 +148,10 @@ fn a_full_log_accepts_only_the_listed_records() {
         infos.filter(|info| info.class == class).map(|info| info.name).collect()
     };
     let essential = [
+        "advances of subscriptions",
         "boots",
         "changes of rules",
+        "changes of subscriptions",
         "closes by the application",
         "deletions of history",
         "feature levels",
@@ -164,7 +166,10 @@ fn a_full_log_accepts_only_the_listed_records() {
         "sessions ended",
         "sessions released",
         "stream ends",
+        "workers left",
     ];
+    let draining = ["deliveries to workers", "settlements and dead letters", "workers joined"];
+    assert_eq!(names_of(ReserveClass::Draining), draining.into());
     assert_eq!(names_of(ReserveClass::Essential), essential.into());
     assert_eq!(names_of(ReserveClass::Unconditional), ["gateways gone", "gateways started"].into());
 }
