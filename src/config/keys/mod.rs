@@ -475,6 +475,7 @@ config_tables! {
         ///
         /// Danger: at level 2, the retry guard, message ids, invocations, transactions, producers and the
         /// delivery audit are off. Below level 4, so are history, log retention, streams and presence.
+        /// Subscriptions need level 5.
         feature_level_max: Option<u8> = None, range: 2..=255, example: 3, reloadable: true;
 
         /// The metadata key whose value is a message's id, in any case. A hub publishes a message only once
