@@ -189,6 +189,22 @@ impl AccessKeys {
         Ok(url)
     }
 
+    /// Creates a token for REST requests to `url`, signed with the primary key.
+    ///
+    /// # Errors
+    /// Fails if signing fails.
+    pub fn sign_rest_token(
+        &self,
+        url: &Url,
+        now_unix_seconds: u64,
+        validity_seconds: u64,
+    ) -> Result<String, SignError> {
+        let exp = now_unix_seconds.saturating_add(validity_seconds);
+        let claims =
+            SignedClaims { aud: url.as_str(), iat: now_unix_seconds, exp, sub: None, role: &[], group: &[] };
+        jwt::encode(&claims, self.current().signing_key()).map_err(|_| SignError::Failed)
+    }
+
     /// Verifies an application's token for one request to the REST API, and returns the name of the key that
     /// signed it.
     ///

@@ -14,6 +14,7 @@ use oncewire::store::{ClusterReport, Log, NatsStore, Store, StoreError, StreamRe
 use oncewire_protocol::cluster::HEARTBEAT_INTERVAL_MS;
 use oncewire_protocol::log::{Body, NodeName, NodeStatus};
 
+use super::table::format_table;
 use crate::args::ClusterArgs;
 use crate::failure::{Failure, print, usage_failure};
 use crate::process::block_on;
@@ -180,21 +181,6 @@ fn stream_row(stream: &StreamReport) -> [String; 5] {
         HumanCount(stream.messages).to_string(),
         format!("{}{limit_suffix}", HumanBytes(stream.bytes)),
     ]
-}
-
-/// Formats rows as left-aligned columns under a header.
-fn format_table<const COLUMNS: usize>(
-    header: [&str; COLUMNS],
-    rows: impl Iterator<Item = [String; COLUMNS]>,
-) -> String {
-    let rows: Vec<_> = std::iter::once(header.map(str::to_owned)).chain(rows).collect();
-    let widths: [_; COLUMNS] =
-        std::array::from_fn(|column| rows.iter().map(|row| row[column].len()).max().unwrap_or_default());
-    let format_row = |row: &[String; COLUMNS]| {
-        let cells: Vec<_> = row.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}")).collect();
-        cells.join("  ").trim_end().to_owned()
-    };
-    rows.iter().map(format_row).collect::<Vec<_>>().join("\n")
 }
 
 #[cfg(test)]

@@ -14,6 +14,8 @@ mod health;
 mod log;
 mod rules;
 mod serve;
+mod subscription;
+mod table;
 mod token;
 mod top;
 
@@ -41,6 +43,7 @@ pub fn run() -> Result<(), Failure> {
         Command::Send(args) => send::run(&args),
         Command::Listen(args) => listen::run(&args),
         Command::Token(args) => token::run(&args),
+        Command::Subscription(command) => subscription::run(&command),
         Command::Top(args) => top::run(&args),
         Command::Config(command) => config::run(&command),
         Command::Rules(command) => rules::run(&command),
@@ -84,6 +87,9 @@ enum Command {
     /// Print a client URL with an access token.
     #[command(after_help = token::EXAMPLES)]
     Token(token::TokenArgs),
+    /// Create, inspect or delete durable subscriptions, or replay dead letters.
+    #[command(subcommand, after_help = subscription::EXAMPLES)]
+    Subscription(Box<subscription::SubscriptionCommand>),
     /// Monitor a gateway or a cluster: throughput, hubs, slow clients and ended sessions.
     Top(top::TopArgs),
     /// Check or show the configuration, or print a sample.

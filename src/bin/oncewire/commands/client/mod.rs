@@ -13,3 +13,4 @@ pub mod send;
 mod target;
 
 pub use output::escape_controls;
+pub use target::{Gateway, parse_gateway};

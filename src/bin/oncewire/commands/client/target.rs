@@ -62,28 +62,16 @@ impl Target {
     /// # Errors
     /// Fails if the flags do not identify a gateway, or contradict each other.
     pub fn new(args: &ConnectionArgs) -> Result<Self, Failure> {
-        if let Some(problem) = args.connect.as_ref().and_then(|secret| secret.problem()) {
-            return Err(invalid_target_error(&problem.to_string()));
-        }
-        let dev_url = format!("http://{}", args.dev_address);
-        let text = args.connect.as_ref().map_or(dev_url.as_str(), |secret| secret.expose().trim());
-        let (endpoint, key) = match Url::parse(text) {
-            Ok(url) if matches!(url.scheme(), "ws" | "wss") => {
-                if args.hub.is_some() || args.user.is_some() {
-                    return Err(invalid_target_error("--hub and --user are not allowed with a client URL"));
-                }
-                return Ok(Self::ClientUrl(url));
+        match parse_gateway(args.connect.as_ref(), args.dev_address)? {
+            Gateway::ClientUrl(_) if args.hub.is_some() || args.user.is_some() => {
+                Err(invalid_target_error("--hub and --user are not allowed with a client URL"))
             }
-            Ok(url) if is_loopback(&url) && url.query().is_none() => (url, DEVELOPMENT_KEY),
-            _ => parse_connection_string(text)?,
-        };
-        Ok(Self::AccessKey {
-            endpoint,
-            keys: Box::new(AccessKeys::new(key, None).map_err(usage_failure)?),
-            hub: args.hub.as_ref().map_or(DEVELOPMENT_HUB, |hub| hub.as_str()).to_owned(),
-            user: args.user.clone(),
-            is_dev: key == DEVELOPMENT_KEY,
-        })
+            Gateway::ClientUrl(url) => Ok(Self::ClientUrl(url)),
+            Gateway::AccessKey { endpoint, keys, is_dev } => {
+                let hub = args.hub.as_ref().map_or(DEVELOPMENT_HUB, |hub| hub.as_str()).to_owned();
+                Ok(Self::AccessKey { endpoint, keys, hub, user: args.user.clone(), is_dev })
+            }
+        }
     }
 
     /// Returns the client URL, including its token.
@@ -103,6 +91,28 @@ impl Target {
     pub fn is_dev(&self) -> bool {
         matches!(self, Self::AccessKey { is_dev: true, .. })
     }
+}
+
+/// The value of `--connect`: a [`Target`] without its hub and user.
+pub enum Gateway {
+    ClientUrl(Url),
+    AccessKey { endpoint: Url, keys: Box<AccessKeys>, is_dev: bool },
+}
+
+/// Parses the value of `--connect`. Without one, the gateway is the `oncewire dev` at `dev_address`.
+pub fn parse_gateway(connect: Option<&Secret>, dev_address: SocketAddr) -> Result<Gateway, Failure> {
+    if let Some(problem) = connect.and_then(|secret| secret.problem()) {
+        return Err(invalid_target_error(&problem.to_string()));
+    }
+    let dev_url = format!("http://{dev_address}");
+    let text = connect.map_or(dev_url.as_str(), |secret| secret.expose().trim());
+    let (endpoint, key) = match Url::parse(text) {
+        Ok(url) if matches!(url.scheme(), "ws" | "wss") => return Ok(Gateway::ClientUrl(url)),
+        Ok(url) if is_loopback(&url) && url.query().is_none() => (url, DEVELOPMENT_KEY),
+        _ => parse_connection_string(text)?,
+    };
+    let keys = Box::new(AccessKeys::new(key, None).map_err(usage_failure)?);
+    Ok(Gateway::AccessKey { endpoint, keys, is_dev: key == DEVELOPMENT_KEY })
 }
 
 /// Parses a connection string (`Endpoint=URL;AccessKey=KEY;`) into its endpoint and key. As in the official

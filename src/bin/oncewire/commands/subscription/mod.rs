@@ -1,0 +1,312 @@
+//! `oncewire subscription`: manages durable subscriptions through a gateway's REST API. The gateway validates
+//! the settings and supplies their defaults.
+
+mod replay;
+mod rest_client;
+
+use anyhow::Context as _;
+use axum::http::{Method, StatusCode};
+use clap::{Args, Subcommand};
+use indicatif::{HumanBytes, HumanCount};
+use oncewire_protocol::wire::SubscriptionName;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+
+use super::client::escape_controls;
+use super::table::format_table;
+use crate::failure::{Failure, print};
+use crate::process::block_on;
+use replay::ReplayArgs;
+use rest_client::{RestArgs, RestClient};
+
+/// The last section of `subscription --help`.
+pub const EXAMPLES: &str = "\
+Examples:
+  oncewire subscription create mailer --group 'orders.**' --dead-letter-group dead.mailer
+      Queue the messages of these groups for workers, on the local `oncewire dev`.
+  ONCEWIRE_CONNECT=\"$(cat connection-string)\" oncewire subscription list --hub shop
+      Show the backlog of each subscription of a hub in production.";
+
+/// The subcommands of `subscription`.
+#[derive(Debug, Subcommand)]
+pub enum SubscriptionCommand {
+    /// Create a subscription, or replace the settings of an existing one.
+    #[command(after_help = "A setting that is not given gets its default, also in an existing subscription.")]
+    Create(CreateArgs),
+    /// List the subscriptions of a hub, with their backlogs.
+    List(ListArgs),
+    /// Show a subscription's settings and counters.
+    Show(ShowArgs),
+    /// Delete a subscription. Messages that it has not completed are lost to its workers.
+    Delete(DeleteArgs),
+    /// Publish dead letters again, each to the group that it came from.
+    #[command(after_help = replay::HELP)]
+    Replay(ReplayArgs),
+}
+
+/// Arguments of `subscription create`.
+#[derive(Debug, Args)]
+pub struct CreateArgs {
+    #[command(flatten)]
+    settings: Settings,
+
+    /// Where a new subscription starts: new (with the next message), first (with the oldest that the log
+    /// keeps), or after a position [default: new]
+    #[arg(long, value_name = "START")]
+    from: Option<String>,
+
+    #[command(flatten)]
+    subscription: ShowArgs,
+}
+
+/// Arguments of `subscription list`.
+#[derive(Debug, Args)]
+pub struct ListArgs {
+    /// Print each subscription as one JSON object
+    #[arg(long)]
+    json: bool,
+
+    #[command(flatten)]
+    rest: RestArgs,
+}
+
+/// Arguments of `subscription show`.
+#[derive(Debug, Args)]
+pub struct ShowArgs {
+    /// The subscription's name
+    #[arg(value_parser = SubscriptionName::new)]
+    name: SubscriptionName,
+
+    /// Print the subscription as one JSON object
+    #[arg(long)]
+    json: bool,
+
+    #[command(flatten)]
+    rest: RestArgs,
+}
+
+/// Arguments of `subscription delete`.
+#[derive(Debug, Args)]
+pub struct DeleteArgs {
+    /// The subscription's name
+    #[arg(value_parser = SubscriptionName::new)]
+    name: SubscriptionName,
+
+    #[command(flatten)]
+    rest: RestArgs,
+}
+
+/// A subscription's settings, as flags and as JSON.
+#[derive(Debug, Args, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Settings {
+    /// A group whose messages are queued, or a pattern such as 'orders.**'; can be repeated. The groups of an
+    /// existing subscription can't be changed
+    #[arg(long = "group", value_name = "PATTERN", required = true)]
+    groups: Vec<String>,
+
+    /// Time that a worker has to settle a message or to renew its lease [default: 30]
+    #[arg(long, value_name = "SECONDS")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ack_wait_seconds: Option<u32>,
+
+    /// Number of attempts after which a message is a dead letter [default: 10]
+    #[arg(long, value_name = "COUNT")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    deliveries_max: Option<u32>,
+
+    /// Delays before the second and later attempts, such as 30,120. The last one repeats [default: 1,5,30]
+    #[arg(long, value_name = "SECONDS", value_delimiter = ',')]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    backoff_seconds: Vec<u32>,
+
+    /// Number of messages that may be leased or in backoff at once. 1 keeps their order [default: 100]
+    #[arg(long, value_name = "COUNT")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    outstanding_max: Option<u32>,
+
+    /// The group that dead letters are published to. It needs a subscription or history of its own [default:
+    /// they are skipped]
+    #[arg(long, value_name = "GROUP")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    dead_letter_group: Option<String>,
+
+    /// Age at which a waiting message becomes a dead letter [default: 604800]
+    #[arg(long, value_name = "SECONDS")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    retention_seconds: Option<u32>,
+
+    /// Number of waiting and outstanding messages at which publishes to the groups are refused [default: no
+    /// limit]
+    #[arg(long, value_name = "COUNT")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    backlog_max: Option<u64>,
+
+    /// What happens when the backlog is twice log_retention_bytes_max: the hub refuses all publishes, or the
+    /// subscription skips its oldest messages [default: refuse]
+    #[arg(long, value_name = "POLICY", value_parser = ["refuse", "skip"])]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    on_backlog_full: Option<String>,
+}
+
+/// The body of a request that creates a subscription.
+#[derive(Serialize)]
+struct CreateBody<'a> {
+    #[serde(flatten)]
+    settings: &'a Settings,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    from: Option<&'a str>,
+}
+
+/// A subscription, as the REST API describes it.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Subscription {
+    name: String,
+    #[serde(flatten)]
+    settings: Settings,
+    position: String,
+    waiting: u64,
+    outstanding: u64,
+    completed: u64,
+    redelivered: u64,
+    dead_lettered: u64,
+    skipped: u64,
+    workers: u64,
+    backlog_bytes: u64,
+}
+
+/// A response with a list.
+#[derive(Deserialize)]
+struct List<T> {
+    value: Vec<T>,
+}
+
+/// Runs the subcommand.
+pub fn run(command: &SubscriptionCommand) -> Result<(), Failure> {
+    block_on(async {
+        match command {
+            SubscriptionCommand::Create(args) => create(args).await,
+            SubscriptionCommand::List(args) => list(args).await,
+            SubscriptionCommand::Show(args) => show(args).await,
+            SubscriptionCommand::Delete(args) => delete(args).await,
+            SubscriptionCommand::Replay(args) => {
+                let client = RestClient::new(&args.rest)?;
+                let Subscription { waiting, outstanding, .. } = parse(&fetch(&client, &args.name).await?)?;
+                replay::run(&client, args, waiting + outstanding).await
+            }
+        }
+    })
+}
+
+async fn create(CreateArgs { settings, from, subscription }: &CreateArgs) -> Result<(), Failure> {
+    let (ShowArgs { name, json, .. }, client) = (subscription, RestClient::new(&subscription.rest)?);
+    let body = serde_json::to_string(&CreateBody { settings, from: from.as_deref() })?;
+    let response = client.call(Method::PUT, &["subscriptions", name.as_str()], body).await?;
+    if *json {
+        return print_json(&parse::<Box<RawValue>>(response.body())?);
+    }
+    let verb = if response.status() == StatusCode::CREATED { "created" } else { "updated" };
+    let details = format_details(&parse(response.body())?);
+    print(&format!("{verb} subscription {name} in hub {}\n{details}", client.hub))
+}
+
+async fn list(ListArgs { json, rest }: &ListArgs) -> Result<(), Failure> {
+    let client = RestClient::new(rest)?;
+    let body = client.call(Method::GET, &["subscriptions"], String::new()).await?.into_body();
+    if *json {
+        return parse::<List<&RawValue>>(&body)?.value.into_iter().try_for_each(print_json);
+    }
+    let subscriptions = parse::<List<Subscription>>(&body)?.value;
+    if subscriptions.is_empty() {
+        return print(&format!("hub {} has no subscriptions", client.hub));
+    }
+    let header = [
+        "NAME",
+        "WAITING",
+        "OUTSTANDING",
+        "WORKERS",
+        "COMPLETED",
+        "DEAD-LETTERED",
+        "SKIPPED",
+        "BACKLOG",
+        "GROUPS",
+    ];
+    print(&format_table(header, subscriptions.iter().map(table_row)))
+}
+
+async fn show(ShowArgs { name, json, rest }: &ShowArgs) -> Result<(), Failure> {
+    let client = RestClient::new(rest)?;
+    let body = fetch(&client, name).await?;
+    if *json {
+        return print_json(parse(&body)?);
+    }
+    print(&format!("subscription {name} in hub {}\n{}", client.hub, format_details(&parse(&body)?)))
+}
+
+async fn delete(DeleteArgs { name, rest }: &DeleteArgs) -> Result<(), Failure> {
+    let client = RestClient::new(rest)?;
+    // The API also reports success for a subscription that does not exist, which would hide a wrong hub or name.
+    let Subscription { waiting, outstanding, .. } = parse(&fetch(&client, name).await?)?;
+    client.call(Method::DELETE, &["subscriptions", name.as_str()], String::new()).await?;
+    let unfinished = HumanCount(waiting + outstanding);
+    print(&format!("deleted subscription {name} in hub {}; unfinished messages: {unfinished}", client.hub))
+}
+
+/// Returns a subscription's JSON.
+async fn fetch(client: &RestClient, name: &SubscriptionName) -> Result<bytes::Bytes, Failure> {
+    Ok(client.call(Method::GET, &["subscriptions", name.as_str()], String::new()).await?.into_body())
+}
+
+fn parse<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, Failure> {
+    Ok(serde_json::from_slice(body).context("the response does not describe subscriptions")?)
+}
+
+fn print_json(json: &RawValue) -> Result<(), Failure> {
+    print(&escape_controls(json.get()))
+}
+
+fn table_row(subscription: &Subscription) -> [String; 9] {
+    let count = |count| HumanCount(count).to_string();
+    [
+        escape_controls(&subscription.name),
+        count(subscription.waiting),
+        count(subscription.outstanding),
+        count(subscription.workers),
+        count(subscription.completed),
+        count(subscription.dead_lettered),
+        count(subscription.skipped),
+        HumanBytes(subscription.backlog_bytes).to_string(),
+        escape_controls(&subscription.settings.groups.join(", ")),
+    ]
+}
+
+/// Formats one indented line for each setting and counter. Settings are named like their flags.
+fn format_details(subscription: &Subscription) -> String {
+    fn list<T: ToString>(values: impl IntoIterator<Item = T>) -> String {
+        let values: Vec<_> = values.into_iter().map(|value| value.to_string()).collect();
+        if values.is_empty() { "none".to_owned() } else { values.join(", ") }
+    }
+    let (settings, count) = (&subscription.settings, |count| HumanCount(count).to_string());
+    let lines = [
+        ("groups", list(&settings.groups)),
+        ("ack-wait-seconds", list(settings.ack_wait_seconds)),
+        ("deliveries-max", list(settings.deliveries_max)),
+        ("backoff-seconds", list(&settings.backoff_seconds)),
+        ("outstanding-max", list(settings.outstanding_max)),
+        ("dead-letter-group", list(&settings.dead_letter_group)),
+        ("retention-seconds", list(settings.retention_seconds)),
+        ("backlog-max", list(settings.backlog_max)),
+        ("on-backlog-full", list(&settings.on_backlog_full)),
+        ("position", subscription.position.clone()),
+        ("backlog", HumanBytes(subscription.backlog_bytes).to_string()),
+        ("workers", count(subscription.workers)),
+        ("waiting", count(subscription.waiting)),
+        ("outstanding", count(subscription.outstanding)),
+        ("completed", count(subscription.completed)),
+        ("redelivered", count(subscription.redelivered)),
+        ("dead-lettered", count(subscription.dead_lettered)),
+        ("skipped", count(subscription.skipped)),
+    ];
+    lines.map(|(name, value)| format!("  {name}: {}", escape_controls(&value))).join("\n")
+}

@@ -1,0 +1,158 @@
+//! `oncewire subscription replay`: works off a subscription that holds dead letters.
+//!
+//! One transaction publishes a dead letter again and completes it. So whenever the command fails or is killed,
+//! each dead letter has either been replayed once or is still in the subscription.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow};
+use axum::http::{Method, StatusCode};
+use clap::Args;
+use oncewire_protocol::wire::{GroupName, SubscriptionName};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use serde_json::value::RawValue;
+
+use super::rest_client::{RestArgs, RestClient};
+use crate::failure::{Failure, print};
+
+/// The last section of `subscription replay --help`.
+pub const HELP: &str = "\
+Each dead letter is published and completed in one transaction, so the command can be interrupted and repeated.
+A replayed message is a new message: every member and every subscription of its group gets it.";
+
+/// The metadata key that names the group to which a dead letter was first published.
+const SOURCE_GROUP_KEY: &str = "source-group";
+/// The other metadata keys that the gateway adds to a dead letter.
+const OTHER_KEYS: [&str; 4] = ["subscription", "attempts", "position", "reason"];
+/// How long a pull waits for the next dead letter, in seconds.
+const PULL_SECONDS: &str = "10";
+/// The pause before a transaction is sent again because the backlog of its group is full. It is below the
+/// shortest lease.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// The maximum number of such pauses for one dead letter.
+const RETRIES_MAX: u32 = 120;
+
+/// Arguments of `subscription replay`.
+#[derive(Debug, Args)]
+pub struct ReplayArgs {
+    /// The subscription that holds the dead letters, not the one that they failed in
+    #[arg(value_parser = SubscriptionName::new)]
+    pub name: SubscriptionName,
+
+    /// Replay at most this many, oldest first [default: those that the subscription counts at the start]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
+    count: Option<u64>,
+
+    /// Publish them to this group instead
+    #[arg(long, value_name = "GROUP", value_parser = GroupName::new)]
+    to: Option<GroupName>,
+
+    #[command(flatten)]
+    pub rest: RestArgs,
+}
+
+#[derive(Deserialize)]
+struct Pulled {
+    value: Vec<DeadLetter>,
+}
+
+/// A pulled message. Its data is not parsed, so it is published again as it is.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct DeadLetter {
+    delivery: Delivery,
+    data_type: String,
+    data: Box<RawValue>,
+    #[serde(default)]
+    metadata: BTreeMap<String, String>,
+}
+
+#[derive(Deserialize)]
+struct Delivery {
+    id: String,
+}
+
+#[derive(Serialize)]
+struct Transaction<'a> {
+    messages: [Message<'a>; 1],
+    settle: [serde_json::Value; 1],
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Message<'a> {
+    group: &'a str,
+    data_type: &'a str,
+    data: &'a RawValue,
+    metadata: BTreeMap<&'a str, &'a str>,
+}
+
+/// Replays dead letters and prints their number. `backlog` is the number of messages in the subscription. It
+/// limits the command, which would otherwise never end if the replayed messages fail again.
+pub async fn run(client: &RestClient, args: &ReplayArgs, backlog: u64) -> Result<(), Failure> {
+    let (mut replayed, mut outcome) = (0, Ok(true));
+    while replayed < args.count.unwrap_or(backlog) && matches!(outcome, Ok(true)) {
+        outcome = replay_next(client, args).await;
+        replayed += u64::from(matches!(outcome, Ok(true)));
+    }
+    print(&format!("replayed dead letters: {replayed}"))?;
+    if !outcome? && replayed < backlog {
+        let left = backlog - replayed;
+        return Err(anyhow!("dead letters that are leased or in backoff: {left}. Try again later").into());
+    }
+    Ok(())
+}
+
+/// Replays the oldest available dead letter. Returns false if there is none.
+async fn replay_next(client: &RestClient, args: &ReplayArgs) -> Result<bool, Failure> {
+    let path = ["subscriptions", args.name.as_str(), ":pull"];
+    let response = client.send(Method::POST, &path, &[("waitSeconds", PULL_SECONDS)], String::new()).await?;
+    let Pulled { value } = serde_json::from_slice(client.check_status(response)?.body())
+        .context("the response to a pull is invalid")?;
+    let Some(letter) = value.first() else { return Ok(false) };
+    let outcome = republish(client, args, letter).await;
+    if outcome.is_err() {
+        // If this fails too, the lease runs out by itself, or the transaction did take effect.
+        let _ = settle(client, args, json!({"delivery": letter.delivery.id, "outcome": "abandon"})).await;
+    }
+    outcome.map(|()| true)
+}
+
+/// Publishes and completes a dead letter. Waits while the backlog of its group is full.
+async fn republish(client: &RestClient, args: &ReplayArgs, letter: &DeadLetter) -> Result<(), Failure> {
+    let (DeadLetter { delivery, data_type, data, metadata }, name) = (letter, args.name.as_str());
+    let source_group = metadata.get(SOURCE_GROUP_KEY).with_context(|| {
+        format!(
+            "the next message in {name} is not a dead letter: name the subscription of the dead-letter group"
+        )
+    })?;
+    let metadata = metadata.iter().map(|(key, value)| (key.as_str(), value.as_str()));
+    let metadata =
+        metadata.filter(|(key, _)| *key != SOURCE_GROUP_KEY && !OTHER_KEYS.contains(key)).collect();
+    let group = args.to.as_ref().map_or(source_group.as_str(), GroupName::as_str);
+    let transaction = serde_json::to_string(&Transaction {
+        messages: [Message { group, data_type, data, metadata }],
+        settle: [json!({"subscription": name, "delivery": delivery.id, "outcome": "complete"})],
+    })?;
+    let mut retries = 0;
+    loop {
+        let response = client.send(Method::POST, &[":transaction"], &[], transaction.clone()).await?;
+        if response.status() != StatusCode::TOO_MANY_REQUESTS || retries == RETRIES_MAX {
+            return client.check_status(response).map(drop);
+        }
+        retries += 1;
+        settle(client, args, json!({"delivery": delivery.id, "outcome": "renew"})).await?;
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}
+
+async fn settle(
+    client: &RestClient,
+    args: &ReplayArgs,
+    settlement: serde_json::Value,
+) -> Result<(), Failure> {
+    let path = ["subscriptions", args.name.as_str(), ":settle"];
+    client.call(Method::POST, &path, settlement.to_string()).await.map(drop)
+}

@@ -1,0 +1,142 @@
+//! A client for one hub's REST API, which signs its requests with an access key.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::anyhow;
+use axum::http::header::{AUTHORIZATION, CONTENT_TYPE};
+use axum::http::{Method, Request, Response, StatusCode};
+use bytes::Bytes;
+use clap::Args;
+use oncewire::auth::AccessKeys;
+use oncewire::config::{Secret, parse_listen_address};
+use oncewire::engine::wall_clock;
+use oncewire::http::{HttpClient, Limits};
+use oncewire_protocol::wire::HubName;
+use serde::Deserialize;
+use url::Url;
+
+use crate::access::{DEVELOPMENT_ADDRESS, DEVELOPMENT_HUB};
+use crate::args::parse_secret;
+use crate::commands::client::{Gateway, escape_controls, parse_gateway};
+use crate::failure::{Failure, usage_failure};
+
+const API_VERSION: &str = "2024-12-01";
+/// The timeout and the maximum response size of each request. The largest response is a full list of
+/// subscriptions with long patterns.
+const LIMITS: Limits = Limits { timeout: Duration::from_secs(60), body_bytes_max: 64 << 20 };
+/// The lifetime of each request's token, in seconds.
+const TOKEN_SECONDS: u64 = 300;
+
+/// The flags that select the gateway and the hub.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Connection")]
+pub struct RestArgs {
+    /// A connection string, or the loopback URL of an `oncewire dev`. In a cluster, any gateway will do. Prefer
+    /// the variable, because other users can see the command line [default: the local `oncewire dev`]
+    #[arg(long, value_name = "TARGET", env = "ONCEWIRE_CONNECT", hide_env_values = true, value_parser = parse_secret)]
+    connect: Option<Secret>,
+
+    /// Address of the local `oncewire dev`, which reads the same variable
+    #[arg(long, env = "ONCEWIRE_LISTEN", default_value = DEVELOPMENT_ADDRESS, value_parser = parse_listen_address, hide = true)]
+    dev_address: SocketAddr,
+
+    /// The hub of the subscriptions
+    #[arg(long, value_name = "HUB", default_value = DEVELOPMENT_HUB, value_parser = HubName::new)]
+    hub: HubName,
+
+    /// Trust the certificates in this PEM file instead of the system's
+    #[arg(long, value_name = "FILE", env = "ONCEWIRE_TLS_CA")]
+    tls_ca: Option<PathBuf>,
+}
+
+/// A client for the REST API of one hub.
+pub struct RestClient {
+    client: HttpClient,
+    endpoint: Url,
+    keys: Box<AccessKeys>,
+    /// True if the key is that of `oncewire dev`.
+    is_dev: bool,
+    pub hub: HubName,
+}
+
+#[derive(Deserialize)]
+struct ErrorBody {
+    message: String,
+}
+
+impl RestClient {
+    /// Creates a client from the flags. Does not connect yet.
+    pub fn new(args: &RestArgs) -> Result<Self, Failure> {
+        let Gateway::AccessKey { endpoint, keys, is_dev } =
+            parse_gateway(args.connect.as_ref(), args.dev_address)?
+        else {
+            return Err(usage_failure(
+                "--connect or ONCEWIRE_CONNECT: a client URL can't manage subscriptions; give a connection string",
+            ));
+        };
+        let client =
+            HttpClient::new(endpoint.scheme() == "https", args.tls_ca.as_deref()).map_err(usage_failure)?;
+        Ok(Self { client, endpoint, keys, is_dev, hub: args.hub.clone() })
+    }
+
+    /// Like [`send`](Self::send), but fails unless the status is 2xx.
+    pub async fn call(
+        &self,
+        method: Method,
+        path: &[&str],
+        body: String,
+    ) -> Result<Response<Bytes>, Failure> {
+        self.check_status(self.send(method, path, &[], body).await?)
+    }
+
+    /// Sends a request once, and returns the response whatever its status. `path` has the segments after the
+    /// hub's name, and `body` is JSON or empty.
+    pub async fn send(
+        &self,
+        method: Method,
+        path: &[&str],
+        query: &[(&str, &str)],
+        body: String,
+    ) -> Result<Response<Bytes>, Failure> {
+        let mut url = self.endpoint.clone();
+        url.path_segments_mut()
+            .map_err(|()| usage_failure("Endpoint must be an http or https URL"))?
+            .pop_if_empty()
+            .extend(["api", "hubs", self.hub.as_str()].iter().chain(path));
+        let token = self.keys.sign_rest_token(&url, wall_clock().unix_seconds(), TOKEN_SECONDS)?;
+        url.query_pairs_mut().append_pair("api-version", API_VERSION).extend_pairs(query);
+        let request = Request::builder()
+            .method(method)
+            .uri(url.as_str())
+            .header(AUTHORIZATION, format!("Bearer {token}"))
+            .header(CONTENT_TYPE, "application/json")
+            .body(body.into())?;
+        self.client.fetch(request, LIMITS).await.map_err(|error| {
+            let origin = self.endpoint.origin().ascii_serialization();
+            let advice =
+                if self.is_dev { ". Start `oncewire dev`, or name a gateway with --connect" } else { "" };
+            anyhow!("no response from {origin}: {error}{advice}").into()
+        })
+    }
+
+    /// Turns a response whose status is not 2xx into a failure with the gateway's explanation.
+    pub fn check_status(&self, response: Response<Bytes>) -> Result<Response<Bytes>, Failure> {
+        let status = response.status();
+        if status.is_success() {
+            return Ok(response);
+        }
+        let Ok(ErrorBody { message }) = serde_json::from_slice(response.body()) else {
+            return Err(anyhow!("the response ({status}) is not from a gateway's REST API").into());
+        };
+        let message = format!("hub {}: {}", self.hub, escape_controls(&message));
+        Err(match status {
+            StatusCode::UNAUTHORIZED if self.is_dev => usage_failure(
+                "this gateway is not `oncewire dev`: give its connection string in ONCEWIRE_CONNECT",
+            ),
+            StatusCode::BAD_REQUEST | StatusCode::UNAUTHORIZED => Failure::Usage(message),
+            _ => anyhow!("{message}").into(),
+        })
+    }
+}
