@@ -17,16 +17,25 @@ rmSync(path.join(out, "types"), { recursive: true, force: true });
 const tsc = path.join(root, "node_modules/typescript/bin/tsc");
 execFileSync(process.execPath, [tsc, "--project", root, "--outDir", path.join(out, "types")], { stdio: "inherit" });
 
-// Names stay as they are, so that stack traces can be read.
-const common = { absWorkingDir: root, bundle: true, format: "esm", target: "es2022", minifyWhitespace: true, minifySyntax: true, lineLimit: 500 };
+const common = { absWorkingDir: root, bundle: true, format: "esm", target: "es2022" };
 await build({ ...common, entryPoints: ["src/index.ts"], outfile: path.join(out, "browser.js"), platform: "browser" });
 await build({
   ...common,
   entryPoints: ["src/node/index.ts"],
   outfile: path.join(out, "node.js"),
   platform: "node",
+  plugins: [{ name: "ws", setup: (plugin) => plugin.onResolve({ filter: /^ws$/ }, () => ({ path: "./ws.js", external: true })) }],
+});
+// Only this file is minified, so that stack traces of the client can be read.
+await build({
+  ...common,
+  stdin: { contents: 'export { default } from "./node_modules/ws/lib/websocket.js";', resolveDir: root },
+  outfile: path.join(out, "ws.js"),
+  platform: "node",
+  minify: true,
+  lineLimit: 500,
   // `ws` is a CommonJS module, and works without its optional native helpers.
-  banner: { js: 'import { createRequire as createWsRequire } from "node:module"; const require = createWsRequire(import.meta.url);' },
+  banner: { js: 'import { createRequire } from "node:module"; const require = createRequire(import.meta.url);' },
   define: { "process.env.WS_NO_BUFFER_UTIL": "true", "process.env.WS_NO_UTF_8_VALIDATE": "true" },
   external: ["bufferutil", "utf-8-validate"],
 });

@@ -1,251 +1,2384 @@
-import { createRequire as createWsRequire } from "node:module"; const require = createWsRequire(import.meta.url);
-var __create=Object.create;var __defProp=Object.defineProperty;var __getOwnPropDesc=Object.getOwnPropertyDescriptor;var __getOwnPropNames=Object.getOwnPropertyNames;var __getProtoOf=Object.getPrototypeOf,__hasOwnProp=Object.prototype.hasOwnProperty;var __require=(x=>typeof require<"u"?require:typeof Proxy<"u"?new Proxy(x,{get:(a,b)=>(typeof require<"u"?require:a)[b]}):x)(function(x){if(typeof require<"u")return require.apply(this,arguments);throw Error('Dynamic require of "'+x+'" is not supported')});var __commonJS=(cb,mod)=>function(){try{return mod||(0,cb[__getOwnPropNames(cb)[0]])((mod={exports:{}}).exports,mod),mod.exports}catch(e){throw mod=0,e}};var __copyProps=(to,from,except,desc)=>{if(from&&typeof from=="object"||typeof from=="function")for(let key of __getOwnPropNames(from))!__hasOwnProp.call(to,key)&&key!==except&&__defProp(to,key,{get:()=>from[key],enumerable:!(desc=__getOwnPropDesc(from,key))||desc.enumerable});return to};var __toESM=(mod,isNodeMode,target)=>(target=mod!=null?__create(__getProtoOf(mod)):{},__copyProps(isNodeMode||!mod||!mod.__esModule?__defProp(target,"default",{value:mod,enumerable:!0}):target,mod));var require_constants=__commonJS({"node_modules/ws/lib/constants.js"(exports,module){"use strict";var BINARY_TYPES=["nodebuffer","arraybuffer","fragments"],hasBlob=typeof Blob<"u";hasBlob&&BINARY_TYPES.push("blob");module.exports={BINARY_TYPES,CLOSE_TIMEOUT:3e4,EMPTY_BUFFER:Buffer.alloc(0),GUID:"258EAFA5-E914-47DA-95CA-C5AB0DC85B11",hasBlob,kForOnEventAttribute:Symbol("kIsForOnEventAttribute"),kListener:Symbol("kListener"),kStatusCode:Symbol("status-code"),kWebSocket:Symbol("websocket"),NOOP:()=>{}}}});var require_buffer_util=__commonJS({"node_modules/ws/lib/buffer-util.js"(exports,module){"use strict";var{websocketMask,websocketUnmask}=__require("http"),{EMPTY_BUFFER}=require_constants(),FastBuffer=Buffer[Symbol.species];function concat(list,totalLength){if(list.length===0)return EMPTY_BUFFER;if(list.length===1)return list[0];let target=Buffer.allocUnsafe(totalLength),offset=0;for(let i=0;i<list.length;i++){let buf=list[i];target.set(buf,offset),offset+=buf.length}return offset<totalLength?new FastBuffer(
-target.buffer,target.byteOffset,offset):target}function _mask(source,mask,output,offset,length){for(let i=0;i<length;i++)output[offset+i]=source[i]^mask[i&3]}function _unmask(buffer,mask){for(let i=0;i<buffer.length;i++)buffer[i]^=mask[i&3]}function toArrayBuffer(buf){return buf.length===buf.buffer.byteLength?buf.buffer:buf.buffer.slice(buf.byteOffset,buf.byteOffset+buf.length)}function toBuffer(data2){if(toBuffer.readOnly=!0,Buffer.isBuffer(data2))return data2;let buf;return data2 instanceof ArrayBuffer?
-buf=new FastBuffer(data2):ArrayBuffer.isView(data2)?buf=new FastBuffer(data2.buffer,data2.byteOffset,data2.byteLength):(buf=Buffer.from(data2),toBuffer.readOnly=!1),buf}module.exports={concat,mask:_mask,toArrayBuffer,toBuffer,unmask:_unmask};websocketMask&&(module.exports.mask=function(source,mask,output,offset,length){length<24?_mask(source,mask,output,offset,length):websocketMask(source,mask,output,offset,length)},module.exports.unmask=function(buffer,mask){buffer.length<24?_unmask(buffer,mask):
-websocketUnmask(buffer,mask)})}});var require_limiter=__commonJS({"node_modules/ws/lib/limiter.js"(exports,module){"use strict";var kDone=Symbol("kDone"),kRun=Symbol("kRun"),Limiter=class{constructor(concurrency){this[kDone]=()=>{this.pending--,this[kRun]()},this.concurrency=concurrency||1/0,this.jobs=[],this.pending=0}add(job){this.jobs.push(job),this[kRun]()}[kRun](){if(this.pending!==this.concurrency&&this.jobs.length){let job=this.jobs.shift();this.pending++,job(this[kDone])}}};module.exports=Limiter}});var require_permessage_deflate=__commonJS({"node_modules/ws/lib/permessage-deflate.js"(exports,module){"use strict";var zlib=__require("zlib"),bufferUtil=require_buffer_util(),Limiter=require_limiter(),{kStatusCode}=require_constants(),FastBuffer=Buffer[Symbol.species],TRAILER=Buffer.from([0,0,255,255]),kPerMessageDeflate=Symbol("permessage-deflate"),kTotalLength=Symbol("total-length"),kCallback=Symbol("callback"),kBuffers=Symbol("buffers"),kError=Symbol("error"),zlibLimiter,PerMessageDeflate2=class{constructor(options){
-if(this._options=options||{},this._threshold=this._options.threshold!==void 0?this._options.threshold:1024,this._maxPayload=this._options.maxPayload|0,this._isServer=!!this._options.isServer,this._deflate=null,this._inflate=null,this.params=null,!zlibLimiter){let concurrency=this._options.concurrencyLimit!==void 0?this._options.concurrencyLimit:10;zlibLimiter=new Limiter(concurrency)}}static get extensionName(){return"permessage-deflate"}offer(){let params={};return this._options.serverNoContextTakeover&&
-(params.server_no_context_takeover=!0),this._options.clientNoContextTakeover&&(params.client_no_context_takeover=!0),this._options.serverMaxWindowBits&&(params.server_max_window_bits=this._options.serverMaxWindowBits),this._options.clientMaxWindowBits?params.client_max_window_bits=this._options.clientMaxWindowBits:this._options.clientMaxWindowBits==null&&(params.client_max_window_bits=!0),params}accept(configurations){return configurations=this.normalizeParams(configurations),this.params=this._isServer?
-this.acceptAsServer(configurations):this.acceptAsClient(configurations),this.params}cleanup(){if(this._inflate&&(this._inflate.close(),this._inflate=null),this._deflate){let callback=this._deflate[kCallback];this._deflate.close(),this._deflate=null,callback&&callback(new Error("The deflate stream was closed while data was being processed"))}}acceptAsServer(offers){let opts=this._options,accepted=offers.find(params=>!(opts.serverNoContextTakeover===!1&&params.server_no_context_takeover||params.server_max_window_bits&&
-(opts.serverMaxWindowBits===!1||typeof opts.serverMaxWindowBits=="number"&&opts.serverMaxWindowBits>params.server_max_window_bits)||typeof opts.clientMaxWindowBits=="number"&&(typeof params.client_max_window_bits=="number"?opts.clientMaxWindowBits>params.client_max_window_bits:!params.client_max_window_bits)));if(!accepted)throw new Error("None of the extension offers can be accepted");return opts.serverNoContextTakeover&&(accepted.server_no_context_takeover=!0),opts.clientNoContextTakeover&&(accepted.
-client_no_context_takeover=!0),typeof opts.serverMaxWindowBits=="number"&&(accepted.server_max_window_bits=opts.serverMaxWindowBits),typeof opts.clientMaxWindowBits=="number"?accepted.client_max_window_bits=opts.clientMaxWindowBits:(accepted.client_max_window_bits===!0||opts.clientMaxWindowBits===!1)&&delete accepted.client_max_window_bits,accepted}acceptAsClient(response){let params=response[0];if(this._options.clientNoContextTakeover===!1&&params.client_no_context_takeover)throw new Error('Une\
-xpected parameter "client_no_context_takeover"');if(!params.client_max_window_bits)typeof this._options.clientMaxWindowBits=="number"&&(params.client_max_window_bits=this._options.clientMaxWindowBits);else if(this._options.clientMaxWindowBits===!1||typeof this._options.clientMaxWindowBits=="number"&&params.client_max_window_bits>this._options.clientMaxWindowBits)throw new Error('Unexpected or invalid parameter "client_max_window_bits"');return params}normalizeParams(configurations){return configurations.
-forEach(params=>{Object.keys(params).forEach(key=>{let value=params[key];if(value.length>1)throw new Error(`Parameter "${key}" must have only a single value`);if(value=value[0],key==="client_max_window_bits"){if(value!==!0){let num=+value;if(!Number.isInteger(num)||num<8||num>15)throw new TypeError(`Invalid value for parameter "${key}": ${value}`);value=num}else if(!this._isServer)throw new TypeError(`Invalid value for parameter "${key}": ${value}`)}else if(key==="server_max_window_bits"){let num=+value;
-if(!Number.isInteger(num)||num<8||num>15)throw new TypeError(`Invalid value for parameter "${key}": ${value}`);value=num}else if(key==="client_no_context_takeover"||key==="server_no_context_takeover"){if(value!==!0)throw new TypeError(`Invalid value for parameter "${key}": ${value}`)}else throw new Error(`Unknown parameter "${key}"`);params[key]=value})}),configurations}decompress(data2,fin,callback){zlibLimiter.add(done=>{this._decompress(data2,fin,(err,result)=>{done(),callback(err,result)})})}compress(data2,fin,callback){
-zlibLimiter.add(done=>{this._compress(data2,fin,(err,result)=>{done(),callback(err,result)})})}_decompress(data2,fin,callback){let endpoint=this._isServer?"client":"server";if(!this._inflate){let key=`${endpoint}_max_window_bits`,windowBits=typeof this.params[key]!="number"?zlib.Z_DEFAULT_WINDOWBITS:this.params[key];this._inflate=zlib.createInflateRaw({...this._options.zlibInflateOptions,windowBits}),this._inflate[kPerMessageDeflate]=this,this._inflate[kTotalLength]=0,this._inflate[kBuffers]=[],
-this._inflate.on("error",inflateOnError),this._inflate.on("data",inflateOnData)}this._inflate[kCallback]=callback,this._inflate.write(data2),fin&&this._inflate.write(TRAILER),this._inflate.flush(()=>{let err=this._inflate[kError];if(err){this._inflate.close(),this._inflate=null,callback(err);return}let data3=bufferUtil.concat(this._inflate[kBuffers],this._inflate[kTotalLength]);this._inflate._readableState.endEmitted?(this._inflate.close(),this._inflate=null):(this._inflate[kTotalLength]=0,this.
-_inflate[kBuffers]=[],fin&&this.params[`${endpoint}_no_context_takeover`]&&this._inflate.reset()),callback(null,data3)})}_compress(data2,fin,callback){let endpoint=this._isServer?"server":"client";if(!this._deflate){let key=`${endpoint}_max_window_bits`,windowBits=typeof this.params[key]!="number"?zlib.Z_DEFAULT_WINDOWBITS:this.params[key];this._deflate=zlib.createDeflateRaw({...this._options.zlibDeflateOptions,windowBits}),this._deflate[kTotalLength]=0,this._deflate[kBuffers]=[],this._deflate.on(
-"data",deflateOnData)}this._deflate[kCallback]=callback,this._deflate.write(data2),this._deflate.flush(zlib.Z_SYNC_FLUSH,()=>{if(!this._deflate)return;let data3=bufferUtil.concat(this._deflate[kBuffers],this._deflate[kTotalLength]);fin&&(data3=new FastBuffer(data3.buffer,data3.byteOffset,data3.length-4)),this._deflate[kCallback]=null,this._deflate[kTotalLength]=0,this._deflate[kBuffers]=[],fin&&this.params[`${endpoint}_no_context_takeover`]&&this._deflate.reset(),callback(null,data3)})}};module.
-exports=PerMessageDeflate2;function deflateOnData(chunk){this[kBuffers].push(chunk),this[kTotalLength]+=chunk.length}function inflateOnData(chunk){if(this[kTotalLength]+=chunk.length,this[kPerMessageDeflate]._maxPayload<1||this[kTotalLength]<=this[kPerMessageDeflate]._maxPayload){this[kBuffers].push(chunk);return}this[kError]=new RangeError("Max payload size exceeded"),this[kError].code="WS_ERR_UNSUPPORTED_MESSAGE_LENGTH",this[kError][kStatusCode]=1009,this.removeListener("data",inflateOnData),this.
-reset()}function inflateOnError(err){if(this[kPerMessageDeflate]._inflate=null,this[kError]){this[kCallback](this[kError]);return}err[kStatusCode]=1007,this[kCallback](err)}}});var require_validation=__commonJS({"node_modules/ws/lib/validation.js"(exports,module){"use strict";var{isUtf8}=__require("buffer"),{hasBlob}=require_constants(),tokenChars=[0,0,0,0,0,0,0,0,0,0,0,0,0,0,0,0,0,0,0,0,0,0,0,0,0,0,0,0,0,0,0,0,0,1,0,1,1,1,1,1,0,0,1,1,0,1,1,0,1,1,1,1,1,1,1,1,1,1,0,0,0,0,0,0,0,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,0,0,0,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,0,1,0,1,0];function isValidStatusCode(code){return code>=1e3&&code<=1014&&code!==
-1004&&code!==1005&&code!==1006||code>=3e3&&code<=4999}function _isValidUTF8(buf){let len=buf.length,i=0;for(;i<len;)if((buf[i]&128)===0)i++;else if((buf[i]&224)===192){if(i+1===len||(buf[i+1]&192)!==128||(buf[i]&254)===192)return!1;i+=2}else if((buf[i]&240)===224){if(i+2>=len||(buf[i+1]&192)!==128||(buf[i+2]&192)!==128||buf[i]===224&&(buf[i+1]&224)===128||buf[i]===237&&(buf[i+1]&224)===160)return!1;i+=3}else if((buf[i]&248)===240){if(i+3>=len||(buf[i+1]&192)!==128||(buf[i+2]&192)!==128||(buf[i+3]&
-192)!==128||buf[i]===240&&(buf[i+1]&240)===128||buf[i]===244&&buf[i+1]>143||buf[i]>244)return!1;i+=4}else return!1;return!0}function isBlob(value){return hasBlob&&typeof value=="object"&&typeof value.arrayBuffer=="function"&&typeof value.type=="string"&&typeof value.stream=="function"&&(value[Symbol.toStringTag]==="Blob"||value[Symbol.toStringTag]==="File")}module.exports={isBlob,isValidStatusCode,isValidUTF8:_isValidUTF8,tokenChars};isUtf8&&(module.exports.isValidUTF8=function(buf){return buf.length<
-24?_isValidUTF8(buf):isUtf8(buf)})}});var require_receiver=__commonJS({"node_modules/ws/lib/receiver.js"(exports,module){"use strict";var{Writable}=__require("stream"),PerMessageDeflate2=require_permessage_deflate(),{BINARY_TYPES,EMPTY_BUFFER,kStatusCode,kWebSocket}=require_constants(),{concat,toArrayBuffer,unmask}=require_buffer_util(),{isValidStatusCode,isValidUTF8}=require_validation(),FastBuffer=Buffer[Symbol.species],GET_INFO=0,GET_PAYLOAD_LENGTH_16=1,GET_PAYLOAD_LENGTH_64=2,GET_MASK=3,GET_DATA=4,INFLATING=5,DEFER_EVENT=6,Receiver2=class extends Writable{constructor(options={}){
-super(),this._allowSynchronousEvents=options.allowSynchronousEvents!==void 0?options.allowSynchronousEvents:!0,this._binaryType=options.binaryType||BINARY_TYPES[0],this._extensions=options.extensions||{},this._isServer=!!options.isServer,this._maxBufferedChunks=options.maxBufferedChunks|0,this._maxFragments=options.maxFragments|0,this._maxPayload=options.maxPayload|0,this._skipUTF8Validation=!!options.skipUTF8Validation,this[kWebSocket]=void 0,this._bufferedBytes=0,this._buffers=[],this._compressed=
-!1,this._payloadLength=0,this._mask=void 0,this._fragmented=0,this._masked=!1,this._fin=!1,this._opcode=0,this._totalPayloadLength=0,this._messageLength=0,this._numFragments=0,this._fragments=[],this._errored=!1,this._loop=!1,this._state=GET_INFO}_write(chunk,encoding,cb){if(this._opcode===8&&this._state==GET_INFO)return cb();if(this._maxBufferedChunks>0&&this._buffers.length>=this._maxBufferedChunks){cb(this.createError(RangeError,"Too many buffered chunks",!1,1008,"WS_ERR_TOO_MANY_BUFFERED_PAR\
-TS"));return}this._bufferedBytes+=chunk.length,this._buffers.push(chunk),this.startLoop(cb)}consume(n){if(this._bufferedBytes-=n,n===this._buffers[0].length)return this._buffers.shift();if(n<this._buffers[0].length){let buf=this._buffers[0];return this._buffers[0]=new FastBuffer(buf.buffer,buf.byteOffset+n,buf.length-n),new FastBuffer(buf.buffer,buf.byteOffset,n)}let dst=Buffer.allocUnsafe(n);do{let buf=this._buffers[0],offset=dst.length-n;n>=buf.length?dst.set(this._buffers.shift(),offset):(dst.
-set(new Uint8Array(buf.buffer,buf.byteOffset,n),offset),this._buffers[0]=new FastBuffer(buf.buffer,buf.byteOffset+n,buf.length-n)),n-=buf.length}while(n>0);return dst}startLoop(cb){this._loop=!0;do switch(this._state){case GET_INFO:this.getInfo(cb);break;case GET_PAYLOAD_LENGTH_16:this.getPayloadLength16(cb);break;case GET_PAYLOAD_LENGTH_64:this.getPayloadLength64(cb);break;case GET_MASK:this.getMask();break;case GET_DATA:this.getData(cb);break;case INFLATING:case DEFER_EVENT:this._loop=!1;return}while(this.
-_loop);this._errored||cb()}getInfo(cb){if(this._bufferedBytes<2){this._loop=!1;return}let buf=this.consume(2);if((buf[0]&48)!==0){let error2=this.createError(RangeError,"RSV2 and RSV3 must be clear",!0,1002,"WS_ERR_UNEXPECTED_RSV_2_3");cb(error2);return}let compressed=(buf[0]&64)===64;if(compressed&&!this._extensions[PerMessageDeflate2.extensionName]){let error2=this.createError(RangeError,"RSV1 must be clear",!0,1002,"WS_ERR_UNEXPECTED_RSV_1");cb(error2);return}if(this._fin=(buf[0]&128)===128,this.
-_opcode=buf[0]&15,this._payloadLength=buf[1]&127,this._opcode===0){if(compressed){let error2=this.createError(RangeError,"RSV1 must be clear",!0,1002,"WS_ERR_UNEXPECTED_RSV_1");cb(error2);return}if(!this._fragmented){let error2=this.createError(RangeError,"invalid opcode 0",!0,1002,"WS_ERR_INVALID_OPCODE");cb(error2);return}this._opcode=this._fragmented}else if(this._opcode===1||this._opcode===2){if(this._fragmented){let error2=this.createError(RangeError,`invalid opcode ${this._opcode}`,!0,1002,
-"WS_ERR_INVALID_OPCODE");cb(error2);return}this._compressed=compressed}else if(this._opcode>7&&this._opcode<11){if(!this._fin){let error2=this.createError(RangeError,"FIN must be set",!0,1002,"WS_ERR_EXPECTED_FIN");cb(error2);return}if(compressed){let error2=this.createError(RangeError,"RSV1 must be clear",!0,1002,"WS_ERR_UNEXPECTED_RSV_1");cb(error2);return}if(this._payloadLength>125||this._opcode===8&&this._payloadLength===1){let error2=this.createError(RangeError,`invalid payload length ${this.
-_payloadLength}`,!0,1002,"WS_ERR_INVALID_CONTROL_PAYLOAD_LENGTH");cb(error2);return}}else{let error2=this.createError(RangeError,`invalid opcode ${this._opcode}`,!0,1002,"WS_ERR_INVALID_OPCODE");cb(error2);return}if(!this._fin&&!this._fragmented&&(this._fragmented=this._opcode),this._masked=(buf[1]&128)===128,this._isServer){if(!this._masked){let error2=this.createError(RangeError,"MASK must be set",!0,1002,"WS_ERR_EXPECTED_MASK");cb(error2);return}}else if(this._masked){let error2=this.createError(
-RangeError,"MASK must be clear",!0,1002,"WS_ERR_UNEXPECTED_MASK");cb(error2);return}this._payloadLength===126?this._state=GET_PAYLOAD_LENGTH_16:this._payloadLength===127?this._state=GET_PAYLOAD_LENGTH_64:this.haveLength(cb)}getPayloadLength16(cb){if(this._bufferedBytes<2){this._loop=!1;return}this._payloadLength=this.consume(2).readUInt16BE(0),this.haveLength(cb)}getPayloadLength64(cb){if(this._bufferedBytes<8){this._loop=!1;return}let buf=this.consume(8),num=buf.readUInt32BE(0);if(num>Math.pow(
-2,21)-1){let error2=this.createError(RangeError,"Unsupported WebSocket frame: payload length > 2^53 - 1",!1,1009,"WS_ERR_UNSUPPORTED_DATA_PAYLOAD_LENGTH");cb(error2);return}this._payloadLength=num*Math.pow(2,32)+buf.readUInt32BE(4),this.haveLength(cb)}haveLength(cb){if(this._payloadLength&&this._opcode<8&&(this._totalPayloadLength+=this._payloadLength,this._totalPayloadLength>this._maxPayload&&this._maxPayload>0)){let error2=this.createError(RangeError,"Max payload size exceeded",!1,1009,"WS_ERR\
-_UNSUPPORTED_MESSAGE_LENGTH");cb(error2);return}this._masked?this._state=GET_MASK:this._state=GET_DATA}getMask(){if(this._bufferedBytes<4){this._loop=!1;return}this._mask=this.consume(4),this._state=GET_DATA}getData(cb){let data2=EMPTY_BUFFER;if(this._payloadLength){if(this._bufferedBytes<this._payloadLength){this._loop=!1;return}data2=this.consume(this._payloadLength),this._masked&&(this._mask[0]|this._mask[1]|this._mask[2]|this._mask[3])!==0&&unmask(data2,this._mask)}if(this._mask=void 0,this.
-_opcode>7){this.controlMessage(data2,cb);return}if(this._maxFragments>0&&++this._numFragments>this._maxFragments){let error2=this.createError(RangeError,"Too many message fragments",!1,1008,"WS_ERR_TOO_MANY_BUFFERED_PARTS");cb(error2);return}if(this._compressed){this._state=INFLATING,this.decompress(data2,cb);return}data2.length&&(this._messageLength=this._totalPayloadLength,this._fragments.push(data2)),this.dataMessage(cb)}decompress(data2,cb){this._extensions[PerMessageDeflate2.extensionName].
-decompress(data2,this._fin,(err,buf)=>{if(err)return cb(err);if(buf.length){if(this._messageLength+=buf.length,this._messageLength>this._maxPayload&&this._maxPayload>0){let error2=this.createError(RangeError,"Max payload size exceeded",!1,1009,"WS_ERR_UNSUPPORTED_MESSAGE_LENGTH");cb(error2);return}this._fragments.push(buf)}this.dataMessage(cb),this._state===GET_INFO&&this.startLoop(cb)})}dataMessage(cb){if(!this._fin){this._state=GET_INFO;return}let messageLength=this._messageLength,fragments=this.
-_fragments;if(this._totalPayloadLength=0,this._messageLength=0,this._fragmented=0,this._numFragments=0,this._fragments=[],this._opcode===2){let data2;this._binaryType==="nodebuffer"?data2=concat(fragments,messageLength):this._binaryType==="arraybuffer"?data2=toArrayBuffer(concat(fragments,messageLength)):this._binaryType==="blob"?data2=new Blob(fragments):data2=fragments,this._allowSynchronousEvents?(this.emit("message",data2,!0),this._state=GET_INFO):(this._state=DEFER_EVENT,setImmediate(()=>{this.
-emit("message",data2,!0),this._state=GET_INFO,this.startLoop(cb)}))}else{let buf=concat(fragments,messageLength);if(!this._skipUTF8Validation&&!isValidUTF8(buf)){let error2=this.createError(Error,"invalid UTF-8 sequence",!0,1007,"WS_ERR_INVALID_UTF8");cb(error2);return}this._state===INFLATING||this._allowSynchronousEvents?(this.emit("message",buf,!1),this._state=GET_INFO):(this._state=DEFER_EVENT,setImmediate(()=>{this.emit("message",buf,!1),this._state=GET_INFO,this.startLoop(cb)}))}}controlMessage(data2,cb){
-if(this._opcode===8){if(data2.length===0)this._loop=!1,this.emit("conclude",1005,EMPTY_BUFFER),this.end();else{let code=data2.readUInt16BE(0);if(!isValidStatusCode(code)){let error2=this.createError(RangeError,`invalid status code ${code}`,!0,1002,"WS_ERR_INVALID_CLOSE_CODE");cb(error2);return}let buf=new FastBuffer(data2.buffer,data2.byteOffset+2,data2.length-2);if(!this._skipUTF8Validation&&!isValidUTF8(buf)){let error2=this.createError(Error,"invalid UTF-8 sequence",!0,1007,"WS_ERR_INVALID_UT\
-F8");cb(error2);return}this._loop=!1,this.emit("conclude",code,buf),this.end()}this._state=GET_INFO;return}this._allowSynchronousEvents?(this.emit(this._opcode===9?"ping":"pong",data2),this._state=GET_INFO):(this._state=DEFER_EVENT,setImmediate(()=>{this.emit(this._opcode===9?"ping":"pong",data2),this._state=GET_INFO,this.startLoop(cb)}))}createError(ErrorCtor,message,prefix,statusCode,errorCode){this._loop=!1,this._errored=!0;let err=new ErrorCtor(prefix?`Invalid WebSocket frame: ${message}`:message);
-return Error.captureStackTrace(err,this.createError),err.code=errorCode,err[kStatusCode]=statusCode,err}};module.exports=Receiver2}});var require_sender=__commonJS({"node_modules/ws/lib/sender.js"(exports,module){"use strict";var{Duplex}=__require("stream"),{randomFillSync}=__require("crypto"),{types:{isUint8Array}}=__require("util"),PerMessageDeflate2=require_permessage_deflate(),{EMPTY_BUFFER,kWebSocket,NOOP}=require_constants(),{isBlob,isValidStatusCode}=require_validation(),{mask:applyMask,toBuffer}=require_buffer_util(),kByteLength=Symbol("kByteLength"),maskBuffer=Buffer.alloc(4),RANDOM_POOL_SIZE=8*1024,randomPool,randomPoolPointer=RANDOM_POOL_SIZE,
-DEFAULT=0,DEFLATING=1,GET_BLOB_DATA=2,Sender2=class _Sender{constructor(socket,extensions,generateMask){this._extensions=extensions||{},generateMask&&(this._generateMask=generateMask,this._maskBuffer=Buffer.alloc(4)),this._socket=socket,this._firstFragment=!0,this._compress=!1,this._bufferedBytes=0,this._queue=[],this._state=DEFAULT,this.onerror=NOOP,this[kWebSocket]=void 0}static frame(data2,options){let mask,merge=!1,offset=2,skipMasking=!1;options.mask&&(mask=options.maskBuffer||maskBuffer,options.
-generateMask?options.generateMask(mask):(randomPoolPointer===RANDOM_POOL_SIZE&&(randomPool===void 0&&(randomPool=Buffer.alloc(RANDOM_POOL_SIZE)),randomFillSync(randomPool,0,RANDOM_POOL_SIZE),randomPoolPointer=0),mask[0]=randomPool[randomPoolPointer++],mask[1]=randomPool[randomPoolPointer++],mask[2]=randomPool[randomPoolPointer++],mask[3]=randomPool[randomPoolPointer++]),skipMasking=(mask[0]|mask[1]|mask[2]|mask[3])===0,offset=6);let dataLength;typeof data2=="string"?(!options.mask||skipMasking)&&
-options[kByteLength]!==void 0?dataLength=options[kByteLength]:(data2=Buffer.from(data2),dataLength=data2.length):(dataLength=data2.length,merge=options.mask&&options.readOnly&&!skipMasking);let payloadLength=dataLength;dataLength>=65536?(offset+=8,payloadLength=127):dataLength>125&&(offset+=2,payloadLength=126);let target=Buffer.allocUnsafe(merge?dataLength+offset:offset);return target[0]=options.fin?options.opcode|128:options.opcode,options.rsv1&&(target[0]|=64),target[1]=payloadLength,payloadLength===
-126?target.writeUInt16BE(dataLength,2):payloadLength===127&&(target[2]=target[3]=0,target.writeUIntBE(dataLength,4,6)),options.mask?(target[1]|=128,target[offset-4]=mask[0],target[offset-3]=mask[1],target[offset-2]=mask[2],target[offset-1]=mask[3],dataLength?skipMasking?[target,data2]:merge?(applyMask(data2,mask,target,offset,dataLength),[target]):(applyMask(data2,mask,data2,0,dataLength),[target,data2]):[target]):dataLength?[target,data2]:[target]}close(code,data2,mask,cb){let buf;if(code===void 0)
-buf=EMPTY_BUFFER;else{if(typeof code!="number"||!isValidStatusCode(code))throw new TypeError("First argument must be a valid error code number");if(data2===void 0||!data2.length)buf=Buffer.allocUnsafe(2),buf.writeUInt16BE(code,0);else{let length=Buffer.byteLength(data2);if(length>123)throw new RangeError("The message must not be greater than 123 bytes");if(buf=Buffer.allocUnsafe(2+length),buf.writeUInt16BE(code,0),typeof data2=="string")buf.write(data2,2);else if(isUint8Array(data2))buf.set(data2,
-2);else throw new TypeError("Second argument must be a string or a Uint8Array")}}let options={[kByteLength]:buf.length,fin:!0,generateMask:this._generateMask,mask,maskBuffer:this._maskBuffer,opcode:8,readOnly:!1,rsv1:!1};this._state!==DEFAULT?this.enqueue([this.dispatch,buf,!1,options,cb]):this.sendFrame(_Sender.frame(buf,options),cb)}ping(data2,mask,cb){let byteLength2,readOnly;if(typeof data2=="string"?(byteLength2=Buffer.byteLength(data2),readOnly=!1):isBlob(data2)?(byteLength2=data2.size,readOnly=
-!1):(data2=toBuffer(data2),byteLength2=data2.length,readOnly=toBuffer.readOnly),byteLength2>125)throw new RangeError("The data size must not be greater than 125 bytes");let options={[kByteLength]:byteLength2,fin:!0,generateMask:this._generateMask,mask,maskBuffer:this._maskBuffer,opcode:9,readOnly,rsv1:!1};isBlob(data2)?this._state!==DEFAULT?this.enqueue([this.getBlobData,data2,!1,options,cb]):this.getBlobData(data2,!1,options,cb):this._state!==DEFAULT?this.enqueue([this.dispatch,data2,!1,options,
-cb]):this.sendFrame(_Sender.frame(data2,options),cb)}pong(data2,mask,cb){let byteLength2,readOnly;if(typeof data2=="string"?(byteLength2=Buffer.byteLength(data2),readOnly=!1):isBlob(data2)?(byteLength2=data2.size,readOnly=!1):(data2=toBuffer(data2),byteLength2=data2.length,readOnly=toBuffer.readOnly),byteLength2>125)throw new RangeError("The data size must not be greater than 125 bytes");let options={[kByteLength]:byteLength2,fin:!0,generateMask:this._generateMask,mask,maskBuffer:this._maskBuffer,
-opcode:10,readOnly,rsv1:!1};isBlob(data2)?this._state!==DEFAULT?this.enqueue([this.getBlobData,data2,!1,options,cb]):this.getBlobData(data2,!1,options,cb):this._state!==DEFAULT?this.enqueue([this.dispatch,data2,!1,options,cb]):this.sendFrame(_Sender.frame(data2,options),cb)}send(data2,options,cb){let perMessageDeflate=this._extensions[PerMessageDeflate2.extensionName],opcode=options.binary?2:1,rsv1=options.compress,byteLength2,readOnly;typeof data2=="string"?(byteLength2=Buffer.byteLength(data2),
-readOnly=!1):isBlob(data2)?(byteLength2=data2.size,readOnly=!1):(data2=toBuffer(data2),byteLength2=data2.length,readOnly=toBuffer.readOnly),this._firstFragment?(this._firstFragment=!1,rsv1&&perMessageDeflate&&perMessageDeflate.params[perMessageDeflate._isServer?"server_no_context_takeover":"client_no_context_takeover"]&&(rsv1=byteLength2>=perMessageDeflate._threshold),this._compress=rsv1):(rsv1=!1,opcode=0),options.fin&&(this._firstFragment=!0);let opts={[kByteLength]:byteLength2,fin:options.fin,
-generateMask:this._generateMask,mask:options.mask,maskBuffer:this._maskBuffer,opcode,readOnly,rsv1};isBlob(data2)?this._state!==DEFAULT?this.enqueue([this.getBlobData,data2,this._compress,opts,cb]):this.getBlobData(data2,this._compress,opts,cb):this._state!==DEFAULT?this.enqueue([this.dispatch,data2,this._compress,opts,cb]):this.dispatch(data2,this._compress,opts,cb)}getBlobData(blob,compress,options,cb){this._bufferedBytes+=options[kByteLength],this._state=GET_BLOB_DATA,blob.arrayBuffer().then(
-arrayBuffer=>{if(this._socket.destroyed){let err=new Error("The socket was closed while the blob was being read");process.nextTick(callCallbacks,this,err,cb);return}this._bufferedBytes-=options[kByteLength];let data2=toBuffer(arrayBuffer);compress?this.dispatch(data2,compress,options,cb):(this._state=DEFAULT,this.sendFrame(_Sender.frame(data2,options),cb),this.dequeue())}).catch(err=>{process.nextTick(onError,this,err,cb)})}dispatch(data2,compress,options,cb){if(!compress){this.sendFrame(_Sender.
-frame(data2,options),cb);return}let perMessageDeflate=this._extensions[PerMessageDeflate2.extensionName];this._bufferedBytes+=options[kByteLength],this._state=DEFLATING,perMessageDeflate.compress(data2,options.fin,(_,buf)=>{if(this._socket.destroyed){let err=new Error("The socket was closed while data was being compressed");callCallbacks(this,err,cb);return}this._bufferedBytes-=options[kByteLength],this._state=DEFAULT,options.readOnly=!1,this.sendFrame(_Sender.frame(buf,options),cb),this.dequeue()})}dequeue(){
-for(;this._state===DEFAULT&&this._queue.length;){let params=this._queue.shift();this._bufferedBytes-=params[3][kByteLength],Reflect.apply(params[0],this,params.slice(1))}}enqueue(params){this._bufferedBytes+=params[3][kByteLength],this._queue.push(params)}sendFrame(list,cb){list.length===2?(this._socket.cork(),this._socket.write(list[0]),this._socket.write(list[1],cb),this._socket.uncork()):this._socket.write(list[0],cb)}};module.exports=Sender2;function callCallbacks(sender,err,cb){typeof cb=="\
-function"&&cb(err);for(let i=0;i<sender._queue.length;i++){let params=sender._queue[i],callback=params[params.length-1];typeof callback=="function"&&callback(err)}}function onError(sender,err,cb){callCallbacks(sender,err,cb),sender.onerror(err)}}});var require_event_target=__commonJS({"node_modules/ws/lib/event-target.js"(exports,module){"use strict";var{kForOnEventAttribute,kListener}=require_constants(),kCode=Symbol("kCode"),kData=Symbol("kData"),kError=Symbol("kError"),kMessage=Symbol("kMessage"),kReason=Symbol("kReason"),kTarget=Symbol("kTarget"),kType=Symbol("kType"),kWasClean=Symbol("kWasClean"),Event=class{constructor(type){this[kTarget]=null,this[kType]=type}get target(){return this[kTarget]}get type(){return this[kType]}};Object.defineProperty(
-Event.prototype,"target",{enumerable:!0});Object.defineProperty(Event.prototype,"type",{enumerable:!0});var CloseEvent=class extends Event{constructor(type,options={}){super(type),this[kCode]=options.code===void 0?0:options.code,this[kReason]=options.reason===void 0?"":options.reason,this[kWasClean]=options.wasClean===void 0?!1:options.wasClean}get code(){return this[kCode]}get reason(){return this[kReason]}get wasClean(){return this[kWasClean]}};Object.defineProperty(CloseEvent.prototype,"code",
-{enumerable:!0});Object.defineProperty(CloseEvent.prototype,"reason",{enumerable:!0});Object.defineProperty(CloseEvent.prototype,"wasClean",{enumerable:!0});var ErrorEvent=class extends Event{constructor(type,options={}){super(type),this[kError]=options.error===void 0?null:options.error,this[kMessage]=options.message===void 0?"":options.message}get error(){return this[kError]}get message(){return this[kMessage]}};Object.defineProperty(ErrorEvent.prototype,"error",{enumerable:!0});Object.defineProperty(
-ErrorEvent.prototype,"message",{enumerable:!0});var MessageEvent=class extends Event{constructor(type,options={}){super(type),this[kData]=options.data===void 0?null:options.data}get data(){return this[kData]}};Object.defineProperty(MessageEvent.prototype,"data",{enumerable:!0});var EventTarget={addEventListener(type,handler,options={}){for(let listener of this.listeners(type))if(!options[kForOnEventAttribute]&&listener[kListener]===handler&&!listener[kForOnEventAttribute])return;let wrapper;if(type===
-"message")wrapper=function(data2,isBinary){let event=new MessageEvent("message",{data:isBinary?data2:data2.toString()});event[kTarget]=this,callListener(handler,this,event)};else if(type==="close")wrapper=function(code,message){let event=new CloseEvent("close",{code,reason:message.toString(),wasClean:this._closeFrameReceived&&this._closeFrameSent});event[kTarget]=this,callListener(handler,this,event)};else if(type==="error")wrapper=function(error2){let event=new ErrorEvent("error",{error:error2,
-message:error2.message});event[kTarget]=this,callListener(handler,this,event)};else if(type==="open")wrapper=function(){let event=new Event("open");event[kTarget]=this,callListener(handler,this,event)};else return;wrapper[kForOnEventAttribute]=!!options[kForOnEventAttribute],wrapper[kListener]=handler,options.once?this.once(type,wrapper):this.on(type,wrapper)},removeEventListener(type,handler){for(let listener of this.listeners(type))if(listener[kListener]===handler&&!listener[kForOnEventAttribute]){
-this.removeListener(type,listener);break}}};module.exports={CloseEvent,ErrorEvent,Event,EventTarget,MessageEvent};function callListener(listener,thisArg,event){typeof listener=="object"&&listener.handleEvent?listener.handleEvent.call(listener,event):listener.call(thisArg,event)}}});var require_extension=__commonJS({"node_modules/ws/lib/extension.js"(exports,module){"use strict";var{tokenChars}=require_validation();function push(dest,name,elem){dest[name]===void 0?dest[name]=[elem]:dest[name].push(elem)}function parse(header){let offers=Object.create(null),params=Object.create(null),mustUnescape=!1,isEscaping=!1,inQuotes=!1,extensionName,paramName,start=-1,code=-1,end=-1,i=0;for(;i<header.length;i++)if(code=header.charCodeAt(i),extensionName===void 0)if(end===-1&&tokenChars[code]===
-1)start===-1&&(start=i);else if(i!==0&&(code===32||code===9))end===-1&&start!==-1&&(end=i);else if(code===59||code===44){if(start===-1)throw new SyntaxError(`Unexpected character at index ${i}`);end===-1&&(end=i);let name=header.slice(start,end);code===44?(push(offers,name,params),params=Object.create(null)):extensionName=name,start=end=-1}else throw new SyntaxError(`Unexpected character at index ${i}`);else if(paramName===void 0)if(end===-1&&tokenChars[code]===1)start===-1&&(start=i);else if(code===
-32||code===9)end===-1&&start!==-1&&(end=i);else if(code===59||code===44){if(start===-1)throw new SyntaxError(`Unexpected character at index ${i}`);end===-1&&(end=i),push(params,header.slice(start,end),!0),code===44&&(push(offers,extensionName,params),params=Object.create(null),extensionName=void 0),start=end=-1}else if(code===61&&start!==-1&&end===-1)paramName=header.slice(start,i),start=end=-1;else throw new SyntaxError(`Unexpected character at index ${i}`);else if(isEscaping){if(tokenChars[code]!==
-1)throw new SyntaxError(`Unexpected character at index ${i}`);start===-1?start=i:mustUnescape||(mustUnescape=!0),isEscaping=!1}else if(inQuotes)if(tokenChars[code]===1)start===-1&&(start=i);else if(code===34&&start!==-1)inQuotes=!1,end=i;else if(code===92)isEscaping=!0;else throw new SyntaxError(`Unexpected character at index ${i}`);else if(code===34&&header.charCodeAt(i-1)===61)inQuotes=!0;else if(end===-1&&tokenChars[code]===1)start===-1&&(start=i);else if(start!==-1&&(code===32||code===9))end===
--1&&(end=i);else if(code===59||code===44){if(start===-1)throw new SyntaxError(`Unexpected character at index ${i}`);end===-1&&(end=i);let value=header.slice(start,end);mustUnescape&&(value=value.replace(/\\/g,""),mustUnescape=!1),push(params,paramName,value),code===44&&(push(offers,extensionName,params),params=Object.create(null),extensionName=void 0),paramName=void 0,start=end=-1}else throw new SyntaxError(`Unexpected character at index ${i}`);if(start===-1||inQuotes||code===32||code===9)throw new SyntaxError(
-"Unexpected end of input");end===-1&&(end=i);let token=header.slice(start,end);return extensionName===void 0?push(offers,token,params):(paramName===void 0?push(params,token,!0):mustUnescape?push(params,paramName,token.replace(/\\/g,"")):push(params,paramName,token),push(offers,extensionName,params)),offers}function format(extensions){return Object.keys(extensions).map(extension2=>{let configurations=extensions[extension2];return Array.isArray(configurations)||(configurations=[configurations]),configurations.
-map(params=>[extension2].concat(Object.keys(params).map(k=>{let values=params[k];return Array.isArray(values)||(values=[values]),values.map(v=>v===!0?k:`${k}=${v}`).join("; ")})).join("; ")).join(", ")}).join(", ")}module.exports={format,parse}}});var require_websocket=__commonJS({"node_modules/ws/lib/websocket.js"(exports,module){"use strict";var EventEmitter=__require("events"),https=__require("https"),http=__require("http"),net2=__require("net"),querystring=__require("querystring"),tls=__require("tls"),{randomBytes,createHash:createHash3}=__require("crypto"),{Duplex,Readable}=__require("stream"),{URL:URL2}=__require("url"),PerMessageDeflate2=require_permessage_deflate(),Receiver2=require_receiver(),Sender2=require_sender(),{isBlob}=require_validation(),
-{BINARY_TYPES,CLOSE_TIMEOUT,EMPTY_BUFFER,GUID,kForOnEventAttribute,kListener,kStatusCode,kWebSocket,NOOP}=require_constants(),{EventTarget:{addEventListener,removeEventListener}}=require_event_target(),{format,parse}=require_extension(),{toBuffer}=require_buffer_util(),kAborted=Symbol("kAborted"),protocolVersions=[8,13],readyStates=["CONNECTING","OPEN","CLOSING","CLOSED"],subprotocolRegex=/^[!#$%&'*+\-.0-9A-Z^_`|a-z~]+$/,WebSocket2=class _WebSocket extends EventEmitter{constructor(address,protocols,options){
-super(),this._binaryType=BINARY_TYPES[0],this._closeCode=1006,this._closeFrameReceived=!1,this._closeFrameSent=!1,this._closeMessage=EMPTY_BUFFER,this._closeTimer=null,this._errorEmitted=!1,this._extensions={},this._paused=!1,this._protocol="",this._readyState=_WebSocket.CONNECTING,this._receiver=null,this._sender=null,this._socket=null,address!==null?(this._bufferedAmount=0,this._isServer=!1,this._redirects=0,protocols===void 0?!options||options.protocols===void 0?protocols=[]:Array.isArray(options.
-protocols)?protocols=options.protocols:protocols=[options.protocols]:Array.isArray(protocols)||(typeof protocols=="object"&&protocols!==null?(options=protocols,options.protocols===void 0?protocols=[]:Array.isArray(options.protocols)?protocols=options.protocols:protocols=[options.protocols]):protocols=[protocols]),options=initAsClient(this,address,protocols,options)):this._isServer=!0,options.autoPong&&(this._autoPong=!0,this._autoPongComplete=()=>autoPongComplete(this),this._pendingAutoPongs=0,this.
-_maxPendingAutoPongs=options.maxPendingAutoPongs|0),this._closeTimeout=options.closeTimeout}get binaryType(){return this._binaryType}set binaryType(type){BINARY_TYPES.includes(type)&&(this._binaryType=type,this._receiver&&(this._receiver._binaryType=type))}get bufferedAmount(){return this._socket?this._socket._writableState.length+this._sender._bufferedBytes:this._bufferedAmount}get extensions(){return Object.keys(this._extensions).join()}get isPaused(){return this._paused}get onclose(){return null}get onerror(){
-return null}get onopen(){return null}get onmessage(){return null}get protocol(){return this._protocol}get readyState(){return this._readyState}get url(){return this._url}setSocket(socket,head,options){let receiver=new Receiver2({allowSynchronousEvents:options.allowSynchronousEvents,binaryType:this.binaryType,extensions:this._extensions,isServer:this._isServer,maxBufferedChunks:options.maxBufferedChunks,maxFragments:options.maxFragments,maxPayload:options.maxPayload,skipUTF8Validation:options.skipUTF8Validation}),
-sender=new Sender2(socket,this._extensions,options.generateMask);this._receiver=receiver,this._sender=sender,this._socket=socket,receiver[kWebSocket]=this,sender[kWebSocket]=this,socket[kWebSocket]=this,receiver.on("conclude",receiverOnConclude),receiver.on("drain",receiverOnDrain),receiver.on("error",receiverOnError),receiver.on("message",receiverOnMessage),receiver.on("ping",receiverOnPing),receiver.on("pong",receiverOnPong),sender.onerror=senderOnError,socket.setTimeout&&socket.setTimeout(0),
-socket.setNoDelay&&socket.setNoDelay(),head.length>0&&socket.unshift(head),socket.on("close",socketOnClose),socket.on("data",socketOnData),socket.on("end",socketOnEnd),socket.on("error",socketOnError),this._readyState=_WebSocket.OPEN,this.emit("open")}emitClose(){if(!this._socket){this._readyState=_WebSocket.CLOSED,this.emit("close",this._closeCode,this._closeMessage);return}this._extensions[PerMessageDeflate2.extensionName]&&this._extensions[PerMessageDeflate2.extensionName].cleanup(),this._receiver.
-removeAllListeners(),this._readyState=_WebSocket.CLOSED,this.emit("close",this._closeCode,this._closeMessage)}close(code,data2){if(this.readyState!==_WebSocket.CLOSED){if(this.readyState===_WebSocket.CONNECTING){abortHandshake(this,this._req,"WebSocket was closed before the connection was established");return}if(this.readyState===_WebSocket.CLOSING){this._closeFrameSent&&(this._closeFrameReceived||this._receiver._writableState.errorEmitted)&&this._socket.end();return}this._sender.close(code,data2,
-!this._isServer,err=>{err||(this._closeFrameSent=!0,(this._closeFrameReceived||this._receiver._writableState.errorEmitted)&&this._socket.end())}),this._readyState=_WebSocket.CLOSING,setCloseTimer(this)}}pause(){this.readyState===_WebSocket.CONNECTING||this.readyState===_WebSocket.CLOSED||(this._paused=!0,this._socket.pause())}ping(data2,mask,cb){if(this.readyState===_WebSocket.CONNECTING)throw new Error("WebSocket is not open: readyState 0 (CONNECTING)");if(typeof data2=="function"?(cb=data2,data2=
-mask=void 0):typeof mask=="function"&&(cb=mask,mask=void 0),typeof data2=="number"&&(data2=data2.toString()),this.readyState!==_WebSocket.OPEN){sendAfterClose(this,data2,cb);return}mask===void 0&&(mask=!this._isServer),this._sender.ping(data2||EMPTY_BUFFER,mask,cb)}pong(data2,mask,cb){if(this.readyState===_WebSocket.CONNECTING)throw new Error("WebSocket is not open: readyState 0 (CONNECTING)");if(typeof data2=="function"?(cb=data2,data2=mask=void 0):typeof mask=="function"&&(cb=mask,mask=void 0),
-typeof data2=="number"&&(data2=data2.toString()),this.readyState!==_WebSocket.OPEN){sendAfterClose(this,data2,cb);return}mask===void 0&&(mask=!this._isServer),this._sender.pong(data2||EMPTY_BUFFER,mask,cb)}resume(){this.readyState===_WebSocket.CONNECTING||this.readyState===_WebSocket.CLOSED||(this._paused=!1,this._receiver._writableState.needDrain||this._socket.resume())}send(data2,options,cb){if(this.readyState===_WebSocket.CONNECTING)throw new Error("WebSocket is not open: readyState 0 (CONNEC\
-TING)");if(typeof options=="function"&&(cb=options,options={}),typeof data2=="number"&&(data2=data2.toString()),this.readyState!==_WebSocket.OPEN){sendAfterClose(this,data2,cb);return}let opts={binary:typeof data2!="string",mask:!this._isServer,compress:!0,fin:!0,...options};this._extensions[PerMessageDeflate2.extensionName]||(opts.compress=!1),this._sender.send(data2||EMPTY_BUFFER,opts,cb)}terminate(){if(this.readyState!==_WebSocket.CLOSED){if(this.readyState===_WebSocket.CONNECTING){abortHandshake(
-this,this._req,"WebSocket was closed before the connection was established");return}this._socket&&(this._readyState=_WebSocket.CLOSING,this._socket.destroy())}}};Object.defineProperty(WebSocket2,"CONNECTING",{enumerable:!0,value:readyStates.indexOf("CONNECTING")});Object.defineProperty(WebSocket2.prototype,"CONNECTING",{enumerable:!0,value:readyStates.indexOf("CONNECTING")});Object.defineProperty(WebSocket2,"OPEN",{enumerable:!0,value:readyStates.indexOf("OPEN")});Object.defineProperty(WebSocket2.
-prototype,"OPEN",{enumerable:!0,value:readyStates.indexOf("OPEN")});Object.defineProperty(WebSocket2,"CLOSING",{enumerable:!0,value:readyStates.indexOf("CLOSING")});Object.defineProperty(WebSocket2.prototype,"CLOSING",{enumerable:!0,value:readyStates.indexOf("CLOSING")});Object.defineProperty(WebSocket2,"CLOSED",{enumerable:!0,value:readyStates.indexOf("CLOSED")});Object.defineProperty(WebSocket2.prototype,"CLOSED",{enumerable:!0,value:readyStates.indexOf("CLOSED")});["binaryType","bufferedAmoun\
-t","extensions","isPaused","protocol","readyState","url"].forEach(property=>{Object.defineProperty(WebSocket2.prototype,property,{enumerable:!0})});["open","error","close","message"].forEach(method=>{Object.defineProperty(WebSocket2.prototype,`on${method}`,{enumerable:!0,get(){for(let listener of this.listeners(method))if(listener[kForOnEventAttribute])return listener[kListener];return null},set(handler){for(let listener of this.listeners(method))if(listener[kForOnEventAttribute]){this.removeListener(
-method,listener);break}typeof handler=="function"&&this.addEventListener(method,handler,{[kForOnEventAttribute]:!0})}})});WebSocket2.prototype.addEventListener=addEventListener;WebSocket2.prototype.removeEventListener=removeEventListener;module.exports=WebSocket2;function initAsClient(websocket,address,protocols,options){let opts={allowSynchronousEvents:!0,autoPong:!0,closeTimeout:CLOSE_TIMEOUT,protocolVersion:protocolVersions[1],maxBufferedChunks:262144,maxFragments:16384,maxPayload:104857600,maxPendingAutoPongs:60,
-skipUTF8Validation:!1,perMessageDeflate:!0,followRedirects:!1,maxRedirects:10,...options,socketPath:void 0,hostname:void 0,protocol:void 0,protocols:void 0,timeout:void 0,method:"GET",host:void 0,path:void 0,port:void 0};if(!protocolVersions.includes(opts.protocolVersion))throw new RangeError(`Unsupported protocol version: ${opts.protocolVersion} (supported versions: ${protocolVersions.join(", ")})`);let parsedUrl;if(address instanceof URL2)parsedUrl=address;else try{parsedUrl=new URL2(address)}catch{
-throw new SyntaxError(`Invalid URL: ${address}`)}(parsedUrl.protocol==="http:"||parsedUrl.protocol==="https:")&&(parsedUrl=new URL2(parsedUrl),parsedUrl.protocol=parsedUrl.protocol==="http:"?"ws:":"wss:"),websocket._url=parsedUrl.href;let isSecure=parsedUrl.protocol==="wss:",isIpcUrl=parsedUrl.protocol==="ws+unix:",invalidUrlMessage;if(parsedUrl.protocol!=="ws:"&&!isSecure&&!isIpcUrl?invalidUrlMessage=`The URL's protocol must be one of "ws:", "wss:", "http:", "https:", or "ws+unix:"`:isIpcUrl&&!parsedUrl.
-pathname?invalidUrlMessage="The URL's pathname is empty":parsedUrl.hash&&(invalidUrlMessage="The URL contains a fragment identifier"),invalidUrlMessage){let err=new SyntaxError(invalidUrlMessage);if(websocket._redirects===0)throw err;emitErrorAndClose(websocket,err);return}let defaultPort=isSecure?443:80,key=randomBytes(16).toString("base64"),request=isSecure?https.request:http.request,protocolSet=new Set,perMessageDeflate;if(opts.createConnection=opts.createConnection||(isSecure?tlsConnect:netConnect),
-opts.defaultPort=opts.defaultPort||defaultPort,opts.port=parsedUrl.port||defaultPort,opts.host=parsedUrl.hostname.startsWith("[")?parsedUrl.hostname.slice(1,-1):parsedUrl.hostname,opts.headers={...opts.headers,"Sec-WebSocket-Version":opts.protocolVersion,"Sec-WebSocket-Key":key,Connection:"Upgrade",Upgrade:"websocket"},opts.path=parsedUrl.pathname+parsedUrl.search,opts.timeout=opts.handshakeTimeout,opts.perMessageDeflate&&(perMessageDeflate=new PerMessageDeflate2({...opts.perMessageDeflate,isServer:!1,
-maxPayload:opts.maxPayload}),opts.headers["Sec-WebSocket-Extensions"]=format({[PerMessageDeflate2.extensionName]:perMessageDeflate.offer()})),protocols.length){for(let protocol of protocols){if(typeof protocol!="string"||!subprotocolRegex.test(protocol)||protocolSet.has(protocol))throw new SyntaxError("An invalid or duplicated subprotocol was specified");protocolSet.add(protocol)}opts.headers["Sec-WebSocket-Protocol"]=protocols.join(",")}if(opts.origin&&(opts.protocolVersion<13?opts.headers["Sec\
--WebSocket-Origin"]=opts.origin:opts.headers.Origin=opts.origin),parsedUrl.username||parsedUrl.password){let username=querystring.unescape(parsedUrl.username),password=querystring.unescape(parsedUrl.password);opts.auth=`${username}:${password}`}if(isIpcUrl){let i=opts.path.indexOf(":");i===-1?(opts.socketPath=opts.path,opts.path=""):(opts.socketPath=opts.path.slice(0,i),opts.path=opts.path.slice(i+1))}let req;if(opts.followRedirects){if(websocket._redirects===0){websocket._originalIpc=isIpcUrl,websocket.
-_originalSecure=isSecure,websocket._originalHostOrSocketPath=isIpcUrl?opts.socketPath:parsedUrl.host;let headers=options&&options.headers;if(options={...options,headers:{}},headers)for(let[key2,value]of Object.entries(headers))options.headers[key2.toLowerCase()]=value}else if(websocket.listenerCount("redirect")===0){let isSameHost=isIpcUrl?websocket._originalIpc?opts.socketPath===websocket._originalHostOrSocketPath:!1:websocket._originalIpc?!1:parsedUrl.host===websocket._originalHostOrSocketPath;
-(!isSameHost||websocket._originalSecure&&!isSecure)&&(delete opts.headers.authorization,delete opts.headers.cookie,isSameHost||delete opts.headers.host,opts.auth=void 0)}opts.auth&&!options.headers.authorization&&(options.headers.authorization="Basic "+Buffer.from(opts.auth).toString("base64")),req=websocket._req=request(opts),websocket._redirects&&websocket.emit("redirect",websocket.url,req)}else req=websocket._req=request(opts);return opts.timeout&&req.on("timeout",()=>{abortHandshake(websocket,
-req,"Opening handshake has timed out")}),req.on("error",err=>{req===null||req[kAborted]||(req=websocket._req=null,emitErrorAndClose(websocket,err))}),req.on("response",res=>{let location=res.headers.location,statusCode=res.statusCode;if(location&&opts.followRedirects&&statusCode>=300&&statusCode<400){if(++websocket._redirects>opts.maxRedirects){abortHandshake(websocket,req,"Maximum redirects exceeded");return}req.abort();let addr;try{addr=new URL2(location,address)}catch{let err=new SyntaxError(
-`Invalid URL: ${location}`);emitErrorAndClose(websocket,err);return}initAsClient(websocket,addr,protocols,options)}else websocket.emit("unexpected-response",req,res)||abortHandshake(websocket,req,`Unexpected server response: ${res.statusCode}`)}),req.on("upgrade",(res,socket,head)=>{if(websocket.emit("upgrade",res),websocket.readyState!==WebSocket2.CONNECTING)return;req=websocket._req=null;let upgrade=res.headers.upgrade;if(upgrade===void 0||upgrade.toLowerCase()!=="websocket"){abortHandshake(websocket,
-socket,"Invalid Upgrade header");return}let digest=createHash3("sha1").update(key+GUID).digest("base64");if(res.headers["sec-websocket-accept"]!==digest){abortHandshake(websocket,socket,"Invalid Sec-WebSocket-Accept header");return}let serverProt=res.headers["sec-websocket-protocol"],protError;if(serverProt!==void 0?protocolSet.size?protocolSet.has(serverProt)||(protError="Server sent an invalid subprotocol"):protError="Server sent a subprotocol but none was requested":protocolSet.size&&(protError=
-"Server sent no subprotocol"),protError){abortHandshake(websocket,socket,protError);return}serverProt&&(websocket._protocol=serverProt);let secWebSocketExtensions=res.headers["sec-websocket-extensions"];if(secWebSocketExtensions!==void 0){if(!perMessageDeflate){abortHandshake(websocket,socket,"Server sent a Sec-WebSocket-Extensions header but no extension was requested");return}let extensions;try{extensions=parse(secWebSocketExtensions)}catch{abortHandshake(websocket,socket,"Invalid Sec-WebSocke\
-t-Extensions header");return}let extensionNames=Object.keys(extensions);if(extensionNames.length!==1||extensionNames[0]!==PerMessageDeflate2.extensionName){abortHandshake(websocket,socket,"Server indicated an extension that was not requested");return}try{perMessageDeflate.accept(extensions[PerMessageDeflate2.extensionName])}catch{abortHandshake(websocket,socket,"Invalid Sec-WebSocket-Extensions header");return}websocket._extensions[PerMessageDeflate2.extensionName]=perMessageDeflate}websocket.setSocket(
-socket,head,{allowSynchronousEvents:opts.allowSynchronousEvents,generateMask:opts.generateMask,maxBufferedChunks:opts.maxBufferedChunks,maxFragments:opts.maxFragments,maxPayload:opts.maxPayload,skipUTF8Validation:opts.skipUTF8Validation})}),opts.finishRequest?opts.finishRequest(req,websocket):req.end(),opts}function emitErrorAndClose(websocket,err){websocket._readyState=WebSocket2.CLOSING,websocket._errorEmitted=!0,websocket.emit("error",err),websocket.emitClose()}function netConnect(options){return options.
-path=options.socketPath,net2.connect(options)}function tlsConnect(options){return options.path=void 0,!options.servername&&options.servername!==""&&(options.servername=net2.isIP(options.host)?"":options.host),tls.connect(options)}function abortHandshake(websocket,stream,message){websocket._readyState=WebSocket2.CLOSING;let err=new Error(message);Error.captureStackTrace(err,abortHandshake),stream.setHeader?(stream[kAborted]=!0,stream.abort(),stream.socket&&!stream.socket.destroyed&&stream.socket.
-destroy(),process.nextTick(emitErrorAndClose,websocket,err)):(stream.destroy(err),stream.once("error",websocket.emit.bind(websocket,"error")),stream.once("close",websocket.emitClose.bind(websocket)))}function sendAfterClose(websocket,data2,cb){if(data2){let length=isBlob(data2)?data2.size:toBuffer(data2).length;websocket._socket?websocket._sender._bufferedBytes+=length:websocket._bufferedAmount+=length}if(cb){let err=new Error(`WebSocket is not open: readyState ${websocket.readyState} (${readyStates[websocket.
-readyState]})`);process.nextTick(cb,err)}}function receiverOnConclude(code,reason){let websocket=this[kWebSocket];websocket._closeFrameReceived=!0,websocket._closeCode=code,reason.length===0?websocket._closeMessage=EMPTY_BUFFER:(websocket._closeMessage=Buffer.allocUnsafeSlow(reason.length),websocket._closeMessage.set(reason)),websocket._socket[kWebSocket]!==void 0&&(websocket._socket.removeListener("data",socketOnData),process.nextTick(resume,websocket._socket),code===1005?websocket.close():websocket.
-close(code,reason))}function receiverOnDrain(){let websocket=this[kWebSocket];websocket.isPaused||websocket._socket.resume()}function receiverOnError(err){let websocket=this[kWebSocket];websocket._socket[kWebSocket]!==void 0&&(websocket._socket.removeListener("data",socketOnData),process.nextTick(resume,websocket._socket),websocket.close(err[kStatusCode])),websocket._errorEmitted||(websocket._errorEmitted=!0,websocket.emit("error",err))}function receiverOnFinish(){this[kWebSocket].emitClose()}function receiverOnMessage(data2,isBinary){
-this[kWebSocket].emit("message",data2,isBinary)}function receiverOnPing(data2){let websocket=this[kWebSocket];websocket._autoPong&&websocket.readyState===WebSocket2.OPEN&&(websocket._maxPendingAutoPongs>0&&websocket._pendingAutoPongs>=websocket._maxPendingAutoPongs?websocket.terminate():(websocket._pendingAutoPongs++,websocket.pong(data2,!this._isServer,websocket._autoPongComplete))),websocket.emit("ping",data2)}function autoPongComplete(websocket){websocket._pendingAutoPongs--}function receiverOnPong(data2){
-this[kWebSocket].emit("pong",data2)}function resume(stream){stream.resume()}function senderOnError(err){let websocket=this[kWebSocket];websocket.readyState!==WebSocket2.CLOSED&&(websocket.readyState===WebSocket2.OPEN&&(websocket._readyState=WebSocket2.CLOSING,setCloseTimer(websocket)),this._socket.end(),websocket._errorEmitted||(websocket._errorEmitted=!0,websocket.emit("error",err)))}function setCloseTimer(websocket){websocket._closeTimer=setTimeout(websocket._socket.destroy.bind(websocket._socket),
-websocket._closeTimeout)}function socketOnClose(){let websocket=this[kWebSocket];if(this.removeListener("close",socketOnClose),this.removeListener("data",socketOnData),this.removeListener("end",socketOnEnd),websocket._readyState=WebSocket2.CLOSING,!this._readableState.endEmitted&&!websocket._closeFrameReceived&&!websocket._receiver._writableState.errorEmitted&&this._readableState.length!==0){let chunk=this.read(this._readableState.length);websocket._receiver.write(chunk)}websocket._receiver.end(),
-this[kWebSocket]=void 0,clearTimeout(websocket._closeTimer),websocket._receiver._writableState.finished||websocket._receiver._writableState.errorEmitted?websocket.emitClose():(websocket._receiver.on("error",receiverOnFinish),websocket._receiver.on("finish",receiverOnFinish))}function socketOnData(chunk){this[kWebSocket]._receiver.write(chunk)||this.pause()}function socketOnEnd(){let websocket=this[kWebSocket];websocket._readyState=WebSocket2.CLOSING,websocket._receiver.end(),this.end()}function socketOnError(){
-let websocket=this[kWebSocket];this.removeListener("error",socketOnError),this.on("error",NOOP),websocket&&(websocket._readyState=WebSocket2.CLOSING,this.destroy())}}});var require_stream=__commonJS({"node_modules/ws/lib/stream.js"(exports,module){"use strict";var WebSocket2=require_websocket(),{Duplex}=__require("stream");function emitClose(stream){stream.emit("close")}function duplexOnEnd(){!this.destroyed&&this._writableState.finished&&this.destroy()}function duplexOnError(err){this.removeListener("error",duplexOnError),this.destroy(),this.listenerCount("error")===0&&this.emit("error",err)}function createWebSocketStream2(ws,options){let terminateOnDestroy=!0,
-duplex=new Duplex({...options,autoDestroy:!1,emitClose:!1,objectMode:!1,writableObjectMode:!1});return ws.on("message",function(msg,isBinary){let data2=!isBinary&&duplex._readableState.objectMode?msg.toString():msg;duplex.push(data2)||ws.pause()}),ws.once("error",function(err){duplex.destroyed||(terminateOnDestroy=!1,duplex.destroy(err))}),ws.once("close",function(){duplex.destroyed||duplex.push(null)}),duplex._destroy=function(err,callback){if(ws.readyState===ws.CLOSED){callback(err),process.nextTick(
-emitClose,duplex);return}let called=!1;ws.once("error",function(err2){called=!0,callback(err2)}),ws.once("close",function(){called||callback(err),process.nextTick(emitClose,duplex)}),terminateOnDestroy&&ws.terminate()},duplex._final=function(callback){if(ws.readyState===ws.CONNECTING){ws.once("open",function(){duplex._final(callback)});return}ws._socket!==null&&(ws._socket._writableState.finished?(callback(),duplex._readableState.endEmitted&&duplex.destroy()):(ws._socket.once("finish",function(){
-callback()}),ws.close()))},duplex._read=function(){ws.isPaused&&ws.resume()},duplex._write=function(chunk,encoding,callback){if(ws.readyState===ws.CONNECTING){ws.once("open",function(){duplex._write(chunk,encoding,callback)});return}ws.send(chunk,callback)},duplex.on("end",duplexOnEnd),duplex.on("error",duplexOnError),duplex}module.exports=createWebSocketStream2}});var require_subprotocol=__commonJS({"node_modules/ws/lib/subprotocol.js"(exports,module){"use strict";var{tokenChars}=require_validation();function parse(header){let protocols=new Set,start=-1,end=-1,i=0;for(i;i<header.length;i++){let code=header.charCodeAt(i);if(end===-1&&tokenChars[code]===1)start===-1&&(start=i);else if(i!==0&&(code===32||code===9))end===-1&&start!==-1&&(end=i);else if(code===44){if(start===-1)throw new SyntaxError(`Unexpected character at index ${i}`);end===-1&&(end=i);let protocol2=header.
-slice(start,end);if(protocols.has(protocol2))throw new SyntaxError(`The "${protocol2}" subprotocol is duplicated`);protocols.add(protocol2),start=end=-1}else throw new SyntaxError(`Unexpected character at index ${i}`)}if(start===-1||end!==-1)throw new SyntaxError("Unexpected end of input");let protocol=header.slice(start,i);if(protocols.has(protocol))throw new SyntaxError(`The "${protocol}" subprotocol is duplicated`);return protocols.add(protocol),protocols}module.exports={parse}}});var require_websocket_server=__commonJS({"node_modules/ws/lib/websocket-server.js"(exports,module){"use strict";var EventEmitter=__require("events"),http=__require("http"),{Duplex}=__require("stream"),{createHash:createHash3}=__require("crypto"),extension2=require_extension(),PerMessageDeflate2=require_permessage_deflate(),subprotocol2=require_subprotocol(),WebSocket2=require_websocket(),{CLOSE_TIMEOUT,GUID,kWebSocket}=require_constants(),keyRegex=/^[+/0-9A-Za-z]{22}==$/,RUNNING=0,CLOSING=1,CLOSED=2,
-WebSocketServer2=class extends EventEmitter{constructor(options,callback){if(super(),options={allowSynchronousEvents:!0,autoPong:!0,maxBufferedChunks:256*1024,maxFragments:16*1024,maxPayload:100*1024*1024,maxPendingAutoPongs:60,skipUTF8Validation:!1,perMessageDeflate:!1,handleProtocols:null,clientTracking:!0,closeTimeout:CLOSE_TIMEOUT,verifyClient:null,noServer:!1,backlog:null,server:null,host:null,path:null,port:null,WebSocket:WebSocket2,...options},options.port==null&&!options.server&&!options.
-noServer||options.port!=null&&(options.server||options.noServer)||options.server&&options.noServer)throw new TypeError('One and only one of the "port", "server", or "noServer" options must be specified');if(options.port!=null?(this._server=http.createServer((req,res)=>{let body=http.STATUS_CODES[426];res.writeHead(426,{"Content-Length":body.length,"Content-Type":"text/plain"}),res.end(body)}),this._server.listen(options.port,options.host,options.backlog,callback)):options.server&&(this._server=options.
-server),this._server){let emitConnection=this.emit.bind(this,"connection");this._removeListeners=addListeners(this._server,{listening:this.emit.bind(this,"listening"),error:this.emit.bind(this,"error"),upgrade:(req,socket,head)=>{this.handleUpgrade(req,socket,head,emitConnection)}})}options.perMessageDeflate===!0&&(options.perMessageDeflate={}),options.clientTracking&&(this.clients=new Set,this._shouldEmitClose=!1),this.options=options,this._state=RUNNING}address(){if(this.options.noServer)throw new Error(
-'The server is operating in "noServer" mode');return this._server?this._server.address():null}close(cb){if(this._state===CLOSED){cb&&this.once("close",()=>{cb(new Error("The server is not running"))}),process.nextTick(emitClose,this);return}if(cb&&this.once("close",cb),this._state!==CLOSING)if(this._state=CLOSING,this.options.noServer||this.options.server)this._server&&(this._removeListeners(),this._removeListeners=this._server=null),this.clients?this.clients.size?this._shouldEmitClose=!0:process.
-nextTick(emitClose,this):process.nextTick(emitClose,this);else{let server=this._server;this._removeListeners(),this._removeListeners=this._server=null,server.close(()=>{emitClose(this)})}}shouldHandle(req){if(this.options.path){let index=req.url.indexOf("?");if((index!==-1?req.url.slice(0,index):req.url)!==this.options.path)return!1}return!0}handleUpgrade(req,socket,head,cb){socket.on("error",socketOnError);let key=req.headers["sec-websocket-key"],upgrade=req.headers.upgrade,version=+req.headers["\
-sec-websocket-version"];if(req.method!=="GET"){abortHandshakeOrEmitwsClientError(this,req,socket,405,"Invalid HTTP method");return}if(upgrade===void 0||upgrade.toLowerCase()!=="websocket"){abortHandshakeOrEmitwsClientError(this,req,socket,400,"Invalid Upgrade header");return}if(key===void 0||!keyRegex.test(key)){abortHandshakeOrEmitwsClientError(this,req,socket,400,"Missing or invalid Sec-WebSocket-Key header");return}if(version!==13&&version!==8){abortHandshakeOrEmitwsClientError(this,req,socket,
-400,"Missing or invalid Sec-WebSocket-Version header",{"Sec-WebSocket-Version":"13, 8"});return}if(!this.shouldHandle(req)){abortHandshake(socket,400);return}let secWebSocketProtocol=req.headers["sec-websocket-protocol"],protocols=new Set;if(secWebSocketProtocol!==void 0)try{protocols=subprotocol2.parse(secWebSocketProtocol)}catch{abortHandshakeOrEmitwsClientError(this,req,socket,400,"Invalid Sec-WebSocket-Protocol header");return}let secWebSocketExtensions=req.headers["sec-websocket-extensions"],
-extensions={};if(this.options.perMessageDeflate&&secWebSocketExtensions!==void 0){let perMessageDeflate=new PerMessageDeflate2({...this.options.perMessageDeflate,isServer:!0,maxPayload:this.options.maxPayload});try{let offers=extension2.parse(secWebSocketExtensions);offers[PerMessageDeflate2.extensionName]&&(perMessageDeflate.accept(offers[PerMessageDeflate2.extensionName]),extensions[PerMessageDeflate2.extensionName]=perMessageDeflate)}catch{abortHandshakeOrEmitwsClientError(this,req,socket,400,
-"Invalid or unacceptable Sec-WebSocket-Extensions header");return}}if(this.options.verifyClient){let info={origin:req.headers[`${version===8?"sec-websocket-origin":"origin"}`],secure:!!(req.socket.authorized||req.socket.encrypted),req};if(this.options.verifyClient.length===2){this.options.verifyClient(info,(verified,code,message,headers)=>{if(!verified)return abortHandshake(socket,code||401,message,headers);this.completeUpgrade(extensions,key,protocols,req,socket,head,cb)});return}if(!this.options.
-verifyClient(info))return abortHandshake(socket,401)}this.completeUpgrade(extensions,key,protocols,req,socket,head,cb)}completeUpgrade(extensions,key,protocols,req,socket,head,cb){if(!socket.readable||!socket.writable)return socket.destroy();if(socket[kWebSocket])throw new Error("server.handleUpgrade() was called more than once with the same socket, possibly due to a misconfiguration");if(this._state>RUNNING)return abortHandshake(socket,503);let headers=["HTTP/1.1 101 Switching Protocols","Upgra\
-de: websocket","Connection: Upgrade",`Sec-WebSocket-Accept: ${createHash3("sha1").update(key+GUID).digest("base64")}`],ws=new this.options.WebSocket(null,void 0,this.options);if(protocols.size){let protocol=this.options.handleProtocols?this.options.handleProtocols(protocols,req):protocols.values().next().value;protocol&&(headers.push(`Sec-WebSocket-Protocol: ${protocol}`),ws._protocol=protocol)}if(extensions[PerMessageDeflate2.extensionName]){let params=extensions[PerMessageDeflate2.extensionName].
-params,value=extension2.format({[PerMessageDeflate2.extensionName]:[params]});headers.push(`Sec-WebSocket-Extensions: ${value}`),ws._extensions=extensions}this.emit("headers",headers,req),socket.write(headers.concat(`\r
-`).join(`\r
-`)),socket.removeListener("error",socketOnError),ws.setSocket(socket,head,{allowSynchronousEvents:this.options.allowSynchronousEvents,maxBufferedChunks:this.options.maxBufferedChunks,maxFragments:this.options.maxFragments,maxPayload:this.options.maxPayload,skipUTF8Validation:this.options.skipUTF8Validation}),this.clients&&(this.clients.add(ws),ws.on("close",()=>{this.clients.delete(ws),this._shouldEmitClose&&!this.clients.size&&process.nextTick(emitClose,this)})),cb(ws,req)}};module.exports=WebSocketServer2;
-function addListeners(server,map){for(let event of Object.keys(map))server.on(event,map[event]);return function(){for(let event of Object.keys(map))server.removeListener(event,map[event])}}function emitClose(server){server._state=CLOSED,server.emit("close")}function socketOnError(){this.destroy()}function abortHandshake(socket,code,message,headers){message=message||http.STATUS_CODES[code],headers={Connection:"close","Content-Type":"text/html","Content-Length":Buffer.byteLength(message),...headers},
-socket.once("finish",socket.destroy),socket.end(`HTTP/1.1 ${code} ${http.STATUS_CODES[code]}\r
-`+Object.keys(headers).map(h=>`${h}: ${headers[h]}`).join(`\r
-`)+`\r
-\r
-`+message)}function abortHandshakeOrEmitwsClientError(server,req,socket,code,message,headers){if(server.listenerCount("wsClientError")){let err=new Error(message);Error.captureStackTrace(err,abortHandshakeOrEmitwsClientError),server.emit("wsClientError",err,socket,req)}else abortHandshake(socket,code,message,headers)}}});function ignore(){}function optional(promise){return promise.catch(ignore),promise}function deferred(){let result={};return result.promise=optional(new Promise((resolve,reject)=>Object.assign(result,{resolve,reject}))),result}function sleep(milliseconds){return new Promise(resolve=>setTimeout(resolve,milliseconds))}var BACKOFF_FIRST_MS=50,BACKOFF_MAX_MS=2e3;function backoff(failures){return Math.min(BACKOFF_FIRST_MS*2**failures,BACKOFF_MAX_MS)*(1+Math.random())/2}var Queue=class{#items=[];#readers=[];#isEnded=!1;push(item){
-let reader=this.#readers.shift();reader?reader(item):this.#items.push(item)}async take(){return this.#items.length>0||this.#isEnded?this.#items.shift():new Promise(resolve=>this.#readers.push(resolve))}clear(){return this.#items.splice(0)}end(){this.#isEnded=!0;for(let reader of this.#readers.splice(0))reader(void 0)}};function randomId(){return Array.from(crypto.getRandomValues(new Uint8Array(16)),byte=>byte.toString(16).padStart(2,"0")).join("")}var import_stream=__toESM(require_stream(),1),import_extension=__toESM(require_extension(),1),import_permessage_deflate=__toESM(require_permessage_deflate(),1),import_receiver=__toESM(require_receiver(),1),import_sender=__toESM(require_sender(),1),import_subprotocol=__toESM(require_subprotocol(),1),import_websocket=__toESM(require_websocket(),1),import_websocket_server=__toESM(require_websocket_server(),1);var wrapper_default=import_websocket.default;var openSocket=(url,subprotocol2,listener)=>{let socket=new wrapper_default(url,subprotocol2,{perMessageDeflate:!1}),transport,status,failure="";return socket.on("upgrade",response=>transport=response.socket),socket.on("unexpected-response",(_,response)=>{status=response.statusCode,failure=`HTTP status ${status}`,socket.terminate()}),socket.on("open",()=>listener.onOpen()),socket.on("message",(data2,isBinary)=>listener.onMessage(isBinary?data2:data2.toString())),socket.on("error",error2=>failure||=
-error2.message),socket.on("close",(code,reason)=>listener.onClose(code,reason.toString()||failure,status)),{get receivedBytes(){return transport?.bytesRead??0},get bufferedBytes(){return socket.bufferedAmount},send(encoded){socket.readyState===wrapper_default.OPEN&&socket.send(encoded)},close:code=>socket.close(code),terminate(){return socket.terminate(),!0}}};var jsonCodec={subprotocol:"json.reliable.webpubsub.azure.v1",encode:frame=>JSON.stringify(frame),decode:encoded=>JSON.parse(encoded)};function toContent(payload){let{text,json,binary,protobuf}=payload??{};if([text,json,binary,protobuf].filter(value=>value!==void 0).length!==1)return{};if(typeof text=="string")return{dataType:"text",data:text};if(binary instanceof Uint8Array)return{dataType:"binary",data:toBase64(binary)};if(protobuf instanceof Uint8Array)return{dataType:"protobuf",data:toBase64(protobuf)};let data2=copyJson(json)??null;return data2===null?{}:{dataType:"json",data:data2}}function toPayload({dataType,data:data2}){
-return data2===void 0?{text:""}:dataType==="text"?{text:data2}:dataType==="binary"?{binary:toBytes(data2)}:dataType==="protobuf"?{protobuf:toBytes(data2)}:{json:data2}}function copyJson(value){let text=JSON.stringify(value);return text===void 0?void 0:JSON.parse(text)}function toBytes(data2){if(data2 instanceof Uint8Array)return data2;let characters=atob(data2),bytes=new Uint8Array(characters.length);for(let index=0;index<bytes.length;index++)bytes[index]=characters.charCodeAt(index);return bytes}
-function toBase64(bytes){let characters="";for(let start=0;start<bytes.length;start+=8192)characters+=String.fromCharCode(...bytes.subarray(start,start+8192));return btoa(characters)}var VARINT=0,FIXED_64=1,LENGTH_DELIMITED=2,FIXED_32=5,string=name=>[name,"string"],integer=name=>[name,"integer"],boolean=name=>[name,"boolean"],ackId=integer("ackId"),group=string("group"),streamId=string("streamId"),subscription=string("subscription"),data=["data","data"],metadata=["metadata","map"],error=["error",{1:string("name"),2:string("message"),3:string("userErrorCode")}],MAP_ENTRY={1:string("key"),2:string("value")},MESSAGE_DATA={1:string("text"),2:["binary","bytes"],3:["protobuf","byt\
-es"],4:string("json")},POSITION={1001:string("position"),1002:integer("rewound"),1003:boolean("complete")},STREAM_START={1:streamId,2:integer("idleTimeoutMs")},ITEM={1:group,2:data,3:metadata,4:boolean("noEcho"),5:integer("ttlSeconds")},OUTCOMES=["","complete","abandon","deadLetter","renew"],SETTLE={1:subscription,2:string("delivery"),3:["outcome",OUTCOMES],4:integer("delaySeconds"),5:ackId},STREAM_POSITION={1:streamId,2:integer("streamSequenceId"),3:boolean("endOfStream"),4:error},DELIVERY={1:string(
-"id"),2:subscription,3:integer("attempt"),4:integer("waitSeconds")},UPSTREAM={1:["sendToGroup",{1:group,2:ackId,3:data,4:boolean("noEcho"),5:integer("ttlSeconds"),6:metadata,7:["stream",STREAM_START]}],5:["event",{1:string("event"),2:data,3:ackId,4:metadata}],6:["joinGroup",{1:group,2:ackId,1001:string("rewind")}],7:["leaveGroup",{1:group,2:ackId}],8:["sequenceAck",{1:integer("sequenceId")}],9:["ping",{}],10:["invoke",{1:string("event"),2:string("invocationId"),3:data,4:metadata}],11:["cancelInv\
-ocation",{1:string("invocationId")}],13:["streamData",{1:streamId,2:integer("streamSequenceId"),3:data}],14:["streamEnd",{1:streamId,2:["error",{1:string("message"),2:string("userErrorCode")}]}],1001:["transaction",{1:ackId,2:["messages",ITEM],3:integer("sequenceId"),4:["settle",SETTLE]}],1002:["subscribe",{1:subscription,2:ackId,3:integer("credit")}],1003:["unsubscribe",{1:subscription,2:ackId}],1004:["settle",SETTLE]},SYSTEM={1:["connected",{1:string("connectionId"),2:string("userId"),3:string(
-"reconnectionToken"),...POSITION}],2:["disconnected",{2:string("message")}]},DOWNSTREAM={1:["ack",{1:ackId,2:boolean("success"),3:error,...POSITION}],2:["message",{2:group,3:data,4:integer("sequenceId"),5:metadata,6:["stream",STREAM_POSITION],1001:integer("revision"),1002:["delivery",DELIVERY]}],3:["system",SYSTEM],4:["pong",{}],5:["invokeResponse",{1:string("invocationId"),2:boolean("success"),3:data,4:error,5:metadata,1001:boolean("duplicate")}],6:["streamAck",{1:streamId,2:integer("expectedSe\
-quenceId")}],7:["streamNack",{1:streamId,4:integer("expectedSequenceId")}],8:["streamClosed",{1:streamId,2:error}]},encoder=new TextEncoder,decoder=new TextDecoder("utf-8",{ignoreBOM:!0}),protobufCodec={subprotocol:"protobuf.reliable.webpubsub.azure.v1",encode:frame=>encode(UPSTREAM,{[frame.type]:frame}),decode(encoded){if(typeof encoded=="string")throw new Error("a text frame on the protobuf subprotocol");let[type,frame]=oneOf(decode(DOWNSTREAM,encoded));if(type!=="system")return{type,...frame};
-let[event,details]=oneOf(frame);return{type,event,...details}}};function oneOf(message){return Object.entries(message)[0]??[]}function encode(schema,message){let parts=[];for(let[field,[name,type]]of Object.entries(schema))if(message[name]!==void 0)for(let value of encodeValues(type,message[name],message))typeof value=="number"?parts.push(varint(Number(field)*8+VARINT),varint(value)):parts.push(varint(Number(field)*8+LENGTH_DELIMITED),varint(value.length),value);let bytes=new Uint8Array(parts.reduce(
-(sum,part)=>sum+part.length,0)),offset=0;for(let part of parts)bytes.set(part,offset),offset+=part.length;return bytes}function encodeValues(type,value,{dataType}){return type==="integer"||type==="boolean"?[Number(value)]:type==="string"?[encoder.encode(value)]:type==="bytes"?[toBytes(value)]:type==="map"?Object.entries(value).map(([key,value2])=>encode(MAP_ENTRY,{key,value:value2})):type==="data"?[encode(MESSAGE_DATA,{[dataType]:dataType==="json"?JSON.stringify(value):value})]:Array.isArray(type)?
-[type.indexOf(value)]:[value].flat().map(item=>encode(type,item))}function varint(value){let bytes=[];for(;value>127;value=Math.floor(value/128))bytes.push(value%128+128);return[...bytes,value]}function decode(schema,bytes){let message={},offset=0,readBytes=length=>{if(offset+length>bytes.length)throw new Error("a truncated protobuf message");return bytes.subarray(offset,offset+=length)},readVarint=()=>{for(let value=0,scale=1;offset<bytes.length;scale*=128){let byte=bytes[offset++];if(value+=byte%
-128*scale,byte<128)return value}throw new Error("a truncated protobuf message")};for(;offset<bytes.length;){let tag=readVarint(),[name,type]=schema[Math.floor(tag/8)]??[],wireType=tag%8;if(wireType===VARINT){let value=readVarint();name&&(message[name]=type==="boolean"?value!==0:value)}else if(wireType===LENGTH_DELIMITED){let value=readBytes(readVarint());name&&type&&decodeField(message,name,type,value)}else if(wireType===FIXED_64||wireType===FIXED_32)readBytes(wireType===FIXED_64?8:4);else throw new Error(
-"an invalid protobuf field")}return message}function decodeField(message,name,type,bytes){if(type==="string")message[name]=decoder.decode(bytes);else if(type==="bytes")message[name]=new Uint8Array(bytes);else if(type==="map"){let{key="",value=""}=decode(MAP_ENTRY,bytes);message[name]={...message[name],[key]:value}}else if(type==="data"){let[dataType,data2]=oneOf(decode(MESSAGE_DATA,bytes));Object.assign(message,{dataType,data:dataType==="json"?JSON.parse(data2):data2})}else message[name]=decode(
-type,bytes)}var CODECS={json:jsonCodec,protobuf:protobufCodec},CLOSE_NORMAL=1e3,CLOSE_TO_RESUME=4e3,CLOSE_SESSION_ENDED=1008,CLOSE_ABNORMAL=1006,TICKS_PER_TIMEOUT=5,IDLE_TICKS=3*TICKS_PER_TIMEOUT,ACK_TICKS=6*TICKS_PER_TIMEOUT,CONNECT_TICKS=6*TICKS_PER_TIMEOUT,RESUME_TICKS=2*TICKS_PER_TIMEOUT,Connection=class{#owner;#timeoutMs;#attempt;#abandoned;#failures=0;#ticker;#redialTimer;#isRunning=!1;#onClosed;constructor(owner,responseTimeoutMs){this.#owner=owner,this.#timeoutMs=responseTimeoutMs}start(){this.#isRunning=
-!0,this.#ticker=setInterval(()=>this.#tick(),this.#timeoutMs/TICKS_PER_TIMEOUT),globalThis.addEventListener?.("online",this.#onOnline),this.#dial()}async stop(code){this.#isRunning=!1,clearInterval(this.#ticker),clearTimeout(this.#redialTimer),globalThis.removeEventListener?.("online",this.#onOnline),this.#closeAbandoned();let socket=this.#attempt?.socket;if(socket){let closed=deferred(),timer=setTimeout(closed.resolve,this.#timeoutMs);this.#onClosed=closed.resolve,socket.close(code),await closed.
-promise,clearTimeout(timer),socket.terminate()}this.#attempt=void 0}send(frame,isRepeat=!1){let attempt=this.#attempt;attempt?.socket&&(attempt.socket.send(attempt.codec.encode(frame)),this.#owner.onSent(frame,isRepeat))}#onOnline=()=>{this.#attempt?this.#attempt.isConfirmed&&this.#ping(this.#attempt):this.#dial()};async#dial(){clearTimeout(this.#redialTimer);let{url,codec,isResume}=this.#owner.target(this.#failures),attempt={codec,isResume,isConfirmed:!1,isReceiving:!1,ticks:0,silentTicks:0,receivedBytes:0,
-bufferedBytes:0};this.#attempt=attempt;let isCurrent=()=>this.#isRunning&&this.#attempt===attempt;try{let address=await url;if(!isCurrent())return;attempt.socket=openSocket(address,codec.subprotocol,{onOpen:()=>isCurrent()&&isResume&&this.send({type:"ping"}),onMessage:encoded=>isCurrent()&&this.#onMessage(attempt,encoded),onClose:(code,reason,status)=>{isCurrent()?this.#end(attempt,{code,reason,status}):this.#attempt===attempt&&this.#onClosed?.()}})}catch(error2){isCurrent()&&this.#owner.onError(
-error2),isCurrent()&&this.#end(attempt,{code:CLOSE_ABNORMAL,reason:"there is no URL to connect to"})}}#onMessage(attempt,encoded){let frame;try{frame=attempt.codec.decode(encoded),attempt.isReceiving||=frame.type==="message"}catch{return this.#drop(attempt,"the gateway sent a malformed frame")}let isFarewell=frame.type==="system"&&frame.event==="disconnected";!attempt.isConfirmed&&!isFarewell&&(attempt.isConfirmed=!0,this.#closeAbandoned(),attempt.isResume&&this.#owner.onResumed()),this.#isRunning&&
-this.#owner.onFrame(frame,encoded.length)}#tick(){let attempt=this.#attempt;if(!attempt)return;if(attempt.ticks++,attempt.isConfirmed&&attempt.socket)return this.#checkAlive(attempt,attempt.socket);let limit=attempt.isResume?RESUME_TICKS+this.#failures*TICKS_PER_TIMEOUT:CONNECT_TICKS;attempt.ticks>Math.min(limit,CONNECT_TICKS)&&this.#drop(attempt,"the gateway did not accept the connection in time")}#checkAlive(attempt,{receivedBytes,bufferedBytes}){let isUploading=bufferedBytes<attempt.bufferedBytes,
-hasMoved=isUploading||receivedBytes>attempt.receivedBytes,age=isUploading||attempt.isReceiving?{any:0,prompt:0}:this.#owner.ageRequests();Object.assign(attempt,{receivedBytes,bufferedBytes,isReceiving:!1}),attempt.silentTicks=hasMoved?0:attempt.silentTicks+1,hasMoved&&(attempt.pingedAt=void 0),attempt.pingedAt!==void 0&&attempt.silentTicks-attempt.pingedAt>=TICKS_PER_TIMEOUT?this.#drop(attempt,"the gateway did not answer a ping"):age.prompt>ACK_TICKS?this.#drop(attempt,"the gateway did not ackno\
-wledge a request"):(attempt.silentTicks>=IDLE_TICKS||age.any>=TICKS_PER_TIMEOUT&&attempt.silentTicks>=TICKS_PER_TIMEOUT-1)&&this.#ping(attempt)}#ping(attempt){attempt.pingedAt===void 0&&(attempt.pingedAt=attempt.silentTicks,this.send({type:"ping"}))}#drop(attempt,reason){attempt.socket?.terminate()===!1&&(this.#closeAbandoned(),this.#abandoned=attempt.socket),this.#end(attempt,{code:CLOSE_ABNORMAL,reason})}#closeAbandoned(){this.#abandoned?.close(CLOSE_TO_RESUME),this.#abandoned=void 0}#end(attempt,end){
-this.#attempt=void 0;let hasWorked=attempt.isConfirmed&&(attempt.isResume||attempt.ticks>0);this.#failures=hasWorked?0:this.#failures+1,this.#redialTimer=setTimeout(()=>{this.#dial()},backoff(this.#failures)),this.#owner.onEnd(end)}};var RefusedError=class extends Error{constructor(code,message,position){super(`${code}: ${message}`);this.code=code;this.position=position}code;position;name="RefusedError"},SessionLostError=class extends Error{name="SessionLostError";constructor(){super("the session ended, and the request may or may not have taken effect")}},OutstandingLimitError=class extends Error{name="OutstandingLimitError";constructor(){super("too many requests are waiting for their outcome")}},ClosedError=class extends Error{name="\
-ClosedError"},HandshakeError=class extends Error{constructor(status){super(`the gateway refused the connection with HTTP status ${status}`);this.status=status}status;name="HandshakeError"},StoreError=class extends Error{name="StoreError"},StoreLockedError=class extends StoreError{name="StoreLockedError"};var KEY_PREFIX="group/",EPOCH_KEY="epoch",Groups=class{#journal;#requests;#onRejoined;#joined=new Map;#progress=new Map;#incomplete=new Set;#epoch;constructor(journal,requests,onRejoined){this.#journal=journal,this.#requests=requests,this.#onRejoined=onRejoined}get names(){return[...this.#joined.keys()]}restore(stored){this.#joined=new Map(stored.list(KEY_PREFIX)),this.#epoch=stored.get(EPOCH_KEY)}positionOf({revision}){return revision===void 0||this.#epoch===void 0?void 0:`${this.#epoch}.${revision}`}accept({
-group:group2,revision}){if(group2===void 0||revision===void 0)return!0;let last=this.#progress.get(group2);if(last?.revision!==revision)this.#progress.set(group2,{revision,parts:1,repeats:0});else{if(last.repeats>0)return last.repeats--,!1;last.parts++}return!0}onPosition(position){let epoch=position?.split(".")[0];epoch!==void 0&&epoch!==this.#epoch&&this.#journal.set(EPOCH_KEY,this.#epoch=epoch)}onOutcome(request,response){let{frame}=request;if(frame.type!=="joinGroup"&&frame.type!=="leaveGrou\
-p")return;let{group:group2}=frame;if(response.error){request.isRejoin&&this.#onRejoinRefused(request,group2,frame.rewind,response);return}if(frame.type==="leaveGroup")return this.#forget(group2);let{position,rewound,complete}=response,isNew=request.isRejoin||!this.#joined.has(group2);if(position&&!rewound&&isNew&&!this.#progress.has(group2)&&this.#progress.set(group2,{revision:Number(position.split(".")[1]),parts:0,repeats:0}),this.#joined.set(group2,position!==void 0),this.#journal.set(KEY_PREFIX+
-group2,position!==void 0),!request.isRejoin)return;let isRewound=frame.rewind?.includes(".")&&(rewound??0)>=(this.#progress.get(group2)?.repeats??0),hasGap=this.#incomplete.delete(group2)||!isRewound;this.#onRejoined({group:group2,complete:complete===!0&&!hasGap})}onSessionLost(hasGap){for(let[group2,progress]of this.#progress)progress.epoch??=this.#epoch,(hasGap||!this.#joined.has(group2))&&this.#progress.delete(group2);this.#journal.set(EPOCH_KEY,this.#epoch=void 0)}rejoin(){for(let[group2,hasHistory]of this.#joined){
-let last=this.#progress.get(group2);last?.epoch===void 0?(this.#progress.delete(group2),this.#join(group2,hasHistory?"0":void 0)):(last.repeats=last.parts,this.#join(group2,`${last.epoch}.${last.parts>0?last.revision-1:last.revision}`))}}clear(){for(let group2 of this.names)this.#forget(group2)}#onRejoinRefused({result},group2,rewind,{error:error2,position}){if(this.#progress.delete(group2),this.#requests.filter(frame=>frame.type==="leaveGroup"&&frame.group===group2).length>0)return;if(rewind===
-void 0||!["Compacted","BadRequest"].includes(error2.name))return this.#forget(group2),void result.promise.catch(error3=>this.#onRejoined({group:group2,complete:!1,error:error3}));let canContinue=error2.name==="Compacted"&&position?.split(".")[0]===rewind.split(".")[0]&&!this.#incomplete.has(group2);this.#incomplete.add(group2),this.#join(group2,canContinue?position:rewind==="0"?void 0:"0")}#join(group2,rewind){this.#requests.submit({type:"joinGroup",group:group2,rewind},{isRejoin:!0,isUrgent:!0})}#forget(group2){
-this.#joined.delete(group2),this.#progress.delete(group2),this.#incomplete.delete(group2),this.#journal.set(KEY_PREFIX+group2,void 0)}};var GROUP_LENGTH_MAX=1024,ID_BYTES_MAX=1024,TTL_SECONDS_MAX=300,METADATA_BYTES_MAX=8192,JSON_DEPTH_MAX=128,UINT32_MAX=2**32-1,NAME=/^[A-Za-z][\w.-]{0,127}$/,METADATA_KEY=/^[\w!#$%&'*+.^`|~-]{1,256}$/,METADATA_VALUE=/^[\0-\x7f]{0,1024}$/;function check(isValid,rule){if(!isValid)throw new RefusedError("BadRequest",rule)}function validate(frame){switch(check(!isDeeper(frame,JSON_DEPTH_MAX),`JSON may be nested ${JSON_DEPTH_MAX} levels deep, including the request around it`),frame.type){case"sendToGr\
-oup":return checkPublish(frame),frame.stream?(checkId(frame.stream.streamId),checkInteger("idleTimeoutMs",frame.stream.idleTimeoutMs,UINT32_MAX)):checkPayload(frame);case"joinGroup":case"leaveGroup":return checkGroup(frame.group),checkOptionalText("rewind",frame.rewind);case"event":case"invoke":return frame.type==="invoke"&&checkId(frame.invocationId),checkName(frame.event),checkMetadata(frame.metadata),checkPayload(frame);case"transaction":return frame.messages.forEach(checkPublish),frame.messages.
-forEach(checkPayload),frame.settle.forEach(checkSettlement);case"streamData":return checkPayload(frame);case"streamEnd":return checkOptionalText("message",frame.error?.message),checkOptionalText("userErrorCode",frame.error?.userErrorCode);case"subscribe":return checkName(frame.subscription),checkInteger("credit",frame.credit,UINT32_MAX);case"settle":return checkSettlement(frame)}}function checkPublish({group:group2,metadata:metadata2,noEcho,ttlSeconds}){checkGroup(group2),checkMetadata(metadata2),
-checkInteger("ttlSeconds",ttlSeconds,TTL_SECONDS_MAX),check(noEcho===void 0||typeof noEcho=="boolean","noEcho must be a boolean")}function checkSettlement({delaySeconds}){checkInteger("delaySeconds",delaySeconds,UINT32_MAX)}function checkPayload({dataType}){check(dataType,"the data must be one of { text }, { json }, { binary } and { protobuf }, and JSON must not be null")}function checkGroup(group2){let isValid=isText(group2)&&group2.length<=GROUP_LENGTH_MAX&&/\P{White_Space}/u.test(group2);check(
-isValid,`a group's name must not be blank, and may have ${GROUP_LENGTH_MAX} characters`)}function checkName(name){check(isText(name)&&NAME.test(name),"a name must be a letter, followed by up to 127 letters, digits and _ . -")}function checkId(id){check(isText(id)&&id!==""&&new TextEncoder().encode(id).length<=ID_BYTES_MAX,`an id must have 1 to ${ID_BYTES_MAX} bytes`)}function checkMetadata(metadata2={}){let bytes=0;for(let[key,value]of Object.entries(metadata2))check(METADATA_KEY.test(key),"a me\
-tadata key must be a valid HTTP header name of up to 256 characters"),check(isText(value)&&METADATA_VALUE.test(value),"a metadata value or message id must be up to 1024 ASCII characters"),bytes+=key.length+value.length;check(bytes<=METADATA_BYTES_MAX,`metadata may have ${METADATA_BYTES_MAX} bytes`)}function checkInteger(name,value,max){check(value===void 0||Number.isInteger(value)&&value>=0&&value<=max,`${name} must be an integer from 0 to ${max}`)}function checkOptionalText(name,value){check(value===
-void 0||isText(value),`${name} must be a string`)}function isText(value){return typeof value=="string"&&!/\p{Surrogate}/u.test(value)}function isDeeper(value,levels){return typeof value!="object"||value===null?!1:levels===0||Object.values(value).some(child=>isDeeper(child,levels-1))}var OUTSTANDING_MAX=512,OUTSTANDING_BYTES_MAX=2*1024*1024,INPUT_ACK_ID_BASE=2**52,RESTART_ID_GAP=1e6,KEY_PREFIX2="request/",NEXT_ID_KEY="nextId",STATE_KEY="state",Requests=class{#journal;#owner;#limits;#outstanding=[];#waiting=[];#capacityWaiters=[];#used={count:0,bytes:0};#nextId=0;#isAttached=!1;#retryTimer;#retries=0;#closedBy;constructor(journal,owner,limits){this.#journal=journal,this.#owner=owner,this.#limits=limits}get count(){return this.#outstanding.length}restore(stored,hasSession){let restored=stored.
-list(KEY_PREFIX2).map(([id,record])=>{let bytes=this.#owner.measure(record.frame);return{...record,id:Number(id),bytes,result:deferred(),phase:"ready",copies:hasSession?1:0,age:0}});for(let request of restored.sort((one,other)=>one.id-other.id))this.#place(request);let nextId=stored.get(NEXT_ID_KEY);return this.#nextId=nextId===void 0?1:nextId+RESTART_ID_GAP,this.#admitWaiting(),restored}submit(frame,options={}){if(this.#closedBy)throw this.#closedBy;let bytes=this.check(frame),state=copyJson(options.
-state),request={...options,state,frame,id:0,bytes,result:deferred(),phase:"waiting",copies:0,age:0};return request.isUrgent&&this.#nextId>0?this.#admit(request):this.#waiting.push(request)===1&&this.#admitWaiting(),request}check(frame){validate(frame);let bytes=this.#owner.measure({...frame,ackId:Number.MAX_SAFE_INTEGER});return check(bytes<=this.#limits.messageBytes,`the request has ${bytes} bytes, and may have ${this.#limits.messageBytes}`),bytes}hasCapacity(bytes){return this.#waiting.length===
-0&&this.#fits(bytes)}async capacity(){if(this.#closedBy)throw this.#closedBy;if(this.hasCapacity(1))return;let waiter=deferred();return this.#capacityWaiters.push(waiter),waiter.promise}filter(matches){return this.#outstanding.filter(({frame})=>matches(frame))}attach(){this.#isAttached=!0,this.#sendReady()}detach(){this.#isAttached=!1,clearTimeout(this.#retryTimer),this.#retryTimer=void 0;for(let request of[...this.#outstanding])request.scope==="socket"?this.fail(request,new SessionLostError):request.
-phase!=="storing"&&(request.phase="ready")}onAck(ackId2,response){let request=this.#outstanding.find(({frame,phase})=>frame.ackId===ackId2&&phase==="sent");if(!request)return;let name=response.error?.name;if(name==="TooManyRequests"||name==="InternalServerError"&&request.frame.type!=="event")return name==="TooManyRequests"&&request.copies--,this.retry(request);let isDuplicate=name==="Duplicate"||name==="PayloadMismatch"&&ackId2>=INPUT_ACK_ID_BASE;this.finish(request,isDuplicate?{...response,error:void 0,
-duplicate:!0}:response)}retry(request){request.phase="refused",this.#retryTimer??=setTimeout(()=>{this.#retryTimer=void 0;for(let one of this.#outstanding)one.phase==="refused"&&(one.phase="ready");this.#sendReady()},backoff(this.#retries++))}finish(request,response){if(!this.#remove(request))return;!this.#retryTimer&&!request.isUrgent&&(this.#retries=0);let{error:error2}=response;error2?request.result.reject(new RefusedError(error2.name,error2.message??"",response.position)):(request.state!==void 0&&
-this.#journal.set(STATE_KEY,request.state),request.onSuccess?.(),request.result.resolve(response)),this.#owner.onOutcome(request,response),this.#admitWaiting()}fail(request,error2){this.#remove(request)||(this.#waiting=this.#waiting.filter(other=>other!==request)),request.result.reject(error2),this.#admitWaiting()}failAll(matches,error2){let[outstanding,waiting]=[this.#outstanding.filter(matches),this.#waiting.filter(matches)];this.#waiting=this.#waiting.filter(request=>!matches(request));for(let request of outstanding)
-this.#remove(request);for(let request of[...outstanding,...waiting])request.result.reject(error2);return this.#admitWaiting(),outstanding}onSessionLost(){let isMembership=({frame})=>frame.type==="joinGroup"||frame.type==="leaveGroup",isUnknown=request=>request.copies>0&&!isMembership(request),isOver=request=>isUnknown(request)||request.isRejoin||streamIdOf(request.frame)!==void 0,failed=this.failAll(isOver,new SessionLostError);for(let request of[...this.#outstanding,...this.#waiting])request.copies=
-0,!(request.frame.type!=="transaction"||request.frame.sequenceId===void 0)&&(delete request.frame.sequenceId,request.phase!=="waiting"&&(request.frame.ackId=request.id,this.#store(request)));return failed.filter(request=>isUnknown(request)&&!request.scope)}age(){let oldest={any:0,prompt:0},isBehindEvent=!1;for(let request of this.#outstanding)request.phase==="sent"&&(isBehindEvent||=request.frame.type==="event",request.age=isBehindEvent?0:request.age+1,oldest.any=isBehindEvent?1/0:Math.max(oldest.
-any,request.age),request.frame.type!=="invoke"&&(oldest.prompt=Math.max(oldest.prompt,request.age)));return oldest}close(error2,keep){this.#closedBy=error2,clearTimeout(this.#retryTimer);for(let waiter of this.#capacityWaiters.splice(0))waiter.reject(error2);if(keep)for(let request of this.#outstanding.splice(0))request.result.reject(error2);this.failAll(()=>!0,error2)}#fits(bytes){let{count,bytes:used}=this.#used;return this.#nextId>0&&(count===0||count<this.#limits.outstanding&&used+bytes<=OUTSTANDING_BYTES_MAX)}#admitWaiting(){
-for(;this.#waiting[0]&&this.#fits(this.#waiting[0].bytes);)this.#admit(this.#waiting.shift());if(this.hasCapacity(1))for(let waiter of this.#capacityWaiters.splice(0))waiter.resolve()}#admit(request){let{frame}=request,input=frame.type==="transaction"?frame.sequenceId:void 0;request.id=this.#nextId++,request.phase="storing",frame.type!=="invoke"&&streamIdOf(frame)===void 0&&(frame.ackId=input===void 0?request.id:INPUT_ACK_ID_BASE+input),request.state!==void 0&&input===void 0&&(this.#journal.set(
-STATE_KEY,request.state),request.state=void 0),this.#journal.set(NEXT_ID_KEY,this.#nextId),this.#store(request),this.#place(request),request.onAdmit?.(),this.#journal.flush().then(()=>{request.phase="ready",this.#isAttached&&this.#outstanding.includes(request)&&this.#send(request)},ignore)}#store({id,frame,state,isUrgent,isRejoin,scope}){scope||this.#journal.set(KEY_PREFIX2+id,{frame,state,isUrgent,isRejoin})}#place(request){request.isRejoin?this.#outstanding.unshift(request):this.#outstanding.push(
-request),this.#charge(request,1)}#remove(request){let index=this.#outstanding.indexOf(request);return index<0?!1:(this.#outstanding.splice(index,1),this.#charge(request,-1),request.scope||this.#journal.set(KEY_PREFIX2+request.id,void 0),!0)}#charge({isUrgent,bytes},sign){isUrgent||(this.#used.count+=sign,this.#used.bytes+=sign*bytes)}#sendReady(){for(let request of[...this.#outstanding])request.phase==="ready"&&this.#send(request)}#send(request){request.phase="sent",request.age=0,this.#owner.send(
-request.frame,request.copies++>0)}};function streamIdOf(frame){return frame.type==="sendToGroup"?frame.stream?.streamId:"streamId"in frame?frame.streamId:void 0}var OUTBOX_MESSAGES_MAX=3e4,OUTBOX_BYTES_MAX=32*1024*1024,ACK_DELAY_MS=25,WATERMARK_KEY="watermark",Inbox=class{#journal;#owner;#entries=new WeakMap;#unread=new Queue;#window=[];#connectionId="";#ids={received:0,processed:0,stored:0};#backlog={messages:0,bytes:0};#hasWarned=!1;#ackTimer;#hold;#isClosed=!1;constructor(journal,owner){this.#journal=journal,this.#owner=owner}get storedId(){return this.#ids.stored}get receivedId(){return this.#ids.received}restore(connectionId,stored,watermark){let prefix=`${connectionId}\
-:`,sequenceIdOf=text=>text?.startsWith(prefix)&&Number(text.slice(prefix.length))||0,id=Math.max(sequenceIdOf(stored.get(WATERMARK_KEY)),sequenceIdOf(watermark));this.#connectionId=connectionId,this.#ids={received:id,processed:id,stored:id}}holdUntil(outcome){this.#hold=outcome.catch(ignore)}onSession(connectionId){this.#connectionId=connectionId}onSessionLost(){for(let entry of this.#window.splice(0))entry.turn?.resolve(),entry.isProcessed&&this.#count(entry,-1);if(this.#connectionId="",this.#ids=
-{received:0,processed:0,stored:0},!this.#isAbove(1))return 0;let dropped=this.#unread.clear();for(let message of dropped)this.#markProcessed(this.#entries.get(message),void 0);return dropped.length}isRedelivery({sequenceId}){return sequenceId<=this.#ids.received}push(frame,bytes,fields){let entry=this.#track(frame,bytes),processed=({state}={})=>{if(entry.isInTransaction)throw new TypeError("a transaction is acknowledging this message");return this.#markProcessed(entry,copyJson(state))},message={
-...fields,sequenceId:entry.sequenceId,watermark:`${entry.connectionId}:${entry.sequenceId}`,processed};this.#entries.set(message,entry),this.#unread.push(message)}skip(frame,bytes){this.#markProcessed(this.#track(frame,bytes),void 0)}async take(){for(;;){let message=await this.#unread.take();if(await this.#hold,!message||this.#isClosed)return;if(!this.#entries.get(message)?.isProcessed)return message}}reserve(message){let entry=this.#entries.get(message);if(!entry)throw new TypeError("the messag\
-e is not from this client");if(entry.isProcessed||entry.isInTransaction)throw new TypeError('the message is already processed; a transaction needs the option acknowledge: "processed"');return entry.isInTransaction=!0,entry}waitForTurn(entry){if(!(!this.isCurrent(entry)||this.#window[0]===entry||this.#isClosed))return(entry.turn??=deferred()).promise}isCurrent(entry){return entry.connectionId===this.#connectionId}onCommitted(sequenceId){this.#ids.received=Math.max(this.#ids.received,sequenceId);for(let entry of this.#window){
-if(entry.sequenceId>sequenceId)break;entry.isProcessed=!0}this.#advance(sequenceId)}close(){this.#isClosed=!0,clearTimeout(this.#ackTimer);for(let entry of this.#window)entry.turn?.resolve();this.#unread.clear(),this.#unread.end()}#track({sequenceId},bytes){let entry={connectionId:this.#connectionId,sequenceId,bytes,isProcessed:!1};return this.#ids.received=sequenceId,this.#window.push(entry),this.#count(entry,1),entry}#markProcessed(entry,state){if(this.#isClosed){let failure=deferred();return failure.
-reject(new ClosedError("the client has stopped, so the message is not marked as processed")),failure.promise}if(entry.isProcessed){if(state!==void 0)throw new TypeError('the message is already processed; a state needs the option acknowledge: "processed"');return this.#journal.flush()}return entry.isProcessed=!0,entry.state=state,this.isCurrent(entry)?this.#advance(0):(this.#release(entry),this.#journal.flush())}#advance(sequenceId){for(;this.#window[0]?.isProcessed;){let entry=this.#window.shift();
-sequenceId=Math.max(sequenceId,entry.sequenceId),this.#release(entry)}this.#window[0]?.turn?.resolve();let ids=this.#ids;if(sequenceId<=ids.processed)return this.#journal.flush();ids.processed=sequenceId,this.#journal.set(WATERMARK_KEY,`${this.#connectionId}:${sequenceId}`);let written=this.#journal.flush();return written.then(()=>{ids.stored=sequenceId,!this.#isClosed&&(this.#ackTimer??=setTimeout(()=>{this.#ackTimer=void 0,this.#owner.acknowledge(this.#ids.stored)},ACK_DELAY_MS))},ignore),written}#release(entry){
-entry.state!==void 0&&this.#journal.set(STATE_KEY,entry.state),this.#count(entry,-1)}#count({bytes},sign){this.#backlog.messages+=sign,this.#backlog.bytes+=sign*bytes,this.#isAbove(1/4)||(this.#hasWarned=!1),!(this.#hasWarned||!this.#isAbove(1/2))&&(this.#hasWarned=!0,this.#owner.onBacklog({...this.#backlog}))}#isAbove(share){return this.#backlog.messages>=share*OUTBOX_MESSAGES_MAX||this.#backlog.bytes>=share*OUTBOX_BYTES_MAX}};var Journal=class{#store;#onError;#changes=new Map;#tail=Promise.resolve();#isWriteQueued=!1;#timer;#isOpen=!1;#flushSoon=()=>{this.flush()};constructor(store,onError){this.#store=store,this.#onError=onError}async open(){try{let entries=await this.#store.open();return this.#isOpen=!0,globalThis.addEventListener?.("pagehide",this.#flushSoon),new Stored(new Map([...entries].map(([key,text])=>[key,JSON.parse(text)])))}catch(cause){throw cause instanceof SyntaxError?new StoreError("the store is dama\
-ged"):cause instanceof StoreError?cause:new StoreError(`the store can't be opened: ${cause}`,{cause})}}set(key,value){this.#isOpen&&(this.#changes.set(key,JSON.stringify(value)),this.#timer??=setTimeout(this.#flushSoon))}flush(){return clearTimeout(this.#timer),this.#timer=void 0,this.#changes.size>0&&!this.#isWriteQueued&&(this.#isWriteQueued=!0,this.#tail=optional(this.#tail.then(()=>this.#write()))),this.#tail}async close(){this.#isOpen&&(this.#isOpen=!1,globalThis.removeEventListener?.("page\
-hide",this.#flushSoon),await this.flush().finally(()=>this.#store.close()))}async#write(){this.#isWriteQueued=!1;let batch=new Map;for(let failures=0;;failures++){batch=new Map([...batch,...this.#changes]),this.#changes.clear();try{batch.size>0&&await this.#store.write(batch);return}catch(cause){let error2=new StoreError(`the store can't be written: ${cause}`,{cause});if(!this.#isOpen)throw error2;this.#onError(error2)}await sleep(backoff(failures))}}},Stored=class{#values;constructor(values){this.#values=
-values}get(key){return this.#values.get(key)}list(prefix){return[...this.#values].filter(([key])=>key.startsWith(prefix)).map(([key,value])=>[key.slice(prefix.length),value])}};var KEY_PREFIX3="watch/";var MemberList=class{suspended=!1;#present=new Map;#departed=new Map;#listAt=0;get members(){return[...this.#present.values()].map(({member})=>member)}apply(message){switch(message.event){case"suspended":case"resumed":return this.suspended=message.event==="suspended",this.suspended&&this.#present.clear(),!0;case"present":if(message.at<this.#listAt)return!1;this.suspended=!1,this.#listAt=message.at;for(let changes of[this.#present,this.#departed])for(let[id,{at}]of changes)at<=message.at&&changes.
-delete(id);for(let member of message.members)this.#set(member,message.at,!0);return!0;case"joined":case"left":return message.at>this.#listAt&&this.#set(message,message.at,message.event==="joined");default:return!1}}#set({connectionId,userId},at,isPresent){return at<((this.#present.get(connectionId)??this.#departed.get(connectionId))?.at??0)?!1:(this.#present.delete(connectionId),this.#departed.delete(connectionId),isPresent?this.#present.set(connectionId,{at,member:{connectionId,userId:userId??void 0}}):
-this.#departed.set(connectionId,{at}),this.#departed.size>1e4&&this.#departed.delete(this.#departed.keys().next().value),!0)}},Watchers=class{#journal;#requests;#watchers=new Map;constructor(journal,requests){this.#journal=journal,this.#requests=requests}restore(stored){for(let[group2]of stored.list(KEY_PREFIX3))this.#watchers.set(group2,void 0)}has(group2){return this.#watchers.has(group2)}async watch(group2,onChange){if(this.#watchers.get(group2))throw new TypeError(`${group2} is already being\
- watched`);let request=type=>this.#requests.submit({type,group:group2}).result.promise,watcher={list:new MemberList,notify:()=>onChange(presence)},forget=()=>{this.#watchers.get(group2)||(this.#watchers.delete(group2),this.#journal.set(KEY_PREFIX3+group2,void 0))},presence={get members(){return watcher.list.members},get suspended(){return watcher.list.suspended},close:async()=>{this.#watchers.get(group2)===watcher&&(this.#watchers.set(group2,void 0),await request("leaveGroup"),forget())}};this.#watchers.
-set(group2,watcher),this.#journal.set(KEY_PREFIX3+group2,!0);try{await Promise.all([request("leaveGroup"),request("joinGroup")])}catch(error2){throw this.#watchers.set(group2,void 0),forget(),error2}return presence}onMessage({group:group2,data:data2,dataType}){if(group2===void 0||!this.has(group2))return!1;let watcher=this.#watchers.get(group2);return dataType==="json"&&watcher?.list.apply(data2)&&watcher.notify(),!0}onSessionLost(){for(let watcher of this.#watchers.values())watcher&&(watcher.list=
-new MemberList,watcher.notify())}};function applyChanges(entries,changes){for(let[key,value]of changes)typeof value=="string"?entries.set(key,value):entries.delete(key)}function memoryStore(){let entries=new Map,isOpen=!1;return{async open(){if(isOpen)throw new StoreLockedError("another client is using this store");return isOpen=!0,entries},write:async changes=>applyChanges(entries,changes),close:async()=>{isOpen=!1}}}var KEY_PREFIX4="stream/",Streams=class{#journal;#requests;#send;#open=new Map;constructor(journal,requests,send){this.#journal=journal,this.#requests=requests,this.#send=send}restore(stored){return stored.list(KEY_PREFIX4).map(([id,stream])=>this.#writer(id,stream))}isOpen(id){return this.#open.has(id)}async open(frame,id,state){if(this.isOpen(id))throw new RefusedError("BadRequest","a stream with this id is open");let stream={group:frame.group,nextPart:1},{result}=this.#requests.submit(frame,{
-state,onAdmit:()=>this.#journal.set(KEY_PREFIX4+id,stream)}),writer=this.#writer(id,stream);return await result.promise,writer}onFrame(frame){let requests=this.#requests.filter(request=>streamIdOf(request)===frame.streamId);if(frame.type==="streamClosed"){let{error:error2}=frame;if(!error2)for(let request of requests)this.#requests.finish(request,{});return this.#close(frame.streamId,error2&&new RefusedError(error2.name,error2.message??""))}for(let request of requests){let sent=request.frame;(sent.
-type==="streamData"?sent.streamSequenceId:sent.type==="streamEnd"?1/0:0)<frame.expectedSequenceId?this.#requests.finish(request,{}):frame.type==="streamNack"&&request.phase==="sent"&&this.#requests.retry(request)}}closeAll(error2,keep=!1){for(let[id,closed]of this.#open)keep?closed.reject(error2):this.#close(id,error2)}#close(id,error2){let closed=this.#open.get(id);closed&&(this.#open.delete(id),this.#journal.set(KEY_PREFIX4+id,void 0),this.#requests.failAll(({frame})=>streamIdOf(frame)===id,error2),
-error2?closed.reject(error2):closed.resolve())}#writer(id,{group:group2,nextPart,isEnding}){let closed=deferred();this.#open.set(id,closed);let isWritable=()=>!isEnding&&this.#open.get(id)===closed,submit=(frame,after,state)=>{let{result}=this.#requests.submit(frame,{state,onAdmit:()=>this.#journal.set(KEY_PREFIX4+id,after)});return{nextPart,isEnding}=after,result.promise},end=async error2=>{isWritable()&&submit({type:"streamEnd",streamId:id,error:error2},{group:group2,nextPart,isEnding:!0}),await closed.
-promise},write2=async(data2,state)=>{if(!isWritable())throw await closed.promise,new ClosedError("the stream has ended");let stored;try{let frame={type:"streamData",streamId:id,streamSequenceId:nextPart,...toContent(data2)};stored=submit(frame,{group:group2,nextPart:nextPart+1},state)}catch(error2){throw end({message:"a part was invalid"}).catch(ignore),error2}await stored};return{id,group:group2,get nextPart(){return nextPart},closed:closed.promise,write:(data2,{state}={})=>optional(write2(data2,
-state)),keepAlive:()=>{isWritable()&&this.#send({type:"streamData",streamId:id})},end:()=>end(),abort:({message,userErrorCode}={})=>end({message,userErrorCode}).catch(error2=>{if(error2.code!=="UserError")throw error2})}}};var KEY_PREFIX5="lease/",RENEWALS_PER_LEASE=3,Lease=class{job;checked;#delivery;#requests;#onEnd;#abort=new AbortController;#timer;#renewUntil=0;#isSettling=!1;#hasEnded=!1;constructor(envelope,delivery,recorded,requests,onEnd){this.#delivery=delivery,this.#requests=requests,this.#onEnd=onEnd,this.checked=recorded.catch(ignore);let settle=async(outcome,delaySeconds)=>{let{result}=requests.submit({type:"settle",...this.settlement(outcome,delaySeconds)},{isUrgent:!0});await this.settleBy(result.promise)};
-this.job={...envelope,subscription:delivery.subscription,attempt:delivery.attempt,key:delivery.id.slice(0,delivery.id.lastIndexOf(".")),signal:this.#abort.signal,complete:()=>settle("complete"),abandon:({delaySeconds}={})=>settle("abandon",delaySeconds),deadLetter:()=>settle("deadLetter")}}settlement(outcome,delaySeconds){return{subscription:this.#delivery.subscription,delivery:this.#delivery.id,outcome,delaySeconds}}keep(isFresh,renewForSeconds){this.#renewUntil=performance.now()+renewForSeconds*
-1e3,isFresh?this.#schedule():this.checked=Promise.all([this.checked,this.#renew()])}async settleBy(outcome){this.#isSettling=!0;try{await outcome}catch(error2){throw!this.#hasEnded&&isStale(error2)&&this.end(error2),error2}finally{this.end()}}end(reason){this.#hasEnded=!0,clearTimeout(this.#timer),this.#onEnd(),reason&&this.#abort.abort(reason)}#schedule(){this.#hasEnded||(this.#timer=setTimeout(()=>{performance.now()<this.#renewUntil?this.#renew():this.end(new RefusedError("Stale","the job has \
-run for longer than renewForSeconds"))},this.#delivery.waitSeconds*1e3/RENEWALS_PER_LEASE))}async#renew(){for(;!this.#hasEnded;)try{let frame={type:"settle",...this.settlement("renew")},{duplicate}=await this.#requests.submit(frame,{isUrgent:!0,scope:"process"}).result.promise;if(!duplicate)return this.#schedule()}catch(error2){if(error2 instanceof SessionLostError)continue;this.#isSettling||this.end(error2);return}}};function isStale(error2){return error2 instanceof RefusedError&&error2.code===
-"Stale"}var Subscriptions=class{#journal;#requests;#workers=new Map;#leases=new Set;#leaseOf=new WeakMap;#unclaimed=[];#isAttached=!1;#isClosed=!1;constructor(journal,requests){this.#journal=journal,this.#requests=requests}restore(stored){for(let[delivery,subscription2]of stored.list(KEY_PREFIX5)){let{result}=this.#requests.submit({type:"settle",subscription:subscription2,delivery,outcome:"abandon"},{isUrgent:!0,scope:"process"});result.promise.catch(ignore).then(()=>this.#forget(delivery))}}subscribe(name,{
-credit=1,renewForSeconds=1/0}){if(this.#workers.has(name))throw new TypeError(`this client is already subscribed to ${name}`);this.#requests.check({type:"subscribe",subscription:name,credit});let ready=deferred(),failure,closing,request=(frame,onSuccess)=>this.#requests.submit(frame,{isUrgent:!0,scope:"socket",onSuccess}).result.promise,worker={renewForSeconds,jobs:new Queue,isSubscribed:!1,subscribe(){if(worker.isSubscribed=!1,closing)return;request({type:"subscribe",subscription:name,credit},()=>worker.
-isSubscribed=!0).then(()=>ready.resolve(),error2=>error2 instanceof RefusedError&&worker.end(failure=error2))},end:error2=>{this.#workers.get(name)===worker&&this.#workers.delete(name),error2?ready.reject(error2):ready.resolve(),worker.jobs.end()}},unsubscribe=async()=>{this.#isAttached&&this.#workers.get(name)===worker&&await request({type:"unsubscribe",subscription:name}).catch(ignore),worker.end()},close=()=>closing??=unsubscribe();this.#workers.set(name,worker);for(let lease of this.#unclaimed.
-splice(0))this.#route(lease);return this.#isAttached&&worker.subscribe(),{ready:ready.promise,close,async*[Symbol.asyncIterator](){let lease;try{for(;lease=await worker.jobs.take();)await lease.checked,lease.job.signal.aborted||(yield lease.job);if(failure)throw failure}finally{lease?.end(),await close(),await Promise.allSettled(worker.jobs.clear().map(({job})=>job.abandon({delaySeconds:0})))}}}}onDelivery(envelope,delivery){this.#journal.set(KEY_PREFIX5+delivery.id,delivery.subscription);let lease=new Lease(
-envelope,delivery,this.#journal.flush(),this.#requests,()=>{this.#leases.delete(lease)&&this.#forget(delivery.id)});this.#leases.add(lease),this.#leaseOf.set(lease.job,lease),this.#route(lease)}leaseOf(job){let lease=this.#leaseOf.get(job);if(!lease)throw new TypeError("the job is not from this client");return lease}attach(){this.#isAttached=!0;for(let worker of this.#workers.values())worker.subscribe()}detach(){this.#isAttached=!1;for(let worker of this.#workers.values())worker.isSubscribed=!1}close(error2){
-this.#isAttached=!1,this.#isClosed=!0;for(let worker of[...this.#workers.values()])worker.end(error2);for(let lease of[...this.#leases])lease.end(error2)}#forget(delivery){this.#isClosed||this.#journal.set(KEY_PREFIX5+delivery,void 0)}#route(lease){let worker=this.#workers.get(lease.job.subscription);if(!worker)return void this.#unclaimed.push(lease);lease.keep(worker.isSubscribed,worker.renewForSeconds),worker.jobs.push(lease)}};var SESSION_KEY="session",RESUMES_PER_URL=5,OncewireClient=class{#settings;#listeners=new Map;#journal;#connection;#requests;#inbox;#groups;#watchers;#streams;#subscriptions;#restored;#started=deferred();#hasStarted=!1;#stopped;#session;#sessionStored;#greeting;#endpoint="";#isUrlFresh=!1;#socketCount=0;#isAttached=!1;#farewell="";constructor(options){let settings=this.#settings=withDefaults(options),journal=this.#journal=new Journal(settings.store,error2=>this.#emit("error",error2));this.#connection=
-new Connection({target:failures=>this.#target(failures),onResumed:()=>this.#attach(),onFrame:(frame,bytes)=>this.#onFrame(frame,bytes),onSent:(frame,repeat)=>this.#emit("frame",{direction:"sent",frame,repeat}),onEnd:end=>this.#onSocketEnd(end),onError:error2=>this.#emit("error",error2),ageRequests:()=>this.#requests.age()},settings.responseTimeoutMs);let requests=this.#requests=new Requests(journal,{send:(frame,isRepeat)=>this.#connection.send(frame,isRepeat),measure:frame=>byteLength(CODECS[this.#session?.
-protocol??settings.protocol].encode(frame)),onOutcome:(request,response)=>this.#onOutcome(request,response)},{outstanding:settings.maxOutstanding,messageBytes:settings.messageBytesMax});this.#inbox=new Inbox(journal,{acknowledge:sequenceId=>this.#acknowledge(sequenceId),onBacklog:backlog=>this.#emit("backlog",backlog)}),this.#groups=new Groups(journal,requests,rejoined=>{(rejoined.error||!this.#watchers.has(rejoined.group))&&this.#emit("rejoined",rejoined)}),this.#watchers=new Watchers(journal,requests),
-this.#streams=new Streams(journal,requests,frame=>this.#sendOnce(frame)),this.#subscriptions=new Subscriptions(journal,requests)}get connectionId(){return this.#session?.connectionId}get outstanding(){return this.#requests.count}on(name,listener){let listeners=this.#listeners.get(name)??new Set;return this.#listeners.set(name,listeners.add(listener)),()=>{listeners.delete(listener)}}async start(){if(this.#restored||this.#stopped)throw new ClosedError("a client can be started only once");try{let restoring=this.#restore();
-this.#restored=restoring.catch(ignore);let{state,pending,streams}=await restoring;return this.#stopped||this.#connection.start(),{resumed:await this.#started.promise,state,pending,streams:streams.filter(({id})=>this.#streams.isOpen(id))}}catch(error2){throw await this.suspend().catch(ignore),error2}}suspend(){return this.#stop(!0)}close(){return this.#stop(!1)}async join(group2,{rewind}={}){let{position,rewound,complete}=await this.#request({type:"joinGroup",group:group2,rewind});return{position,
-rewound,complete}}async leave(group2){await this.#request({type:"leaveGroup",group:group2})}async publish(group2,data2,options={}){return publishResult(await this.#request(this.#publishFrame(group2,data2,options),{state:options.state}))}async tryPublish(group2,data2,options={}){this.#checkRunning();let frame=this.#publishFrame(group2,data2,options);if(!this.#requests.hasCapacity(this.#requests.check(frame)))throw new OutstandingLimitError;return publishResult(await this.#request(frame,{state:options.
-state}))}capacity(){return this.#requests.capacity()}async*messages(){for(let message;message=await this.#inbox.take();)this.#settings.acknowledge==="received"&&message.processed(),yield message}async sendEvent(event,data2,options={}){let frame={type:"event",event,...content(data2,options.metadata)};return publishResult(await this.#request(frame,{state:options.state}))}async invoke(event,data2,{id=randomId(),metadata:metadata2,signal,state}={}){this.#checkRunning(),signal?.throwIfAborted();let request=this.#requests.
-submit({type:"invoke",target:"event",event,invocationId:id,...content(data2,metadata2)},{state}),cancel=()=>{request.copies>0&&this.#sendOnce({type:"cancelInvocation",invocationId:id}),this.#requests.fail(request,signal?.reason)};return signal?.addEventListener("abort",cancel),invokeResult(await request.result.promise.finally(()=>signal?.removeEventListener("abort",cancel)))}async transaction(build,{state}={}){let frame={type:"transaction",messages:[],settle:[]},leases=[],message,settle=(job,outcome,delaySeconds)=>{
-let lease=this.#subscriptions.leaseOf(job);leases.push(lease),frame.settle.push(lease.settlement(outcome,delaySeconds))},building=build({publish:(group2,data2,options={})=>{frame.messages.push(publish(group2,data2,options))},processed(input2){if(message)throw new TypeError("a transaction has at most one input");message=input2},complete:job=>settle(job,"complete"),abandon:(job,options)=>settle(job,"abandon",options?.delaySeconds),deadLetter:job=>settle(job,"deadLetter")});if(building instanceof Promise&&
-await building,message&&frame.messages.length+frame.settle.length===0)return await message.processed({state}),{duplicate:!1};let input=message&&this.#inbox.reserve(message);try{let turn=input&&this.#inbox.waitForTurn(input);turn&&await turn,input&&this.#inbox.isCurrent(input)&&(frame.sequenceId=input.sequenceId);let outcome=this.#request(frame,{state,isUrgent:leases.length>0});for(let lease of leases)lease.settleBy(outcome).catch(ignore);return publishResult(await outcome)}finally{input&&(input.
-isInTransaction=!1),input&&!this.#inbox.isCurrent(input)&&message?.processed()}}async openStream(group2,options={}){this.#checkRunning(),await this.#restored;let{id=randomId(),idleTimeoutMs,noEcho,ttlSeconds,metadata:metadata2,state}=options,stream={streamId:id,idleTimeoutMs};return this.#streams.open({type:"sendToGroup",group:group2,noEcho,ttlSeconds,metadata:{...metadata2},stream},id,state)}async watch(group2,onChange,{suffix="!presence"}={}){return this.#checkRunning(),await this.#started.promise,
-this.#watchers.watch(group2+suffix,presence=>this.#call(()=>onChange?.(presence)))}subscribe(name,options={}){return this.#checkRunning(),this.#subscriptions.subscribe(name,options)}#checkRunning(){if(!this.#restored)throw new ClosedError("the client has not been started");if(this.#stopped)throw new ClosedError("the client has stopped")}#request(frame,options){return this.#checkRunning(),this.#requests.submit(frame,options).result.promise}#sendOnce(frame){this.#isAttached&&this.#connection.send(
-frame)}#acknowledge(sequenceId){sequenceId>0&&this.#sendOnce({type:"sequenceAck",sequenceId})}#publishFrame(group2,data2,{id,...options}){return id!==void 0&&(options.metadata={...options.metadata,[this.#settings.messageIdKey]:id}),{type:"sendToGroup",...publish(group2,data2,options)}}async#restore(){let stored=await this.#journal.open(),watermark=await this.#settings.watermark?.();this.#session=stored.get(SESSION_KEY),this.#session&&this.#inbox.restore(this.#session.connectionId,stored,watermark),
-this.#groups.restore(stored),this.#watchers.restore(stored);let streams=this.#streams.restore(stored),requests=this.#requests.restore(stored,this.#session!==void 0);this.#subscriptions.restore(stored);let withInput=requests.find(({frame})=>frame.type==="transaction"&&frame.sequenceId!==void 0);withInput&&this.#inbox.holdUntil(withInput.result.promise);let pending=requests.map(({frame,result})=>({...this.#describe(frame),result:optional(result.promise.then(response=>({...publishResult(response),...invokeResult(
-response)})))}));return{state:stored.get(STATE_KEY),pending,streams}}#stop(keep){let error2=new ClosedError("the client has stopped"),stop=async()=>{this.#started.reject(error2),this.#hasStarted||await this.#restored,this.#acknowledge(this.#inbox.storedId),this.#isAttached=!1;let disconnected=this.#connection.stop(keep?CLOSE_TO_RESUME:CLOSE_NORMAL);this.#inbox.close(),this.#subscriptions.close(error2),this.#requests.close(error2,keep),this.#streams.closeAll(error2,keep),keep||(this.#groups.clear(),
-this.#groups.onSessionLost(!0),this.#journal.set(SESSION_KEY,this.#session=void 0)),await disconnected,await this.#journal.close()};return this.#stopped??=stop()}#target(failures){let session=this.#session;return this.#isUrlFresh=!session||failures%RESUMES_PER_URL===RESUMES_PER_URL-1,{url:session?this.#resumeUrl(session):this.#freshUrl().then(({href})=>href),codec:CODECS[session?.protocol??this.#settings.protocol],isResume:session!==void 0}}async#resumeUrl(session){this.#isUrlFresh&&(await this.#freshUrl(),
-this.#session===session&&session.endpoint!==this.#endpoint&&(session.endpoint=this.#endpoint,this.#journal.set(SESSION_KEY,session)));let url=new URL(session.endpoint);return url.searchParams.set("awps_connection_id",session.connectionId),url.searchParams.set("awps_reconnection_token",session.reconnectionToken),url.searchParams.set("oncewire_sequence",String(this.#inbox.storedId)),url.searchParams.set("oncewire_received",String(this.#inbox.receivedId)),url.searchParams.set("oncewire_guard","off"),
-url.href}async#freshUrl(){let text=await this.#settings.getUrl();if(!/^(ws|http)s?:/i.test(text)||!URL.canParse(text))throw new TypeError("getUrl must return a ws: or wss: URL");let url=new URL(text.replace(/^http/i,"ws"));url.hash="",url.searchParams.set("oncewire_order","strict");let endpoint=new URL(url);for(let name of["access_token","oncewire_rewind"])endpoint.searchParams.delete(name);return this.#endpoint=endpoint.href,url}#onFrame(frame,bytes){let repeat=frame.type==="message"&&this.#inbox.
-isRedelivery(frame);if(this.#emit("frame",{direction:"received",frame:"reconnectionToken"in frame?{...frame,reconnectionToken:""}:frame,repeat}),!this.#stopped)switch(frame.type){case"message":return repeat?void 0:this.#onMessage(frame,bytes);case"ack":return this.#requests.onAck(frame.ackId,frame);case"invokeResponse":return this.#onInvokeResponse(frame.invocationId,frame);case"streamAck":case"streamNack":case"streamClosed":return this.#streams.onFrame(frame);case"system":frame.event==="connect\
-ed"&&this.#onConnected(frame),frame.event==="disconnected"&&(this.#farewell=frame.message??"")}}#onMessage(frame,bytes){if(frame.delivery)this.#inbox.skip(frame,bytes),this.#subscriptions.onDelivery(this.#envelope(frame),frame.delivery);else if(this.#watchers.onMessage(frame)||!this.#groups.accept(frame))this.#inbox.skip(frame,bytes);else{let{revision,stream}=frame;this.#inbox.push(frame,bytes,{...this.#envelope(frame),revision,stream,position:this.#groups.positionOf(frame)})}}#onInvokeResponse(id,response){
-let calls=this.#requests.filter(frame=>frame.type==="invoke"&&frame.invocationId===id).filter(({phase})=>phase==="sent"),differs=({frame})=>JSON.stringify(frame)!==JSON.stringify(calls[0]?.frame),call=response.error?.name==="PayloadMismatch"&&calls.find(differs)||calls[0];call&&this.#requests.finish(call,response)}#onOutcome(request,response){let{frame}=request;response.error||(this.#groups.onPosition(response.position),frame.type==="transaction"&&frame.sequenceId!==void 0&&this.#inbox.onCommitted(
-frame.sequenceId)),this.#groups.onOutcome(request,response)}#onConnected({connectionId,reconnectionToken,userId,position,rewound,complete}){this.#session||(this.#session={connectionId,reconnectionToken,userId:userId||void 0,endpoint:this.#endpoint,protocol:this.#settings.protocol},this.#journal.set(SESSION_KEY,this.#session),this.#inbox.onSession(connectionId),this.#groups.onPosition(position),this.#hasStarted?this.#groups.rejoin():this.#groups.clear(),this.#greeting={position,rewound,complete},
-this.#sessionStored=this.#journal.flush(),this.#attach())}#attach(){let[socketCount,stored]=[this.#socketCount,this.#sessionStored];if(stored){let retry=()=>{this.#sessionStored===stored&&(this.#sessionStored=void 0),socketCount===this.#socketCount&&this.#attach()};return void stored.then(retry,ignore)}if(this.#stopped||!this.#session)return;let{connectionId,userId}=this.#session,event={...this.#greeting,connectionId,userId,resumed:!this.#greeting};this.#greeting=void 0,this.#isAttached=this.#hasStarted=
-!0,this.#started.resolve(event.resumed),this.#subscriptions.attach(),this.#emit("connected",event),this.#acknowledge(this.#inbox.storedId),this.#requests.attach()}#onSocketEnd({code,reason,status}){reason=this.#farewell||reason,this.#farewell="",this.#socketCount++,this.#isAttached=!1,this.#requests.detach(),this.#subscriptions.detach(),this.#emit("disconnected",{code,reason}),!(this.#stopped||(code===CLOSE_SESSION_ENDED&&this.#session&&this.#onSessionLost(this.#session,reason),!(this.#isUrlFresh&&
-status!==void 0&&status>=400&&status<500&&status!==408&&status!==429)))&&(this.#hasStarted?this.#emit("error",new HandshakeError(status)):this.#started.reject(new HandshakeError(status)))}#onSessionLost({connectionId},reason){this.#journal.set(SESSION_KEY,this.#session=void 0);let unknown=this.#requests.onSessionLost().map(({frame})=>this.#describe(frame)),dropped=this.#inbox.onSessionLost(),groups=this.#groups.names.filter(group2=>!this.#watchers.has(group2));this.#groups.onSessionLost(dropped>
-0),this.#streams.closeAll(new SessionLostError),this.#watchers.onSessionLost(),this.#emit("sessionLost",{connectionId,reason,unknown,groups,dropped})}#envelope(frame){let{group:group2,fromUserId,metadata:metadata2={}}=frame,idKey=this.#settings.messageIdKey.toLowerCase(),id=Object.entries(metadata2).find(([key])=>key.toLowerCase()===idKey)?.[1];return{group:group2,data:toPayload(frame),metadata:metadata2,id,fromUserId:fromUserId??void 0}}#describe(frame){let message=content2=>{let{group:group2,data:data2,
-metadata:metadata2,id}=this.#envelope(content2);return{group:group2,data:data2,metadata:metadata2,id}},streamId2=streamIdOf(frame);if(streamId2!==void 0)return{type:"stream",id:streamId2,data:frame.type==="streamData"?toPayload(frame):void 0};switch(frame.type){case"sendToGroup":return{type:"publish",...message(frame)};case"transaction":return{type:"transaction",messages:frame.messages.map(item=>({type:"publish",...message(item)}))};case"event":return{type:"event",event:frame.event,...message(frame)};case"\
-invoke":return{type:"invoke",event:frame.event,...message(frame),id:frame.invocationId};case"joinGroup":case"leaveGroup":return{type:frame.type==="joinGroup"?"join":"leave",group:frame.group};default:return{type:"settle",id:"delivery"in frame?frame.delivery:void 0}}}#emit(name,event){let listeners=this.#listeners.get(name);name==="error"&&!listeners?.size&&console.error("oncewire-client:",event);for(let listener of listeners??[])this.#call(()=>listener(event),name==="error")}#call(callback,isErrorListener=!1){
-try{callback()}catch(error2){isErrorListener?console.error("oncewire-client:",error2):this.#emit("error",error2)}}};function withDefaults(options){let{store=memoryStore(),acknowledge="received",maxOutstanding=100,protocol="json",messageIdKey="message-id",messageBytesMax=1024*1024,responseTimeoutMs=5e3}=options,rules=[[typeof options.getUrl=="function","getUrl must be a function"],[["received","processed"].includes(acknowledge),'acknowledge must be "received" or "processed"'],[!options.watermark||
-acknowledge==="processed",'watermark needs acknowledge: "processed"'],[Number.isInteger(maxOutstanding)&&maxOutstanding>=1&&maxOutstanding<=OUTSTANDING_MAX,`maxOutstanding must be 1 to ${OUTSTANDING_MAX}`],[Object.hasOwn(CODECS,protocol),'protocol must be "json" or "protobuf"'],[messageBytesMax>0&&responseTimeoutMs>0&&responseTimeoutMs<2**31,"messageBytesMax and responseTimeoutMs must be positive"]];for(let[holds,rule]of rules)if(!holds)throw new TypeError(rule);return{...options,store,acknowledge,
-maxOutstanding,protocol,messageIdKey,messageBytesMax,responseTimeoutMs}}function content(data2,metadata2){return{...toContent(data2),metadata:metadata2?{...metadata2}:void 0}}function publish(group2,data2,{metadata:metadata2,noEcho,ttlSeconds}){return{group:group2,...content(data2,metadata2),noEcho,ttlSeconds}}function publishResult({duplicate=!1,position}){return position===void 0?{duplicate}:{duplicate,position}}function invokeResult(response){let{data:data2,metadata:metadata2={},duplicate=!1}=response;
-return{data:data2===void 0?void 0:toPayload(response),metadata:metadata2,duplicate}}function byteLength(encoded){return(typeof encoded=="string"?new TextEncoder().encode(encoded):encoded).length}var FROZEN_OWNER_MS=3e4,openNames=new Set;function sessionStore(name){let lockKey=`oncewire-client/${encodeURIComponent(name)}`,prefix=`${lockKey}/`,keys=()=>Object.keys(sessionStorage).filter(key=>key.startsWith(prefix)),release;return{async open(){if(openNames.has(name))throw new StoreLockedError(`another client of this page is using the store ${name}`);openNames.add(name);try{let inherited=sessionStorage.getItem(lockKey);if(release=inherited===null?void 0:await acquire(inherited),!release){for(let key of keys())
-sessionStorage.removeItem(key);let lockName=`oncewire-client/${randomId()}`;sessionStorage.setItem(lockKey,lockName),release=await acquire(lockName)}return new Map(keys().map(key=>[key.slice(prefix.length),sessionStorage.getItem(key)]))}catch(error2){throw openNames.delete(name),error2}},write:async changes=>write(prefix,changes),async close(){release?.(),openNames.delete(name)}}}function write(prefix,changes){let before=new Map([...changes.keys()].map(key=>[key,sessionStorage.getItem(prefix+key)??
-void 0])),replace=values=>{for(let key of values.keys())sessionStorage.removeItem(prefix+key);for(let[key,value]of values)value!==void 0&&sessionStorage.setItem(prefix+key,value)};try{replace(changes)}catch(error2){throw replace(before),error2}}async function acquire(lockName){if(!navigator.locks)return;let channel=new BroadcastChannel(lockName),granted=deferred(),released=deferred(),release=()=>{channel.close(),released.resolve()},hold=()=>(granted.resolve(!0),released.promise);navigator.locks.
-request(lockName,hold).catch(()=>granted.resolve(!1)),channel.onmessage=({data:data2})=>data2==="held"&&granted.resolve(!1),channel.postMessage("held?");let timer=setTimeout(()=>granted.resolve(!1),FROZEN_OWNER_MS),isGranted=await granted.promise;return clearTimeout(timer),isGranted?(channel.onmessage=({data:data2})=>data2==="held?"&&channel.postMessage("held"),channel.postMessage("held"),release):void release()}import{createHash as createHash2}from"node:crypto";import{mkdir,open,readFile,rename as rename2}from"node:fs/promises";import path2 from"node:path";import{createHash}from"node:crypto";import{once}from"node:events";import{mkdtemp,readdir,realpath,rename,rm,symlink}from"node:fs/promises";import net from"node:net";import{tmpdir}from"node:os";import path from"node:path";var PREFIX="lock-",ATTEMPTS_MAX=4;async function lockDirectory(directory){let tryLock=process.platform==="win32"?tryPipe:trySocket;for(let attempts=1;;attempts++){let unlock=await tryLock(await realpath(directory));if(unlock)return unlock;if(attempts===ATTEMPTS_MAX)throw new StoreLockedError(`another client is using ${directory}`);await sleep(backoff(attempts))}}async function trySocket(directory){let temporary=await mkdtemp(path.join(tmpdir(),"ow-")),link=path.join(temporary,"d"),name=PREFIX+randomId().
-slice(0,16),server,isOwner=!1,unlock=async()=>{server?.close(),await rm(path.join(directory,name),{force:!0})};try{await symlink(directory,link),server=await listen(path.join(link,`new-${name}`)),await rename(path.join(directory,`new-${name}`),path.join(directory,name));for(let other of await readdir(directory))if(!(!other.startsWith(PREFIX)||other===name)){if(await isListening(path.join(link,other)))return;await rm(path.join(directory,other),{force:!0})}return isOwner=!0,unlock}finally{isOwner||
-await unlock(),await rm(temporary,{recursive:!0,force:!0})}}async function tryPipe(directory){try{let server=await listen(`\\\\.\\pipe\\oncewire-${createHash("sha256").update(directory).digest("hex")}`);return async()=>{server.close()}}catch(error2){if(error2.code==="EADDRINUSE")return;throw error2}}async function listen(path3){let server=net.createServer(socket=>socket.destroy()).unref();return await once(server.listen({path:path3,exclusive:!0}),"listening"),server}async function isListening(path3){
-let socket=net.connect(path3);try{return await once(socket,"connect"),!0}catch(error2){return!["ECONNREFUSED","ENOENT"].includes(error2.code??"")}finally{socket.destroy()}}var FILE_NAME="session.log",CHECKSUM_LENGTH=16,GROWTH_BYTES_MAX=1024*1024;function fileStore(directory){return new FileStore(path2.resolve(directory))}var FileStore=class{#directory;#path;#entries=new Map;#unlock;#file;#bytesLeft=0;constructor(directory){this.#directory=directory,this.#path=path2.join(directory,FILE_NAME)}async open(){let created=await mkdir(this.#directory,{recursive:!0,mode:448});for(let child=this.#directory;created&&child.length>=created.length;child=path2.dirname(child))await syncDirectory(
-path2.dirname(child));this.#unlock=await lockDirectory(this.#directory);try{this.#entries=await read(this.#path),await this.#writeSnapshot()}catch(error2){throw await this.close(),error2}return this.#entries}async write(changes){applyChanges(this.#entries,changes);let line=encodeLine(changes),bytesLeft=this.#bytesLeft-line.length;if(this.#bytesLeft=0,bytesLeft<0||!this.#file)return this.#writeSnapshot();await this.#file.appendFile(line),await this.#file.datasync(),this.#bytesLeft=bytesLeft}async close(){
-try{await this.#closeFile()}finally{await this.#unlock?.(),this.#unlock=void 0}}async#writeSnapshot(){await this.#closeFile();let line=encodeLine(this.#entries),temporary=`${this.#path}.new`;this.#file=await open(temporary,"w",384),await this.#file.appendFile(line),await this.#file.datasync(),await rename2(temporary,this.#path),await syncDirectory(this.#directory),this.#bytesLeft=Math.max(GROWTH_BYTES_MAX,line.length)}async#closeFile(){let file=this.#file;this.#file=void 0,await file?.close()}};
-async function read(file){let entries=new Map,lines=(await readFile(file,"utf8").catch(error2=>{if(error2.code!=="ENOENT")throw error2}))?.replace(/\n$/,"").split(`
-`)??[];for(let[index,line]of lines.entries()){let json=line.slice(CHECKSUM_LENGTH+1);if(line.slice(0,CHECKSUM_LENGTH)===checksum(json))applyChanges(entries,JSON.parse(json));else if(index===0||index<lines.length-1)throw new StoreError(`line ${index+1} of ${file} is damaged`)}return entries}function encodeLine(changes){let json=JSON.stringify([...changes]);return Buffer.from(`${checksum(json)} ${json}
-`)}function checksum(text){return createHash2("sha256").update(text).digest("hex").slice(0,CHECKSUM_LENGTH)}async function syncDirectory(directory){if(process.platform==="win32")return;let handle=await open(directory,"r");await handle.sync().finally(()=>handle.close())}export{ClosedError,HandshakeError,OncewireClient,OutstandingLimitError,RefusedError,SessionLostError,StoreError,StoreLockedError,fileStore,memoryStore,sessionStore};
+// src/async.ts
+function ignore() {
+}
+function optional(promise) {
+  promise.catch(ignore);
+  return promise;
+}
+function deferred() {
+  const result = {};
+  result.promise = optional(new Promise((resolve, reject) => Object.assign(result, { resolve, reject })));
+  return result;
+}
+function sleep(milliseconds) {
+  return new Promise((resolve) => setTimeout(resolve, milliseconds));
+}
+var BACKOFF_FIRST_MS = 50;
+var BACKOFF_MAX_MS = 2e3;
+function backoff(failures) {
+  return Math.min(BACKOFF_FIRST_MS * 2 ** failures, BACKOFF_MAX_MS) * (1 + Math.random()) / 2;
+}
+var Queue = class {
+  #items = [];
+  #readers = [];
+  #isEnded = false;
+  push(item) {
+    const reader = this.#readers.shift();
+    if (reader) reader(item);
+    else this.#items.push(item);
+  }
+  /** Resolves to `undefined` once the queue has ended and is empty. */
+  async take() {
+    if (this.#items.length > 0 || this.#isEnded) return this.#items.shift();
+    return new Promise((resolve) => this.#readers.push(resolve));
+  }
+  /** Removes and returns all items. */
+  clear() {
+    return this.#items.splice(0);
+  }
+  end() {
+    this.#isEnded = true;
+    for (const reader of this.#readers.splice(0)) reader(void 0);
+  }
+};
+function randomId() {
+  return Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) => byte.toString(16).padStart(2, "0")).join("");
+}
+
+// src/node/open_socket.ts
+import WebSocket from "./ws.js";
+var openSocket = (url, subprotocol, listener) => {
+  const socket = new WebSocket(url, subprotocol, { perMessageDeflate: false });
+  let transport;
+  let status;
+  let failure = "";
+  socket.on("upgrade", (response) => transport = response.socket);
+  socket.on("unexpected-response", (_, response) => {
+    status = response.statusCode;
+    failure = `HTTP status ${status}`;
+    socket.terminate();
+  });
+  socket.on("open", () => listener.onOpen());
+  socket.on("message", (data2, isBinary) => listener.onMessage(isBinary ? data2 : data2.toString()));
+  socket.on("error", (error2) => failure ||= error2.message);
+  socket.on("close", (code, reason) => listener.onClose(code, reason.toString() || failure, status));
+  return {
+    get receivedBytes() {
+      return transport?.bytesRead ?? 0;
+    },
+    get bufferedBytes() {
+      return socket.bufferedAmount;
+    },
+    send(encoded) {
+      if (socket.readyState === WebSocket.OPEN) socket.send(encoded);
+    },
+    close: (code) => socket.close(code),
+    terminate() {
+      socket.terminate();
+      return true;
+    }
+  };
+};
+
+// src/frames.ts
+var jsonCodec = {
+  subprotocol: "json.reliable.webpubsub.azure.v1",
+  encode: (frame) => JSON.stringify(frame),
+  decode: (encoded) => JSON.parse(encoded)
+};
+
+// src/payload.ts
+function toContent(payload) {
+  const { text, json, binary, protobuf } = payload ?? {};
+  if ([text, json, binary, protobuf].filter((value) => value !== void 0).length !== 1) return {};
+  if (typeof text === "string") return { dataType: "text", data: text };
+  if (binary instanceof Uint8Array) return { dataType: "binary", data: toBase64(binary) };
+  if (protobuf instanceof Uint8Array) return { dataType: "protobuf", data: toBase64(protobuf) };
+  const data2 = copyJson(json) ?? null;
+  return data2 === null ? {} : { dataType: "json", data: data2 };
+}
+function toPayload({ dataType, data: data2 }) {
+  if (data2 === void 0) return { text: "" };
+  if (dataType === "text") return { text: data2 };
+  if (dataType === "binary") return { binary: toBytes(data2) };
+  if (dataType === "protobuf") return { protobuf: toBytes(data2) };
+  return { json: data2 };
+}
+function copyJson(value) {
+  const text = JSON.stringify(value);
+  return text === void 0 ? void 0 : JSON.parse(text);
+}
+function toBytes(data2) {
+  if (data2 instanceof Uint8Array) return data2;
+  const characters = atob(data2);
+  const bytes = new Uint8Array(characters.length);
+  for (let index = 0; index < bytes.length; index++) bytes[index] = characters.charCodeAt(index);
+  return bytes;
+}
+function toBase64(bytes) {
+  const chunk = 8192;
+  let characters = "";
+  for (let start = 0; start < bytes.length; start += chunk) characters += String.fromCharCode(...bytes.subarray(start, start + chunk));
+  return btoa(characters);
+}
+
+// src/protobuf.ts
+var VARINT = 0;
+var FIXED_64 = 1;
+var LENGTH_DELIMITED = 2;
+var FIXED_32 = 5;
+var string = (name) => [name, "string"];
+var integer = (name) => [name, "integer"];
+var boolean = (name) => [name, "boolean"];
+var ackId = integer("ackId");
+var group = string("group");
+var streamId = string("streamId");
+var subscription = string("subscription");
+var data = ["data", "data"];
+var metadata = ["metadata", "map"];
+var error = ["error", { 1: string("name"), 2: string("message"), 3: string("userErrorCode") }];
+var MAP_ENTRY = { 1: string("key"), 2: string("value") };
+var MESSAGE_DATA = { 1: string("text"), 2: ["binary", "bytes"], 3: ["protobuf", "bytes"], 4: string("json") };
+var POSITION = { 1001: string("position"), 1002: integer("rewound"), 1003: boolean("complete") };
+var STREAM_START = { 1: streamId, 2: integer("idleTimeoutMs") };
+var ITEM = { 1: group, 2: data, 3: metadata, 4: boolean("noEcho"), 5: integer("ttlSeconds") };
+var OUTCOMES = ["", "complete", "abandon", "deadLetter", "renew"];
+var SETTLE = { 1: subscription, 2: string("delivery"), 3: ["outcome", OUTCOMES], 4: integer("delaySeconds"), 5: ackId };
+var STREAM_POSITION = { 1: streamId, 2: integer("streamSequenceId"), 3: boolean("endOfStream"), 4: error };
+var DELIVERY = { 1: string("id"), 2: subscription, 3: integer("attempt"), 4: integer("waitSeconds") };
+var UPSTREAM = {
+  1: ["sendToGroup", { 1: group, 2: ackId, 3: data, 4: boolean("noEcho"), 5: integer("ttlSeconds"), 6: metadata, 7: ["stream", STREAM_START] }],
+  5: ["event", { 1: string("event"), 2: data, 3: ackId, 4: metadata }],
+  6: ["joinGroup", { 1: group, 2: ackId, 1001: string("rewind") }],
+  7: ["leaveGroup", { 1: group, 2: ackId }],
+  8: ["sequenceAck", { 1: integer("sequenceId") }],
+  9: ["ping", {}],
+  10: ["invoke", { 1: string("event"), 2: string("invocationId"), 3: data, 4: metadata }],
+  11: ["cancelInvocation", { 1: string("invocationId") }],
+  13: ["streamData", { 1: streamId, 2: integer("streamSequenceId"), 3: data }],
+  14: ["streamEnd", { 1: streamId, 2: ["error", { 1: string("message"), 2: string("userErrorCode") }] }],
+  1001: ["transaction", { 1: ackId, 2: ["messages", ITEM], 3: integer("sequenceId"), 4: ["settle", SETTLE] }],
+  1002: ["subscribe", { 1: subscription, 2: ackId, 3: integer("credit") }],
+  1003: ["unsubscribe", { 1: subscription, 2: ackId }],
+  1004: ["settle", SETTLE]
+};
+var SYSTEM = {
+  1: ["connected", { 1: string("connectionId"), 2: string("userId"), 3: string("reconnectionToken"), ...POSITION }],
+  2: ["disconnected", { 2: string("message") }]
+};
+var DOWNSTREAM = {
+  1: ["ack", { 1: ackId, 2: boolean("success"), 3: error, ...POSITION }],
+  2: [
+    "message",
+    { 2: group, 3: data, 4: integer("sequenceId"), 5: metadata, 6: ["stream", STREAM_POSITION], 1001: integer("revision"), 1002: ["delivery", DELIVERY] }
+  ],
+  3: ["system", SYSTEM],
+  4: ["pong", {}],
+  5: ["invokeResponse", { 1: string("invocationId"), 2: boolean("success"), 3: data, 4: error, 5: metadata, 1001: boolean("duplicate") }],
+  6: ["streamAck", { 1: streamId, 2: integer("expectedSequenceId") }],
+  7: ["streamNack", { 1: streamId, 4: integer("expectedSequenceId") }],
+  8: ["streamClosed", { 1: streamId, 2: error }]
+};
+var encoder = new TextEncoder();
+var decoder = new TextDecoder("utf-8", { ignoreBOM: true });
+var protobufCodec = {
+  subprotocol: "protobuf.reliable.webpubsub.azure.v1",
+  encode: (frame) => encode(UPSTREAM, { [frame.type]: frame }),
+  decode(encoded) {
+    if (typeof encoded === "string") throw new Error("a text frame on the protobuf subprotocol");
+    const [type, frame] = oneOf(decode(DOWNSTREAM, encoded));
+    if (type !== "system") return { type, ...frame };
+    const [event, details] = oneOf(frame);
+    return { type, event, ...details };
+  }
+};
+function oneOf(message) {
+  return Object.entries(message)[0] ?? [];
+}
+function encode(schema, message) {
+  const parts = [];
+  for (const [field, [name, type]] of Object.entries(schema)) {
+    if (message[name] === void 0) continue;
+    for (const value of encodeValues(type, message[name], message)) {
+      if (typeof value === "number") parts.push(varint(Number(field) * 8 + VARINT), varint(value));
+      else parts.push(varint(Number(field) * 8 + LENGTH_DELIMITED), varint(value.length), value);
+    }
+  }
+  const bytes = new Uint8Array(parts.reduce((sum, part) => sum + part.length, 0));
+  let offset = 0;
+  for (const part of parts) {
+    bytes.set(part, offset);
+    offset += part.length;
+  }
+  return bytes;
+}
+function encodeValues(type, value, { dataType }) {
+  if (type === "integer" || type === "boolean") return [Number(value)];
+  if (type === "string") return [encoder.encode(value)];
+  if (type === "bytes") return [toBytes(value)];
+  if (type === "map") return Object.entries(value).map(([key, value2]) => encode(MAP_ENTRY, { key, value: value2 }));
+  if (type === "data") return [encode(MESSAGE_DATA, { [dataType]: dataType === "json" ? JSON.stringify(value) : value })];
+  if (Array.isArray(type)) return [type.indexOf(value)];
+  return [value].flat().map((item) => encode(type, item));
+}
+function varint(value) {
+  const bytes = [];
+  for (; value > 127; value = Math.floor(value / 128)) bytes.push(value % 128 + 128);
+  return [...bytes, value];
+}
+function decode(schema, bytes) {
+  const message = {};
+  let offset = 0;
+  const readBytes = (length) => {
+    if (offset + length > bytes.length) throw new Error("a truncated protobuf message");
+    return bytes.subarray(offset, offset += length);
+  };
+  const readVarint = () => {
+    for (let value = 0, scale = 1; offset < bytes.length; scale *= 128) {
+      const byte = bytes[offset++];
+      value += byte % 128 * scale;
+      if (byte < 128) return value;
+    }
+    throw new Error("a truncated protobuf message");
+  };
+  while (offset < bytes.length) {
+    const tag = readVarint();
+    const [name, type] = schema[Math.floor(tag / 8)] ?? [];
+    const wireType = tag % 8;
+    if (wireType === VARINT) {
+      const value = readVarint();
+      if (name) message[name] = type === "boolean" ? value !== 0 : value;
+    } else if (wireType === LENGTH_DELIMITED) {
+      const value = readBytes(readVarint());
+      if (name && type) decodeField(message, name, type, value);
+    } else if (wireType === FIXED_64 || wireType === FIXED_32) {
+      readBytes(wireType === FIXED_64 ? 8 : 4);
+    } else {
+      throw new Error("an invalid protobuf field");
+    }
+  }
+  return message;
+}
+function decodeField(message, name, type, bytes) {
+  if (type === "string") {
+    message[name] = decoder.decode(bytes);
+  } else if (type === "bytes") {
+    message[name] = new Uint8Array(bytes);
+  } else if (type === "map") {
+    const { key = "", value = "" } = decode(MAP_ENTRY, bytes);
+    message[name] = { ...message[name], [key]: value };
+  } else if (type === "data") {
+    const [dataType, data2] = oneOf(decode(MESSAGE_DATA, bytes));
+    Object.assign(message, { dataType, data: dataType === "json" ? JSON.parse(data2) : data2 });
+  } else {
+    message[name] = decode(type, bytes);
+  }
+}
+
+// src/connection.ts
+var CODECS = { json: jsonCodec, protobuf: protobufCodec };
+var CLOSE_NORMAL = 1e3;
+var CLOSE_TO_RESUME = 4e3;
+var CLOSE_SESSION_ENDED = 1008;
+var CLOSE_ABNORMAL = 1006;
+var TICKS_PER_TIMEOUT = 5;
+var IDLE_TICKS = 3 * TICKS_PER_TIMEOUT;
+var ACK_TICKS = 6 * TICKS_PER_TIMEOUT;
+var CONNECT_TICKS = 6 * TICKS_PER_TIMEOUT;
+var RESUME_TICKS = 2 * TICKS_PER_TIMEOUT;
+var Connection = class {
+  #owner;
+  #timeoutMs;
+  #attempt;
+  /** A socket that a browser could not drop. Its close frame waits until the session is on another socket. */
+  #abandoned;
+  #failures = 0;
+  #ticker;
+  #redialTimer;
+  #isRunning = false;
+  #onClosed;
+  constructor(owner, responseTimeoutMs) {
+    this.#owner = owner;
+    this.#timeoutMs = responseTimeoutMs;
+  }
+  start() {
+    this.#isRunning = true;
+    this.#ticker = setInterval(() => this.#tick(), this.#timeoutMs / TICKS_PER_TIMEOUT);
+    globalThis.addEventListener?.("online", this.#onOnline);
+    void this.#dial();
+  }
+  /** Closes the socket with `code`, and waits for the gateway's reply for at most the response timeout. */
+  async stop(code) {
+    this.#isRunning = false;
+    clearInterval(this.#ticker);
+    clearTimeout(this.#redialTimer);
+    globalThis.removeEventListener?.("online", this.#onOnline);
+    this.#closeAbandoned();
+    const socket = this.#attempt?.socket;
+    if (socket) {
+      const closed = deferred();
+      const timer = setTimeout(closed.resolve, this.#timeoutMs);
+      this.#onClosed = closed.resolve;
+      socket.close(code);
+      await closed.promise;
+      clearTimeout(timer);
+      socket.terminate();
+    }
+    this.#attempt = void 0;
+  }
+  /** Does nothing without an open socket. */
+  send(frame, isRepeat = false) {
+    const attempt = this.#attempt;
+    if (!attempt?.socket) return;
+    attempt.socket.send(attempt.codec.encode(frame));
+    this.#owner.onSent(frame, isRepeat);
+  }
+  #onOnline = () => {
+    if (!this.#attempt) void this.#dial();
+    else if (this.#attempt.isConfirmed) this.#ping(this.#attempt);
+  };
+  async #dial() {
+    clearTimeout(this.#redialTimer);
+    const { url, codec, isResume } = this.#owner.target(this.#failures);
+    const attempt = { codec, isResume, isConfirmed: false, isReceiving: false, ticks: 0, silentTicks: 0, receivedBytes: 0, bufferedBytes: 0 };
+    this.#attempt = attempt;
+    const isCurrent = () => this.#isRunning && this.#attempt === attempt;
+    try {
+      const address = await url;
+      if (!isCurrent()) return;
+      attempt.socket = openSocket(address, codec.subprotocol, {
+        // A resumed session gets no greeting, so a pong has to confirm it.
+        onOpen: () => isCurrent() && isResume && this.send({ type: "ping" }),
+        onMessage: (encoded) => isCurrent() && this.#onMessage(attempt, encoded),
+        onClose: (code, reason, status) => {
+          if (isCurrent()) this.#end(attempt, { code, reason, status });
+          else if (this.#attempt === attempt) this.#onClosed?.();
+        }
+      });
+    } catch (error2) {
+      if (isCurrent()) this.#owner.onError(error2);
+      if (isCurrent()) this.#end(attempt, { code: CLOSE_ABNORMAL, reason: "there is no URL to connect to" });
+    }
+  }
+  #onMessage(attempt, encoded) {
+    let frame;
+    try {
+      frame = attempt.codec.decode(encoded);
+      attempt.isReceiving ||= frame.type === "message";
+    } catch {
+      return this.#drop(attempt, "the gateway sent a malformed frame");
+    }
+    const isFarewell = frame.type === "system" && frame.event === "disconnected";
+    if (!attempt.isConfirmed && !isFarewell) {
+      attempt.isConfirmed = true;
+      this.#closeAbandoned();
+      if (attempt.isResume) this.#owner.onResumed();
+    }
+    if (this.#isRunning) this.#owner.onFrame(frame, encoded.length);
+  }
+  #tick() {
+    const attempt = this.#attempt;
+    if (!attempt) return;
+    attempt.ticks++;
+    if (attempt.isConfirmed && attempt.socket) return this.#checkAlive(attempt, attempt.socket);
+    const limit = attempt.isResume ? RESUME_TICKS + this.#failures * TICKS_PER_TIMEOUT : CONNECT_TICKS;
+    if (attempt.ticks > Math.min(limit, CONNECT_TICKS)) this.#drop(attempt, "the gateway did not accept the connection in time");
+  }
+  #checkAlive(attempt, { receivedBytes, bufferedBytes }) {
+    const isUploading = bufferedBytes < attempt.bufferedBytes;
+    const hasMoved = isUploading || receivedBytes > attempt.receivedBytes;
+    const age = isUploading || attempt.isReceiving ? { any: 0, prompt: 0 } : this.#owner.ageRequests();
+    Object.assign(attempt, { receivedBytes, bufferedBytes, isReceiving: false });
+    attempt.silentTicks = hasMoved ? 0 : attempt.silentTicks + 1;
+    if (hasMoved) attempt.pingedAt = void 0;
+    if (attempt.pingedAt !== void 0 && attempt.silentTicks - attempt.pingedAt >= TICKS_PER_TIMEOUT) {
+      this.#drop(attempt, "the gateway did not answer a ping");
+    } else if (age.prompt > ACK_TICKS) {
+      this.#drop(attempt, "the gateway did not acknowledge a request");
+    } else if (attempt.silentTicks >= IDLE_TICKS || age.any >= TICKS_PER_TIMEOUT && attempt.silentTicks >= TICKS_PER_TIMEOUT - 1) {
+      this.#ping(attempt);
+    }
+  }
+  #ping(attempt) {
+    if (attempt.pingedAt !== void 0) return;
+    attempt.pingedAt = attempt.silentTicks;
+    this.send({ type: "ping" });
+  }
+  #drop(attempt, reason) {
+    if (attempt.socket?.terminate() === false) {
+      this.#closeAbandoned();
+      this.#abandoned = attempt.socket;
+    }
+    this.#end(attempt, { code: CLOSE_ABNORMAL, reason });
+  }
+  #closeAbandoned() {
+    this.#abandoned?.close(CLOSE_TO_RESUME);
+    this.#abandoned = void 0;
+  }
+  #end(attempt, end) {
+    this.#attempt = void 0;
+    const hasWorked = attempt.isConfirmed && (attempt.isResume || attempt.ticks > 0);
+    this.#failures = hasWorked ? 0 : this.#failures + 1;
+    this.#redialTimer = setTimeout(() => void this.#dial(), backoff(this.#failures));
+    this.#owner.onEnd(end);
+  }
+};
+
+// src/errors.ts
+var RefusedError = class extends Error {
+  constructor(code, message, position) {
+    super(`${code}: ${message}`);
+    this.code = code;
+    this.position = position;
+  }
+  code;
+  position;
+  name = "RefusedError";
+};
+var SessionLostError = class extends Error {
+  name = "SessionLostError";
+  constructor() {
+    super("the session ended, and the request may or may not have taken effect");
+  }
+};
+var OutstandingLimitError = class extends Error {
+  name = "OutstandingLimitError";
+  constructor() {
+    super("too many requests are waiting for their outcome");
+  }
+};
+var ClosedError = class extends Error {
+  name = "ClosedError";
+};
+var HandshakeError = class extends Error {
+  constructor(status) {
+    super(`the gateway refused the connection with HTTP status ${status}`);
+    this.status = status;
+  }
+  status;
+  name = "HandshakeError";
+};
+var StoreError = class extends Error {
+  name = "StoreError";
+};
+var StoreLockedError = class extends StoreError {
+  name = "StoreLockedError";
+};
+
+// src/groups.ts
+var KEY_PREFIX = "group/";
+var EPOCH_KEY = "epoch";
+var Groups = class {
+  #journal;
+  #requests;
+  #onRejoined;
+  /** For each joined group, whether it has history. */
+  #joined = /* @__PURE__ */ new Map();
+  #progress = /* @__PURE__ */ new Map();
+  /** The groups for which the first attempt to rejoin was refused. */
+  #incomplete = /* @__PURE__ */ new Set();
+  /** The first half of every position in the hub's log. */
+  #epoch;
+  constructor(journal, requests, onRejoined) {
+    this.#journal = journal;
+    this.#requests = requests;
+    this.#onRejoined = onRejoined;
+  }
+  get names() {
+    return [...this.#joined.keys()];
+  }
+  restore(stored) {
+    this.#joined = new Map(stored.list(KEY_PREFIX));
+    this.#epoch = stored.get(EPOCH_KEY);
+  }
+  positionOf({ revision }) {
+    return revision === void 0 || this.#epoch === void 0 ? void 0 : `${this.#epoch}.${revision}`;
+  }
+  /** Records a message. Returns false if the lost session has delivered it already. */
+  accept({ group: group2, revision }) {
+    if (group2 === void 0 || revision === void 0) return true;
+    const last = this.#progress.get(group2);
+    if (last?.revision !== revision) {
+      this.#progress.set(group2, { revision, parts: 1, repeats: 0 });
+    } else if (last.repeats > 0) {
+      last.repeats--;
+      return false;
+    } else {
+      last.parts++;
+    }
+    return true;
+  }
+  /** Learns the epoch from a position in any response. */
+  onPosition(position) {
+    const epoch = position?.split(".")[0];
+    if (epoch !== void 0 && epoch !== this.#epoch) this.#journal.set(EPOCH_KEY, this.#epoch = epoch);
+  }
+  onOutcome(request, response) {
+    const { frame } = request;
+    if (frame.type !== "joinGroup" && frame.type !== "leaveGroup") return;
+    const { group: group2 } = frame;
+    if (response.error) {
+      if (request.isRejoin) this.#onRejoinRefused(request, group2, frame.rewind, response);
+      return;
+    }
+    if (frame.type === "leaveGroup") return this.#forget(group2);
+    const { position, rewound, complete } = response;
+    const isNew = request.isRejoin || !this.#joined.has(group2);
+    if (position && !rewound && isNew && !this.#progress.has(group2)) {
+      this.#progress.set(group2, { revision: Number(position.split(".")[1]), parts: 0, repeats: 0 });
+    }
+    this.#joined.set(group2, position !== void 0);
+    this.#journal.set(KEY_PREFIX + group2, position !== void 0);
+    if (!request.isRejoin) return;
+    const isRewound = frame.rewind?.includes(".") && (rewound ?? 0) >= (this.#progress.get(group2)?.repeats ?? 0);
+    const hasGap = this.#incomplete.delete(group2) || !isRewound;
+    this.#onRejoined({ group: group2, complete: complete === true && !hasGap });
+  }
+  /** With `hasGap`, messages that had arrived were dropped, so the progress no longer says what the application has. */
+  onSessionLost(hasGap) {
+    for (const [group2, progress] of this.#progress) {
+      progress.epoch ??= this.#epoch;
+      if (hasGap || !this.#joined.has(group2)) this.#progress.delete(group2);
+    }
+    this.#journal.set(EPOCH_KEY, this.#epoch = void 0);
+  }
+  /** Joins the lost session's groups again. */
+  rejoin() {
+    for (const [group2, hasHistory] of this.#joined) {
+      const last = this.#progress.get(group2);
+      if (last?.epoch === void 0) {
+        this.#progress.delete(group2);
+        this.#join(group2, hasHistory ? "0" : void 0);
+      } else {
+        last.repeats = last.parts;
+        this.#join(group2, `${last.epoch}.${last.parts > 0 ? last.revision - 1 : last.revision}`);
+      }
+    }
+  }
+  clear() {
+    for (const group2 of this.names) this.#forget(group2);
+  }
+  /** Asks for less: first for what is still kept, then for no earlier messages, and then as for a group without history. */
+  #onRejoinRefused({ result }, group2, rewind, { error: error2, position }) {
+    this.#progress.delete(group2);
+    if (this.#requests.filter((frame) => frame.type === "leaveGroup" && frame.group === group2).length > 0) return;
+    if (rewind === void 0 || !["Compacted", "BadRequest"].includes(error2.name)) {
+      this.#forget(group2);
+      return void result.promise.catch((error3) => this.#onRejoined({ group: group2, complete: false, error: error3 }));
+    }
+    const canContinue = error2.name === "Compacted" && position?.split(".")[0] === rewind.split(".")[0] && !this.#incomplete.has(group2);
+    this.#incomplete.add(group2);
+    this.#join(group2, canContinue ? position : rewind === "0" ? void 0 : "0");
+  }
+  #join(group2, rewind) {
+    this.#requests.submit({ type: "joinGroup", group: group2, rewind }, { isRejoin: true, isUrgent: true });
+  }
+  #forget(group2) {
+    this.#joined.delete(group2);
+    this.#progress.delete(group2);
+    this.#incomplete.delete(group2);
+    this.#journal.set(KEY_PREFIX + group2, void 0);
+  }
+};
+
+// src/validation.ts
+var GROUP_LENGTH_MAX = 1024;
+var ID_BYTES_MAX = 1024;
+var TTL_SECONDS_MAX = 300;
+var METADATA_BYTES_MAX = 8192;
+var JSON_DEPTH_MAX = 128;
+var UINT32_MAX = 2 ** 32 - 1;
+var NAME = /^[A-Za-z][\w.-]{0,127}$/;
+var METADATA_KEY = /^[\w!#$%&'*+.^`|~-]{1,256}$/;
+var METADATA_VALUE = /^[\0-\x7f]{0,1024}$/;
+function check(isValid, rule) {
+  if (!isValid) throw new RefusedError("BadRequest", rule);
+}
+function validate(frame) {
+  check(!isDeeper(frame, JSON_DEPTH_MAX), `JSON may be nested ${JSON_DEPTH_MAX} levels deep, including the request around it`);
+  switch (frame.type) {
+    case "sendToGroup":
+      checkPublish(frame);
+      if (!frame.stream) return checkPayload(frame);
+      checkId(frame.stream.streamId);
+      return checkInteger("idleTimeoutMs", frame.stream.idleTimeoutMs, UINT32_MAX);
+    case "joinGroup":
+    case "leaveGroup":
+      checkGroup(frame.group);
+      return checkOptionalText("rewind", frame.rewind);
+    case "event":
+    case "invoke":
+      if (frame.type === "invoke") checkId(frame.invocationId);
+      checkName(frame.event);
+      checkMetadata(frame.metadata);
+      return checkPayload(frame);
+    case "transaction":
+      frame.messages.forEach(checkPublish);
+      frame.messages.forEach(checkPayload);
+      return frame.settle.forEach(checkSettlement);
+    case "streamData":
+      return checkPayload(frame);
+    case "streamEnd":
+      checkOptionalText("message", frame.error?.message);
+      return checkOptionalText("userErrorCode", frame.error?.userErrorCode);
+    case "subscribe":
+      checkName(frame.subscription);
+      return checkInteger("credit", frame.credit, UINT32_MAX);
+    case "settle":
+      return checkSettlement(frame);
+  }
+}
+function checkPublish({ group: group2, metadata: metadata2, noEcho, ttlSeconds }) {
+  checkGroup(group2);
+  checkMetadata(metadata2);
+  checkInteger("ttlSeconds", ttlSeconds, TTL_SECONDS_MAX);
+  check(noEcho === void 0 || typeof noEcho === "boolean", "noEcho must be a boolean");
+}
+function checkSettlement({ delaySeconds }) {
+  checkInteger("delaySeconds", delaySeconds, UINT32_MAX);
+}
+function checkPayload({ dataType }) {
+  check(dataType, "the data must be one of { text }, { json }, { binary } and { protobuf }, and JSON must not be null");
+}
+function checkGroup(group2) {
+  const isValid = isText(group2) && group2.length <= GROUP_LENGTH_MAX && /\P{White_Space}/u.test(group2);
+  check(isValid, `a group's name must not be blank, and may have ${GROUP_LENGTH_MAX} characters`);
+}
+function checkName(name) {
+  check(isText(name) && NAME.test(name), "a name must be a letter, followed by up to 127 letters, digits and _ . -");
+}
+function checkId(id) {
+  check(isText(id) && id !== "" && new TextEncoder().encode(id).length <= ID_BYTES_MAX, `an id must have 1 to ${ID_BYTES_MAX} bytes`);
+}
+function checkMetadata(metadata2 = {}) {
+  let bytes = 0;
+  for (const [key, value] of Object.entries(metadata2)) {
+    check(METADATA_KEY.test(key), "a metadata key must be a valid HTTP header name of up to 256 characters");
+    check(isText(value) && METADATA_VALUE.test(value), "a metadata value or message id must be up to 1024 ASCII characters");
+    bytes += key.length + value.length;
+  }
+  check(bytes <= METADATA_BYTES_MAX, `metadata may have ${METADATA_BYTES_MAX} bytes`);
+}
+function checkInteger(name, value, max) {
+  check(value === void 0 || Number.isInteger(value) && value >= 0 && value <= max, `${name} must be an integer from 0 to ${max}`);
+}
+function checkOptionalText(name, value) {
+  check(value === void 0 || isText(value), `${name} must be a string`);
+}
+function isText(value) {
+  return typeof value === "string" && !/\p{Surrogate}/u.test(value);
+}
+function isDeeper(value, levels) {
+  if (typeof value !== "object" || value === null) return false;
+  return levels === 0 || Object.values(value).some((child) => isDeeper(child, levels - 1));
+}
+
+// src/requests.ts
+var OUTSTANDING_MAX = 512;
+var OUTSTANDING_BYTES_MAX = 2 * 1024 * 1024;
+var INPUT_ACK_ID_BASE = 2 ** 52;
+var RESTART_ID_GAP = 1e6;
+var KEY_PREFIX2 = "request/";
+var NEXT_ID_KEY = "nextId";
+var STATE_KEY = "state";
+var Requests = class {
+  #journal;
+  #owner;
+  #limits;
+  /** The requests that have a place, in sending order. */
+  #outstanding = [];
+  /** The requests that wait for a place. Each belongs to a call that has not returned. */
+  #waiting = [];
+  #capacityWaiters = [];
+  /** The number and size of the outstanding requests that count against the limits. */
+  #used = { count: 0, bytes: 0 };
+  /** It is 0 until the store has been read. */
+  #nextId = 0;
+  #isAttached = false;
+  #retryTimer;
+  #retries = 0;
+  #closedBy;
+  constructor(journal, owner, limits) {
+    this.#journal = journal;
+    this.#owner = owner;
+    this.#limits = limits;
+  }
+  get count() {
+    return this.#outstanding.length;
+  }
+  /** Takes over the stored requests, and returns them. If there is a session, each may have been sent. */
+  restore(stored, hasSession) {
+    const restored = stored.list(KEY_PREFIX2).map(([id, record]) => {
+      const bytes = this.#owner.measure(record.frame);
+      return { ...record, id: Number(id), bytes, result: deferred(), phase: "ready", copies: hasSession ? 1 : 0, age: 0 };
+    });
+    for (const request of restored.sort((one, other) => one.id - other.id)) this.#place(request);
+    const nextId = stored.get(NEXT_ID_KEY);
+    this.#nextId = nextId === void 0 ? 1 : nextId + RESTART_ID_GAP;
+    this.#admitWaiting();
+    return restored;
+  }
+  /** Checks a request and queues it. Throws if it is invalid. Its result rejects if the gateway refuses it. */
+  submit(frame, options = {}) {
+    if (this.#closedBy) throw this.#closedBy;
+    const bytes = this.check(frame);
+    const state = copyJson(options.state);
+    const request = { ...options, state, frame, id: 0, bytes, result: deferred(), phase: "waiting", copies: 0, age: 0 };
+    if (request.isUrgent && this.#nextId > 0) this.#admit(request);
+    else if (this.#waiting.push(request) === 1) this.#admitWaiting();
+    return request;
+  }
+  /** Throws if a request is invalid, and otherwise returns its size in bytes. */
+  check(frame) {
+    validate(frame);
+    const bytes = this.#owner.measure({ ...frame, ackId: Number.MAX_SAFE_INTEGER });
+    check(bytes <= this.#limits.messageBytes, `the request has ${bytes} bytes, and may have ${this.#limits.messageBytes}`);
+    return bytes;
+  }
+  /** Returns true if a request of this size would not have to wait. */
+  hasCapacity(bytes) {
+    return this.#waiting.length === 0 && this.#fits(bytes);
+  }
+  async capacity() {
+    if (this.#closedBy) throw this.#closedBy;
+    if (this.hasCapacity(1)) return;
+    const waiter = deferred();
+    this.#capacityWaiters.push(waiter);
+    return waiter.promise;
+  }
+  /** Returns the outstanding requests that match. */
+  filter(matches) {
+    return this.#outstanding.filter(({ frame }) => matches(frame));
+  }
+  /** Starts sending, because the session has a socket. */
+  attach() {
+    this.#isAttached = true;
+    this.#sendReady();
+  }
+  detach() {
+    this.#isAttached = false;
+    clearTimeout(this.#retryTimer);
+    this.#retryTimer = void 0;
+    for (const request of [...this.#outstanding]) {
+      if (request.scope === "socket") this.fail(request, new SessionLostError());
+      else if (request.phase !== "storing") request.phase = "ready";
+    }
+  }
+  onAck(ackId2, response) {
+    const request = this.#outstanding.find(({ frame, phase }) => frame.ackId === ackId2 && phase === "sent");
+    if (!request) return;
+    const name = response.error?.name;
+    if (name === "TooManyRequests" || name === "InternalServerError" && request.frame.type !== "event") {
+      if (name === "TooManyRequests") request.copies--;
+      return this.retry(request);
+    }
+    const isDuplicate = name === "Duplicate" || name === "PayloadMismatch" && ackId2 >= INPUT_ACK_ID_BASE;
+    this.finish(request, isDuplicate ? { ...response, error: void 0, duplicate: true } : response);
+  }
+  /** Sends a request again after a delay, in order with the others that were refused. */
+  retry(request) {
+    request.phase = "refused";
+    this.#retryTimer ??= setTimeout(() => {
+      this.#retryTimer = void 0;
+      for (const one of this.#outstanding) if (one.phase === "refused") one.phase = "ready";
+      this.#sendReady();
+    }, backoff(this.#retries++));
+  }
+  /** Ends a request with the gateway's final response. */
+  finish(request, response) {
+    if (!this.#remove(request)) return;
+    if (!this.#retryTimer && !request.isUrgent) this.#retries = 0;
+    const { error: error2 } = response;
+    if (error2) {
+      request.result.reject(new RefusedError(error2.name, error2.message ?? "", response.position));
+    } else {
+      if (request.state !== void 0) this.#journal.set(STATE_KEY, request.state);
+      request.onSuccess?.();
+      request.result.resolve(response);
+    }
+    this.#owner.onOutcome(request, response);
+    this.#admitWaiting();
+  }
+  /** Ends a request without a response, whether it is outstanding or waiting. */
+  fail(request, error2) {
+    if (!this.#remove(request)) this.#waiting = this.#waiting.filter((other) => other !== request);
+    request.result.reject(error2);
+    this.#admitWaiting();
+  }
+  /** Ends the outstanding and the waiting requests that match, and returns the outstanding ones. */
+  failAll(matches, error2) {
+    const [outstanding, waiting] = [this.#outstanding.filter(matches), this.#waiting.filter(matches)];
+    this.#waiting = this.#waiting.filter((request) => !matches(request));
+    for (const request of outstanding) this.#remove(request);
+    for (const request of [...outstanding, ...waiting]) request.result.reject(error2);
+    this.#admitWaiting();
+    return outstanding;
+  }
+  /**
+   * Fails the requests that may have taken effect in the lost session, and returns them. The others, and joins and leaves, which
+   * are safe to repeat, go to the next session. Streams end with their session.
+   */
+  onSessionLost() {
+    const isMembership = ({ frame }) => frame.type === "joinGroup" || frame.type === "leaveGroup";
+    const isUnknown = (request) => request.copies > 0 && !isMembership(request);
+    const isOver = (request) => isUnknown(request) || request.isRejoin || streamIdOf(request.frame) !== void 0;
+    const failed = this.failAll(isOver, new SessionLostError());
+    for (const request of [...this.#outstanding, ...this.#waiting]) {
+      request.copies = 0;
+      if (request.frame.type !== "transaction" || request.frame.sequenceId === void 0) continue;
+      delete request.frame.sequenceId;
+      if (request.phase === "waiting") continue;
+      request.frame.ackId = request.id;
+      this.#store(request);
+    }
+    return failed.filter((request) => isUnknown(request) && !request.scope);
+  }
+  /** See `ConnectionOwner.ageRequests`. An event waits for its handler, and so do the requests behind it. */
+  age() {
+    const oldest = { any: 0, prompt: 0 };
+    let isBehindEvent = false;
+    for (const request of this.#outstanding) {
+      if (request.phase !== "sent") continue;
+      isBehindEvent ||= request.frame.type === "event";
+      request.age = isBehindEvent ? 0 : request.age + 1;
+      oldest.any = isBehindEvent ? Infinity : Math.max(oldest.any, request.age);
+      if (request.frame.type !== "invoke") oldest.prompt = Math.max(oldest.prompt, request.age);
+    }
+    return oldest;
+  }
+  /** Rejects all requests. With `keep`, they stay in the store for the next client. */
+  close(error2, keep) {
+    this.#closedBy = error2;
+    clearTimeout(this.#retryTimer);
+    for (const waiter of this.#capacityWaiters.splice(0)) waiter.reject(error2);
+    if (keep) for (const request of this.#outstanding.splice(0)) request.result.reject(error2);
+    this.failAll(() => true, error2);
+  }
+  #fits(bytes) {
+    const { count, bytes: used } = this.#used;
+    return this.#nextId > 0 && (count === 0 || count < this.#limits.outstanding && used + bytes <= OUTSTANDING_BYTES_MAX);
+  }
+  #admitWaiting() {
+    while (this.#waiting[0] && this.#fits(this.#waiting[0].bytes)) this.#admit(this.#waiting.shift());
+    if (this.hasCapacity(1)) for (const waiter of this.#capacityWaiters.splice(0)) waiter.resolve();
+  }
+  #admit(request) {
+    const { frame } = request;
+    const input = frame.type === "transaction" ? frame.sequenceId : void 0;
+    request.id = this.#nextId++;
+    request.phase = "storing";
+    if (frame.type !== "invoke" && streamIdOf(frame) === void 0) frame.ackId = input === void 0 ? request.id : INPUT_ACK_ID_BASE + input;
+    if (request.state !== void 0 && input === void 0) {
+      this.#journal.set(STATE_KEY, request.state);
+      request.state = void 0;
+    }
+    this.#journal.set(NEXT_ID_KEY, this.#nextId);
+    this.#store(request);
+    this.#place(request);
+    request.onAdmit?.();
+    this.#journal.flush().then(() => {
+      request.phase = "ready";
+      if (this.#isAttached && this.#outstanding.includes(request)) this.#send(request);
+    }, ignore);
+  }
+  #store({ id, frame, state, isUrgent, isRejoin, scope }) {
+    if (!scope) this.#journal.set(KEY_PREFIX2 + id, { frame, state, isUrgent, isRejoin });
+  }
+  #place(request) {
+    if (request.isRejoin) this.#outstanding.unshift(request);
+    else this.#outstanding.push(request);
+    this.#charge(request, 1);
+  }
+  #remove(request) {
+    const index = this.#outstanding.indexOf(request);
+    if (index < 0) return false;
+    this.#outstanding.splice(index, 1);
+    this.#charge(request, -1);
+    if (!request.scope) this.#journal.set(KEY_PREFIX2 + request.id, void 0);
+    return true;
+  }
+  #charge({ isUrgent, bytes }, sign) {
+    if (isUrgent) return;
+    this.#used.count += sign;
+    this.#used.bytes += sign * bytes;
+  }
+  #sendReady() {
+    for (const request of [...this.#outstanding]) if (request.phase === "ready") this.#send(request);
+  }
+  #send(request) {
+    request.phase = "sent";
+    request.age = 0;
+    this.#owner.send(request.frame, request.copies++ > 0);
+  }
+};
+function streamIdOf(frame) {
+  if (frame.type === "sendToGroup") return frame.stream?.streamId;
+  return "streamId" in frame ? frame.streamId : void 0;
+}
+
+// src/inbox.ts
+var OUTBOX_MESSAGES_MAX = 3e4;
+var OUTBOX_BYTES_MAX = 32 * 1024 * 1024;
+var ACK_DELAY_MS = 25;
+var WATERMARK_KEY = "watermark";
+var Inbox = class {
+  #journal;
+  #owner;
+  #entries = /* @__PURE__ */ new WeakMap();
+  /** The messages that the application has not taken yet, including those of lost sessions. */
+  #unread = new Queue();
+  /** The current session's messages from the oldest unprocessed one on. */
+  #window = [];
+  #connectionId = "";
+  /** The highest sequence ids that were received, processed, and stored as processed. */
+  #ids = { received: 0, processed: 0, stored: 0 };
+  /** The messages that are unread or in the window. */
+  #backlog = { messages: 0, bytes: 0 };
+  #hasWarned = false;
+  #ackTimer;
+  #hold;
+  #isClosed = false;
+  constructor(journal, owner) {
+    this.#journal = journal;
+    this.#owner = owner;
+  }
+  /** The highest sequence id that may be acknowledged. */
+  get storedId() {
+    return this.#ids.stored;
+  }
+  get receivedId() {
+    return this.#ids.received;
+  }
+  /** Continues a stored session, after the later of the store's and the application's watermark. */
+  restore(connectionId, stored, watermark) {
+    const prefix = `${connectionId}:`;
+    const sequenceIdOf = (text) => text?.startsWith(prefix) && Number(text.slice(prefix.length)) || 0;
+    const id = Math.max(sequenceIdOf(stored.get(WATERMARK_KEY)), sequenceIdOf(watermark));
+    this.#connectionId = connectionId;
+    this.#ids = { received: id, processed: id, stored: id };
+  }
+  /** Gives out no message until `outcome` is known: a transaction from before the restart may still cover the first one. */
+  holdUntil(outcome) {
+    this.#hold = outcome.catch(ignore);
+  }
+  onSession(connectionId) {
+    this.#connectionId = connectionId;
+  }
+  /**
+   * Keeps the unread messages, which nobody else has any more. If they would fill an outbox, it drops them instead, so that
+   * session after session can't exhaust the memory. Returns the number dropped.
+   */
+  onSessionLost() {
+    for (const entry of this.#window.splice(0)) {
+      entry.turn?.resolve();
+      if (entry.isProcessed) this.#count(entry, -1);
+    }
+    this.#connectionId = "";
+    this.#ids = { received: 0, processed: 0, stored: 0 };
+    if (!this.#isAbove(1)) return 0;
+    const dropped = this.#unread.clear();
+    for (const message of dropped) void this.#markProcessed(this.#entries.get(message), void 0);
+    return dropped.length;
+  }
+  isRedelivery({ sequenceId }) {
+    return sequenceId <= this.#ids.received;
+  }
+  /** Queues a message for the application. */
+  push(frame, bytes, fields) {
+    const entry = this.#track(frame, bytes);
+    const processed = ({ state } = {}) => {
+      if (entry.isInTransaction) throw new TypeError("a transaction is acknowledging this message");
+      return this.#markProcessed(entry, copyJson(state));
+    };
+    const message = { ...fields, sequenceId: entry.sequenceId, watermark: `${entry.connectionId}:${entry.sequenceId}`, processed };
+    this.#entries.set(message, entry);
+    this.#unread.push(message);
+  }
+  /** Accounts for a message that the client has handled itself. */
+  skip(frame, bytes) {
+    void this.#markProcessed(this.#track(frame, bytes), void 0);
+  }
+  /** Returns the next message, or `undefined` once the client has stopped. */
+  async take() {
+    for (; ; ) {
+      const message = await this.#unread.take();
+      await this.#hold;
+      if (!message || this.#isClosed) return void 0;
+      if (!this.#entries.get(message)?.isProcessed) return message;
+    }
+  }
+  /** Reserves a message as the input of a transaction. */
+  reserve(message) {
+    const entry = this.#entries.get(message);
+    if (!entry) throw new TypeError("the message is not from this client");
+    if (entry.isProcessed || entry.isInTransaction) {
+      throw new TypeError('the message is already processed; a transaction needs the option acknowledge: "processed"');
+    }
+    entry.isInTransaction = true;
+    return entry;
+  }
+  /** Returns a promise if earlier messages are still unprocessed. */
+  waitForTurn(entry) {
+    if (!this.isCurrent(entry) || this.#window[0] === entry || this.#isClosed) return void 0;
+    return (entry.turn ??= deferred()).promise;
+  }
+  /** Returns false if the entry's session was lost. */
+  isCurrent(entry) {
+    return entry.connectionId === this.#connectionId;
+  }
+  /** Records that a transaction has acknowledged this sequence id, whose message need not have arrived in this process. */
+  onCommitted(sequenceId) {
+    this.#ids.received = Math.max(this.#ids.received, sequenceId);
+    for (const entry of this.#window) {
+      if (entry.sequenceId > sequenceId) break;
+      entry.isProcessed = true;
+    }
+    void this.#advance(sequenceId);
+  }
+  close() {
+    this.#isClosed = true;
+    clearTimeout(this.#ackTimer);
+    for (const entry of this.#window) entry.turn?.resolve();
+    this.#unread.clear();
+    this.#unread.end();
+  }
+  #track({ sequenceId }, bytes) {
+    const entry = { connectionId: this.#connectionId, sequenceId, bytes, isProcessed: false };
+    this.#ids.received = sequenceId;
+    this.#window.push(entry);
+    this.#count(entry, 1);
+    return entry;
+  }
+  #markProcessed(entry, state) {
+    if (this.#isClosed) {
+      const failure = deferred();
+      failure.reject(new ClosedError("the client has stopped, so the message is not marked as processed"));
+      return failure.promise;
+    }
+    if (entry.isProcessed) {
+      if (state !== void 0) throw new TypeError('the message is already processed; a state needs the option acknowledge: "processed"');
+      return this.#journal.flush();
+    }
+    entry.isProcessed = true;
+    entry.state = state;
+    if (this.isCurrent(entry)) return this.#advance(0);
+    this.#release(entry);
+    return this.#journal.flush();
+  }
+  /** Moves the watermark over the processed messages at the start of the window, and at least to `sequenceId`. */
+  #advance(sequenceId) {
+    while (this.#window[0]?.isProcessed) {
+      const entry = this.#window.shift();
+      sequenceId = Math.max(sequenceId, entry.sequenceId);
+      this.#release(entry);
+    }
+    this.#window[0]?.turn?.resolve();
+    const ids = this.#ids;
+    if (sequenceId <= ids.processed) return this.#journal.flush();
+    ids.processed = sequenceId;
+    this.#journal.set(WATERMARK_KEY, `${this.#connectionId}:${sequenceId}`);
+    const written = this.#journal.flush();
+    written.then(() => {
+      ids.stored = sequenceId;
+      if (this.#isClosed) return;
+      this.#ackTimer ??= setTimeout(() => {
+        this.#ackTimer = void 0;
+        this.#owner.acknowledge(this.#ids.stored);
+      }, ACK_DELAY_MS);
+    }, ignore);
+    return written;
+  }
+  #release(entry) {
+    if (entry.state !== void 0) this.#journal.set(STATE_KEY, entry.state);
+    this.#count(entry, -1);
+  }
+  #count({ bytes }, sign) {
+    this.#backlog.messages += sign;
+    this.#backlog.bytes += sign * bytes;
+    if (!this.#isAbove(1 / 4)) this.#hasWarned = false;
+    if (this.#hasWarned || !this.#isAbove(1 / 2)) return;
+    this.#hasWarned = true;
+    this.#owner.onBacklog({ ...this.#backlog });
+  }
+  #isAbove(share) {
+    return this.#backlog.messages >= share * OUTBOX_MESSAGES_MAX || this.#backlog.bytes >= share * OUTBOX_BYTES_MAX;
+  }
+};
+
+// src/journal.ts
+var Journal = class {
+  #store;
+  #onError;
+  #changes = /* @__PURE__ */ new Map();
+  /** The last write that was queued. */
+  #tail = Promise.resolve();
+  #isWriteQueued = false;
+  #timer;
+  #isOpen = false;
+  #flushSoon = () => void this.flush();
+  constructor(store, onError) {
+    this.#store = store;
+    this.#onError = onError;
+  }
+  /** Opens the store, and returns its decoded values. */
+  async open() {
+    try {
+      const entries = await this.#store.open();
+      this.#isOpen = true;
+      globalThis.addEventListener?.("pagehide", this.#flushSoon);
+      return new Stored(new Map([...entries].map(([key, text]) => [key, JSON.parse(text)])));
+    } catch (cause) {
+      if (cause instanceof SyntaxError) throw new StoreError("the store is damaged");
+      throw cause instanceof StoreError ? cause : new StoreError(`the store can't be opened: ${cause}`, { cause });
+    }
+  }
+  /** Sets a JSON value, or deletes it if it is `undefined`. It is written soon, also without a `flush`. */
+  set(key, value) {
+    if (!this.#isOpen) return;
+    this.#changes.set(key, JSON.stringify(value));
+    this.#timer ??= setTimeout(this.#flushSoon);
+  }
+  /** Resolves when all changes so far are stored. A failed write is repeated, so this rejects only after `close`. */
+  flush() {
+    clearTimeout(this.#timer);
+    this.#timer = void 0;
+    if (this.#changes.size > 0 && !this.#isWriteQueued) {
+      this.#isWriteQueued = true;
+      this.#tail = optional(this.#tail.then(() => this.#write()));
+    }
+    return this.#tail;
+  }
+  async close() {
+    if (!this.#isOpen) return;
+    this.#isOpen = false;
+    globalThis.removeEventListener?.("pagehide", this.#flushSoon);
+    await this.flush().finally(() => this.#store.close());
+  }
+  async #write() {
+    this.#isWriteQueued = false;
+    let batch = /* @__PURE__ */ new Map();
+    for (let failures = 0; ; failures++) {
+      batch = new Map([...batch, ...this.#changes]);
+      this.#changes.clear();
+      try {
+        if (batch.size > 0) await this.#store.write(batch);
+        return;
+      } catch (cause) {
+        const error2 = new StoreError(`the store can't be written: ${cause}`, { cause });
+        if (!this.#isOpen) throw error2;
+        this.#onError(error2);
+      }
+      await sleep(backoff(failures));
+    }
+  }
+};
+var Stored = class {
+  #values;
+  constructor(values) {
+    this.#values = values;
+  }
+  get(key) {
+    return this.#values.get(key);
+  }
+  /** Returns the values whose keys start with `prefix`, by the rest of the key. */
+  list(prefix) {
+    return [...this.#values].filter(([key]) => key.startsWith(prefix)).map(([key, value]) => [key.slice(prefix.length), value]);
+  }
+};
+
+// src/presence.ts
+var KEY_PREFIX3 = "watch/";
+var DEPARTURES_MAX = 1e4;
+var MemberList = class {
+  suspended = false;
+  #present = /* @__PURE__ */ new Map();
+  #departed = /* @__PURE__ */ new Map();
+  /** The `at` of the latest complete list. */
+  #listAt = 0;
+  get members() {
+    return [...this.#present.values()].map(({ member }) => member);
+  }
+  /** Returns false if the message changed nothing. */
+  apply(message) {
+    switch (message.event) {
+      case "suspended":
+      case "resumed":
+        this.suspended = message.event === "suspended";
+        if (this.suspended) this.#present.clear();
+        return true;
+      case "present":
+        if (message.at < this.#listAt) return false;
+        this.suspended = false;
+        this.#listAt = message.at;
+        for (const changes of [this.#present, this.#departed]) {
+          for (const [id, { at }] of changes) if (at <= message.at) changes.delete(id);
+        }
+        for (const member of message.members) this.#set(member, message.at, true);
+        return true;
+      case "joined":
+      case "left":
+        return message.at > this.#listAt && this.#set(message, message.at, message.event === "joined");
+      default:
+        return false;
+    }
+  }
+  #set({ connectionId, userId }, at, isPresent) {
+    if (at < ((this.#present.get(connectionId) ?? this.#departed.get(connectionId))?.at ?? 0)) return false;
+    this.#present.delete(connectionId);
+    this.#departed.delete(connectionId);
+    if (isPresent) this.#present.set(connectionId, { at, member: { connectionId, userId: userId ?? void 0 } });
+    else this.#departed.set(connectionId, { at });
+    if (this.#departed.size > DEPARTURES_MAX) this.#departed.delete(this.#departed.keys().next().value);
+    return true;
+  }
+};
+var Watchers = class {
+  #journal;
+  #requests;
+  /** By companion group. After a restart, a group has no watcher until the application asks again. */
+  #watchers = /* @__PURE__ */ new Map();
+  constructor(journal, requests) {
+    this.#journal = journal;
+    this.#requests = requests;
+  }
+  restore(stored) {
+    for (const [group2] of stored.list(KEY_PREFIX3)) this.#watchers.set(group2, void 0);
+  }
+  has(group2) {
+    return this.#watchers.has(group2);
+  }
+  async watch(group2, onChange) {
+    if (this.#watchers.get(group2)) throw new TypeError(`${group2} is already being watched`);
+    const request = (type) => this.#requests.submit({ type, group: group2 }).result.promise;
+    const watcher = { list: new MemberList(), notify: () => onChange(presence) };
+    const forget = () => {
+      if (this.#watchers.get(group2)) return;
+      this.#watchers.delete(group2);
+      this.#journal.set(KEY_PREFIX3 + group2, void 0);
+    };
+    const presence = {
+      get members() {
+        return watcher.list.members;
+      },
+      get suspended() {
+        return watcher.list.suspended;
+      },
+      close: async () => {
+        if (this.#watchers.get(group2) !== watcher) return;
+        this.#watchers.set(group2, void 0);
+        await request("leaveGroup");
+        forget();
+      }
+    };
+    this.#watchers.set(group2, watcher);
+    this.#journal.set(KEY_PREFIX3 + group2, true);
+    try {
+      await Promise.all([request("leaveGroup"), request("joinGroup")]);
+    } catch (error2) {
+      this.#watchers.set(group2, void 0);
+      forget();
+      throw error2;
+    }
+    return presence;
+  }
+  /** Returns false if the message is not from the companion group of a watched group. */
+  onMessage({ group: group2, data: data2, dataType }) {
+    if (group2 === void 0 || !this.has(group2)) return false;
+    const watcher = this.#watchers.get(group2);
+    if (dataType === "json" && watcher?.list.apply(data2)) watcher.notify();
+    return true;
+  }
+  /** The next session gets new lists, whose offsets may be those of another log. */
+  onSessionLost() {
+    for (const watcher of this.#watchers.values()) {
+      if (!watcher) continue;
+      watcher.list = new MemberList();
+      watcher.notify();
+    }
+  }
+};
+
+// src/store.ts
+function applyChanges(entries, changes) {
+  for (const [key, value] of changes) {
+    if (typeof value === "string") entries.set(key, value);
+    else entries.delete(key);
+  }
+}
+function memoryStore() {
+  const entries = /* @__PURE__ */ new Map();
+  let isOpen = false;
+  return {
+    async open() {
+      if (isOpen) throw new StoreLockedError("another client is using this store");
+      isOpen = true;
+      return entries;
+    },
+    write: async (changes) => applyChanges(entries, changes),
+    close: async () => void (isOpen = false)
+  };
+}
+
+// src/streams.ts
+var KEY_PREFIX4 = "stream/";
+var Streams = class {
+  #journal;
+  #requests;
+  #send;
+  #open = /* @__PURE__ */ new Map();
+  constructor(journal, requests, send) {
+    this.#journal = journal;
+    this.#requests = requests;
+    this.#send = send;
+  }
+  restore(stored) {
+    return stored.list(KEY_PREFIX4).map(([id, stream]) => this.#writer(id, stream));
+  }
+  isOpen(id) {
+    return this.#open.has(id);
+  }
+  async open(frame, id, state) {
+    if (this.isOpen(id)) throw new RefusedError("BadRequest", "a stream with this id is open");
+    const stream = { group: frame.group, nextPart: 1 };
+    const { result } = this.#requests.submit(frame, { state, onAdmit: () => this.#journal.set(KEY_PREFIX4 + id, stream) });
+    const writer = this.#writer(id, stream);
+    await result.promise;
+    return writer;
+  }
+  onFrame(frame) {
+    const requests = this.#requests.filter((request) => streamIdOf(request) === frame.streamId);
+    if (frame.type === "streamClosed") {
+      const { error: error2 } = frame;
+      if (!error2) for (const request of requests) this.#requests.finish(request, {});
+      return this.#close(frame.streamId, error2 && new RefusedError(error2.name, error2.message ?? ""));
+    }
+    for (const request of requests) {
+      const sent = request.frame;
+      const number = sent.type === "streamData" ? sent.streamSequenceId : sent.type === "streamEnd" ? Infinity : 0;
+      if (number < frame.expectedSequenceId) this.#requests.finish(request, {});
+      else if (frame.type === "streamNack" && request.phase === "sent") this.#requests.retry(request);
+    }
+  }
+  /** Ends all streams. With `keep`, they stay in the store for the next client. */
+  closeAll(error2, keep = false) {
+    for (const [id, closed] of this.#open) {
+      if (keep) closed.reject(error2);
+      else this.#close(id, error2);
+    }
+  }
+  #close(id, error2) {
+    const closed = this.#open.get(id);
+    if (!closed) return;
+    this.#open.delete(id);
+    this.#journal.set(KEY_PREFIX4 + id, void 0);
+    this.#requests.failAll(({ frame }) => streamIdOf(frame) === id, error2);
+    if (error2) closed.reject(error2);
+    else closed.resolve();
+  }
+  #writer(id, { group: group2, nextPart, isEnding }) {
+    const closed = deferred();
+    this.#open.set(id, closed);
+    const isWritable = () => !isEnding && this.#open.get(id) === closed;
+    const submit = (frame, after, state) => {
+      const { result } = this.#requests.submit(frame, { state, onAdmit: () => this.#journal.set(KEY_PREFIX4 + id, after) });
+      ({ nextPart, isEnding } = after);
+      return result.promise;
+    };
+    const end = async (error2) => {
+      if (isWritable()) submit({ type: "streamEnd", streamId: id, error: error2 }, { group: group2, nextPart, isEnding: true });
+      await closed.promise;
+    };
+    const write2 = async (data2, state) => {
+      if (!isWritable()) {
+        await closed.promise;
+        throw new ClosedError("the stream has ended");
+      }
+      let stored;
+      try {
+        const frame = { type: "streamData", streamId: id, streamSequenceId: nextPart, ...toContent(data2) };
+        stored = submit(frame, { group: group2, nextPart: nextPart + 1 }, state);
+      } catch (error2) {
+        end({ message: "a part was invalid" }).catch(ignore);
+        throw error2;
+      }
+      await stored;
+    };
+    return {
+      id,
+      group: group2,
+      get nextPart() {
+        return nextPart;
+      },
+      closed: closed.promise,
+      write: (data2, { state } = {}) => optional(write2(data2, state)),
+      keepAlive: () => void (isWritable() && this.#send({ type: "streamData", streamId: id })),
+      end: () => end(),
+      abort: ({ message, userErrorCode } = {}) => end({ message, userErrorCode }).catch((error2) => {
+        if (error2.code !== "UserError") throw error2;
+      })
+    };
+  }
+};
+
+// src/subscriptions.ts
+var KEY_PREFIX5 = "lease/";
+var RENEWALS_PER_LEASE = 3;
+var Lease = class {
+  job;
+  /** Resolves when the job may be given out, unless its signal is aborted. */
+  checked;
+  #delivery;
+  #requests;
+  #onEnd;
+  #abort = new AbortController();
+  #timer;
+  #renewUntil = 0;
+  #isSettling = false;
+  #hasEnded = false;
+  constructor(envelope, delivery, recorded, requests, onEnd) {
+    this.#delivery = delivery;
+    this.#requests = requests;
+    this.#onEnd = onEnd;
+    this.checked = recorded.catch(ignore);
+    const settle = async (outcome, delaySeconds) => {
+      const { result } = requests.submit({ type: "settle", ...this.settlement(outcome, delaySeconds) }, { isUrgent: true });
+      await this.settleBy(result.promise);
+    };
+    this.job = {
+      ...envelope,
+      subscription: delivery.subscription,
+      attempt: delivery.attempt,
+      // The last segment of a delivery id names the lease.
+      key: delivery.id.slice(0, delivery.id.lastIndexOf(".")),
+      signal: this.#abort.signal,
+      complete: () => settle("complete"),
+      abandon: ({ delaySeconds } = {}) => settle("abandon", delaySeconds),
+      deadLetter: () => settle("deadLetter")
+    };
+  }
+  settlement(outcome, delaySeconds) {
+    return { subscription: this.#delivery.subscription, delivery: this.#delivery.id, outcome, delaySeconds };
+  }
+  /** Starts renewing. A delivery that is not fresh may have waited in the outbox for longer than its lease. */
+  keep(isFresh, renewForSeconds) {
+    this.#renewUntil = performance.now() + renewForSeconds * 1e3;
+    if (isFresh) this.#schedule();
+    else this.checked = Promise.all([this.checked, this.#renew()]);
+  }
+  /** Follows the request that settles this lease. Renewals go on meanwhile, because backpressure can hold up a transaction. */
+  async settleBy(outcome) {
+    this.#isSettling = true;
+    try {
+      await outcome;
+    } catch (error2) {
+      if (!this.#hasEnded && isStale(error2)) this.end(error2);
+      throw error2;
+    } finally {
+      this.end();
+    }
+  }
+  /** Stops renewing. With a reason, it also cancels the job. */
+  end(reason) {
+    this.#hasEnded = true;
+    clearTimeout(this.#timer);
+    this.#onEnd();
+    if (reason) this.#abort.abort(reason);
+  }
+  #schedule() {
+    if (this.#hasEnded) return;
+    this.#timer = setTimeout(() => {
+      if (performance.now() < this.#renewUntil) void this.#renew();
+      else this.end(new RefusedError("Stale", "the job has run for longer than renewForSeconds"));
+    }, this.#delivery.waitSeconds * 1e3 / RENEWALS_PER_LEASE);
+  }
+  async #renew() {
+    while (!this.#hasEnded) {
+      try {
+        const frame = { type: "settle", ...this.settlement("renew") };
+        const { duplicate } = await this.#requests.submit(frame, { isUrgent: true, scope: "process" }).result.promise;
+        if (!duplicate) return this.#schedule();
+      } catch (error2) {
+        if (error2 instanceof SessionLostError) continue;
+        if (!this.#isSettling) this.end(error2);
+        return;
+      }
+    }
+  }
+};
+function isStale(error2) {
+  return error2 instanceof RefusedError && error2.code === "Stale";
+}
+var Subscriptions = class {
+  #journal;
+  #requests;
+  #workers = /* @__PURE__ */ new Map();
+  /** The leases that have not ended. The credit limits their number. */
+  #leases = /* @__PURE__ */ new Set();
+  #leaseOf = /* @__PURE__ */ new WeakMap();
+  /** The deliveries that a resumed session brought before the application subscribed again. */
+  #unclaimed = [];
+  #isAttached = false;
+  #isClosed = false;
+  constructor(journal, requests) {
+    this.#journal = journal;
+    this.#requests = requests;
+  }
+  /**
+   * Abandons the jobs that the previous client left, which would otherwise use up the credit until their leases run out. A
+   * settlement that it has stored goes first, and this one is then refused.
+   */
+  restore(stored) {
+    for (const [delivery, subscription2] of stored.list(KEY_PREFIX5)) {
+      const { result } = this.#requests.submit({ type: "settle", subscription: subscription2, delivery, outcome: "abandon" }, { isUrgent: true, scope: "process" });
+      void result.promise.catch(ignore).then(() => this.#forget(delivery));
+    }
+  }
+  subscribe(name, { credit = 1, renewForSeconds = Infinity }) {
+    if (this.#workers.has(name)) throw new TypeError(`this client is already subscribed to ${name}`);
+    this.#requests.check({ type: "subscribe", subscription: name, credit });
+    const ready = deferred();
+    let failure;
+    let closing;
+    const request = (frame, onSuccess) => this.#requests.submit(frame, { isUrgent: true, scope: "socket", onSuccess }).result.promise;
+    const worker = {
+      renewForSeconds,
+      jobs: new Queue(),
+      isSubscribed: false,
+      subscribe() {
+        worker.isSubscribed = false;
+        if (closing) return;
+        const accepted = request({ type: "subscribe", subscription: name, credit }, () => worker.isSubscribed = true);
+        accepted.then(() => ready.resolve(), (error2) => error2 instanceof RefusedError && worker.end(failure = error2));
+      },
+      end: (error2) => {
+        if (this.#workers.get(name) === worker) this.#workers.delete(name);
+        if (error2) ready.reject(error2);
+        else ready.resolve();
+        worker.jobs.end();
+      }
+    };
+    const unsubscribe = async () => {
+      if (this.#isAttached && this.#workers.get(name) === worker) await request({ type: "unsubscribe", subscription: name }).catch(ignore);
+      worker.end();
+    };
+    const close = () => closing ??= unsubscribe();
+    this.#workers.set(name, worker);
+    for (const lease of this.#unclaimed.splice(0)) this.#route(lease);
+    if (this.#isAttached) worker.subscribe();
+    return {
+      ready: ready.promise,
+      close,
+      async *[Symbol.asyncIterator]() {
+        let lease;
+        try {
+          while (lease = await worker.jobs.take()) {
+            await lease.checked;
+            if (!lease.job.signal.aborted) yield lease.job;
+          }
+          if (failure) throw failure;
+        } finally {
+          lease?.end();
+          await close();
+          await Promise.allSettled(worker.jobs.clear().map(({ job }) => job.abandon({ delaySeconds: 0 })));
+        }
+      }
+    };
+  }
+  /**
+   * Takes a delivery, which the inbox already counts as processed. The job is given out once that is stored. So a job that
+   * crashes its worker does not come back with the session, but as a new attempt, and in the end becomes a dead letter.
+   */
+  onDelivery(envelope, delivery) {
+    this.#journal.set(KEY_PREFIX5 + delivery.id, delivery.subscription);
+    const lease = new Lease(envelope, delivery, this.#journal.flush(), this.#requests, () => {
+      if (this.#leases.delete(lease)) this.#forget(delivery.id);
+    });
+    this.#leases.add(lease);
+    this.#leaseOf.set(lease.job, lease);
+    this.#route(lease);
+  }
+  leaseOf(job) {
+    const lease = this.#leaseOf.get(job);
+    if (!lease) throw new TypeError("the job is not from this client");
+    return lease;
+  }
+  /** Subscribes again, because a worker lasts only as long as its socket. */
+  attach() {
+    this.#isAttached = true;
+    for (const worker of this.#workers.values()) worker.subscribe();
+  }
+  detach() {
+    this.#isAttached = false;
+    for (const worker of this.#workers.values()) worker.isSubscribed = false;
+  }
+  close(error2) {
+    this.#isAttached = false;
+    this.#isClosed = true;
+    for (const worker of [...this.#workers.values()]) worker.end(error2);
+    for (const lease of [...this.#leases]) lease.end(error2);
+  }
+  #forget(delivery) {
+    if (!this.#isClosed) this.#journal.set(KEY_PREFIX5 + delivery, void 0);
+  }
+  #route(lease) {
+    const worker = this.#workers.get(lease.job.subscription);
+    if (!worker) return void this.#unclaimed.push(lease);
+    lease.keep(worker.isSubscribed, worker.renewForSeconds);
+    worker.jobs.push(lease);
+  }
+};
+
+// src/client.ts
+var SESSION_KEY = "session";
+var RESUMES_PER_URL = 5;
+var OncewireClient = class {
+  #settings;
+  #listeners = /* @__PURE__ */ new Map();
+  #journal;
+  #connection;
+  #requests;
+  #inbox;
+  #groups;
+  #watchers;
+  #streams;
+  #subscriptions;
+  /** Resolves when the store has been read. */
+  #restored;
+  /** Resolves when the first session has a socket, to whether it was resumed. */
+  #started = deferred();
+  #hasStarted = false;
+  #stopped;
+  #session;
+  /** Set while a new session is being written to the store. */
+  #sessionStored;
+  /** Set until the application has been told of a new session. */
+  #greeting;
+  /** The endpoint in the latest result of `getUrl`. */
+  #endpoint = "";
+  /** True if the current attempt has called `getUrl`. */
+  #isUrlFresh = false;
+  /** Counts the sockets that have ended, so that a late callback can tell whether its socket is still the current one. */
+  #socketCount = 0;
+  #isAttached = false;
+  /** The reason in the gateway's `disconnected` message. */
+  #farewell = "";
+  /** Throws a `TypeError` if an option is invalid. */
+  constructor(options) {
+    const settings = this.#settings = withDefaults(options);
+    const journal = this.#journal = new Journal(settings.store, (error2) => this.#emit("error", error2));
+    this.#connection = new Connection(
+      {
+        target: (failures) => this.#target(failures),
+        onResumed: () => this.#attach(),
+        onFrame: (frame, bytes) => this.#onFrame(frame, bytes),
+        onSent: (frame, repeat) => this.#emit("frame", { direction: "sent", frame, repeat }),
+        onEnd: (end) => this.#onSocketEnd(end),
+        onError: (error2) => this.#emit("error", error2),
+        ageRequests: () => this.#requests.age()
+      },
+      settings.responseTimeoutMs
+    );
+    const requests = this.#requests = new Requests(
+      journal,
+      {
+        send: (frame, isRepeat) => this.#connection.send(frame, isRepeat),
+        measure: (frame) => byteLength(CODECS[this.#session?.protocol ?? settings.protocol].encode(frame)),
+        onOutcome: (request, response) => this.#onOutcome(request, response)
+      },
+      { outstanding: settings.maxOutstanding, messageBytes: settings.messageBytesMax }
+    );
+    this.#inbox = new Inbox(journal, {
+      acknowledge: (sequenceId) => this.#acknowledge(sequenceId),
+      onBacklog: (backlog) => this.#emit("backlog", backlog)
+    });
+    this.#groups = new Groups(journal, requests, (rejoined) => {
+      if (rejoined.error || !this.#watchers.has(rejoined.group)) this.#emit("rejoined", rejoined);
+    });
+    this.#watchers = new Watchers(journal, requests);
+    this.#streams = new Streams(journal, requests, (frame) => this.#sendOnce(frame));
+    this.#subscriptions = new Subscriptions(journal, requests);
+  }
+  /** The session's id, also while it has no socket. */
+  get connectionId() {
+    return this.#session?.connectionId;
+  }
+  /** The number of requests that are stored or sent, and have no outcome. */
+  get outstanding() {
+    return this.#requests.count;
+  }
+  /** Adds a listener, and returns the function that removes it. Add listeners before `start`, which may emit events. */
+  on(name, listener) {
+    const listeners = this.#listeners.get(name) ?? /* @__PURE__ */ new Set();
+    this.#listeners.set(name, listeners.add(listener));
+    return () => void listeners.delete(listener);
+  }
+  /**
+   * Resumes the stored session or opens a new one. It keeps trying while the gateway is unreachable. It rejects with a
+   * `StoreError`, a `HandshakeError`, or a `ClosedError` if the client is stopped first. A client can be started once.
+   */
+  async start() {
+    if (this.#restored || this.#stopped) throw new ClosedError("a client can be started only once");
+    try {
+      const restoring = this.#restore();
+      this.#restored = restoring.catch(ignore);
+      const { state, pending, streams } = await restoring;
+      if (!this.#stopped) this.#connection.start();
+      const resumed = await this.#started.promise;
+      return { resumed, state, pending, streams: streams.filter(({ id }) => this.#streams.isOpen(id)) };
+    } catch (error2) {
+      await this.suspend().catch(ignore);
+      throw error2;
+    }
+  }
+  /**
+   * Stops the client, and leaves the session and the outstanding requests in the store. The next client must resume the session
+   * within the gateway's `session_retention_seconds`.
+   */
+  suspend() {
+    return this.#stop(true);
+  }
+  /** Stops the client and ends the session. Outstanding requests are rejected and forgotten, so wait for them first. */
+  close() {
+    return this.#stop(false);
+  }
+  /** Joins a group. `rewind` asks for earlier messages: a count (`"20"`), a time (`"15m"`) or a position. A member gets none. */
+  async join(group2, { rewind } = {}) {
+    const { position, rewound, complete } = await this.#request({ type: "joinGroup", group: group2, rewind });
+    return { position, rewound, complete };
+  }
+  async leave(group2) {
+    await this.#request({ type: "leaveGroup", group: group2 });
+  }
+  /** Publishes to a group, and resolves when the hub has stored the message. At `maxOutstanding`, it first waits for a place. */
+  async publish(group2, data2, options = {}) {
+    return publishResult(await this.#request(this.#publishFrame(group2, data2, options), { state: options.state }));
+  }
+  /** Like `publish`, but rejects with an `OutstandingLimitError` instead of waiting for a place. */
+  async tryPublish(group2, data2, options = {}) {
+    this.#checkRunning();
+    const frame = this.#publishFrame(group2, data2, options);
+    if (!this.#requests.hasCapacity(this.#requests.check(frame))) throw new OutstandingLimitError();
+    return publishResult(await this.#request(frame, { state: options.state }));
+  }
+  /** Resolves when there is a place for a request. A producer that does not wait for each ack waits for this instead. */
+  capacity() {
+    return this.#requests.capacity();
+  }
+  /** The messages, each once and in order, until the client stops. Several iterations share them. */
+  async *messages() {
+    for (let message; message = await this.#inbox.take(); ) {
+      if (this.#settings.acknowledge === "received") void message.processed();
+      yield message;
+    }
+  }
+  /** Sends an event to the hub's event handler, and resolves when that has handled it. A reply arrives as a message. */
+  async sendEvent(event, data2, options = {}) {
+    const frame = { type: "event", event, ...content(data2, options.metadata) };
+    return publishResult(await this.#request(frame, { state: options.state }));
+  }
+  /** Calls the hub's event handler, and returns its response. After the code `InternalServerError`, the same id may be tried again. */
+  async invoke(event, data2, { id = randomId(), metadata: metadata2, signal, state } = {}) {
+    this.#checkRunning();
+    signal?.throwIfAborted();
+    const request = this.#requests.submit({ type: "invoke", target: "event", event, invocationId: id, ...content(data2, metadata2) }, { state });
+    const cancel = () => {
+      if (request.copies > 0) this.#sendOnce({ type: "cancelInvocation", invocationId: id });
+      this.#requests.fail(request, signal?.reason);
+    };
+    signal?.addEventListener("abort", cancel);
+    return invokeResult(await request.result.promise.finally(() => signal?.removeEventListener("abort", cancel)));
+  }
+  /** Publishes messages, settles jobs and acknowledges an input in one step: all of it or nothing. */
+  async transaction(build, { state } = {}) {
+    const frame = { type: "transaction", messages: [], settle: [] };
+    const leases = [];
+    let message;
+    const settle = (job, outcome, delaySeconds) => {
+      const lease = this.#subscriptions.leaseOf(job);
+      leases.push(lease);
+      frame.settle.push(lease.settlement(outcome, delaySeconds));
+    };
+    const building = build({
+      publish: (group2, data2, options = {}) => void frame.messages.push(publish(group2, data2, options)),
+      processed(input2) {
+        if (message) throw new TypeError("a transaction has at most one input");
+        message = input2;
+      },
+      complete: (job) => settle(job, "complete"),
+      abandon: (job, options) => settle(job, "abandon", options?.delaySeconds),
+      deadLetter: (job) => settle(job, "deadLetter")
+    });
+    if (building instanceof Promise) await building;
+    if (message && frame.messages.length + frame.settle.length === 0) {
+      await message.processed({ state });
+      return { duplicate: false };
+    }
+    const input = message && this.#inbox.reserve(message);
+    try {
+      const turn = input && this.#inbox.waitForTurn(input);
+      if (turn) await turn;
+      if (input && this.#inbox.isCurrent(input)) frame.sequenceId = input.sequenceId;
+      const outcome = this.#request(frame, { state, isUrgent: leases.length > 0 });
+      for (const lease of leases) lease.settleBy(outcome).catch(ignore);
+      return publishResult(await outcome);
+    } finally {
+      if (input) input.isInTransaction = false;
+      if (input && !this.#inbox.isCurrent(input)) void message?.processed();
+    }
+  }
+  /** Starts a stream in a group, and resolves when the hub has stored the start. */
+  async openStream(group2, options = {}) {
+    this.#checkRunning();
+    await this.#restored;
+    const { id = randomId(), idleTimeoutMs, noEcho, ttlSeconds, metadata: metadata2, state } = options;
+    const stream = { streamId: id, idleTimeoutMs };
+    return this.#streams.open({ type: "sendToGroup", group: group2, noEcho, ttlSeconds, metadata: { ...metadata2 }, stream }, id, state);
+  }
+  /**
+   * Follows the members of a group with presence, without joining it. `onChange` is called with the first list and after each
+   * change. `suffix` is that of the hub's presence rule.
+   */
+  async watch(group2, onChange, { suffix = "!presence" } = {}) {
+    this.#checkRunning();
+    await this.#started.promise;
+    return this.#watchers.watch(group2 + suffix, (presence) => this.#call(() => onChange?.(presence)));
+  }
+  /** Becomes a worker of a durable subscription. Each job's lease is renewed until the job is settled. */
+  subscribe(name, options = {}) {
+    this.#checkRunning();
+    return this.#subscriptions.subscribe(name, options);
+  }
+  #checkRunning() {
+    if (!this.#restored) throw new ClosedError("the client has not been started");
+    if (this.#stopped) throw new ClosedError("the client has stopped");
+  }
+  #request(frame, options) {
+    this.#checkRunning();
+    return this.#requests.submit(frame, options).result.promise;
+  }
+  /** Sends a frame that is not worth repeating. */
+  #sendOnce(frame) {
+    if (this.#isAttached) this.#connection.send(frame);
+  }
+  #acknowledge(sequenceId) {
+    if (sequenceId > 0) this.#sendOnce({ type: "sequenceAck", sequenceId });
+  }
+  #publishFrame(group2, data2, { id, ...options }) {
+    if (id !== void 0) options.metadata = { ...options.metadata, [this.#settings.messageIdKey]: id };
+    return { type: "sendToGroup", ...publish(group2, data2, options) };
+  }
+  async #restore() {
+    const stored = await this.#journal.open();
+    const watermark = await this.#settings.watermark?.();
+    this.#session = stored.get(SESSION_KEY);
+    if (this.#session) this.#inbox.restore(this.#session.connectionId, stored, watermark);
+    this.#groups.restore(stored);
+    this.#watchers.restore(stored);
+    const streams = this.#streams.restore(stored);
+    const requests = this.#requests.restore(stored, this.#session !== void 0);
+    this.#subscriptions.restore(stored);
+    const withInput = requests.find(({ frame }) => frame.type === "transaction" && frame.sequenceId !== void 0);
+    if (withInput) this.#inbox.holdUntil(withInput.result.promise);
+    const pending = requests.map(({ frame, result }) => ({
+      ...this.#describe(frame),
+      result: optional(result.promise.then((response) => ({ ...publishResult(response), ...invokeResult(response) })))
+    }));
+    return { state: stored.get(STATE_KEY), pending, streams };
+  }
+  #stop(keep) {
+    const error2 = new ClosedError("the client has stopped");
+    const stop = async () => {
+      this.#started.reject(error2);
+      if (!this.#hasStarted) await this.#restored;
+      this.#acknowledge(this.#inbox.storedId);
+      this.#isAttached = false;
+      const disconnected = this.#connection.stop(keep ? CLOSE_TO_RESUME : CLOSE_NORMAL);
+      this.#inbox.close();
+      this.#subscriptions.close(error2);
+      this.#requests.close(error2, keep);
+      this.#streams.closeAll(error2, keep);
+      if (!keep) {
+        this.#groups.clear();
+        this.#groups.onSessionLost(true);
+        this.#journal.set(SESSION_KEY, this.#session = void 0);
+      }
+      await disconnected;
+      await this.#journal.close();
+    };
+    return this.#stopped ??= stop();
+  }
+  #target(failures) {
+    const session = this.#session;
+    this.#isUrlFresh = !session || failures % RESUMES_PER_URL === RESUMES_PER_URL - 1;
+    const url = session ? this.#resumeUrl(session) : this.#freshUrl().then(({ href }) => href);
+    return { url, codec: CODECS[session?.protocol ?? this.#settings.protocol], isResume: session !== void 0 };
+  }
+  async #resumeUrl(session) {
+    if (this.#isUrlFresh) {
+      await this.#freshUrl();
+      if (this.#session === session && session.endpoint !== this.#endpoint) {
+        session.endpoint = this.#endpoint;
+        this.#journal.set(SESSION_KEY, session);
+      }
+    }
+    const url = new URL(session.endpoint);
+    url.searchParams.set("awps_connection_id", session.connectionId);
+    url.searchParams.set("awps_reconnection_token", session.reconnectionToken);
+    url.searchParams.set("oncewire_sequence", String(this.#inbox.storedId));
+    url.searchParams.set("oncewire_received", String(this.#inbox.receivedId));
+    url.searchParams.set("oncewire_guard", "off");
+    return url.href;
+  }
+  /** Asks the application for a URL, and remembers its endpoint. */
+  async #freshUrl() {
+    const text = await this.#settings.getUrl();
+    if (!/^(ws|http)s?:/i.test(text) || !URL.canParse(text)) throw new TypeError("getUrl must return a ws: or wss: URL");
+    const url = new URL(text.replace(/^http/i, "ws"));
+    url.hash = "";
+    url.searchParams.set("oncewire_order", "strict");
+    const endpoint = new URL(url);
+    for (const name of ["access_token", "oncewire_rewind"]) endpoint.searchParams.delete(name);
+    this.#endpoint = endpoint.href;
+    return url;
+  }
+  #onFrame(frame, bytes) {
+    const repeat = frame.type === "message" && this.#inbox.isRedelivery(frame);
+    this.#emit("frame", { direction: "received", frame: "reconnectionToken" in frame ? { ...frame, reconnectionToken: "" } : frame, repeat });
+    if (this.#stopped) return;
+    switch (frame.type) {
+      case "message":
+        return repeat ? void 0 : this.#onMessage(frame, bytes);
+      case "ack":
+        return this.#requests.onAck(frame.ackId, frame);
+      case "invokeResponse":
+        return this.#onInvokeResponse(frame.invocationId, frame);
+      case "streamAck":
+      case "streamNack":
+      case "streamClosed":
+        return this.#streams.onFrame(frame);
+      case "system":
+        if (frame.event === "connected") this.#onConnected(frame);
+        if (frame.event === "disconnected") this.#farewell = frame.message ?? "";
+    }
+  }
+  #onMessage(frame, bytes) {
+    if (frame.delivery) {
+      this.#inbox.skip(frame, bytes);
+      this.#subscriptions.onDelivery(this.#envelope(frame), frame.delivery);
+    } else if (this.#watchers.onMessage(frame) || !this.#groups.accept(frame)) {
+      this.#inbox.skip(frame, bytes);
+    } else {
+      const { revision, stream } = frame;
+      this.#inbox.push(frame, bytes, { ...this.#envelope(frame), revision, stream, position: this.#groups.positionOf(frame) });
+    }
+  }
+  /** Each call with this id gets a response of its own. A mismatch is answered at once, so it belongs to a later call. */
+  #onInvokeResponse(id, response) {
+    const calls = this.#requests.filter((frame) => frame.type === "invoke" && frame.invocationId === id).filter(({ phase }) => phase === "sent");
+    const differs = ({ frame }) => JSON.stringify(frame) !== JSON.stringify(calls[0]?.frame);
+    const call = response.error?.name === "PayloadMismatch" && calls.find(differs) || calls[0];
+    if (call) this.#requests.finish(call, response);
+  }
+  #onOutcome(request, response) {
+    const { frame } = request;
+    if (!response.error) {
+      this.#groups.onPosition(response.position);
+      if (frame.type === "transaction" && frame.sequenceId !== void 0) this.#inbox.onCommitted(frame.sequenceId);
+    }
+    this.#groups.onOutcome(request, response);
+  }
+  #onConnected({ connectionId, reconnectionToken, userId, position, rewound, complete }) {
+    if (this.#session) return;
+    this.#session = { connectionId, reconnectionToken, userId: userId || void 0, endpoint: this.#endpoint, protocol: this.#settings.protocol };
+    this.#journal.set(SESSION_KEY, this.#session);
+    this.#inbox.onSession(connectionId);
+    this.#groups.onPosition(position);
+    if (this.#hasStarted) this.#groups.rejoin();
+    else this.#groups.clear();
+    this.#greeting = { position, rewound, complete };
+    this.#sessionStored = this.#journal.flush();
+    this.#attach();
+  }
+  /** Starts using a socket that has the session. A request may be sent only in a session that a restart would resume. */
+  #attach() {
+    const [socketCount, stored] = [this.#socketCount, this.#sessionStored];
+    if (stored) {
+      const retry = () => {
+        if (this.#sessionStored === stored) this.#sessionStored = void 0;
+        if (socketCount === this.#socketCount) this.#attach();
+      };
+      return void stored.then(retry, ignore);
+    }
+    if (this.#stopped || !this.#session) return;
+    const { connectionId, userId } = this.#session;
+    const event = { ...this.#greeting, connectionId, userId, resumed: !this.#greeting };
+    this.#greeting = void 0;
+    this.#isAttached = this.#hasStarted = true;
+    this.#started.resolve(event.resumed);
+    this.#subscriptions.attach();
+    this.#emit("connected", event);
+    this.#acknowledge(this.#inbox.storedId);
+    this.#requests.attach();
+  }
+  #onSocketEnd({ code, reason, status }) {
+    reason = this.#farewell || reason;
+    this.#farewell = "";
+    this.#socketCount++;
+    this.#isAttached = false;
+    this.#requests.detach();
+    this.#subscriptions.detach();
+    this.#emit("disconnected", { code, reason });
+    if (this.#stopped) return;
+    if (code === CLOSE_SESSION_ENDED && this.#session) this.#onSessionLost(this.#session, reason);
+    const isFinal = this.#isUrlFresh && status !== void 0 && status >= 400 && status < 500 && status !== 408 && status !== 429;
+    if (!isFinal) return;
+    if (this.#hasStarted) this.#emit("error", new HandshakeError(status));
+    else this.#started.reject(new HandshakeError(status));
+  }
+  #onSessionLost({ connectionId }, reason) {
+    this.#journal.set(SESSION_KEY, this.#session = void 0);
+    const unknown = this.#requests.onSessionLost().map(({ frame }) => this.#describe(frame));
+    const dropped = this.#inbox.onSessionLost();
+    const groups = this.#groups.names.filter((group2) => !this.#watchers.has(group2));
+    this.#groups.onSessionLost(dropped > 0);
+    this.#streams.closeAll(new SessionLostError());
+    this.#watchers.onSessionLost();
+    this.#emit("sessionLost", { connectionId, reason, unknown, groups, dropped });
+  }
+  #envelope(frame) {
+    const { group: group2, fromUserId, metadata: metadata2 = {} } = frame;
+    const idKey = this.#settings.messageIdKey.toLowerCase();
+    const id = Object.entries(metadata2).find(([key]) => key.toLowerCase() === idKey)?.[1];
+    return { group: group2, data: toPayload(frame), metadata: metadata2, id, fromUserId: fromUserId ?? void 0 };
+  }
+  #describe(frame) {
+    const message = (content2) => {
+      const { group: group2, data: data2, metadata: metadata2, id } = this.#envelope(content2);
+      return { group: group2, data: data2, metadata: metadata2, id };
+    };
+    const streamId2 = streamIdOf(frame);
+    if (streamId2 !== void 0) return { type: "stream", id: streamId2, data: frame.type === "streamData" ? toPayload(frame) : void 0 };
+    switch (frame.type) {
+      case "sendToGroup":
+        return { type: "publish", ...message(frame) };
+      case "transaction":
+        return { type: "transaction", messages: frame.messages.map((item) => ({ type: "publish", ...message(item) })) };
+      case "event":
+        return { type: "event", event: frame.event, ...message(frame) };
+      case "invoke":
+        return { type: "invoke", event: frame.event, ...message(frame), id: frame.invocationId };
+      case "joinGroup":
+      case "leaveGroup":
+        return { type: frame.type === "joinGroup" ? "join" : "leave", group: frame.group };
+      default:
+        return { type: "settle", id: "delivery" in frame ? frame.delivery : void 0 };
+    }
+  }
+  #emit(name, event) {
+    const listeners = this.#listeners.get(name);
+    if (name === "error" && !listeners?.size) console.error("oncewire-client:", event);
+    for (const listener of listeners ?? []) this.#call(() => listener(event), name === "error");
+  }
+  /** Calls the application. Its exception must not leave a frame half handled. */
+  #call(callback, isErrorListener = false) {
+    try {
+      callback();
+    } catch (error2) {
+      if (isErrorListener) console.error("oncewire-client:", error2);
+      else this.#emit("error", error2);
+    }
+  }
+};
+function withDefaults(options) {
+  const {
+    store = memoryStore(),
+    acknowledge = "received",
+    maxOutstanding = 100,
+    protocol = "json",
+    messageIdKey = "message-id",
+    messageBytesMax = 1024 * 1024,
+    responseTimeoutMs = 5e3
+  } = options;
+  const rules = [
+    [typeof options.getUrl === "function", "getUrl must be a function"],
+    [["received", "processed"].includes(acknowledge), 'acknowledge must be "received" or "processed"'],
+    [!options.watermark || acknowledge === "processed", 'watermark needs acknowledge: "processed"'],
+    [Number.isInteger(maxOutstanding) && maxOutstanding >= 1 && maxOutstanding <= OUTSTANDING_MAX, `maxOutstanding must be 1 to ${OUTSTANDING_MAX}`],
+    [Object.hasOwn(CODECS, protocol), 'protocol must be "json" or "protobuf"'],
+    [messageBytesMax > 0 && responseTimeoutMs > 0 && responseTimeoutMs < 2 ** 31, "messageBytesMax and responseTimeoutMs must be positive"]
+  ];
+  for (const [holds, rule] of rules) if (!holds) throw new TypeError(rule);
+  return { ...options, store, acknowledge, maxOutstanding, protocol, messageIdKey, messageBytesMax, responseTimeoutMs };
+}
+function content(data2, metadata2) {
+  return { ...toContent(data2), metadata: metadata2 ? { ...metadata2 } : void 0 };
+}
+function publish(group2, data2, { metadata: metadata2, noEcho, ttlSeconds }) {
+  return { group: group2, ...content(data2, metadata2), noEcho, ttlSeconds };
+}
+function publishResult({ duplicate = false, position }) {
+  return position === void 0 ? { duplicate } : { duplicate, position };
+}
+function invokeResult(response) {
+  const { data: data2, metadata: metadata2 = {}, duplicate = false } = response;
+  return { data: data2 === void 0 ? void 0 : toPayload(response), metadata: metadata2, duplicate };
+}
+function byteLength(encoded) {
+  return (typeof encoded === "string" ? new TextEncoder().encode(encoded) : encoded).length;
+}
+
+// src/session_store.ts
+var FROZEN_OWNER_MS = 3e4;
+var openNames = /* @__PURE__ */ new Set();
+function sessionStore(name) {
+  const lockKey = `oncewire-client/${encodeURIComponent(name)}`;
+  const prefix = `${lockKey}/`;
+  const keys = () => Object.keys(sessionStorage).filter((key) => key.startsWith(prefix));
+  let release;
+  return {
+    async open() {
+      if (openNames.has(name)) throw new StoreLockedError(`another client of this page is using the store ${name}`);
+      openNames.add(name);
+      try {
+        const inherited = sessionStorage.getItem(lockKey);
+        release = inherited === null ? void 0 : await acquire(inherited);
+        if (!release) {
+          for (const key of keys()) sessionStorage.removeItem(key);
+          const lockName = `oncewire-client/${randomId()}`;
+          sessionStorage.setItem(lockKey, lockName);
+          release = await acquire(lockName);
+        }
+        return new Map(keys().map((key) => [key.slice(prefix.length), sessionStorage.getItem(key)]));
+      } catch (error2) {
+        openNames.delete(name);
+        throw error2;
+      }
+    },
+    write: async (changes) => write(prefix, changes),
+    async close() {
+      release?.();
+      openNames.delete(name);
+    }
+  };
+}
+function write(prefix, changes) {
+  const before = new Map([...changes.keys()].map((key) => [key, sessionStorage.getItem(prefix + key) ?? void 0]));
+  const replace = (values) => {
+    for (const key of values.keys()) sessionStorage.removeItem(prefix + key);
+    for (const [key, value] of values) if (value !== void 0) sessionStorage.setItem(prefix + key, value);
+  };
+  try {
+    replace(changes);
+  } catch (error2) {
+    replace(before);
+    throw error2;
+  }
+}
+async function acquire(lockName) {
+  if (!navigator.locks) return void 0;
+  const channel = new BroadcastChannel(lockName);
+  const granted = deferred();
+  const released = deferred();
+  const release = () => {
+    channel.close();
+    released.resolve();
+  };
+  const hold = () => {
+    granted.resolve(true);
+    return released.promise;
+  };
+  navigator.locks.request(lockName, hold).catch(() => granted.resolve(false));
+  channel.onmessage = ({ data: data2 }) => data2 === "held" && granted.resolve(false);
+  channel.postMessage("held?");
+  const timer = setTimeout(() => granted.resolve(false), FROZEN_OWNER_MS);
+  const isGranted = await granted.promise;
+  clearTimeout(timer);
+  if (!isGranted) return void release();
+  channel.onmessage = ({ data: data2 }) => data2 === "held?" && channel.postMessage("held");
+  channel.postMessage("held");
+  return release;
+}
+
+// src/node/file_store.ts
+import { createHash as createHash2 } from "node:crypto";
+import { mkdir, open, readFile, rename as rename2 } from "node:fs/promises";
+import path2 from "node:path";
+
+// src/node/lock.ts
+import { createHash } from "node:crypto";
+import { once } from "node:events";
+import { mkdtemp, readdir, realpath, rename, rm, symlink } from "node:fs/promises";
+import net from "node:net";
+import { tmpdir } from "node:os";
+import path from "node:path";
+var PREFIX = "lock-";
+var ATTEMPTS_MAX = 4;
+async function lockDirectory(directory) {
+  const tryLock = process.platform === "win32" ? tryPipe : trySocket;
+  for (let attempts = 1; ; attempts++) {
+    const unlock = await tryLock(await realpath(directory));
+    if (unlock) return unlock;
+    if (attempts === ATTEMPTS_MAX) throw new StoreLockedError(`another client is using ${directory}`);
+    await sleep(backoff(attempts));
+  }
+}
+async function trySocket(directory) {
+  const temporary = await mkdtemp(path.join(tmpdir(), "ow-"));
+  const link = path.join(temporary, "d");
+  const name = PREFIX + randomId().slice(0, 16);
+  let server;
+  let isOwner = false;
+  const unlock = async () => {
+    server?.close();
+    await rm(path.join(directory, name), { force: true });
+  };
+  try {
+    await symlink(directory, link);
+    server = await listen(path.join(link, `new-${name}`));
+    await rename(path.join(directory, `new-${name}`), path.join(directory, name));
+    for (const other of await readdir(directory)) {
+      if (!other.startsWith(PREFIX) || other === name) continue;
+      if (await isListening(path.join(link, other))) return void 0;
+      await rm(path.join(directory, other), { force: true });
+    }
+    isOwner = true;
+    return unlock;
+  } finally {
+    if (!isOwner) await unlock();
+    await rm(temporary, { recursive: true, force: true });
+  }
+}
+async function tryPipe(directory) {
+  try {
+    const server = await listen(`\\\\.\\pipe\\oncewire-${createHash("sha256").update(directory).digest("hex")}`);
+    return async () => void server.close();
+  } catch (error2) {
+    if (error2.code === "EADDRINUSE") return void 0;
+    throw error2;
+  }
+}
+async function listen(path3) {
+  const server = net.createServer((socket) => socket.destroy()).unref();
+  await once(server.listen({ path: path3, exclusive: true }), "listening");
+  return server;
+}
+async function isListening(path3) {
+  const socket = net.connect(path3);
+  try {
+    await once(socket, "connect");
+    return true;
+  } catch (error2) {
+    return !["ECONNREFUSED", "ENOENT"].includes(error2.code ?? "");
+  } finally {
+    socket.destroy();
+  }
+}
+
+// src/node/file_store.ts
+var FILE_NAME = "session.log";
+var CHECKSUM_LENGTH = 16;
+var GROWTH_BYTES_MAX = 1024 * 1024;
+function fileStore(directory) {
+  return new FileStore(path2.resolve(directory));
+}
+var FileStore = class {
+  #directory;
+  #path;
+  #entries = /* @__PURE__ */ new Map();
+  #unlock;
+  #file;
+  /** How much may be appended before the next snapshot. It is 0 if the file may end in a partial line. */
+  #bytesLeft = 0;
+  constructor(directory) {
+    this.#directory = directory;
+    this.#path = path2.join(directory, FILE_NAME);
+  }
+  async open() {
+    const created = await mkdir(this.#directory, { recursive: true, mode: 448 });
+    for (let child = this.#directory; created && child.length >= created.length; child = path2.dirname(child)) {
+      await syncDirectory(path2.dirname(child));
+    }
+    this.#unlock = await lockDirectory(this.#directory);
+    try {
+      this.#entries = await read(this.#path);
+      await this.#writeSnapshot();
+    } catch (error2) {
+      await this.close();
+      throw error2;
+    }
+    return this.#entries;
+  }
+  async write(changes) {
+    applyChanges(this.#entries, changes);
+    const line = encodeLine(changes);
+    const bytesLeft = this.#bytesLeft - line.length;
+    this.#bytesLeft = 0;
+    if (bytesLeft < 0 || !this.#file) return this.#writeSnapshot();
+    await this.#file.appendFile(line);
+    await this.#file.datasync();
+    this.#bytesLeft = bytesLeft;
+  }
+  async close() {
+    try {
+      await this.#closeFile();
+    } finally {
+      await this.#unlock?.();
+      this.#unlock = void 0;
+    }
+  }
+  async #writeSnapshot() {
+    await this.#closeFile();
+    const line = encodeLine(this.#entries);
+    const temporary = `${this.#path}.new`;
+    this.#file = await open(temporary, "w", 384);
+    await this.#file.appendFile(line);
+    await this.#file.datasync();
+    await rename2(temporary, this.#path);
+    await syncDirectory(this.#directory);
+    this.#bytesLeft = Math.max(GROWTH_BYTES_MAX, line.length);
+  }
+  async #closeFile() {
+    const file = this.#file;
+    this.#file = void 0;
+    await file?.close();
+  }
+};
+async function read(file) {
+  const entries = /* @__PURE__ */ new Map();
+  const text = await readFile(file, "utf8").catch((error2) => {
+    if (error2.code !== "ENOENT") throw error2;
+  });
+  const lines = text?.replace(/\n$/, "").split("\n") ?? [];
+  for (const [index, line] of lines.entries()) {
+    const json = line.slice(CHECKSUM_LENGTH + 1);
+    if (line.slice(0, CHECKSUM_LENGTH) === checksum(json)) applyChanges(entries, JSON.parse(json));
+    else if (index === 0 || index < lines.length - 1) throw new StoreError(`line ${index + 1} of ${file} is damaged`);
+  }
+  return entries;
+}
+function encodeLine(changes) {
+  const json = JSON.stringify([...changes]);
+  return Buffer.from(`${checksum(json)} ${json}
+`);
+}
+function checksum(text) {
+  return createHash2("sha256").update(text).digest("hex").slice(0, CHECKSUM_LENGTH);
+}
+async function syncDirectory(directory) {
+  if (process.platform === "win32") return;
+  const handle = await open(directory, "r");
+  await handle.sync().finally(() => handle.close());
+}
+export {
+  ClosedError,
+  HandshakeError,
+  OncewireClient,
+  OutstandingLimitError,
+  RefusedError,
+  SessionLostError,
+  StoreError,
+  StoreLockedError,
+  fileStore,
+  memoryStore,
+  sessionStore
+};
