@@ -874,7 +874,7 @@ var Requests = class {
     request.onAdmit?.();
     this.#journal.flush().then(() => {
       request.phase = "ready";
-      if (this.#isAttached && this.#outstanding.includes(request)) this.#send(request);
+      this.#sendReady();
     }, ignore);
   }
   #store({ id, frame, state, isUrgent, isRejoin, scope }) {
@@ -898,8 +898,14 @@ var Requests = class {
     this.#used.count += sign;
     this.#used.bytes += sign * bytes;
   }
+  /** The gateway keeps a refused publish's place only for a few seconds, so later ones must not rely on that. */
   #sendReady() {
-    for (const request of [...this.#outstanding]) if (request.phase === "ready") this.#send(request);
+    let isBehindRefusal = false;
+    for (const request of [...this.#outstanding]) {
+      const isOrdered = !request.isUrgent && (request.frame.type === "sendToGroup" || request.frame.type === "transaction");
+      isBehindRefusal ||= isOrdered && request.phase === "refused";
+      if (this.#isAttached && request.phase === "ready" && !(isOrdered && isBehindRefusal)) this.#send(request);
+    }
   }
   #send(request) {
     request.phase = "sent";

@@ -286,7 +286,7 @@ export class Requests {
     request.onAdmit?.();
     this.#journal.flush().then(() => {
       request.phase = "ready";
-      if (this.#isAttached && this.#outstanding.includes(request)) this.#send(request);
+      this.#sendReady();
     }, ignore);
   }
 
@@ -315,8 +315,14 @@ export class Requests {
     this.#used.bytes += sign * bytes;
   }
 
+  /** The gateway keeps a refused publish's place only for a few seconds, so later ones must not rely on that. */
   #sendReady(): void {
-    for (const request of [...this.#outstanding]) if (request.phase === "ready") this.#send(request);
+    let isBehindRefusal = false;
+    for (const request of [...this.#outstanding]) {
+      const isOrdered = !request.isUrgent && (request.frame.type === "sendToGroup" || request.frame.type === "transaction");
+      isBehindRefusal ||= isOrdered && request.phase === "refused";
+      if (this.#isAttached && request.phase === "ready" && !(isOrdered && isBehindRefusal)) this.#send(request);
+    }
   }
 
   #send(request: Request): void {

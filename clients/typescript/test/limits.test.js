@@ -82,6 +82,16 @@ for (const name of ["InternalServerError", "TooManyRequests"]) {
   });
 }
 
+test("a new publish waits behind a refused one, however late the retry is", async (t) => {
+  const { client, peer, publish } = await setUp(t);
+  void publish();
+  await until("the publish", () => peer.frames.length === 1);
+  client.on("frame", ({ frame }) => frame.type === "ack" && queueMicrotask(publish));
+  peer.ack(1, "TooManyRequests");
+  await until("both", () => peer.frames.length === 3);
+  assert.deepEqual(peer.ackIds(), [1, 1, 2]);
+});
+
 test("nothing is sent or acknowledged before it is stored", async (t) => {
   const store = failingStore();
   const { client, peer, publish } = await setUp(t, { store });
