@@ -94,6 +94,7 @@ async fn work(builder: Builder, pause_at: &str) {
     println!("ready");
     loop {
         let job = jobs.next().await.unwrap();
+        println!("attempt {}", job.attempt());
         reach("working", pause_at);
         let transaction = client.transaction().publish("out", job.message().text().unwrap());
         if let Err(error) = transaction.complete(&job).commit().await {

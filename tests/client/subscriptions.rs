@@ -17,6 +17,7 @@ scenarios!(
     a_job_whose_lease_ran_out_in_the_outbox_is_not_handed_over,
     a_worker_subscribes_again_after_a_resume_and_in_a_new_session,
     slow_consumer,
+    a_restarted_worker_hands_its_jobs_back,
     killed_workers_publish_one_output_for_each_job,
 );
 
@@ -168,6 +169,17 @@ async fn slow_consumer(hub: &mut Hub) {
         soon(job.complete()).await.unwrap();
     }
     soon(client.flush()).await.unwrap();
+}
+
+/// The job uses up an attempt, so that one which crashes its worker is dead-lettered in the end.
+async fn a_restarted_worker_hands_its_jobs_back(hub: &mut Hub) {
+    create(hub, json!({})).await;
+    hub.publish("in", ["fatal"]).await;
+    for attempt in 1..=3 {
+        let mut worker = hub.spawn("worker working");
+        worker.wait_for(&format!("attempt {attempt}")).await;
+        worker.kill().await;
+    }
 }
 
 async fn killed_workers_publish_one_output_for_each_job(hub: &mut Hub) {

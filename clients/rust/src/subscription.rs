@@ -61,7 +61,9 @@ impl Drop for Subscription {
 /// A message of a subscription, leased to this worker.
 ///
 /// The client renews the lease until the job is settled, so a job that hangs needs a timeout of its own.
-/// Dropping a job abandons it. A message may be processed more than once: its effects happen once if they are
+/// Dropping a job abandons it, and so does the next process that uses the store after a crash.
+///
+/// A message may be processed more than once: its effects happen once if they are
 /// in the [`Transaction`](crate::Transaction) that completes it, or are saved together with [`Job::key`].
 #[derive(Debug)]
 pub struct Job {

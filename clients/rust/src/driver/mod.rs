@@ -124,21 +124,18 @@ impl Driver {
     ) -> Self {
         let Setup { settings, dialer, store, commands, messages, stop_reason, ready, on_event, on_frame } =
             setup;
+        let processed = snapshot.session.acknowledged;
+        let mut session = Session::new(&settings, snapshot.session, on_event, capacity_for);
         Self {
             commands,
             connection: Connection::new(dialer, on_frame),
-            inbox: Inbox::new(
-                messages,
-                settings.backlog_bytes_max,
-                snapshot.session.acknowledged,
-                snapshot.state,
-            ),
-            session: Session::new(&settings, snapshot.session, on_event, capacity_for),
+            inbox: Inbox::new(messages, settings.backlog_bytes_max, processed, snapshot.state),
             groups: Groups::new(snapshot.groups),
             watchers: Watchers::new(snapshot.watched),
             invocations: Invocations::default(),
             streams: Streams::default(),
-            workers: Workers::default(),
+            workers: Workers::restore(&mut session, snapshot.jobs),
+            session,
             store,
             write: None,
             timer: Box::pin(tokio::time::sleep_until(Instant::now())),
@@ -244,6 +241,7 @@ impl Driver {
             session: self.session.saved_state(self.inbox.processed),
             groups: self.groups.stored(),
             watched: self.watchers.stored(),
+            jobs: self.workers.stored(),
             state: self.inbox.state.clone(),
         };
         effects.append(&mut self.session.effects);

@@ -22,6 +22,8 @@ pub(crate) struct Snapshot {
     pub(super) groups: BTreeMap<GroupName, Group>,
     /// The companion groups whose messages are not for the application.
     pub(super) watched: Vec<GroupName>,
+    /// The subscriptions of the jobs that are not settled, by delivery id.
+    pub(super) jobs: BTreeMap<String, String>,
     /// The application's own state.
     pub state: Option<Bytes>,
 }
@@ -47,6 +49,8 @@ struct Stored {
     watched: Vec<String>,
     #[prost(bytes = "bytes", optional, tag = 9)]
     state: Option<Bytes>,
+    #[prost(btree_map = "string, string", tag = 10)]
+    jobs: BTreeMap<String, String>,
     /// It has the highest tag, and so is written last. A value that was cut short lacks it.
     #[prost(uint32, tag = 100)]
     version: u32,
@@ -66,6 +70,7 @@ impl Snapshot {
             groups: self.groups.into_iter().map(|(name, group)| (name.to_string(), group)).collect(),
             watched: self.watched.iter().map(GroupName::to_string).collect(),
             state: self.state,
+            jobs: self.jobs,
             version: FORMAT_VERSION,
         };
         stored.encode_to_vec()
@@ -96,6 +101,7 @@ impl Snapshot {
             session,
             groups: stored.groups.into_iter().map(group).collect::<Option<_>>()?,
             watched: stored.watched.iter().map(|name| GroupName::new(name).ok()).collect::<Option<_>>()?,
+            jobs: stored.jobs,
             state: stored.state,
         })
     }
@@ -119,6 +125,7 @@ mod tests {
             session: SavedState { recovery: Some(recovery), acknowledged: 41, next_ack_id: 7, requests },
             groups: [(group.clone(), Group::default())].into(),
             watched: vec![group],
+            jobs: [("delivery".into(), "subscription".into())].into(),
             state: Some("state".into()),
         }
     }

@@ -52,6 +52,20 @@ pub(super) struct Workers {
 }
 
 impl Workers {
+    /// Abandons the jobs that an earlier process has left, so that they need not wait for their leases to run
+    /// out. A settlement that it had saved is resent first, and wins.
+    pub fn restore(session: &mut Session, jobs: BTreeMap<String, String>) -> Self {
+        for (delivery, subscription) in jobs {
+            let settle = Settle { subscription, delivery, outcome: Outcome::Abandon, delay_seconds: None };
+            session.submit(Upstream::Settle { settle, ack_id: None }, Origin::Cleanup);
+        }
+        Self::default()
+    }
+
+    pub fn stored(&self) -> BTreeMap<String, String> {
+        self.leases.iter().map(|(id, lease)| (id.clone(), lease.delivery.subscription.clone())).collect()
+    }
+
     pub fn subscribe(
         &mut self,
         session: &mut Session,
@@ -126,6 +140,7 @@ impl Workers {
             None => {}
         }
         self.schedule(lease.timer);
+        session.is_dirty = true;
         self.leases.insert(lease.delivery.id.clone(), lease);
     }
 
