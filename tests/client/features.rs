@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::{FutureExt as _, StreamExt as _};
-use oncewire_client::wire::PayloadKind;
+use oncewire_client::wire::{Encoding, FrameKind, PayloadKind, decode_upstream};
 use oncewire_client::{Acknowledge, Client, Content, Error, ErrorName, Event, FileStore, Presence};
 use oncewire_proxy::{Action, Direction};
 use serde_json::{Value, json};
@@ -20,6 +20,7 @@ scenarios!(
     a_stream_survives_cuts_at_each_step,
     an_invocation_is_executed_once_across_a_cut,
     a_transaction_waits_for_earlier_messages,
+    a_second_transaction_for_an_input_is_a_duplicate,
 );
 
 async fn content_arrives_unchanged_and_an_id_is_published_once(hub: &mut Hub) {
@@ -235,4 +236,22 @@ async fn a_transaction_waits_for_earlier_messages(hub: &mut Hub) {
     assert!(matches!(commit("out", 2).await, Err(Error::SessionLost(_))));
     hub.publish("out", ["end"]).await;
     assert_eq!(texts_until_end(&observer).await, numbers(0..2));
+}
+
+/// The first stands in for the transaction of a crashed process, which was still in flight when the input was
+/// delivered again.
+async fn a_second_transaction_for_an_input_is_a_duplicate(hub: &mut Hub) {
+    let client = soon(hub.builder().acknowledge(Acknowledge::Processed).connect()).await.unwrap();
+    soon(client.join("g")).await.unwrap();
+    soon(client.publish("g", "input")).await.unwrap();
+    let input = soon(client.next_message()).await.unwrap();
+    let sequence_id = input.watermark().sequence_id;
+    let first = json!({"type": "transaction", "ackId": (1 << 52) + sequence_id, "sequenceId": sequence_id,
+        "messages": [{"group": "g", "dataType": "text", "data": "first"}]});
+    let first = decode_upstream(Encoding::Json, FrameKind::Text, &first.to_string().into()).unwrap();
+    soon(client.try_request(first).unwrap()).await.unwrap();
+    let second = client.transaction().publish("g", "second").processed(&input);
+    assert!(soon(second.commit()).await.unwrap().is_duplicate);
+    soon(client.publish("g", "end")).await.unwrap();
+    assert_eq!(texts_until_end(&client).await, ["first"]);
 }

@@ -70,15 +70,12 @@ async fn a_frozen_gateway_is_left(hub: &mut Hub) {
     assert_eq!(texts_until_end(&client).await, numbers(0..90));
 }
 
-/// The hub has the retry guard on, and the acks of the first messages are lost.
+/// The hub has the retry guard on, and no pong tells it that the first ack has arrived.
 async fn equal_messages_after_a_resume_are_not_taken_for_retries(hub: &mut Hub) {
     let observer = hub.bystander(&["g"]).await;
     let client = soon(hub.builder().connect()).await.unwrap();
-    hub.stall(Direction::ServerToClient);
-    let first = client.try_publish("g", "+1").unwrap();
-    soon(observer.next_message()).await.unwrap();
+    soon(client.publish("g", "+1")).await.unwrap();
     hub.cut().await;
-    soon(first).await.unwrap();
     assert!(!soon(client.publish("g", "+1")).await.unwrap().is_duplicate);
     soon(client.publish("g", "end")).await.unwrap();
     assert_eq!(texts_until_end(&observer).await, ["+1"]);
