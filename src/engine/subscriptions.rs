@@ -20,7 +20,7 @@ use crate::config::Config;
 /// The reason why a pull failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PullError {
-    /// The gateway already has the most pulls that it allows. The value is that limit.
+    /// The gateway has reached its limit on pulls in progress. The value is that limit.
     #[error("the limit of {0} pulls is reached")]
     TooMany(usize),
     /// The subscription does not exist or has too many workers, the hub is unavailable, or the gateway is

@@ -16,6 +16,7 @@
 
 mod audit;
 mod body;
+mod commands;
 mod dedup;
 mod error;
 mod history;
@@ -34,6 +35,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use axum::Router;
+use axum::body::Body;
 use axum::extract::{self, State};
 use axum::http::header::{CONTENT_TYPE, HOST, HeaderName};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, request};
@@ -50,6 +52,7 @@ use crate::identity::{Authenticator, Caller};
 use crate::telemetry::RestRefusal;
 use crate::traces::SpanIds;
 use audit::RequestAudit;
+use body::{ChargedBody, MemoryCharge};
 use dedup::RepeatabilityHeaders;
 use error::{ErrorSummary, RestError};
 use metrics::RequestMetrics;
@@ -235,6 +238,12 @@ impl RestApi {
             }
             target => Ok(target),
         }
+    }
+
+    /// Reads a request's body, within the limits on its size and on memory.
+    async fn read_body(&self, request: &Request, body: Body) -> Result<ChargedBody, RestError> {
+        let charge = MemoryCharge::new(self.engine.memory_budget(), &request.call.hub);
+        body::read(&request.head.headers, body, self.config.http_body_bytes_max, charge).await
     }
 
     /// Returns the gateway's base URL: the first configured public URL, or else one built from the `Host`

@@ -1472,7 +1472,12 @@ components:
           type: string
           nullable: true
         retentionSeconds: { type: integer, minimum: 60, maximum: 2592000, default: 604800, description: The age at which a message is dead. }
-        backlogMax: { type: integer, format: int64, minimum: 1, nullable: true, description: The backlog at which publishes get 429. }
+        backlogMax:
+          description: The backlog at which publishes get 429.
+          type: integer
+          nullable: true
+          minimum: 1
+          maximum: 18446744073709551615
         onBacklogFull: { type: string, enum: [refuse, skip], default: refuse, description: What happens at `backlogBytesMax`. }
     Subscription:
       type: object

@@ -9,15 +9,15 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use oncewire_protocol::hub::{PULL_MESSAGES_MAX, SubscriptionStatus};
 use oncewire_protocol::log::{
-    BacklogPolicy, Offset, Position, SubscriptionError, SubscriptionSettings, SubscriptionStart,
+    BacklogPolicy, LogEpoch, Offset, Position, SubscriptionError, SubscriptionSettings, SubscriptionStart,
 };
 use serde::{Deserialize, Serialize};
 
 use super::audit::RequestAudit;
 use super::body::{self, MediaType, MemoryCharge, parse_fields};
+use super::commands::{Done, execute, response_error};
 use super::error::RestError;
 use super::history::to_entry;
-use super::operations::{Done, execute, read_body, response_error};
 use super::paging::{ChargedJson, page_response};
 use super::{DUPLICATE_HEADER, Request, RestApi, route};
 use crate::engine::{Action, CommandTarget};
@@ -103,6 +103,41 @@ impl Settings {
     }
 }
 
+/// The parsed form of `from`.
+#[derive(Clone, Copy)]
+enum Start {
+    New,
+    First,
+    After(Position),
+}
+
+impl Start {
+    fn parse(text: &str) -> Result<Self, RestError> {
+        match text {
+            "new" => Ok(Self::New),
+            "first" => Ok(Self::First),
+            _ => Position::parse(text).map(Self::After).ok_or_else(|| {
+                RestError::bad_request(
+                    "from",
+                    "from must be new, first, or a position of the form EPOCH.REVISION.",
+                )
+            }),
+        }
+    }
+
+    /// Returns the start in the log of `epoch`. A position of another epoch becomes an offset that no log
+    /// reaches. The hub then refuses it, but only if the subscription does not exist yet.
+    fn in_log(self, epoch: LogEpoch) -> SubscriptionStart {
+        match self {
+            Self::New => SubscriptionStart::New,
+            Self::First => SubscriptionStart::First,
+            Self::After(position) => {
+                SubscriptionStart::After(position.offset_in(epoch).unwrap_or(Offset(u64::MAX)))
+            }
+        }
+    }
+}
+
 /// The JSON form of a subscription: its settings and its counters.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -158,30 +193,18 @@ pub(super) async fn put(
 ) -> Result<Response, RestError> {
     let name = request.call.subscription()?;
     let charset = MediaType::from_headers(&request.head.headers)?.json_charset()?;
-    let mut body = read_body(api, request, body).await?;
+    let mut body = api.read_body(request, body).await?;
     let settings: Settings =
         parse_fields(&body.json(charset, body::NAMES_SIZE_FACTOR)?).map_err(RestError::invalid_body)?;
     let groups = settings.groups.iter().map(|pattern| ("group", pattern.as_str()));
     let dead_letter_group = settings.dead_letter_group.as_deref().map(|group| ("deadLetterGroup", group));
     audit.set_details(groups.chain([("from", settings.from.as_str())]).chain(dead_letter_group));
-    let (start, position) = match settings.from.as_str() {
-        "new" => (SubscriptionStart::New, None),
-        "first" => (SubscriptionStart::First, None),
-        text => {
-            let message = "from must be new, first, or a position of the form EPOCH.REVISION.";
-            let position = Position::parse(text).ok_or(RestError::bad_request("from", message))?;
-            // No log has this offset. So a position of another epoch is refused like one that is too old, and
-            // only if the subscription does not exist yet.
-            (SubscriptionStart::After(Offset(u64::MAX)), Some(position))
-        }
-    };
+    let start = Start::parse(&settings.from)?;
     let settings = Box::new(settings.validate(api.engine.backlog_bytes_max(&request.call.hub))?);
     let CommandTarget::Hub(hub) = api.find_hub(request, || true).await? else {
         return Err(RestError::unavailable());
     };
-    let start =
-        position.and_then(|position| position.offset_in(hub.epoch())).map_or(start, SubscriptionStart::After);
-    let action = Action::PutSubscription { name: name.clone(), settings, start };
+    let action = Action::PutSubscription { name: name.clone(), settings, start: start.in_log(hub.epoch()) };
     let outcome = execute(api, request, action, &body.bytes).await?;
     let Done { is_created, is_duplicate, .. } = outcome.map_err(|error| response_error(request, error))?;
     let subscription = hub.subscription(name).await?.map(Subscription::from).ok_or_else(|| {
@@ -219,7 +242,7 @@ pub(super) async fn pull(api: &RestApi, request: &Request, body: Body) -> Result
     let wait = Duration::from_secs(wait_seconds.into()).min(wait_max);
     // The server notices that a caller has disconnected only once it has read the request's body. The
     // body has no meaning, so neither has an error.
-    drop(read_body(api, request, body).await);
+    drop(api.read_body(request, body).await);
     // Check the memory now. A refusal after the pull would use up an attempt of each message.
     MemoryCharge::new(api.engine.memory_budget(), &call.hub).grow_to(PULL_RESPONSE_BYTES)?;
     let CommandTarget::Hub(hub) = api.engine.command_target(&call.hub).await? else {

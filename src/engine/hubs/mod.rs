@@ -16,7 +16,7 @@
 //!
 //! A hub has *lasting state* if it has producers, or if it has message ids, history or messages in its
 //! retained log that have not expired. Such a hub is never removed. If its log is in memory, it is not closed
-//! or evicted either. Neither is a hub with subscriptions, so that runs from the gateway's start on.
+//! or evicted either. Neither is a hub with subscriptions, which therefore runs for as long as the gateway does.
 //!
 //! A closed hub has no sessions: a resume is definitely refused, and queries treat the hub as nonexistent.
 //!

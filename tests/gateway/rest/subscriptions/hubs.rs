@@ -124,7 +124,13 @@ async fn a_hub_with_a_subscription_is_not_closed_also_after_a_restart() {
         let config = Config { idempotency_window_seconds: 0, ..Config::default() };
         let hub_retention = HubRetention { close_after: Duration::ZERO, remove_after: Duration::ZERO };
         let options = EngineOptions { hub_retention, ..EngineOptions::default() };
-        let store = Arc::new(EmbeddedStore::open(directory.path(), |_| Durability::Os).unwrap());
+        // The previous engine's tasks release the directory's lock when they end.
+        let store = loop {
+            match EmbeddedStore::open(directory.path(), |_| Durability::Os) {
+                Err(StoreError { cause: StoreErrorCause::Locked(_), .. }) => wait_quiet_period().await,
+                store => break Arc::new(store.unwrap()),
+            }
+        };
         let engine = Engine::with_options(Arc::new(config), store, BootId(boot), options);
         engine.start_stored_hubs().await.unwrap().wait().await;
         engine
@@ -136,7 +142,7 @@ async fn a_hub_with_a_subscription_is_not_closed_also_after_a_restart() {
         }
     };
     for boot in 1..=2 {
-        let engine = start(boot).await;
+        let engine = with_timeout(start(boot)).await;
         if boot == 1 {
             subscribe(engine.get_or_create_hub(&hub_name("queue")).await.unwrap()).await;
         }

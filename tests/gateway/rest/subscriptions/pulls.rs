@@ -44,8 +44,10 @@ async fn a_pull_takes_one_message_unless_it_asks_for_more() {
 
 #[tokio::test]
 async fn a_pull_is_empty_before_the_request_times_out() {
-    let (_gateway, api) = start_with_jobs(|config| config.request_timeout_seconds = 2).await;
-    // On a busy machine, single attempts may time out.
+    let gateway = Gateway::with(|config| config.request_timeout_seconds = 2).await;
+    let api = Api::new([gateway.address()]);
+    // On a busy machine, single attempts of these requests may time out.
+    api.put("jobs", json!({"groups": ["in"]})).await;
     assert!(messages_of(&send_until_available(&long_pull(&api)).await).is_empty());
     api.wait_for("jobs", json!({"workers": 0})).await;
 }

@@ -209,9 +209,9 @@ async fn a_pull_that_waits_gets_a_message_that_is_published_after_the_leader_has
     let (leader, worker, producer) = (at(0), at(1), at(2));
     // The gateway that creates a hub leads it.
     leader.create("jobs", json!({"groups": ["in"]})).await;
-    let pull_at_leader = leader.request("POST", "subscriptions/jobs/:pull", &Value::Null);
-    let _connection = pull_at_leader.send_partial(0).await;
-    producer.wait_for("jobs", json!({"workers": 1})).await;
+    leader.create("idle", json!({"groups": ["other"]})).await;
+    let _connection = leader.request("POST", "subscriptions/idle/:pull", &Value::Null).send_partial(0).await;
+    producer.wait_for("idle", json!({"workers": 1})).await;
     worker.get("jobs").await;
     let fail_over = async {
         deployment.gateways[0].kill().await.unwrap();
@@ -220,5 +220,6 @@ async fn a_pull_that_waits_gets_a_message_that_is_published_after_the_leader_has
     let (message, ()) = tokio::join!(worker.take_one("jobs"), fail_over);
     assert_eq!((&message["data"], &message["delivery"]["attempt"]), (&json!("a"), &json!(1)));
     assert_eq!(producer.settle(&message, "complete").await, "204");
-    worker.wait_for("jobs", json!({"workers": 0, "completed": 1})).await;
+    // Only the dead gateway had a timer for this pull.
+    worker.wait_for("idle", json!({"workers": 0})).await;
 }

@@ -1,0 +1,114 @@
+//! Submits the action of a request that changes state to its hub, and converts the outcome to a response.
+
+use axum::Json;
+use axum::http::{HeaderValue, StatusCode};
+use axum::response::{IntoResponse, Response};
+use oncewire_protocol::log::Position;
+use oncewire_protocol::wire::RewindOutcome;
+
+use super::error::RestError;
+use super::producers::{self, NewEpoch};
+use super::{
+    COMPLETE_HEADER, DUPLICATE_HEADER, POSITION_HEADER, REPEATABILITY_ID_HEADER, REWOUND_HEADER, Request,
+    RestApi, dedup,
+};
+use crate::engine::{Action, CommandError, CommandOutcome, CommandTarget};
+
+/// The result of an action that succeeded.
+pub(super) struct Done {
+    /// True if the response says that the request, or its message, is a duplicate.
+    pub(super) is_duplicate: bool,
+    /// True if the action created a subscription.
+    pub(super) is_created: bool,
+    /// For `:fence`, which starts a new producer epoch: the log position that identifies that epoch.
+    new_epoch: Option<Position>,
+    /// The position of the action's record, if the action published a message that can be read again, or
+    /// added one connection to a group with history.
+    position: Option<Position>,
+    /// The outcome of the rewind, if the action added one connection to a group with history.
+    rewind: Option<RewindOutcome>,
+}
+
+/// Executes an action that changes state. `body` is part of the request's identity for deduplication.
+///
+/// A missing hub is created if there is something to store in it: the outcome of a repeatable request, a
+/// message that can be read again, a message id or a producer.
+///
+/// The outer error means that the action was not submitted. The inner result is the hub's response.
+pub(super) async fn execute(
+    api: &RestApi,
+    request: &Request,
+    action: Action,
+    body: &[u8],
+) -> Result<Result<Done, CommandError>, RestError> {
+    let Request { call, head, repeatability, .. } = request;
+    let producer = if call.kind.is_send() { producers::presented_epoch(&head.headers)? } else { None };
+    let key = dedup::idempotency_key(request, &api.config.hub(call.hub.as_str()), body)?;
+    // The outcome of a repeatable request is stored in its hub, so start the hub even if it has no sessions.
+    let needs_hub = || repeatability.is_some() || api.engine.creates_hub(&call.hub, &action);
+    let target = api.find_hub(request, needs_hub).await?;
+    let outcome = match target.execute_as(producer, action, key).await {
+        Ok(outcome) => outcome,
+        Err(CommandError::BacklogFull(full)) => {
+            return Err(RestError::backlog_full(full.limit, target.subscription_name(full.created).await));
+        }
+        Err(error) => return Ok(Err(error)),
+    };
+    let (offset, position, rewind) = match outcome {
+        CommandOutcome::Executed | CommandOutcome::Duplicate | CommandOutcome::Created { .. } => {
+            (None, None, None)
+        }
+        CommandOutcome::NewEpoch { offset, .. } => (Some(offset), None, None),
+        CommandOutcome::Positioned { position, rewind, .. } => (None, Some(position), rewind),
+    };
+    let mut is_duplicate = outcome == outcome.as_duplicate();
+    let mut new_epoch = None;
+    if let CommandTarget::Hub(hub) = &target {
+        new_epoch = offset.map(|offset| Position::new(hub.epoch(), offset));
+        // A retry of a repeatable request must get exactly the original response, without the duplicate
+        // header. The hub remembers such a request. If it does not, this is a new request that reuses a
+        // message id, and it keeps the header.
+        if let Some(key) = key.filter(|key| is_duplicate && key.is_repeatable()) {
+            is_duplicate = !hub.remembers_request(key).await?;
+        }
+    }
+    let is_created = matches!(outcome, CommandOutcome::Created { .. });
+    Ok(Ok(Done { is_duplicate, is_created, new_epoch, position, rewind }))
+}
+
+/// Converts the hub's refusal of an action to the HTTP error.
+pub(super) fn response_error(request: &Request, error: CommandError) -> RestError {
+    match error {
+        CommandError::IdConflict if request.repeatability.is_some() => RestError::repeatability_rejected(
+            StatusCode::BAD_REQUEST,
+            REPEATABILITY_ID_HEADER,
+            "Another request had this request id.",
+        ),
+        error => error.into(),
+    }
+}
+
+/// Converts the hub's outcome of an action to the HTTP response.
+pub(super) fn build_response(
+    request: &Request,
+    outcome: Result<Done, CommandError>,
+) -> Result<Response, RestError> {
+    let Done { is_duplicate, new_epoch, position, rewind, .. } =
+        outcome.map_err(|error| response_error(request, error))?;
+    let mut response = match new_epoch {
+        Some(position) => Json(NewEpoch::new(request.call.producer()?, position)).into_response(),
+        None => request.call.operation.success_status.into_response(),
+    };
+    let headers = response.headers_mut();
+    if is_duplicate {
+        headers.insert(DUPLICATE_HEADER, HeaderValue::from_static("true"));
+    }
+    if let Some(position) = position.and_then(|position| HeaderValue::try_from(position.to_string()).ok()) {
+        headers.insert(POSITION_HEADER, position);
+    }
+    if let Some(RewindOutcome { rewound, is_complete }) = rewind {
+        headers.insert(REWOUND_HEADER, rewound.into());
+        headers.insert(COMPLETE_HEADER, HeaderValue::from_static(if is_complete { "true" } else { "false" }));
+    }
+    Ok(response)
+}
