@@ -27,7 +27,7 @@ async fn traffic_is_counted_once_with_any_number_of_shards() {
     ann.request_refused(publish("g", 1, "12345"), "Duplicate").await;
     ann.request_refused(publish("g", 1, "other"), "PayloadMismatch").await;
     // Wait for the report of the duplicate, so that no two appends are in flight at once.
-    expect(address, "append_duration_seconds_count 6").await;
+    expect(address, "append_duration_seconds_count 7").await;
     bob.read().await;
     let identity = bob.identity();
     bob.cut();
@@ -38,7 +38,7 @@ async fn traffic_is_counted_once_with_any_number_of_shards() {
     send.send().await;
     send.without("authorization").send().await;
     HttpRequest::new(address, "GET", "/api/made/up").send().await;
-    // The appends are two levels, two sessions, two messages, and that report.
+    // The appends are three levels, two sessions, two messages, and that report.
     let while_away = r#"outbox_messages 2
         outbox_bytes 8
         outbox_max_fill_ratio 0.02
@@ -50,8 +50,8 @@ async fn traffic_is_counted_once_with_any_number_of_shards() {
         acks_total{result="duplicate"} 1
         acks_total{result="payload_mismatch"} 1
         acks_total{result="forbidden"} 1
-        append_duration_seconds_count 7
-        append_queue_records_sum 7.0
+        append_duration_seconds_count 8
+        append_queue_records_sum 8.0
         rest_requests_total{operation="send",status="202"} 1
         rest_requests_total{operation="send",status="401"} 1
         rest_requests_total{operation="unknown",status="404"} 1
