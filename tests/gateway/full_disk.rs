@@ -4,10 +4,11 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use oncewire_soak::GatewayCommand;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::crashes::resume;
+use crate::rest::subscriptions::Api;
 use crate::support::*;
 
 /// A payload size large enough for a few messages to fill the disk.
@@ -195,4 +196,29 @@ async fn a_retained_log_is_readable_on_a_full_disk_and_never_fills_it() {
     let page = crate::rest::signed_at(gateway.address, "GET", &target).send().await.json();
     let messages = page["value"].as_array().unwrap();
     assert!(messages.len() == 8 && messages.iter().zip(153..).all(|(message, id)| is_from(message, id)));
+}
+
+#[tokio::test]
+#[ignore = "needs root, to mount a file system"]
+async fn a_worker_drains_a_backlog_on_a_full_disk() {
+    let disk = SmallDisk::mount();
+    let data_dir = disk.0.path().join("data");
+    let gateway = GatewayProcess::start_on(None, "disk", &["--data-dir", data_dir.to_str().unwrap()]).await;
+    let api = Api::new([gateway.address]);
+    api.create("jobs", json!({"groups": ["jobs"]})).await;
+    api.publish("jobs", &["a", "b", "c"]).await;
+    let mut publisher = gateway.reliable("p").await.unwrap();
+
+    // Leave three quarters of the reserve, which is 4 MiB until the gateway next measures its own files.
+    let gap = disk.0.path().join("gap");
+    std::fs::write(&gap, vec![1; 3 << 20]).unwrap();
+    std::fs::write(disk.ballast(), vec![1; 16 << 20]).unwrap_err();
+    std::fs::remove_file(gap).unwrap();
+    publish_until(&mut publisher, 1, false).await;
+
+    for text in ["a", "b", "c"] {
+        let message = api.take_one("jobs").await;
+        assert_eq!(message["data"], text);
+        assert_eq!(api.settle(&message, "complete").await, "204");
+    }
 }

@@ -1,4 +1,4 @@
-//! Message ids, the retry guard, invocations, transactions and streams, through gateway processes.
+//! Message ids, the retry guard, invocations, transactions, streams and workers, through gateway processes.
 //!
 //! Each scenario runs in JSON and in protobuf. With `ONCEWIRE_TEST_FULL=1`, clients are killed hundreds of times.
 
@@ -31,6 +31,7 @@ macro_rules! on_every_store {
 }
 pub(crate) use on_every_store;
 
+mod backpressure;
 pub mod client;
 pub mod deployment;
 mod handler;
@@ -41,6 +42,7 @@ mod recovery_url;
 mod retry_guard;
 mod streams;
 mod transactions;
+mod workers;
 
 /// Returns `full` if `ONCEWIRE_TEST_FULL` is set, and `usual` otherwise.
 pub fn scaled_count(usual: u64, full: u64) -> u64 {

@@ -6,6 +6,9 @@ use serde_json::{Value, json};
 
 use crate::support::protobuf::{field, integer};
 
+const SETTLE: &[(u8, &str)] =
+    &[(1, "subscription"), (2, "delivery"), (3, "outcome"), (4, "delaySeconds"), (5, "ackId")];
+
 /// Encodes a request.
 pub fn encode(request: &Value) -> Vec<u8> {
     let (case, fields): (u32, &[(u8, &str)]) = match request["type"].as_str().unwrap() {
@@ -24,12 +27,16 @@ pub fn encode(request: &Value) -> Vec<u8> {
         "event" => (5, &[(1, "event"), (2, "data"), (3, "ackId"), (5, "stream")]),
         "joinGroup" => (6, &[(1, "group"), (2, "ackId")]),
         "leaveGroup" => (7, &[(1, "group"), (2, "ackId")]),
+        "sequenceAck" => (8, &[(1, "sequenceId")]),
         "ping" => (9, &[]),
         "invoke" => (10, &[(1, "event"), (2, "invocationId"), (3, "data"), (4, "metadata")]),
         "cancelInvocation" => (11, &[(1, "invocationId")]),
         "streamData" => (13, &[(1, "streamId"), (2, "streamSequenceId"), (3, "data")]),
         "streamEnd" => (14, &[(1, "streamId"), (2, "error")]),
         "transaction" => (1001, &[(1, "ackId"), (2, "messages"), (3, "sequenceId"), (4, "settle")]),
+        "subscribe" => (1002, &[(1, "subscription"), (2, "ackId"), (3, "credit")]),
+        "unsubscribe" => (1003, &[(1, "subscription"), (2, "ackId")]),
+        "settle" => (1004, SETTLE),
         other => panic!("cannot encode {other}"),
     };
     let (mut bytes, mut content) = (Vec::new(), encode_object(request, fields));
@@ -47,12 +54,14 @@ fn encode_object(object: &Value, fields: &[(u8, &str)]) -> Vec<u8> {
 fn encode_field(number: u8, name: &str, value: &Value) -> Vec<u8> {
     const ITEM: &[(u8, &str)] =
         &[(1, "group"), (2, "data"), (3, "metadata"), (4, "noEcho"), (5, "ttlSeconds")];
-    const SETTLE: &[(u8, &str)] = &[(1, "subscription"), (2, "delivery"), (3, "outcome")];
+    const OUTCOMES: [&str; 5] = ["none", "complete", "abandon", "deadLetter", "renew"];
     match (name, value) {
         (_, Value::Null) => Vec::new(),
         (_, Value::Bool(flag)) => integer(number, u64::from(*flag)),
         (_, Value::Number(value)) => integer(number, value.as_u64().unwrap()),
-        ("outcome", outcome) => integer(number, u64::from(outcome == "complete")),
+        ("outcome", outcome) => {
+            integer(number, OUTCOMES.iter().position(|name| outcome == name).unwrap() as u64)
+        }
         ("stream", stream) => field(number, &encode_object(stream, &[(1, "streamId"), (2, "idleTimeoutMs")])),
         ("error", error) => field(number, &encode_object(error, &[(1, "message"), (2, "userErrorCode")])),
         ("data", Value::String(text)) => field(number, &field(1, text.as_bytes())),
@@ -88,6 +97,9 @@ pub fn decode(bytes: &[u8]) -> Value {
             "revision": message.revision,
             "data": message.data.map(|data| data.text), "metadata": metadata(message.metadata),
             "stream": message.stream.map(StreamInfo::into_json),
+            "delivery": message.delivery.map(|Delivery { id, subscription, attempt, wait_seconds }| json!({
+                "id": id, "subscription": subscription, "attempt": attempt, "waitSeconds": wait_seconds,
+            })),
         }),
         Downstream { system: Some(System { connected: Some(connected) }), .. } => json!({
             "connectionId": connected.connection_id, "reconnectionToken": connected.reconnection_token,
@@ -162,6 +174,20 @@ struct DataMessage {
     metadata: Vec<Entry>,
     #[prost(uint64, optional, tag = "1001")]
     revision: Option<u64>,
+    #[prost(message, optional, tag = "1002")]
+    delivery: Option<Delivery>,
+}
+
+#[derive(Message)]
+struct Delivery {
+    #[prost(string, tag = "1")]
+    id: String,
+    #[prost(string, tag = "2")]
+    subscription: String,
+    #[prost(uint32, tag = "3")]
+    attempt: u32,
+    #[prost(uint32, tag = "4")]
+    wait_seconds: u32,
 }
 
 #[derive(Message)]
