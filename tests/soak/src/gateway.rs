@@ -134,7 +134,7 @@ impl Gateway {
 
     /// Waits for a process that ends by itself. Returns `None` if a signal ended it.
     pub(crate) async fn exit_code(&mut self) -> Result<Option<i32>> {
-        let Some(mut child) = self.child.take() else { bail!("the gateway is not running") };
+        let Some(child) = &mut self.child else { bail!("the gateway is not running") };
         Ok(timeout(START_TIMEOUT, child.wait()).await.context("the gateway does not end")??.code())
     }
 
