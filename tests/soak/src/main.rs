@@ -62,7 +62,7 @@ struct Arguments {
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(50..=100_000))]
     fast_rate: u32,
     /// Leave out the load of REST calls, events, guarded retries, message ids, invocations, transactions,
-    /// producers, history and streams
+    /// producers, history, streams and subscriptions
     #[arg(long)]
     no_features: bool,
     #[command(flatten)]

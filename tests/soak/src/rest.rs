@@ -1,5 +1,5 @@
-//! A REST client that retries until it gets a definite answer, a reader of history, and the check of the
-//! delivery audit.
+//! A REST client that retries until it gets a definite answer, a reader of history, the requests of a
+//! subscription's workers, and the check of the delivery audit.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -40,6 +40,10 @@ impl Request {
 
     pub fn body(self, content_type: &str, body: String) -> Self {
         Self { body, ..self.header("content-type", content_type) }
+    }
+
+    pub fn json(self, body: &Value) -> Self {
+        self.body("application/json", body.to_string())
     }
 
     /// Sends the request until the status is below 500. Returns that status, and the body if it is JSON.
@@ -88,6 +92,53 @@ pub async fn read_history(
         let Some(link) = page["nextLink"].as_str() else { return Ok(Ok(messages)) };
         link.split_once('?').context("a link without a query")?.1.clone_into(&mut query);
     }
+}
+
+/// Leases up to `count` messages of a subscription. The list is empty if none came within two seconds.
+///
+/// # Errors
+/// Fails if the pull is refused.
+pub async fn pull(address: SocketAddr, hub: &str, subscription: &str, count: u64) -> Result<Vec<Value>> {
+    let path = format!("subscriptions/{subscription}/:pull?max={count}&waitSeconds=2");
+    let (status, page) = Request::new("POST", hub, &path).send(address).await;
+    page["value"].as_array().cloned().with_context(|| format!("a pull got {status} {page}"))
+}
+
+/// Executes a transaction once. Returns false if it has no effect, because one of its leases is stale.
+///
+/// # Errors
+/// Fails if it is refused for another reason.
+pub async fn transact(address: SocketAddr, hub: &str, transaction: &Value) -> Result<bool> {
+    let id = format!("{:032x}", rand::random::<u128>());
+    let request = Request::new("POST", hub, ":transaction").header("x-ms-client-request-id", &id);
+    let (status, body) = request.json(transaction).send(address).await;
+    ensure!(status == 202 || body["code"] == "Error.Delivery.Stale", "{transaction} got {status} {body}");
+    Ok(status == 202)
+}
+
+/// The number of a subscription's messages in each state.
+#[derive(Debug)]
+pub struct SubscriptionCounts {
+    /// The messages that are waiting or outstanding.
+    pub backlog: u64,
+    pub completed: u64,
+    pub dead_lettered: u64,
+    pub skipped: u64,
+}
+
+/// Returns the counts of a subscription.
+///
+/// # Errors
+/// Fails if there is no such subscription.
+pub async fn subscription_counts(address: SocketAddr, hub: &str, name: &str) -> Result<SubscriptionCounts> {
+    let (status, body) = Request::new("GET", hub, &format!("subscriptions/{name}")).send(address).await;
+    let count = |field| body[field].as_u64().with_context(|| format!("subscription {name}: {status} {body}"));
+    Ok(SubscriptionCounts {
+        backlog: count("waiting")? + count("outstanding")?,
+        completed: count("completed")?,
+        dead_lettered: count("deadLettered")?,
+        skipped: count("skipped")?,
+    })
 }
 
 /// Returns a hub's delivery audit.

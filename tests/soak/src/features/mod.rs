@@ -5,7 +5,7 @@
 //! right after requests, so acks are lost between faults too.
 //!
 //! The load has its own hubs. Only one has the retry guard, which would hide failures of the other mechanisms.
-//! A third hub has history, for [`history`] and [`streams`].
+//! A third hub has history, for [`history`] and [`streams`]. A fourth has [`subscriptions`].
 
 mod actors;
 mod handler;
@@ -13,6 +13,7 @@ mod history;
 mod oracle;
 mod session;
 mod streams;
+mod subscriptions;
 
 use std::cell::RefCell;
 use std::net::SocketAddr;
@@ -87,7 +88,11 @@ impl FeatureLoad {
                 self.handler.address
             )
         };
-        HUBS.into_iter().zip(settings).map(section).chain([history::configuration()]).collect()
+        HUBS.into_iter()
+            .zip(settings)
+            .map(section)
+            .chain([history::configuration(), subscriptions::configuration()])
+            .collect()
     }
 
     /// Runs the actors until the stage is `Heal`. Then checks their streams, and the audit at every gateway.
@@ -95,13 +100,19 @@ impl FeatureLoad {
         // Rounds share the hubs, so groups and ids must differ between them, even with equal seeds.
         let name = format!("{:08x}", rand::random::<u32>());
         let stream_group = format!("{name}-streams");
-        let (hubs, history, streams) = tokio::try_join!(
+        let (hubs, history, streams, queues) = tokio::try_join!(
             try_join_all(HUBS.map(|hub| self.run_hub(&run, hub, &name))),
             history::run(&run, &name),
             streams::run(&run, &stream_group),
+            try_join_all([1, 8].map(|outstanding_max| subscriptions::run(&run, &name, outstanding_max))),
         )?;
-        hubs.iter().chain([&history, &streams]).for_each(|other| counts.borrow_mut().add(other));
-        try_join_all(run.gateways.iter().map(|gateway| check_audit(*gateway, history::HUB))).await?;
+        hubs.iter()
+            .chain(&queues)
+            .chain([&history, &streams])
+            .for_each(|other| counts.borrow_mut().add(other));
+        for hub in [history::HUB, subscriptions::HUB] {
+            try_join_all(run.gateways.iter().map(|gateway| check_audit(*gateway, hub))).await?;
+        }
         self.handler.check()
     }
 

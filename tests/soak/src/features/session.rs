@@ -32,6 +32,7 @@ pub struct Session {
     /// The connection id and the reconnection token.
     identity: Option<(String, String)>,
     socket: Option<WebSocketStream<TcpStream>>,
+    socket_number: u64,
     /// The highest sequence id received. Messages up to it are dropped as redeliveries.
     last_sequence_id: u64,
     /// The unread messages, with their sequence ids.
@@ -45,13 +46,23 @@ impl Session {
         let path = format!("/client/hubs/{hub}");
         let url = format!("ws://{HOST}{path}?access_token={}", token::sign(&path, claims));
         let (inbox, random) = (VecDeque::new(), SmallRng::seed_from_u64(seed));
-        Self { address, url, identity: None, socket: None, last_sequence_id: 0, inbox, random }
+        Self {
+            address,
+            url,
+            identity: None,
+            socket: None,
+            socket_number: 0,
+            last_sequence_id: 0,
+            inbox,
+            random,
+        }
     }
 
     /// Opens or resumes the session, unless it has a socket. Retries indefinitely.
     pub async fn connect(&mut self) -> Result<()> {
         while self.socket.is_none() {
             self.socket = timeout(SILENCE_TIMEOUT, self.dial()).await.ok().and_then(Result::ok);
+            self.socket_number += 1;
             if self.socket.is_none() {
                 sleep(RETRY_PAUSE).await;
             } else if self.identity.is_none()
@@ -63,6 +74,11 @@ impl Session {
             }
         }
         Ok(())
+    }
+
+    /// Returns a number that differs for each of the session's sockets.
+    pub fn socket_number(&self) -> u64 {
+        self.socket_number
     }
 
     /// Drops the socket and everything received, as a restart of the process would. The session continues.
@@ -145,6 +161,16 @@ impl Session {
             self.write(&json!({"type": "sequenceAck", "sequenceId": sequence_id})).await;
         }
         Ok(frame)
+    }
+
+    /// The same, but returns `None` instead of resuming the session if the socket is gone.
+    pub async fn next_frame_of_socket(&mut self) -> Result<Option<Value>> {
+        while self.inbox.is_empty() {
+            if self.read().await?.is_none() {
+                return Ok(None);
+            }
+        }
+        self.next_frame().await.map(Some)
     }
 
     async fn dial(&self) -> Result<WebSocketStream<TcpStream>> {

@@ -2,17 +2,18 @@
 //! lost silently.
 //!
 //! A *scenario* fills two hubs over several restarts, and takes backups on the way. Each hub has a publisher,
-//! a subscriber that reads, and a subscriber that stays away. A *case* damages one file, starts the gateway,
-//! resumes all sessions and publishes more. The subscribers acknowledge no message after the damage, so the
-//! gateway has to detect a loss without their help.
+//! a subscriber that reads, one that stays away, and a durable subscription whose worker lags behind. A *case*
+//! damages one file, starts the gateway, resumes all sessions and publishes more. The subscribers acknowledge no
+//! message after the damage, so the gateway has to detect a loss without their help.
 //!
 //! A case passes if the checker accepts the history, and either all sessions go on or the gateway logs why
 //! they don't. A session that has ended must stay ended after another restart, and damage to one hub must not
-//! affect the other. The history of a hub that goes on must be complete.
+//! affect the other. The history and the subscription of a hub that goes on must be complete.
 
 mod client;
 mod damage;
 mod history;
+mod subscription;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -33,6 +34,7 @@ use crate::gateway::{Gateway, GatewayCommand, Grant};
 use client::{Client, GROUP, Interrupted};
 pub use damage::Damage;
 use damage::{copy_directory, files};
+use subscription::Worker;
 
 const HUBS: [&str; 2] = ["alpha", "bravo"];
 /// On disk, this many cases start from copies of one scenario. On NATS each case has its own.
@@ -167,6 +169,9 @@ impl Scenario {
             scenario.publish(&mut random).await?;
             scenario.back_up()?;
             if is_long && run == 0 {
+                // A backlog would keep the log from being trimmed.
+                let hub = &mut scenario.hubs[0];
+                hub.worker.drain(scenario.gateway.address(), hub.published).await?;
                 for index in 0..PADDING_MESSAGES {
                     scenario.hubs[0].publisher.pad_log(u64::from(u32::MAX) + index, PADDING_BYTES).await?;
                 }
@@ -216,6 +221,9 @@ impl Scenario {
             ensure!(outcome == Outcome::Survived, "{outcome:?} without any damage");
             if random.random() {
                 hub.reader.acknowledge(&mut self.events).await;
+            }
+            if random.random() {
+                hub.worker.work(self.gateway.address(), random.random_range(0..4), hub.published).await?;
             }
         }
         Ok(())
@@ -332,12 +340,18 @@ impl Scenario {
             let address = self.gateway.address();
             let check = async {
                 match outcome {
-                    Outcome::Survived => hub.check_history(address).await,
-                    Outcome::SessionsEnded => hub.check_history_or_refusal(address).await,
+                    Outcome::Survived => {
+                        hub.check_history(address).await?;
+                        hub.worker.drain(address, hub.published).await
+                    }
+                    Outcome::SessionsEnded => {
+                        hub.check_history_or_refusal(address).await?;
+                        hub.worker.check_whole_or_gone(address, hub.published).await
+                    }
                     _ => Ok(()),
                 }
             };
-            timeout(HUB_TIMEOUT, check).await.context("history is not served")??;
+            timeout(HUB_TIMEOUT, check).await.context("the history or the subscription is not served")??;
             if outcome != Outcome::Survived {
                 hub.clients().for_each(|client| client.disconnect(&mut events));
             }
@@ -400,6 +414,7 @@ struct Hub {
     publisher: Client,
     reader: Client,
     absent: Client,
+    worker: Worker,
     /// The number of the last message that was acknowledged.
     published: u64,
     /// The position before the first message.
@@ -417,12 +432,13 @@ impl Hub {
         let mut absent = open("absent", &[GROUP]).await?;
         absent.disconnect(events);
         let start = history::end_position(gateway.address(), name).await?;
-        Ok(Self { name, publisher, reader, absent, published: 0, start })
+        let worker = Worker::create(gateway.address(), name).await?;
+        Ok(Self { name, publisher, reader, absent, worker, published: 0, start })
     }
 
     fn fork(&self) -> Self {
         let [publisher, reader, absent] = [&self.publisher, &self.reader, &self.absent].map(Client::fork);
-        Self { publisher, reader, absent, start: self.start.clone(), ..*self }
+        Self { publisher, reader, absent, worker: self.worker.clone(), start: self.start.clone(), ..*self }
     }
 
     fn clients(&mut self) -> impl Iterator<Item = &mut Client> {
