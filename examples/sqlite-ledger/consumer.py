@@ -1,0 +1,65 @@
+"""Applies each ledger entry to the balances in SQLite exactly once, wherever it is killed.
+
+Adding an amount is not idempotent, and a message can be delivered again. So the consumer stores a *watermark*, the
+place in the hub's log of the last entry that it has applied, in the same transaction as the balance.
+"""
+
+import sqlite3
+import sys
+
+from failpoints import failpoint
+from hub import Hub, Stale
+
+# It must have `outstandingMax` 1. Only then do the entries come in order, so that one watermark covers all earlier ones.
+SUBSCRIPTION = "balances"
+
+hub = Hub("bank")
+database = sqlite3.connect("ledger.db", timeout=60, isolation_level=None)
+# A commit must be on the disk before its message is completed, or a power failure would lose the entry.
+database.executescript("""
+    PRAGMA synchronous = EXTRA;
+    CREATE TABLE IF NOT EXISTS balances (account TEXT PRIMARY KEY, amount INTEGER NOT NULL);
+    CREATE TABLE IF NOT EXISTS watermarks (subscription TEXT PRIMARY KEY, epoch TEXT, revision INTEGER, part INTEGER);
+""")
+
+
+def apply(message):
+    """Applies the entry unless it is at or below the watermark. Returns True if it did."""
+    entry = message["data"]
+    # The last field names the lease, and differs for each attempt. The others name the message.
+    epoch, revision, part, _lease = message["delivery"]["id"].split(".")
+    place = (int(revision), int(part))
+
+    with database:  # Commits at the end of the block, or rolls back after an exception.
+        # Take the write lock before reading the watermark. A second consumer may have the same message.
+        database.execute("BEGIN IMMEDIATE")
+        query = "SELECT epoch, revision, part FROM watermarks WHERE subscription = ?"
+        if watermark := database.execute(query, [SUBSCRIPTION]).fetchone():
+            if watermark[0] != epoch:
+                sys.exit(f"  {entry['id']}: from another log than the watermark. Stopping, because the two can't be compared")
+            if place <= watermark[1:]:
+                return False
+        database.execute(
+            "INSERT INTO balances VALUES (:account, :amount) ON CONFLICT (account) DO UPDATE SET amount = amount + :amount",
+            entry,
+        )
+        failpoint("between-writes", entry["id"])
+        database.execute("REPLACE INTO watermarks VALUES (?, ?, ?, ?)", [SUBSCRIPTION, epoch, *place])
+        failpoint("before-commit", entry["id"])
+    return True
+
+
+while True:
+    message = hub.pull(SUBSCRIPTION)
+    if message is None:
+        continue
+    name, attempt = message["data"]["id"], message["delivery"]["attempt"]
+    failpoint("before-write", name)
+    print(f"  {name}, attempt {attempt}: {'applied' if apply(message) else 'skipped, not above the watermark'}")
+    failpoint("before-ack", name)
+    try:
+        # Complete a skipped message too, or it would come again.
+        hub.settle(message, "complete")
+    except Stale:
+        print(f"  {name}, attempt {attempt}: the lease has ended, which does no harm")
+    failpoint("after-ack", name)
