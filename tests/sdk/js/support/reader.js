@@ -146,7 +146,7 @@ install)
   ln -s "${nodeModules}" node_modules ;;
 *) exit 1 ;;
 esac`,
-    python3: `[ "$*" = "-m venv .venv" ]
+    python3: `[ "$*" = "-m venv .venv" ] || exec "${python()}" -Su "$@" # -S leaves only the standard library
 mkdir -p .venv/bin
 printf '#!/bin/sh\\nexec "${python()}" "$@"\\n' > .venv/bin/python
 cat > .venv/bin/pip <<'PIP'

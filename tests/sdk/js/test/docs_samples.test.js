@@ -279,6 +279,37 @@ test("the sample worker publishes one output per input while its socket is cut",
   assert.ok((await proxy.report()).faults >= 5, "too few cuts to mean anything");
 });
 
+test("the samples for durable subscriptions do what the page says", async (t) => {
+  const [reader, guide] = [await Reader.start(t), page("docs/subscriptions.md")];
+  const files = { "hub.py": "hmac", "worker.py": "def resize", "dead.py": "source-group", "producer.py": "backlogMax" };
+  for (const [name, word] of Object.entries(files)) await reader.paste(name, guide.block("python", word).replace("7080", reader.port));
+  await dev(reader);
+  await reader.run(guide.block("sh", "create resize")).done();
+  const listener = reader.run("oncewire listen thumbnails");
+  await until("the join", () => listener.errors.includes("listening to thumbnails"));
+  const worker = reader.run(guide.block("sh", "worker.py"));
+  assert.deepEqual(await reader.run("python3 dead.py").done(), guide.block("text", "from jobs.images").trim().split("\n"));
+  await worker.printed(/notes.txt, attempt 2/);
+  assert.deepEqual(worker.lines, guide.block("text", "cat.png, attempt 1").trim().split("\n"));
+
+  const producer = await reader.run("python3 producer.py").done();
+  assert.equal(producer.at(-1), "published 5.png");
+  await listener.printed(/small-5.png/);
+  assert.deepEqual(listener.lines.toSorted(), ["1", "2", "3", "4", "5", "cat"].map((name) => `small-${name}.png`));
+
+  const byHand = reader.run(guide.block("sh", "websocat"));
+  byHand.child.stdin.write(guide.block("json", '"subscribe"'));
+  const { delivery } = JSON.parse(await byHand.printed(/"delivery"/));
+  await byHand.printed(/"ackId":1/);
+  for (const frame of guide.block("json", '"settle"').trim().split("\n")) {
+    byHand.child.stdin.write(`${frame.replace('"ID"', `"${delivery.id}"`)}\n`);
+    await byHand.printed(new RegExp(`"ackId":${JSON.parse(frame).ackId}`));
+  }
+  const general = (key, value) => (["id", "revision", "message"].includes(key) ? typeof value : value);
+  const documented = [guide.block("json", "waitSeconds"), guide.block("json", "Stale")].join("").trim().split("\n");
+  assert.deepEqual(...[byHand.lines.slice(1), documented].map((lines) => lines.map((line) => JSON.parse(line, general))));
+});
+
 test("the samples for history do what the page says", async (t) => {
   const [reader, guide] = [await Reader.start(t), page("docs/history.md")];
   await reader.run(guide.block("sh", "dev --history")).printed(/^client URL: /);
