@@ -47,6 +47,7 @@ function randomId() {
 
 // src/node/open_socket.ts
 import WebSocket from "./ws.js";
+var EXPLANATION_LENGTH_MAX = 500;
 var openSocket = (url, subprotocol, listener) => {
   const socket = new WebSocket(url, subprotocol, { perMessageDeflate: false });
   let transport;
@@ -56,7 +57,13 @@ var openSocket = (url, subprotocol, listener) => {
   socket.on("unexpected-response", (_, response) => {
     status = response.statusCode;
     failure = `HTTP status ${status}`;
-    socket.terminate();
+    if (!response.headers["content-type"]?.startsWith("text/plain")) return socket.terminate();
+    response.once("data", (chunk) => {
+      const explanation = chunk.toString().slice(0, EXPLANATION_LENGTH_MAX).trim();
+      if (!explanation.includes("_token=")) failure += `: ${explanation}`;
+      socket.terminate();
+    });
+    response.on("close", () => socket.terminate());
   });
   socket.on("open", () => listener.onOpen());
   socket.on("message", (data2, isBinary) => listener.onMessage(isBinary ? data2 : data2.toString()));
@@ -451,8 +458,8 @@ var ClosedError = class extends Error {
   name = "ClosedError";
 };
 var HandshakeError = class extends Error {
-  constructor(status) {
-    super(`the gateway refused the connection with HTTP status ${status}`);
+  constructor(status, reason) {
+    super(`the gateway refused the connection: ${reason}`);
     this.status = status;
   }
   status;
@@ -927,6 +934,9 @@ var OUTBOX_MESSAGES_MAX = 3e4;
 var OUTBOX_BYTES_MAX = 32 * 1024 * 1024;
 var ACK_DELAY_MS = 25;
 var WATERMARK_KEY = "watermark";
+function isWatermark(value) {
+  return typeof value === "string" && /.:\d+$/.test(value);
+}
 var Inbox = class {
   #journal;
   #owner;
@@ -1637,6 +1647,7 @@ var Subscriptions = class {
 // src/client.ts
 var SESSION_KEY = "session";
 var RESUMES_PER_URL = 5;
+var EVENT_NAMES = ["connected", "disconnected", "sessionLost", "rejoined", "backlog", "error", "frame"];
 var OncewireClient = class {
   #settings;
   #listeners = /* @__PURE__ */ new Map();
@@ -1714,13 +1725,15 @@ var OncewireClient = class {
   }
   /** Adds a listener, and returns the function that removes it. Add listeners before `start`, which may emit events. */
   on(name, listener) {
+    if (!EVENT_NAMES.includes(name)) throw new TypeError(`the events are ${EVENT_NAMES.join(", ")}; messages come from messages()`);
     const listeners = this.#listeners.get(name) ?? /* @__PURE__ */ new Set();
     this.#listeners.set(name, listeners.add(listener));
     return () => void listeners.delete(listener);
   }
   /**
    * Resumes the stored session or opens a new one. It keeps trying while the gateway is unreachable. It rejects with a
-   * `StoreError`, a `HandshakeError`, or a `ClosedError` if the client is stopped first. A client can be started once.
+   * `StoreError`, a `HandshakeError`, a `TypeError` if `getUrl` or `watermark` returns something invalid, or a `ClosedError` if the
+   * client is stopped first. A client can be started once.
    */
   async start() {
     if (this.#restored || this.#stopped) throw new ClosedError("a client can be started only once");
@@ -1876,6 +1889,7 @@ var OncewireClient = class {
   async #restore() {
     const stored = await this.#journal.open();
     const watermark = await this.#settings.watermark?.();
+    if (watermark && !isWatermark(watermark)) throw new TypeError("watermark must return a message's watermark, or nothing");
     this.#session = stored.get(SESSION_KEY);
     if (this.#session) this.#inbox.restore(this.#session.connectionId, stored, watermark);
     this.#groups.restore(stored);
@@ -1938,7 +1952,11 @@ var OncewireClient = class {
   /** Asks the application for a URL, and remembers its endpoint. */
   async #freshUrl() {
     const text = await this.#settings.getUrl();
-    if (!/^(ws|http)s?:/i.test(text) || !URL.canParse(text)) throw new TypeError("getUrl must return a ws: or wss: URL");
+    if (!/^(ws|http)s?:/i.test(text) || !URL.canParse(text)) {
+      const error2 = new TypeError("getUrl must return a client URL, such as ws://HOST/client/hubs/HUB?access_token=TOKEN");
+      this.#started.reject(error2);
+      throw error2;
+    }
     const url = new URL(text.replace(/^http/i, "ws"));
     url.hash = "";
     url.searchParams.set("oncewire_order", "strict");
@@ -2037,9 +2055,11 @@ var OncewireClient = class {
     if (this.#stopped) return;
     if (code === CLOSE_SESSION_ENDED && this.#session) this.#onSessionLost(this.#session, reason);
     const isFinal = this.#isUrlFresh && status !== void 0 && status >= 400 && status < 500 && status !== 408 && status !== 429;
-    if (!isFinal) return;
-    if (this.#hasStarted) this.#emit("error", new HandshakeError(status));
-    else this.#started.reject(new HandshakeError(status));
+    if (isFinal && this.#hasStarted) this.#emit("error", new HandshakeError(status, reason));
+    else if (isFinal) this.#started.reject(new HandshakeError(status, reason));
+    else if (!this.#hasStarted && this.#socketCount === 1 && code !== CLOSE_SESSION_ENDED && !this.#listeners.get("disconnected")?.size) {
+      console.warn(`oncewire-client: can't connect, and keeps trying: ${reason || `close code ${code}`}`);
+    }
   }
   #onSessionLost({ connectionId }, reason) {
     this.#journal.set(SESSION_KEY, this.#session = void 0);
@@ -2108,6 +2128,7 @@ function withDefaults(options) {
   const rules = [
     [typeof options.getUrl === "function", "getUrl must be a function"],
     [["received", "processed"].includes(acknowledge), 'acknowledge must be "received" or "processed"'],
+    [!options.watermark || typeof options.watermark === "function", "watermark must be a function"],
     [!options.watermark || acknowledge === "processed", 'watermark needs acknowledge: "processed"'],
     [Number.isInteger(maxOutstanding) && maxOutstanding >= 1 && maxOutstanding <= OUTSTANDING_MAX, `maxOutstanding must be 1 to ${OUTSTANDING_MAX}`],
     [Object.hasOwn(CODECS, protocol), 'protocol must be "json" or "protobuf"'],

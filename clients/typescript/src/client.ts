@@ -4,7 +4,7 @@ import { CLOSE_NORMAL, CLOSE_SESSION_ENDED, CLOSE_TO_RESUME, CODECS, Connection,
 import { ClosedError, HandshakeError, OutstandingLimitError, SessionLostError } from "./errors.js";
 import type { ConnectedFrame, Content, Downstream, MessageFrame, Metadata, Publish, Response, Upstream } from "./frames.js";
 import { Groups } from "./groups.js";
-import { type Envelope, Inbox, type Message } from "./inbox.js";
+import { type Envelope, Inbox, isWatermark, type Message } from "./inbox.js";
 import { Journal } from "./journal.js";
 import type * as Api from "./options.js";
 import { type Payload, toContent, toPayload } from "./payload.js";
@@ -18,6 +18,9 @@ const SESSION_KEY = "session";
 
 /** One in this many failed attempts to resume asks `getUrl` for the address, in case the gateway has moved. */
 const RESUMES_PER_URL = 5;
+
+/** A listener for any other name would never be called. */
+const EVENT_NAMES: (keyof Api.ClientEvents)[] = ["connected", "disconnected", "sessionLost", "rejoined", "backlog", "error", "frame"];
 
 /** What it takes to resume a session. */
 interface Session {
@@ -118,6 +121,7 @@ export class OncewireClient {
 
   /** Adds a listener, and returns the function that removes it. Add listeners before `start`, which may emit events. */
   on<Name extends keyof Api.ClientEvents>(name: Name, listener: (event: Api.ClientEvents[Name]) => void): () => void {
+    if (!EVENT_NAMES.includes(name)) throw new TypeError(`the events are ${EVENT_NAMES.join(", ")}; messages come from messages()`);
     const listeners = this.#listeners.get(name) ?? new Set();
     this.#listeners.set(name, listeners.add(listener));
     return () => void listeners.delete(listener);
@@ -125,7 +129,8 @@ export class OncewireClient {
 
   /**
    * Resumes the stored session or opens a new one. It keeps trying while the gateway is unreachable. It rejects with a
-   * `StoreError`, a `HandshakeError`, or a `ClosedError` if the client is stopped first. A client can be started once.
+   * `StoreError`, a `HandshakeError`, a `TypeError` if `getUrl` or `watermark` returns something invalid, or a `ClosedError` if the
+   * client is stopped first. A client can be started once.
    */
   async start(): Promise<Api.StartResult> {
     if (this.#restored || this.#stopped) throw new ClosedError("a client can be started only once");
@@ -305,6 +310,8 @@ export class OncewireClient {
     const stored = await this.#journal.open();
     // It is read only now, because until the store was locked, another process could have advanced it.
     const watermark = await this.#settings.watermark?.();
+    // If it were ignored, as that of another session is, messages would be processed twice.
+    if (watermark && !isWatermark(watermark)) throw new TypeError("watermark must return a message's watermark, or nothing");
     this.#session = stored.get<Session>(SESSION_KEY);
     if (this.#session) this.#inbox.restore(this.#session.connectionId, stored, watermark);
     this.#groups.restore(stored);
@@ -375,7 +382,11 @@ export class OncewireClient {
   async #freshUrl(): Promise<URL> {
     const text = await this.#settings.getUrl();
     // The errors of `URL` and `WebSocket` would quote the access token.
-    if (!/^(ws|http)s?:/i.test(text) || !URL.canParse(text)) throw new TypeError("getUrl must return a ws: or wss: URL");
+    if (!/^(ws|http)s?:/i.test(text) || !URL.canParse(text)) {
+      const error = new TypeError("getUrl must return a client URL, such as ws://HOST/client/hubs/HUB?access_token=TOKEN");
+      this.#started.reject(error);
+      throw error;
+    }
     const url = new URL(text.replace(/^http/i, "ws"));
     url.hash = "";
     // After a `TooManyRequests`, the gateway then keeps later publishes from passing the refused one.
@@ -484,9 +495,12 @@ export class OncewireClient {
     if (this.#stopped) return;
     if (code === CLOSE_SESSION_ENDED && this.#session) this.#onSessionLost(this.#session, reason);
     const isFinal = this.#isUrlFresh && status !== undefined && status >= 400 && status < 500 && status !== 408 && status !== 429;
-    if (!isFinal) return;
-    if (this.#hasStarted) this.#emit("error", new HandshakeError(status));
-    else this.#started.reject(new HandshakeError(status));
+    if (isFinal && this.#hasStarted) this.#emit("error", new HandshakeError(status, reason));
+    else if (isFinal) this.#started.reject(new HandshakeError(status, reason));
+    else if (!this.#hasStarted && this.#socketCount === 1 && code !== CLOSE_SESSION_ENDED && !this.#listeners.get("disconnected")?.size) {
+      // With a wrong address, `start` would otherwise wait in silence.
+      console.warn(`oncewire-client: can't connect, and keeps trying: ${reason || `close code ${code}`}`);
+    }
   }
 
   #onSessionLost({ connectionId }: Session, reason: string): void {
@@ -562,6 +576,7 @@ function withDefaults(options: Api.ClientOptions): Settings {
   const rules: [boolean, string][] = [
     [typeof options.getUrl === "function", "getUrl must be a function"],
     [["received", "processed"].includes(acknowledge), 'acknowledge must be "received" or "processed"'],
+    [!options.watermark || typeof options.watermark === "function", "watermark must be a function"],
     [!options.watermark || acknowledge === "processed", 'watermark needs acknowledge: "processed"'],
     [Number.isInteger(maxOutstanding) && maxOutstanding >= 1 && maxOutstanding <= OUTSTANDING_MAX, `maxOutstanding must be 1 to ${OUTSTANDING_MAX}`],
     [Object.hasOwn(CODECS, protocol), 'protocol must be "json" or "protobuf"'],

@@ -40,8 +40,11 @@ export class ClosedError extends Error {
 export class HandshakeError extends Error {
   override readonly name = "HandshakeError";
 
-  constructor(readonly status: number) {
-    super(`the gateway refused the connection with HTTP status ${status}`);
+  constructor(
+    readonly status: number,
+    reason: string,
+  ) {
+    super(`the gateway refused the connection: ${reason}`);
   }
 }
 

@@ -70,6 +70,11 @@ export interface InboxOwner {
   onBacklog(backlog: Backlog): void;
 }
 
+/** Whether `value` has the form of `Message.watermark`. */
+export function isWatermark(value: unknown): boolean {
+  return typeof value === "string" && /.:\d+$/.test(value);
+}
+
 export class Inbox {
   readonly #journal: Journal;
   readonly #owner: InboxOwner;

@@ -147,7 +147,7 @@ export type FrameEvent = { direction: "sent"; frame: Upstream; repeat: boolean }
 export interface ClientEvents {
   /** The session has a socket. For a new one whose URL asked for a rewind, the properties of `JoinResult` are set. */
   connected: JoinResult & { connectionId: string; userId?: string; resumed: boolean };
-  /** A socket, or an attempt to open one, has ended. The client dials again. */
+  /** A socket, or an attempt to open one, has ended. The client dials again. Without a listener, the first failure of `start` goes to the console. */
   disconnected: { code: number; reason: string };
   /** The session can't be resumed, and its undelivered messages are gone. The client opens a new one. */
   sessionLost: SessionLost;

@@ -214,7 +214,7 @@ async function features(t, deployment, application, protocol) {
 
   await t.test("start rejects a refused token, and close ends the session", async (t) => {
     const refused = clientOf(t, first, { protocol, getUrl: () => `${first.endpoint}/client/hubs/chat?access_token=wrong` });
-    await assert.rejects(refused.start(), { name: "HandshakeError", status: 401 });
+    await assert.rejects(refused.start(), { name: "HandshakeError", status: 401, message: /status 401: .*token/ });
     const store = memoryStore();
     const client = await open(t, first, { store });
     const { connectionId } = client;

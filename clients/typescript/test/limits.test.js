@@ -149,9 +149,29 @@ test("a malformed frame, a failing listener and a failing getUrl cost no message
   peer.deliver(1, "arrives");
   assert.equal((await next(client.messages())).data.text, "arrives");
 
-  const other = clientOf(t, undefined, { getUrl: () => "ws://[?access_token=secret" });
+  const other = clientOf(t, undefined, { getUrl: () => Promise.reject(new Error("the application's server is down")) });
   const started = assert.rejects(other.start(), { name: "ClosedError" });
   await until("a second attempt", () => other.events.error.length > 1);
-  assert.doesNotMatch(other.events.error[0].message, /secret/);
   await Promise.all([other.close(), started]);
+});
+
+test("mistakes that no retry can cure are reported at once", async (t) => {
+  for (const url of [undefined, "Endpoint=http://gateway;AccessKey=secret", "ws://[?access_token=secret"]) {
+    await assert.rejects(clientOf(t, undefined, { getUrl: () => url }).start(), { name: "TypeError", message: /^getUrl must(?!.*secret)/ });
+  }
+  for (const sequenceId of [7, "7"]) {
+    await assert.rejects(setUp(t, { acknowledge: "processed", watermark: () => sequenceId }), { name: "TypeError", message: /^watermark must/ });
+  }
+  assert.throws(() => clientOf(t).on("group-message", () => {}), { name: "TypeError", message: /messages\(\)/ });
+});
+
+test("a start that can't connect says so once", async (t) => {
+  const warn = t.mock.method(console, "warn", () => {});
+  let attempts = 0;
+  const client = new OncewireClient({ getUrl: () => (attempts++, "ws://127.0.0.1:1/client/hubs/chat?access_token=secret") });
+  t.after(() => client.close());
+  client.start().catch(() => {});
+  await until("a third attempt", () => attempts >= 3);
+  assert.equal(warn.mock.callCount(), 1);
+  assert.match(warn.mock.calls[0].arguments[0], /keeps trying(?!.*secret)/);
 });

@@ -23,7 +23,8 @@ export declare class OncewireClient {
     on<Name extends keyof Api.ClientEvents>(name: Name, listener: (event: Api.ClientEvents[Name]) => void): () => void;
     /**
      * Resumes the stored session or opens a new one. It keeps trying while the gateway is unreachable. It rejects with a
-     * `StoreError`, a `HandshakeError`, or a `ClosedError` if the client is stopped first. A client can be started once.
+     * `StoreError`, a `HandshakeError`, a `TypeError` if `getUrl` or `watermark` returns something invalid, or a `ClosedError` if the
+     * client is stopped first. A client can be started once.
      */
     start(): Promise<Api.StartResult>;
     /**

@@ -29,7 +29,7 @@ export declare class ClosedError extends Error {
 export declare class HandshakeError extends Error {
     readonly status: number;
     readonly name = "HandshakeError";
-    constructor(status: number);
+    constructor(status: number, reason: string);
 }
 /** The store can't be read or written. `cause` has the underlying error, if there is one. */
 export declare class StoreError extends Error {

@@ -55,6 +55,8 @@ export interface InboxOwner {
     acknowledge(sequenceId: number): void;
     onBacklog(backlog: Backlog): void;
 }
+/** Whether `value` has the form of `Message.watermark`. */
+export declare function isWatermark(value: unknown): boolean;
 export declare class Inbox {
     #private;
     constructor(journal: Journal, owner: InboxOwner);

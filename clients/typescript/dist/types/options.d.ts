@@ -148,7 +148,7 @@ export interface ClientEvents {
         userId?: string;
         resumed: boolean;
     };
-    /** A socket, or an attempt to open one, has ended. The client dials again. */
+    /** A socket, or an attempt to open one, has ended. The client dials again. Without a listener, the first failure of `start` goes to the console. */
     disconnected: {
         code: number;
         reason: string;

@@ -5,6 +5,9 @@ import WebSocket from "ws";
 
 import type { OpenSocket } from "../socket.js";
 
+/** How much of a refused handshake's body goes into the reason, in characters. */
+const EXPLANATION_LENGTH_MAX = 500;
+
 export const openSocket: OpenSocket = (url, subprotocol, listener) => {
   const socket = new WebSocket(url, subprotocol, { perMessageDeflate: false });
   let transport: Socket | undefined;
@@ -14,7 +17,14 @@ export const openSocket: OpenSocket = (url, subprotocol, listener) => {
   socket.on("unexpected-response", (_, response) => {
     status = response.statusCode;
     failure = `HTTP status ${status}`;
-    socket.terminate();
+    // The gateway explains a refusal in plain text. The error page of a proxy may quote the URL, and so the access token.
+    if (!response.headers["content-type"]?.startsWith("text/plain")) return socket.terminate();
+    response.once("data", (chunk: Buffer) => {
+      const explanation = chunk.toString().slice(0, EXPLANATION_LENGTH_MAX).trim();
+      if (!explanation.includes("_token=")) failure += `: ${explanation}`;
+      socket.terminate();
+    });
+    response.on("close", () => socket.terminate());
   });
   socket.on("open", () => listener.onOpen());
   socket.on("message", (data: Buffer, isBinary) => listener.onMessage(isBinary ? data : data.toString()));

@@ -368,6 +368,13 @@ test("a REST request without an SDK reaches a client", async (t) => {
   await client.printed(/^hello over REST$/);
 });
 
+test("curl takes a message through a subscription", async (t) => {
+  const reader = await Reader.start(t);
+  await dev(reader);
+  const lines = await reader.run(REST.block("sh", "api()") + REST.block("sh", "api PUT")).done();
+  assert.equal(JSON.parse(lines.at(-1)).completed, 1, lines.join("\n"));
+});
+
 test("a backup is created while the gateway runs", async (t) => {
   const reader = await Reader.start(t);
   const gateway = await dev(reader);
