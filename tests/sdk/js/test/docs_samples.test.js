@@ -370,6 +370,10 @@ test("a REST request without an SDK reaches a client", async (t) => {
 
 test("curl takes a message through a subscription", async (t) => {
   const reader = await Reader.start(t);
+  const request = `const [method, url, header, body] = process.argv.slice(1);
+    const headers = [header.split(": "), ["content-type", "application/json"]];
+    fetch(url, { method, headers, body: body || undefined }).then((response) => response.text()).then(console.log);`;
+  await reader.substitute("curl", `exec "${process.execPath}" -e '${request}' "$5" "$6" "$8" "\${12}"`);
   await dev(reader);
   const lines = await reader.run(REST.block("sh", "api()") + REST.block("sh", "api PUT")).done();
   assert.equal(JSON.parse(lines.at(-1)).completed, 1, lines.join("\n"));
