@@ -2179,14 +2179,15 @@ function sessionStore(name) {
 }
 function write(prefix, changes) {
   const before = new Map([...changes.keys()].map((key) => [key, sessionStorage.getItem(prefix + key) ?? void 0]));
-  const replace = (values) => {
-    for (const key of values.keys()) sessionStorage.removeItem(prefix + key);
+  const apply = (values) => {
+    for (const [key, value] of values) if (value === void 0) sessionStorage.removeItem(prefix + key);
     for (const [key, value] of values) if (value !== void 0) sessionStorage.setItem(prefix + key, value);
   };
   try {
-    replace(changes);
+    apply(changes);
   } catch (error2) {
-    replace(before);
+    for (const key of changes.keys()) sessionStorage.removeItem(prefix + key);
+    apply(before);
     throw error2;
   }
 }

@@ -50,14 +50,16 @@ export function sessionStore(name: string): Store {
 /** A reload can't interrupt a synchronous function, so only a full storage could leave a part of the changes. */
 function write(prefix: string, changes: Changes): void {
   const before = new Map([...changes.keys()].map((key) => [key, sessionStorage.getItem(prefix + key) ?? undefined]));
-  const replace = (values: Changes) => {
-    for (const key of values.keys()) sessionStorage.removeItem(prefix + key);
+  const apply = (values: Changes) => {
+    for (const [key, value] of values) if (value === undefined) sessionStorage.removeItem(prefix + key);
     for (const [key, value] of values) if (value !== undefined) sessionStorage.setItem(prefix + key, value);
   };
   try {
-    replace(changes);
+    apply(changes);
   } catch (error) {
-    replace(before);
+    // With the new values gone, the old ones fit again in any order.
+    for (const key of changes.keys()) sessionStorage.removeItem(prefix + key);
+    apply(before);
     throw error;
   }
 }

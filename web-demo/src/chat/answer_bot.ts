@@ -40,7 +40,7 @@ export class AnswerBot {
   /** Continues the previous page's answer, if there is one. Calls `onChange` when `isBusy` changes. */
   constructor(onChange: () => void) {
     this.#onChange = onChange;
-    if (sessionStorage.getItem(BUSY_KEY) !== null) this.#idle = this.#run(undefined);
+    if (sessionStorage.getItem(BUSY_KEY) !== null) this.#idle = this.#run(undefined, Date.now());
   }
 
   get isBusy(): boolean {
@@ -56,11 +56,12 @@ export class AnswerBot {
   answer(group: string): void {
     if (this.#isBusy) return;
     this.#setBusy(true);
-    this.#idle = this.#idle.then(() => this.#run(group));
+    const askedAt = Date.now();
+    this.#idle = this.#idle.then(() => this.#run(group, askedAt));
   }
 
-  /** Publishes the rest of the stored stream, or else a new one in `group`. */
-  async #run(group: string | undefined): Promise<void> {
+  /** Publishes the rest of the stored stream, or else a new one in `group` whose first part was due at `askedAt`. */
+  async #run(group: string | undefined, askedAt: number): Promise<void> {
     const client = new OncewireClient({ getUrl: async () => (await negotiate(USER)).url, store: sessionStore("chat-bot") });
     client.on("error", reportUnlessOffline);
     this.#client = client;
@@ -68,7 +69,7 @@ export class AnswerBot {
     try {
       // A duplicate of this tab finds no stream, because the original still owns the store.
       const { streams, state } = await client.start();
-      const startedAt: number = streams[0] ? state : Date.now();
+      const startedAt: number = streams[0] ? state : askedAt;
       const stream = streams[0] ?? (group && (await client.openStream(group, { idleTimeoutMs: IDLE_TIMEOUT_MS, state: startedAt })));
       if (!stream) return;
       this.#setBusy(true);
