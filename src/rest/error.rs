@@ -272,6 +272,10 @@ impl From<SubscriptionError> for RestError {
                 "deadLetterGroup",
                 "Nothing would keep the dead letters. First give deadLetterGroup a subscription or a history rule.",
             ),
+            SubscriptionError::DeadLetterCycle => Self::bad_request(
+                "deadLetterGroup",
+                "The dead letters would return to this subscription, through the deadLetterGroup of others.",
+            ),
         }
     }
 }

@@ -1468,7 +1468,7 @@ components:
           default: [1, 5, 30]
         outstandingMax: { type: integer, minimum: 1, maximum: 1000, default: 100, description: The most messages in progress. }
         deadLetterGroup:
-          description: The group for dead messages. It needs a subscription or history of its own, and must not match `groups`.
+          description: The group for dead messages. It needs a subscription or history of its own, and must not lead back to `groups`.
           type: string
           nullable: true
         retentionSeconds: { type: integer, minimum: 60, maximum: 2592000, default: 604800, description: The age at which a message is dead. }

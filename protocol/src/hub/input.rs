@@ -69,7 +69,7 @@ pub enum Input {
     /// Sets the clients' rate limits.
     SetRateLimits(Box<RateLimits>),
     /// Sets the epoch of the hub's log, which is part of every position. Pass it before any socket or
-    /// command.
+    /// command. Subscriptions deliver nothing until then.
     SetEpoch(LogEpoch),
     /// Sequence acks or eviction work are waiting:
     /// [`Shard::poll_wakeup`](super::Shard::poll_wakeup) has completed.

@@ -259,7 +259,10 @@ impl Shard {
             Input::PresenceEventsDone(keys) => features.presence.on_events_done(ctx, keys),
             Input::SetNotifyDisconnected(is_enabled) => features.notifications.set_enabled(is_enabled),
             Input::SetRateLimits(rate_limits) => self.rate_limits = *rate_limits,
-            Input::SetEpoch(epoch) => self.epoch = epoch,
+            Input::SetEpoch(epoch) => {
+                features.subscriptions.has_epoch = true;
+                self.epoch = epoch;
+            }
             Input::Wakeup => features.ack_floors.schedule(ctx),
             Input::EndAllSessions => end::end_all_sessions(ctx),
             Input::FlushAckFloors => {

@@ -7,7 +7,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::allocation_bytes;
-use super::limits::{METADATA_BYTES_MAX, METADATA_KEY_BYTES_MAX, METADATA_VALUE_BYTES_MAX};
+use super::limits::{
+    METADATA_ADDED_BYTES_MAX, METADATA_BYTES_MAX, METADATA_KEY_BYTES_MAX, METADATA_VALUE_BYTES_MAX,
+};
 
 /// The data type of a payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -112,7 +114,10 @@ struct PackedEntries {
     ends: Box<[u16]>,
 }
 
-const _: () = assert!(METADATA_BYTES_MAX <= u16::MAX as usize, "end offsets must fit in a u16");
+const _: () = assert!(
+    METADATA_BYTES_MAX + METADATA_ADDED_BYTES_MAX <= u16::MAX as usize,
+    "end offsets must fit in a u16"
+);
 
 impl Metadata {
     /// Validates `entries` and builds the metadata.
@@ -123,9 +128,15 @@ impl Metadata {
     pub fn new<K: AsRef<str>, V: AsRef<str>>(
         entries: impl IntoIterator<Item = (K, V)>,
     ) -> Result<Self, MetadataError> {
-        let mut metadata = MetadataBuilder::default();
-        entries.into_iter().try_for_each(|(key, value)| metadata.insert(key.as_ref(), value.as_ref()))?;
-        Ok(metadata.build())
+        MetadataBuilder::default().build_with(entries)
+    }
+
+    /// Like [`Metadata::new`], for a stored or delivered message. That may be a dead letter, to whose metadata
+    /// the gateway has added.
+    pub(crate) fn delivered<K: AsRef<str>, V: AsRef<str>>(
+        entries: impl IntoIterator<Item = (K, V)>,
+    ) -> Result<Self, MetadataError> {
+        MetadataBuilder::delivered().build_with(entries)
     }
 
     /// Returns true if there are no entries.
@@ -178,9 +189,24 @@ pub struct MetadataBuilder {
     entries: BTreeMap<Box<str>, Box<str>>,
     /// The total length of the keys and values so far.
     bytes: usize,
+    /// The bytes by which a value and the total may exceed their limits.
+    extra_bytes: usize,
 }
 
 impl MetadataBuilder {
+    /// Returns a builder with the limits of [`Metadata::delivered`].
+    pub(super) fn delivered() -> Self {
+        Self { extra_bytes: METADATA_ADDED_BYTES_MAX, ..Self::default() }
+    }
+
+    fn build_with<K: AsRef<str>, V: AsRef<str>>(
+        mut self,
+        entries: impl IntoIterator<Item = (K, V)>,
+    ) -> Result<Metadata, MetadataError> {
+        entries.into_iter().try_for_each(|(key, value)| self.insert(key.as_ref(), value.as_ref()))?;
+        Ok(self.build())
+    }
+
     /// Validates and adds one entry.
     ///
     /// # Errors
@@ -192,11 +218,11 @@ impl MetadataBuilder {
         if key.is_empty() || key.len() > METADATA_KEY_BYTES_MAX || !key.bytes().all(is_tchar) {
             return Err(MetadataError::Key);
         }
-        if value.len() > METADATA_VALUE_BYTES_MAX || !value.is_ascii() {
+        if value.len() > METADATA_VALUE_BYTES_MAX + self.extra_bytes || !value.is_ascii() {
             return Err(MetadataError::Value);
         }
         let bytes = self.bytes + key.len() + value.len();
-        if bytes > METADATA_BYTES_MAX {
+        if bytes > METADATA_BYTES_MAX + self.extra_bytes {
             return Err(MetadataError::TooLarge);
         }
         match self.entries.entry(key.into()) {
@@ -218,7 +244,7 @@ impl MetadataBuilder {
         let mut ends = Vec::with_capacity(2 * self.entries.len());
         for part in self.entries.iter().flat_map(|(key, value)| [key, value]) {
             text.push_str(part);
-            // The cast is lossless: the length is at most `METADATA_BYTES_MAX`.
+            // The cast is lossless: `insert` limits the length.
             ends.push(text.len() as u16);
         }
         Metadata(Some(Arc::new(PackedEntries { text: text.into(), ends: ends.into() })))

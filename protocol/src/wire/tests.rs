@@ -204,3 +204,17 @@ fn a_large_response_is_fragmented() {
         assert_eq!(sent[10 + FRAME_PAYLOAD_BYTES_MAX], 0x80);
     }
 }
+
+#[test]
+fn a_client_accepts_a_dead_letter_whose_metadata_exceeds_the_limits_of_a_publish() {
+    let TransactionMessage { group, payload, .. } = item(PayloadKind::Text, "x");
+    let metadata = Metadata::delivered([("source-group", "v".repeat(9_216))]).unwrap();
+    let message = Message::new(Sender::Group { group, user_id: None }, payload, metadata);
+    for (encoding, kind) in [(Encoding::Json, FrameKind::Text), (Encoding::Protobuf, FrameKind::Binary)] {
+        let mut frame = BytesMut::new();
+        encode_message(encoding, &message).write_message(None, &mut frame);
+        let expected = ServerMessage::Message { message: message.clone(), sequence_id: None };
+        // The header of a frame of this size has 4 bytes.
+        assert_eq!(decode_downstream(encoding, kind, &frame.freeze().slice(4..)), Ok(expected));
+    }
+}

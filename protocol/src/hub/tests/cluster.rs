@@ -9,7 +9,7 @@ use crate::hub::{
     Action, Attachment, CommandResult, Input, LEVEL_EXACTLY_ONCE, NewSession, OpenId, Shard, ShardConfig,
     ShardId,
 };
-use crate::log::{NodeName, Offset, Record, Rules};
+use crate::log::{LogEpoch, NodeName, Offset, Record, Rules};
 use crate::wire::Subprotocol;
 
 pub const A: usize = 0;
@@ -62,6 +62,7 @@ impl Cluster {
             world.shard_id = ShardId { index, count: 2 };
             world.start();
             world.shard.features.presence.set_directory(directory);
+            world.handle(Input::SetEpoch(LogEpoch(0)));
             world
         };
         let nodes: Vec<_> = (0..).zip(Directory::for_shards(2)).map(node).collect();
@@ -98,6 +99,7 @@ impl Cluster {
         self[node].is_fenced = false;
         let notify_disconnected = self[node].notify_disconnected;
         self[node].handle(Input::SetNotifyDisconnected(notify_disconnected));
+        self[node].handle(Input::SetEpoch(LogEpoch(0)));
         self.catch_up(node);
         self.append_start_record(node, self.log.len() as u64);
     }

@@ -12,8 +12,8 @@ use super::super::*;
 use crate::hub::checkpoint::inventory::Inventory;
 use crate::log::{
     Audience, Body, CheckpointChange, DeliveryCounts, Disconnected, EndReason, FailureCertainty,
-    HandlerReply, IdempotencyKey, MessageIdRules, Permission, PresenceNotification, ProducerEpoch, Record,
-    RequestDigest, Rules, Selection, Sent, SessionIdentity, WorkerChange,
+    HandlerReply, IdempotencyKey, LogEpoch, MessageIdRules, Permission, PresenceNotification, ProducerEpoch,
+    Record, RequestDigest, Rules, Selection, Sent, SessionIdentity, WorkerChange,
 };
 use crate::session::testing::drain;
 use crate::session::{OutboxLimits, Ping, Request, TransmitStatus};
@@ -227,6 +227,7 @@ impl World {
         self.handle(Input::SetNotifyDisconnected(self.notify_disconnected));
         self.log.push(Arc::new(Shard::booted_record(BootId(self.boots), self.now, self.notify_disconnected)));
         self.apply();
+        self.handle(Input::SetEpoch(LogEpoch(0)));
     }
 
     pub fn handle(&mut self, input: Input) {

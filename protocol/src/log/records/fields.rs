@@ -96,5 +96,5 @@ pub fn encode_metadata(metadata: &Metadata) -> Vec<stored::MetadataEntry> {
 
 pub fn decode_metadata(entries: &[stored::MetadataEntry]) -> Result<Metadata, RecordError> {
     let entries = entries.iter().map(|entry| (&entry.key, &entry.value));
-    Metadata::new(entries).map_err(|_| RecordError::Invalid("metadata"))
+    Metadata::delivered(entries).map_err(|_| RecordError::Invalid("metadata"))
 }

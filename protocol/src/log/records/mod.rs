@@ -551,6 +551,11 @@ impl Body {
         }
     }
 
+    /// Returns the approximate encoded size in bytes, without encoding the body.
+    pub(crate) fn encoded_bytes(&self) -> usize {
+        self.size().encoded
+    }
+
     fn size(&self) -> Size {
         match self {
             Self::Booted { .. } | Self::NodeGone(_) | Self::Refused(_) => Size::default(),

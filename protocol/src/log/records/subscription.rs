@@ -247,6 +247,9 @@ pub enum SubscriptionError {
     /// Nothing would store the dead letters.
     #[error("The dead letter group needs a subscription or history of its own. Create that first.")]
     DeadLettersNotKept,
+    /// The subscription would get its own dead letters back, as dead letters of other subscriptions.
+    #[error("The dead letters would return to this subscription.")]
+    DeadLetterCycle,
 }
 
 impl DeliveryId {

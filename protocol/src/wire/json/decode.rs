@@ -351,7 +351,7 @@ fn message(frame: &Bytes, object: &Object<'_>) -> Result<ServerMessage, DecodeEr
     let message = Message {
         sender,
         payload: payload(frame, object)?.ok_or(Property::Data.invalid())?,
-        metadata: object.metadata(Property::Metadata)?.unwrap_or_default(),
+        metadata: object.delivered_metadata(Property::Metadata)?.unwrap_or_default(),
         revision: object.integer(Property::Revision)?,
         detail: MessageDetail::decode(stream_part(object)?, delivery(object)?),
     };

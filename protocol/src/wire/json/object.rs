@@ -185,8 +185,23 @@ impl<'a> Object<'a> {
     }
 
     pub(super) fn metadata(&self, property: Property) -> Result<Option<Metadata>, DecodeError> {
+        self.build_metadata(property, MetadataBuilder::default())
+    }
+
+    /// Like `metadata`, with the limits of [`Metadata::delivered`].
+    pub(super) fn delivered_metadata(&self, property: Property) -> Result<Option<Metadata>, DecodeError> {
+        self.build_metadata(property, MetadataBuilder::delivered())
+    }
+
+    fn build_metadata(
+        &self,
+        property: Property,
+        builder: MetadataBuilder,
+    ) -> Result<Option<Metadata>, DecodeError> {
         let Some(text) = self.non_null_text(property) else { return Ok(None) };
-        let CheckedMetadata(metadata) = serde_json::from_str(text).map_err(|_| property.invalid())?;
+        let mut deserializer = serde_json::Deserializer::from_str(text);
+        let metadata =
+            deserializer.deserialize_map(MetadataVisitor(builder)).map_err(|_| property.invalid())?;
         Ok(Some(metadata?))
     }
 }
@@ -323,34 +338,25 @@ impl<'de> Deserialize<'de> for Name {
     }
 }
 
-/// The result of validating a JSON object of strings as metadata. Duplicate keys are an error here.
-struct CheckedMetadata(Result<Metadata, MetadataError>);
+/// Validates a JSON object of strings as metadata. Duplicate keys are an error here.
+struct MetadataVisitor(MetadataBuilder);
 
-impl<'de> Deserialize<'de> for CheckedMetadata {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+impl<'de> Visitor<'de> for MetadataVisitor {
+    type Value = Result<Metadata, MetadataError>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object of strings")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
         #[derive(serde::Deserialize)]
         struct Text<'a>(#[serde(borrow)] Cow<'a, str>);
 
-        struct MetadataVisitor;
-
-        impl<'de> Visitor<'de> for MetadataVisitor {
-            type Value = CheckedMetadata;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("an object of strings")
-            }
-
-            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
-                let mut metadata = MetadataBuilder::default();
-                let mut result = Ok(());
-                while let Some((Text(key), Text(value))) = map.next_entry()? {
-                    result = result.and_then(|()| metadata.insert(&key, &value));
-                }
-                Ok(CheckedMetadata(result.map(|()| metadata.build())))
-            }
+        let (Self(mut metadata), mut result) = (self, Ok(()));
+        while let Some((Text(key), Text(value))) = map.next_entry()? {
+            result = result.and_then(|()| metadata.insert(&key, &value));
         }
-
-        deserializer.deserialize_map(MetadataVisitor)
+        Ok(result.map(|()| metadata.build()))
     }
 }
 

@@ -318,7 +318,7 @@ fn message(frame: &Bytes, data: schema::DataMessage) -> Result<ServerMessage, De
     let message = Message {
         sender,
         payload: payload(frame, data.data)?.ok_or(DecodeError::Property("data"))?,
-        metadata: metadata(&data.metadata)?,
+        metadata: Metadata::delivered(&data.metadata)?,
         revision: data.revision,
         detail: MessageDetail::decode(data.stream.map(stream_part).transpose()?, data.delivery.map(delivery)),
     };

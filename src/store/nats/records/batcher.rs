@@ -37,6 +37,20 @@ const BATCH_BYTES_MAX: usize = 256 << 10;
 /// limit of a log or queue.
 pub const RESERVE_BYTES: u64 = 64 << 20;
 
+/// The most bytes by which a subscription's copy of a message, for a worker or as a dead letter, is larger than
+/// the record that published it.
+pub const COPY_OVERHEAD_BYTES: usize = 16 << 10;
+
+/// Returns the bytes that a record must leave unused of the largest NATS message. A message whose copy is too
+/// large to be stored would block its subscription for ever.
+fn copy_overhead(body: &Body) -> usize {
+    match body {
+        Body::Published(_) | Body::Sent(_) => COPY_OVERHEAD_BYTES,
+        Body::Transaction(transaction) if transaction.advanced.is_none() => COPY_OVERHEAD_BYTES,
+        _ => 0,
+    }
+}
+
 /// Returns true if a log or queue that is `excess` bytes over its limit still accepts this record.
 pub fn fits_reserve(body: &Body, excess: u64) -> bool {
     match body.info().class {
@@ -181,9 +195,11 @@ impl Batcher {
     /// Queues records after those of all earlier calls. The returned receiver gets the outcome.
     pub fn push(&self, records: Vec<Arc<Record>>) -> Result<oneshot::Receiver<Result<()>>> {
         let encoded = EncodedRecords::new(&records);
-        let largest_record_bytes = encoded.sizes_from(0).max().unwrap_or(0);
-        if HEADER_BYTES + largest_record_bytes > self.connection().payload_bytes_max() {
-            return Err(definite(StoreErrorCause::TooLarge { bytes: largest_record_bytes }));
+        let bytes_max = self.connection().payload_bytes_max().saturating_sub(HEADER_BYTES);
+        for (bytes, record) in encoded.sizes_from(0).zip(&records) {
+            if bytes + copy_overhead(&record.body) > bytes_max {
+                return Err(definite(StoreErrorCause::TooLarge { bytes }));
+            }
         }
         let bytes =
             encoded.memory_bytes() + records.iter().map(|record| record.memory_bytes()).sum::<usize>();

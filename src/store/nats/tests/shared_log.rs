@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::store::nats::client::stream::StoredMessage;
-use crate::store::nats::records::batcher::QUEUE_BYTES_MAX;
+use crate::store::nats::records::batcher::{COPY_OVERHEAD_BYTES, QUEUE_BYTES_MAX};
 use crate::store::nats::records::fetcher::BUFFER_BYTES_MAX;
 use crate::store::nats::records::record_batch::{
     BATCH_RECORDS_MAX, BATCHERS_MAX, BatchHeader, ContinuityChecker, EncodedRecords, RecordBatch,
@@ -49,10 +49,11 @@ async fn long_hub_names_with_punctuation_get_distinct_streams() {
 
 #[tokio::test]
 #[ignore = "needs nats-server"]
-async fn a_long_append_is_split_and_a_record_over_max_payload_is_refused() {
+async fn a_long_append_is_split_and_a_message_whose_copy_could_exceed_max_payload_is_refused() {
     let nats = Nats::start_with(1, "max_payload: 2MB").unwrap();
     let (writer, reader) = (connect_log(settings(&nats)).await, connect_log(settings(&nats)).await);
-    let error = writer.append(vec![record(7, 8), record(7, 2 << 20)]).await.unwrap_err();
+    let bytes_max = (2 << 20) - COPY_OVERHEAD_BYTES;
+    let error = writer.append(vec![record(7, 8), record(7, bytes_max)]).await.unwrap_err();
     assert!(matches!(
         error,
         StoreError { certainty: FailureCertainty::Definite, cause: StoreErrorCause::TooLarge { .. } }
@@ -60,7 +61,7 @@ async fn a_long_append_is_split_and_a_record_over_max_payload_is_refused() {
     let count = BATCH_RECORDS_MAX as u64 + 1;
     writer.append(records(0..count)).await.unwrap();
     writer.append(Vec::new()).await.unwrap();
-    writer.append(vec![record(count, (2 << 20) - 2048)]).await.unwrap();
+    writer.append(vec![record(count, bytes_max - 2048)]).await.unwrap();
     let read = read(&mut reader.tail(Offset(0)), count as usize + 1).await;
     assert!(read.iter().map(|(_, number)| *number).eq(0..=count));
     assert_eq!(read[BATCH_RECORDS_MAX - 1].0, Offset(2 * 4096 - 1), "the first batch is full");

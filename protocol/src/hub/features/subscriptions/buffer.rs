@@ -17,6 +17,13 @@ use super::queue::Subscription;
 use super::scan::LogScan;
 use crate::hub::features::retention::retained_log::RetainedLog;
 use crate::log::{MessageRef, Offset, QueuedMessage, Time};
+use crate::session::MemoryBudget;
+
+/// Returns true if buffers may take messages that are not needed yet. They must not use up the memory that
+/// requests need.
+pub fn has_spare_memory(budget: &MemoryBudget) -> bool {
+    budget.hub_state_bytes() < budget.hub_state_bytes_max() / 2
+}
 
 /// Messages of one subscription that the leader has in memory.
 #[derive(Debug)]

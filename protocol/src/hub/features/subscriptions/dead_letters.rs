@@ -13,6 +13,7 @@ pub struct DeadLetter<'a> {
 
 impl DeadLetter<'_> {
     /// Returns the message for the dead letter group. Its metadata also says where it came from, and why.
+    /// These entries replace the publisher's, so that it can't forge them.
     pub fn to_item(
         self,
         subscription: &SubscriptionName,
@@ -27,13 +28,11 @@ impl DeadLetter<'_> {
             ("position", Position::new(epoch, message.origin.offset).to_text()),
             ("attempts", attempts.to_string()),
         ];
-        let metadata = additions.iter().fold(message.metadata.clone(), |metadata, (key, value)| {
-            // The publisher's metadata is never dropped to make space, and the queue must not block. So an
-            // entry that exceeds a limit is left out.
-            let others = || metadata.iter().filter(|(other, _)| other != key);
-            let extended = Metadata::new(others().chain([(*key, value.as_str())]));
-            extended.or_else(|_| Metadata::new(others())).unwrap_or_default()
-        });
+        let others =
+            message.metadata.iter().filter(|(key, _)| additions.iter().all(|(added, _)| added != key));
+        let entries = others.chain(additions.iter().map(|(key, value)| (*key, value.as_str())));
+        // This can't fail, because the limits of delivered metadata allow for the longest additions.
+        let metadata = Metadata::delivered(entries).unwrap_or_else(|_| message.metadata.clone());
         let selection = Selection::unfiltered(Audience::Group(group.clone()));
         let message = Sent { selection, ttl_seconds: 0, payload: message.payload.clone(), metadata };
         TransactionItem { message, no_echo: false }

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::buffer::Buffer;
+use super::buffer::{Buffer, has_spare_memory};
 use super::forecast::{self, Forecast};
 use super::plan::{Plan, Planner};
 use super::queue::Subscription;
@@ -16,6 +16,9 @@ use crate::log::{BacklogPolicy, Body, MessageRef, Offset, Time};
 
 /// The maximum number of a hub's scans in flight.
 pub const SCANS_MAX: usize = 4;
+/// No further record is appended while the leader's records in flight have this size, in bytes. One message
+/// may be copied for a thousand subscriptions, which would otherwise fill the store's queue for all writers.
+const APPENDING_BYTES_MAX: usize = 8 << 20;
 /// The memory for one subscription's buffer, in bytes. Scans may exceed it by half, and by one message.
 const BUFFER_BYTES_MAX: usize = 1 << 20;
 /// The memory that the buffers of a hub's subscriptions share equally, in bytes.
@@ -36,6 +39,13 @@ pub struct Leader {
     /// The subscriptions that wait for their turn to scan.
     scan_queue: VecDeque<Offset>,
     scans_in_flight: usize,
+    /// The size of each subscription's record in flight, in bytes. The next is planned from the fold that
+    /// includes it.
+    appending: BTreeMap<Offset, usize>,
+    /// The sum of `appending`.
+    appending_bytes: usize,
+    /// The subscriptions that wait for `appending_bytes` to fall below its limit.
+    append_queue: VecDeque<Offset>,
     /// The counter in the key of this shard's last record that the forecasts include.
     forecast_through: u64,
     /// This shard's records up to this counter are taken to be no longer in flight.
@@ -55,8 +65,8 @@ struct Duty {
     forecast: Forecast,
     /// The time at which this boot began to lead, or the log was last unavailable.
     available_since: Time,
-    /// True while a record is in flight. The next is planned from the fold that includes it.
-    is_appending: bool,
+    /// True while the subscription is in `Leader::append_queue`.
+    is_queued: bool,
     is_scanning: bool,
     /// After a failed append or scan, the time of the next try.
     paused_until: Time,
@@ -70,7 +80,7 @@ impl Duty {
             counted_bytes: 0,
             forecast: Forecast::default(),
             available_since: now,
-            is_appending: false,
+            is_queued: false,
             is_scanning: false,
             paused_until: Time(0),
             deadline: None,
@@ -87,6 +97,9 @@ impl Leader {
             duties,
             scan_queue: VecDeque::new(),
             scans_in_flight: 0,
+            appending: BTreeMap::new(),
+            appending_bytes: 0,
+            append_queue: VecDeque::new(),
             forecast_through: 0,
             resolved_through: 0,
             buffered_bytes: 0,
@@ -134,11 +147,13 @@ impl Leader {
                 && let Some(message) = source.queued_message(origin, record.time)
             {
                 buffer.prune(subscription);
-                // Buffers are optional, so they must not use up the memory that requests need.
-                let has_memory = ctx.budget.hub_state_bytes() < ctx.budget.hub_state_bytes_max() / 2;
-                let fits =
-                    has_memory && buffer.bytes() + message.memory_bytes() <= buffer_bytes_max(subscriptions);
-                let is_awaited = || buffer.bytes() == 0 && subscription.workers.picker().pick(0).is_some();
+                let fits = has_spare_memory(ctx.budget)
+                    && buffer.bytes() + message.memory_bytes() <= buffer_bytes_max(subscriptions);
+                let is_awaited = || {
+                    buffer.bytes() == 0
+                        && subscription.free_places() > 0
+                        && subscription.workers.picker().pick(0).is_some()
+                };
                 let is_kept = fits || is_awaited();
                 buffer.push(message, is_kept);
             }
@@ -148,8 +163,9 @@ impl Leader {
     /// Notes that the record in flight for a subscription has been read back, or has definitely failed. After
     /// a failure, the next record waits until `retry_at`.
     pub fn on_resolved(&mut self, id: Offset, retry_at: Time) {
+        self.appending_bytes -= self.appending.remove(&id).unwrap_or(0);
         if let Some(duty) = self.duties.get_mut(&id) {
-            (duty.is_appending, duty.paused_until) = (false, duty.paused_until.max(retry_at));
+            duty.paused_until = duty.paused_until.max(retry_at);
             self.changed.insert(id);
         }
     }
@@ -221,6 +237,12 @@ impl Leader {
             let may_skip = |found: &&Subscription| found.settings().on_backlog_full == BacklogPolicy::Skip;
             self.changed.extend(subscriptions.iter().filter(may_skip).map(Subscription::created));
         }
+        while self.appending_bytes < APPENDING_BYTES_MAX
+            && let Some(id) = self.append_queue.pop_front()
+        {
+            self.duties.entry(id).and_modify(|duty| duty.is_queued = false);
+            self.serve(ctx, id, is_isolated);
+        }
         while self.scans_in_flight < SCANS_MAX
             && let Some(id) = self.scan_queue.pop_front()
         {
@@ -246,11 +268,15 @@ impl Leader {
         duty.forecast.remove_through(self.resolved_through);
         duty.counted_bytes = duty.buffer.bytes();
         self.buffered_bytes += duty.counted_bytes;
-        if duty.is_appending {
+        if duty.is_queued || self.appending.contains_key(&id) {
             return;
         }
         if ctx.now < duty.paused_until {
             return ctx.timers.set_earlier(&mut duty.deadline, duty.paused_until, timer);
+        }
+        if self.appending_bytes >= APPENDING_BYTES_MAX {
+            duty.is_queued = true;
+            return self.append_queue.push_back(id);
         }
 
         let grace = subscription.settings().ack_wait_seconds.min(EXPIRY_GRACE_SECONDS_MAX);
@@ -259,7 +285,9 @@ impl Leader {
         let Plan { record, missing, needs_waiting, deadline } =
             Planner::new(ctx, subscription, &duty.buffer, duty.forecast.total(), expiry_starts).plan();
         if let Some(body) = record {
-            duty.is_appending = true;
+            let bytes = body.encoded_bytes();
+            self.appending.insert(id, bytes);
+            self.appending_bytes += bytes;
             ctx.propose(body, Purpose::Subscription(id));
         }
         if let Some(deadline) = deadline.filter(|deadline| *deadline < Time(u64::MAX)) {

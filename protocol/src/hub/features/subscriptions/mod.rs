@@ -67,13 +67,23 @@ pub struct SubscriptionUpkeep {
     /// True from the hub's first subscription on. Until then this does no work.
     is_used: bool,
     is_isolated: bool,
+    /// True once the shard knows the log's epoch, which may be after its start record. The leader waits for
+    /// it, because delivery ids and dead letters contain it.
+    pub has_epoch: bool,
     charge: ShareCharge,
 }
 
 impl SubscriptionUpkeep {
     pub fn new(budget: &Arc<MemoryBudget>) -> Self {
         let charge = ShareCharge::hub_state(budget);
-        Self { pulls: Pulls::default(), leader: None, is_used: false, is_isolated: false, charge }
+        Self {
+            pulls: Pulls::default(),
+            leader: None,
+            is_used: false,
+            is_isolated: false,
+            has_epoch: false,
+            charge,
+        }
     }
 
     /// Returns true if no pull or scan is in flight.
@@ -113,7 +123,7 @@ impl SubscriptionUpkeep {
 
     fn run(&mut self, ctx: &mut LiveContext) {
         let mut bytes = ctx.state.subscriptions().map_or(0, table::Subscriptions::memory_bytes);
-        if let Some(leader) = self.leader.as_mut().filter(|_| ctx.role.leads(ctx.state)) {
+        if let Some(leader) = self.leader.as_mut().filter(|_| self.has_epoch && ctx.role.leads(ctx.state)) {
             leader.run(ctx, self.is_isolated);
             bytes += leader.memory_bytes();
         }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use super::buffer::Buffer;
+use super::buffer::{Buffer, has_spare_memory};
 use super::dead_letters::DeadLetter;
 use super::forecast::Capacity;
 use super::queue::{Subscription, lease_bytes};
@@ -76,7 +76,9 @@ impl<'a> Planner<'a> {
             .or_else(|| has_credit.then(|| self.assign(&mut missing)).flatten())
             .or_else(|| self.move_cursor());
         let deadline = if record.is_none() { self.next_deadline() } else { None };
-        Plan { record, missing, needs_waiting: has_credit || is_overdue, deadline }
+        let has_place = self.subscription.free_places() + self.expected.places > 0;
+        let needs_waiting = is_overdue || (has_credit && (has_place || has_spare_memory(self.ctx.budget)));
+        Plan { record, missing, needs_waiting, deadline }
     }
 
     fn retention_end(&self, published_at: Time) -> Time {

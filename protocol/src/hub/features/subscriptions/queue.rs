@@ -36,6 +36,10 @@ const PATTERN_BYTE_BYTES: usize = 8;
 pub struct Patterns(Arc<[GroupPattern]>);
 
 impl Patterns {
+    pub fn new(settings: &SubscriptionSettings) -> Self {
+        Self(settings.groups.iter().filter_map(|text| GroupPattern::parse(text)).collect())
+    }
+
     pub fn matches(&self, group: &GroupName) -> bool {
         self.0.iter().any(|pattern| pattern.matches_name(group.as_str()))
     }
@@ -111,8 +115,7 @@ impl Subscription {
             open.connection_id.iter().for_each(|id| workers.add_lease(id, open.bytes));
         }
         let open = stored.open.into_iter().map(|open| (open.delivery.message, open)).collect();
-        let patterns =
-            Patterns(settings.groups.iter().filter_map(|text| GroupPattern::parse(text)).collect());
+        let patterns = Patterns::new(&settings);
         Self { name, settings, patterns, created, previous, cursor, newest, waiting, counts, open, workers }
     }
 

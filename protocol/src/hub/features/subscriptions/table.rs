@@ -1,10 +1,10 @@
 //! All subscriptions of a hub, and the validation of their records. This is hub-wide state.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use super::index::PrefixIndex;
-use super::queue::{Lessee, Subscription, reserved_bytes};
+use super::queue::{Lessee, Patterns, Subscription, reserved_bytes};
 use crate::hub::IgnoreReason;
 use crate::hub::apply::messages::MessageSource;
 use crate::hub::features::rules::HubRules;
@@ -179,6 +179,9 @@ impl Subscriptions {
         if settings.dead_letter_group.as_ref().is_some_and(|group| !self.is_stored(group, rules)) {
             return Err(SubscriptionError::DeadLettersNotKept);
         }
+        if self.has_dead_letter_cycle(settings) {
+            return Err(SubscriptionError::DeadLetterCycle);
+        }
         if let Some(mut subscription) = self.remove(&change.name) {
             subscription.set_settings(settings.clone());
             self.insert(subscription);
@@ -197,6 +200,21 @@ impl Subscriptions {
         }
         self.insert(Subscription::new(change.name.clone(), settings.clone(), offset, start));
         Ok(())
+    }
+
+    /// Returns true if a subscription with these settings could get its own dead letters back. They would
+    /// circle for ever, and multiply wherever two subscriptions take them, because no limit refuses them.
+    fn has_dead_letter_cycle(&self, settings: &SubscriptionSettings) -> bool {
+        let (patterns, mut seen) = (Patterns::new(settings), BTreeSet::new());
+        let mut groups: Vec<&GroupName> = settings.dead_letter_group.iter().collect();
+        while let Some(group) = groups.pop() {
+            if patterns.matches(group) {
+                return true;
+            }
+            let next = self.matching(group).filter_map(|other| other.settings().dead_letter_group.as_ref());
+            groups.extend(next.filter(|group| seen.insert(*group)));
+        }
+        false
     }
 
     fn insert(&mut self, subscription: Subscription) {

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::hub::SCANS_MAX;
-use crate::log::{BacklogPolicy, LogRetention, Rules};
+use crate::log::{BacklogPolicy, FailureCertainty, LogRetention, Rules, SubscriptionChange};
 
 const KIB: usize = 1 << 10;
 
@@ -242,4 +242,43 @@ fn only_the_skip_policy_drops_the_oldest_messages_at_the_byte_limit() {
     let next = number_of(&world.pull_one("q")) as u64;
     assert!((skipped..skipped + 5).contains(&next), "the limit is checked every 64 KiB");
     assert_eq!(drain(&mut world, "keeps").len(), 200);
+}
+
+#[test]
+fn the_copies_of_a_message_for_many_subscriptions_are_appended_a_few_at_a_time() {
+    let mut world = empty_world();
+    let names: Vec<_> = (0..30).map(|number| format!("q{number}")).collect();
+    names.iter().for_each(|subscription| world.create(subscription, over("g")));
+    let pulls: Vec<_> = names.iter().map(|subscription| world.start_pull(subscription, 1)).collect();
+    world.commit_all();
+    world.command(send_action(to_group("g"), &numbered(0, 1_024 * KIB)));
+    world.store();
+    world.apply();
+    assert_eq!(world.pending_record_count(), 8);
+
+    // Neither failed appends nor those for a deleted subscription may use up the limit.
+    world.store_foreign(Body::Subscription(Box::new(SubscriptionChange {
+        name: name("q0"),
+        settings: None,
+        start: SubscriptionStart::New,
+    })));
+    world.apply();
+    (0..8).for_each(|_| _ = world.fail(FailureCertainty::Definite));
+    assert_eq!(world.pending_record_count(), 8);
+    world.pass_ms(100);
+    assert!(pulls[1..].iter().all(|pull| world.pulled(*pull).is_some_and(|jobs| jobs.len() == 1)));
+}
+
+#[test]
+fn while_memory_is_short_no_message_is_buffered_before_it_can_be_leased() {
+    let mut world = world_with(SubscriptionSettings { outstanding_max: 1, ..over("g") });
+    world.publish_to("g", "0");
+    let (job, pull) = (world.pull_one("q"), world.start_pull("q", 1));
+    world.commit_all();
+    world.budget.adjust_hub_state_bytes((world.budget.hub_state_bytes_max() / 2) as isize);
+    let before = world.budget.hub_state_bytes();
+    world.publish_to("g", &numbered(1, 512 * KIB));
+    assert!(world.budget.hub_state_bytes() < before + 16 * KIB);
+    world.execute(job.settle(Outcome::Complete)).unwrap();
+    assert_eq!(world.pulled(pull).unwrap().iter().map(number_of).collect::<Vec<_>>(), [1]);
 }

@@ -1,6 +1,7 @@
 //! Durable subscriptions. This file has the helpers, and the tests of settings and limits.
 
 mod backlog;
+mod dead_letters;
 mod leases;
 mod model;
 mod races;
@@ -378,7 +379,7 @@ fn a_dead_letter_keeps_its_content_and_says_where_it_came_from() {
         ("subscription", "q"),
     ];
     assert_eq!(letters[0].0.metadata.iter().collect::<Vec<_>>(), expected);
-    assert_eq!(letters[1].0.metadata, full, "no addition fits");
+    assert_eq!(letters[1].0.metadata.len(), full.len() + 5);
     let has_user = |job: &Job| matches!(job.0.sender, crate::wire::Sender::Group { user_id: Some(_), .. });
     assert_eq!(letters.iter().map(has_user).collect::<Vec<_>>(), [false, false, true]);
     assert_eq!(world.status("q").counts.dead_lettered, 3);

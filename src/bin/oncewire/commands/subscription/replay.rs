@@ -10,6 +10,7 @@ use anyhow::{Context as _, anyhow};
 use axum::http::{Method, StatusCode};
 use clap::Args;
 use oncewire_protocol::wire::{GroupName, SubscriptionName};
+use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use serde_json::value::RawValue;
@@ -22,7 +23,7 @@ pub const HELP: &str = "\
 Each dead letter is published and completed in one transaction, so the command can be interrupted and repeated.
 A replayed message is a new message: every member and every subscription of its group gets it.";
 
-/// The metadata key that names the group to which a dead letter was first published.
+/// The metadata key that names the group to which a dead letter was first published, percent-encoded.
 const SOURCE_GROUP_KEY: &str = "source-group";
 /// The other metadata keys that the gateway adds to a dead letter.
 const OTHER_KEYS: [&str; 4] = ["subscription", "attempts", "position", "reason"];
@@ -128,10 +129,12 @@ async fn republish(client: &RestClient, args: &ReplayArgs, letter: &DeadLetter) 
             "the next message in {name} is not a dead letter: name the subscription of the dead-letter group"
         )
     })?;
+    let source_group =
+        percent_decode_str(source_group).decode_utf8().context("a dead letter's source-group is invalid")?;
     let metadata = metadata.iter().map(|(key, value)| (key.as_str(), value.as_str()));
     let metadata =
         metadata.filter(|(key, _)| *key != SOURCE_GROUP_KEY && !OTHER_KEYS.contains(key)).collect();
-    let group = args.to.as_ref().map_or(source_group.as_str(), GroupName::as_str);
+    let group = args.to.as_ref().map_or(&*source_group, GroupName::as_str);
     let transaction = serde_json::to_string(&Transaction {
         messages: [Message { group, data_type, data, metadata }],
         settle: [json!({"subscription": name, "delivery": delivery.id, "outcome": "complete"})],
