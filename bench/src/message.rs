@@ -186,7 +186,8 @@ impl Stamp {
         format!("{:04x}{:012x}{}", self.publisher, self.number, "x".repeat(bytes.saturating_sub(STAMP_BYTES)))
     }
 
-    fn parse(payload: &[u8]) -> Option<Self> {
+    /// Reads the stamp at the start of a payload.
+    pub fn parse(payload: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(payload.get(..STAMP_BYTES)?).ok()?;
         let publisher = u16::from_str_radix(text.get(..4)?, 16).ok()?;
         let number = u64::from_str_radix(text.get(4..)?, 16).ok()?;

@@ -7,8 +7,8 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
-use rustix::process::{Resource, getrlimit, setrlimit};
+use anyhow::{Context as _, Result, bail, ensure};
+use rustix::process::{Pid, Resource, Signal, getrlimit, kill_process, setrlimit};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 use crate::endpoint::Endpoint;
@@ -82,6 +82,17 @@ impl RunningServer {
     /// The process id.
     pub fn pid(&self) -> u32 {
         self.child.id()
+    }
+
+    /// Stops the server with SIGTERM, and waits until it has exited.
+    ///
+    /// # Errors
+    /// Fails if the server exits with an error.
+    pub fn stop(mut self) -> Result<()> {
+        kill_process(Pid::from_child(&self.child), Signal::TERM)?;
+        let status = self.child.wait()?;
+        ensure!(status.success(), "the server did not stop cleanly: {status}");
+        Ok(())
     }
 }
 

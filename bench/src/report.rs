@@ -66,7 +66,7 @@ pub fn write_row(
     summary: &Summary,
     decimals: usize,
 ) -> Result<()> {
-    write!(out, "{name:<16}{side:<9}")?;
+    write!(out, "{:<25}", format!("{name:<16}{side}"))?;
     let Summary { minimum, lower_quartile, median, upper_quartile, maximum } = summary;
     for value in [minimum, lower_quartile, median, upper_quartile, maximum] {
         write!(out, "{value:>10.decimals$}")?;

@@ -15,3 +15,4 @@ pub mod publish;
 pub mod rest;
 pub mod restart;
 pub mod store;
+pub mod subscriptions;

@@ -112,6 +112,18 @@ impl Clients {
         timeout: Duration,
         mut each: impl FnMut(usize, Downstream) -> Result<()>,
     ) -> Result<()> {
+        self.poll_text(timeout, |key, text| each(key, Downstream::parse(text)?))
+    }
+
+    /// Like [`Clients::poll`], but does not parse the messages.
+    ///
+    /// # Errors
+    /// See [`Clients::poll`].
+    pub fn poll_text(
+        &mut self,
+        timeout: Duration,
+        mut each: impl FnMut(usize, &[u8]) -> Result<()>,
+    ) -> Result<()> {
         self.poller.wait(Some(timeout), &mut self.ready)?;
         for &key in &self.ready {
             let client = &mut self.clients[key];
@@ -132,7 +144,7 @@ impl Clients {
             }
             self.replies.clear();
             let consumed = frame::decode(bytes, Sender::Server, |opcode, payload| match opcode {
-                Opcode::Text => each(key, Downstream::parse(payload)?),
+                Opcode::Text => each(key, payload),
                 Opcode::Ping => {
                     frame::push_client_frame(Opcode::Pong, payload, &mut self.replies);
                     Ok(())

@@ -11,6 +11,7 @@ pub mod flood;
 pub mod history;
 pub mod inbound;
 pub mod joins;
+pub mod queue;
 pub mod requests;
 pub mod steady;
 

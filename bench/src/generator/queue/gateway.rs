@@ -1,0 +1,327 @@
+//! A gateway's subscription as a [`Queue`], with workers over WebSocket or HTTP.
+
+use std::collections::HashMap;
+use std::sync::Barrier;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use serde::Deserialize;
+use serde_json::json;
+
+use super::http::{Connection, RequestHead};
+use super::{ACK_WAIT, Completions, FILL_WINDOW, PAYLOAD_BYTES, Queue, number_in};
+use crate::endpoint::{ClientRole, Endpoint};
+use crate::frame::{self, Opcode};
+use crate::generator::clients::{Clients, STALL_TIMEOUT};
+use crate::message::{self, Downstream, GROUP, HUB, RELIABLE_JSON, Stamp};
+
+/// The name of the subscription.
+const NAME: &str = "bench";
+/// A WebSocket worker sends a sequence ack after this many deliveries, far below the outbox limit.
+const ACKNOWLEDGE_EVERY: u64 = 128;
+
+/// How workers get and settle messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Transport {
+    /// One socket, whose credit is the number of outstanding messages.
+    WebSocket,
+    /// One connection for each outstanding message. Each alternates between `:pull` and `:settle`.
+    Http,
+}
+
+/// A subscription to [`GROUP`].
+pub struct Subscription<'a> {
+    endpoint: &'a Endpoint,
+    transport: Transport,
+    outstanding: u16,
+    /// The number of messages in all passes so far.
+    completed: u64,
+}
+
+/// A subscription's counters, as the gateway reports them.
+#[derive(Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Counts {
+    pub waiting: u64,
+    outstanding: u64,
+    completed: u64,
+    redelivered: u64,
+    dead_lettered: u64,
+    skipped: u64,
+}
+
+/// A message for a worker, or the ack of a request.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct WorkerMessage<'a> {
+    #[serde(borrow)]
+    delivery: Option<Delivery<'a>>,
+    #[serde(default)]
+    data: &'a str,
+    #[serde(default)]
+    sequence_id: u64,
+    ack_id: Option<u64>,
+    success: Option<bool>,
+}
+
+#[derive(Deserialize)]
+struct Delivery<'a> {
+    id: &'a str,
+}
+
+#[derive(Deserialize)]
+struct Pulled<'a> {
+    #[serde(borrow)]
+    value: Vec<WorkerMessage<'a>>,
+}
+
+impl<'a> Subscription<'a> {
+    /// Creates the subscription, which must not exist.
+    ///
+    /// # Errors
+    /// Fails if the gateway refuses.
+    pub fn create(endpoint: &'a Endpoint, transport: Transport, outstanding: u16) -> Result<Self> {
+        create(endpoint, GROUP, outstanding)?;
+        Ok(Self { endpoint, transport, outstanding, completed: 0 })
+    }
+
+    /// Deletes the subscription.
+    ///
+    /// # Errors
+    /// Fails if the gateway refuses.
+    pub fn delete(self) -> Result<()> {
+        call(self.endpoint, "DELETE", "").map(drop)
+    }
+
+    fn drain_over_websocket(&self, completions: &mut Completions) -> Result<Duration> {
+        let mut socket =
+            Socket::open(self.endpoint, &self.endpoint.target_with(&["oncewire.subscribe"], &[])?)?;
+        // The number of the message that each unanswered settlement completes, by its ack id.
+        let (mut settling, mut last_ack_id) = (HashMap::new(), 1);
+        let started_at = Instant::now();
+        let subscribe =
+            json!({"type": "subscribe", "subscription": NAME, "credit": self.outstanding, "ackId": 1});
+        push_text(&subscribe.to_string(), &mut socket.output);
+        while !completions.is_done() {
+            socket.exchange(|text, output| {
+                match serde_json::from_slice(text)? {
+                    WorkerMessage { delivery: Some(Delivery { id }), data, sequence_id, .. } => {
+                        last_ack_id += 1;
+                        settling.insert(last_ack_id, number_in(data.as_bytes())?);
+                        let settle = format!(
+                            r#"{{"type":"settle","subscription":"{NAME}","delivery":"{id}","outcome":"complete","ackId":{last_ack_id}}}"#
+                        );
+                        push_text(&settle, output);
+                        if sequence_id % ACKNOWLEDGE_EVERY == 0 {
+                            push_text(&message::sequence_ack(sequence_id), output);
+                        }
+                    }
+                    WorkerMessage { ack_id: Some(1), success: Some(true), .. } => {}
+                    WorkerMessage { ack_id: Some(id), success: Some(true), .. } => {
+                        completions.add(settling.remove(&id).context("an ack for no request")?)?;
+                    }
+                    _ => bail!("the worker got {}", String::from_utf8_lossy(text)),
+                }
+                Ok(())
+            })?;
+        }
+        let elapsed = started_at.elapsed();
+        ensure!(settling.is_empty(), "{} messages were delivered twice", settling.len());
+        // Otherwise the gateway could assign messages of the next pass to this worker.
+        let unsubscribe = json!({"type": "unsubscribe", "subscription": NAME, "ackId": last_ack_id + 1});
+        push_text(&unsubscribe.to_string(), &mut socket.output);
+        socket.exchange(|text, _| match Downstream::parse(text)? {
+            Downstream::Ack { ack_id } if ack_id > last_ack_id => Ok(()),
+            other => bail!("the worker got {other:?} after the last completion"),
+        })?;
+        Ok(elapsed)
+    }
+
+    fn drain_over_http(&self, completions: &mut Completions) -> Result<Duration> {
+        let pull = RequestHead::new(self.endpoint, "POST", &path("/:pull"), "max=1&waitSeconds=20")?;
+        let settle = RequestHead::new(self.endpoint, "POST", &path("/:settle"), "")?;
+        let connections = (0..self.outstanding).map(|_| Connection::open(self.endpoint));
+        let connections = connections.collect::<Result<Vec<_>>>()?;
+        let (count, pulls, start) =
+            (completions.missing, AtomicU64::new(0), Barrier::new(connections.len() + 1));
+        let work = |mut connection: Connection| {
+            let mut numbers = Vec::new();
+            start.wait();
+            // One pull for each message, so that none is left waiting at the end.
+            while pulls.fetch_add(1, Ordering::Relaxed) < count {
+                let body = connection.call(&pull, "")?;
+                let Pulled { value } = serde_json::from_str(&body)?;
+                let [WorkerMessage { delivery: Some(Delivery { id }), data, .. }] = &value[..] else {
+                    bail!("a pull did not return one message: {body}")
+                };
+                connection.call(&settle, &format!(r#"{{"delivery":"{id}","outcome":"complete"}}"#))?;
+                numbers.push(number_in(data.as_bytes())?);
+            }
+            Ok(numbers)
+        };
+        thread::scope(|scope| {
+            let workers: Vec<_> =
+                connections.into_iter().map(|connection| scope.spawn(|| work(connection))).collect();
+            let started_at = Instant::now();
+            start.wait();
+            for worker in workers {
+                let numbers = worker.join().map_err(|_| anyhow!("a worker panicked"))??;
+                numbers.into_iter().try_for_each(|number| completions.add(number))?;
+            }
+            Ok(started_at.elapsed())
+        })
+    }
+}
+
+impl Queue for Subscription<'_> {
+    fn fill(&mut self, count: u64) -> Result<()> {
+        fill(self.endpoint, count)
+    }
+
+    fn drain(&mut self, count: u64) -> Result<Duration> {
+        let mut completions = Completions::new(count);
+        let elapsed = match self.transport {
+            Transport::WebSocket => self.drain_over_websocket(&mut completions)?,
+            Transport::Http => self.drain_over_http(&mut completions)?,
+        };
+        ensure!(completions.is_done(), "{} messages were not completed", completions.missing);
+        self.completed += count;
+        let (actual, expected) =
+            (counts(self.endpoint)?, Counts { completed: self.completed, ..Counts::default() });
+        ensure!(actual == expected, "the gateway counts {actual:?}, not {expected:?}");
+        Ok(elapsed)
+    }
+}
+
+/// Acknowledged publishes on one socket, in a hub without a subscription. They are measured like a queue,
+/// with nothing to fill.
+pub struct Publishes<'a> {
+    pub endpoint: &'a Endpoint,
+    /// The number of unacknowledged publishes.
+    pub outstanding: u16,
+}
+
+impl Queue for Publishes<'_> {
+    fn fill(&mut self, _: u64) -> Result<()> {
+        Ok(())
+    }
+
+    fn drain(&mut self, count: u64) -> Result<Duration> {
+        publish(self.endpoint, count, self.outstanding.into())
+    }
+}
+
+/// Creates the subscription, for the messages of `group`.
+///
+/// # Errors
+/// Fails if the gateway refuses.
+pub fn create(endpoint: &Endpoint, group: &str, outstanding: u16) -> Result<()> {
+    let settings =
+        json!({"groups": [group], "outstandingMax": outstanding, "ackWaitSeconds": ACK_WAIT.as_secs()});
+    call(endpoint, "PUT", &settings.to_string()).map(drop)
+}
+
+/// Returns the subscription's counters. The gateway answers once it has applied the hub's whole log.
+///
+/// # Errors
+/// Fails if the subscription does not exist.
+pub fn counts(endpoint: &Endpoint) -> Result<Counts> {
+    Ok(serde_json::from_str(&call(endpoint, "GET", "")?)?)
+}
+
+/// Publishes `count` messages to [`GROUP`], and waits for their acks.
+///
+/// # Errors
+/// Fails if the gateway refuses one, or stalls.
+pub fn fill(endpoint: &Endpoint, count: u64) -> Result<()> {
+    publish(endpoint, count, FILL_WINDOW).map(drop)
+}
+
+/// Returns how many times a gateway with the disk store has synced a file. It must have `metrics = true`.
+///
+/// # Errors
+/// Fails if the gateway does not serve that metric.
+pub fn syncs(endpoint: &Endpoint) -> Result<u64> {
+    // The gateway answers from a cache for a second after a scrape.
+    thread::sleep(Duration::from_millis(1_050));
+    let metrics =
+        Connection::open(endpoint)?.call(&RequestHead::new(endpoint, "GET", "/metrics", "")?, "")?;
+    let count = metrics.lines().find_map(|line| line.strip_prefix("oncewire_sync_duration_seconds_count "));
+    Ok(count.context("the gateway does not count syncs")?.parse()?)
+}
+
+/// Publishes `count` messages with at most `window` unacknowledged, and returns the time that took.
+fn publish(endpoint: &Endpoint, count: u64, window: u64) -> Result<Duration> {
+    let mut socket = Socket::open(endpoint, &endpoint.client_target(ClientRole::Publish)?)?;
+    let (started_at, mut text, mut sent, mut acknowledged) = (Instant::now(), Vec::new(), 0, 0);
+    while acknowledged < count {
+        while sent < count.min(acknowledged + window) {
+            message::write_publish(sent + 1, Stamp { publisher: 0, number: sent }, PAYLOAD_BYTES, &mut text);
+            frame::push_client_frame(Opcode::Text, &text, &mut socket.output);
+            sent += 1;
+        }
+        socket.exchange(|text, _| {
+            acknowledged += 1;
+            let message = Downstream::parse(text)?;
+            ensure!(
+                message == Downstream::Ack { ack_id: acknowledged },
+                "got {message:?}, not ack {acknowledged}"
+            );
+            Ok(())
+        })?;
+    }
+    Ok(started_at.elapsed())
+}
+
+fn call(endpoint: &Endpoint, method: &str, body: &str) -> Result<String> {
+    Connection::open(endpoint)?.call(&RequestHead::new(endpoint, method, &path(""), "")?, body)
+}
+
+fn path(operation: &str) -> String {
+    format!("/api/hubs/{HUB}/subscriptions/{NAME}{operation}")
+}
+
+fn push_text(text: &str, output: &mut Vec<u8>) {
+    frame::push_client_frame(Opcode::Text, text.as_bytes(), output);
+}
+
+/// One reliable session.
+struct Socket {
+    clients: Clients,
+    /// Frames that have not been sent yet.
+    output: Vec<u8>,
+}
+
+impl Socket {
+    fn open(endpoint: &Endpoint, target: &str) -> Result<Self> {
+        let mut clients = Clients::new()?;
+        clients.open_all(1, endpoint, target, RELIABLE_JSON)?;
+        Ok(Self { clients, output: Vec::new() })
+    }
+
+    /// Sends the output, and waits for at least one message. Calls `each` with every message and the next
+    /// output.
+    fn exchange(&mut self, mut each: impl FnMut(&[u8], &mut Vec<u8>) -> Result<()>) -> Result<()> {
+        self.clients.send(0, &self.output)?;
+        self.output.clear();
+        let (started_at, mut has_message) = (Instant::now(), false);
+        while !has_message {
+            ensure!(started_at.elapsed() < STALL_TIMEOUT, "the gateway sent nothing for {STALL_TIMEOUT:?}");
+            self.clients.poll_text(STALL_TIMEOUT, |_, text| {
+                has_message = true;
+                each(text, &mut self.output)
+            })?;
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Socket {
+    /// Ends the session, so that it does not use memory in later measurements.
+    fn drop(&mut self) {
+        frame::push_client_frame(Opcode::Close, &1000_u16.to_be_bytes(), &mut self.output);
+        let _ = self.clients.send(0, &self.output);
+    }
+}
