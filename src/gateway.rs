@@ -302,6 +302,7 @@ impl Gateway {
         let _hubs_task = spawn(engine.clone().run_hub_sweeper());
         let _rules_task = spawn(engine.clone().run_rules_task());
         let _audit_task = spawn(engine.clone().run_delivery_audit());
+        let _warnings_task = spawn(engine.clone().run_subscription_warnings());
         let _storage_task = spawn(engine.clone().monitor_storage());
         let control =
             storage.disk_store.as_ref().and_then(|store| bind_control_socket(&config, store, &engine));

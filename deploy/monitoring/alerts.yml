@@ -107,6 +107,50 @@ groups:
           summary: A client uses one ack id or message id for different requests
           description: Those requests are not executed. This is a bug in the client.
 
+      # All gateways of a cluster report the same values for a subscription, so these alerts drop the instance.
+      - alert: OncewireSubscriptionBacklogGrowing
+        # A quarter of the limit is used, or a twentieth and the rest will be within six hours.
+        expr: |
+          max without (instance) (oncewire_subscription_backlog_fill_ratio) > 0.25
+            or max without (instance) (oncewire_subscription_backlog_fill_ratio) > 0.05
+              and max without (instance) (predict_linear(oncewire_subscription_backlog_fill_ratio[30m], 6 * 3600)) > 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Subscription {{ $labels.subscription }} of hub {{ $labels.hub }} has used {{ $value | humanizePercentage }} of its backlog limit
+          description: At the limit, the hub refuses all publishes or the subscription skips messages. Start its workers, or delete it.
+
+      - alert: OncewireSubscriptionBacklogAlmostFull
+        expr: max without (instance) (oncewire_subscription_backlog_fill_ratio) > 0.75
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: Subscription {{ $labels.subscription }} of hub {{ $labels.hub }} has used {{ $value | humanizePercentage }} of its backlog limit
+          description: At the limit, the hub refuses all publishes or the subscription skips messages. Start its workers, raise its limit, or delete it.
+
+      - alert: OncewireSubscriptionMessagesSkipped
+        # Not increase(): it misses the first messages of a new series, and takes a gateway that replays its log for a reset.
+        expr: |
+          max without (instance) (oncewire_subscription_skipped_total) > 0
+            unless max without (instance) (oncewire_subscription_skipped_total)
+              == max without (instance) (last_over_time(oncewire_subscription_skipped_total[1d] offset 15m))
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: Subscription {{ $labels.subscription }} of hub {{ $labels.hub }} has dropped messages that no worker completed
+          description: They failed or expired and no dead-letter group stores them, or the backlog was full. Check oncewire subscription show.
+
+      - alert: OncewireSubscriptionDeadLetters
+        expr: |
+          max without (instance) (oncewire_subscription_dead_lettered_total) > 0
+            unless max without (instance) (oncewire_subscription_dead_lettered_total)
+              == max without (instance) (last_over_time(oncewire_subscription_dead_lettered_total[1d] offset 15m))
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: Subscription {{ $labels.subscription }} of hub {{ $labels.hub }} has new dead letters
+          description: Their metadata gives the reason. Fix the cause, then run oncewire subscription replay.
+
       - alert: OncewireHandlersFailing
         expr: |
           sum without (reason) (rate(oncewire_events_failed_total{reason!="no_handler"}[5m]))

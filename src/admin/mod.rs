@@ -17,7 +17,7 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, body::Body};
-use oncewire_protocol::hub::ClientState;
+use oncewire_protocol::hub::{ClientState, SubscriptionStatus};
 use oncewire_protocol::wire::HubName;
 use serde::Serialize;
 use tokio::sync::watch;
@@ -203,6 +203,11 @@ fn client_state_name(state: ClientState) -> &'static str {
         ClientState::Remote => "remote",
         ClientState::Ending => "ending",
     }
+}
+
+/// Returns the share of its byte limit that a subscription's backlog uses. It can exceed 1.
+fn backlog_fill_ratio(status: &SubscriptionStatus) -> f64 {
+    status.backlog_bytes as f64 / status.settings.backlog_bytes_max.max(1) as f64
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use oncewire_protocol::hub::{LEVEL_EXACTLY_ONCE, Shard};
+use oncewire_protocol::hub::{LEVEL_EXACTLY_ONCE, Shard, SubscriptionStatus};
 use oncewire_protocol::log::{DeliveryCounts, Offset};
 use oncewire_protocol::wire::{ConnectionId, HubName};
 use serde::ser::{Serialize, SerializeMap as _, Serializer};
@@ -30,6 +30,8 @@ pub struct DeliveryAudit {
     pub suppressed: u64,
     /// The sums over the audited sessions.
     pub sessions: DeliveryCounts,
+    /// The number of messages that the hub's subscriptions have received and can't account for, or the reverse.
+    pub subscription_imbalance: u64,
 }
 
 impl DeliveryAudit {
@@ -37,6 +39,7 @@ impl DeliveryAudit {
     /// feature level is too low for an audit, that is, below `LEVEL_EXACTLY_ONCE`.
     pub fn of_shards(shards: &[Shard]) -> Option<Self> {
         let mut audit = Self::sum(shards.iter().map(Self::of_hub_state))?;
+        audit.subscription_imbalance = shards.first().map_or(0, subscription_imbalance);
         for shard in shards {
             let mut next_cursor = Some(0);
             while let Some(cursor) = next_cursor {
@@ -65,9 +68,15 @@ impl DeliveryAudit {
         })
     }
 
-    /// Returns true if the counts of every audited session add up.
+    /// Returns the number of messages by which the counts of the audited sessions and subscriptions do not add
+    /// up.
+    pub fn imbalance(&self) -> u64 {
+        self.sessions.imbalance + self.subscription_imbalance
+    }
+
+    /// Returns true if the counts of every audited session and subscription add up.
     pub fn is_balanced(&self) -> bool {
-        self.sessions.imbalance == 0
+        self.imbalance() == 0
     }
 
     /// Returns the sums, with the names that users see.
@@ -83,6 +92,11 @@ impl DeliveryAudit {
             ("endedUnacknowledged", self.sessions.ended_unacknowledged),
         ]
     }
+}
+
+/// Adds up the imbalances of a hub's subscriptions. All shards have the same subscriptions.
+fn subscription_imbalance(shard: &Shard) -> u64 {
+    shard.subscriptions(None, usize::MAX).iter().map(SubscriptionStatus::imbalance).sum()
 }
 
 impl Serialize for DeliveryAudit {
@@ -120,6 +134,7 @@ impl HubHandle {
     /// Fails if the hub is unavailable or its feature level is too low.
     pub async fn audit_local_fold(&self) -> Result<DeliveryAudit, CommandError> {
         let mut audit = self.audit_hub_state().await?;
+        audit.subscription_imbalance = self.query_shard(&self.0.shards[0], subscription_imbalance).await?;
         for shard in &self.0.shards {
             let mut cursor = 0;
             loop {
@@ -131,7 +146,7 @@ impl HubHandle {
                 sleep(BATCH_PAUSE).await;
             }
         }
-        self.0.counts.totals.audit_imbalance.store(audit.sessions.imbalance, Ordering::Relaxed);
+        self.0.counts.totals.audit_imbalance.store(audit.imbalance(), Ordering::Relaxed);
         Ok(audit)
     }
 
@@ -167,7 +182,7 @@ impl Engine {
                 {
                     tracing::warn!(
                         hub = %name,
-                        imbalance = audit.sessions.imbalance,
+                        imbalance = audit.imbalance(),
                         sums = ?audit.sums(),
                         "the delivery audit does not balance: messages may have been lost or duplicated"
                     );

@@ -34,6 +34,7 @@ mod rules;
 mod scanner;
 mod shard;
 mod stats;
+mod subscription_warnings;
 mod subscriptions;
 mod unavailable;
 

@@ -9,6 +9,7 @@ mod event_handlers;
 mod first_use;
 mod log;
 mod secrets;
+mod subscription;
 mod terminal;
 mod tls;
 

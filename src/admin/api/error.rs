@@ -26,6 +26,8 @@ pub(super) enum AdminError {
     NoSuchOperation,
     #[error("This hub has no such connection. It may have ended.")]
     NoSuchConnection,
+    #[error("This hub has no such subscription. It may have been deleted.")]
+    NoSuchSubscription,
     #[error("Too many admin requests are in progress. Try again in a moment.")]
     Busy,
     #[error("The hub is currently unavailable. Check /api/health and the log, and try again.")]
@@ -40,7 +42,9 @@ impl AdminError {
             Self::Unauthorized => (StatusCode::UNAUTHORIZED, "unauthorized"),
             Self::CrossOrigin | Self::NotLoopback => (StatusCode::FORBIDDEN, "forbidden"),
             Self::BadRequest(_) => (StatusCode::BAD_REQUEST, "bad_request"),
-            Self::NoSuchOperation | Self::NoSuchConnection => (StatusCode::NOT_FOUND, "not_found"),
+            Self::NoSuchOperation | Self::NoSuchConnection | Self::NoSuchSubscription => {
+                (StatusCode::NOT_FOUND, "not_found")
+            }
             Self::Busy => (StatusCode::SERVICE_UNAVAILABLE, "busy"),
             Self::Unavailable => (StatusCode::SERVICE_UNAVAILABLE, "unavailable"),
         }

@@ -1,4 +1,4 @@
-//! The admin API's lists of connections, groups, delivery audits and ended sessions.
+//! The admin API's lists of connections, groups, subscriptions, delivery audits and ended sessions.
 //!
 //! Ended sessions come from a list in memory. The other lists need a *scan*, which queries the hubs one after
 //! another. Only one such scan runs at a time, however many requests there are. A scan keeps only the rows
@@ -18,7 +18,9 @@ use tokio::sync::Mutex;
 
 use super::connection::{self, display_user, parse_hub_name};
 use super::error::AdminError;
-use super::responses::{Connection, EndedSession, Group, HubAudit, List};
+use super::responses::{Connection, EndedSession, Group, HubAudit, List, Subscription};
+use super::subscription::subscription_row;
+use crate::admin::backlog_fill_ratio;
 use crate::engine::{CommandError, Engine, HubHandle, ScanThrottle, wall_clock};
 use crate::query::{Parameter, parameters};
 use crate::telemetry::{LabelValue as _, SessionEnd};
@@ -84,6 +86,28 @@ pub(super) async fn groups(State(lists): State<Arc<Lists>>, query: ListQuery) ->
     }))
 }
 
+/// Handles `GET /admin/api/subscriptions`. Rows are sorted by the whole percent of their backlog limit that
+/// they use, largest first, and then by name.
+pub(super) async fn subscriptions(
+    State(lists): State<Arc<Lists>>,
+    query: ListQuery,
+) -> Json<List<Subscription>> {
+    let (_throttle, mut top_rows) = (lists.throttle.lock().await, TopRows::new(query.limit));
+    let is_complete = scan_with_timeout(async {
+        for (hub, _, subscriptions) in lists.engine.subscriptions().await {
+            for status in subscriptions {
+                if query.matches_hub(&hub) && query.matches_search(status.name.as_str()) {
+                    let percent = (backlog_fill_ratio(&status) * 100.0) as u64;
+                    top_rows.offer((Reverse(percent), status.name.clone()), &hub, status);
+                }
+            }
+        }
+        Some(())
+    })
+    .await;
+    Json(top_rows.into_list(is_complete, subscription_row))
+}
+
 /// Handles `GET /admin/api/audits`, for the hubs that are running. Rows are sorted by *imbalance*, the number
 /// of messages that the delivery audit can't account for, and then by messages delivered. The largest comes
 /// first.
@@ -97,7 +121,7 @@ pub(super) async fn audits(State(lists): State<Arc<Lists>>, query: ListQuery) ->
                 Err(CommandError::BelowLevel) => continue,
                 audit => audit.ok()?,
             };
-            top_rows.offer(Reverse((audit.sessions.imbalance, audit.sessions.delivered)), &name, audit);
+            top_rows.offer(Reverse((audit.imbalance(), audit.sessions.delivered)), &name, audit);
         }
         Some(())
     })

@@ -11,6 +11,7 @@ mod overview;
 mod page;
 pub mod responses;
 mod rules;
+mod subscription;
 #[cfg(test)]
 mod tests;
 
@@ -34,14 +35,17 @@ pub fn router(health: Health) -> (Router, impl Future<Output = ()>) {
     let lists = Arc::new(Lists::new(engine.clone()));
     let sampler = Arc::new(Sampler::new(health));
     let rules_route = get(rules::changes).post(rules::changes).with_state(engine.clone());
+    let subscription_route = get(subscription::show).with_state(engine.clone());
     let connection_route = get(connection::show).delete(connection::close).with_state(engine);
     let api = Router::new()
         .route("/admin/api/overview", get(overview::show).with_state(Arc::clone(&sampler)))
         .route("/admin/api/connections", get(lists::connections))
         .route("/admin/api/groups", get(lists::groups))
+        .route("/admin/api/subscriptions", get(lists::subscriptions))
         .route("/admin/api/audits", get(lists::audits))
         .route("/admin/api/ended-sessions", get(lists::ended_sessions))
         .route("/admin/api/hubs/{hub}/connections/{id}", connection_route)
+        .route("/admin/api/hubs/{hub}/subscriptions/{name}", subscription_route)
         .route("/admin/api/rule-changes", rules_route)
         .route("/admin/api/{*other}", any(async || AdminError::NoSuchOperation))
         .method_not_allowed_fallback(async || AdminError::NoSuchOperation)

@@ -145,6 +145,72 @@ pub struct Group {
     pub members: usize,
 }
 
+/// A durable subscription. Its totals count from its creation.
+#[derive(Debug, Clone, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Subscription {
+    /// The hub's name.
+    pub hub: String,
+    /// The subscription's name.
+    pub name: String,
+    /// The patterns of the groups whose messages it queues.
+    pub groups: Vec<String>,
+    /// The group that its dead letters are published to.
+    pub dead_letter_group: Option<String>,
+    /// The number of subscribed sessions and waiting pulls.
+    pub workers: u64,
+    /// The number of messages that have not been delivered yet.
+    pub waiting: u64,
+    /// The number of messages that are leased, in backoff, or about to become dead letters.
+    pub outstanding: u64,
+    /// The number of outstanding messages that a worker has a lease on.
+    pub leased: u64,
+    /// The number of outstanding messages that wait for their next attempt.
+    pub in_backoff: u64,
+    /// The total of messages that a worker completed.
+    pub completed: u64,
+    /// The total of deliveries after a message's first.
+    pub redelivered: u64,
+    /// The total of messages that were published to the dead-letter group.
+    pub dead_lettered: u64,
+    /// The total of messages that were dropped without a completion or a dead letter.
+    pub skipped: u64,
+    /// The size of the log that is kept for the subscription, in bytes. It includes other groups' messages.
+    pub backlog_bytes: u64,
+    /// The size at which `on_backlog_full` applies, in bytes.
+    pub backlog_bytes_max: u64,
+    /// `refuse` (the hub refuses publishes) or `skip` (the oldest messages are dropped).
+    pub on_backlog_full: String,
+}
+
+/// A subscription with its outstanding messages.
+#[derive(Debug, Clone, Serialize)]
+pub struct SubscriptionDetails {
+    /// The subscription.
+    #[serde(flatten)]
+    pub subscription: Subscription,
+    /// Its outstanding messages, oldest first. There are at most 1,000.
+    pub messages: Vec<OutstandingMessage>,
+}
+
+/// An outstanding message of a subscription, without its contents.
+#[derive(Debug, Clone, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct OutstandingMessage {
+    /// The message's idempotency key: `EPOCH.REVISION.PART`.
+    pub id: String,
+    /// `leased`, `backoff`, or `dead` (about to become a dead letter).
+    pub state: String,
+    /// The number of times that it has been delivered.
+    pub attempts: u32,
+    /// The time since it was published, in seconds.
+    pub age_seconds: u64,
+    /// The time until the lease or the backoff ends, in seconds. `None` if it is dead.
+    pub seconds_left: Option<u64>,
+    /// The session that it was last delivered to. `None` if it was pulled over HTTP.
+    pub connection_id: Option<String>,
+}
+
 /// The delivery audit of a hub.
 #[derive(Debug, Clone, Serialize)]
 pub struct HubAudit {

@@ -1,10 +1,11 @@
 //! The metrics endpoint, in the OpenMetrics text format that Prometheus reads.
 //!
 //! The response is rebuilt at most once a second. Most values come from counters that are always kept up to
-//! date. The modules `session_counts` and `system` collect the rest during a scrape.
+//! date. The modules `session_counts`, `subscriptions` and `system` collect the rest during a scrape.
 
 mod cached;
 mod session_counts;
+mod subscriptions;
 mod system;
 
 use std::cmp::Reverse;
@@ -36,6 +37,7 @@ use crate::store;
 use crate::telemetry;
 use cached::CachedMetric;
 use session_counts::SessionCounts;
+use subscriptions::SubscriptionMetrics;
 use system::SystemMetrics;
 
 /// The path of the metrics endpoint.
@@ -67,6 +69,7 @@ struct Exporter {
     memory_bytes_max: u64,
     data_dir: Option<PathBuf>,
     session_counts: CachedMetric<SessionCounts>,
+    subscriptions: CachedMetric<SubscriptionMetrics>,
     system: CachedMetric<SystemMetrics>,
     /// The cached response and the time when it was built.
     cached_response: Option<(Instant, Bytes)>,
@@ -79,6 +82,7 @@ impl Exporter {
             memory_bytes_max: config.message_memory_bytes_max,
             data_dir,
             session_counts: CachedMetric::default(),
+            subscriptions: CachedMetric::default(),
             system: CachedMetric::default(),
             cached_response: None,
         }
@@ -98,8 +102,9 @@ impl Exporter {
 
     async fn collect(&mut self) -> Registry {
         let (engine, data_dir) = (&self.engine, self.data_dir.clone());
-        let (session_counts, system) = tokio::join!(
+        let (session_counts, subscriptions, system) = tokio::join!(
             self.session_counts.get(|| tokio::spawn(SessionCounts::collect(engine.clone()))),
+            self.subscriptions.get(|| tokio::spawn(SubscriptionMetrics::collect(engine.clone()))),
             self.system.get(|| tokio::task::spawn_blocking(move || SystemMetrics::read(data_dir.as_deref()))),
         );
         let mut root = Registry::default();
@@ -111,6 +116,9 @@ impl Exporter {
         registry.register("build", "Version of the gateway", version);
         if let Some(session_counts) = session_counts {
             session_counts.register(registry);
+        }
+        if let Some(subscriptions) = subscriptions {
+            subscriptions.register(registry);
         }
         register_hubs(registry, engine.hub_counts(), &engine.damaged_hubs());
         register_rules(registry, engine.hub_rules());

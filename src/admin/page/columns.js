@@ -2,6 +2,7 @@
 import { openConnection } from "./connection.js";
 import { h } from "./dom.js";
 import { REASONS, badge, bytes, count, duration, link, name, state, usageBar, user } from "./format.js";
+import { openSubscription } from "./subscription.js";
 
 export const HUB = ["Hub", (row) => row.hub, "wide muted hub"];
 /** Shown on narrow screens too, because groups in different hubs can have the same name. */
@@ -25,3 +26,25 @@ export const MEMBERS = ["Members", (row) => count(row.members), "number"];
 export const USER = ["User", (row) => user(row.user), "first"];
 export const REASON = ["Reason", (row) => badge(...(REASONS[row.reason] ?? [row.reason])), "reason"];
 export const ENDED_AGO = ["Ended", (row) => `${duration(row.secondsAgo)} ago`, "number muted"];
+
+export const SUBSCRIPTIONS = [
+  ["Subscription", (row) => h("button", { class: "link", "aria-haspopup": "dialog", click: () => openSubscription(row) }, name(row.name)), "first"],
+  HUB,
+  ["Workers", workers, "wide number"],
+  ["Waiting", (row) => count(row.waiting), "number"],
+  ["Leased", (row) => count(row.leased), "wide number"],
+  ["In backoff", (row) => count(row.inBackoff), "wide number"],
+  ["Completed", (row) => count(row.completed), "wide number"],
+  ["Dead letters", (row) => problemCount(row.deadLettered, "warn"), "wide number"],
+  ["Skipped", (row) => problemCount(row.skipped, "bad"), "wide number"],
+  ["Backlog", (row) => usageBar((100 * row.backlogBytes) / row.backlogBytesMax), "number outbox"],
+];
+
+/** Highlights a subscription that has messages and nobody to work on them. */
+function workers(row) {
+  return row.workers + row.leased === 0 && row.waiting > 0 ? badge("none", "warn") : count(row.workers);
+}
+
+function problemCount(number, tone) {
+  return number > 0 ? badge(count(number), tone) : "0";
+}

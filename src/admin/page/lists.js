@@ -1,6 +1,6 @@
 /** The views that consist of one filterable list. The filters are stored in the URL, so a view can be bookmarked. */
 import { poll } from "./api.js";
-import { CONNECTION, ENDED_AGO, GROUP, GROUPS, GROUP_HUB, HUB, ID, MEMBERS, OUTBOX, PENDING, REASON, SIZE, STATE, USER } from "./columns.js";
+import { CONNECTION, ENDED_AGO, GROUP, GROUPS, GROUP_HUB, HUB, ID, MEMBERS, OUTBOX, PENDING, REASON, SIZE, STATE, SUBSCRIPTIONS, USER } from "./columns.js";
 import { h, setChildren } from "./dom.js";
 import { REASONS, count, link, name, plural } from "./format.js";
 import { Table } from "./table.js";
@@ -27,6 +27,16 @@ export const groups = listView({
   placeholder: "Group name",
   columns: [GROUP, GROUP_HUB, MEMBERS],
   emptyText: "No client is in a group.",
+});
+
+export const subscriptions = listView({
+  view: "subscriptions",
+  noun: "subscription",
+  title: "Subscriptions",
+  description: "Fullest backlog first. At 100%, the hub refuses publishes or messages are skipped. Select one to see its leases.",
+  placeholder: "Subscription name",
+  columns: SUBSCRIPTIONS,
+  emptyText: "No hub has a subscription. Create one with oncewire subscription create.",
 });
 
 export const endedSessions = listView({

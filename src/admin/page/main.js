@@ -1,11 +1,11 @@
 /** The admin page: sign-in, routing, and the header's buttons. It has no build step and no dependencies. */
 import { apiEvents, hasKey, poll, setKey, setPaused } from "./api.js";
 import { h, setChildren } from "./dom.js";
-import { connections, endedSessions, groups } from "./lists.js";
+import { connections, endedSessions, groups, subscriptions } from "./lists.js";
 import { overview } from "./overview.js";
 
 /** Each view is a function of the URL's filters and an abort signal, and returns the view's elements. */
-const VIEWS = { overview, connections, groups, "ended-sessions": endedSessions };
+const VIEWS = { overview, connections, groups, subscriptions, "ended-sessions": endedSessions };
 const THEMES = ["auto", "light", "dark"];
 const THEME_KEY = "oncewire/theme";
 

@@ -1,6 +1,6 @@
 /** The overview: the gateway's status and throughput, and the first rows of each list. */
 import { poll } from "./api.js";
-import { CONNECTION, ENDED_AGO, GROUP, GROUP_HUB, MEMBERS, OUTBOX, PENDING, REASON, STATE, USER } from "./columns.js";
+import { CONNECTION, ENDED_AGO, GROUP, GROUP_HUB, MEMBERS, OUTBOX, PENDING, REASON, STATE, SUBSCRIPTIONS, USER } from "./columns.js";
 import { h, setChildren } from "./dom.js";
 import { badge, bytes, count, duration, health, link, plural, usageBar } from "./format.js";
 import { Table } from "./table.js";
@@ -62,6 +62,8 @@ export function overview(_, signal) {
   const groups = new Table("Largest groups", [GROUP, GROUP_HUB, MEMBERS]);
   const endedTitle = h("span", {}, "Recently ended");
   const ended = new Table("Recently ended", [USER, REASON, ENDED_AGO]);
+  const subscriptions = new Table("Fullest backlogs", SUBSCRIPTIONS);
+  const backlogs = h("div", { hidden: true }, panel("Fullest backlogs", subscriptions, link("subscriptions", {}, "All subscriptions")));
   const audits = new Table("Delivery audit", AUDIT);
   audits.element.className = "audit";
 
@@ -77,9 +79,15 @@ export function overview(_, signal) {
     hubs.show(data.hubs.rows, "No hubs yet. A hub appears when its first client connects.");
   }
 
+  function showSubscriptions({ rows }) {
+    backlogs.hidden = rows.length === 0;
+    subscriptions.show(rows);
+  }
+
   const pollTopRows = (path, table, emptyText, predicate = () => true) =>
     poll(`${path}limit=${ROWS_MAX}`, (list) => table.show(list.rows.filter(predicate), list.isComplete ? emptyText : "The list timed out."), { signal });
   poll("overview", show, { signal, intervalMs: 1000 });
+  poll(`subscriptions?limit=${ROWS_MAX}`, showSubscriptions, { signal });
   pollTopRows("connections?order=outbox&", fullest, "No pending messages. All clients are keeping up.", (row) => row.outboxMessages > 0);
   pollTopRows("groups?", groups, "No client is in a group.");
   pollTopRows("ended-sessions?", ended, "No session has ended on this gateway since it started.");
@@ -89,6 +97,7 @@ export function overview(_, signal) {
     advice,
     tiles,
     cluster,
+    backlogs,
     h(
       "div",
       { class: "pairs" },

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use oncewire_protocol::hub::{CommandError, LIST_PAGE_MAX, Page, SessionSummary, Shard};
-use oncewire_protocol::wire::{ConnectionId, GroupName};
+use oncewire_protocol::hub::{CommandError, LIST_PAGE_MAX, Page, SessionSummary, Shard, SubscriptionDetails};
+use oncewire_protocol::wire::{ConnectionId, GroupName, SubscriptionName};
 
 use super::HubHandle;
 
@@ -104,5 +104,17 @@ impl HubHandle {
     ) -> Result<Option<(SessionSummary, Vec<GroupName>)>, CommandError> {
         let shard = self.shard_of(&connection_id);
         self.query_shard(shard, move |shard| shard.describe_session(&connection_id)).await
+    }
+
+    /// Returns a subscription with its outstanding messages, or `None` if there is no such subscription. In a
+    /// cluster it does not wait for the log.
+    ///
+    /// # Errors
+    /// Fails if the hub is unavailable.
+    pub async fn subscription_details(
+        &self,
+        name: SubscriptionName,
+    ) -> Result<Option<SubscriptionDetails>, CommandError> {
+        self.query_shard(&self.0.shards[0], move |shard| shard.subscription_details(&name)).await
     }
 }

@@ -7,6 +7,7 @@ import { test } from "node:test";
 import axe from "axe-core";
 
 import { ADMIN_KEY, AdminGateway, HOSTILE, publish } from "../../operations/support/admin.js";
+import { Worker, subscriptionCommand } from "../../operations/support/subscriptions.js";
 import { until } from "../../sdk/js/support/waiting.js";
 import { Browser } from "../support/browser.js";
 import { DevGateway } from "../support/gateway.js";
@@ -74,6 +75,8 @@ test("hostile names are rendered as text, and each view passes axe and fits the 
   const name = `<img src=x>\u202e${"W".repeat(300)}`;
   await publish(await gateway.client(name, [HOSTILE, "W".repeat(1000)]), HOSTILE);
   await (await gateway.client(name)).close();
+  await subscriptionCommand(gateway, "create", "W".repeat(128), "--group", "jobs", "--group", HOSTILE.replace("\n", ""), "--ack-wait-seconds", "600");
+  await publish(await gateway.client("ada"), "jobs");
   const page = await (await Browser.launch(gateway, { refusals: [401] })).page();
   await page.goto(gateway.admin);
   await page.evaluate(axe.source);
@@ -93,15 +96,70 @@ test("hostile names are rendered as text, and each view passes axe and fits the 
   await signIn(page, ADMIN_KEY);
   // Pause updates while axe runs.
   await page.click("#pause");
-  await until("all lists", async () => (await page.locator("table:visible").count()) >= 3);
+  await until("all lists", async () => (await page.locator("table:visible").count()) >= 4);
   await check(".tile");
   await page.getByText("All ended sessions").click();
   await check("select[aria-label=Reason]");
+  await page.getByRole("link", { name: "Subscriptions" }).click();
+  await check("text=1 subscription");
+  await Worker.connect(t, gateway, "W".repeat(128));
+  await page.getByRole("button", { name: "WWW" }).click();
+  await check("dialog td");
+  await page.keyboard.press("Escape");
   await page.getByRole("link", { name: "Groups" }).click();
   await page.getByRole("link", { name: "<img" }).click();
   await check("text=1 connection");
   await page.getByRole("button", { name: "<img src=x>\\u{202e}" }).click();
   await check("dialog .chips");
+});
+
+test("the page shows each subscription's backlog, leases and dead letters", async (t) => {
+  const gateway = await AdminGateway.start(t, { toml: "log_retention_bytes_max = 4194304" });
+  const page = await (await Browser.launch(gateway, { refusals: [401, 404] })).page();
+  await page.goto(gateway.admin);
+  await signIn(page, ADMIN_KEY);
+  await page.getByText("No hubs yet").waitFor();
+  assert.ok(await page.getByText("Fullest backlogs").isHidden());
+
+  const create = (...args) => subscriptionCommand(gateway, "create", ...args);
+  const ada = await gateway.client("ada");
+  await create("unused", "--group", "old");
+  await publish(ada, "old");
+  ada.send({ type: "sendToGroup", group: "other", dataType: "text", data: "x".repeat(900_000) });
+  await publish(ada, "other");
+  await create("dead", "--group", "dead");
+  await create("mailer", "--group", "mail", "--dead-letter-group", "dead", "--outstanding-max", "5", "--ack-wait-seconds", "600");
+  await publish(ada, "mail", 12);
+  const worker = await Worker.connect(t, gateway, "mailer", { credit: 2 });
+  for (const outcome of ["complete", "complete", "complete", "complete", "deadLetter"]) await worker.settleNext(outcome);
+  await worker.settleNext("abandon", { delaySeconds: 600 });
+
+  async function expectRows(table, expected) {
+    const cellTexts = (rows) => rows.map((row) => [...row.cells].map((cell) => cell.textContent).join("|"));
+    const rows = () => page.getByRole("table", { name: table }).locator("tr").evaluateAll(cellTexts);
+    const pattern = new RegExp(`^${expected.join("\n").replaceAll("|", "\\|")}$`);
+    await until(table, async () => pattern.test((await rows()).join("\n"))).catch(async () => assert.deepEqual(await rows(), expected));
+  }
+  const expected = [
+    "Subscription|Hub|Workers|Waiting|Leased|In backoff|Completed|Dead letters|Skipped|Backlog",
+    "unused|chat|none|1|0|0|0|0|0|1\\d%",
+    "dead|chat|none|1|0|0|0|0|0|<1%",
+    "mailer|chat|1|4|2|1|4|1|0|<1%",
+  ];
+  await page.getByRole("link", { name: "All subscriptions" }).click();
+  await expectRows("Subscriptions", expected);
+  await page.getByRole("searchbox").fill("MAIL");
+  await expectRows("Subscriptions", [expected[0], expected[3]]);
+
+  await page.getByRole("button", { name: "mailer" }).click();
+  const { connectionId } = await worker.client.connected();
+  const message = (state) => `…[.\\d]+|${state}|${connectionId}|1|\\d+ \\w+|\\d+ min`;
+  await expectRows("Outstanding messages", ["Message|State|Last worker|Attempts|Age|Ends in", ...["backoff", "leased", "leased"].map(message)]);
+  await page.getByText("1, published to dead").waitFor();
+  const details = JSON.stringify(await gateway.get("hubs/chat/subscriptions/mailer"));
+  for (const secret of ["hello", worker.client.of("message").at(-1).delivery.id]) assert.ok(!details.includes(secret), secret);
+  await subscriptionCommand(gateway, "delete", "mailer");
+  await page.getByText("This subscription has been deleted.").waitFor();
 });
 
 test("the link that dev prints needs no key, and the page says when the API is off", async (t) => {

@@ -15,6 +15,7 @@ import { serviceOf } from "../../sdk/js/support/service.js";
 import { sleep } from "../../sdk/js/support/waiting.js";
 import { NATS_SERVER } from "../support/container.js";
 import { Daemon, defer, needs, ownAddress, run, temporaryFolder } from "../support/programs.js";
+import { Worker, subscriptionCommand } from "../support/subscriptions.js";
 
 const sample = (name) => readFileSync(repositoryFile(`deploy/monitoring/${name}`), "utf8");
 const LIBFAKETIME = readdirSync("/usr/lib").map((name) => `/usr/lib/${name}/faketime/libfaketime.so.1`).find(existsSync);
@@ -43,9 +44,11 @@ async function startGateway(t, toml, { inside = [], env } = {}) {
   await writeFile(config, `listen = "${host}:31080"\nadmin_listen = "${instance}"\naccess_key = "${ACCESS_KEY}"\n${toml}`);
   const daemon = startDoomed(t, [...inside, binary("oncewire"), "serve", "--config", config], env);
   await daemon.says(/ready:/);
-  const service = () => serviceOf({ endpoint: `http://${host}:31080` }, { retryOptions: { maxRetries: 0 } });
+  const endpoint = `http://${host}:31080`;
+  const service = () => serviceOf({ endpoint }, { retryOptions: { maxRetries: 0 } });
   const url = async (groups) => (await service().getClientAccessToken({ roles: ["webpubsub.sendToGroup"], groups })).url;
-  return { daemon, instance, service, url, connect: async (groups) => JsonClient.connect(t, await url(groups)) };
+  const subscription = (...args) => subscriptionCommand({ endpoint }, ...args);
+  return { daemon, instance, endpoint, service, url, subscription, connect: async (groups) => JsonClient.connect(t, await url(groups)) };
 }
 
 async function startNats(t) {
@@ -181,6 +184,29 @@ const TROUBLES = {
     return [gateway, { DiskAlmostFull() {}, StorageFull() {}, AppendsFailing: () => ask(client, publish("x".repeat(1_000_000))) }];
   },
 
+  async forgottenSubscription(t) {
+    const gateway = await startGateway(t, 'store = "memory"\nlog_retention_bytes_max = 1048576');
+    await gateway.subscription("create", "forgotten", "--group", "g");
+    const client = await gateway.connect();
+    // The alerts fire while publishes are still accepted: these fill 85 % of the limit.
+    for (let sent = 0; sent < 178; sent++) assert.ok((await ask(client, publish("x".repeat(10_000)))).success);
+    return [{ ...gateway, name: "forgotten" }, { SubscriptionBacklogGrowing() {}, SubscriptionBacklogAlmostFull() {} }];
+  },
+
+  async failedMessages(t) {
+    const gateway = await startGateway(t, 'store = "memory"');
+    await gateway.subscription("create", "dead", "--group", "dead");
+    await gateway.subscription("create", "failing", "--group", "g", "--dead-letter-group", "dead");
+    const [client, worker] = [await gateway.connect(), await Worker.connect(t, gateway, "failing")];
+    await ask(client, publish("stored as a dead letter"));
+    await worker.settleNext("deadLetter");
+    await poll("the dead letter", async () => JSON.parse(await gateway.subscription("show", "dead", "--json")).waiting);
+    await gateway.subscription("delete", "dead");
+    await ask(client, publish("skipped"));
+    await worker.settleNext("deadLetter");
+    return [{ ...gateway, name: "failing" }, { SubscriptionDeadLetters() {}, SubscriptionMessagesSkipped() {} }];
+  },
+
   async noIssuer(t) {
     const oidc = `[[oidc]]\nissuer = "http://${ownAddress()}:31088"\nkeys_cooldown_seconds = 1`;
     return [await startGateway(t, `store = "memory"\n${oidc}`), { IssuerUnreachable() {} }];
@@ -217,7 +243,11 @@ const TROUBLES = {
 async function startHealthy(t) {
   const gateway = await startGateway(t, `data_dir = "${await temporaryFolder(t)}"\n${await startHandler(t, 204)}`);
   const client = await gateway.connect(["g"]);
-  return [gateway, async () => {
+  await gateway.subscription("create", "healthy", "--group", "jobs");
+  const worker = await Worker.connect(t, gateway, "healthy");
+  return [{ ...gateway, name: "healthy" }, async () => {
+    await ask(client, { ...publish("job"), group: "jobs" });
+    await worker.settleNext("complete");
     client.send(...Array.from({ length: 50 }, () => publish("load")));
     await ask(client, event());
     await gateway.service().sendToAll("load");
@@ -231,8 +261,10 @@ test("Prometheus with the samples", needs("prometheus", "promtool", "prlimit", "
   for (const start of Object.values(TROUBLES)) troubles.push(await start(t));
   const instances = [healthy, ...troubles.map(([gateway]) => gateway)].flatMap((gateway) => gateway?.instance ?? []);
   const query = await startPrometheus(t, instances);
-  const fired = async ({ instance }) => {
-    const alerts = await query(`max_over_time(ALERTS{alertstate="firing",instance="${instance}"}[1h])`);
+  const fired = async ({ instance, name }) => {
+    // The alerts of a subscription have its name instead of an instance.
+    const firing = (selector) => `max_over_time(ALERTS{alertstate="firing",${selector}}[1h])`;
+    const alerts = await query(`${firing(`instance="${instance}"`)} or ${firing(`subscription="${name}"`)}`);
     return alerts.map(({ metric }) => metric.alertname.replace("Oncewire", ""));
   };
   await poll("the first scrapes", async () => {
@@ -278,4 +310,8 @@ test("Prometheus with the samples", needs("prometheus", "promtool", "prlimit", "
       .replaceAll(/# HELP (\w+) (.*)\n# TYPE \1 info/g, "# HELP $1_info $2\n# TYPE $1_info gauge");
     await run("promtool", ["check", "metrics"], { input });
   });
+});
+
+test("the alerts of subscriptions fire early, and only then", needs("promtool"), async () => {
+  await run("promtool", ["test", "rules", repositoryFile("deploy/monitoring/alerts.test.yml")]);
 });

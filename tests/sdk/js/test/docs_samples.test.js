@@ -10,6 +10,7 @@ import { promisify } from "node:util";
 
 import { WebPubSubServiceClient } from "@azure/web-pubsub";
 
+import { Worker } from "../../../operations/support/subscriptions.js";
 import { keysFetched } from "../support/bearer.js";
 import { Client, clientUrl } from "../support/client.js";
 import { ACCESS_KEY, Gateway } from "../support/gateway.js";
@@ -512,6 +513,23 @@ test("the samples for the TypeScript client do what the guide says", async (t) =
 
   await run(guide.block("sh", "subscription create")).done();
   await start("worker").printed(/^attempt 1: water the plants$/);
+});
+
+test("the operator's guide to subscriptions replays a dead letter", async (t) => {
+  const [reader, guide] = [await Reader.start(t), page("docs/operations/subscriptions.md")];
+  await dev(reader);
+  const run = (...words) => reader.run(guide.block("sh", ...words)).done();
+  const listed = (pattern) => until(`${pattern}`, async () => pattern.test((await run("subscription list")).join("\n")));
+  await run("subscription create mailer", "oncewire send");
+  await listed(/^mailer +1 +0 /m);
+  await run("subscription create dead-mail");
+  const worker = await Worker.connect(t, { endpoint: `http://127.0.0.1:${reader.port}` }, "mailer", { key: KEY_OF_DEV });
+  const failed = await worker.settleNext("deadLetter");
+  await listed(/^dead-mail +1 +0 /m);
+  assert.deepEqual(await run("subscription replay"), ["replayed dead letters: 1"]);
+  const replayed = await worker.settleNext("complete");
+  assert.deepEqual([replayed.group, replayed.data, replayed.metadata], [failed.group, failed.data, failed.metadata]);
+  assert.equal((await run("subscription delete")).length, 2);
 });
 
 test("the documented repository commands exist", async () => {

@@ -7,7 +7,7 @@ use oncewire::config::Config;
 use oncewire::engine::DeliveryAudit;
 use oncewire::gateway::nats_settings;
 use oncewire::store::{NatsStore, OfflineStore, ScanItem, Store};
-use oncewire_protocol::hub::Shard;
+use oncewire_protocol::hub::{Shard, SubscriptionStatus};
 use oncewire_protocol::wire::HubName;
 
 use super::fold::{self, FOLD_PASSES};
@@ -57,19 +57,31 @@ pub(super) async fn in_nats(config: &Config, hub_filter: Option<&HubName>) -> Re
 /// Prints the sums of a hub's delivery audit. Returns false if they do not balance, or the hub could not be
 /// folded.
 fn print_audit(hub: &HubName, shards: anyhow::Result<Vec<Shard>>) -> Result<bool, Failure> {
-    let (is_ok, text) = match shards.map(|shards| DeliveryAudit::of_shards(&shards)) {
+    let (is_ok, text) = match shards.map(|shards| (DeliveryAudit::of_shards(&shards), shards)) {
         Err(error) => (false, format!("can't be read: {error}")),
-        Ok(None) => (true, "no audit, because its feature level is too low".to_owned()),
-        Ok(Some(audit)) => {
-            let verdict = match audit.sessions.imbalance {
+        Ok((None, _)) => (true, "no audit, because its feature level is too low".to_owned()),
+        Ok((Some(audit), shards)) => {
+            let verdict = match audit.imbalance() {
                 0 => "balanced".to_owned(),
                 imbalance => format!("NOT balanced, by {imbalance}"),
             };
             let sums = audit.sums().map(|(name, sum)| format!("\n  {name}: {sum}"));
-            (audit.is_balanced(), verdict + &sums.concat())
+            let subscriptions = shards.iter().take(1).flat_map(|shard| shard.subscriptions(None, usize::MAX));
+            let subscriptions: String = subscriptions.map(|status| format_subscription(&status)).collect();
+            (audit.is_balanced(), verdict + &sums.concat() + &subscriptions)
         }
     };
     print(&format!("hub {hub}: {text}")).map(|()| is_ok)
+}
+
+/// Formats a subscription's line: the messages that it has received, and what has become of them.
+fn format_subscription(status: &SubscriptionStatus) -> String {
+    let SubscriptionStatus { name, waiting, outstanding, counts, .. } = status;
+    format!(
+        "\n  subscription {name}: received {}, waiting {waiting}, outstanding {outstanding}, completed {}, \
+         deadLettered {}, skipped {}",
+        counts.received, counts.completed, counts.dead_lettered, counts.skipped
+    )
 }
 
 /// Returns the command's result, which is a failure if any hub failed its audit. `results` has the result of

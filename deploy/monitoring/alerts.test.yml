@@ -1,0 +1,131 @@
+# Tests of the alerts that depend on hours of history. Run: promtool test rules alerts.test.yml
+rule_files: [alerts.yml]
+evaluation_interval: 1m
+
+tests:
+  - name: a backlog that fills in 20 hours warns after 5 and is critical after 15, once for all gateways
+    interval: 3m
+    input_series:
+      - series: oncewire_subscription_backlog_fill_ratio{hub="shop",subscription="mailer",instance="a"}
+        values: 0+0.0025x400
+      - series: oncewire_subscription_backlog_fill_ratio{hub="shop",subscription="mailer",instance="b"}
+        values: 0+0.0025x400
+    promql_expr_test:
+      - eval_time: 4h55m
+        expr: &firing count by (alertname, hub, subscription) (ALERTS{alertstate="firing"})
+        exp_samples: []
+      - eval_time: 5h10m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="OncewireSubscriptionBacklogGrowing",hub="shop",subscription="mailer"}', value: 1 }
+      - eval_time: 14h55m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="OncewireSubscriptionBacklogGrowing",hub="shop",subscription="mailer"}', value: 1 }
+      - eval_time: 15h10m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="OncewireSubscriptionBacklogGrowing",hub="shop",subscription="mailer"}', value: 1 }
+          - { labels: '{alertname="OncewireSubscriptionBacklogAlmostFull",hub="shop",subscription="mailer"}', value: 1 }
+
+  - name: a backlog that fills in 200 minutes warns after 20
+    interval: 1m
+    input_series:
+      - series: oncewire_subscription_backlog_fill_ratio{hub="shop",subscription="mailer",instance="a"}
+        values: 0+0.005x200
+    promql_expr_test:
+      - eval_time: 10m
+        expr: *firing
+        exp_samples: []
+      - eval_time: 20m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="OncewireSubscriptionBacklogGrowing",hub="shop",subscription="mailer"}', value: 1 }
+
+  - name: a steady backlog below a quarter and a short burst do not fire
+    interval: 1m
+    input_series:
+      - series: oncewire_subscription_backlog_fill_ratio{hub="shop",subscription="mailer",instance="a"}
+        values: 0.2x60 0x60 0.5 0.4 0.3 0.1 0x60
+    promql_expr_test:
+      - eval_time: 60m
+        expr: *firing
+        exp_samples: []
+      - eval_time: 125m
+        expr: *firing
+        exp_samples: []
+      - eval_time: 130m
+        expr: *firing
+        exp_samples: []
+
+  - name: the warning ends when the workers have caught up
+    interval: 1m
+    input_series:
+      - series: oncewire_subscription_backlog_fill_ratio{hub="shop",subscription="mailer",instance="a"}
+        values: 0.5-0.01x50
+    promql_expr_test:
+      - eval_time: 10m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="OncewireSubscriptionBacklogGrowing",hub="shop",subscription="mailer"}', value: 1 }
+      - eval_time: 30m
+        expr: *firing
+        exp_samples: []
+
+  - name: skipped messages and dead letters fire for 15 minutes
+    interval: 1m
+    input_series:
+      - series: oncewire_subscription_skipped_total{hub="shop",subscription="mailer",instance="a"}
+        values: 0x30 1x60
+      - series: oncewire_subscription_dead_lettered_total{hub="shop",subscription="mailer",instance="a"}
+        values: 0x60 5x30
+    promql_expr_test:
+      - eval_time: 30m
+        expr: *firing
+        exp_samples: []
+      - eval_time: 35m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="OncewireSubscriptionMessagesSkipped",hub="shop",subscription="mailer"}', value: 1 }
+      - eval_time: 50m
+        expr: *firing
+        exp_samples: []
+      - eval_time: 65m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="OncewireSubscriptionDeadLetters",hub="shop",subscription="mailer"}', value: 1 }
+      - eval_time: 80m
+        expr: *firing
+        exp_samples: []
+
+  - name: messages that are skipped before the first scrape fire
+    interval: 1m
+    input_series:
+      - series: oncewire_subscription_skipped_total{hub="shop",subscription="mailer",instance="a"}
+        values: _x30 3x30
+    promql_expr_test:
+      - eval_time: 35m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="OncewireSubscriptionMessagesSkipped",hub="shop",subscription="mailer"}', value: 1 }
+      - eval_time: 50m
+        expr: *firing
+        exp_samples: []
+
+  - name: old counts do not fire after an outage, or on a new gateway that lags
+    interval: 1m
+    input_series:
+      - series: oncewire_subscription_skipped_total{hub="shop",subscription="mailer",instance="a"}
+        values: 7x30 _x30 7x40
+      - series: oncewire_subscription_skipped_total{hub="shop",subscription="mailer",instance="b"}
+        values: _x80 2 7x20
+    promql_expr_test:
+      - eval_time: 65m
+        expr: *firing
+        exp_samples: []
+      - eval_time: 70m
+        expr: *firing
+        exp_samples: []
+      - eval_time: 85m
+        expr: *firing
+        exp_samples: []

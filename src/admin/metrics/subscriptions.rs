@@ -1,0 +1,140 @@
+//! Metrics for each durable subscription. They come from hub state, so all gateways of a cluster report the
+//! same values, and a restart does not reset the counters.
+
+use std::cmp::Reverse;
+use std::sync::atomic::AtomicU64;
+
+use oncewire_protocol::hub::SubscriptionStatus;
+use oncewire_protocol::wire::HubName;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
+use prometheus_client::registry::Registry;
+
+use crate::admin::backlog_fill_ratio;
+use crate::engine::Engine;
+
+/// Maximum number of subscriptions, of all hubs together, that have their own series.
+const LABELLED_SUBSCRIPTIONS_MAX: usize = 1000;
+
+/// A metric family with the labels `hub` and `subscription`.
+type SubscriptionFamily<M> = Family<[(&'static str, String); 2], M>;
+
+/// The subscriptions of the running hubs.
+#[derive(Debug, Default)]
+pub(super) struct SubscriptionMetrics {
+    total: usize,
+    labelled: Vec<(HubName, SubscriptionStatus)>,
+}
+
+impl SubscriptionMetrics {
+    pub(super) async fn collect(engine: Engine) -> Self {
+        let hubs = engine.subscriptions().await.into_iter();
+        Self::select(
+            hubs.flat_map(|(hub, _, all)| all.into_iter().map(move |status| (hub.clone(), status))).collect(),
+        )
+    }
+
+    /// Keeps the subscriptions that alerts are most likely to be about. The sort is stable and its key is
+    /// coarse, so that series do not come and go with each scrape.
+    fn select(mut labelled: Vec<(HubName, SubscriptionStatus)>) -> Self {
+        let total = labelled.len();
+        labelled.sort_by_key(|(_, status)| {
+            let twentieths = (backlog_fill_ratio(status) * 20.0) as u64;
+            Reverse((twentieths, status.counts.skipped > 0, status.counts.dead_lettered > 0))
+        });
+        labelled.truncate(LABELLED_SUBSCRIPTIONS_MAX);
+        Self { total, labelled }
+    }
+
+    pub(super) fn register(&self, registry: &mut Registry) {
+        registry.register("subscriptions", "Durable subscriptions of all hubs", ConstGauge::new(self.total));
+        let registry = registry.sub_registry_with_prefix("subscription");
+        let labelled = || {
+            self.labelled.iter().map(|(hub, status)| {
+                ([("hub", hub.to_string()), ("subscription", status.name.to_string())], status)
+            })
+        };
+        let mut gauge = |name: &str, help: &str, value: fn(&SubscriptionStatus) -> f64| {
+            let family = SubscriptionFamily::<Gauge<f64, AtomicU64>>::default();
+            for (labels, status) in labelled() {
+                family.get_or_create(&labels).set(value(status));
+            }
+            registry.register(name, help, family);
+        };
+        gauge("waiting_messages", "Messages that have not been delivered yet", |status| {
+            status.waiting as f64
+        });
+        let help = "Messages that are leased, in backoff, or about to become dead letters";
+        gauge("outstanding_messages", help, |status| status.outstanding as f64);
+        gauge("leased_messages", "Messages that a worker has a lease on", |status| status.leased as f64);
+        gauge("workers", "Subscribed sessions and waiting pulls", |status| status.workers as f64);
+        gauge("backlog_bytes", "Size of the log that is kept for the subscription", |status| {
+            status.backlog_bytes as f64
+        });
+        let help =
+            "Backlog as a share of its byte limit. At 1, publishes are refused or messages are skipped";
+        gauge("backlog_fill_ratio", help, backlog_fill_ratio);
+
+        let mut counter = |name: &str, help: &str, value: fn(&SubscriptionStatus) -> u64| {
+            let family = SubscriptionFamily::<Counter>::default();
+            for (labels, status) in labelled() {
+                family.get_or_create(&labels).inc_by(value(status));
+            }
+            registry.register(name, help, family);
+        };
+        counter("completed", "Messages that a worker completed", |status| status.counts.completed);
+        counter("redelivered", "Deliveries after a message's first", |status| status.counts.redelivered);
+        counter("leases_expired", "Leases that ran out", |status| status.counts.expired_leases);
+        counter("dead_lettered", "Messages published to the dead-letter group", |status| {
+            status.counts.dead_lettered
+        });
+        counter("skipped", "Messages dropped without a completion or a dead letter", |status| {
+            status.counts.skipped
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use oncewire_protocol::log::{LogEpoch, Offset, Position, SubscriptionSettings};
+    use oncewire_protocol::wire::SubscriptionName;
+    use prometheus_client::encoding::text::encode;
+
+    use super::*;
+
+    #[test]
+    fn subscriptions_in_trouble_keep_their_series_when_there_are_too_many() {
+        let status = |number: usize| SubscriptionStatus {
+            name: SubscriptionName::new(&format!("s{number}")).unwrap(),
+            settings: SubscriptionSettings { backlog_bytes_max: 1000, ..SubscriptionSettings::default() },
+            created: Offset(1),
+            position: Position::new(LogEpoch(1), Offset(1)),
+            waiting: 0,
+            outstanding: 0,
+            leased: 0,
+            dead: 0,
+            workers: 0,
+            counts: Default::default(),
+            backlog_bytes: number as u64 % 50,
+        };
+        let hub = HubName::new("shop").unwrap();
+        let mut all: Vec<_> = (0..1004).map(|number| (hub.clone(), status(number))).collect();
+        all[1001].1.counts.dead_lettered = 2;
+        all[1002].1.counts.skipped = 3;
+        all[1003].1.backlog_bytes = 60;
+        let (mut registry, mut text) = (Registry::default(), String::new());
+        SubscriptionMetrics::select(all).register(&mut registry);
+        encode(&mut text, &registry).unwrap();
+        for line in [
+            "subscriptions 1004",
+            r#"subscription_workers{hub="shop",subscription="s0"} 0.0"#,
+            r#"subscription_dead_lettered_total{hub="shop",subscription="s1001"} 2"#,
+            r#"subscription_skipped_total{hub="shop",subscription="s1002"} 3"#,
+            r#"subscription_backlog_fill_ratio{hub="shop",subscription="s1003"} 0.06"#,
+        ] {
+            assert!(text.lines().any(|actual| actual == line), "{line}");
+        }
+        assert_eq!(text.matches("subscription_workers{").count(), LABELLED_SUBSCRIPTIONS_MAX);
+    }
+}
