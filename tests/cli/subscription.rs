@@ -178,6 +178,18 @@ fn each_dead_letter_is_replayed_once_and_unchanged() {
 }
 
 #[test]
+fn a_replay_decodes_the_name_of_the_source_group() {
+    let dev = Dev::with_dead_letters("--outstanding-max 1");
+    dev.subscription_ok("create cafe --group caf* --dead-letter-group dead --ack-wait-seconds 600");
+    dev.publish(&[r#"{"group":"café%41","dataType":"text","data":"a"}"#.to_owned()]);
+    dev.work("cafe", "deadLetter");
+    dev.wait_for_count("dead", "waiting", 1);
+    dev.subscription_ok("replay dead");
+    let response = dev.work("cafe", "complete");
+    assert!(response.contains(r#""group":"café%41""#), "{response}");
+}
+
+#[test]
 fn a_replay_waits_for_a_full_backlog_and_leaves_other_messages_alone() {
     let dev = Dev::with_dead_letters("--backlog-max 1 --backoff-seconds 0");
     dev.publish(&[mail(r#""data":"first""#)]);
