@@ -78,7 +78,7 @@ async fn equal_messages_after_a_resume_are_not_taken_for_retries(hub: &mut Hub) 
     hub.cut().await;
     assert!(!soon(client.publish("g", "+1")).await.unwrap().is_duplicate);
     soon(client.publish("g", "end")).await.unwrap();
-    assert_eq!(texts_until_end(&observer).await, ["+1"]);
+    assert_eq!(texts_until_end(&observer).await, ["+1", "+1"]);
 }
 
 async fn unknown_texts(events: &mut Events) -> Vec<String> {
