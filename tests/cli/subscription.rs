@@ -197,8 +197,10 @@ fn a_replay_waits_for_a_full_backlog_and_leaves_other_messages_alone() {
     dev.wait_for_count("dead", "waiting", 1);
     dev.publish(&[mail(r#""data":"second""#)]);
     let (code, stdout, stderr) = dev.subscription("replay mailer");
-    assert_eq!((code, stdout.as_str()), (1, "replayed dead letters: 0\n"));
-    assert!(stderr.contains("not a dead letter"), "{stderr}");
+    assert_eq!((code, stdout.as_str()), (1, ""));
+    assert!(stderr.contains("--dead-letter-group"), "{stderr}");
+    // It has never been leased.
+    dev.wait_for_count("mailer", "waiting", 1);
 
     let replay = RunningProcess::start(&mut dev.command(&["subscription", "replay", "dead"]));
     dev.wait_for_count("dead", "outstanding", 1);

@@ -4,10 +4,11 @@
 mod replay;
 mod rest_client;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, anyhow};
 use axum::http::{Method, StatusCode};
 use clap::{Args, Subcommand};
 use indicatif::{HumanBytes, HumanCount};
+use oncewire_protocol::session::GroupPattern;
 use oncewire_protocol::wire::SubscriptionName;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -190,11 +191,7 @@ pub fn run(command: &SubscriptionCommand) -> Result<(), Failure> {
             SubscriptionCommand::List(args) => list(args).await,
             SubscriptionCommand::Show(args) => show(args).await,
             SubscriptionCommand::Delete(args) => delete(args).await,
-            SubscriptionCommand::Replay(args) => {
-                let client = RestClient::new(&args.rest)?;
-                let Subscription { waiting, outstanding, .. } = parse(&fetch(&client, &args.name).await?)?;
-                replay::run(&client, args, waiting + outstanding).await
-            }
+            SubscriptionCommand::Replay(args) => check_and_replay(args).await,
         }
     })
 }
@@ -251,6 +248,28 @@ async fn delete(DeleteArgs { name, rest }: &DeleteArgs) -> Result<(), Failure> {
     client.call(Method::DELETE, &["subscriptions", name.as_str()], String::new()).await?;
     let unfinished = HumanCount(waiting + outstanding);
     print(&format!("deleted subscription {name} in hub {}; unfinished messages: {unfinished}", client.hub))
+}
+
+/// Refuses a subscription that takes no dead-letter group. A pull from it would cost a live message an attempt,
+/// which may be its last.
+async fn check_and_replay(args: &ReplayArgs) -> Result<(), Failure> {
+    let (client, name) = (RestClient::new(&args.rest)?, &args.name);
+    let Subscription { settings, waiting, outstanding, .. } = parse(&fetch(&client, name).await?)?;
+    let patterns: Vec<_> = settings.groups.iter().filter_map(|text| GroupPattern::parse(text)).collect();
+    let body = client.call(Method::GET, &["subscriptions"], String::new()).await?.into_body();
+    let takes_dead_letters = parse::<List<Subscription>>(&body)?
+        .value
+        .into_iter()
+        .filter_map(|other| other.settings.dead_letter_group)
+        .any(|group| patterns.iter().any(|pattern| pattern.matches_name(&group)));
+    if !takes_dead_letters {
+        return Err(anyhow!(
+            "{name} takes no group that is a subscription's --dead-letter-group. Name the subscription that holds \
+             the dead letters, not the one that they failed in"
+        )
+        .into());
+    }
+    replay::run(&client, args, waiting + outstanding).await
 }
 
 /// Returns a subscription's JSON.
