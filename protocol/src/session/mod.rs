@@ -54,7 +54,8 @@ pub use receipts::Receipts;
 pub use reconnect_loop::ReconnectLoopDetector;
 pub use requests::{
     AckIdStatus, AckWindow, AppendOutcome, Arrival, BacklogCheck, BatchWork, HubChecks, Join, JoinLimits,
-    RETRIES_MAX, RETRY_WAIT_MS, Rejection, Request, RequestQueue, ResolvedRequest, Slot, ack_for_applied,
+    RETRIES_MAX, RETRY_WAIT_MS, Rejection, Request, RequestQueue, ResolvedRequest, STRICT_RETRY_WAIT_MS,
+    Slot, ack_for_applied,
 };
 pub use retry_guard::{RetryGuard, UNCONFIRMED_MAX};
 pub use state::{NextBatch, Phase, Session};

@@ -361,8 +361,8 @@ impl Session {
         if attempts.is_empty() {
             return;
         }
-        let is_attached = self.outbox.lock().is_attached();
-        let order = self.retry_order.get_or_insert_with(|| Box::new(RetryOrder::new(now, is_attached)));
+        let socket = self.requests.oldest_arrival().unwrap_or_default().socket;
+        let order = self.retry_order.get_or_insert_with(|| new_retry_order(&self.outbox, socket, now));
         order.on_append_failed(now, attempts);
         self.charge_state();
     }
@@ -410,7 +410,8 @@ impl Session {
         let is_raw = self.identity.subprotocol.encoding() == Encoding::Raw;
         let mut close = None;
         let had_retry_order = self.retry_order.is_some();
-        self.retry_order.take_if(|order| order.is_finished(now));
+        let socket = self.requests.oldest_arrival().unwrap_or_default().socket;
+        self.retry_order.take_if(|order| order.is_finished(now, socket));
         let Self {
             requests,
             identity,
@@ -425,7 +426,6 @@ impl Session {
             resume_token,
             ..
         } = self;
-        let socket = requests.oldest_arrival().unwrap_or_default().socket;
         requests.oldest_arrival().iter().for_each(|arrival| retry_guard.switch_socket(arrival.socket));
         let batch = requests.batch_number() + 1;
         let outbox = &*outbox;
@@ -505,6 +505,9 @@ impl Session {
                 let mut body = match validator.build_body(message) {
                     Ok(body) => body,
                     Err(response) => {
+                        if let Some((order, ack)) = retry_order.as_mut().zip(ack) {
+                            order.forget(ack.ack_id);
+                        }
                         close = is_raw.then(|| raw_refusal_close(message));
                         return Slot::Response(response);
                     }
@@ -539,7 +542,7 @@ impl Session {
                     let attempt = Attempt::new(ack?.ack_id, &body, batch)?;
                     Some(if is_strict() { attempt.ignoring_content() } else { attempt })
                 };
-                let new_order = || Box::new(RetryOrder::new(now, outbox.lock().is_attached()));
+                let new_order = || new_retry_order(outbox, socket, now);
                 if let Some(order) = retry_order
                     && attempt().is_some_and(|attempt| !order.admit(attempt))
                 {
@@ -552,7 +555,7 @@ impl Session {
                     // holds up later publishes only on request, or if they wait for this one already.
                     let holds_order = error.name != ErrorName::TooManyRequests
                         || is_strict()
-                        || retry_order.as_ref().is_some_and(|order| !order.is_finished(now));
+                        || retry_order.as_ref().is_some_and(|order| !order.is_finished(now, socket));
                     if let Some(attempt) = attempt().filter(|_| holds_order) {
                         retry_order.get_or_insert_with(new_order).on_backlog_full(
                             now,
@@ -626,6 +629,12 @@ impl Session {
         });
         outcome
     }
+}
+
+/// Creates an empty retry order for the publishes of `socket`.
+fn new_retry_order(outbox: &SharedOutbox, socket: AttachId, now: Time) -> Box<RetryOrder> {
+    let outbox = outbox.lock();
+    Box::new(RetryOrder::new(now, outbox.is_attached(), outbox.is_order_strict.then_some(socket)))
 }
 
 /// The result of [`Session::next_batch`].

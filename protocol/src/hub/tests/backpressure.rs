@@ -3,8 +3,8 @@
 use super::harness::*;
 use super::workers::{put, settle, settling, status, subscribe, world_with};
 use crate::hub::{Action, BacklogFull, BacklogLimit, CommandError};
-use crate::log::{BacklogPolicy, FailureCertainty, ReserveClass, SubscriptionSettings};
-use crate::session::RETRY_WAIT_MS;
+use crate::log::{BacklogPolicy, FailureCertainty, Permission, ReserveClass, SubscriptionSettings};
+use crate::session::STRICT_RETRY_WAIT_MS;
 use crate::wire::{Outcome, StreamAction, StreamId, StreamOptions, SubscriptionName, Upstream};
 
 const BYTES_MAX: u64 = 100_000;
@@ -115,8 +115,24 @@ fn with_strict_order_nothing_overtakes_a_refused_publish() {
     assert_eq!(acks(&mut world, &ann, later()), ["ack 3", "ack 4"]);
 
     assert_eq!(acks(&mut world, &ann, [publish(5, "in", "given up")]), ["ack 5 TooManyRequests"]);
-    world.wait_ms(RETRY_WAIT_MS);
+    world.wait_ms(STRICT_RETRY_WAIT_MS - 1);
+    assert_eq!(acks(&mut world, &ann, [publish(6, "other", "d")]), ["ack 6 TooManyRequests"]);
+    world.wait_ms(1);
     assert_eq!(acks(&mut world, &ann, [publish(6, "other", "d")]), ["ack 6"]);
+}
+
+#[test]
+fn strict_order_does_not_wait_for_a_publish_that_is_forbidden_or_from_an_earlier_socket() {
+    let (mut world, ann) = with_backlog_max(1);
+    ann.attachment.require_strict_order();
+    acks(&mut world, &ann, [publish(1, "in", "a"), publish(2, "in", "b")]);
+    let ann = world.resume(&ann);
+    let requests = || [publish(4, "in", "d"), publish(5, "other", "e")];
+    assert_eq!(acks(&mut world, &ann, [publish(3, "other", "c")]), ["ack 3"]);
+    assert_eq!(acks(&mut world, &ann, requests()), ["ack 4 TooManyRequests", "ack 5 TooManyRequests"]);
+    world.change_rule("worker", Permission::SendToGroup, "in", false);
+    world.commit_all();
+    assert_eq!(acks(&mut world, &ann, requests()), ["ack 4 Forbidden", "ack 5"]);
 }
 
 #[test]

@@ -26,7 +26,7 @@ pub(super) mod validation;
 mod workers;
 
 pub use ack_window::{AckIdStatus, AckWindow};
-pub use retry_order::{RETRIES_MAX, RETRY_WAIT_MS};
+pub use retry_order::{RETRIES_MAX, RETRY_WAIT_MS, STRICT_RETRY_WAIT_MS};
 pub use validation::{BacklogCheck, HubChecks, Join, JoinLimits, Rejection};
 
 use std::collections::{BTreeSet, VecDeque};

@@ -16,11 +16,15 @@ use std::collections::VecDeque;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::log::{Audience, Body, Time};
+use crate::session::AttachId;
 use crate::wire::{AckError, AckId, ErrorName};
 
 /// The time for which later publishes are refused while the retry that is next in order does not arrive, in
 /// milliseconds. The Python client pauses up to 3.2 s between retries.
 pub const RETRY_WAIT_MS: u64 = 4_000;
+/// Replaces [`RETRY_WAIT_MS`] for a client that has asked for strict order. It has promised to retry, so the
+/// wait only keeps it from being blocked for good if it gives up on a publish.
+pub const STRICT_RETRY_WAIT_MS: u64 = 60_000;
 /// The maximum number of publishes whose order is remembered. Further publishes are refused too, but their
 /// original order is not enforced.
 pub const RETRIES_MAX: usize = 4_096;
@@ -49,6 +53,9 @@ pub struct RetryOrder {
     is_retry_in_flight: bool,
     /// The error of the first expected retry, if a subscription's backlog refused it.
     backlog_error: Option<AckError>,
+    /// The socket of the refused publishes, if its client has asked for strict order. On its next socket,
+    /// that client sends all of them again in order, unless another gateway has executed them meanwhile.
+    strict_socket: Option<AttachId>,
 }
 
 /// A publish or transaction that has an ack id.
@@ -99,8 +106,9 @@ impl Attempt {
 }
 
 impl RetryOrder {
-    /// Creates an empty order. `is_attached` is true if the session has a socket.
-    pub fn new(now: Time, is_attached: bool) -> Self {
+    /// Creates an empty order. `is_attached` is true if the session has a socket. `strict_socket` is the
+    /// socket of the refused publishes, if its client has asked for strict order.
+    pub fn new(now: Time, is_attached: bool, strict_socket: Option<AttachId>) -> Self {
         let paused_at = (!is_attached).then_some(now);
         Self {
             expected_retries: VecDeque::new(),
@@ -109,6 +117,7 @@ impl RetryOrder {
             early_retries_left: 0,
             is_retry_in_flight: false,
             backlog_error: None,
+            strict_socket,
         }
     }
 
@@ -167,9 +176,16 @@ impl RetryOrder {
         }
     }
 
-    /// Returns true if no retry is expected any more.
-    pub fn is_finished(&self, now: Time) -> bool {
-        self.expected_retries.is_empty() || self.paused_at.unwrap_or(now) >= self.deadline
+    /// Stops expecting the retry with this ack id, because it has been refused for good.
+    pub fn forget(&mut self, ack_id: AckId) {
+        self.expected_retries.retain(|attempt| attempt.ack_id != ack_id);
+    }
+
+    /// Returns true if no retry is expected any more from `socket`, whose requests are next.
+    pub fn is_finished(&self, now: Time, socket: AttachId) -> bool {
+        self.expected_retries.is_empty()
+            || self.strict_socket.is_some_and(|strict| strict != socket)
+            || self.paused_at.unwrap_or(now) >= self.deadline
     }
 
     /// Pauses the timeout, because the session has lost its socket.
@@ -189,6 +205,7 @@ impl RetryOrder {
     }
 
     fn extend_deadline(&mut self, now: Time) {
-        self.deadline = self.paused_at.unwrap_or(now).plus_ms(RETRY_WAIT_MS);
+        let wait_ms = if self.strict_socket.is_some() { STRICT_RETRY_WAIT_MS } else { RETRY_WAIT_MS };
+        self.deadline = self.paused_at.unwrap_or(now).plus_ms(wait_ms);
     }
 }
