@@ -122,6 +122,7 @@ pub fn log(data: &[u8]) {
     assert_eq!(at_once.session_count(), in_portions.session_count());
     assert_eq!(at_once.applied_offset(), in_portions.applied_offset());
     assert_eq!(at_once.rules_status(), in_portions.rules_status());
+    assert_eq!(at_once.subscriptions(None, usize::MAX), in_portions.subscriptions(None, usize::MAX));
     assert_eq!(at_once.audit_sessions(0), in_portions.audit_sessions(0));
     assert_eq!(at_once.audit_sessions(0).0.imbalance, 0, "no log may unbalance the audit");
     assert_eq!(outcome(&mut at_once, &names), outcome(&mut in_portions, &names));
@@ -136,6 +137,7 @@ fn is_publishable(record: &Record) -> bool {
         Body::Sent(sent) => is_valid(&sent.payload, &sent.metadata),
         Body::Handled { reply: Some(reply), .. } => is_valid(&reply.payload, &reply.metadata),
         Body::Transaction(transaction) => transaction.items.iter().all(is_valid_item),
+        Body::Assigned(assigned) => assigned.messages.iter().all(|it| is_valid(&it.payload, &it.metadata)),
         Body::Streamed(streamed) => {
             streamed.parts().iter().all(|part| is_valid(part, &streamed.stream.options.metadata))
         }

@@ -55,10 +55,20 @@ fn corpora() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus")
 }
 
-/// Random bytes reach most of the features of level 4, so those need no corpus. `ONCEWIRE_TEST_FULL` runs
+/// Random bytes reach most of the features of levels 4 and 5, so those need no corpus. `ONCEWIRE_TEST_FULL` runs
 /// more.
 #[test]
 fn random_inputs_pass_the_hub_target_at_level_4() {
+    run_random_inputs(240);
+}
+
+#[test]
+fn random_inputs_pass_the_hub_target_at_level_5() {
+    run_random_inputs(232);
+}
+
+/// The eight values of the first byte from `first_byte_min` on select a feature level.
+fn run_random_inputs(first_byte_min: u8) {
     let count = if std::env::var_os("ONCEWIRE_TEST_FULL").is_some() { 20_000 } else { 300 };
     for seed in 0..count {
         let mut state: u64 = seed;
@@ -66,8 +76,8 @@ fn random_inputs_pass_the_hub_target_at_level_4() {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
             (state >> 56) as u8
         });
-        // The first byte selects level 4.
-        let input: Vec<u8> = [240 + (seed % 8) as u8].into_iter().chain(random_bytes.take(800)).collect();
+        let input: Vec<u8> =
+            [first_byte_min + (seed % 8) as u8].into_iter().chain(random_bytes.take(800)).collect();
         println!("seed {seed}");
         oncewire_fuzz::hub(&input);
     }

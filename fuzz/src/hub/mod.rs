@@ -11,6 +11,7 @@
 //! - The events sent to handlers match the log, and no invocation is called again once its response is
 //!   stored.
 //! - Rewinds, streams and presence messages deliver exactly the messages that the log calls for.
+//! - Subscriptions equal the simulation's naive queues, and no message waits while a worker has credit.
 //! - The delivery audit balances after every step, and ends with the model's counts.
 //!
 //! At the end all appends are stored, and each session is resumed and must receive exactly its outstanding
@@ -21,6 +22,9 @@ mod model;
 mod replay;
 mod socket;
 mod steps;
+#[path = "../../../tests/simulation/src/oracle/subscriptions.rs"]
+#[allow(dead_code, reason = "only the simulation uses some of it")]
+mod subscriptions;
 mod world;
 
 use arbitrary::{Arbitrary, Unstructured};

@@ -11,6 +11,7 @@ use oncewire_protocol::log::{
 use oncewire_protocol::wire::{AckId, GroupName, Payload, PayloadKind, SequenceId, Subprotocol};
 
 use super::steps::{FILTER, FILTERED_GROUP};
+use super::subscriptions::Subscriptions;
 
 /// The time for which history is kept.
 pub const HISTORY_SECONDS: u32 = 60;
@@ -105,7 +106,8 @@ pub struct Model {
     pub published: Option<usize>,
     /// The number of deliveries before the level was raised, or 0 until then.
     pub owed_before_level: usize,
-    rules: Rules,
+    pub rules: Rules,
+    pub subscriptions: Subscriptions,
     configured_at: Option<Offset>,
     /// The remembered message ids and their times, oldest first.
     message_ids: VecDeque<(String, Time)>,
@@ -155,6 +157,22 @@ impl Model {
             assert!(is_of_marks || is_over, "an abandoned append belongs to a live session");
         } else if is_first && self.admit(record) && self.meets_condition(&record.body, Offset(next + gap)) {
             self.fold(record);
+            self.fold_subscriptions(record, Offset(next + gap));
+        }
+    }
+
+    fn fold_subscriptions(&mut self, record: &Record, offset: Offset) {
+        let (time, index) = (self.last_time(), self.log.len() - 1);
+        let leased = self.subscriptions.apply(offset, record, time, &self.rules);
+        assert_eq!(leased.as_ref().err(), None, "{record:?}");
+        for (worker, message) in leased.into_iter().flatten() {
+            if let Some(session) = self.sessions.get_mut(worker.as_str()) {
+                session.add_delivery(
+                    String::from_utf8_lossy(&message.payload.bytes).into_owned(),
+                    index,
+                    None,
+                );
+            }
         }
     }
 
@@ -214,7 +232,7 @@ impl Model {
                 }
                 true
             }
-            _ => true,
+            _ => self.subscriptions.admit(body, offset, &self.rules),
         }
     }
 
@@ -306,7 +324,11 @@ impl Model {
                 self.producer_epoch = (!producer.is_removed).then_some(self.log[index].0.0)
             }
             Body::Level(_) | Body::Configured { .. } | Body::Report(_) | Body::RetrySuppressed { .. } => {}
-            Body::LogStart(_) => unreachable!("the hub has no log retention"),
+            Body::LogStart(_)
+            | Body::Subscription(_)
+            | Body::Worker(_)
+            | Body::Assigned(_)
+            | Body::Advanced(_) => {}
             Body::Invoked(invoked) => {
                 let stored = self.sessions.get_mut(&name).map(|session| &mut session.invocations);
                 assert!(
@@ -376,7 +398,6 @@ impl Model {
                     self.publish(group, &published.payload, published.ttl_seconds, excluded);
                 }
             }
-            Body::Subscription(_) | Body::Worker(_) | Body::Assigned(_) | Body::Advanced(_) => {}
             Body::HistoryDeleted(group) => _ = self.history.remove(group),
             Body::Streamed(streamed) => {
                 let (options, terminal) = (

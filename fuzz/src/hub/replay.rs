@@ -46,6 +46,7 @@ pub fn check(model: &Model, cut: u8) {
         owed.retain(|(id, _)| *id > model.sessions[name].ack_floor);
     }
     let cut = usize::from(cut) % (log.len() + 1);
+    let mut subscriptions = None;
     for (cuts, shards, now) in
         [(vec![], 1, Time(0)), (vec![cut, cut / 2], 1, Time(1 << 50)), (vec![cut], 2, Time(0))]
     {
@@ -56,6 +57,8 @@ pub fn check(model: &Model, cut: u8) {
         assert_eq!(hubs.iter().map(Shard::pending_notifications).sum::<usize>(), untold, "{shards} shards");
         let mut outcomes = Outcome::new();
         for mut hub in hubs {
+            let replayed = hub.subscriptions(None, usize::MAX);
+            assert_eq!(*subscriptions.get_or_insert_with(|| replayed.clone()), replayed, "{shards} shards");
             outcomes.extend(outcome(&mut hub, &model.names));
         }
         assert_eq!(outcomes, expected, "{shards} shards, cut at {cuts:?}");

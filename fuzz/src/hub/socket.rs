@@ -35,8 +35,11 @@ impl Socket {
     /// Checks that reading is not paused. Call it once all frames are read and all requests are resolved.
     pub fn check_reading(&self) {
         let attach_id = self.attachment.session.attach_id;
-        let may_read = self.attachment.outbox.lock().may_read(attach_id, Waker::noop());
-        assert!(may_read || self.is_closed, "resolved requests still count as pending");
+        let mut outbox = self.attachment.outbox.lock();
+        // After a resume, replies may pile up behind messages that wait for the first sequence ack.
+        let is_waiting = outbox.withheld_until().is_some() && outbox.pending_requests() == 0;
+        let may_read = outbox.may_read(attach_id, Waker::noop()) || is_waiting;
+        assert!(may_read || self.is_closed, "{} requests still count as pending", outbox.pending_requests());
     }
 
     /// Checks a frame that the client received.

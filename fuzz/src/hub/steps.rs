@@ -4,8 +4,11 @@
 use arbitrary::{Arbitrary, Result, Unstructured};
 use oncewire_protocol::filter::Filter;
 use oncewire_protocol::hub::SocketEnd;
-use oncewire_protocol::log::{Audience, LogEpoch, Offset, Position, Rewind, Selection};
-use oncewire_protocol::wire::{Close, ConnectionId, GroupName, Subprotocol, UserId};
+use oncewire_protocol::log::{
+    Audience, BacklogPolicy, LogEpoch, Offset, Position, Rewind, Selection, SubscriptionSettings,
+    SubscriptionStart,
+};
+use oncewire_protocol::wire::{Close, ConnectionId, GroupName, Outcome, Subprotocol, UserId};
 
 /// The user of some sessions.
 pub const USER: &str = "ada";
@@ -18,6 +21,8 @@ pub const FILTERED_GROUP: &str = "h";
 const FEATURES_FROM: u8 = 248;
 /// An input whose first byte is in this range starts at level 4, and uses its features.
 const LEVEL_4: std::ops::Range<u8> = 240..FEATURES_FROM;
+/// An input whose first byte is in this range starts at level 5 with a subscription and a worker.
+const LEVEL_5: std::ops::Range<u8> = 232..LEVEL_4.start;
 
 /// A whole run.
 #[derive(Debug)]
@@ -158,10 +163,44 @@ pub enum Step {
     ChangeProducer {
         is_removed: bool,
     },
+    /// The hub moves one step closer to feature level 5, and keeps its rules.
+    RaiseToLevel5,
+    /// The application creates or changes a subscription.
+    PutSubscription {
+        subscription: u8,
+        settings: Box<SubscriptionSettings>,
+        start: SubscriptionStart,
+    },
+    DeleteSubscription {
+        subscription: u8,
+    },
+    Pull {
+        subscription: u8,
+        messages_max: u8,
+        wait_ms: u16,
+    },
+    CancelPull {
+        pull: u8,
+    },
+    /// The oldest scan reads at most this many records, and is handed back.
+    Scan {
+        records: u8,
+    },
+    /// The application settles a delivery.
+    Settle(LeaseOutcome),
     /// A client answers the last ping that it has read.
     Pong {
         socket: u8,
     },
+}
+
+/// The outcome of a lease, which may have ended already.
+#[derive(Debug, Clone, Copy)]
+pub struct LeaseOutcome {
+    /// The number of newer leases.
+    pub age: u8,
+    pub outcome: Outcome,
+    pub delay_seconds: Option<u32>,
 }
 
 /// The sessions that an application request selects.
@@ -259,6 +298,21 @@ pub enum ClientRequest {
         stream: u8,
         step: u8,
     },
+    Subscribe {
+        subscription: u8,
+        credit: u8,
+        ack_id: Option<u8>,
+    },
+    Unsubscribe {
+        subscription: u8,
+        ack_id: Option<u8>,
+    },
+    /// Settles a delivery, in a transaction if there is an `output` group.
+    Settle {
+        lease: LeaseOutcome,
+        output: Option<u8>,
+        ack_id: Option<u8>,
+    },
     GroupState {
         ack_id: Option<u8>,
     },
@@ -290,13 +344,25 @@ impl<'a> Arbitrary<'a> for Case {
         };
         let cut = u.arbitrary()?;
         let mut steps = Vec::new();
-        for _ in (0..3).filter(|_| LEVEL_4.contains(&messages)) {
+        for _ in (0..3).filter(|_| LEVEL_4.contains(&messages) || LEVEL_5.contains(&messages)) {
             steps.extend([
                 Step::ConfigureLevel4 { history_messages_max: 4, presence_members_max: 3 },
                 Step::Flush,
             ]);
         }
+        if LEVEL_5.contains(&messages) {
+            let open = Step::Open { subprotocol: Subprotocol::JsonReliable, groups: cut, roles_left_out: 0 };
+            let subscribe = ClientRequest::Subscribe { subscription: 0, credit: 2, ack_id: None };
+            let subscribe = Step::Requests { socket: 0, client_requests: vec![subscribe] };
+            for step in [Step::RaiseToLevel5, put_subscription(u, 0)?, open, subscribe] {
+                steps.extend([step, Step::Flush]);
+            }
+        }
         while !u.is_empty() {
+            if LEVEL_5.contains(&messages) && u8::arbitrary(u)? % 3 > 0 {
+                steps.push(level_5_step(u)?);
+                continue;
+            }
             if LEVEL_4.contains(&messages) && u8::arbitrary(u)? % 3 == 0 {
                 steps.push(level_4_step(u)?);
                 continue;
@@ -355,6 +421,65 @@ fn level_4_step(u: &mut Unstructured<'_>) -> Result<Step> {
         }
     };
     Ok(Step::Requests { socket, client_requests })
+}
+
+/// Decodes a step that uses subscriptions.
+fn level_5_step(u: &mut Unstructured<'_>) -> Result<Step> {
+    let [kind, socket, number]: [u8; 3] = u.arbitrary()?;
+    let subscription = u8::from(kind >= 192);
+    let lease = LeaseOutcome {
+        age: (number % 8).saturating_sub(3),
+        outcome: Outcome::ALL[usize::from(number >> 3 & 3)],
+        delay_seconds: (number >= 192).then_some(u32::from(number >> 5 & 1)),
+    };
+    let request = match kind % 32 {
+        0 | 1 => return put_subscription(u, subscription),
+        2 if number < 128 => return Ok(Step::DeleteSubscription { subscription }),
+        2 => return Ok(Step::CancelPull { pull: number }),
+        3..=6 => {
+            return Ok(Step::Pull {
+                subscription,
+                messages_max: 1 + number % 3,
+                wait_ms: 20 * u16::from(socket),
+            });
+        }
+        7..=10 => return Ok(Step::Scan { records: number }),
+        11..=13 => return Ok(Step::Settle(lease)),
+        14..=18 => return Ok(Step::Flush),
+        19 => return Ok(Step::Wait { ms: 10 * u32::from(number) }),
+        20 => return level_4_step(u),
+        21 | 22 => ClientRequest::Subscribe { subscription, credit: number % 4, ack_id: ack_id(u)? },
+        23 => ClientRequest::Unsubscribe { subscription, ack_id: ack_id(u)? },
+        24..=27 => {
+            ClientRequest::Settle { lease, output: (socket >= 128).then_some(kind >> 5), ack_id: ack_id(u)? }
+        }
+        _ => ClientRequest::Transaction { groups: number, ack_id: ack_id(u)?, has_sequence_id: false },
+    };
+    Ok(Step::Requests { socket, client_requests: vec![request] })
+}
+
+/// Decodes the settings of a subscription. Subscription 1 takes the dead letters of subscription 0.
+fn put_subscription(u: &mut Unstructured<'_>, subscription: u8) -> Result<Step> {
+    let [limits, backlog, start]: [u8; 3] = u.arbitrary()?;
+    let groups: &[&str] = if subscription == 0 { &["g", "h"] } else { &["i"] };
+    let settings = SubscriptionSettings {
+        groups: groups.iter().map(ToString::to_string).collect(),
+        ack_wait_seconds: 1 + 4 * u32::from(limits & 1),
+        deliveries_max: 1 + u32::from(limits >> 1 & 3),
+        backoff_seconds: (0..u32::from(limits >> 3 & 3)).collect(),
+        outstanding_max: 1 + u32::from(limits >> 5 & 3),
+        dead_letter_group: GroupName::new("i").ok().filter(|_| subscription == 0 && limits < 192),
+        retention_seconds: 60,
+        backlog_max: (backlog % 4 == 0).then_some(1 + u64::from(backlog >> 6)),
+        backlog_bytes_max: if backlog >> 2 & 3 == 0 { 2_000 } else { 1 << 30 },
+        on_backlog_full: if backlog >> 4 & 1 == 0 { BacklogPolicy::Refuse } else { BacklogPolicy::Skip },
+    };
+    let start = match start {
+        0..128 => SubscriptionStart::New,
+        128..208 => SubscriptionStart::First,
+        _ => SubscriptionStart::After(Offset(4 * u64::from(start - 208))),
+    };
+    Ok(Step::PutSubscription { subscription, settings: Box::new(settings), start })
 }
 
 impl<'a> Arbitrary<'a> for Step {

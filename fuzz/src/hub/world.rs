@@ -6,23 +6,26 @@ use std::task::{Context, Waker};
 
 use bytes::{Bytes, BytesMut};
 use oncewire_protocol::hub::{
-    Action, AppendId, Attachment, Command, CommandId, CommandOutcome, Input, NewSession, OpenError, OpenId,
-    OpenRequest, Output, ResumeOptions, ResumeRequest, Shard, ShardConfig, ShardId, SocketEnd, WantedRules,
+    Action, AppendId, Attachment, Command, CommandId, CommandOutcome, Input, LogScan, NewSession, OpenError,
+    OpenId, OpenRequest, Output, PullRequest, ResumeOptions, ResumeRequest, Shard, ShardConfig, ShardId,
+    SocketEnd, WantedRules,
 };
 use oncewire_protocol::log::{
-    Audience, Body, BootId, EndReason, FailureCertainty, HandlerState, HistoryRule, MessageIdRules,
-    Permission, PresenceRule, Producer, ProducerEpoch, Record, Rules, Selection, SessionIdentity, Time,
+    Audience, Body, BootId, EndReason, FailureCertainty, HandlerState, HistoryRule, LogEpoch, MessageIdRules,
+    Permission, PresenceRule, Producer, ProducerEpoch, Record, Rules, Selection, SessionIdentity, Settlement,
+    Time,
 };
 use oncewire_protocol::session::{MemoryBudget, OutboxLimits, Request, RequestLimits, TransmitStatus};
 use oncewire_protocol::wire::{
-    AckId, ConnectionId, EventName, GroupName, Metadata, Payload, PayloadKind, ReconnectionToken,
-    StreamAction, StreamId, StreamOptions, Subprotocol, TransactionMessage, Upstream, UserId,
+    AckId, ConnectionId, EventName, GroupName, Metadata, Payload, PayloadKind, ReconnectionToken, Settle,
+    StreamAction, StreamId, StreamOptions, Subprotocol, SubscriptionName, TransactionMessage, Upstream,
+    UserId,
 };
 
 use super::handlers::Handlers;
 use super::model::{HISTORY_SECONDS, Model};
 use super::socket::Socket;
-use super::steps::{ClientRequest, Limits, Step, USER};
+use super::steps::{ClientRequest, LeaseOutcome, Limits, Step, USER};
 use crate::frames::{decode_frames, split_off_pings};
 
 /// The names of all groups.
@@ -63,6 +66,8 @@ pub struct World {
     late_appends: VecDeque<Vec<Arc<Record>>>,
     pending_attaches: BTreeMap<OpenId, PendingAttach>,
     commands: Vec<CommandId>,
+    pulls: Vec<CommandId>,
+    scans: VecDeque<Box<LogScan>>,
     pub(super) handlers: Handlers,
     sockets: Vec<Socket>,
     /// The name and subprotocol of each session, including those that are not opened yet.
@@ -105,6 +110,8 @@ impl World {
             late_appends: VecDeque::new(),
             pending_attaches: BTreeMap::new(),
             commands: Vec::new(),
+            pulls: Vec::new(),
+            scans: VecDeque::new(),
             handlers: Handlers::default(),
             sockets: Vec::new(),
             names: Vec::new(),
@@ -237,14 +244,50 @@ impl World {
             Step::ChangeProducer { is_removed } => {
                 self.command(Action::ChangeProducer(Producer { name_hash: PRODUCER, is_removed }));
             }
+            Step::RaiseToLevel5 => self.configure(5, self.model.rules.clone()),
+            Step::PutSubscription { subscription, settings, start } => {
+                self.command(Action::PutSubscription {
+                    name: subscription_of(subscription),
+                    settings,
+                    start,
+                });
+            }
+            Step::DeleteSubscription { subscription } => {
+                self.command(Action::DeleteSubscription(subscription_of(subscription)));
+            }
+            Step::Pull { subscription, messages_max, wait_ms } => {
+                let (id, subscription) = (CommandId(self.id()), subscription_of(subscription));
+                self.pulls.push(id);
+                let pull = PullRequest {
+                    id,
+                    subscription,
+                    messages_max: messages_max.into(),
+                    wait_ms: wait_ms.into(),
+                };
+                self.handle(Input::Pull(Box::new(pull)));
+            }
+            Step::CancelPull { pull } => {
+                if let Some(&pull) = pick(&self.pulls, pull) {
+                    self.handle(Input::CancelPull(pull));
+                }
+            }
+            Step::Scan { records } => self.scan(records.into()),
+            Step::Settle(lease) => {
+                if let Some(settlement) = self.settlement(lease) {
+                    self.command(Action::Transact { items: Vec::new(), settlements: vec![settlement] });
+                }
+            }
             Step::Pong { socket } => {
                 index(&self.sockets, socket).into_iter().for_each(|socket| self.pong(socket))
             }
         }
     }
 
-    /// Checks that the delivery audit balances.
+    /// Checks that the delivery audit balances. Unless the shard lags, also compares the subscriptions.
     pub fn check_balance(&self) {
+        if self.applied == self.model.log.len() {
+            assert_eq!(self.model.subscriptions.compare(&self.shard, LogEpoch(0)), Ok(()));
+        }
         let (counts, _) = self.shard.audit_sessions(0);
         assert_eq!(counts.imbalance, 0, "{counts:?}");
     }
@@ -253,6 +296,19 @@ impl World {
     fn configure(&mut self, level: u8, rules: Rules) {
         let wanted = WantedRules { level, rules, is_agreed: true, may_delete: true };
         self.shard.rules_status().next_action(&wanted).into_iter().for_each(|action| self.command(action));
+    }
+
+    fn settlement(&self, LeaseOutcome { age, outcome, delay_seconds }: LeaseOutcome) -> Option<Settlement> {
+        let (subscription, delivery) = self.model.subscriptions.leases.iter().nth_back(age.into())?.clone();
+        Some(Settlement { subscription, delivery, outcome, delay_seconds })
+    }
+
+    fn scan(&mut self, records_max: usize) {
+        let Some(mut scan) = self.scans.pop_front() else { return };
+        let start = scan.start();
+        let records = self.model.log.iter().skip_while(|(offset, _)| *offset < start);
+        _ = records.take(records_max).all(|(offset, record)| scan.read(*offset, record));
+        self.handle(Input::Scanned(scan));
     }
 
     fn command(&mut self, action: Action) {
@@ -272,8 +328,10 @@ impl World {
         for records in std::mem::take(&mut self.late_appends) {
             records.iter().for_each(|record| self.model.land(record));
         }
+        self.pulls.clone().into_iter().for_each(|pull| self.handle(Input::CancelPull(pull)));
         for _ in 0..HEALING_ROUNDS_MAX {
             self.heal_handlers();
+            self.scan(usize::MAX);
             // The retry guard pings until it gets a pong.
             for socket in
                 (0..self.sockets.len()).filter(|_| self.model.published.is_some()).collect::<Vec<_>>()
@@ -285,7 +343,7 @@ impl World {
                 self.land();
             }
             self.apply(usize::MAX, 0);
-            if !self.appends.is_empty() || self.handlers.is_busy() {
+            if !self.appends.is_empty() || !self.scans.is_empty() || self.handlers.is_busy() {
                 continue;
             }
             if self.shard.poll_timeout().is_none_or(|at| at.0 > self.now.0 + HEALING_ROUND_MS) {
@@ -295,9 +353,11 @@ impl World {
         }
         assert!(self.appends.is_empty(), "the shard never stops appending");
         assert!(
-            self.pending_attaches.is_empty() && self.commands.is_empty(),
-            "an attach or command never completed"
+            self.pending_attaches.is_empty() && self.commands.is_empty() && self.pulls.is_empty(),
+            "an attach, command or pull never completed"
         );
+        assert_eq!(self.model.subscriptions.check_pulls_answered(BootId(self.boots)), Ok(()));
+        assert_eq!(self.model.subscriptions.find_stalled(), None, "a message waits for no reason");
         assert_eq!(self.shard.session_count(), self.model.sessions.len());
         self.model.check_streams();
         self.check_balance();
@@ -375,6 +435,8 @@ impl World {
         self.late_appends.clear();
         self.pending_attaches.clear();
         self.commands.clear();
+        self.pulls.clear();
+        self.scans.clear();
         self.handlers.restart();
         self.sockets.clear();
         self.applied = 0;
@@ -415,10 +477,18 @@ impl World {
                     let waits = self.commands.iter().position(|waits| *waits == command);
                     assert!(waits.map(|at| self.commands.swap_remove(at)).is_some(), "answered twice");
                 }
+                Output::Scan(scan) => self.scans.push_back(scan),
+                Output::Pulled { pull, outcome } => {
+                    assert!(self.pulls.contains(&pull), "answered twice");
+                    self.pulls.retain(|other| *other != pull);
+                    for (message, published_at) in outcome.iter().flatten() {
+                        assert_eq!(self.model.subscriptions.take_pulled(message, *published_at), Ok(()));
+                    }
+                }
                 Output::Call { call, event } => self.handlers.call(&self.model, call, &event),
                 Output::Connected(connected) => self.handlers.connected(&self.model, &connected),
                 Output::Disconnected(ended) => self.handlers.disconnected(&self.model, &ended),
-                Output::Ended(_) | Output::PresenceEvent(_) | Output::Pulled { .. } | Output::Scan(_) => {}
+                Output::Ended(_) | Output::PresenceEvent(_) => {}
                 Output::StartRecordStale | Output::Fenced => unreachable!("one gateway alone writes the log"),
             }
         }
@@ -443,6 +513,7 @@ impl World {
         let name = format!("session-{}", self.names.len());
         self.names.push((name.clone(), subprotocol));
         let all = ["joinLeaveGroup", "sendToGroup", "sendToGroup.g", "joinLeaveGroups.?", "sendToGroups.**"];
+        let roles = select_by_bits(&all, !roles_left_out).map(|role| format!("webpubsub.{role}"));
         let session = NewSession {
             identity: SessionIdentity {
                 connection_id: ConnectionId::new(&name),
@@ -450,7 +521,7 @@ impl World {
                 subprotocol,
                 custom_subprotocol: None,
             },
-            roles: select_by_bits(&all, !roles_left_out).map(|role| format!("webpubsub.{role}")).collect(),
+            roles: roles.chain((roles_left_out < 224).then(|| "oncewire.subscribe".to_owned())).collect(),
             groups: select_by_bits(&GROUPS, groups).filter_map(|name| GroupName::new(name).ok()).collect(),
             reconnection_token: subprotocol.is_reliable().then(|| ReconnectionToken("token".to_owned())),
             state: (roles_left_out % 4 == 3).then(|| HandlerState(Bytes::copy_from_slice(name.as_bytes()))),
@@ -611,13 +682,7 @@ impl World {
                 ttl_seconds: 0,
             },
             ClientRequest::Transaction { groups, ack_id: id, has_sequence_id } => {
-                let message = |group: u8| TransactionMessage {
-                    group: group_of(group),
-                    payload: text_payload(self.fresh_text(0)),
-                    metadata: Metadata::default(),
-                    no_echo: group == 3,
-                    ttl_seconds: 0,
-                };
+                let message = |group| self.transaction_message(group);
                 let messages = (0..4).filter(|bit| groups >> bit & 1 == 1).map(message).collect();
                 let sequence_id = has_sequence_id.then_some(self.sockets[socket].last_id);
                 Upstream::Transaction { messages, sequence_id, settlements: Vec::new(), ack_id: ack_id(id) }
@@ -661,6 +726,30 @@ impl World {
                 };
                 Upstream::Stream { stream_id: StreamId::new(&stream.to_string()), action, ack_id: None }
             }
+            ClientRequest::Subscribe { subscription, credit, ack_id: id } => Upstream::Subscribe {
+                subscription: subscription_of(subscription).to_string(),
+                credit: credit.into(),
+                ack_id: ack_id(id),
+            },
+            ClientRequest::Unsubscribe { subscription, ack_id: id } => Upstream::Unsubscribe {
+                subscription: subscription_of(subscription).to_string(),
+                ack_id: ack_id(id),
+            },
+            ClientRequest::Settle { lease, output, ack_id: id } => {
+                let Settlement { subscription, delivery, outcome, delay_seconds } = self.settlement(lease)?;
+                let (subscription, delivery) = (subscription.to_string(), delivery.to_string());
+                let settle = Settle { subscription, delivery, outcome, delay_seconds };
+                let Some(group) = output else {
+                    return Some(Upstream::Settle { settle, ack_id: ack_id(id) });
+                };
+                let messages = vec![self.transaction_message(group)];
+                Upstream::Transaction {
+                    messages,
+                    sequence_id: None,
+                    settlements: vec![settle],
+                    ack_id: ack_id(id),
+                }
+            }
             ClientRequest::GroupState { ack_id: id } => {
                 Upstream::GroupState { group: group_of(0), ack_id: ack_id(id) }
             }
@@ -670,6 +759,16 @@ impl World {
             },
             ClientRequest::SequenceAckAny { id } => Upstream::SequenceAck { sequence_id: id },
         })
+    }
+
+    fn transaction_message(&mut self, group: u8) -> TransactionMessage {
+        TransactionMessage {
+            group: group_of(group),
+            payload: text_payload(self.fresh_text(0)),
+            metadata: Metadata::default(),
+            no_echo: group == 3,
+            ttl_seconds: 0,
+        }
     }
 
     /// Returns a new unique text.
@@ -744,6 +843,11 @@ fn index<T>(items: &[T], number: u8) -> Option<usize> {
 
 fn select_by_bits<'a>(items: &'a [&'a str], bits: u8) -> impl Iterator<Item = &'a str> {
     items.iter().enumerate().filter(move |(at, _)| bits >> at & 1 == 1).map(|(_, item)| *item)
+}
+
+#[expect(clippy::unwrap_used, reason = "these names are valid")]
+fn subscription_of(number: u8) -> SubscriptionName {
+    SubscriptionName::new(&format!("s{number}")).unwrap()
 }
 
 #[expect(clippy::unwrap_used, reason = "these names are valid")]

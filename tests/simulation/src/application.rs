@@ -13,7 +13,9 @@
 
 use oncewire_checker::{Event as Seen, Membership};
 use oncewire_protocol::filter::Filter;
-use oncewire_protocol::hub::{Action, Command, CommandError, CommandId, CommandOutcome, Input};
+use oncewire_protocol::hub::{
+    Action, BacklogFull, BacklogLimit, Command, CommandError, CommandId, CommandOutcome, Input,
+};
 use oncewire_protocol::log::{Audience, IdempotencyKey, Permission, ProducerEpoch, Selection, Sent};
 use oncewire_protocol::wire::{
     ConnectionId, GroupName, Message, Metadata, Payload, PayloadKind, Sender, Upstream,
@@ -248,6 +250,14 @@ impl World {
         command: u64,
         outcome: Result<CommandOutcome, CommandError>,
     ) {
+        // To its caller, a hub that a subscription blocks is like one with a full disk.
+        let outcome = match outcome {
+            Err(CommandError::BacklogFull(BacklogFull { limit: BacklogLimit::Bytes, .. })) => {
+                self.cover(Path::HubBlocked);
+                Err(CommandError::Unavailable)
+            }
+            other => other,
+        };
         if let Some(actor) = self.workload_commands.remove(&command) {
             self.with_actor(actor, |actor, world| {
                 if let Actor::Workload(client) = actor {

@@ -23,6 +23,7 @@ impl World {
                 Ok(path) => path.into_iter().for_each(|path| self.cover(path)),
                 Err(rule) => self.fail(Failure::Log(format!("{rule}: {record:?}"))),
             }
+            self.cover_subscription_events(hub);
         }
     }
 

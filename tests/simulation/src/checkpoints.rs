@@ -78,7 +78,12 @@ impl World {
             self.cover(Path::LogTrimmed);
             let log_start = self.nodes[at].shards[shard].shard().log_start();
             let trimmed_before = log_start.map_or(before, |log_start| log_start.min(before));
-            if self.hubs[at.hub].oracle.log_start.is_some_and(|log_start| log_start < trimmed_before) {
+            if self.hubs[at.hub]
+                .oracle
+                .subscriptions
+                .log_start
+                .is_some_and(|log_start| log_start < trimmed_before)
+            {
                 self.fail(Failure::Log("the log is trimmed past its log start".to_owned()));
             }
             self.hubs[at.hub].log.trim(trimmed_before);

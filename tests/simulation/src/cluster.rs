@@ -80,7 +80,9 @@ impl World {
                 let node = &self.nodes[at.node];
                 match event {
                     HubEvent::Append | HubEvent::CheckpointWritten { .. } => node.appends_blocked_until,
-                    HubEvent::Tail { .. } => node.reads_blocked_until.max(node.frozen_until),
+                    HubEvent::Tail { .. } | HubEvent::Scan { .. } => {
+                        node.reads_blocked_until.max(node.frozen_until)
+                    }
                     _ => node.frozen_until,
                 }
             }

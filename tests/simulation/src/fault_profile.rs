@@ -255,6 +255,12 @@ impl FaultProfile {
         }
     }
 
+    /// Makes room for the workers of level 5, so that such a world takes no longer to run than the others.
+    pub fn make_level_5(&mut self) {
+        self.clients = 2;
+        self.fault_phase_ms = self.fault_phase_ms.min(16_000);
+    }
+
     /// Turns this into a cluster. Its clocks are skewed but don't jump, and its logs lose no history.
     pub fn make_cluster(&mut self, random: &mut Random) {
         self.is_cluster = true;

@@ -144,6 +144,7 @@ impl World {
             .or_else(|| self.pending_cluster_work())
             .or_else(|| self.pending_rollout_work())
             .or_else(|| self.pending_presence_work())
+            .or_else(|| self.pending_subscription_work())
     }
 
     fn finish(&mut self) {
@@ -173,6 +174,7 @@ impl World {
                 }
             });
         }
+        self.check_pulls_answered();
         if let Some(what) = self.find_leak() {
             self.fail(Failure::Leak(what));
         }

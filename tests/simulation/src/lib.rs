@@ -23,8 +23,9 @@
 //! and that are checked against the oracle.
 //!
 //! Those worlds stop at level 3. A seed plus [`LEVEL_4_SEEDS_FROM`] gives a world that goes on to level 4,
-//! and has further workloads for history, log retention, streams and presence. The ranges are separate so
-//! that a new feature does not change the worlds in which the older bugs are caught.
+//! and has further workloads for history, log retention, streams and presence. A seed plus
+//! [`LEVEL_5_SEEDS_FROM`] gives one that reaches level 5, and has subscriptions and their workers. The ranges
+//! are separate so that a new feature does not change the worlds in which the older bugs are caught.
 //!
 //! The patches in `mutations/` are deliberate bugs in the core and its driver. `oncewire-mutate` applies them
 //! to a copy of the sources, and checks that each is caught.
@@ -59,13 +60,14 @@ mod raw;
 mod recorder;
 mod rules;
 mod socket;
+mod subscriptions;
 mod trace;
 mod workloads;
 mod world;
 
 pub use cluster::CLUSTER_SEEDS_FROM;
 pub use coverage::{Coverage, Path};
-pub use rules::LEVEL_4_SEEDS_FROM;
+pub use rules::{LEVEL_4_SEEDS_FROM, LEVEL_5_SEEDS_FROM};
 pub use trace::Trace;
 
 use std::fmt;
@@ -189,7 +191,8 @@ mod tests {
 
     #[test]
     fn the_same_seed_gives_the_same_trace() {
-        let single = (0..10).chain(LEVEL_4_SEEDS_FROM..LEVEL_4_SEEDS_FROM + 2);
+        let single = (0..8)
+            .chain([LEVEL_4_SEEDS_FROM, LEVEL_5_SEEDS_FROM].into_iter().flat_map(|from| from..from + 2));
         for seed in single.flat_map(|seed| [seed, CLUSTER_SEEDS_FROM + seed]) {
             let [first, second] = [(); 2].map(|()| run(seed, Trace::default()));
             assert_eq!(first.trace_hash, second.trace_hash, "{}", reproduce_command(seed));

@@ -7,7 +7,8 @@ use std::sync::{Mutex, PoisonError};
 
 use clap::Parser;
 use oncewire_simulation::{
-    CLUSTER_SEEDS_FROM, Coverage, Failure, LEVEL_4_SEEDS_FROM, Trace, reproduce_command, run,
+    CLUSTER_SEEDS_FROM, Coverage, Failure, LEVEL_4_SEEDS_FROM, LEVEL_5_SEEDS_FROM, Trace, reproduce_command,
+    run,
 };
 
 #[global_allocator]
@@ -25,8 +26,9 @@ struct Arguments {
     /// Simulate clusters instead of single gateways. This adds 1000000000 to the first seed.
     #[arg(long)]
     cluster: bool,
-    /// Run only the worlds that rise to this feature level at most. Level 4 adds 500000000 to the first seed.
-    #[arg(long, value_parser = clap::value_parser!(u8).range(3..=4))]
+    /// Run only the worlds that rise to this feature level at most. Level 4 adds 500000000 to the first
+    /// seed, and level 5 adds 750000000.
+    #[arg(long, value_parser = clap::value_parser!(u8).range(3..=5))]
     level: Option<u8>,
     /// Run only this seed, and print its trace.
     #[arg(long)]
@@ -61,8 +63,9 @@ fn run_many(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     let from = arguments.from.saturating_add(if arguments.cluster { CLUSTER_SEEDS_FROM } else { 0 });
     let ranges: &[u64] = match arguments.level {
         Some(3) => &[0],
-        Some(_) => &[LEVEL_4_SEEDS_FROM],
-        None => &[0, LEVEL_4_SEEDS_FROM],
+        Some(4) => &[LEVEL_4_SEEDS_FROM],
+        Some(_) => &[LEVEL_5_SEEDS_FROM],
+        None => &[0, LEVEL_4_SEEDS_FROM, LEVEL_5_SEEDS_FROM],
     };
     let (next, range_count) = (AtomicU64::new(0), ranges.len() as u64);
     let end = arguments.seeds.saturating_mul(range_count);

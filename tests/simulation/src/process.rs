@@ -127,7 +127,7 @@ impl World {
             for shard in 0..usize::from(count) {
                 let takes = self.profile.wants_disconnected[at.hub];
                 self.send(at, shard, Input::SetNotifyDisconnected(takes), None);
-                if self.has_level_4() {
+                if self.has_level(4) {
                     self.send(at, shard, Input::SetEpoch(EPOCH), None);
                 }
             }
@@ -246,6 +246,7 @@ impl World {
         let now = self.hub_time(at);
         let node = &mut self.nodes[at].shards[shard];
         node.is_run_scheduled = false;
+        let has_records = !node.batch.is_empty() || node.shard().has_pending_records();
         if !node.driver.accepts_records() {
             // Inputs that arrive meanwhile are validated before the waiting records are applied.
             self.cover(Path::RecordsWaited);
@@ -266,6 +267,9 @@ impl World {
         self.run_driver_outputs(at, shard);
         if !self.nodes[at.node].is_up {
             return;
+        }
+        if has_records {
+            self.compare_subscriptions(at, shard);
         }
         if self.profile.is_cluster && self.random.permille(20) {
             self.compare_fold(at, shard);
@@ -333,7 +337,8 @@ impl World {
                 ShardOutput::Connected(connected) => self.connected(*connected),
                 ShardOutput::Disconnected(disconnected) => self.disconnected(at, shard, &disconnected),
                 ShardOutput::Ended(_) => {}
-                ShardOutput::Pulled(..) | ShardOutput::Scan(_) => {}
+                ShardOutput::Pulled(CommandId(pull), outcome) => self.on_pulled(pull, outcome),
+                ShardOutput::Scan(scan) => self.start_scan(at, shard, scan),
                 ShardOutput::PresenceEvent(event) => self.on_presence_event(at, shard, &event),
                 ShardOutput::StartRecordStale if shard == 0 => {
                     self.cover(Path::StartTooLate);

@@ -1,4 +1,4 @@
-//! Simulates the upgrade to feature level 3 or 4, and changes of the hubs' rules.
+//! Simulates the upgrade to feature level 3, 4 or 5, and changes of the hubs' rules.
 //!
 //! Before the upgrade, a single gateway holds its level back, and most gateways of a cluster announce an
 //! older record version. Like failure detection, a gateway's knowledge of its peers is often wrong here,
@@ -23,6 +23,8 @@ pub const PRESENCE_SUFFIX: &str = "!presence";
 pub const LONG_SECONDS: u32 = 86_400;
 /// Added to a seed, this gives a world that rises to feature level 4.
 pub const LEVEL_4_SEEDS_FROM: u64 = 500_000_000;
+/// Added to a seed, this gives a world that rises to feature level 5.
+pub const LEVEL_5_SEEDS_FROM: u64 = 750_000_000;
 
 /// The operator's plan for a world that raises its feature level.
 #[derive(Debug)]
@@ -49,7 +51,7 @@ impl Rollout {
         let is_late = !is_fast && random.permille(400);
         let mut rollout = Self {
             level,
-            old_version: if level == 4 { random.pick(&[LEVEL_MIN, 3, 3]) } else { LEVEL_MIN },
+            old_version: if level >= 4 { random.pick(&[LEVEL_MIN, level - 1, level - 1]) } else { LEVEL_MIN },
             upgrade_at_ms: if is_late { random.within((300, 8_000)) } else { 0 },
             rules_change: random.pick(&[0, 0, 100]),
             retry_guard_seconds: random.pick(&[2, 10, 20]),
@@ -71,7 +73,7 @@ impl Rollout {
             message_ids: random.permille(850).then_some(message_ids),
             ..Rules::default()
         };
-        if self.level == 4 { with_level_4_rules(random, rules) } else { rules }
+        if self.level >= 4 { with_level_4_rules(random, rules) } else { rules }
     }
 }
 

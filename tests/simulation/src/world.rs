@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Wake, Waker};
 
-use oncewire_protocol::hub::{Attachment, CallId, Input, OpenError};
+use oncewire_protocol::hub::{Attachment, CallId, Input, LogScan, OpenError};
 use oncewire_protocol::log::{NotificationKey, Record, Time};
 use oncewire_protocol::wire::{ConnectionId, GroupName};
 
@@ -26,7 +26,7 @@ use crate::oracle::Oracle;
 use crate::presence_events::ReceivedEvents;
 use crate::random::Random;
 use crate::recorder::Recorder;
-use crate::rules::{LEVEL_4_SEEDS_FROM, Rollout};
+use crate::rules::{LEVEL_4_SEEDS_FROM, LEVEL_5_SEEDS_FROM, Rollout};
 use crate::trace::Trace;
 
 /// A world that has not finished after this many events is considered stuck.
@@ -49,6 +49,8 @@ pub enum HubEvent {
     Tail { shard: usize },
     /// A shard's write of checkpoints is done.
     CheckpointWritten { shard: usize },
+    /// A shard's scan of the log is done.
+    Scan { shard: usize, scan: Box<LogScan> },
     /// A shard's turn.
     Run { shard: usize },
     /// A shard's timer.
@@ -186,9 +188,16 @@ impl World {
     pub fn new(seed: u64, trace: Trace) -> Self {
         let mut random = Random::new(seed);
         let mut profile = FaultProfile::draw(&mut random);
-        let level = if seed % CLUSTER_SEEDS_FROM >= LEVEL_4_SEEDS_FROM { 4 } else { 3 };
-        if level == 4 {
+        let level = match seed % CLUSTER_SEEDS_FROM {
+            LEVEL_5_SEEDS_FROM.. => 5,
+            LEVEL_4_SEEDS_FROM.. => 4,
+            _ => 3,
+        };
+        if level >= 4 {
             profile.make_level_4(&mut random);
+            if level == 5 {
+                profile.make_level_5();
+            }
         } else if seed % 10 == 5 {
             profile.make_fast(&mut random);
         }
@@ -196,7 +205,7 @@ impl World {
             profile.make_cluster(&mut random);
         }
         let rollout =
-            (level == 4 || seed % 5 != 3).then(|| Rollout::draw(&mut random, profile.is_fast, level));
+            (level >= 4 || seed % 5 != 3).then(|| Rollout::draw(&mut random, profile.is_fast, level));
         let hub = |(index, name): (usize, _)| {
             let observer = profile.is_cluster.then(|| Observer::new(profile.settings[index].clone()));
             Hub {
@@ -323,6 +332,7 @@ impl World {
             HubEvent::Boot => self.append_booted(at),
             HubEvent::Tail { shard } => self.tail(at, shard),
             HubEvent::CheckpointWritten { shard } => self.on_checkpoint_written(at, shard),
+            HubEvent::Scan { shard, scan } => self.finish_scan(at, shard, scan),
             HubEvent::Run { shard } => self.run_shard(at, shard),
             HubEvent::Timer { shard, deadline } => self.fire_timer(at, shard, deadline),
             HubEvent::Attached { shard, conn, outcome } => self.on_attached((at, shard), conn, outcome),
@@ -364,9 +374,9 @@ impl World {
         self.schedule_at(self.now_us + delay_us, event);
     }
 
-    /// Returns true if the hubs rise to feature level 4.
-    pub(crate) fn has_level_4(&self) -> bool {
-        self.rollout.as_ref().is_some_and(|rollout| rollout.level == 4)
+    /// Returns true if the hubs rise at least to a feature level.
+    pub(crate) fn has_level(&self, level: u8) -> bool {
+        self.rollout.as_ref().is_some_and(|rollout| rollout.level >= level)
     }
 
     /// Milliseconds since the world began.

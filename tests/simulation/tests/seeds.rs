@@ -1,17 +1,21 @@
-//! The default run: 1,600 worlds must pass, and together reach every coverage path.
+//! The default run: 1,500 worlds must pass, and together reach every coverage path.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use oncewire_simulation::{CLUSTER_SEEDS_FROM, Coverage, LEVEL_4_SEEDS_FROM, Trace, reproduce_command, run};
+use oncewire_simulation::{
+    CLUSTER_SEEDS_FROM, Coverage, LEVEL_4_SEEDS_FROM, LEVEL_5_SEEDS_FROM, Trace, reproduce_command, run,
+};
 
 /// The first seed and the number of worlds of each kind.
-const RANGES: [(u64, u64); 4] = [
-    (0, 1_000),
-    (CLUSTER_SEEDS_FROM, 400),
+const RANGES: [(u64, u64); 6] = [
+    (0, 800),
+    (CLUSTER_SEEDS_FROM, 300),
     (LEVEL_4_SEEDS_FROM, 100),
     (CLUSTER_SEEDS_FROM + LEVEL_4_SEEDS_FROM, 100),
+    (LEVEL_5_SEEDS_FROM, 100),
+    (CLUSTER_SEEDS_FROM + LEVEL_5_SEEDS_FROM, 100),
 ];
 
 #[derive(Default)]

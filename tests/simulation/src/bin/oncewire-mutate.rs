@@ -9,7 +9,7 @@
 //!   counts.
 //! - `Caught by the test NAME.`: a test of the protocol crate, alone or in addition.
 //!
-//! With the line `Needs level 4.`, the simulated worlds are those that rise to that feature level.
+//! With the line `Needs level N.`, the simulated worlds are those that rise to that feature level, 4 or 5.
 //!
 //! To add one, change the code, save `git diff` there, write that text above it, and revert the change. If a
 //! patch no longer applies, make the same bug in the new code.

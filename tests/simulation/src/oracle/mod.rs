@@ -6,6 +6,7 @@
 pub mod history;
 pub mod presence;
 pub mod streams;
+pub mod subscriptions;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -16,7 +17,7 @@ use oncewire_protocol::log::{
     ProducerEpoch, Published, Record, RewindPlan, RewindStart, Rules, Selection, Sent, Streamed, Time,
 };
 use oncewire_protocol::wire::{
-    AckId, ConnectionId, ErrorName, GroupName, Message, Metadata, StreamPart, Subprotocol,
+    AckId, ConnectionId, ErrorName, GroupName, Message, MessageDetail, Metadata, StreamPart, Subprotocol,
 };
 
 use crate::cluster::SKEW_MS_MAX;
@@ -24,6 +25,7 @@ use crate::coverage::Path;
 use history::{Entry, EntryState, History, Rewound};
 use presence::Presence;
 use streams::Streams;
+use subscriptions::{Subscriptions, matches};
 
 /// The coverage path that a record took, or a description of the invariant that it violated.
 type Finding = Result<Option<Path>, &'static str>;
@@ -43,8 +45,7 @@ pub struct Oracle {
     pub history: History,
     /// The offset of the latest deletion of each group's history.
     pub deletions: BTreeMap<GroupName, Offset>,
-    /// The log start, if the hub has log retention.
-    pub log_start: Option<Offset>,
+    pub subscriptions: Subscriptions,
     pub streams: Streams,
     pub presence: Presence,
     pub configured_at: Option<Offset>,
@@ -77,14 +78,14 @@ pub struct Delivery {
 pub struct Content {
     pub payload: Bytes,
     pub revision: Option<u64>,
-    pub stream: Option<Box<StreamPart>>,
+    pub detail: Option<Box<MessageDetail>>,
 }
 
 impl Delivery {
     fn new(offset: Offset, payload: &Bytes) -> Self {
         Self {
             offset,
-            content: Content { payload: payload.clone(), revision: None, stream: None },
+            content: Content { payload: payload.clone(), revision: None, detail: None },
             expires_at: None,
         }
     }
@@ -99,17 +100,9 @@ impl Content {
         Self {
             payload: message.payload.bytes.clone(),
             revision: message.revision,
-            stream: message.stream().cloned().map(Box::new),
+            detail: message.detail.clone(),
         }
     }
-}
-
-/// Returns true if a group's name matches a rule's pattern. The only wildcard in these worlds is a final `?`.
-fn matches(pattern: &str, group: &GroupName) -> bool {
-    let name = group.as_str();
-    pattern
-        .strip_suffix('?')
-        .map_or(name == pattern, |start| name.len() == pattern.len() && name.starts_with(start))
 }
 
 /// The latest boot of a gateway in a shared log.
@@ -252,7 +245,17 @@ impl Oracle {
             };
             session.requests.insert(ack.ack_id, Execution { offset, at_us: now_us, is_guard_on, original });
         }
-        self.apply_body(offset, record)
+        let path = self.apply_body(offset, record)?;
+        for (worker, message) in self.subscriptions.apply(offset, record, self.time, &self.rules)? {
+            if let Some(session) = self.sessions.get_mut(&worker).filter(|session| !session.is_ended()) {
+                session.deliveries.push(Delivery {
+                    offset,
+                    content: Content::of(&message),
+                    expires_at: None,
+                });
+            }
+        }
+        Ok(path)
     }
 
     /// Fails, with a coverage path if it has one, if the record must be ignored.
@@ -296,6 +299,9 @@ impl Oracle {
             && matches!(plan.start, Some(RewindStart::After(after)) if after >= offset)
         {
             return Err(Some(Path::RewindAheadOfLog));
+        }
+        if !self.subscriptions.admit(&record.body, offset, &self.rules) {
+            return Err(None);
         }
         let (Body::Published(Published { metadata, .. }) | Body::Sent(Sent { metadata, .. })) = &record.body
         else {
@@ -397,10 +403,7 @@ impl Oracle {
                 self.deletions.insert(group.clone(), offset);
                 return Ok(Some(Path::HistoryDeleted));
             }
-            (Body::LogStart(start), _) => {
-                self.log_start = self.log_start.map(|current| current.max(*start));
-                return Ok(Some(Path::LogStartRaised));
-            }
+            (Body::LogStart(_), _) => return Ok(Some(Path::LogStartRaised)),
             (Body::Transaction(transaction), session) => {
                 if let Some((session, first)) = session.zip(transaction.items.first()) {
                     session.transactions.push(first.message.payload.bytes.clone());
@@ -448,7 +451,6 @@ impl Oracle {
                     self.message_ids.clear();
                 }
                 (self.rules, self.configured_at) = (rules.clone(), Some(offset));
-                self.log_start = rules.log_retention.map(|_| self.log_start.unwrap_or(Offset(offset.0 + 1)));
                 self.configured_time = self.time;
                 self.presence.on_configured(rules);
                 return Ok(previous.map(|_| Path::RulesChanged));
@@ -463,6 +465,7 @@ impl Oracle {
     }
 
     fn end_boot(&mut self, boot: BootId, offset: Offset) {
+        self.subscriptions.remove_workers(|of| of == boot);
         for gateway in self.gateways.values_mut().filter(|gateway| gateway.is_live && gateway.boot == boot) {
             (gateway.is_live, gateway.changed_at) = (false, offset);
         }
@@ -506,8 +509,8 @@ impl Oracle {
         let terminal = streamed.is_end().then(|| Delivery::new(offset, &Bytes::new()));
         for (mut delivery, number) in parts.chain(terminal).zip(streamed.number..) {
             let (stream_id, is_end) = (stream.id.clone(), streamed.is_end());
-            delivery.content.stream =
-                Some(Box::new(StreamPart { stream_id, number, is_end, error: error.cloned() }));
+            let part = StreamPart { stream_id, number, is_end, error: error.cloned() };
+            delivery.content.detail = Some(Box::new(MessageDetail::Stream(part)));
             self.publish(record, &selection, excluded, delivery, &stream.options.metadata);
         }
         let active_at = self.streams.latest(&stream.connection_id, &stream.id).map(|stream| stream.active_at);
@@ -557,7 +560,7 @@ impl Oracle {
         if let Audience::Group(group) = &to.audience {
             let has_history = history::rule_for(&self.rules, group).is_some();
             delivery.content.revision = has_history.then_some(delivery.offset.0);
-            if self.level() == 4 && to.filter.is_none() && to.excluded.is_empty() {
+            if self.level() >= 4 && to.filter.is_none() && to.excluded.is_empty() {
                 self.history.push(Entry {
                     group: group.clone(),
                     delivery: delivery.clone(),

@@ -110,7 +110,8 @@ impl Link {
                 Some((id, token)) => Upgrade::Resume { connection_id: id.to_string(), token, subprotocol },
                 None => {
                     let mut roles = vec!["webpubsub.sendToGroup".to_owned()];
-                    roles.extend(world.has_level_4().then(|| "webpubsub.joinLeaveGroup".to_owned()));
+                    roles.extend(world.has_level(4).then(|| "webpubsub.joinLeaveGroup".to_owned()));
+                    roles.extend(world.has_level(5).then(|| "oncewire.subscribe".to_owned()));
                     Upgrade::Open {
                         subprotocol,
                         roles,
@@ -183,11 +184,16 @@ impl Link {
         self.flush(world);
     }
 
-    /// Sends a command to a random shard of a random gateway, and returns its id. It is not retried.
-    pub fn send_command(&self, world: &mut World, action: Action) -> Option<u64> {
+    /// Picks a random shard of a random gateway. Returns `None` if that gateway is down.
+    pub fn random_shard(&self, world: &mut World) -> Option<(HubLocation, usize)> {
         let at = HubLocation { node: world.random_node(), hub: self.hub };
         let last_shard = world.nodes[at].shards.len().checked_sub(1)?;
-        let shard = world.random.index(last_shard + 1);
+        Some((at, world.random.index(last_shard + 1)))
+    }
+
+    /// Sends a command to a random shard of a random gateway, and returns its id. It is not retried.
+    pub fn send_command(&self, world: &mut World, action: Action) -> Option<u64> {
+        let (at, shard) = self.random_shard(world)?;
         world.send_command(at, shard, None, None, action, self.producer);
         world.workload_commands.insert(world.next_command, self.actor);
         Some(world.next_command)
@@ -206,7 +212,10 @@ impl Link {
     ) -> Result<Option<Upstream>, String> {
         match error {
             Some(ErrorName::BadRequest)
-                if matches!(self.pending.get(&id), Some((Upstream::JoinGroup { .. }, _))) =>
+                if matches!(
+                    self.pending.get(&id),
+                    Some((Upstream::JoinGroup { .. } | Upstream::Subscribe { .. }, _))
+                ) =>
             {
                 Ok(self.pending.remove(&id).map(|(request, _)| request))
             }

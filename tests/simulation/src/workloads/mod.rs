@@ -1,4 +1,4 @@
-//! Clients that use the features of levels 3 and 4. Each runs one [`Workload`] over a reliable session.
+//! Clients that use the features of levels 3 to 5. Each runs one [`Workload`] over a reliable session.
 //!
 //! ```text
 //! retrying publisher ---.
@@ -8,26 +8,33 @@
 //! streamer, rewinders --> groups "room0", "room1" --> rewinders, pager
 //! honest clients -------> groups "g0", "g1" --------> rewinders, pager
 //!                         their companion groups ---> watchers
+//!
+//! task publishers --> groups "task0", "task1", "bulk" --> subscriptions --> consumers --> group "outputs"
+//!                                            operator ----^
 //! ```
 //! The checker knows nothing of these clients. Instead, each of their messages and responses is compared with
 //! the oracle. That includes the order of messages, so a transaction's messages must be contiguous.
 
+mod consumer;
 mod invoker;
 mod link;
 mod message_ids;
+mod operator;
 mod pager;
 mod producer;
 mod retries;
 mod rewinder;
 mod streamer;
+mod task_publisher;
 mod watcher;
 mod worker;
 
 use bytes::Bytes;
 use oncewire_protocol::hub::{CommandError, CommandOutcome};
+use oncewire_protocol::log::Time;
 use oncewire_protocol::wire::{
     AckId, CloseCode, Downstream, ErrorName, FrameKind, GroupName, Message, Metadata, Opcode, Payload,
-    PayloadKind, SequenceId, ServerMessage, Upstream, decode_downstream,
+    PayloadKind, SequenceId, ServerMessage, SubscriptionName, Upstream, decode_downstream,
 };
 
 use crate::Failure;
@@ -35,7 +42,10 @@ use crate::actor::Actor;
 use crate::heal::Stage;
 use crate::pipe::RawFrame;
 use crate::world::{Event, World};
+use consumer::{Consumer, OUTPUTS, Transport};
 use link::Link;
+use operator::{BULK, DEAD, MIXED, Operator, TASKS};
+use task_publisher::TaskPublisher;
 
 /// The group of the worker's inputs.
 const JOBS: &str = "jobs";
@@ -71,6 +81,10 @@ trait Workload {
         Ok(())
     }
 
+    fn on_pulled(&mut self, _: &mut Link, _: &mut World, _: PullResult) -> Check {
+        Ok(())
+    }
+
     /// Called before the link forgets a socket that was open.
     fn on_socket_lost(&mut self, _link: &mut Link, _world: &mut World) {}
 
@@ -94,6 +108,7 @@ trait Workload {
 }
 
 type CommandResult = Result<CommandOutcome, CommandError>;
+pub type PullResult = Result<Vec<(Message, Time)>, CommandError>;
 
 /// A client that runs a workload.
 pub struct WorkloadClient {
@@ -113,7 +128,7 @@ impl World {
             (Box::new(producer::ProducerInstance::default()), vec![]),
             (Box::new(producer::ProducerInstance::default()), vec![group(RESULTS)]),
         ];
-        if self.has_level_4() {
+        if self.has_level(4) {
             all.retain(|_| self.random.permille(400));
             all.push((Box::new(streamer::Streamer::default()), vec![group(ROOMS[0])]));
             all.push((Box::new(streamer::Streamer::default()), vec![]));
@@ -124,13 +139,41 @@ impl World {
             all.push((Box::new(pager::Pager::default()), vec![]));
         }
         for (workload, groups) in all {
-            if self.random.permille(700) {
-                let actor = self.actors.len();
-                let link = Link::new(&mut self.random, actor, hub, groups);
-                self.actors.push(Some(Actor::Workload(Box::new(WorkloadClient { link, workload }))));
-                self.schedule_in((0, 500), Event::Act { actor });
+            if self.random.permille(if self.has_level(5) { 250 } else { 700 }) {
+                self.add_workload(hub, workload, groups);
             }
         }
+        if self.has_level(5) {
+            self.add_subscription_workloads(hub);
+        }
+    }
+
+    /// Adds an operator, task publishers, and enough consumers to drain every subscription.
+    fn add_subscription_workloads(&mut self, hub: usize) {
+        // An absence is longer than the shortest retention.
+        let absence_ms = if self.random.permille(100) { 5_000..70_000 } else { 0..0 };
+        let operator = Operator::new(&mut self.random, absence_ms.is_empty());
+        self.add_workload(hub, Box::new(operator), vec![]);
+        for _ in 0..self.random.within((1, 2)) {
+            let publisher = TaskPublisher::new(&mut self.random);
+            self.add_workload(hub, Box::new(publisher), vec![]);
+        }
+        // The pipes of sockets are too narrow for bulk messages.
+        let pulled = self.random.pick(&[&[BULK][..], &[BULK, TASKS], &[BULK, TASKS, MIXED, DEAD]]);
+        let second = self.random.pick(&[Transport::Pull, Transport::Socket, Transport::RetiringSocket]);
+        let consumers =
+            [(Transport::Socket, &[TASKS, MIXED, DEAD][..]), (Transport::Pull, pulled), (second, &[TASKS])];
+        for (transport, names) in consumers {
+            let groups = Vec::from_iter(self.random.permille(500).then(|| group(OUTPUTS)));
+            self.add_workload(hub, Box::new(Consumer::new(transport, names, absence_ms.clone())), groups);
+        }
+    }
+
+    fn add_workload(&mut self, hub: usize, workload: Box<dyn Workload>, groups: Vec<GroupName>) {
+        let actor = self.actors.len();
+        let link = Link::new(&mut self.random, actor, hub, groups);
+        self.actors.push(Some(Actor::Workload(Box::new(WorkloadClient { link, workload }))));
+        self.schedule_in((0, 500), Event::Act { actor });
     }
 }
 
@@ -228,6 +271,11 @@ impl WorkloadClient {
         self.report(world, check);
     }
 
+    pub fn on_pulled(&mut self, world: &mut World, outcome: PullResult) {
+        let check = self.workload.on_pulled(&mut self.link, world, outcome);
+        self.report(world, check);
+    }
+
     /// Describes what the client is waiting for, if anything.
     pub fn pending_work(&self, world: &World) -> Option<String> {
         let what =
@@ -256,6 +304,11 @@ impl WorkloadClient {
 #[expect(clippy::unwrap_used, reason = "the names in this module are valid")]
 fn group(name: &str) -> GroupName {
     GroupName::new(name).unwrap()
+}
+
+#[expect(clippy::unwrap_used, reason = "the names in this module are valid")]
+fn subscription(name: &str) -> SubscriptionName {
+    SubscriptionName::new(name).unwrap()
 }
 
 fn text(text: String) -> Payload {

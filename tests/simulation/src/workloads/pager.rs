@@ -180,13 +180,17 @@ impl Listing {
         let after = position.offset_in(EPOCH);
         oracle.rules.log_retention.is_some_and(|rule| rule.seconds == LONG_SECONDS)
             && after
-                >= oracle.log_start.max(oracle.configured_at).max(oracle.deletions.get(&self.group).copied())
+                >= oracle
+                    .subscriptions
+                    .log_start
+                    .max(oracle.configured_at)
+                    .max(oracle.deletions.get(&self.group).copied())
     }
 }
 
 impl Workload for Pager {
     fn act(&mut self, link: &mut Link, world: &mut World) {
-        if self.listing.is_none() && world.stage == Stage::Faulty && world.hubs[link.hub].oracle.level() == 4
+        if self.listing.is_none() && world.stage == Stage::Faulty && world.hubs[link.hub].oracle.level() >= 4
         {
             self.listing = Some(Listing::draw(world, link.hub));
         }

@@ -1,0 +1,369 @@
+//! A worker of durable subscriptions. It gets its messages over its socket or by pulls, and settles them in
+//! either way. While there are faults it also fails, renews, hangs, crashes, and settles late or twice.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use bytes::Bytes;
+use oncewire_protocol::hub::{Action, CommandError, CommandId, Input, PullRequest};
+use oncewire_protocol::log::{
+    Audience, DeliveryId, Offset, Selection, Sent, Settlement, SubscriptionError, TransactionItem,
+};
+use oncewire_protocol::wire::{
+    AckId, ErrorName, Message, Metadata, Outcome, SequenceId, Settle, SubscriptionName, TransactionMessage,
+    Upstream,
+};
+
+use super::operator::TASKS;
+use super::{Check, CommandResult, Link, PullResult, Workload, group, subscription, text};
+use crate::coverage::Path;
+use crate::heal::Stage;
+use crate::node::HubLocation;
+use crate::world::World;
+
+/// The group of the workers' outputs.
+pub const OUTPUTS: &str = "outputs";
+
+/// The way in which a consumer gets its messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Transport {
+    Pull,
+    Socket,
+    /// Like `Socket`, but when the faults end it resumes its session without subscribing again.
+    RetiringSocket,
+}
+
+pub struct Consumer {
+    transport: Transport,
+    names: Vec<SubscriptionName>,
+    /// The period in which it takes no messages, in milliseconds.
+    absence_ms: Range<u64>,
+    jobs: Vec<Job>,
+    /// The offset of each subscribe that succeeded on the current socket.
+    subscribed: BTreeMap<SubscriptionName, Offset>,
+    /// The only pending subscribe or unsubscribe, and the socket on which it was first sent.
+    change: Option<(AckId, Option<u64>)>,
+    is_retired: bool,
+    /// The last pull of each subscription, and the shard that has it.
+    pulls: BTreeMap<SubscriptionName, (u64, HubLocation, usize)>,
+    /// The transactions in flight, by ack id.
+    requests: BTreeMap<AckId, Commit>,
+    /// The same by command id.
+    commands: BTreeMap<u64, Commit>,
+}
+
+/// A lease that the consumer believes it has.
+struct Job {
+    subscription: SubscriptionName,
+    delivery: DeliveryId,
+    /// The time at which the work is done, or `None` if it has not started.
+    done_at_us: Option<u64>,
+}
+
+/// A transaction that settles deliveries.
+struct Commit {
+    settlements: Vec<Settlement>,
+    outputs: Vec<String>,
+}
+
+impl Consumer {
+    pub fn new(transport: Transport, names: &[&str], absence_ms: Range<u64>) -> Self {
+        Self {
+            transport,
+            names: names.iter().copied().map(subscription).collect(),
+            absence_ms,
+            jobs: Vec::new(),
+            subscribed: BTreeMap::new(),
+            change: None,
+            is_retired: false,
+            pulls: BTreeMap::new(),
+            requests: BTreeMap::new(),
+            commands: BTreeMap::new(),
+        }
+    }
+
+    fn add_job(&mut self, message: &Message) {
+        let Some(delivery) = message.delivery() else { return };
+        let subscription = subscription(&delivery.subscription);
+        self.jobs.extend(DeliveryId::parse(&delivery.id).map(|delivery| Job {
+            subscription,
+            delivery,
+            done_at_us: None,
+        }));
+    }
+
+    /// Subscribes or unsubscribes where that is due, one request at a time.
+    fn update_subscriptions(&mut self, link: &mut Link, world: &mut World) {
+        if self.change.is_some() || !link.is_ready() || self.is_retired {
+            return;
+        }
+        let (is_faulty, is_absent) =
+            (world.stage == Stage::Faulty, self.absence_ms.contains(&world.now_ms()));
+        if !is_faulty && self.transport == Transport::RetiringSocket {
+            self.is_retired = true;
+            return link.close_socket(world);
+        }
+        let name = self.names[world.random.index(self.names.len())].clone();
+        let queue = world.hubs[link.hub].oracle.subscriptions.get(&name);
+        // A worker is not told when its subscription is deleted.
+        let is_subscribed = queue.is_some_and(|queue| self.subscribed.get(&name) > Some(&queue.created));
+        let is_due = queue.is_some() && is_subscribed == is_absent;
+        if !(is_due || is_faulty && world.random.permille(50)) {
+            return;
+        }
+        self.subscribed.remove(&name);
+        let (subscription, ack_id) = (name.to_string(), link.next_ack_id());
+        self.change = Some((ack_id, link.conn));
+        let request = if is_absent || (!is_due && world.random.permille(500)) {
+            Upstream::Unsubscribe { subscription, ack_id: Some(ack_id) }
+        } else {
+            Upstream::Subscribe { subscription, credit: world.random.pick(&[1, 2, 20]), ack_id: Some(ack_id) }
+        };
+        link.submit(world, request);
+    }
+
+    /// Starts a pull of each subscription that has none, at a random gateway. Sometimes cancels one.
+    fn pull(&mut self, link: &Link, world: &mut World) {
+        let is_faulty = world.stage == Stage::Faulty;
+        self.pulls.retain(|_, (command, ..)| world.commands.contains_key(command));
+        for name in
+            self.names.iter().filter(|_| !self.absence_ms.contains(&world.now_ms())).collect::<Vec<_>>()
+        {
+            if let Some(&(command, at, shard)) = self.pulls.get(name) {
+                if is_faulty && world.random.permille(50) {
+                    world.send(at, shard, Input::CancelPull(CommandId(command)), None);
+                }
+                continue;
+            }
+            let queue = world.hubs[link.hub].oracle.subscriptions.get(name);
+            let has_work = queue.is_some_and(|queue| queue.has_backlog());
+            if !(if is_faulty { world.random.permille(if has_work { 500 } else { 100 }) } else { has_work }) {
+                continue;
+            }
+            let Some((at, shard)) = link.random_shard(world) else { continue };
+            world.next_command += 1;
+            let command = world.next_command;
+            world.commands.insert(command, (at.node, None));
+            world.workload_commands.insert(command, link.actor);
+            self.pulls.insert(name.clone(), (command, at, shard));
+            let pull = PullRequest {
+                id: CommandId(command),
+                subscription: name.clone(),
+                messages_max: world.random.pick(&[1, 3, 100]),
+                wait_ms: world.random.pick(&[20, 1_000, 3_000]),
+            };
+            world.send(at, shard, Input::Pull(Box::new(pull)), None);
+        }
+    }
+
+    /// Starts the new jobs, and settles those that are done.
+    fn work(&mut self, link: &mut Link, world: &mut World) {
+        let is_faulty = world.stage == Stage::Faulty;
+        let mut commit = Commit { settlements: Vec::new(), outputs: Vec::new() };
+        for mut job in std::mem::take(&mut self.jobs) {
+            let duration_ms = world.random.pick(&[0, 0, 0, 0, 100, 900, 1_900, 6_000]);
+            if is_faulty && *job.done_at_us.get_or_insert(world.now_us + duration_ms * 1_000) > world.now_us {
+                self.jobs.push(job);
+                continue;
+            }
+            let outcome = match if is_faulty { world.random.below(100) } else { 0 } {
+                0..50 => Outcome::Complete,
+                50..70 => Outcome::Abandon,
+                70..78 => Outcome::DeadLetter,
+                78..94 => Outcome::Renew,
+                // It hangs.
+                _ => continue,
+            };
+            if outcome == Outcome::Complete && job.subscription.as_str() == TASKS {
+                commit.outputs.extend((0..world.random.below(3)).map(|_| world.fresh_marker()));
+            }
+            let delay_seconds = world.random.pick(&[None, None, Some(0), Some(2)]);
+            commit.settlements.push(Settlement {
+                subscription: job.subscription.clone(),
+                delivery: job.delivery,
+                outcome,
+                delay_seconds: delay_seconds.filter(|_| outcome == Outcome::Abandon),
+            });
+            if outcome == Outcome::Renew || (is_faulty && world.random.permille(50)) {
+                self.jobs.push(Job { done_at_us: None, ..job });
+            }
+            if commit.settlements.len() >= world.random.pick(&[1, 1, 5]) {
+                self.send(link, world, commit);
+                commit = Commit { settlements: Vec::new(), outputs: Vec::new() };
+            }
+        }
+        if !commit.settlements.is_empty() {
+            self.send(link, world, commit);
+        }
+    }
+
+    /// Sends a transaction over the socket, or as the application at a random gateway.
+    fn send(&mut self, link: &mut Link, world: &mut World, commit: Commit) {
+        let outputs = commit.outputs.iter().cloned().map(text);
+        if !link.is_ready()
+            || world.random.permille(if self.transport == Transport::Pull { 900 } else { 100 })
+        {
+            let item = |payload| {
+                let selection = Selection::unfiltered(Audience::Group(group(OUTPUTS)));
+                let message = Sent { selection, ttl_seconds: 0, payload, metadata: Metadata::default() };
+                TransactionItem { message, no_echo: false }
+            };
+            let action = Action::Transact {
+                items: outputs.map(item).collect(),
+                settlements: commit.settlements.clone(),
+            };
+            return self.commands.extend(link.send_command(world, action).map(|command| (command, commit)));
+        }
+        let message = |payload| TransactionMessage {
+            group: group(OUTPUTS),
+            payload,
+            metadata: Metadata::default(),
+            no_echo: false,
+            ttl_seconds: 0,
+        };
+        let settle = |settlement: &Settlement| Settle {
+            subscription: settlement.subscription.to_string(),
+            delivery: settlement.delivery.to_string(),
+            outcome: settlement.outcome,
+            delay_seconds: settlement.delay_seconds,
+        };
+        let (messages, ack_id) = (outputs.map(message).collect(), link.next_ack_id());
+        let request = match &commit.settlements[..] {
+            [only] if commit.outputs.is_empty() => {
+                Upstream::Settle { settle: settle(only), ack_id: Some(ack_id) }
+            }
+            all => {
+                let settlements = all.iter().map(settle).collect();
+                Upstream::Transaction { messages, sequence_id: None, settlements, ack_id: Some(ack_id) }
+            }
+        };
+        self.requests.insert(ack_id, commit);
+        link.submit(world, request);
+    }
+}
+
+impl Commit {
+    /// Checks that a transaction took effect as a whole if it succeeded, and not at all if it was stale.
+    fn check(&self, link: &Link, world: &mut World, is_stale: bool) -> Check {
+        let oracle = &world.hubs[link.hub].oracle;
+        let is_right = if is_stale {
+            !self.settlements.iter().all(|settlement| oracle.subscriptions.is_current(settlement))
+        } else {
+            self.settlements.iter().all(|settlement| oracle.subscriptions.has_settled(settlement))
+        };
+        if !is_right || self.outputs.iter().any(|output| oracle.has_published(output.as_bytes()) == is_stale)
+        {
+            return Err(format!("{:?} with {:?}: stale: {is_stale}", self.settlements, self.outputs));
+        }
+        if !self.outputs.is_empty() {
+            world.cover(if is_stale { Path::OutputsDropped } else { Path::OutputsCommitted });
+        }
+        Ok(())
+    }
+}
+
+impl Workload for Consumer {
+    fn act(&mut self, link: &mut Link, world: &mut World) {
+        if world.stage == Stage::Faulty && world.random.permille(15) {
+            link.abandon_session(world);
+            self.on_session_lost();
+            // Otherwise it has stored its jobs, and settles them in a new session.
+            if world.random.permille(500) {
+                self.jobs.clear();
+            }
+        }
+        self.work(link, world);
+        match self.transport {
+            Transport::Pull => self.pull(link, world),
+            Transport::Socket | Transport::RetiringSocket => self.update_subscriptions(link, world),
+        }
+    }
+
+    fn on_new_message(&mut self, message: &Message) {
+        self.add_job(message);
+    }
+
+    fn on_message(&mut self, link: &mut Link, world: &mut World, _: SequenceId, _: Bytes) {
+        if self.jobs.last().is_some_and(|job| job.done_at_us.is_none()) {
+            self.work(link, world);
+        }
+    }
+
+    fn on_pulled(&mut self, link: &mut Link, world: &mut World, result: PullResult) -> Check {
+        match result {
+            Ok(messages) => {
+                world.cover(if messages.is_empty() { Path::PullEmpty } else { Path::PullAnswered });
+                for (message, published_at) in &messages {
+                    world.hubs[link.hub].oracle.subscriptions.take_pulled(message, *published_at)?;
+                    self.add_job(message);
+                }
+                self.work(link, world);
+            }
+            Err(CommandError::Subscription(SubscriptionError::NotFound)) => {}
+            Err(CommandError::BelowLevel | CommandError::Unavailable) => {}
+            Err(error) => return Err(format!("a pull was answered {error:?}")),
+        }
+        Ok(())
+    }
+
+    fn on_outcome(
+        &mut self,
+        link: &mut Link,
+        world: &mut World,
+        request: Upstream,
+        error: Option<ErrorName>,
+    ) -> Check {
+        let ack_id = request.ack_id().unwrap_or_default();
+        let change = self.change.take_if(|(pending, _)| *pending == ack_id);
+        match (&request, error, self.requests.remove(&ack_id)) {
+            (_, None | Some(ErrorName::Duplicate), Some(commit)) => commit.check(link, world, false),
+            (_, Some(ErrorName::Stale), Some(commit)) => commit.check(link, world, true),
+            (Upstream::Subscribe { subscription: name, .. }, None, _)
+                if change == Some((ack_id, link.conn)) =>
+            {
+                let execution = link.history(world).and_then(|session| session.requests.get(&ack_id));
+                self.subscribed.extend(execution.map(|execution| (subscription(name), execution.offset)));
+                Ok(())
+            }
+            (_, None | Some(ErrorName::Duplicate | ErrorName::BadRequest), None) => Ok(()),
+            _ => Err(format!("{request:?} was answered {error:?}")),
+        }
+    }
+
+    fn on_command_done(
+        &mut self,
+        link: &mut Link,
+        world: &mut World,
+        command: u64,
+        result: CommandResult,
+    ) -> Check {
+        let Some(commit) = self.commands.remove(&command) else { return Ok(()) };
+        match result {
+            Ok(_) => commit.check(link, world, false),
+            Err(CommandError::Subscription(SubscriptionError::Stale)) => commit.check(link, world, true),
+            Err(CommandError::Unavailable) => Ok(()),
+            Err(error) => Err(format!("{:?} was answered {error:?}", commit.settlements)),
+        }
+    }
+
+    fn on_socket_lost(&mut self, _: &mut Link, _: &mut World) {
+        self.subscribed.clear();
+    }
+
+    fn on_session_lost(&mut self) {
+        (self.subscribed, self.change, self.requests) = Default::default();
+    }
+
+    fn is_busy(&self) -> bool {
+        !self.jobs.is_empty() || (self.transport == Transport::RetiringSocket && !self.is_retired)
+    }
+
+    fn finish(&self, link: &Link, world: &mut World) -> Check {
+        let oracle = &world.hubs[link.hub].oracle;
+        let mut workers = oracle.subscriptions.workers();
+        match workers.find(|worker| self.is_retired && worker.connection_id.as_ref() == link.session_id()) {
+            Some(worker) => Err(format!("{worker:?} has outlived its socket")),
+            None => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! Publishes to the groups of subscriptions, in every way that they take or must leave out.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use oncewire_protocol::hub::{Action, CommandError};
+use oncewire_protocol::log::{Audience, Selection, Sent};
+use oncewire_protocol::wire::{ConnectionId, ErrorName, Metadata, TransactionMessage, Upstream};
+
+use super::operator::BULK;
+use super::{Check, CommandResult, Link, Workload, group, text};
+use crate::coverage::Path;
+use crate::random::Random;
+use crate::rules::MESSAGE_ID_KEY;
+use crate::world::World;
+
+/// The size of a bulk message's padding, in bytes.
+const BULK_BYTES: usize = 150_000;
+
+pub struct TaskPublisher {
+    /// The number of bulk messages that it may still send.
+    bulk_left: u32,
+    /// The payloads of the commands in flight, except those with a message id.
+    commands: BTreeMap<u64, Bytes>,
+}
+
+impl TaskPublisher {
+    pub fn new(random: &mut Random) -> Self {
+        Self { bulk_left: random.pick(&[0, 0, 0, 0, 10]), commands: BTreeMap::new() }
+    }
+
+    fn send(&mut self, link: &Link, world: &mut World, selection: Selection, text_payload: String) {
+        let payload = text(text_payload);
+        let bytes = payload.bytes.clone();
+        let sent = Sent { selection, ttl_seconds: 0, payload, metadata: Metadata::default() };
+        self.commands.extend(link.send_command(world, Action::Send(sent)).map(|command| (command, bytes)));
+    }
+}
+
+/// Returns a message to a random group of tasks.
+fn draw_task(world: &mut World) -> TransactionMessage {
+    TransactionMessage {
+        group: group(world.random.pick(&["task0", "task0", "task1"])),
+        payload: text(world.fresh_marker()),
+        metadata: Metadata::default(),
+        no_echo: world.random.permille(200),
+        ttl_seconds: world.random.pick(&[0, 0, 1]),
+    }
+}
+
+impl Workload for TaskPublisher {
+    fn act(&mut self, link: &mut Link, world: &mut World) {
+        if !link.accepts_work(world) {
+            return;
+        }
+        let TransactionMessage { group: to, payload, mut metadata, no_echo, ttl_seconds } = draw_task(world);
+        let (ack_id, marker) = (Some(link.next_ack_id()), world.fresh_marker());
+        let selection = Selection::unfiltered(Audience::Group(to.clone()));
+        match world.random.below(100) {
+            0..45 => {
+                // The application sends the same message at once, so that the log often has both.
+                if world.random.permille(300) {
+                    metadata = Metadata::new([(MESSAGE_ID_KEY, marker)]).unwrap_or_default();
+                    let sent =
+                        Sent { selection, ttl_seconds, payload: payload.clone(), metadata: metadata.clone() };
+                    link.send_command(world, Action::Send(sent));
+                }
+                let publish =
+                    Upstream::SendToGroup { group: to, payload, metadata, ack_id, no_echo, ttl_seconds };
+                link.submit(world, publish);
+            }
+            45..55 => {
+                let messages = (0..world.random.within((1, 4))).map(|_| draw_task(world)).collect();
+                let settlements = Vec::new();
+                link.submit(
+                    world,
+                    Upstream::Transaction { messages, sequence_id: None, settlements, ack_id },
+                );
+            }
+            55..65 => self.send(link, world, selection, marker),
+            65..70 => {
+                let excluded = vec![ConnectionId::new("nobody")];
+                self.send(link, world, Selection { excluded, ..selection }, marker);
+            }
+            70.. if self.bulk_left > 0 && world.profile.has_memory() && world.now_ms() > 3_000 => {
+                self.bulk_left -= 1;
+                let selection = Selection::unfiltered(Audience::Group(group(BULK)));
+                self.send(link, world, selection, marker + &" ".repeat(BULK_BYTES));
+            }
+            _ => {}
+        }
+    }
+
+    fn on_outcome(
+        &mut self,
+        link: &mut Link,
+        world: &mut World,
+        request: Upstream,
+        error: Option<ErrorName>,
+    ) -> Check {
+        let is_executed = request.ack_id().is_some_and(|ack_id| link.has_executed(world, ack_id));
+        match error {
+            None | Some(ErrorName::Duplicate) => {}
+            Some(ErrorName::TooManyRequests) if !is_executed => world.cover(Path::BacklogRefused),
+            Some(_) => return Err(format!("{request:?} was answered {error:?}")),
+        }
+        Ok(())
+    }
+
+    fn on_command_done(
+        &mut self,
+        link: &mut Link,
+        world: &mut World,
+        command: u64,
+        result: CommandResult,
+    ) -> Check {
+        let Some(payload) = self.commands.remove(&command) else { return Ok(()) };
+        let is_published = world.hubs[link.hub].oracle.has_published(&payload);
+        if result.is_ok() != is_published && result != Err(CommandError::Unavailable) {
+            return Err(format!("command {command} was answered {result:?}"));
+        }
+        Ok(())
+    }
+}
