@@ -1234,6 +1234,12 @@ pub struct RetainedLogCheckpoint {
     /// The offset of the last message for a group, or 0 if there was none.
     #[prost(uint64, tag = "5")]
     pub last_message: u64,
+    /// The groups of earlier `HistoryDeleted` records that a subscription may still need, by offset.
+    #[prost(btree_map = "uint64, string", tag = "6")]
+    pub earlier_deletions: ::prost::alloc::collections::BTreeMap<
+        u64,
+        ::prost::alloc::string::String,
+    >,
 }
 /// Consecutive records of the log.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

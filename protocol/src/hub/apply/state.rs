@@ -395,7 +395,13 @@ impl HubState {
                 self.history.on_rules_changed(&old_rules, rules);
             }
             Body::NotificationsSent(sent) => self.suspended_groups.apply(sent)?,
-            Body::HistoryDeleted(group) => self.history.delete(group),
+            Body::HistoryDeleted(group) => {
+                self.history.delete(group);
+                // A subscription that starts in the past may not have read up to the previous deletion yet.
+                if let (Some(log), Some(_)) = (&mut self.retained_log, &self.subscriptions) {
+                    log.keep_deletion(group);
+                }
+            }
             Body::Producer(producer) => self.producers.apply(offset, *producer)?,
             &Body::LogStart(start) => {
                 let first_needed = self.subscriptions().and_then(Subscriptions::first_needed);

@@ -49,7 +49,9 @@ pub struct RetainedLog {
     skipped: VecDeque<OffsetRange>,
     /// For each group whose history was deleted since the log start, the offset of the latest deletion.
     deletions: BTreeMap<String, u64>,
-    /// The approximate memory of `deletions`, in bytes.
+    /// The groups of the deletions that were followed by another while the hub had subscriptions, by offset.
+    earlier_deletions: BTreeMap<u64, String>,
+    /// The approximate memory of both lists of deletions, in bytes.
     deletion_bytes: usize,
     /// The offset of the last message for a group, or 0 if there was none.
     last_message: Offset,
@@ -74,7 +76,8 @@ impl RetainedLog {
             total_bytes: bytes,
             spans: stored.spans.into(),
             skipped: stored.skipped.into(),
-            deletion_bytes: deletion_bytes(&stored.deletions),
+            deletion_bytes: deletion_bytes(stored.deletions.keys().chain(stored.earlier_deletions.values())),
+            earlier_deletions: stored.earlier_deletions,
             deletions: stored.deletions,
             last_message: Offset(stored.last_message),
         }
@@ -86,6 +89,7 @@ impl RetainedLog {
             spans: self.spans.iter().copied().collect(),
             skipped: self.skipped.iter().copied().collect(),
             deletions: self.deletions.clone(),
+            earlier_deletions: self.earlier_deletions.clone(),
             last_message: self.last_message.0,
         }
     }
@@ -180,7 +184,8 @@ impl RetainedLog {
         }
         self.skipped.drain(..self.skipped.partition_point(|range| range.end <= start));
         self.deletions.retain(|_, offset| *offset >= start);
-        self.deletion_bytes = deletion_bytes(&self.deletions);
+        self.earlier_deletions = self.earlier_deletions.split_off(&start);
+        self.deletion_bytes = deletion_bytes(self.deletions.keys().chain(self.earlier_deletions.values()));
     }
 
     /// Returns the time at which the oldest span expires.
@@ -228,6 +233,25 @@ impl RetainedLog {
     /// Returns the offset after the latest deletion of a group's history, or 0 if none is retained.
     pub fn start_after_deletion(&self, group: &GroupName) -> Offset {
         Offset(self.deletions.get(group.as_str()).map_or(0, |offset| offset.saturating_add(1)))
+    }
+
+    /// Keeps the latest deletion of a group's history for `is_deleted_between`. Call it before the next one.
+    pub fn keep_deletion(&mut self, group: &GroupName) {
+        if let Some(&offset) = self.deletions.get(group.as_str()) {
+            self.earlier_deletions.insert(offset, group.to_string());
+            self.deletion_bytes += DELETION_BYTES + group.as_str().len();
+        }
+    }
+
+    /// Returns true if the latest or a kept deletion of a group's history lies between two offsets.
+    pub fn is_deleted_between(&self, group: &GroupName, after: Offset, before: Offset) -> bool {
+        let range = after.0..before.0;
+        match self.deletions.get(group.as_str()) {
+            Some(latest) if *latest >= before.0 && !range.is_empty() => {
+                self.earlier_deletions.range(range).any(|(_, deleted)| deleted == group.as_str())
+            }
+            latest => latest.is_some_and(|latest| range.contains(latest)),
+        }
     }
 
     /// Returns the end of a forward scan of about `bytes`. Adds up whole spans, starting with the one that
@@ -282,6 +306,6 @@ fn has_group_message(body: &Body) -> bool {
     matches!(classify(body), RecordClass::Delivery(source) if source.group_parts().next().is_some())
 }
 
-fn deletion_bytes(deletions: &BTreeMap<String, u64>) -> usize {
-    deletions.keys().map(|group| DELETION_BYTES + group.len()).sum()
+fn deletion_bytes<'a>(groups: impl Iterator<Item = &'a String>) -> usize {
+    groups.map(|group| DELETION_BYTES + group.len()).sum()
 }

@@ -217,10 +217,8 @@ impl Leader {
         }
         // A subscription that starts in the retained log does not get history that had been deleted by then.
         if let Some(log) = ctx.state.readable_log().filter(|_| scan.wanted.is_none()) {
-            scan.messages.retain(|message| {
-                let visible_from = log.start_after_deletion(&message.group);
-                message.origin.offset >= visible_from || visible_from > id
-            });
+            scan.messages
+                .retain(|message| !log.is_deleted_between(&message.group, message.origin.offset, id));
         }
         duty.is_scanning = false;
         duty.buffer.fill(scan, subscription);

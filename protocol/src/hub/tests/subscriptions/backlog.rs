@@ -220,6 +220,18 @@ fn deleting_history_hides_messages_only_from_later_subscriptions() {
 }
 
 #[test]
+fn a_second_deletion_does_not_bring_back_the_messages_of_the_first() {
+    let mut world = world_with(over("g"));
+    world.publish_to("g", "0");
+    world.execute(Action::DeleteHistory(group("g"))).unwrap();
+    world.publish_to("g", "1");
+    world.execute(put("between", over("g"), SubscriptionStart::First)).unwrap();
+    world.execute(Action::DeleteHistory(group("g"))).unwrap();
+    world.restart_from_checkpoint();
+    assert_eq!(drain(&mut world, "between"), [1]);
+}
+
+#[test]
 fn only_the_skip_policy_drops_the_oldest_messages_at_the_byte_limit() {
     const LIMIT: u64 = 2 << 20;
     let limited =
