@@ -81,13 +81,16 @@ impl Workload for Operator {
             SubscriptionStart::First,
             SubscriptionStart::After(Offset(oracle.last_offset.0.saturating_sub(back))),
         ];
-        let action = if exists && random.permille(400) {
-            Action::DeleteSubscription(name)
-        } else {
-            let settings = Box::new(self.draw_settings(random, text));
-            Action::PutSubscription { name, settings, start: random.pick(&starts) }
-        };
-        link.send_command(world, action);
+        let (settings, start) = (Box::new(self.draw_settings(random, text)), random.pick(&starts));
+        // Doing both at once lets records for the old subscription reach the new one.
+        let (deletes, puts) =
+            random.pick(&[(false, true), (false, true), (true, false), (true, true), (true, true)]);
+        if deletes && exists {
+            link.send_command(world, Action::DeleteSubscription(name.clone()));
+        }
+        if puts {
+            link.send_command(world, Action::PutSubscription { name, settings, start });
+        }
     }
 
     fn on_command_done(&mut self, _: &mut Link, world: &mut World, _: u64, result: CommandResult) -> Check {

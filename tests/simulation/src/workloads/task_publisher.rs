@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use oncewire_protocol::hub::{Action, CommandError};
-use oncewire_protocol::log::{Audience, Selection, Sent};
+use oncewire_protocol::log::{Audience, Selection, Sent, TransactionItem};
 use oncewire_protocol::wire::{ConnectionId, ErrorName, Metadata, TransactionMessage, Upstream};
 
 use super::operator::BULK;
@@ -18,7 +18,7 @@ use crate::world::World;
 const BULK_BYTES: usize = 150_000;
 
 pub struct TaskPublisher {
-    /// The number of bulk messages that it may still send.
+    /// The number of transactions with bulk messages that it may still send.
     bulk_left: u32,
     /// The payloads of the commands in flight, except those with a message id.
     commands: BTreeMap<u64, Bytes>,
@@ -26,7 +26,7 @@ pub struct TaskPublisher {
 
 impl TaskPublisher {
     pub fn new(random: &mut Random) -> Self {
-        Self { bulk_left: random.pick(&[0, 0, 0, 0, 10]), commands: BTreeMap::new() }
+        Self { bulk_left: random.pick(&[0, 0, 0, 6]), commands: BTreeMap::new() }
     }
 
     fn send(&mut self, link: &Link, world: &mut World, selection: Selection, text_payload: String) {
@@ -85,7 +85,16 @@ impl Workload for TaskPublisher {
             70.. if self.bulk_left > 0 && world.profile.has_memory() && world.now_ms() > 3_000 => {
                 self.bulk_left -= 1;
                 let selection = Selection::unfiltered(Audience::Group(group(BULK)));
-                self.send(link, world, selection, marker + &" ".repeat(BULK_BYTES));
+                let item = |_| {
+                    let (selection, metadata) = (selection.clone(), Metadata::default());
+                    let payload = text(world.fresh_marker() + &" ".repeat(BULK_BYTES));
+                    TransactionItem {
+                        message: Sent { selection, ttl_seconds: 0, payload, metadata },
+                        no_echo: false,
+                    }
+                };
+                let items = (0..5).map(item).collect();
+                link.send_command(world, Action::Transact { items, settlements: Vec::new() });
             }
             _ => {}
         }
