@@ -445,7 +445,7 @@ impl World {
         self.now = wall.max(self.model.last_time());
         let boot = BootId(self.boots);
         self.shard = Shard::new(self.settings.clone(), ShardId::UNSHARDED, boot, Arc::clone(&self.budget));
-        self.handle(Input::SetEpoch(oncewire_protocol::log::LogEpoch(0)));
+        self.handle(Input::SetEpoch(LogEpoch(0)));
         self.handle(Input::SetNotifyDisconnected(self.handlers.wants_disconnected));
         self.model.land(&Arc::new(Shard::booted_record(boot, self.now, self.handlers.wants_disconnected)));
         self.apply(usize::MAX, 0);

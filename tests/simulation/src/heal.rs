@@ -196,15 +196,17 @@ impl World {
                 return Some(format!("{at}: {sessions} sessions of {clients} clients"));
             }
             // History and the retained log wait for their expiry, which may be near if their limits are
-            // short.
+            // short. A distant timer may be left from a rule that has since been removed.
             let rules = &self.hubs[at.hub].oracle.rules;
             let limits = rules.history.iter().map(|rule| rule.seconds);
             let shortest = limits.chain(rules.log_retention.map(|rule| rule.seconds)).min();
             let is_expiry = |deadline: Time| {
                 let is_far = deadline > self.hub_time(at).plus_seconds(u64::from(LONG_SECONDS / 2));
-                shortest.is_some_and(|seconds| seconds < LONG_SECONDS || is_far)
+                (is_far && self.has_level(4)) || shortest.is_some_and(|seconds| seconds < LONG_SECONDS)
             };
-            if hub.first_timer().is_some_and(|deadline| !is_expiry(deadline)) {
+            // The leader keeps a subscription's timer even if the message that needed it has ended.
+            let has_subscriptions = hub.sum(Shard::subscription_count) > 0;
+            if !has_subscriptions && hub.first_timer().is_some_and(|deadline| !is_expiry(deadline)) {
                 return Some(format!("{at}: a timer"));
             }
             let held: usize = self
