@@ -50,6 +50,8 @@ async fn content_arrives_unchanged_and_an_id_is_published_once(hub: &mut Hub) {
     assert!(soon(other.publish("g", repeat)).await.unwrap().is_duplicate);
     let conflict = soon(other.publish("g", Content::text("other").id("m-1"))).await;
     assert_eq!(conflict.unwrap_err().name(), Some(ErrorName::PayloadMismatch));
+    let forwarded = Content::text("grüß").metadata("Message-Id", "m-1").id("m-2");
+    assert!(!soon(other.publish("g", forwarded)).await.unwrap().is_duplicate);
 }
 
 async fn bad_requests_get_typed_errors_and_keep_the_session(hub: &mut Hub) {
@@ -84,9 +86,17 @@ fn connecting_fails_with_the_reason_and_without_the_token() {
     run(Setup::Json, async |hub| {
         let error = soon(hub.builder_for(&Token::bare().key("another key")).connect()).await.unwrap_err();
         assert!(error.to_string().starts_with("401 Unauthorized"), "{error}");
-        for url in
-            ["http://127.0.0.1/?access_token=secret", "ws://127.0.0.1:1/?access_token=secret", "secret"]
-        {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let quoting_url = format!("ws://{}/?access_token=secret", listener.local_addr().unwrap());
+        let quote =
+            |uri: axum::http::Uri| async move { (axum::http::StatusCode::NOT_FOUND, uri.to_string()) };
+        tokio::spawn(axum::serve(listener, axum::Router::new().fallback(quote)).into_future());
+        for url in [
+            "http://127.0.0.1/?access_token=secret",
+            "ws://127.0.0.1:1/?access_token=secret",
+            "secret",
+            &quoting_url,
+        ] {
             let error = soon(Client::builder(url).connect()).await.unwrap_err();
             assert!(matches!(error, Error::Connect(_)) && !format!("{error} {error:?}").contains("secret"));
         }
@@ -233,9 +243,10 @@ async fn a_transaction_waits_for_earlier_messages(hub: &mut Hub) {
     hub.end_session(&events.connection_id().await).await;
     hub.inject(Action::CutRst);
     events.connection_id().await;
-    assert!(matches!(commit("out", 2).await, Err(Error::SessionLost(_))));
+    // The input won't come again, so its output must not be lost with the session.
+    soon(commit("out", 2)).await.unwrap();
     hub.publish("out", ["end"]).await;
-    assert_eq!(texts_until_end(&observer).await, numbers(0..2));
+    assert_eq!(texts_until_end(&observer).await, numbers(0..3));
 }
 
 /// The first stands in for the transaction of a crashed process, which was still in flight when the input was

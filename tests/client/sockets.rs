@@ -13,6 +13,7 @@ use oncewire_soak::send_signal;
 use crate::support::{Events, Hub, Setup, numbers, size, soon, texts_until_end};
 
 scenarios!(
+    an_idle_socket_is_pinged_and_kept,
     a_zombie_socket_is_replaced_while_publishing,
     a_frozen_gateway_is_left,
     equal_messages_after_a_resume_are_not_taken_for_retries,
@@ -36,6 +37,22 @@ async fn assert_all_succeed(acks: Vec<PendingAck>) {
     for result in soon(join_all(acks)).await {
         result.unwrap();
     }
+}
+
+/// A socket begins with a greeting or a pong, so its second frame is the answer to a probe.
+async fn an_idle_socket_is_pinged_and_kept(hub: &mut Hub) {
+    let (frames, mut frames_on_socket) = tokio::sync::watch::channel(0);
+    let reset = frames.clone();
+    let builder = hub.builder().response_timeout(RESPONSE_TIMEOUT).on_frame(move |direction, _| {
+        frames.send_modify(|count| *count += u32::from(direction == oncewire_client::Direction::Received));
+    });
+    let builder = builder.on_event(move |event| {
+        if matches!(event, Event::Disconnected { .. }) {
+            reset.send_replace(0);
+        }
+    });
+    let _client = soon(builder.connect()).await.unwrap();
+    soon(frames_on_socket.wait_for(|count| *count >= 2)).await.unwrap();
 }
 
 async fn a_zombie_socket_is_replaced_while_publishing(hub: &mut Hub) {
@@ -136,7 +153,9 @@ async fn after_a_wipe_a_restarted_client_lists_its_stored_requests(hub: &mut Hub
 
     // The new session numbers its messages from 1 again, so the old watermark must not hide them.
     hub.publish("g", ["first", "end"]).await;
-    let client = soon(builder(hub).watermark(old_watermark).connect()).await.unwrap();
+    assert!(matches!(builder(hub).watermark(None).connect().await, Err(Error::Invalid(_))));
+    let builder = builder(hub).acknowledge(Acknowledge::Processed).watermark(old_watermark);
+    let client = soon(builder.connect()).await.unwrap();
     assert!(client.is_resumed());
     assert_eq!(texts_until_end(&client).await, ["first"]);
 }

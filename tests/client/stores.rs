@@ -63,6 +63,28 @@ fn nothing_is_sent_or_acknowledged_while_the_store_fails() {
 }
 
 #[test]
+fn a_session_is_resumed_while_the_store_fails_and_that_acknowledges_nothing() {
+    run(Setup::Json, async |hub| {
+        let store = TestStore::default();
+        let builder = |hub: &Hub| hub.builder().store(store.clone()).acknowledge(Acknowledge::Processed);
+        let (client, mut events) = Events::connect(builder(hub)).await;
+        soon(client.join("g")).await.unwrap();
+        hub.publish("g", ["input", "end"]).await;
+        let input = soon(client.next_message()).await.unwrap();
+
+        store.is_broken.store(true, Ordering::Relaxed);
+        input.processed();
+        client.reconnect();
+        events.wait_for(|event| matches!(event, Event::Resumed)).await;
+        assert!(matches!(soon(client.suspend()).await, Err(Error::Store(_))));
+
+        store.is_broken.store(false, Ordering::Relaxed);
+        let client = soon(builder(hub).connect()).await.unwrap();
+        assert_eq!(texts_until_end(&client).await, ["input"]);
+    });
+}
+
+#[test]
 fn a_damaged_store_is_refused_and_left_as_it_is() {
     run(Setup::Json, async |hub| {
         let store = TestStore::default();

@@ -38,6 +38,7 @@ impl Client {
             settings: Settings::default(),
             store: None,
             watermark: None,
+            uses_watermark: false,
             tls: None,
             on_event: None,
             on_frame: None,
@@ -52,6 +53,8 @@ pub struct Builder {
     settings: Settings,
     store: Option<Box<dyn Store>>,
     watermark: Option<Watermark>,
+    /// True if the application keeps a watermark, even if it has none yet.
+    uses_watermark: bool,
     tls: Option<Arc<ClientConfig>>,
     on_event: Option<EventCallback>,
     on_frame: Option<FrameCallback>,
@@ -72,9 +75,9 @@ impl Builder {
     }
 
     /// Skips the messages up to and including a watermark that the application has saved itself. It is ignored
-    /// unless it is from the session in the store.
+    /// unless it is from the session in the store. It needs [`Acknowledge::Processed`].
     pub fn watermark(mut self, watermark: impl Into<Option<Watermark>>) -> Self {
-        self.watermark = watermark.into();
+        (self.watermark, self.uses_watermark) = (watermark.into(), true);
         self
     }
 
@@ -173,7 +176,11 @@ impl Builder {
     /// # Errors
     /// Fails if a setting is invalid, the store can't be read or written, or no session can be opened.
     pub async fn connect(self) -> Result<Client, Error> {
-        let Self { get_url, mut settings, store, watermark, tls, on_event, on_frame } = self;
+        let Self { get_url, mut settings, store, watermark, uses_watermark, tls, on_event, on_frame } = self;
+        if uses_watermark && settings.acknowledge != Acknowledge::Processed {
+            // A message would be acknowledged before the application has saved its effect.
+            return Err(Error::invalid("watermark", "it needs Acknowledge::Processed"));
+        }
         if !(1..=OUTSTANDING_MAX).contains(&settings.max_outstanding) {
             return Err(Error::invalid("max_outstanding", format!("it must be 1 to {OUTSTANDING_MAX}")));
         }

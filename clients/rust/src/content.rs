@@ -84,7 +84,12 @@ impl Content {
         if !is_valid {
             return Err(Error::invalid("data", "it does not have its data type, or is nested too deeply"));
         }
-        let entries = self.metadata.into_iter().chain(self.id.map(|id| (id_key.to_owned(), id)));
+        let mut entries = self.metadata;
+        if let Some(id) = self.id {
+            // Forwarded metadata may have an id in another spelling, which the gateway could use instead.
+            entries.retain(|(key, _)| !key.eq_ignore_ascii_case(id_key));
+            entries.push((id_key.to_owned(), id));
+        }
         Ok((self.payload, Metadata::new(entries).map_err(|error| Error::invalid("metadata", error))?))
     }
 

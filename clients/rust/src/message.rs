@@ -101,7 +101,8 @@ impl Message {
 
     /// Like [`Message::processed`], and saves `state` in the same write. If `state` is all that the message
     /// changes, it takes effect exactly once: the next process gets
-    /// [`Client::restored_state`](crate::Client::restored_state), and the messages after it.
+    /// [`Client::restored_state`](crate::Client::restored_state), and the messages after it. That needs
+    /// [`Acknowledge::Processed`](crate::Acknowledge::Processed).
     pub fn processed_with_state(self, state: impl Into<Bytes>) {
         self.handle.send(Command::Processed(self.received.watermark, Some(state.into())));
     }

@@ -15,7 +15,7 @@ pub const OUTSTANDING_BYTES_MAX: u32 = 2 * 1024 * 1024;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Acknowledge {
     /// When [`Client::next_message`](crate::Client::next_message) returns it. A crash can lose the message
-    /// that is being processed.
+    /// that is being processed, and repeat those that were returned since the last write to the store.
     #[default]
     Received,
     /// When the application calls [`Message::processed`](crate::Message::processed), or a transaction does so.

@@ -119,10 +119,12 @@ impl Dialer {
             Ok((stream, _)) => Ok(stream),
             Err(tungstenite::Error::Http(response)) => {
                 let body = String::from_utf8_lossy(response.body().as_deref().unwrap_or_default());
+                // The error page of a proxy may quote the URL, and so its tokens.
+                let body = if quotes_token(&url, &body) { "" } else { body.trim() };
                 Err(ConnectError::Refused {
                     status: response.status().as_u16(),
                     reason: response.status().canonical_reason().unwrap_or_default(),
-                    body: body.trim().chars().take(ERROR_BODY_CHARS_MAX).collect(),
+                    body: body.chars().take(ERROR_BODY_CHARS_MAX).collect(),
                 })
             }
             Err(error) => Err(ConnectError::Handshake(Box::new(error))),
@@ -135,6 +137,12 @@ impl Dialer {
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
         TlsConnector::from(Arc::clone(config)).connect(name, tcp).await
     }
+}
+
+/// Returns true if `text` contains a token of `url`, or the beginning of one behind its parameter's name.
+fn quotes_token(url: &Url, text: &str) -> bool {
+    let mut tokens = url.query_pairs().filter(|(key, token)| key.ends_with("_token") && !token.is_empty());
+    text.contains("_token=") || tokens.any(|(_, token)| text.contains(&*token))
 }
 
 fn system_tls_config() -> io::Result<Arc<ClientConfig>> {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use oncewire_protocol::wire::{Outcome, Settle, Upstream};
+use oncewire_protocol::wire::{Outcome, Settle, TransactionMessage, Upstream};
 
 use crate::command::{Ack, AckIdSource, Command};
 use crate::content::Content;
@@ -10,6 +10,7 @@ use crate::error::Error;
 use crate::handle::{Handle, UNASSIGNED};
 use crate::message::Message;
 use crate::subscription::Job;
+use crate::watermark::Watermark;
 
 /// Up to 100 publishes and 100 settlements, and the acknowledgement of one message, that take effect together
 /// or not at all. From [`Client::transaction`](crate::Client::transaction).
@@ -39,7 +40,8 @@ impl<'a> Transaction<'a> {
     ///
     /// The commit first waits until all earlier messages are processed, because an acknowledgement covers them
     /// too. If an earlier process has committed a transaction for this message, this one changes nothing and
-    /// succeeds as a duplicate.
+    /// succeeds as a duplicate. A message of a lost session needs no acknowledgement, so the rest of the
+    /// transaction goes to the new session.
     pub fn processed(mut self, message: &'a Message) -> Self {
         self.inputs.push(message);
         self
@@ -60,12 +62,13 @@ impl<'a> Transaction<'a> {
         self.settle(job.settlement(Outcome::DeadLetter, None))
     }
 
-    /// Sends the transaction and waits for its outcome. If it fails, its input stays unprocessed.
+    /// Sends the transaction and waits for its outcome. If it fails, its input stays unprocessed, and the
+    /// transactions of later messages wait for it.
     ///
     /// # Errors
     /// Fails as [`Client::publish`](crate::Client::publish) does, with the name
-    /// [`Stale`](crate::ErrorName::Stale) if a job's lease was lost, with [`Error::SessionLost`] if the input
-    /// is from a lost session, and with [`Error::Invalid`] if the input is already processed.
+    /// [`Stale`](crate::ErrorName::Stale) if a job's lease was lost, and with [`Error::Invalid`] if the input
+    /// is already processed.
     pub async fn commit(self) -> Result<Ack, Error> {
         let Self { handle, messages, settlements, inputs } = self;
         if inputs.len() > 1 || messages.iter().any(|(_, content)| content.state.is_some()) {
@@ -74,29 +77,42 @@ impl<'a> Transaction<'a> {
         let input = inputs.first().map(|message| message.watermark().clone());
         let id_key = &handle.settings.message_id_key;
         let messages = messages.into_iter().map(|(group, content)| content.into_message(&group, id_key));
-        let has_settlements = !settlements.is_empty();
-        let request = Upstream::Transaction {
-            messages: messages.collect::<Result<_, _>>()?,
-            sequence_id: input.as_ref().map(|input| input.sequence_id),
-            settlements,
-            ack_id: UNASSIGNED,
-        };
-        let bytes = handle.check(&request)?;
-        if let Some(input) = input.clone() {
-            handle.call(|reply| Command::AwaitTurn(input, reply)).await?;
+        let messages: Vec<_> = messages.collect::<Result<_, _>>()?;
+        if input.is_some() {
+            match submit(handle, messages.clone(), settlements.clone(), input).await {
+                Err(Error::SessionLost(_)) if messages.is_empty() && settlements.is_empty() => {
+                    return Ok(Ack::default());
+                }
+                // The transaction was not executed, and its input won't come again.
+                Err(Error::SessionLost(_)) => {}
+                result => return result,
+            }
         }
-        let ack_id = input.map_or(AckIdSource::Counter, AckIdSource::Input);
-        if has_settlements {
-            return handle.submit(request, ack_id, None, None).await;
-        }
-        handle
-            .with_capacity(bytes, |capacity| handle.submit(request, ack_id, None, Some(capacity)))
-            .await?
-            .await
+        submit(handle, messages, settlements, None).await
     }
 
     fn settle(mut self, settlement: Settle) -> Self {
         self.settlements.push(settlement);
         self
     }
+}
+
+async fn submit(
+    handle: &Handle,
+    messages: Vec<TransactionMessage>,
+    settlements: Vec<Settle>,
+    input: Option<Watermark>,
+) -> Result<Ack, Error> {
+    let has_settlements = !settlements.is_empty();
+    let sequence_id = input.as_ref().map(|input| input.sequence_id);
+    let request = Upstream::Transaction { messages, sequence_id, settlements, ack_id: UNASSIGNED };
+    let bytes = handle.check(&request)?;
+    if let Some(input) = input.clone() {
+        handle.call(|reply| Command::AwaitTurn(input, reply)).await?;
+    }
+    let ack_id = input.map_or(AckIdSource::Counter, AckIdSource::Input);
+    if has_settlements {
+        return handle.submit(request, ack_id, None, None).await;
+    }
+    handle.with_capacity(bytes, |capacity| handle.submit(request, ack_id, None, Some(capacity))).await?.await
 }

@@ -13,6 +13,16 @@ function deferred() {
 function sleep(milliseconds) {
   return new Promise((resolve) => setTimeout(resolve, milliseconds));
 }
+function cancellable(generate) {
+  const abort = new AbortController();
+  const generator = generate(abort.signal);
+  const finish = generator.return.bind(generator);
+  generator.return = (value) => {
+    abort.abort();
+    return finish(value);
+  };
+  return generator;
+}
 var BACKOFF_FIRST_MS = 50;
 var BACKOFF_MAX_MS = 2e3;
 function backoff(failures) {
@@ -27,10 +37,27 @@ var Queue = class {
     if (reader) reader(item);
     else this.#items.push(item);
   }
-  /** Resolves to `undefined` once the queue has ended and is empty. */
-  async take() {
+  /** Returns an item that was taken to the front of the queue. */
+  putBack(item) {
+    if (this.#readers.length > 0) this.push(item);
+    else this.#items.unshift(item);
+  }
+  /** Resolves to `undefined` once the queue has ended and is empty, or `signal` is aborted. */
+  async take(signal) {
+    if (signal.aborted) return void 0;
     if (this.#items.length > 0 || this.#isEnded) return this.#items.shift();
-    return new Promise((resolve) => this.#readers.push(resolve));
+    return new Promise((resolve) => {
+      const reader = (item) => {
+        signal.removeEventListener("abort", cancel);
+        resolve(item);
+      };
+      const cancel = () => {
+        this.#readers.splice(this.#readers.indexOf(reader), 1);
+        reader(void 0);
+      };
+      signal.addEventListener("abort", cancel);
+      this.#readers.push(reader);
+    });
   }
   /** Removes and returns all items. */
   clear() {
@@ -144,6 +171,7 @@ var subscription = string("subscription");
 var data = ["data", "data"];
 var metadata = ["metadata", "map"];
 var error = ["error", { 1: string("name"), 2: string("message"), 3: string("userErrorCode") }];
+var ANY = { 1: string("typeUrl"), 2: ["value", "bytes"] };
 var MAP_ENTRY = { 1: string("key"), 2: string("value") };
 var MESSAGE_DATA = { 1: string("text"), 2: ["binary", "bytes"], 3: ["protobuf", "bytes"], 4: string("json") };
 var POSITION = { 1001: string("position"), 1002: integer("rewound"), 1003: boolean("complete") };
@@ -199,6 +227,14 @@ var protobufCodec = {
     return { type, event, ...details };
   }
 };
+function isAny(bytes) {
+  try {
+    const again = encode(ANY, decode(ANY, bytes));
+    return again.length === bytes.length && again.every((byte, index) => byte === bytes[index]);
+  } catch {
+    return false;
+  }
+}
 function oneOf(message) {
   return Object.entries(message)[0] ?? [];
 }
@@ -484,6 +520,8 @@ var Groups = class {
   #progress = /* @__PURE__ */ new Map();
   /** The groups for which the first attempt to rejoin was refused. */
   #incomplete = /* @__PURE__ */ new Set();
+  /** For each group that is being rejoined, the number of known messages with which its rewind must begin. */
+  #expectedRepeats = /* @__PURE__ */ new Map();
   /** The first half of every position in the hub's log. */
   #epoch;
   constructor(journal, requests, onRejoined) {
@@ -537,7 +575,7 @@ var Groups = class {
     this.#joined.set(group2, position !== void 0);
     this.#journal.set(KEY_PREFIX + group2, position !== void 0);
     if (!request.isRejoin) return;
-    const isRewound = frame.rewind?.includes(".") && (rewound ?? 0) >= (this.#progress.get(group2)?.repeats ?? 0);
+    const isRewound = frame.rewind?.includes(".") && (rewound ?? 0) >= (this.#expectedRepeats.get(group2) ?? 0);
     const hasGap = this.#incomplete.delete(group2) || !isRewound;
     this.#onRejoined({ group: group2, complete: complete === true && !hasGap });
   }
@@ -553,6 +591,7 @@ var Groups = class {
   rejoin() {
     for (const [group2, hasHistory] of this.#joined) {
       const last = this.#progress.get(group2);
+      this.#expectedRepeats.set(group2, last?.parts ?? 0);
       if (last?.epoch === void 0) {
         this.#progress.delete(group2);
         this.#join(group2, hasHistory ? "0" : void 0);
@@ -584,6 +623,7 @@ var Groups = class {
     this.#joined.delete(group2);
     this.#progress.delete(group2);
     this.#incomplete.delete(group2);
+    this.#expectedRepeats.delete(group2);
     this.#journal.set(KEY_PREFIX + group2, void 0);
   }
 };
@@ -644,8 +684,9 @@ function checkPublish({ group: group2, metadata: metadata2, noEcho, ttlSeconds }
 function checkSettlement({ delaySeconds }) {
   checkInteger("delaySeconds", delaySeconds, UINT32_MAX);
 }
-function checkPayload({ dataType }) {
+function checkPayload({ dataType, data: data2 }) {
   check(dataType, "the data must be one of { text }, { json }, { binary } and { protobuf }, and JSON must not be null");
+  check(dataType !== "protobuf" || isAny(toBytes(data2)), "{ protobuf } must be an encoded google.protobuf.Any; other messages go in { binary }");
 }
 function checkGroup(group2) {
   const isValid = isText(group2) && group2.length <= GROUP_LENGTH_MAX && /\P{White_Space}/u.test(group2);
@@ -1014,12 +1055,13 @@ var Inbox = class {
   skip(frame, bytes) {
     void this.#markProcessed(this.#track(frame, bytes), void 0);
   }
-  /** Returns the next message, or `undefined` once the client has stopped. */
-  async take() {
+  /** Returns the next message, or `undefined` once the client has stopped or `signal` is aborted. */
+  async take(signal) {
     for (; ; ) {
-      const message = await this.#unread.take();
-      await this.#hold;
+      const message = await this.#unread.take(signal);
+      if (message) await this.#hold;
       if (!message || this.#isClosed) return void 0;
+      if (signal.aborted) return void this.#unread.putBack(message);
       if (!this.#entries.get(message)?.isProcessed) return message;
     }
   }
@@ -1578,27 +1620,24 @@ var Subscriptions = class {
       worker.end();
     };
     const close = () => closing ??= unsubscribe();
+    async function* jobs(signal) {
+      let lease;
+      try {
+        while (lease = await worker.jobs.take(signal)) {
+          await lease.checked;
+          if (!lease.job.signal.aborted) yield lease.job;
+        }
+        if (failure) throw failure;
+      } finally {
+        lease?.end();
+        await close();
+        await Promise.allSettled(worker.jobs.clear().map(({ job }) => job.abandon({ delaySeconds: 0 })));
+      }
+    }
     this.#workers.set(name, worker);
     for (const lease of this.#unclaimed.splice(0)) this.#route(lease);
     if (this.#isAttached) worker.subscribe();
-    return {
-      ready: ready.promise,
-      close,
-      async *[Symbol.asyncIterator]() {
-        let lease;
-        try {
-          while (lease = await worker.jobs.take()) {
-            await lease.checked;
-            if (!lease.job.signal.aborted) yield lease.job;
-          }
-          if (failure) throw failure;
-        } finally {
-          lease?.end();
-          await close();
-          await Promise.allSettled(worker.jobs.clear().map(({ job }) => job.abandon({ delaySeconds: 0 })));
-        }
-      }
-    };
+    return { ready: ready.promise, close, [Symbol.asyncIterator]: () => cancellable(jobs) };
   }
   /**
    * Takes a delivery, which the inbox already counts as processed. The job is given out once that is stored. So a job that
@@ -1783,12 +1822,12 @@ var OncewireClient = class {
   capacity() {
     return this.#requests.capacity();
   }
-  /** The messages, each once and in order, until the client stops. Several iterations share them. */
-  async *messages() {
-    for (let message; message = await this.#inbox.take(); ) {
-      if (this.#settings.acknowledge === "received") void message.processed();
-      yield message;
-    }
+  /**
+   * The messages, each once and in order, until the client stops. Several iterations share them. A call of `next()` takes a
+   * message even if nobody waits for it any more, unless `return()` has ended the iteration.
+   */
+  messages() {
+    return cancellable((signal) => this.#messages(signal));
   }
   /** Sends an event to the hub's event handler, and resolves when that has handled it. A reply arrives as a message. */
   async sendEvent(event, data2, options = {}) {
@@ -1867,6 +1906,12 @@ var OncewireClient = class {
     this.#checkRunning();
     return this.#subscriptions.subscribe(name, options);
   }
+  async *#messages(signal) {
+    for (let message; message = await this.#inbox.take(signal); ) {
+      if (this.#settings.acknowledge === "received") void message.processed();
+      yield message;
+    }
+  }
   #checkRunning() {
     if (!this.#restored) throw new ClosedError("the client has not been started");
     if (this.#stopped) throw new ClosedError("the client has stopped");
@@ -1883,8 +1928,14 @@ var OncewireClient = class {
     if (sequenceId > 0) this.#sendOnce({ type: "sequenceAck", sequenceId });
   }
   #publishFrame(group2, data2, { id, ...options }) {
-    if (id !== void 0) options.metadata = { ...options.metadata, [this.#settings.messageIdKey]: id };
+    if (id !== void 0) {
+      const others = Object.entries(options.metadata ?? {}).filter(([key]) => !this.#isIdKey(key));
+      options.metadata = Object.fromEntries([...others, [this.#settings.messageIdKey, id]]);
+    }
     return { type: "sendToGroup", ...publish(group2, data2, options) };
+  }
+  #isIdKey(key) {
+    return key.toLowerCase() === this.#settings.messageIdKey.toLowerCase();
   }
   async #restore() {
     const stored = await this.#journal.open();
@@ -2073,8 +2124,7 @@ var OncewireClient = class {
   }
   #envelope(frame) {
     const { group: group2, fromUserId, metadata: metadata2 = {} } = frame;
-    const idKey = this.#settings.messageIdKey.toLowerCase();
-    const id = Object.entries(metadata2).find(([key]) => key.toLowerCase() === idKey)?.[1];
+    const id = Object.entries(metadata2).find(([key]) => this.#isIdKey(key))?.[1];
     return { group: group2, data: toPayload(frame), metadata: metadata2, id, fromUserId: fromUserId ?? void 0 };
   }
   #describe(frame) {

@@ -24,6 +24,21 @@ export function sleep(milliseconds: number): Promise<void> {
   return new Promise((resolve) => setTimeout(resolve, milliseconds));
 }
 
+/**
+ * Starts a generator with a signal that `return()` aborts. A plain generator delays `return()` until it has answered a waiting
+ * `next()`, and so would take one more item that nobody reads.
+ */
+export function cancellable<T>(generate: (signal: AbortSignal) => AsyncGenerator<T, void>): AsyncGenerator<T, void> {
+  const abort = new AbortController();
+  const generator = generate(abort.signal);
+  const finish = generator.return.bind(generator);
+  generator.return = (value) => {
+    abort.abort();
+    return finish(value);
+  };
+  return generator;
+}
+
 const BACKOFF_FIRST_MS = 50;
 /** After a failed publish, the gateway keeps the order of the retries for 4 s. */
 const BACKOFF_MAX_MS = 2_000;
@@ -45,10 +60,28 @@ export class Queue<T> {
     else this.#items.push(item);
   }
 
-  /** Resolves to `undefined` once the queue has ended and is empty. */
-  async take(): Promise<T | undefined> {
+  /** Returns an item that was taken to the front of the queue. */
+  putBack(item: T): void {
+    if (this.#readers.length > 0) this.push(item);
+    else this.#items.unshift(item);
+  }
+
+  /** Resolves to `undefined` once the queue has ended and is empty, or `signal` is aborted. */
+  async take(signal: AbortSignal): Promise<T | undefined> {
+    if (signal.aborted) return undefined;
     if (this.#items.length > 0 || this.#isEnded) return this.#items.shift();
-    return new Promise((resolve) => this.#readers.push(resolve));
+    return new Promise((resolve) => {
+      const reader = (item: T | undefined) => {
+        signal.removeEventListener("abort", cancel);
+        resolve(item);
+      };
+      const cancel = () => {
+        this.#readers.splice(this.#readers.indexOf(reader), 1);
+        reader(undefined);
+      };
+      signal.addEventListener("abort", cancel);
+      this.#readers.push(reader);
+    });
   }
 
   /** Removes and returns all items. */

@@ -1,5 +1,5 @@
 /** The client: it owns the session, and routes frames between the connection and the features. */
-import { deferred, ignore, optional, randomId } from "./async.js";
+import { cancellable, deferred, ignore, optional, randomId } from "./async.js";
 import { CLOSE_NORMAL, CLOSE_SESSION_ENDED, CLOSE_TO_RESUME, CODECS, Connection, type SocketEnd, type Target } from "./connection.js";
 import { ClosedError, HandshakeError, OutstandingLimitError, SessionLostError } from "./errors.js";
 import type { ConnectedFrame, Content, Downstream, MessageFrame, Metadata, Publish, Response, Upstream } from "./frames.js";
@@ -188,12 +188,12 @@ export class OncewireClient {
     return this.#requests.capacity();
   }
 
-  /** The messages, each once and in order, until the client stops. Several iterations share them. */
-  async *messages(): AsyncGenerator<Message, void> {
-    for (let message; (message = await this.#inbox.take()); ) {
-      if (this.#settings.acknowledge === "received") void message.processed();
-      yield message;
-    }
+  /**
+   * The messages, each once and in order, until the client stops. Several iterations share them. A call of `next()` takes a
+   * message even if nobody waits for it any more, unless `return()` has ended the iteration.
+   */
+  messages(): AsyncGenerator<Message, void> {
+    return cancellable((signal) => this.#messages(signal));
   }
 
   /** Sends an event to the hub's event handler, and resolves when that has handled it. A reply arrives as a message. */
@@ -282,6 +282,13 @@ export class OncewireClient {
     return this.#subscriptions.subscribe(name, options);
   }
 
+  async *#messages(signal: AbortSignal): AsyncGenerator<Message, void> {
+    for (let message; (message = await this.#inbox.take(signal)); ) {
+      if (this.#settings.acknowledge === "received") void message.processed();
+      yield message;
+    }
+  }
+
   #checkRunning(): void {
     if (!this.#restored) throw new ClosedError("the client has not been started");
     if (this.#stopped) throw new ClosedError("the client has stopped");
@@ -302,8 +309,16 @@ export class OncewireClient {
   }
 
   #publishFrame(group: string, data: Payload, { id, ...options }: Api.PublishOptions): Upstream {
-    if (id !== undefined) options.metadata = { ...options.metadata, [this.#settings.messageIdKey]: id };
+    if (id !== undefined) {
+      // Forwarded metadata may have an id in another spelling, which the gateway could use instead.
+      const others = Object.entries(options.metadata ?? {}).filter(([key]) => !this.#isIdKey(key));
+      options.metadata = Object.fromEntries([...others, [this.#settings.messageIdKey, id]]);
+    }
     return { type: "sendToGroup", ...publish(group, data, options) };
+  }
+
+  #isIdKey(key: string): boolean {
+    return key.toLowerCase() === this.#settings.messageIdKey.toLowerCase();
   }
 
   async #restore(): Promise<Omit<Api.StartResult, "resumed">> {
@@ -517,8 +532,7 @@ export class OncewireClient {
 
   #envelope(frame: Content & { group?: string; fromUserId?: string | null }): Envelope {
     const { group, fromUserId, metadata = {} } = frame;
-    const idKey = this.#settings.messageIdKey.toLowerCase();
-    const id = Object.entries(metadata).find(([key]) => key.toLowerCase() === idKey)?.[1];
+    const id = Object.entries(metadata).find(([key]) => this.#isIdKey(key))?.[1];
     return { group, data: toPayload(frame), metadata, id, fromUserId: fromUserId ?? undefined };
   }
 

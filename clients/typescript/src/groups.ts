@@ -34,6 +34,8 @@ export class Groups {
   readonly #progress = new Map<string, Progress>();
   /** The groups for which the first attempt to rejoin was refused. */
   readonly #incomplete = new Set<string>();
+  /** For each group that is being rejoined, the number of known messages with which its rewind must begin. */
+  readonly #expectedRepeats = new Map<string, number>();
   /** The first half of every position in the hub's log. */
   #epoch: string | undefined;
 
@@ -95,7 +97,7 @@ export class Groups {
     this.#journal.set(KEY_PREFIX + group, position !== undefined);
     if (!request.isRejoin) return;
     // A session that its token has put into the group gets no rewind, which shows in the missing repeats.
-    const isRewound = frame.rewind?.includes(".") && (rewound ?? 0) >= (this.#progress.get(group)?.repeats ?? 0);
+    const isRewound = frame.rewind?.includes(".") && (rewound ?? 0) >= (this.#expectedRepeats.get(group) ?? 0);
     const hasGap = this.#incomplete.delete(group) || !isRewound;
     this.#onRejoined({ group, complete: complete === true && !hasGap });
   }
@@ -113,6 +115,7 @@ export class Groups {
   rejoin(): void {
     for (const [group, hasHistory] of this.#joined) {
       const last = this.#progress.get(group);
+      this.#expectedRepeats.set(group, last?.parts ?? 0);
       if (last?.epoch === undefined) {
         this.#progress.delete(group);
         // Without a rewind, the group's `rewind_on_join` could repeat messages.
@@ -151,6 +154,7 @@ export class Groups {
     this.#joined.delete(group);
     this.#progress.delete(group);
     this.#incomplete.delete(group);
+    this.#expectedRepeats.delete(group);
     this.#journal.set(KEY_PREFIX + group, undefined);
   }
 }

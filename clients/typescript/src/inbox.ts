@@ -163,12 +163,13 @@ export class Inbox {
     void this.#markProcessed(this.#track(frame, bytes), undefined);
   }
 
-  /** Returns the next message, or `undefined` once the client has stopped. */
-  async take(): Promise<Message | undefined> {
+  /** Returns the next message, or `undefined` once the client has stopped or `signal` is aborted. */
+  async take(signal: AbortSignal): Promise<Message | undefined> {
     for (;;) {
-      const message = await this.#unread.take();
-      await this.#hold;
+      const message = await this.#unread.take(signal);
+      if (message) await this.#hold;
       if (!message || this.#isClosed) return undefined;
+      if (signal.aborted) return void this.#unread.putBack(message);
       if (!this.#entries.get(message)?.isProcessed) return message;
     }
   }

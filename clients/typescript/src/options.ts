@@ -98,7 +98,10 @@ export interface InvokeResult {
 /** Collects the parts of a transaction: up to 100 messages, 100 jobs and one input. */
 export interface Transaction {
   publish(group: string, data: Payload, options?: MessageOptions): void;
-  /** Acknowledges the message with the transaction. The transaction is sent once all earlier messages are processed. */
+  /**
+   * Acknowledges the message with the transaction, which is sent once all earlier messages are processed. If it fails, the
+   * transactions of later messages wait until you have tried it again or called `message.processed()`.
+   */
   processed(message: Message): void;
   complete(job: Job): void;
   abandon(job: Job, options?: { delaySeconds?: number }): void;

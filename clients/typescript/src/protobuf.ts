@@ -31,6 +31,7 @@ const data: [string, Type] = ["data", "data"];
 const metadata: [string, Type] = ["metadata", "map"];
 const error: [string, Type] = ["error", { 1: string("name"), 2: string("message"), 3: string("userErrorCode") }];
 
+const ANY: Schema = { 1: string("typeUrl"), 2: ["value", "bytes"] };
 const MAP_ENTRY: Schema = { 1: string("key"), 2: string("value") };
 const MESSAGE_DATA: Schema = { 1: string("text"), 2: ["binary", "bytes"], 3: ["protobuf", "bytes"], 4: string("json") };
 const POSITION: Schema = { 1001: string("position"), 1002: integer("rewound"), 1003: boolean("complete") };
@@ -91,6 +92,16 @@ export const protobufCodec: Codec = {
     return { type, event, ...details } as Downstream;
   },
 };
+
+/** Whether `bytes` are a `google.protobuf.Any` as protobuf libraries encode it. */
+export function isAny(bytes: Uint8Array): boolean {
+  try {
+    const again = encode(ANY, decode(ANY, bytes));
+    return again.length === bytes.length && again.every((byte, index) => byte === bytes[index]);
+  } catch {
+    return false;
+  }
+}
 
 function oneOf(message: Properties): [name?: string, value?: any] {
   return Object.entries(message)[0] ?? [];

@@ -1,5 +1,5 @@
 /** Workers on durable subscriptions: their jobs, and the leases that keep those jobs from going to other workers. */
-import { deferred, ignore, Queue } from "./async.js";
+import { cancellable, deferred, ignore, Queue } from "./async.js";
 import { RefusedError, SessionLostError } from "./errors.js";
 import type { MessageFrame, Response, Settlement, Upstream } from "./frames.js";
 import type { Envelope } from "./inbox.js";
@@ -213,28 +213,25 @@ export class Subscriptions {
       worker.end();
     };
     const close = () => (closing ??= unsubscribe());
+    async function* jobs(signal: AbortSignal): AsyncGenerator<Job, void> {
+      let lease: Lease | undefined;
+      try {
+        while ((lease = await worker.jobs.take(signal))) {
+          await lease.checked;
+          if (!lease.job.signal.aborted) yield lease.job;
+        }
+        if (failure) throw failure;
+      } finally {
+        lease?.end();
+        await close();
+        await Promise.allSettled(worker.jobs.clear().map(({ job }) => job.abandon({ delaySeconds: 0 })));
+      }
+    }
 
     this.#workers.set(name, worker);
     for (const lease of this.#unclaimed.splice(0)) this.#route(lease);
     if (this.#isAttached) worker.subscribe();
-    return {
-      ready: ready.promise,
-      close,
-      async *[Symbol.asyncIterator]() {
-        let lease: Lease | undefined;
-        try {
-          while ((lease = await worker.jobs.take())) {
-            await lease.checked;
-            if (!lease.job.signal.aborted) yield lease.job;
-          }
-          if (failure) throw failure;
-        } finally {
-          lease?.end();
-          await close();
-          await Promise.allSettled(worker.jobs.clear().map(({ job }) => job.abandon({ delaySeconds: 0 })));
-        }
-      },
-    };
+    return { ready: ready.promise, close, [Symbol.asyncIterator]: () => cancellable(jobs) };
   }
 
   /**

@@ -4,6 +4,8 @@
  */
 import { RefusedError } from "./errors.js";
 import type { Content, Metadata, Publish, Settlement, Upstream } from "./frames.js";
+import { toBytes } from "./payload.js";
+import { isAny } from "./protobuf.js";
 
 const GROUP_LENGTH_MAX = 1_024;
 const ID_BYTES_MAX = 1_024;
@@ -67,8 +69,9 @@ function checkSettlement({ delaySeconds }: Settlement): void {
   checkInteger("delaySeconds", delaySeconds, UINT32_MAX);
 }
 
-function checkPayload({ dataType }: Content): void {
+function checkPayload({ dataType, data }: Content): void {
   check(dataType, "the data must be one of { text }, { json }, { binary } and { protobuf }, and JSON must not be null");
+  check(dataType !== "protobuf" || isAny(toBytes(data)), "{ protobuf } must be an encoded google.protobuf.Any; other messages go in { binary }");
 }
 
 function checkGroup(group: string): void {

@@ -53,6 +53,17 @@ async function features(t, deployment, application, protocol) {
     assert.deepEqual(await other.publish("ids", { text: "a" }, { id }), { duplicate: true });
     await assert.rejects(other.publish("ids", { text: "b" }, { id }), { name: "RefusedError", code: "PayloadMismatch" });
     assert.equal((await next(one.messages())).id, id);
+    const forwarded = { id: `other-${id}`, metadata: { "Message-Id": id } };
+    assert.deepEqual(await other.publish("ids", { text: "a" }, forwarded), { duplicate: false });
+  });
+
+  await t.test("protobuf data that is not an Any is refused, and the session lives on", async (t) => {
+    const client = await open(t);
+    for (const bytes of [[255, 255, 1], [8, 7], [16, 7], [10, 1, 255], [10, 2, 97]]) {
+      await assert.rejects(client.publish("any", { protobuf: Uint8Array.from(bytes) }), { code: "BadRequest" });
+    }
+    await client.publish("any", { protobuf: new Uint8Array() });
+    assert.deepEqual(client.events.sessionLost, []);
   });
 
   await t.test("a rewind by count and by position", async (t) => {

@@ -175,3 +175,32 @@ test("a start that can't connect says so once", async (t) => {
   assert.equal(warn.mock.callCount(), 1);
   assert.match(warn.mock.calls[0].arguments[0], /keeps trying(?!.*secret)/);
 });
+
+test("an iteration that is ended while it waits takes no message and no job", async (t) => {
+  const { client, peer } = await setUp(t);
+  const [messages, jobs] = [client.messages(), client.subscribe("tasks")[Symbol.asyncIterator]()];
+  const waiting = [messages.next(), jobs.next()];
+  const ended = [messages.return(), jobs.return()];
+  peer.deliver(1, "first");
+  peer.deliver(2, "second");
+  assert.equal((await next(client.messages())).data.text, "first");
+  await until("the unsubscribe", () => peer.frames.some(({ type }) => type === "unsubscribe"));
+  for (const ackId of peer.ackIds()) peer.ack(ackId);
+  assert.deepEqual(await Promise.all([...waiting, ...ended]), Array(4).fill({ value: undefined, done: true }));
+});
+
+test("a rejoin that gets no rewind is not complete, also if a live message comes before its ack", async (t) => {
+  const { client, peer } = await setUp(t);
+  const deliver = (revision) => peer.say({ type: "message", sequenceId: 1, group: "g", dataType: "text", data: "", revision });
+  const acceptJoin = async (count, revision, before) => {
+    await until("the join", () => peer.ackIds().length === count);
+    before?.();
+    peer.say({ type: "ack", ackId: peer.ackIds().at(-1), success: true, position: `e.${revision}`, rewound: 0, complete: true });
+  };
+  await Promise.all([client.join("g"), acceptJoin(1, 1)]);
+  deliver(2);
+  peer.socket.close(1008);
+  await acceptJoin(2, 9, () => deliver(8));
+  await until("the event", () => client.events.rejoined.length === 1);
+  assert.deepEqual(client.events.rejoined, [{ group: "g", complete: false }]);
+});

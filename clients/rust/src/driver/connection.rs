@@ -19,7 +19,7 @@ pub(crate) type FrameCallback = Box<dyn FnMut(Direction, &[u8]) + Send>;
 
 pub(super) struct Connection {
     dialer: Arc<Dialer>,
-    /// The socket that the protocol wants. It is not dialled until the store is up to date.
+    /// The socket that the protocol wants.
     id: Option<SocketId>,
     socket: Option<Socket>,
     /// True once the gateway has accepted the session on this socket.
@@ -58,18 +58,12 @@ impl Connection {
         self.is_established
     }
 
-    pub fn expect(&mut self, id: SocketId) {
-        (self.id, self.socket) = (Some(id), None);
-    }
-
-    /// Opens the socket `id`, unless the protocol has given it up. The pause is random, so that the clients of
-    /// a failed gateway do not return all at once.
+    /// Opens the socket `id` after a random pause, so that the clients of a failed gateway do not return all at
+    /// once.
     pub fn dial(&mut self, id: SocketId, resume: Option<Resume>) {
-        if self.id == Some(id) {
-            let delay = BACKOFF_STEP.saturating_mul(self.attempts).min(BACKOFF_MAX).mul_f64(rand::random());
-            self.attempts = self.attempts.saturating_add(1);
-            self.socket = Some(self.dialer.dial(delay, resume));
-        }
+        let delay = BACKOFF_STEP.saturating_mul(self.attempts).min(BACKOFF_MAX).mul_f64(rand::random());
+        self.attempts = self.attempts.saturating_add(1);
+        (self.id, self.socket) = (Some(id), Some(self.dialer.dial(delay, resume)));
     }
 
     pub fn on_established(&mut self) {

@@ -10,6 +10,9 @@ use crate::command::Ack;
 use crate::error::Error;
 use crate::event::Event;
 
+/// The rewind that asks for no earlier messages.
+const NO_MESSAGES: &str = "0";
+
 /// A place in a group's history.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub(super) struct Cursor {
@@ -44,6 +47,9 @@ pub(super) struct Group {
     /// The number of rewinds that the gateway has refused for the current rejoin.
     #[prost(uint32, tag = 6)]
     refused_rewinds: u32,
+    /// The number of known messages with which the rewind of the current rejoin must begin.
+    #[prost(uint32, tag = 7)]
+    expected_repeats: u32,
 }
 
 impl Group {
@@ -146,6 +152,7 @@ impl Groups {
         for (name, group) in &mut self.groups {
             let cursor = self.received.remove(name).or(group.processed);
             group.processed = cursor.map(|cursor| Cursor { repeats: cursor.parts, ..cursor });
+            group.expected_repeats = cursor.map_or(0, |cursor| cursor.parts);
             group.needs_rejoin = group.is_joined;
         }
     }
@@ -172,7 +179,11 @@ impl Groups {
         let Some(group) = self.groups.get_mut(name).filter(|group| group.needs_rejoin) else { return };
         match result {
             Ok(ack) => {
-                let has_all = rewind.is_some() && ack.rewind.is_some_and(|rewind| rewind.is_complete);
+                // A session that is in the group already gets no rewind, which shows in the missing repeats.
+                let has_all = rewind.is_some()
+                    && ack
+                        .rewind
+                        .is_some_and(|rewind| rewind.is_complete && rewind.rewound >= group.expected_repeats);
                 let is_complete = has_all && group.refused_rewinds == 0;
                 (group.needs_rejoin, group.refused_rewinds) = (false, 0);
                 note_position(group, &ack);
@@ -183,6 +194,10 @@ impl Groups {
             {
                 // A busy group can outrun its oldest position again and again.
                 group.restart_at(position.as_deref().filter(|_| group.refused_rewinds == 0));
+                // Without a rewind, the group's `rewind_on_join` could repeat messages.
+                if group.epoch.is_none() && rewind.as_deref() != Some(NO_MESSAGES) {
+                    group.rewind = Some(NO_MESSAGES.to_owned());
+                }
                 group.refused_rewinds += 1;
                 submit_rejoin(session, name, group);
             }
@@ -213,4 +228,63 @@ fn note_position(group: &mut Group, ack: &Ack) {
 fn submit_rejoin(session: &mut Session, name: &GroupName, group: &Group) {
     let rewind = group.rejoin_rewind().map(Into::into);
     session.submit(Upstream::JoinGroup { group: name.clone(), ack_id: None, rewind }, Origin::Rejoin);
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use oncewire_protocol::client::SavedState;
+    use oncewire_protocol::wire::RewindOutcome;
+
+    use super::*;
+    use crate::settings::Settings;
+
+    fn joined_at(position: &str, rewound: u32) -> Ack {
+        let rewind = Some(RewindOutcome { rewound, is_complete: true });
+        Ack { is_duplicate: false, position: Some(position.into()), rewind }
+    }
+
+    /// Starts to rejoin a group whose last message had revision 7.
+    fn rejoining() -> (Groups, Session, mpsc::Receiver<Event>) {
+        let (sender, events) = mpsc::channel();
+        let on_event = Box::new(move |event: Event| drop(sender.send(event)));
+        let mut session = Session::new(&Settings::default(), SavedState::default(), Some(on_event), |_| None);
+        let (mut groups, name) = (Groups::new(BTreeMap::new()), GroupName::new("g").unwrap());
+        groups.on_request(&Upstream::JoinGroup { group: name.clone(), ack_id: None, rewind: None });
+        groups.on_joined(&session, &name, &Ok(joined_at("e.5", 0)));
+        groups.on_message(&name, 7);
+        groups.on_session_lost();
+        groups.rejoin(&mut session);
+        (groups, session, events)
+    }
+
+    /// Answers the outstanding join, and returns its rewind.
+    fn answer(groups: &mut Groups, session: &mut Session, result: Result<Ack, Error>) -> Option<String> {
+        let request = session.outstanding.pop().unwrap().1.request;
+        let Upstream::JoinGroup { rewind, .. } = request.clone() else { panic!("{request:?}") };
+        groups.on_rejoined(session, request, result);
+        rewind.as_deref().map(str::to_owned)
+    }
+
+    #[test]
+    fn a_rejoin_is_complete_only_if_it_repeats_the_last_message() {
+        for (rewound, expected) in [(0, false), (1, true)] {
+            let (mut groups, mut session, events) = rejoining();
+            answer(&mut groups, &mut session, Ok(joined_at("e.9", rewound)));
+            let event = events.try_recv().unwrap();
+            assert!(matches!(event, Event::Rejoined { is_complete, .. } if is_complete == expected));
+        }
+    }
+
+    #[test]
+    fn a_refused_rewind_is_followed_by_an_empty_one_and_only_then_by_none() {
+        let (mut groups, mut session, _events) = rejoining();
+        for expected in [Some("e.6"), Some("0"), None] {
+            let refusal =
+                Error::Refused { name: ErrorName::BadRequest, message: String::new(), position: None };
+            assert_eq!(answer(&mut groups, &mut session, Err(refusal)).as_deref(), expected);
+        }
+        assert!(session.outstanding.is_empty());
+    }
 }

@@ -5,8 +5,8 @@
 //!
 //! One rule makes restarts safe: **an effect waits until the state that led to it is in the store.** So a
 //! request is saved before it is sent, a message is saved as processed before it is acknowledged, and a
-//! session is saved before the application sees its messages. Reading the socket never waits, and all changes
-//! during one write share the next.
+//! session is saved before the application sees its messages. All changes during one write share the next.
+//! Connecting and reading never wait, so the session outlasts a store that fails for a while.
 
 mod commands;
 mod connection;
@@ -192,7 +192,8 @@ impl Driver {
         }
         self.workers.fire_timers(&mut self.session);
         self.session.handle(Input::Timeout);
-        self.process_outputs(None);
+        // A new socket or a queued ping makes no progress until the connection is polled again.
+        has_worked |= self.process_outputs(None);
         has_worked |= self.stop.is_some() || self.poll_store(context) || self.poll_timer(context);
         if has_worked { Poll::Ready(()) } else { Poll::Pending }
     }
@@ -232,6 +233,11 @@ impl Driver {
         true
     }
 
+    /// Returns true if the store, if there is one, has the current state.
+    fn is_saved(&self) -> bool {
+        self.store.is_none() || (self.write.is_none() && !self.session.is_dirty)
+    }
+
     /// Saves the current state. `effects` are those that a failed write has left. Returns `None` if there is
     /// no store.
     fn start_write(&mut self, delay: Duration, mut effects: Vec<Effect>) -> Option<Write> {
@@ -247,7 +253,7 @@ impl Driver {
         effects.append(&mut self.session.effects);
         // While the store fails, each attempt to connect would leave its effects behind.
         effects.retain(|effect| match effect {
-            Effect::Dial(socket, _) | Effect::Send(socket, _) => self.connection.id() == Some(*socket),
+            Effect::Send(socket, _) => self.connection.id() == Some(*socket),
             Effect::Notify(_) | Effect::ConfirmSave(_) => true,
         });
         self.session.is_dirty = false;
@@ -257,7 +263,6 @@ impl Driver {
     fn carry_out(&mut self, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
-                Effect::Dial(socket, resume) => self.connection.dial(socket, resume),
                 Effect::Send(socket, frame) => self.connection.send(socket, frame),
                 Effect::Notify(action) => action(),
                 Effect::ConfirmSave(reply) => drop(reply.send(Ok(()))),

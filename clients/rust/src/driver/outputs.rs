@@ -82,16 +82,19 @@ impl Driver {
         }
     }
 
-    /// Handles all outputs of the protocol. `frame` is the frame that has caused them, if any.
-    pub(super) fn process_outputs(&mut self, frame: Option<&Bytes>) {
+    /// Handles all outputs of the protocol. `frame` is the frame that has caused them, if any. Returns false
+    /// if there were none.
+    pub(super) fn process_outputs(&mut self, frame: Option<&Bytes>) -> bool {
+        let mut has_output = false;
         while let Some(output) = self.session.protocol.poll_output() {
+            has_output = true;
             match output {
                 Output::Connect { socket, recovery } => {
-                    self.connection.expect(socket);
-                    let (processed, received) =
-                        (self.inbox.processed, self.session.protocol.largest_sequence_id());
+                    // A resume acknowledges messages, so it may name only those that are saved as processed.
+                    let processed = if self.is_saved() { self.inbox.processed } else { 0 };
+                    let received = self.session.protocol.largest_sequence_id();
                     let resume = recovery.map(|recovery| Resume { recovery, processed, received });
-                    self.session.effects.push(Effect::Dial(socket, resume));
+                    self.connection.dial(socket, resume);
                 }
                 // A slow store must not make the socket look dead.
                 Output::Send { socket, frame } if frame.data == self.ping_frame => {
@@ -125,6 +128,7 @@ impl Driver {
                 Output::RejoinFailed { .. } | Output::Undecodable(_) => {}
             }
         }
+        has_output
     }
 
     /// Reports the end of the socket, which `drop_socket` must drop.

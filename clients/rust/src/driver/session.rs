@@ -11,7 +11,6 @@ use crate::command::{Ack, Capacity, Reply};
 use crate::error::Error;
 use crate::event::Event;
 use crate::settings::Settings;
-use crate::socket::Resume;
 use crate::watermark::Watermark;
 
 pub(crate) type EventCallback = Box<dyn FnMut(Event) + Send>;
@@ -19,7 +18,6 @@ pub(crate) type EventCallback = Box<dyn FnMut(Event) + Send>;
 /// Something that the gateway or the application can observe. It happens only once the state that led to it is
 /// in the store, so that the next process never contradicts it.
 pub(super) enum Effect {
-    Dial(SocketId, Option<Resume>),
     Send(SocketId, Frame),
     /// Hands a message or a result to the application.
     Notify(Box<dyn FnOnce() + Send>),

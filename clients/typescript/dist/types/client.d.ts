@@ -45,7 +45,10 @@ export declare class OncewireClient {
     tryPublish(group: string, data: Payload, options?: Api.PublishOptions): Promise<Api.PublishResult>;
     /** Resolves when there is a place for a request. A producer that does not wait for each ack waits for this instead. */
     capacity(): Promise<void>;
-    /** The messages, each once and in order, until the client stops. Several iterations share them. */
+    /**
+     * The messages, each once and in order, until the client stops. Several iterations share them. A call of `next()` takes a
+     * message even if nobody waits for it any more, unless `return()` has ended the iteration.
+     */
     messages(): AsyncGenerator<Message, void>;
     /** Sends an event to the hub's event handler, and resolves when that has handled it. A reply arrives as a message. */
     sendEvent(event: string, data: Payload, options?: {

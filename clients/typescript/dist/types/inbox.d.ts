@@ -78,8 +78,8 @@ export declare class Inbox {
     push(frame: MessageFrame, bytes: number, fields: Omit<Message, "sequenceId" | "watermark" | "processed">): void;
     /** Accounts for a message that the client has handled itself. */
     skip(frame: MessageFrame, bytes: number): void;
-    /** Returns the next message, or `undefined` once the client has stopped. */
-    take(): Promise<Message | undefined>;
+    /** Returns the next message, or `undefined` once the client has stopped or `signal` is aborted. */
+    take(signal: AbortSignal): Promise<Message | undefined>;
     /** Reserves a message as the input of a transaction. */
     reserve(message: Message): Entry;
     /** Returns a promise if earlier messages are still unprocessed. */
