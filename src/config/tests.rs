@@ -239,7 +239,7 @@ fn overrides_win_over_the_file_and_the_file_over_the_defaults() {
         data_dir: Some("/flag".into()),
         durability: Some(Durability::Os),
         demo: Some(true),
-        hubs_like_demo: Vec::new(),
+        history_and_presence_hubs: Vec::new(),
         start_with_damaged_hubs: Some(true),
         retry_guard_seconds: Some(10),
         cluster: ClusterOverrides::default(),

@@ -30,7 +30,8 @@ pub struct DeliveryAudit {
     pub suppressed: u64,
     /// The sums over the audited sessions.
     pub sessions: DeliveryCounts,
-    /// The number of messages that the hub's subscriptions have received and can't account for, or the reverse.
+    /// The number of messages by which the counts of the hub's subscriptions do not add up. It is 0 if each
+    /// received message is waiting, open, completed, dead-lettered or skipped.
     pub subscription_imbalance: u64,
 }
 
@@ -68,8 +69,8 @@ impl DeliveryAudit {
         })
     }
 
-    /// Returns the number of messages by which the counts of the audited sessions and subscriptions do not add
-    /// up.
+    /// Returns the number of messages by which the counts of the audited sessions and subscriptions do not
+    /// add up.
     pub fn imbalance(&self) -> u64 {
         self.sessions.imbalance + self.subscription_imbalance
     }
@@ -117,9 +118,10 @@ impl HubHandle {
     pub async fn audit(&self, session: Option<ConnectionId>) -> Result<DeliveryAudit, CommandError> {
         self.catch_up().await?;
         // One shard may have acknowledged a client's request that the others have not applied yet. Raise
-        // `acked_offset`, which later queries wait for, to the offset of the shard that is furthest ahead.
+        // `query_min_offset`, which later queries wait for, to the offset of the shard that is furthest
+        // ahead.
         for Offset(applied) in self.query_all_shards(Shard::applied_offset).await?.into_iter().flatten() {
-            self.0.acked_offset.fetch_max(applied, Ordering::AcqRel);
+            self.0.query_min_offset.fetch_max(applied, Ordering::AcqRel);
         }
         let Some(id) = session else { return self.audit_local_fold().await };
         let audit = self.audit_hub_state().await?;

@@ -13,9 +13,9 @@ use crate::store::{Log, StoreError, StoreErrorCause};
 use crate::telemetry::LogThrottle;
 
 /// The maximum number of scans that run at the same time, across all hubs. Further scans wait in order.
-pub(super) const SCANS_MAX: usize = 4;
+pub(super) const GATEWAY_SCANS_MAX: usize = 4;
 /// The timeout of one read from a log. Without it, scans of a log that does not respond could reach
-/// `SCANS_MAX` and block the scans of all other hubs.
+/// `GATEWAY_SCANS_MAX` and block the scans of all other hubs.
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The reason why a scan ended before its reader had enough.
@@ -35,7 +35,7 @@ pub(super) struct Scanner {
     failure_throttle: LogThrottle,
 }
 
-/// The permission to run one scan after another. It counts against `SCANS_MAX` until it is dropped.
+/// The permission to run one scan after another. It counts against `GATEWAY_SCANS_MAX` until it is dropped.
 pub(super) struct ScanPermit<'a> {
     _permit: Option<SemaphorePermit<'a>>,
 }
@@ -43,10 +43,10 @@ pub(super) struct ScanPermit<'a> {
 impl Scanner {
     pub(super) fn new() -> Self {
         let failure_throttle = LogThrottle::new("old records of a log could not be read", "");
-        Self { permits: Semaphore::new(SCANS_MAX), failure_throttle }
+        Self { permits: Semaphore::new(GATEWAY_SCANS_MAX), failure_throttle }
     }
 
-    /// Waits until fewer than `SCANS_MAX` permits are in use.
+    /// Waits until fewer than `GATEWAY_SCANS_MAX` permits are in use.
     pub(super) async fn acquire(&self) -> ScanPermit<'_> {
         // This can't fail, because the semaphore is never closed.
         ScanPermit { _permit: self.permits.acquire().await.ok() }

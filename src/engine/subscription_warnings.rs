@@ -16,11 +16,12 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// Identifies a subscription by its hub and the offset of its creation.
 type SubscriptionKey = (HubName, Offset);
 
-/// The values that warnings are about.
+/// A subscription's values at one check. A warning is logged when one of them rises.
 #[derive(Debug, Clone, Copy, Default)]
 struct Observed {
     skipped: u64,
-    /// The whole quarters of the byte limit that the backlog has reached since it was last nearly empty.
+    /// The backlog's peak size, in whole quarters of its byte limit. It is reset below an eighth of the
+    /// limit.
     backlog_quarters: u64,
 }
 

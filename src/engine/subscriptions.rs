@@ -1,7 +1,7 @@
 //! Queries about durable subscriptions, and *pulls*: requests that wait for a subscription's messages.
 //!
 //! A hub's shard 0 runs the pulls and their timers. It answers a pull only once the log has decided whether
-//! the pull gets messages, so an empty answer never hides a lease.
+//! the pull gets messages, so no message is leased to a pull that got an empty answer.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

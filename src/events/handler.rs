@@ -30,7 +30,7 @@ const VALIDATION_EVENT: &str = "validate";
 /// The maximum number of `connected` notifications in flight per handler, and likewise of `disconnected`
 /// ones and of presence events, unless the handler's `requests_max` setting is lower. Notifications have
 /// their own limits so that they don't delay events that clients wait for.
-const NOTIFICATIONS_IN_FLIGHT_MAX: usize = 128;
+const NOTIFICATIONS_IN_FLIGHT_PER_HANDLER_MAX: usize = 128;
 /// The maximum number of pending `connected` notifications. Further ones are dropped.
 const CONNECTED_PENDING_MAX: usize = 10_000;
 
@@ -130,7 +130,7 @@ impl Handler {
         let masked_url = settings.url_template.to_string();
         let failure_throttle =
             LogThrottle::new("an event handler call failed", format!("hub {hub}, handler {masked_url}"));
-        let notifications_max = NOTIFICATIONS_IN_FLIGHT_MAX.min(settings.requests_max);
+        let notifications_max = NOTIFICATIONS_IN_FLIGHT_PER_HANDLER_MAX.min(settings.requests_max);
         Ok(Self {
             settings: settings.clone(),
             hub: hub.clone(),

@@ -47,7 +47,7 @@ pub enum Right {
     SubscriptionConsume,
     /// Any of the four rights to send, or the right to settle. A transaction is checked for this first. Once
     /// its body has been read, each message and settlement is checked for its own right.
-    AnySend,
+    SendOrSettle,
 }
 
 impl Right {
@@ -70,7 +70,7 @@ impl Right {
             Self::SubscriptionRead => "subscription/read",
             Self::SubscriptionWrite => "subscription/write",
             Self::SubscriptionConsume => "subscription/consume/action",
-            Self::AnySend => "*/send/action",
+            Self::SendOrSettle => "*/send/action",
         }
     }
 
@@ -80,7 +80,7 @@ impl Right {
         match claimed_right {
             "owner" => true,
             "reader" => self.name().ends_with("/read"),
-            _ if self == Self::AnySend => [
+            _ if self == Self::SendOrSettle => [
                 Self::HubSend,
                 Self::GroupSend,
                 Self::UserSend,

@@ -26,7 +26,7 @@ impl RequestAudit {
         kind: OperationKind,
         query: &Query,
     ) {
-        let is_routine = kind.is_send() || kind == OperationKind::Pull;
+        let is_routine = kind.sends_or_settles() || kind == OperationKind::Pull;
         if is_routine && !AuditEntry::is_routine_enabled() {
             return;
         }

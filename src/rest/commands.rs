@@ -15,7 +15,7 @@ use super::{
 use crate::engine::{Action, CommandError, CommandOutcome, CommandTarget};
 
 /// The result of an action that succeeded.
-pub(super) struct Done {
+pub(super) struct ActionOutcome {
     /// True if the response says that the request, or its message, is a duplicate.
     pub(super) is_duplicate: bool,
     /// True if the action created a subscription.
@@ -40,9 +40,10 @@ pub(super) async fn execute(
     request: &Request,
     action: Action,
     body: &[u8],
-) -> Result<Result<Done, CommandError>, RestError> {
+) -> Result<Result<ActionOutcome, CommandError>, RestError> {
     let Request { call, head, repeatability, .. } = request;
-    let producer = if call.kind.is_send() { producers::presented_epoch(&head.headers)? } else { None };
+    let producer =
+        if call.kind.sends_or_settles() { producers::presented_epoch(&head.headers)? } else { None };
     let key = dedup::idempotency_key(request, &api.config.hub(call.hub.as_str()), body)?;
     // The outcome of a repeatable request is stored in its hub, so start the hub even if it has no sessions.
     let needs_hub = || repeatability.is_some() || api.engine.creates_hub(&call.hub, &action);
@@ -73,7 +74,7 @@ pub(super) async fn execute(
         }
     }
     let is_created = matches!(outcome, CommandOutcome::Created { .. });
-    Ok(Ok(Done { is_duplicate, is_created, new_epoch, position, rewind }))
+    Ok(Ok(ActionOutcome { is_duplicate, is_created, new_epoch, position, rewind }))
 }
 
 /// Converts the hub's refusal of an action to the HTTP error.
@@ -91,9 +92,9 @@ pub(super) fn response_error(request: &Request, error: CommandError) -> RestErro
 /// Converts the hub's outcome of an action to the HTTP response.
 pub(super) fn build_response(
     request: &Request,
-    outcome: Result<Done, CommandError>,
+    outcome: Result<ActionOutcome, CommandError>,
 ) -> Result<Response, RestError> {
-    let Done { is_duplicate, new_epoch, position, rewind, .. } =
+    let ActionOutcome { is_duplicate, new_epoch, position, rewind, .. } =
         outcome.map_err(|error| response_error(request, error))?;
     let mut response = match new_epoch {
         Some(position) => Json(NewEpoch::new(request.call.producer()?, position)).into_response(),

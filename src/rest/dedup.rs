@@ -162,7 +162,7 @@ pub(super) fn idempotency_key(
         // Also deduplicate `:fence`, which starts a new producer epoch. A late retry would otherwise start
         // yet another one, and so lock out the producer's newer instance.
         Idempotency::Sends | Idempotency::Strict => {
-            call.kind.is_send() || call.kind == OperationKind::FenceProducer
+            call.kind.sends_or_settles() || call.kind == OperationKind::FenceProducer
         }
         Idempotency::All => true,
         Idempotency::Off => false,

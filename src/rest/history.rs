@@ -3,7 +3,7 @@
 use axum::response::Response;
 use oncewire_protocol::hub::{Cursor, PageError, PageStart};
 use oncewire_protocol::log::{Position, Time};
-use oncewire_protocol::wire::{Message, encode_history_entry};
+use oncewire_protocol::wire::{Message, encode_rest_message};
 use serde::Serialize;
 use serde_json::value::RawValue;
 use time::format_description::well_known::Rfc3339;
@@ -111,7 +111,7 @@ fn format_time(Time(ms): Time) -> String {
 
 /// Returns the JSON form of a message that was published at `time`.
 pub(super) fn to_entry((message, time): (Message, Time)) -> Result<Box<RawValue>, RestError> {
-    serde_json::from_slice(&encode_history_entry(&message, &format_time(time)))
+    serde_json::from_slice(&encode_rest_message(&message, &format_time(time)))
         .map_err(|_| RestError::unavailable())
 }
 

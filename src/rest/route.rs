@@ -51,8 +51,8 @@ pub(super) enum OperationKind {
 }
 
 impl OperationKind {
-    /// Returns true if the operation counts as a send: it publishes or settles messages.
-    pub(super) fn is_send(self) -> bool {
+    /// Returns true if the operation publishes or settles messages.
+    pub(super) fn sends_or_settles(self) -> bool {
         matches!(self, Self::Send | Self::Transaction | Self::Settle)
     }
 }
@@ -130,7 +130,7 @@ const OPERATIONS: &[Operation] = &operations! {
     GET    "groups/{group}/messages"                           ReadHistory          GroupHistory        OK         ["from", "since", "last", "maxpagesize", "top", "continuationToken"];
     DELETE "groups/{group}/messages"                           DeleteHistory        GroupWrite          NO_CONTENT [];
     POST   ":generateToken"                                    GenerateToken        GenerateToken       OK         ["userId", "role", "group", "minutesToExpire", "clientType"];
-    POST   ":transaction"                                      Transaction          AnySend             ACCEPTED   [];
+    POST   ":transaction"                                      Transaction          SendOrSettle        ACCEPTED   [];
     POST   "producers/{name}/:fence"                           FenceProducer        ProducerWrite       OK         [];
     DELETE "producers/{name}"                                  RemoveProducer       ProducerWrite       NO_CONTENT [];
     GET    "audit"                                             Audit                HubRead             OK         ["connectionId"];

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::audit::RequestAudit;
 use super::body::{self, MediaType, MemoryCharge, parse_fields};
-use super::commands::{Done, execute, response_error};
+use super::commands::{ActionOutcome, execute, response_error};
 use super::error::RestError;
 use super::history::to_entry;
 use super::paging::{ChargedJson, page_response};
@@ -206,7 +206,8 @@ pub(super) async fn put(
     };
     let action = Action::PutSubscription { name: name.clone(), settings, start: start.in_log(hub.epoch()) };
     let outcome = execute(api, request, action, &body.bytes).await?;
-    let Done { is_created, is_duplicate, .. } = outcome.map_err(|error| response_error(request, error))?;
+    let ActionOutcome { is_created, is_duplicate, .. } =
+        outcome.map_err(|error| response_error(request, error))?;
     let subscription = hub.subscription(name).await?.map(Subscription::from).ok_or_else(|| {
         RestError::subscription_conflict("The subscription was stored, but another request has deleted it.")
     })?;
@@ -240,8 +241,8 @@ pub(super) async fn pull(api: &RestApi, request: &Request, body: Body) -> Result
     // Leave a third of the request's time for the records that start and end the pull.
     let wait_max = Duration::from_secs(api.config.request_timeout_seconds) * 2 / 3;
     let wait = Duration::from_secs(wait_seconds.into()).min(wait_max);
-    // The server notices that a caller has disconnected only once it has read the request's body. The
-    // body has no meaning, so neither has an error.
+    // The server notices that a caller has disconnected only once it has read the request's body. A pull does
+    // not use its body, so a failure to read it is ignored.
     drop(api.read_body(request, body).await);
     // Check the memory now. A refusal after the pull would use up an attempt of each message.
     MemoryCharge::new(api.engine.memory_budget(), &call.hub).grow_to(PULL_RESPONSE_BYTES)?;

@@ -74,8 +74,8 @@ impl Builder {
         self
     }
 
-    /// Skips the messages up to and including a watermark that the application has saved itself. It is ignored
-    /// unless it is from the session in the store. It needs [`Acknowledge::Processed`].
+    /// Skips the messages up to and including a watermark that the application has saved itself. It is
+    /// ignored unless it is from the session in the store. It needs [`Acknowledge::Processed`].
     pub fn watermark(mut self, watermark: impl Into<Option<Watermark>>) -> Self {
         (self.watermark, self.uses_watermark) = (watermark.into(), true);
         self
@@ -87,9 +87,9 @@ impl Builder {
         self
     }
 
-    /// Sets how many requests may be without an outcome, from 1 to [`OUTSTANDING_MAX`]. The default is 100.
-    /// Their size is limited to [`OUTSTANDING_BYTES_MAX`](crate::OUTSTANDING_BYTES_MAX). Settlements do not
-    /// count.
+    /// Sets how many requests may be *outstanding*, that is, accepted by the client but not yet answered. The
+    /// range is 1 to [`OUTSTANDING_MAX`]. The default is 100. Their size is limited to
+    /// [`OUTSTANDING_BYTES_MAX`](crate::OUTSTANDING_BYTES_MAX). Requests that settle a job do not count.
     pub fn max_outstanding(mut self, count: u32) -> Self {
         self.settings.max_outstanding = count;
         self
@@ -102,9 +102,9 @@ impl Builder {
         self
     }
 
-    /// Sets how many bytes of messages may wait for the application, each counting 1 KiB more than its frame.
-    /// The default is 32 MiB, like the gateway's outbox. Further messages stay in that outbox, and the client
-    /// fetches them by a resume once the application has caught up.
+    /// Sets how many bytes of messages may wait for the application. Each message counts as the size of its
+    /// frame plus 1 KiB. The default is 32 MiB, like the gateway's outbox. Further messages stay in that
+    /// outbox, and the client fetches them by a resume once the application has caught up.
     pub fn backlog_bytes_max(mut self, bytes: usize) -> Self {
         self.settings.backlog_bytes_max = bytes;
         self
@@ -117,25 +117,26 @@ impl Builder {
         self
     }
 
-    /// Sets how fast a dead socket is detected. The default is 5 s.
+    /// Sets the timeout by which a dead socket is detected. The default is 5 s.
     ///
-    /// The client sends a ping when a response is this late, or after three times as much silence. If no byte
-    /// then moves for this long, it resumes on a new socket. It also does so when no ack has come for six
-    /// times as long, unless it is waiting for an event handler.
+    /// The client sends a ping after one timeout of silence while it expects a response, and otherwise after
+    /// three. If the socket stays silent for one more timeout, the client resumes on a new socket. It also
+    /// does so when it has waited six timeouts for any ack, unless it is waiting for an event handler.
     pub fn response_timeout(mut self, timeout: Duration) -> Self {
         self.settings.response_timeout = timeout;
         self
     }
 
     /// Sets how long the client tries to resume before it gives its session up, and how long it tries to open
-    /// its first session. By default, only the gateway ends a session, and the first one is tried for 60 s.
+    /// its first session. By default, only the gateway ends a session, and the client tries to open the first
+    /// one for 60 s.
     pub fn reconnect_timeout(mut self, timeout: Duration) -> Self {
         self.settings.reconnect_timeout = Some(timeout);
         self
     }
 
-    /// Limits the retries of a request that fails with `InternalServerError`. They start after 25 ms, and slow
-    /// down to one a second. By default there is no limit, so that no later publish can overtake it.
+    /// Limits the retries of a request that fails with `InternalServerError`. They start after 25 ms, and
+    /// slow down to one a second. By default there is no limit, so that no later publish can overtake it.
     pub fn retries_max(mut self, count: u32) -> Self {
         self.settings.retries_max = count;
         self
@@ -170,8 +171,9 @@ impl Builder {
 
     /// Starts the client, and waits until it has resumed the stored session or opened a new one.
     ///
-    /// A stored session is tried until the gateway accepts or refuses it. Without one, only a busy gateway is
-    /// tried again.
+    /// The client tries to resume a stored session until the gateway accepts or refuses that, or
+    /// [`Builder::reconnect_timeout`] passes. A failure to open a new session is retried only if the gateway
+    /// [is busy](crate::ConnectError::is_busy).
     ///
     /// # Errors
     /// Fails if a setting is invalid, the store can't be read or written, or no session can be opened.
@@ -212,7 +214,7 @@ impl Builder {
             Setup { settings, dialer, store, commands, messages, stop_reason, ready, on_event, on_frame };
         let capacity_for = |request: &_| handle.try_capacity(handle.check(request).unwrap_or_default()).ok();
         tokio::spawn(Driver::new(setup, snapshot, capacity_for).run());
-        let is_resumed = is_resumed.await.unwrap_or_else(|_| Err(handle.stopped()))?;
+        let is_resumed = is_resumed.await.unwrap_or_else(|_| Err(handle.stop_error()))?;
         Ok(Client {
             handle: Arc::new(handle),
             inbox: Arc::new(Mutex::new(inbox)),

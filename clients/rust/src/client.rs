@@ -12,7 +12,7 @@ use tokio::sync::{Mutex, mpsc, oneshot};
 use crate::command::{Ack, AckIdSource, Command, Received, UnreadBytes};
 use crate::content::{Content, group_name};
 use crate::error::Error;
-use crate::handle::{Handle, PendingAck, SweepOnDrop, UNASSIGNED};
+use crate::handle::{DropNotifier, Handle, PendingAck, UNASSIGNED};
 use crate::message::Message;
 use crate::presence::Presence;
 use crate::settings::Acknowledge;
@@ -23,10 +23,12 @@ use crate::transaction::Transaction;
 /// The default suffix of the group that carries another group's presence messages.
 const PRESENCE_SUFFIX: &str = "!presence";
 
-/// A session with a hub, which outlives sockets and, with a store, processes.
+/// A session with a hub. It survives the loss of a socket. With a [`Store`](crate::Store), it also survives a
+/// restart of the process.
 ///
 /// Clones share the session. Calls wait while there is no socket, without a time limit. Dropping a call's
-/// future does not take back a request that the client has accepted.
+/// future does not cancel a request that the client has accepted. A call that fails *with the name* `X`
+/// returns [`Error::Refused`], and [`Error::name`] is `X`.
 ///
 /// When the last clone is dropped, and with it all messages, jobs and streams, the client suspends in the
 /// background. Call [`Client::suspend`] or [`Client::close`] to wait for that before the process exits.
@@ -59,13 +61,13 @@ impl Client {
             .await
     }
 
-    /// Joins a group that keeps history, and first gets earlier messages: the last so many (`"20"`), those of
-    /// a time (`"90s"`, `"15m"`, `"2h"`), or those after a [position](Message::position). A session that is in
-    /// the group already gets none.
+    /// Joins a group that keeps history, and first gets earlier messages: the newest ones (`"20"`), those of
+    /// a recent period (`"90s"`, `"15m"`, `"2h"`), or those after a [position](Message::position). A session
+    /// that is in the group already gets none.
     ///
     /// # Errors
-    /// Also fails with the name `Compacted` if the position is older than the history, and `BadRequest` if the
-    /// group has no history or the rewind is invalid or too large. The session has then not joined.
+    /// Also fails with the name `Compacted` if the position is older than the history, and `BadRequest` if
+    /// the group has no history or the rewind is invalid or too large. The session has then not joined.
     pub async fn join_with_rewind(&self, group: &str, rewind: &str) -> Result<Ack, Error> {
         let (group, rewind) = (group_name(group)?, Some(rewind.into()));
         self.request(Upstream::JoinGroup { group, ack_id: UNASSIGNED, rewind }).await
@@ -92,7 +94,7 @@ impl Client {
         self.enqueue(group, content).await?.await
     }
 
-    /// Like [`Client::publish`], but waits only for capacity, so that many messages can be on their way.
+    /// Like [`Client::publish`], but waits only for capacity, so that many messages can be in flight at once.
     ///
     /// # Errors
     /// Fails if the content is invalid or too large.
@@ -140,12 +142,12 @@ impl Client {
         let (event, payload, metadata) = self.event_parts(event, content)?;
         let request = Upstream::Invoke { invocation_id: id.clone(), event, payload: Some(payload), metadata };
         let bytes = self.handle.check(&request)?;
-        let _sweep = SweepOnDrop(Arc::clone(&self.handle));
+        let _drop_notifier = DropNotifier(Arc::clone(&self.handle));
         let (reply, response) = oneshot::channel();
         let submit =
             |capacity| self.handle.send(Command::Invoke { id, request: Box::new(request), capacity, reply });
         self.handle.with_capacity(bytes, submit).await?;
-        response.await.unwrap_or_else(|_| Err(self.handle.stopped()))
+        response.await.unwrap_or_else(|_| Err(self.handle.stop_error()))
     }
 
     /// Starts a transaction.
@@ -186,11 +188,12 @@ impl Client {
         Presence::start(&self.handle, group_name(&format!("{group}{suffix}"))?).await
     }
 
-    /// Becomes a worker of a durable subscription, which leases it up to `credit` jobs at a time (1 to 1,000).
+    /// Becomes a worker of a durable subscription, which leases it up to `credit` jobs at a time. The gateway
+    /// lowers a credit that exceeds half of the session's outbox limit.
     ///
     /// # Errors
     /// Fails with the name `Forbidden` if the session lacks the role, with `BadRequest` if there is no such
-    /// subscription or the credit is out of range, and if this client is already a worker of it.
+    /// subscription or the credit is 0, and if this client is already a worker of it.
     pub async fn subscribe(&self, subscription: &str, credit: u32) -> Result<Subscription, Error> {
         Subscription::start(&self.handle, subscription, credit).await
     }
@@ -203,7 +206,7 @@ impl Client {
     pub async fn next_message(&self) -> Result<Message, Error> {
         let entry = self.inbox.lock().await.recv().await;
         let is_closed = matches!(self.handle.stop_reason(), Some(Error::Closed));
-        let (received, _) = entry.filter(|_| !is_closed).ok_or_else(|| self.handle.stopped())?;
+        let (received, _) = entry.filter(|_| !is_closed).ok_or_else(|| self.handle.stop_error())?;
         if self.handle.settings.acknowledge == Acknowledge::Received {
             self.handle.send(Command::Processed(received.watermark.clone(), None));
         }
@@ -247,9 +250,9 @@ impl Client {
     /// does what [`Client::save`] does.
     ///
     /// # Errors
-    /// Fails if the client has stopped. The failures of single requests are not reported here.
+    /// Fails if the client has stopped. The failures of individual requests are not reported here.
     pub async fn flush(&self) -> Result<(), Error> {
-        self.handle.drain().await;
+        self.handle.wait_for_outstanding().await;
         self.save().await
     }
 

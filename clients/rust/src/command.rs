@@ -52,12 +52,12 @@ pub(crate) enum Command {
         jobs: mpsc::UnboundedSender<Result<Lease, Error>>,
         reply: Reply<()>,
     },
-    /// The job with this delivery id was dropped.
-    Release(String),
+    /// Abandons the job with this delivery id, which the application has dropped.
+    AbandonJob(String),
     /// Sends the presence messages of this companion group to a roster.
     Watch(GroupName, watch::Sender<Roster>, Reply<()>),
-    /// The receiver of an invocation, a subscription or a roster was closed.
-    Sweep,
+    /// Cancels the invocations, workers and rosters whose receivers the application has dropped.
+    RemoveDropped,
     /// Replies once the effects of all earlier commands are in the store.
     Save(Reply<()>),
     Reconnect,
@@ -72,12 +72,15 @@ pub(crate) struct Submission {
     pub request: Upstream,
     pub ack_id: AckIdSource,
     pub state: Option<Bytes>,
-    /// `None` for a request that settles a job, which must not wait for the publishes that it makes room for.
+    /// `None` for a request that settles a job, which must not wait for capacity. The outstanding publishes
+    /// may be waiting for it to shrink a full backlog.
     pub capacity: Option<Capacity>,
     pub reply: Reply<Ack>,
 }
 
+/// Determines a request's ack id.
 pub(crate) enum AckIdSource {
+    /// The client allocates the next id.
     Counter,
     /// The application has chosen the id.
     Given(AckId),
@@ -107,14 +110,14 @@ pub(crate) struct Received {
 }
 
 impl Received {
-    /// Returns the size with which the message counts against the backlog limit, in bytes. The addition makes
-    /// the default limit about 30,000 small messages, like the gateway's outbox.
+    /// Returns the size with which the message counts against the backlog limit, in bytes. The extra 1 KiB
+    /// makes the default limit about 30,000 small messages, like the gateway's outbox.
     pub fn backlog_bytes(&self) -> usize {
         self.frame.len() + 1024
     }
 }
 
-/// Counts the size of a message that the application has not taken yet in a total, until it is dropped.
+/// A guard that adds a message's size to the total of unread messages, and subtracts it on drop.
 pub(crate) struct UnreadBytes {
     total: Arc<AtomicUsize>,
     bytes: usize,

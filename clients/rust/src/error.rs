@@ -31,7 +31,7 @@ pub enum Error {
     Refused {
         /// The error's name on the wire.
         name: ErrorName,
-        /// The gateway's explanation, for people.
+        /// The gateway's human-readable explanation.
         message: String,
         /// With [`ErrorName::Compacted`], the position right before the oldest message that is kept.
         position: Option<String>,
@@ -40,7 +40,7 @@ pub enum Error {
     /// Holds the reason why this client will not learn its outcome.
     #[error("it may or may not have been executed: {0}")]
     Unknown(Box<Error>),
-    /// The session has ended, or could not be resumed in time. Holds the reason, for people.
+    /// The session has ended, or could not be resumed in time. Holds a human-readable reason.
     #[error("the session is lost: {0}")]
     SessionLost(String),
     /// No session could be opened.
@@ -110,7 +110,7 @@ pub enum ConnectError {
     /// The WebSocket handshake failed for another reason.
     #[error("the WebSocket handshake failed: {0}")]
     Handshake(Box<dyn std::error::Error + Send + Sync>),
-    /// The socket was closed before the session had started. Holds the reason, for people.
+    /// The socket was closed before the session had started. Holds a human-readable reason.
     #[error("{0}")]
     Closed(String),
     /// The gateway did not respond in time.

@@ -20,7 +20,7 @@ pub enum Event {
     },
     /// The socket is lost. The client tries to resume the session.
     Disconnected {
-        /// The reason, for people.
+        /// A human-readable reason.
         reason: String,
     },
     /// An attempt to open a socket has failed, and will be repeated.
@@ -32,7 +32,7 @@ pub enum Event {
     SessionLost {
         /// The id of the lost session.
         connection_id: ConnectionId,
-        /// The reason, for people.
+        /// A human-readable reason.
         reason: String,
         /// The requests that may or may not have been executed, in order. They are not sent again. All other
         /// outstanding requests were not executed, and are sent in the next session.
@@ -55,8 +55,9 @@ pub enum Event {
         /// The reason.
         error: Error,
     },
-    /// Unprocessed messages have reached half of [`Builder::backlog_bytes_max`](crate::Builder::backlog_bytes_max).
-    /// The gateway ends the session when they fill its outbox.
+    /// Unprocessed messages have reached half of
+    /// [`Builder::backlog_bytes_max`](crate::Builder::backlog_bytes_max). The gateway ends the session when
+    /// they fill its outbox.
     Backlog {
         /// The number of messages that are not acknowledged.
         messages: usize,

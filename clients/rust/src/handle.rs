@@ -12,10 +12,11 @@ use crate::command::{Ack, AckIdSource, Capacity, Command, Reply, Submission};
 use crate::error::Error;
 use crate::settings::{OUTSTANDING_BYTES_MAX, Settings};
 
-/// Stands in for the ack id that the driver assigns. No id has a longer encoding.
+/// A placeholder for the ack id that the driver assigns. No id has a longer encoding, so a request's size can
+/// be checked with it.
 pub(crate) const UNASSIGNED: Option<AckId> = Some(AckId::MAX);
 
-/// The driver runs as long as a handle exists.
+/// The application's end of the channel to the driver. The driver runs as long as a handle exists.
 #[derive(Debug)]
 pub(crate) struct Handle {
     pub settings: Settings,
@@ -44,7 +45,7 @@ impl Handle {
     }
 
     /// Returns the error for a call that found the driver gone.
-    pub fn stopped(&self) -> Error {
+    pub fn stop_error(&self) -> Error {
         self.stop_reason().cloned().unwrap_or(Error::Closed)
     }
 
@@ -57,10 +58,11 @@ impl Handle {
     pub async fn call<T>(&self, command: impl FnOnce(Reply<T>) -> Command) -> Result<T, Error> {
         let (reply, response) = oneshot::channel();
         self.send(command(reply));
-        response.await.unwrap_or_else(|_| Err(self.stopped()))
+        response.await.unwrap_or_else(|_| Err(self.stop_error()))
     }
 
-    /// Returns the size of the request's frame, in bytes. Fails for a frame that would end the session.
+    /// Returns the size of the request's frame, in bytes. Fails if the frame is too large or invalid, because
+    /// the gateway would end the session.
     pub fn check(&self, request: &Upstream) -> Result<usize, Error> {
         let Settings { protocol, message_bytes_max: limit, .. } = self.settings;
         let encoding = protocol.subprotocol().encoding();
@@ -80,9 +82,11 @@ impl Handle {
         submit: impl FnOnce(Capacity) -> T,
     ) -> Result<T, Error> {
         let _turn = self.queue.lock().await;
-        let request = Arc::clone(&self.requests).acquire_owned().await.map_err(|_| self.stopped())?;
-        let bytes =
-            Arc::clone(&self.bytes).acquire_many_owned(permits(bytes)).await.map_err(|_| self.stopped())?;
+        let request = Arc::clone(&self.requests).acquire_owned().await.map_err(|_| self.stop_error())?;
+        let bytes = Arc::clone(&self.bytes)
+            .acquire_many_owned(permits(bytes))
+            .await
+            .map_err(|_| self.stop_error())?;
         Ok(submit([request, bytes]))
     }
 
@@ -93,7 +97,7 @@ impl Handle {
     }
 
     /// Waits until no request is outstanding.
-    pub async fn drain(&self) {
+    pub async fn wait_for_outstanding(&self) {
         let _turn = self.queue.lock().await;
         let _ = self.requests.acquire_many(self.settings.max_outstanding).await;
     }
@@ -133,13 +137,14 @@ fn permits(bytes: usize) -> u32 {
     u32::try_from(bytes).unwrap_or(u32::MAX).min(OUTSTANDING_BYTES_MAX)
 }
 
-/// Tells the driver that a receiver was closed. It must be dropped after that receiver.
+/// When dropped, tells the driver that the application has dropped a receiver. It must be dropped after that
+/// receiver.
 #[derive(Debug)]
-pub(crate) struct SweepOnDrop(pub Arc<Handle>);
+pub(crate) struct DropNotifier(pub Arc<Handle>);
 
-impl Drop for SweepOnDrop {
+impl Drop for DropNotifier {
     fn drop(&mut self) {
-        self.0.send(Command::Sweep);
+        self.0.send(Command::RemoveDropped);
     }
 }
 
@@ -157,7 +162,8 @@ impl Future for PendingAck {
     type Output = Result<Ack, Error>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        // A driver that stops in order answers each request that it has read. Without a reason, it was aborted.
+        // A driver that stops cleanly answers each request that it has read. If there is no stop reason, its
+        // task was aborted.
         Pin::new(&mut self.response).poll(context).map(|response| {
             let aborted = || Error::Closed.unknown_if(true);
             response.unwrap_or_else(|_| Err(self.stop_reason.get().cloned().unwrap_or_else(aborted)))

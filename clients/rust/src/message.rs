@@ -72,8 +72,9 @@ impl Message {
         self.received.message.revision
     }
 
-    /// Returns the rewind that continues after this message's revision in a new session. It is known if the
-    /// group keeps history and this client has joined it.
+    /// Returns the message's position, `EPOCH.REVISION`. Pass it to
+    /// [`Client::join_with_rewind`](crate::Client::join_with_rewind) to get the messages of later revisions.
+    /// It is known if the group keeps history and this client has joined it.
     pub fn position(&self) -> Option<&str> {
         self.received.position.as_deref()
     }

@@ -7,20 +7,20 @@ use tokio::sync::watch;
 
 use crate::command::{AckIdSource, Command};
 use crate::error::Error;
-use crate::handle::{Handle, SweepOnDrop, UNASSIGNED};
+use crate::handle::{DropNotifier, Handle, UNASSIGNED};
 use crate::roster::{Member, Roster};
 
 /// The current members of a group, from [`Client::watch`](crate::Client::watch). Dropping it stops watching.
 #[derive(Debug)]
 pub struct Presence {
     roster: watch::Receiver<Roster>,
-    sweep: SweepOnDrop,
+    drop_notifier: DropNotifier,
 }
 
 impl Presence {
     pub(crate) async fn start(handle: &Arc<Handle>, group: GroupName) -> Result<Self, Error> {
         let (sender, roster) = watch::channel(Roster::default());
-        let presence = Self { roster, sweep: SweepOnDrop(Arc::clone(handle)) };
+        let presence = Self { roster, drop_notifier: DropNotifier(Arc::clone(handle)) };
         handle.call(|reply| Command::Watch(group.clone(), sender, reply)).await?;
         // Only a new watcher gets the full list, and an earlier process may have left this session a watcher.
         let leave = Upstream::LeaveGroup { group: group.clone(), ack_id: UNASSIGNED };
@@ -41,6 +41,6 @@ impl Presence {
     /// # Errors
     /// Fails if the client has stopped.
     pub async fn changed(&mut self) -> Result<(), Error> {
-        self.roster.changed().await.map_err(|_| self.sweep.0.stopped())
+        self.roster.changed().await.map_err(|_| self.drop_notifier.0.stop_error())
     }
 }

@@ -44,7 +44,7 @@ enum Notification {
 pub(crate) struct Roster {
     /// The offset of the latest full list, or `None` while there is no valid one.
     listed_at: Option<u64>,
-    /// The members by connection id, each with the offset of the latest news about it.
+    /// The members by connection id, each with the offset of the latest message about it.
     members: BTreeMap<String, (u64, Member)>,
     /// The offsets and connection ids of the departures after `listed_at`.
     departures: VecDeque<(u64, String)>,

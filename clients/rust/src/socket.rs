@@ -42,13 +42,13 @@ pub(crate) type UrlSource = Box<
 
 type Stream = WebSocketStream<Either<WatchedTcp, TlsStream<WatchedTcp>>>;
 
-/// What a resume tells the gateway.
+/// The parameters of a resume.
 pub(crate) struct Resume {
     pub recovery: Recovery,
     /// Acknowledges the messages up to this id, so that they are not sent again.
     pub processed: SequenceId,
-    /// The client drops messages up to this id. If the log was rolled back and has not assigned it, the gateway
-    /// ends the session.
+    /// The client drops messages up to this id. If the log was rolled back and has not assigned it, the
+    /// gateway ends the session.
     pub received: SequenceId,
 }
 
@@ -97,7 +97,8 @@ impl Dialer {
                 .append_pair("awps_reconnection_token", &recovery.reconnection_token.0)
                 .append_pair("oncewire_sequence", &processed.to_string())
                 .append_pair("oncewire_received", &received.to_string())
-                // This client keeps its ack ids, so the retry guard could only lose its messages.
+                // This client keeps its ack ids, so it needs no retry guard, which could mistake a new
+                // message for a retry.
                 .append_pair("oncewire_guard", "off");
         }
         Ok(url)
@@ -210,7 +211,7 @@ impl Socket {
         }
     }
 
-    /// Returns true if the peer has shown a sign of life since the last call.
+    /// Returns true if the peer has sent or accepted bytes since the last call.
     pub fn take_traffic(&mut self) -> bool {
         let Self::Open { stream, .. } = self else { return false };
         let tcp = match stream.get_mut() {
@@ -246,8 +247,9 @@ fn poll_write_queue(
     }
 }
 
-/// A TCP stream that notes signs of life from its peer. A write alone is none, because the kernel accepts it
-/// on a dead connection too. A write that had to wait is one, because the peer has made room for it.
+/// A TCP stream that records whether its peer is active. Each read counts as activity. A write counts only if
+/// it was blocked before, which shows that the peer has accepted bytes. The kernel accepts other writes on a
+/// dead connection too.
 pub(crate) struct WatchedTcp {
     stream: TcpStream,
     has_traffic: bool,

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 
 /// Holds one value: the client's session, its groups, its outstanding requests and its watermark.
 ///
-/// The value is opaque, and contains the secret that resumes the session. Only one client may use a store at a
-/// time. The methods may block, because the client calls them on tokio's blocking threads. Changes that happen
-/// during a write share the next one.
+/// The value is opaque, and contains the secret that resumes the session. Only one client may use a store at
+/// a time. The methods may block, because the client calls them on tokio's blocking threads. Changes made
+/// during one write are saved together by the next.
 pub trait Store: Send + 'static {
     /// Returns the value that was saved last, or `None` if there is none.
     ///
@@ -37,8 +37,8 @@ pub struct FileStore {
 }
 
 impl FileStore {
-    /// Opens the store in `directory`, and locks it until the store is dropped. Creates the directory if it is
-    /// missing. On Unix, only the owner may read the files.
+    /// Opens the store in `directory`, and locks it until the store is dropped. Creates the directory if it
+    /// is missing. On Unix, only the owner may read the files.
     ///
     /// # Errors
     /// Fails with [`io::ErrorKind::ResourceBusy`] if the store is open elsewhere, and on I/O errors.

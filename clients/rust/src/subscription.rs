@@ -38,7 +38,7 @@ impl Subscription {
     /// subscription was deleted.
     pub async fn next(&mut self) -> Result<Job, Error> {
         loop {
-            let lease = self.leases.recv().await.ok_or_else(|| self.handle.stopped())??;
+            let lease = self.leases.recv().await.ok_or_else(|| self.handle.stop_error())??;
             let job = Job::new(lease, &self.handle);
             if !job.is_cancelled() {
                 return Ok(job);
@@ -51,9 +51,9 @@ impl Drop for Subscription {
     fn drop(&mut self) {
         self.leases.close();
         // Unsubscribe first, or the abandoned jobs could be assigned to this worker again.
-        self.handle.send(Command::Sweep);
+        self.handle.send(Command::RemoveDropped);
         while let Ok(Ok(lease)) = self.leases.try_recv() {
-            self.handle.send(Command::Release(lease.delivery.id));
+            self.handle.send(Command::AbandonJob(lease.delivery.id));
         }
     }
 }
@@ -145,6 +145,6 @@ impl Job {
 impl Drop for Job {
     /// The driver ignores this if the lease has ended.
     fn drop(&mut self) {
-        self.message.handle.send(Command::Release(std::mem::take(&mut self.delivery.id)));
+        self.message.handle.send(Command::AbandonJob(std::mem::take(&mut self.delivery.id)));
     }
 }

@@ -1,4 +1,4 @@
-//! Publishes several messages and finishes their input, all or nothing.
+//! Publishes messages, settles jobs and acknowledges a received message, atomically.
 
 use std::time::Duration;
 
@@ -34,13 +34,13 @@ impl<'a> Transaction<'a> {
         self
     }
 
-    /// Marks `message` as processed, so that the outputs are published once for it, even across crashes. This
-    /// needs [`Acknowledge::Processed`](crate::Acknowledge::Processed), and works for one message per
-    /// transaction.
+    /// Makes `message` the transaction's *input*, which the commit marks as processed. The transaction's
+    /// messages are then published once for this input, even across crashes. This needs
+    /// [`Acknowledge::Processed`](crate::Acknowledge::Processed), and works for one message per transaction.
     ///
-    /// The commit first waits until all earlier messages are processed, because an acknowledgement covers them
-    /// too. If an earlier process has committed a transaction for this message, this one changes nothing and
-    /// succeeds as a duplicate. A message of a lost session needs no acknowledgement, so the rest of the
+    /// The commit first waits until all earlier messages are processed, because an acknowledgement covers
+    /// them too. If an earlier process has committed a transaction for this message, this one changes nothing
+    /// and succeeds as a duplicate. A message of a lost session needs no acknowledgement, so the rest of the
     /// transaction goes to the new session.
     pub fn processed(mut self, message: &'a Message) -> Self {
         self.inputs.push(message);

@@ -152,7 +152,7 @@ pub fn outcome(hub: &mut Shard, names: &[(String, Subprotocol)]) -> Outcome {
                 | Output::Pulled { .. }
                 | Output::Scan(_)
                 | Output::StartRecordStale
-                | Output::Fenced
+                | Output::DeclaredGone
                 | Output::Ended(_) => {}
             }
         }

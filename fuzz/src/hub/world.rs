@@ -489,7 +489,9 @@ impl World {
                 Output::Connected(connected) => self.handlers.connected(&self.model, &connected),
                 Output::Disconnected(ended) => self.handlers.disconnected(&self.model, &ended),
                 Output::Ended(_) | Output::PresenceEvent(_) => {}
-                Output::StartRecordStale | Output::Fenced => unreachable!("one gateway alone writes the log"),
+                Output::StartRecordStale | Output::DeclaredGone => {
+                    unreachable!("one gateway alone writes the log")
+                }
             }
         }
         self.shard.wake_writers();

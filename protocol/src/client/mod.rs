@@ -34,8 +34,9 @@ use crate::wire::{
     AckId, ConnectionId, Encoding, FrameKind, GroupName, SequenceId, Upstream, encode_upstream,
 };
 
-/// The ack id of a transaction is this number plus the sequence id of its input, so that a second attempt at
-/// the same input is recognised. [`Client::allocate_ack_id`] stays below it.
+/// The first of the ack ids for transactions that acknowledge a received message, their *input*. Such a
+/// transaction uses this number plus the input's sequence id, so the gateway recognises a second transaction
+/// for the same input as a duplicate. [`Client::allocate_ack_id`] stays below it.
 pub const INPUT_ACK_ID_BASE: AckId = 1 << 52;
 
 /// The state that a client takes over from an earlier process.
@@ -45,7 +46,7 @@ pub struct SavedState {
     pub recovery: Option<Recovery>,
     /// The sequence id up to which that session's messages are done. They are not delivered again.
     pub acknowledged: SequenceId,
-    /// An ack id above all that were allocated.
+    /// The next ack id to allocate. It must be higher than all that were allocated before.
     pub next_ack_id: AckId,
     /// The requests without an outcome, in order. Each may have been sent in that session.
     pub requests: Vec<Upstream>,

@@ -1,5 +1,5 @@
-//! Detects a socket that is open but leads nowhere, for example because a gateway is frozen or a router has
-//! forgotten the connection.
+//! Detects a socket that is open but no longer reaches a working gateway, for example because a gateway is
+//! frozen or a router has forgotten the connection.
 
 use super::ClientTime;
 use super::settings::ProbeSettings;
@@ -10,12 +10,12 @@ pub(super) enum ProbeAction {
     Ping,
 }
 
-/// The signs of life of one socket.
+/// The times of one socket's latest activity.
 #[derive(Debug)]
 pub(super) struct Probe {
     last_traffic_at: ClientTime,
     last_ack_at: ClientTime,
-    /// The start of the silence during which a response has been due.
+    /// The time since which a response has been expected and no traffic has been seen.
     awaits_response_since: Option<ClientTime>,
     /// The time of the first ping since the last traffic.
     pinged_at: Option<ClientTime>,

@@ -16,10 +16,10 @@ pub(super) enum RequestKind {
     /// A join that the client generated to restore a membership in a new session.
     Rejoin(GroupName),
     Leave(GroupName),
-    /// Its ack, and those of later requests, wait for the event handler.
+    /// An event. Its ack, and those of later requests, wait for the event handler.
     Event,
-    /// It does not wait for the retries of other requests: its lease is running, and completing a message
-    /// may be what makes room for them.
+    /// A request that settles a delivery. It does not wait for the retries of other requests, because its
+    /// lease may run out, and because they may be waiting for it to shrink a full backlog.
     Settlement,
     /// A transaction that names a sequence id, and so is valid only in the current session.
     SessionBound,
@@ -373,9 +373,9 @@ impl Client {
     }
 
     /// Handles the loss of the session. The next session can't recognize the old session's ack ids as
-    /// duplicates. Requests that were definitely not executed stay queued, unless they name a sequence id. The others become `Unknown`,
-    /// unless `resend_to_new_session` allows a retry. Pending rejoins are dropped, and a group with a pending
-    /// leave is not rejoined.
+    /// duplicates. Requests that were definitely not executed stay queued, unless they name a sequence id.
+    /// The others become `Unknown`, unless `resend_to_new_session` allows a retry. Pending rejoins are
+    /// dropped, and a group with a pending leave is not rejoined.
     pub(super) fn requeue_after_session_loss(&mut self) {
         for mut pending in self.requests.drain() {
             if let RequestKind::Leave(group) = &pending.kind {

@@ -19,7 +19,7 @@ pub struct ClientSettings {
     /// with a ping. That costs a round trip. In return, a request that was submitted while disconnected is
     /// never sent into a session that has ended, so its outcome does not become unknown.
     pub confirm_resume: bool,
-    /// If true, each message is acknowledged because it has arrived. If false, only
+    /// If true, each message is acknowledged on arrival. If false, only
     /// [`Client::acknowledge`](super::Client::acknowledge) acknowledges messages.
     pub acknowledge_on_receipt: bool,
     /// The delay before a sequence id is acknowledged. Without an open socket, the ack waits for the resume.
@@ -72,7 +72,8 @@ pub struct ClientSettings {
 pub struct ProbeSettings {
     /// The silence after which the client sends a ping.
     pub silence_ms: u64,
-    /// The same while a response is due. Also the time allowed for any traffic after the ping.
+    /// The silence after which the client sends a ping while it expects a response. If the socket stays
+    /// silent for this long after a ping, it is replaced.
     pub response_timeout_ms: u64,
     /// The time without an ack after which a socket is replaced even though pings are answered, because its
     /// gateway may be cut off from the log. The time does not run while an event handler is being waited for.

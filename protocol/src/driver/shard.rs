@@ -122,7 +122,7 @@ pub enum ShardOutput {
     /// The result of a pull.
     Pulled(CommandId, PullResult),
     /// Pass the log's records from [`LogScan::start`] on to [`LogScan::read`]. Then return the scan with
-    /// [`Input::Scanned`], also if the log could not be read.
+    /// [`Input::Scanned`], even if the log could not be read.
     Scan(Box<LogScan>),
     /// Send a user event to its handler, and report the result with [`Input::CallDone`].
     Call(CallId, Box<UserEvent>),
@@ -145,7 +145,7 @@ pub enum ShardOutput {
     /// `observed_end`.
     StartRecordStale,
     /// The log has declared this boot gone. The process must exit immediately and send no more responses.
-    Fenced,
+    DeclaredGone,
     /// The hub's feature level, given here, is above the highest record version that this gateway can read.
     /// The process must exit.
     TooOld(u8),
@@ -254,7 +254,7 @@ impl ShardDriver {
                 Output::PresenceEvent(event) => ShardOutput::PresenceEvent(event),
                 Output::Ended(ended) => ShardOutput::Ended(ended),
                 Output::StartRecordStale => ShardOutput::StartRecordStale,
-                Output::Fenced => ShardOutput::Fenced,
+                Output::DeclaredGone => ShardOutput::DeclaredGone,
                 Output::TooOld(level) => ShardOutput::TooOld(level),
             });
         }

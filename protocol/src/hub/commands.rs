@@ -27,7 +27,7 @@ use crate::log::{
 };
 use crate::session::{
     Account, MemoryBudget, PermissionError, Principal, Rejection, Reservation, Session, group_name_bytes,
-    membership_bytes, rule_bytes,
+    membership_bytes, permission_entry_bytes,
 };
 use crate::wire::GroupName;
 use crate::wire::limits::GROUP_NAMES_BYTES_MAX;
@@ -202,7 +202,7 @@ fn reserve_memory(ctx: &LiveContext, action: &Action) -> Result<Option<Reservati
             (&selection.audience, check_memberships(ctx.sessions, ctx.budget, selection, groups)?)
         }
         Action::ChangePermission { connection_id, group, allow: true, .. } => {
-            (&Audience::Connection(connection_id.clone()), rule_bytes(group))
+            (&Audience::Connection(connection_id.clone()), permission_entry_bytes(group))
         }
         _ => return Ok(None),
     };
@@ -244,7 +244,7 @@ fn validate(ctx: &LiveContext, action: &Action) -> Result<(), Refusal> {
             });
             let result =
                 session.permissions.check_change(*target_permission, group, *allow, pending_changes.count());
-            result.map_err(|PermissionError::TooManyRules| Refusal::TooManyRules)
+            result.map_err(|PermissionError::TooManyPermissionEntries| Refusal::TooManyPermissionEntries)
         }
         Action::Refuse(refusal) => Err(*refusal),
         Action::Send(_) | Action::Transact { .. } | Action::Remove { .. } | Action::Close { .. } => Ok(()),

@@ -27,7 +27,8 @@ pub struct Dispatcher<'a> {
 
 impl Dispatcher<'_> {
     /// Does this shard's work for an eviction round, if any, and for subscriptions. Also *proposes* (asks the
-    /// driver to append) the queued `Released` records of sessions that have moved to another gateway. Called after every input.
+    /// driver to append) the queued `Released` records of sessions that have moved to another gateway. Called
+    /// after every input.
     pub fn after_input(&mut self) {
         self.eviction.serve_round(&mut self.ctx);
         self.features.subscriptions.after_input(&mut self.ctx);
@@ -82,7 +83,7 @@ impl Dispatcher<'_> {
         expiry.end_expired(ctx);
         features.presence.after_batch(ctx, applied);
         features.retention.after_batch(ctx);
-        features.message_ids.after_batch(ctx, was_live);
+        features.publish_state.after_batch(ctx, was_live);
         features.history.after_batch(ctx, was_live);
     }
 

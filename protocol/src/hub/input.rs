@@ -186,7 +186,7 @@ pub struct ResumeRequest {
     /// True if an earlier attempt got `OpenError::TooEarly`, and the socket has since waited for the delay
     /// that the error asked for.
     pub has_waited: bool,
-    /// What the client says about itself in its URL.
+    /// The optional parameters in the client's URL.
     pub options: ResumeOptions,
 }
 
@@ -197,8 +197,8 @@ pub struct ResumeOptions {
     pub acknowledged: Option<SequenceId>,
     /// The highest sequence id that the client would drop as a duplicate, if that is above `acknowledged`.
     pub received: Option<SequenceId>,
-    /// True if the client retries only under its original ack ids. The retry guard could then only mistake a
-    /// new request for a retry.
+    /// True if the client retries only under its original ack ids. It then needs no retry guard, which could
+    /// mistake a new request for a retry.
     pub is_guard_off: bool,
 }
 
@@ -270,7 +270,7 @@ pub enum Action {
         name: SubscriptionName,
         /// The settings, which must have passed [`SubscriptionSettings::validate`].
         settings: Box<SubscriptionSettings>,
-        /// Counts only if the subscription is new.
+        /// The place at which the subscription starts. Ignored if it exists already.
         start: SubscriptionStart,
     },
     /// Delete a subscription, if it exists, with its waiting and open messages.

@@ -53,7 +53,7 @@ pub enum Output {
     /// The driver must append a new one with a later `observed_end`.
     StartRecordStale,
     /// The log has declared this boot gone, so its later records are ignored. The process must exit.
-    Fenced,
+    DeclaredGone,
     /// The hub's feature level, given here, is above this gateway's record version. The process must exit.
     TooOld(u8),
     /// Report the end of a session to logs and metrics. Replaying the log does not report it again.
@@ -66,7 +66,7 @@ pub enum Output {
         outcome: PullResult,
     },
     /// Pass the log's records from [`LogScan::start`] on to [`LogScan::read`]. Then return the scan with
-    /// [`Input::Scanned`](super::Input::Scanned), also if the log could not be read.
+    /// [`Input::Scanned`](super::Input::Scanned), even if the log could not be read.
     Scan(Box<LogScan>),
     /// The result of a command.
     CommandDone {
@@ -221,7 +221,7 @@ pub enum CommandError {
     /// The user has no session.
     #[error("no such user")]
     UnknownUser,
-    /// The session has reached its limit of permission rules.
+    /// The session has reached its limit of permission entries, each of which allows or denies one group.
     #[error(transparent)]
     Permission(#[from] PermissionError),
     /// A session would exceed the limit on its number of groups or on the total length of their names.
@@ -272,7 +272,7 @@ impl From<Refusal> for CommandError {
         match refusal {
             Refusal::UnknownConnection => Self::UnknownConnection,
             Refusal::UnknownUser => Self::UnknownUser,
-            Refusal::TooManyRules => Self::Permission(PermissionError::TooManyRules),
+            Refusal::TooManyPermissionEntries => Self::Permission(PermissionError::TooManyPermissionEntries),
             Refusal::TooManyGroups => Self::TooManyGroups,
         }
     }

@@ -83,8 +83,9 @@ impl Timers {
         self.entries.insert((deadline, timer));
     }
 
-    /// Sets a timer whose deadline, if it is set, is in `current`. A timer that is set only moves to an earlier
-    /// time, or frequent calls could keep it from firing. Clear `current` when the timer fires.
+    /// Sets a timer, unless it is already set to fire by `deadline`. `current` holds its deadline, and is
+    /// updated. The timer never moves to a later time, so frequent calls can't keep it from firing. Clear
+    /// `current` when the timer fires.
     pub fn set_earlier(&mut self, current: &mut Option<Time>, deadline: Time, timer: Timer) {
         if current.is_none_or(|current| deadline < current) {
             current.replace(deadline).into_iter().for_each(|later| self.cancel(later, timer));

@@ -705,9 +705,9 @@ pub struct NotificationsSent {
     #[prost(bool, tag = "2")]
     pub changes_suspension: bool,
     #[prost(message, repeated, tag = "3")]
-    pub for_messages: ::prost::alloc::vec::Vec<NotificationKey>,
+    pub removed_for_watchers: ::prost::alloc::vec::Vec<NotificationKey>,
     #[prost(message, repeated, tag = "4")]
-    pub for_handlers: ::prost::alloc::vec::Vec<NotificationKey>,
+    pub removed_for_handlers: ::prost::alloc::vec::Vec<NotificationKey>,
 }
 /// A message to a companion group.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1149,7 +1149,7 @@ pub struct HubPart {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct History {
     #[prost(message, optional, tag = "1")]
-    pub floor: ::core::option::Option<Mark>,
+    pub default_pruned_mark: ::core::option::Option<Mark>,
     #[prost(message, optional, tag = "2")]
     pub last_message: ::core::option::Option<Mark>,
     #[prost(uint64, tag = "3")]
@@ -1595,7 +1595,7 @@ pub enum Refusal {
     Unspecified = 0,
     UnknownConnection = 1,
     UnknownUser = 2,
-    TooManyRules = 3,
+    TooManyPermissionEntries = 3,
     TooManyGroups = 4,
 }
 impl Refusal {
@@ -1608,7 +1608,7 @@ impl Refusal {
             Self::Unspecified => "REFUSAL_UNSPECIFIED",
             Self::UnknownConnection => "REFUSAL_UNKNOWN_CONNECTION",
             Self::UnknownUser => "REFUSAL_UNKNOWN_USER",
-            Self::TooManyRules => "REFUSAL_TOO_MANY_RULES",
+            Self::TooManyPermissionEntries => "REFUSAL_TOO_MANY_PERMISSION_ENTRIES",
             Self::TooManyGroups => "REFUSAL_TOO_MANY_GROUPS",
         }
     }
@@ -1618,7 +1618,7 @@ impl Refusal {
             "REFUSAL_UNSPECIFIED" => Some(Self::Unspecified),
             "REFUSAL_UNKNOWN_CONNECTION" => Some(Self::UnknownConnection),
             "REFUSAL_UNKNOWN_USER" => Some(Self::UnknownUser),
-            "REFUSAL_TOO_MANY_RULES" => Some(Self::TooManyRules),
+            "REFUSAL_TOO_MANY_PERMISSION_ENTRIES" => Some(Self::TooManyPermissionEntries),
             "REFUSAL_TOO_MANY_GROUPS" => Some(Self::TooManyGroups),
             _ => None,
         }

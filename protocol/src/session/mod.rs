@@ -48,7 +48,7 @@ pub use outbox::{
     AttachId, CloseRequest, DeliveryObserver, FIRST_ACK_WAIT_MS, OBSERVED_DELIVERIES_MAX, Outbox, Ping,
     SentItem, SequenceIdGenerator, SharedMessage, SharedOutbox, TransmitStatus,
 };
-pub use permissions::{GroupPattern, PermissionError, Permissions, rule_bytes};
+pub use permissions::{GroupPattern, PermissionError, Permissions, permission_entry_bytes};
 pub use rates::{Backlog, RATE_WAIT_MS_MAX, RateLimits, RatesPerSecond, Throttle, UserRates};
 pub use receipts::Receipts;
 pub use reconnect_loop::ReconnectLoopDetector;

@@ -8,7 +8,7 @@ use crate::log::{Offset, Receipt, ReceiptsCheckpoint};
 use crate::wire::AckId;
 
 /// The number of receipts that a session keeps for joins without an ack id.
-const OTHER_RECEIPTS_MAX: usize = 64;
+const JOINS_WITHOUT_ACK_MAX: usize = 64;
 
 /// The receipts of one session, oldest first.
 #[derive(Debug, Default)]
@@ -18,7 +18,7 @@ pub struct Receipts {
     acks: VecDeque<(u64, Receipt)>,
     /// The receipts of joins without an ack id: the session's initial groups, and the application's requests
     /// that added it to a group.
-    others: VecDeque<Receipt>,
+    joins_without_ack: VecDeque<Receipt>,
 }
 
 impl Receipts {
@@ -41,23 +41,23 @@ impl Receipts {
     }
 
     /// Stores the receipt of a join that has no ack id.
-    pub fn insert_other(&mut self, receipt: Receipt) {
-        if self.others.len() >= OTHER_RECEIPTS_MAX {
-            self.others.pop_front();
+    pub fn insert_join_without_ack(&mut self, receipt: Receipt) {
+        if self.joins_without_ack.len() >= JOINS_WITHOUT_ACK_MAX {
+            self.joins_without_ack.pop_front();
         }
-        self.others.push_back(receipt);
+        self.joins_without_ack.push_back(receipt);
     }
 
     /// Returns the receipt of the join without an ack id whose record is at `offset`.
-    pub fn other_at(&self, offset: Offset) -> Option<Receipt> {
-        self.others.iter().rfind(|receipt| receipt.offset == offset).copied()
+    pub fn join_without_ack_at(&self, offset: Offset) -> Option<Receipt> {
+        self.joins_without_ack.iter().rfind(|receipt| receipt.offset == offset).copied()
     }
 
     /// Returns the approximate size in memory, in bytes.
     pub fn memory_bytes(&self) -> usize {
         size_of::<Self>()
             + self.acks.capacity() * size_of::<(u64, Receipt)>()
-            + self.others.capacity() * size_of::<Receipt>()
+            + self.joins_without_ack.capacity() * size_of::<Receipt>()
     }
 
     /// Returns the valid receipts in checkpoint form.
@@ -65,13 +65,17 @@ impl Receipts {
         let first = window.insertion_numbers().start;
         let acks =
             self.acks.iter().filter_map(|&(number, receipt)| Some((number.checked_sub(first)?, receipt)));
-        ReceiptsCheckpoint { acks: acks.collect(), others: self.others.iter().copied().collect() }
+        ReceiptsCheckpoint {
+            acks: acks.collect(),
+            joins_without_ack: self.joins_without_ack.iter().copied().collect(),
+        }
     }
 
     /// Restores the receipts from a checkpoint, or returns `None` if it has none. A restored `AckWindow`
     /// numbers its ids from 0, and the stored insertion numbers already match that.
     pub fn restore(stored: ReceiptsCheckpoint) -> Option<Box<Self>> {
-        (stored != ReceiptsCheckpoint::default())
-            .then(|| Box::new(Self { acks: stored.acks.into(), others: stored.others.into() }))
+        (stored != ReceiptsCheckpoint::default()).then(|| {
+            Box::new(Self { acks: stored.acks.into(), joins_without_ack: stored.joins_without_ack.into() })
+        })
     }
 }

@@ -159,20 +159,20 @@ impl RetryGuard {
         self.list.as_mut()?.unclaimed.remove(&key).map(|_| key.1)
     }
 
-    /// Returns true if `request` will claim a suspect when its turn comes. `spoken_for` holds the offsets of
-    /// the suspects that the requests ahead of it will claim. This request's suspect is added to it.
+    /// Returns true if `request` will claim a suspect when its turn comes. `claimed_ahead` holds the offsets
+    /// of the suspects that the requests ahead of it will claim. This request's suspect is added to it.
     pub fn will_claim(
         &self,
         request: &Upstream,
         arrival: Arrival,
         period_ms: u64,
-        spoken_for: &mut BTreeSet<Offset>,
+        claimed_ahead: &mut BTreeSet<Offset>,
     ) -> bool {
         self.is_serving(arrival.socket)
             && request.ack_id().is_some()
             && self
-                .claimable(request, || Fingerprint::of(request), arrival.time, period_ms, spoken_for)
-                .is_some_and(|(_, offset)| spoken_for.insert(offset))
+                .claimable(request, || Fingerprint::of(request), arrival.time, period_ms, claimed_ahead)
+                .is_some_and(|(_, offset)| claimed_ahead.insert(offset))
     }
 
     /// Returns the key in `Unconfirmed::unclaimed` of the oldest suspect that `request` may claim, other than

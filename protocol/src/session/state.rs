@@ -551,8 +551,9 @@ impl Session {
                 let Err(rejection) = (hub.check)(&body) else {
                     let verdict = hub.check_backlog.as_mut().map(|check| check(&body, ack.is_some()));
                     let Some(Err(error)) = verdict else { return append(ack, body) };
-                    // `backlog_max` concerns only some groups, and many clients don't retry after it. So it
-                    // holds up later publishes only on request, or if they wait for this one already.
+                    // `backlog_max` applies only to some groups, and many clients don't retry such a refusal.
+                    // So later publishes wait for the retry only if the client asked for strict order, or if
+                    // they are already waiting for one.
                     let holds_order = error.name != ErrorName::TooManyRequests
                         || is_strict()
                         || retry_order.as_ref().is_some_and(|order| !order.is_finished(now, socket));

@@ -29,7 +29,7 @@ pub use close::{Close, CloseCode};
 pub use codec::{decode_downstream, decode_upstream, encode_downstream, encode_message, encode_upstream};
 pub use error::{AckError, DecodeError, ErrorName};
 pub use frame::{FrameKind, Opcode, frame_header_bytes, write_frame_header};
-pub use json::{decode_json_content, encode_history_entry};
+pub use json::{decode_json_content, encode_rest_message};
 pub use memory::allocation_bytes;
 pub use message::{
     AckId, Downstream, InvokeResponse, Message, MessageDetail, PositionFields, ReconnectionToken,

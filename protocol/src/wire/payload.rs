@@ -131,8 +131,8 @@ impl Metadata {
         MetadataBuilder::default().build_with(entries)
     }
 
-    /// Like [`Metadata::new`], for a stored or delivered message. That may be a dead letter, to whose metadata
-    /// the gateway has added.
+    /// Like [`Metadata::new`], for a stored or delivered message. The size limits are higher, because the
+    /// gateway adds entries to the metadata of a dead letter.
     pub(crate) fn delivered<K: AsRef<str>, V: AsRef<str>>(
         entries: impl IntoIterator<Item = (K, V)>,
     ) -> Result<Self, MetadataError> {

@@ -84,7 +84,8 @@ impl Config {
         history_share_bytes(usize::try_from(self.message_memory_bytes_max).unwrap_or(usize::MAX)) as u64
     }
 
-    /// Returns the same as `file_history_memory_bytes`, plus the history of the demo's hub and of those like it.
+    /// Returns the same as `file_history_memory_bytes`, plus the history of the demo's hub and of those like
+    /// it.
     pub(in crate::config) fn history_memory_bytes(&self, unnamed_hubs: u64) -> u64 {
         let demo_bytes: u64 =
             self.hubs_with_demo_history().map(|hub| self.rules(hub).history_bytes_max).sum();
@@ -226,8 +227,8 @@ mod tests {
         assert!(load(128).unwrap_err().starts_with("history_bytes_max"));
 
         let with_hubs = |count: u32| {
-            let hubs_like_demo = (0..count).map(|number| format!("hub{number}")).collect();
-            let overrides = Overrides { hubs_like_demo, ..Overrides::default() };
+            let history_and_presence_hubs = (0..count).map(|number| format!("hub{number}")).collect();
+            let overrides = Overrides { history_and_presence_hubs, ..Overrides::default() };
             Config::from_toml("message_memory_bytes_max = 1048576", overrides)
         };
         assert!(with_hubs(8).is_ok() && with_hubs(9).is_err());

@@ -467,7 +467,7 @@ config_tables! {
         /// The hubs that get history and presence in all groups, as the demo's hub does. The `dev` command
         /// sets this. Not a key of the TOML file.
         #[serde(skip)]
-        hubs_like_demo: Vec<String> = Vec::new();
+        history_and_presence_hubs: Vec<String> = Vec::new();
 
         /// The highest feature level that hubs may rise to. Set it to the previous release's level during an
         /// upgrade, so that you can still roll back. One gateway's setting holds back the whole cluster. It

@@ -20,7 +20,7 @@ pub const DEMO_HUB: &str = "demo";
 /// is off in the first and on in the second, regardless of `retry_guard_seconds`.
 pub const DEMO_GUARD_HUBS: [&str; 2] = ["demo_guard_off", "demo_guard_on"];
 
-/// The least memory with which the demo's history is of use, in bytes.
+/// The lower bound on the demo's `history_bytes_max`, in bytes.
 const DEMO_HISTORY_BYTES_MIN: u64 = 64 * 1024;
 
 impl Config {
@@ -58,7 +58,7 @@ impl Config {
 
     /// Returns the hubs that get history and presence by default (see `add_demo_rules`).
     fn hubs_with_demo_rules(&self) -> impl Iterator<Item = &str> {
-        self.hubs_like_demo.iter().map(String::as_str).chain(self.demo.then_some(DEMO_HUB))
+        self.history_and_presence_hubs.iter().map(String::as_str).chain(self.demo.then_some(DEMO_HUB))
     }
 
     /// Returns those of `hubs_with_demo_rules` to which the file gives no history rule.
@@ -67,8 +67,8 @@ impl Config {
     }
 
     /// Gives all groups history if `rules` has no history rule, and presence if it has no presence rule. The
-    /// history is made smaller than `history_bytes_max` if the file's history rules leave less memory, so that
-    /// the demo starts on any machine.
+    /// history is made smaller than `history_bytes_max` if the file's history rules leave less memory, so
+    /// that the demo starts on any machine.
     fn add_demo_rules(&self, rules: &mut Rules, history_bytes_max: u64) {
         let groups = "**".to_owned();
         if rules.history.is_empty() {
@@ -213,7 +213,7 @@ mod tests {
     #[test]
     fn the_hubs_like_the_demo_get_history_and_presence_within_the_memory_limit() {
         let config = load("demo = true\nmessage_memory_bytes_max = 8388608");
-        let config = Config { hubs_like_demo: vec!["Chat".to_owned()], ..config };
+        let config = Config { history_and_presence_hubs: vec!["Chat".to_owned()], ..config };
         assert_eq!(
             describe_rule_changes(&Rules::default(), &config.rules("chat")),
             "history_bytes_max: (off) -> 2097152, history[0].groups: (off) -> **, \

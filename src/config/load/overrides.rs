@@ -44,8 +44,8 @@ pub struct Overrides {
     pub durability: Option<Durability>,
     /// See [`Config::demo`].
     pub demo: Option<bool>,
-    /// See [`Config::hubs_like_demo`].
-    pub hubs_like_demo: Vec<String>,
+    /// See [`Config::history_and_presence_hubs`].
+    pub history_and_presence_hubs: Vec<String>,
     /// See [`Config::start_with_damaged_hubs`].
     pub start_with_damaged_hubs: Option<bool>,
     /// See [`Config::retry_guard_seconds`].
@@ -121,7 +121,7 @@ impl Overrides {
         replace(&mut config.data_dir, self.data_dir);
         replace(&mut config.durability, self.durability);
         replace(&mut config.demo, self.demo);
-        replace_list(&mut config.hubs_like_demo, self.hubs_like_demo);
+        replace_list(&mut config.history_and_presence_hubs, self.history_and_presence_hubs);
         replace(&mut config.start_with_damaged_hubs, self.start_with_damaged_hubs);
         replace(&mut config.retry_guard_seconds, self.retry_guard_seconds);
         replace(&mut config.message_id_metadata, self.message_id_metadata.map(Some));

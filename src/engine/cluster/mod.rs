@@ -40,7 +40,7 @@ const UNKNOWN_HUB_LOOKUPS_MAX: usize = 64;
 /// gateway.
 const DISCOVERY_HEARTBEATS: u64 = 3;
 /// The timeout for `Node::check_for_rollback`, which delays the exit of a gateway that was declared gone.
-const HISTORY_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+const ROLLBACK_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A gateway's membership state in its cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -133,7 +133,7 @@ impl Node {
     /// records, so the rollback would otherwise go unnoticed.
     pub(super) async fn check_for_rollback(&self) {
         // The store logs a rollback itself, and other errors don't matter because the process is exiting.
-        let _ = tokio::time::timeout(HISTORY_CHECK_TIMEOUT, self.cluster.log().fetch_end()).await;
+        let _ = tokio::time::timeout(ROLLBACK_CHECK_TIMEOUT, self.cluster.log().fetch_end()).await;
     }
 
     /// Fails if `boot`, which has the same name as this gateway, responds to a probe.

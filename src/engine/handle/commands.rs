@@ -176,7 +176,7 @@ impl HubHandle {
         let (outcome, applied) =
             request(shard, |reply| ShardMessage::Command(command, SpanIds::current(), reply)).await?;
         if let Some(Offset(applied)) = applied {
-            self.0.acked_offset.fetch_max(applied, Ordering::AcqRel);
+            self.0.query_min_offset.fetch_max(applied, Ordering::AcqRel);
         }
         outcome
     }
@@ -242,7 +242,7 @@ impl HubHandle {
     /// has not applied yet.
     pub(in crate::engine) async fn catch_up_with_publishes(&self) -> Result<(), CommandError> {
         let Offset(end) = self.0.log.fetch_end().await.map_err(|_| CommandError::Unavailable)?;
-        self.0.acked_offset.fetch_max(end.saturating_sub(1), Ordering::AcqRel);
+        self.0.query_min_offset.fetch_max(end.saturating_sub(1), Ordering::AcqRel);
         Ok(())
     }
 

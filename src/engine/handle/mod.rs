@@ -51,9 +51,10 @@ pub(super) struct HubState {
     pub shards: Vec<Inbox>,
     /// The next `OpenId` or `CommandId`, which matches a shard's reply to its request.
     pub next_id: AtomicU64,
-    /// The highest offset of a record whose command may have been acknowledged to the application. Queries
-    /// wait until it is applied, so that they see the command's effect.
-    pub acked_offset: AtomicU64,
+    /// Queries wait until their shard has applied the log up to this offset. It is at least the offset of
+    /// each command that has been acknowledged to the application, so queries see the effects of those
+    /// commands.
+    pub query_min_offset: AtomicU64,
     /// Held while a command that is costly to apply, such as one with a large filter, is in flight. Such
     /// commands therefore run one at a time (R15).
     pub costly_command_lock: Arc<tokio::sync::Mutex<()>>,
@@ -205,7 +206,7 @@ impl HubHandle {
 
     /// Finishes all pending requests. In a cluster it then notifies the other gateways that this boot has
     /// ended.
-    pub(super) async fn drain(&self, boot: BootId) {
+    pub(super) async fn finish_and_leave(&self, boot: BootId) {
         self.request_all(ShardMessage::Drain).await;
         if self.0.shared_log.is_some() {
             self.leave(boot).await;
@@ -228,13 +229,13 @@ impl HubHandle {
         join_all(queries).await.into_iter().collect()
     }
 
-    /// Runs a read-only query on a shard, once the shard has applied the log up to `acked_offset`.
+    /// Runs a read-only query on a shard, once the shard has applied the log up to `query_min_offset`.
     pub(super) async fn query_shard<T: Send + 'static>(
         &self,
         shard: &Inbox,
         query: impl FnOnce(&Shard) -> T + Send + 'static,
     ) -> Result<T, CommandError> {
-        let not_before = Some(Offset(self.0.acked_offset.load(Ordering::Acquire)));
+        let not_before = Some(Offset(self.0.query_min_offset.load(Ordering::Acquire)));
         let message = |reply: oneshot::Sender<T>| {
             let run = Box::new(move |shard: &Shard| drop(reply.send(query(shard))));
             ShardMessage::Query(Query { not_before, run })

@@ -1,9 +1,10 @@
 //! Closes hubs that are idle and empty, and removes hubs that have long been unused. Closing stops a hub's
 //! shards and keeps its log; removing deletes the log.
 //!
-//! A hub has *lasting state* if it has producers, or if it has message ids, history or messages in its
-//! retained log that have not expired. Such a hub is never removed. A hub with subscriptions is not even
-//! closed. A *transition* is the task that starts, closes or removes a hub. Lookups of the hub wait for it.
+//! A hub has *lasting state* if it has producers or subscriptions, or if it has message ids, history or
+//! messages in its retained log that have not expired. Such a hub is never removed. A hub with subscriptions
+//! is not even closed. A *transition* is the task that starts, closes or removes a hub. Lookups of the hub
+//! wait for it.
 
 use std::time::{Duration, Instant};
 

@@ -109,7 +109,7 @@ impl Engine {
             log,
             shards: inboxes,
             next_id: AtomicU64::new(1),
-            acked_offset: AtomicU64::new(0),
+            query_min_offset: AtomicU64::new(0),
             costly_command_lock: Arc::default(),
             counts,
             awaits_rules,

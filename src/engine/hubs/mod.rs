@@ -14,9 +14,10 @@
 //! handle to it and its shards then report no sessions and nothing in flight. Everything acknowledged is
 //! therefore in its log, and a session that arrives meanwhile starts after the close.
 //!
-//! A hub has *lasting state* if it has producers, or if it has message ids, history or messages in its
-//! retained log that have not expired. Such a hub is never removed. If its log is in memory, it is not closed
-//! or evicted either. Neither is a hub with subscriptions, which therefore runs for as long as the gateway does.
+//! A hub has *lasting state* if it has producers or subscriptions, or if it has message ids, history or
+//! messages in its retained log that have not expired. Such a hub is never removed. If its log is in memory,
+//! it is not closed or evicted either. Neither is a hub with subscriptions, which therefore runs for as long
+//! as the gateway does.
 //!
 //! A closed hub has no sessions: a resume is definitely refused, and queries treat the hub as nonexistent.
 //!
@@ -220,7 +221,7 @@ impl Engine {
         };
         let drains = names.iter().map(|name| async {
             if let Some(handle) = self.live_hub_after_transition(name).await {
-                handle.drain(self.0.boot).await;
+                handle.finish_and_leave(self.0.boot).await;
             }
         });
         join_all(drains).await;

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use crate::engine::EventHandlers;
 
 /// The maximum number of notifications in flight from one queue. The rest wait without a task.
-pub(crate) const NOTIFICATIONS_IN_FLIGHT_MAX: usize = 256;
+pub(crate) const NOTIFICATIONS_IN_FLIGHT_PER_QUEUE_MAX: usize = 256;
 /// The backoff after a failed notification. It doubles with each further failure.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 /// The maximum backoff.
@@ -208,7 +208,7 @@ impl<T> NotificationQueue<T> {
     }
 
     fn can_start(&self) -> bool {
-        !self.waiting.is_empty() && self.in_flight < NOTIFICATIONS_IN_FLIGHT_MAX
+        !self.waiting.is_empty() && self.in_flight < NOTIFICATIONS_IN_FLIGHT_PER_QUEUE_MAX
     }
 
     /// Returns the next notification to send, unless the limit in flight is reached or a backoff is running.

@@ -26,10 +26,10 @@ use futures_util::stream::{self, BoxStream, FuturesUnordered, SelectAll, StreamE
 use oncewire_protocol::driver::{AppendHandle, ReplaySummary, ShardDriver, ShardOutput};
 use oncewire_protocol::hub::{
     self, Attachment, CommandError, CommandId, CommandOutcome, Input, LogScan, OpenError, OpenId,
-    PullRequest, Shard, SocketEnd,
+    PullRequest, PullResult, Shard, SocketEnd,
 };
 use oncewire_protocol::log::{Disconnected, FailureCertainty, NodeCheckpoint, Offset, Record, Time};
-use oncewire_protocol::wire::{HubName, Message, UserId};
+use oncewire_protocol::wire::{HubName, UserId};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -72,7 +72,7 @@ pub(super) enum ShardMessage {
     /// An application command, with the trace span of its request if that is sampled.
     Command(Box<hub::Command>, Option<SpanIds>, oneshot::Sender<CommandReply>),
     /// A request for messages of a subscription.
-    Pull(Box<PullRequest>, oneshot::Sender<PullReply>),
+    Pull(Box<PullRequest>, oneshot::Sender<PullResult>),
     Query(Query),
     /// Asks if the shard has no sessions and no work in flight. It is answered after all earlier inbox
     /// messages.
@@ -93,9 +93,6 @@ pub(super) struct AttachReply {
 
 /// The result of a command, and the offset up to which the shard had applied the log by then.
 pub(super) type CommandReply = (Result<CommandOutcome, CommandError>, Option<Offset>);
-
-/// The messages that a pull has leased, each with the time at which it was published.
-pub(super) type PullReply = Result<Vec<(Message, Time)>, CommandError>;
 
 /// A read-only query that runs once the shard has applied the log up to `not_before`.
 pub(super) struct Query {
@@ -183,7 +180,8 @@ pub(super) struct ShardTask {
     config: watch::Receiver<Arc<Config>>,
     tail: Tail,
     inbox: mpsc::Receiver<ShardMessage>,
-    /// The address to which finished scans return. It is weak, so that it does not keep this task running.
+    /// This shard's inbox, to which finished scans are sent. It is weak, so that it does not keep this task
+    /// running.
     own_inbox: mpsc::WeakSender<ShardMessage>,
     scanner: Arc<Scanner>,
     /// The checkpoint write in flight, if any.
@@ -202,7 +200,7 @@ pub(super) struct ShardTask {
     /// The reply channels of the opens and resumes that have no outcome yet.
     pending_opens: HashMap<OpenId, oneshot::Sender<Result<AttachReply, OpenError>>>,
     pending_commands: HashMap<CommandId, oneshot::Sender<CommandReply>>,
-    pending_pulls: HashMap<CommandId, oneshot::Sender<PullReply>>,
+    pending_pulls: HashMap<CommandId, oneshot::Sender<PullResult>>,
     /// Queries that wait for more of the log to be applied.
     queries: Vec<Query>,
     /// The reply channels of `ShardMessage::Drain`.
@@ -514,7 +512,7 @@ impl ShardTask {
                 }
                 ShardOutput::Scan(scan) => self.spawn_scan(scan),
                 ShardOutput::StartRecordStale => self.on_stale_start(),
-                ShardOutput::Fenced => self.on_declared_gone(),
+                ShardOutput::DeclaredGone => self.on_declared_gone(),
                 ShardOutput::TooOld(level) => {
                     let data = format!("feature level {level}");
                     self.fatal_errors.raise(FatalError::VersionTooOld(self.hub.name.clone(), data));

@@ -10,7 +10,7 @@ use oncewire_protocol::wire::EventName;
 use tokio::sync::watch;
 
 use super::*;
-use crate::engine::shard::handler_calls::NOTIFICATIONS_IN_FLIGHT_MAX;
+use crate::engine::shard::handler_calls::NOTIFICATIONS_IN_FLIGHT_PER_QUEUE_MAX;
 use crate::engine::{ConnectError, ConnectRequest, ConnectResponse, EventHandlers};
 
 /// Long enough for any step on a busy machine.
@@ -240,12 +240,12 @@ async fn disconnected_events_in_flight_are_limited() {
     let mut application = FakeApplication::new(true);
     let hub =
         application.engine(Arc::new(MemoryStore::default()), 1).get_or_create_hub(&hub_name()).await.unwrap();
-    let sessions = NOTIFICATIONS_IN_FLIGHT_MAX + 3;
+    let sessions = NOTIFICATIONS_IN_FLIGHT_PER_QUEUE_MAX + 3;
     for n in 0..sessions {
         open(&hub, &format!("s{n}"), &[]).await.close(SocketEnd::ClosedNormally).await;
     }
     let mut result_senders = Vec::new();
-    while result_senders.len() < NOTIFICATIONS_IN_FLIGHT_MAX {
+    while result_senders.len() < NOTIFICATIONS_IN_FLIGHT_PER_QUEUE_MAX {
         result_senders.push(application.next_disconnected().await.1);
     }
     while let Ok(call) = application.calls.try_recv() {
@@ -254,7 +254,7 @@ async fn disconnected_events_in_flight_are_limited() {
     for result_tx in result_senders {
         result_tx.send(true).unwrap();
     }
-    for _ in NOTIFICATIONS_IN_FLIGHT_MAX..sessions {
+    for _ in NOTIFICATIONS_IN_FLIGHT_PER_QUEUE_MAX..sessions {
         application.next_disconnected().await;
     }
 }
@@ -264,7 +264,7 @@ async fn failing_disconnected_events_do_not_block_others() {
     let mut application = FakeApplication::new(true);
     let hub =
         application.engine(Arc::new(MemoryStore::default()), 1).get_or_create_hub(&hub_name()).await.unwrap();
-    let sessions = NOTIFICATIONS_IN_FLIGHT_MAX + 1;
+    let sessions = NOTIFICATIONS_IN_FLIGHT_PER_QUEUE_MAX + 1;
     for n in 0..sessions {
         open(&hub, &format!("s{n}"), &[]).await.close(SocketEnd::ClosedNormally).await;
     }
@@ -278,7 +278,7 @@ async fn failing_disconnected_events_do_not_block_others() {
         }
         attempts += 1;
     };
-    assert!(attempts <= NOTIFICATIONS_IN_FLIGHT_MAX, "the new event is sent before the retries");
+    assert!(attempts <= NOTIFICATIONS_IN_FLIGHT_PER_QUEUE_MAX, "the new event is sent before the retries");
     result_tx.send(true).unwrap();
     assert_eq!(last.reason, "");
     let (retried, result_tx) = application.next_disconnected().await;

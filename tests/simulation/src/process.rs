@@ -345,7 +345,7 @@ impl World {
                     self.append_node_started(at);
                 }
                 ShardOutput::StartRecordStale => {}
-                ShardOutput::Fenced => {
+                ShardOutput::DeclaredGone => {
                     self.cover(Path::OwnEndRead);
                     return self.end_process(at.node);
                 }

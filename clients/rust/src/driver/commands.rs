@@ -30,9 +30,9 @@ impl Driver {
             Command::Subscribe { name, credit, jobs, reply } => {
                 self.workers.subscribe(session, name, credit, jobs, reply);
             }
-            Command::Release(delivery) => self.workers.release(session, &delivery),
+            Command::AbandonJob(delivery) => self.workers.abandon(session, &delivery),
             Command::Watch(group, roster, reply) => session.reply(reply, self.watchers.add(group, roster)),
-            Command::Sweep => self.sweep(),
+            Command::RemoveDropped => self.remove_dropped(),
             Command::Save(reply) => session.effects.push(Effect::ConfirmSave(reply)),
             Command::Reconnect => self.reconnect("the connection dropped"),
             Command::Stop { should_keep_session, reply } => {
@@ -79,10 +79,10 @@ impl Driver {
         Ok(ack_id)
     }
 
-    fn sweep(&mut self) {
-        self.invocations.sweep(&mut self.session);
-        self.workers.sweep(&mut self.session);
-        for group in self.watchers.sweep() {
+    fn remove_dropped(&mut self) {
+        self.invocations.remove_dropped(&mut self.session);
+        self.workers.remove_dropped(&mut self.session);
+        for group in self.watchers.remove_dropped() {
             let leave = Upstream::LeaveGroup { group, ack_id: None };
             self.groups.on_request(&leave);
             self.session.submit(leave, Origin::Cleanup);

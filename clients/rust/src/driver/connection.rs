@@ -19,19 +19,20 @@ pub(crate) type FrameCallback = Box<dyn FnMut(Direction, &[u8]) + Send>;
 
 pub(super) struct Connection {
     dialer: Arc<Dialer>,
-    /// The socket that the protocol wants.
+    /// The id of the socket that the protocol has asked for.
     id: Option<SocketId>,
     socket: Option<Socket>,
     /// True once the gateway has accepted the session on this socket.
     is_established: bool,
     /// The number of attempts since a socket was last established.
     attempts: u32,
-    /// Why the last socket or attempt ended, for people.
+    /// Why the last socket or attempt ended, as human-readable text.
     pub reason: String,
-    /// True if `reason` is why the gateway has ended the session. The refused resume would only hide it.
+    /// True if `reason` is why the gateway has ended the session. It is then kept, because the refusal of the
+    /// next resume would say less.
     is_reason_final: bool,
     /// The text of the gateway's `disconnected` message on this socket.
-    pub farewell: Option<String>,
+    pub disconnect_message: Option<String>,
     on_frame: Option<FrameCallback>,
 }
 
@@ -45,7 +46,7 @@ impl Connection {
             attempts: 0,
             reason: String::new(),
             is_reason_final: false,
-            farewell: None,
+            disconnect_message: None,
             on_frame,
         }
     }
@@ -58,8 +59,8 @@ impl Connection {
         self.is_established
     }
 
-    /// Opens the socket `id` after a random pause, so that the clients of a failed gateway do not return all at
-    /// once.
+    /// Opens the socket `id` after a random pause, so that the clients of a failed gateway do not return all
+    /// at once.
     pub fn dial(&mut self, id: SocketId, resume: Option<Resume>) {
         let delay = BACKOFF_STEP.saturating_mul(self.attempts).min(BACKOFF_MAX).mul_f64(rand::random());
         self.attempts = self.attempts.saturating_add(1);
@@ -75,13 +76,13 @@ impl Connection {
         if !self.is_reason_final {
             self.reason = reason.to_owned();
         }
-        (self.id, self.socket, self.is_established, self.farewell) = (None, None, false, None);
+        (self.id, self.socket, self.is_established, self.disconnect_message) = (None, None, false, None);
     }
 
     /// Drops the socket that the peer has closed.
     pub fn on_closed(&mut self, frame: Option<&CloseFrame>) {
         let Some(frame) = frame else { return self.drop_socket("the connection dropped") };
-        let explanation = self.farewell.take().unwrap_or_else(|| frame.reason.to_string());
+        let explanation = self.disconnect_message.take().unwrap_or_else(|| frame.reason.to_string());
         self.drop_socket(format!("the gateway closed with code {}. {explanation}", frame.code).trim_end());
         self.is_reason_final |= matches!(u16::from(frame.code), 1000 | 1003 | 1007 | 1009);
     }
@@ -117,7 +118,7 @@ impl Connection {
         }
     }
 
-    /// Returns the socket's id if its peer has shown a sign of life since the last call.
+    /// Returns the socket's id if its peer has sent or accepted bytes since the last call.
     pub fn take_traffic(&mut self) -> Option<SocketId> {
         self.id.filter(|_| self.socket.as_mut().is_some_and(Socket::take_traffic))
     }

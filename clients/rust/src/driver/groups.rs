@@ -21,10 +21,10 @@ pub(super) struct Cursor {
     /// The number of messages with this revision that were received, or 0 if the place is after all of them.
     /// The messages of a transaction share a revision, so a session can be lost in the middle of one.
     #[prost(uint32, tag = 2)]
-    parts: u32,
-    /// The number of those messages that a rewind has yet to repeat.
+    message_count: u32,
+    /// The number of those messages that the rewind of a rejoin has yet to deliver again. They are dropped.
     #[prost(uint32, tag = 3)]
-    repeats: u32,
+    repeats_left: u32,
 }
 
 /// The stored state of a group.
@@ -38,7 +38,7 @@ pub(super) struct Group {
     /// The application's rewind, which a rejoin repeats until there is a cursor.
     #[prost(string, optional, tag = 3)]
     rewind: Option<String>,
-    /// The first half of the group's positions, if it keeps history.
+    /// The `EPOCH` of the group's positions (`EPOCH.REVISION`), if it keeps history.
     #[prost(string, optional, tag = 4)]
     epoch: Option<String>,
     /// The place after the last message that was processed.
@@ -47,7 +47,8 @@ pub(super) struct Group {
     /// The number of rewinds that the gateway has refused for the current rejoin.
     #[prost(uint32, tag = 6)]
     refused_rewinds: u32,
-    /// The number of known messages with which the rewind of the current rejoin must begin.
+    /// The number of messages, already received, that the rewind of the current rejoin must deliver again
+    /// first.
     #[prost(uint32, tag = 7)]
     expected_repeats: u32,
 }
@@ -57,14 +58,14 @@ impl Group {
         let Some((epoch, cursor)) = self.epoch.as_ref().zip(self.processed) else {
             return self.rewind.clone();
         };
-        Some(format!("{epoch}.{}", cursor.revision.saturating_sub(u64::from(cursor.parts > 0))))
+        Some(format!("{epoch}.{}", cursor.revision.saturating_sub(u64::from(cursor.message_count > 0))))
     }
 
     /// Continues after `position`, or without history if there is none.
     fn restart_at(&mut self, position: Option<&str>) {
-        let parts = position.and_then(parse_position);
-        self.epoch = parts.map(|(epoch, _)| epoch.to_owned());
-        self.processed = parts.map(|(_, revision)| Cursor { revision, parts: 0, repeats: 0 });
+        let parsed = position.and_then(parse_position);
+        self.epoch = parsed.map(|(epoch, _)| epoch.to_owned());
+        self.processed = parsed.map(|(_, revision)| Cursor { revision, message_count: 0, repeats_left: 0 });
         self.rewind = None;
     }
 }
@@ -74,7 +75,7 @@ fn parse_position(position: &str) -> Option<(&str, u64)> {
     Some((epoch, revision.parse().ok()?))
 }
 
-/// What a group's history says about a message that has arrived.
+/// The place of a received message in its group's history.
 pub(super) struct Arrival {
     pub position: Option<String>,
     /// The group's cursor once the message is processed.
@@ -98,7 +99,8 @@ impl Groups {
         self.groups.clone()
     }
 
-    /// Notes a request before it is sent. After a resume, a group's messages can arrive before the join's ack.
+    /// Notes a request before it is sent. After a resume, a group's messages can arrive before the join's
+    /// ack.
     pub fn on_request(&mut self, request: &Upstream) {
         match request {
             Upstream::JoinGroup { group, rewind, .. } => {
@@ -132,9 +134,11 @@ impl Groups {
         let group = self.groups.get(name)?;
         let previous = self.received.get(name).copied().or(group.processed);
         let (cursor, is_repeat) = match previous.filter(|cursor| cursor.revision == revision) {
-            Some(cursor) if cursor.repeats > 0 => (Cursor { repeats: cursor.repeats - 1, ..cursor }, true),
-            Some(cursor) => (Cursor { parts: cursor.parts + 1, ..cursor }, false),
-            None => (Cursor { revision, parts: 1, repeats: 0 }, false),
+            Some(cursor) if cursor.repeats_left > 0 => {
+                (Cursor { repeats_left: cursor.repeats_left - 1, ..cursor }, true)
+            }
+            Some(cursor) => (Cursor { message_count: cursor.message_count + 1, ..cursor }, false),
+            None => (Cursor { revision, message_count: 1, repeats_left: 0 }, false),
         };
         self.received.insert(name.clone(), cursor);
         let position = group.epoch.as_ref().map(|epoch| format!("{epoch}.{revision}"));
@@ -151,8 +155,8 @@ impl Groups {
     pub fn on_session_lost(&mut self) {
         for (name, group) in &mut self.groups {
             let cursor = self.received.remove(name).or(group.processed);
-            group.processed = cursor.map(|cursor| Cursor { repeats: cursor.parts, ..cursor });
-            group.expected_repeats = cursor.map_or(0, |cursor| cursor.parts);
+            group.processed = cursor.map(|cursor| Cursor { repeats_left: cursor.message_count, ..cursor });
+            group.expected_repeats = cursor.map_or(0, |cursor| cursor.message_count);
             group.needs_rejoin = group.is_joined;
         }
     }
@@ -179,7 +183,7 @@ impl Groups {
         let Some(group) = self.groups.get_mut(name).filter(|group| group.needs_rejoin) else { return };
         match result {
             Ok(ack) => {
-                // A session that is in the group already gets no rewind, which shows in the missing repeats.
+                // A session that is in the group already gets no rewind, so those messages are then missing.
                 let has_all = rewind.is_some()
                     && ack
                         .rewind
@@ -192,7 +196,8 @@ impl Groups {
             Err(Error::Refused { name: ErrorName::Compacted | ErrorName::BadRequest, position, .. })
                 if rewind.is_some() =>
             {
-                // A busy group can outrun its oldest position again and again.
+                // Try the oldest kept position only once. A busy group may prune it before each rejoin
+                // arrives.
                 group.restart_at(position.as_deref().filter(|_| group.refused_rewinds == 0));
                 // Without a rewind, the group's `rewind_on_join` could repeat messages.
                 if group.epoch.is_none() && rewind.as_deref() != Some(NO_MESSAGES) {
@@ -221,7 +226,7 @@ fn note_position(group: &mut Group, ack: &Ack) {
     let Some((epoch, revision)) = ack.position.as_deref().and_then(parse_position) else { return };
     group.epoch = Some(epoch.to_owned());
     if ack.rewind.is_none_or(|rewind| rewind.rewound == 0) && group.processed.is_none() {
-        group.processed = Some(Cursor { revision, parts: 0, repeats: 0 });
+        group.processed = Some(Cursor { revision, message_count: 0, repeats_left: 0 });
     }
 }
 

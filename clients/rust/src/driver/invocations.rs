@@ -48,7 +48,7 @@ impl Invocations {
     }
 
     /// Cancels the calls that nobody waits for.
-    pub fn sweep(&mut self, session: &mut Session) {
+    pub fn remove_dropped(&mut self, session: &mut Session) {
         for (invocation_id, _) in self.0.extract_if(.., |_, invocation| invocation.reply.is_closed()) {
             session.send(Upstream::CancelInvocation { invocation_id });
         }

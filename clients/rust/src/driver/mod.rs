@@ -5,8 +5,9 @@
 //!
 //! One rule makes restarts safe: **an effect waits until the state that led to it is in the store.** So a
 //! request is saved before it is sent, a message is saved as processed before it is acknowledged, and a
-//! session is saved before the application sees its messages. All changes during one write share the next.
-//! Connecting and reading never wait, so the session outlasts a store that fails for a while.
+//! session is saved before the application sees its messages. All changes made during one write are saved
+//! together by the next. Connecting and reading never wait, so the session outlasts a store that fails for a
+//! while.
 
 mod commands;
 mod connection;
@@ -79,7 +80,7 @@ struct Write {
     effects: Vec<Effect>,
 }
 
-/// The decision to stop.
+/// A request to stop the driver.
 struct Stop {
     reason: Error,
     /// If true and there is a store, the session and its requests stay for the next process.
@@ -164,7 +165,7 @@ impl Driver {
     /// Does the work that is ready. Returns `Pending` if there was none.
     fn poll_turn(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let mut has_worked = false;
-        // Read before the timers fire, or a process that was paused would take its socket for dead.
+        // Read before the timers fire, or a process that was paused would conclude that its socket is dead.
         for _ in 0..BATCH_MAX {
             let Poll::Ready((socket, event)) = self.connection.poll(context) else { break };
             self.on_socket_event(socket, event);
@@ -180,7 +181,7 @@ impl Driver {
             let Poll::Ready(command) = self.commands.poll_recv(context) else { break };
             match command {
                 Some(command) => self.on_command(command),
-                None => self.fail(Error::Closed),
+                None => self.request_stop(Error::Closed),
             }
             has_worked = true;
             if self.stop.is_some() {
@@ -271,7 +272,7 @@ impl Driver {
     }
 
     /// Stops the client, and leaves the session to the next process.
-    fn fail(&mut self, reason: Error) {
+    fn request_stop(&mut self, reason: Error) {
         self.stop.get_or_insert(Stop { reason, should_keep_session: true, reply: None });
     }
 
@@ -306,7 +307,7 @@ impl Driver {
             }
         }
         let mut effects = std::mem::take(&mut self.session.effects);
-        // Outcomes are true even if they could not be saved.
+        // The application gets its outcomes even if the last write has failed. Nothing else may happen then.
         effects.retain(|effect| result.is_ok() || matches!(effect, Effect::Notify(_)));
         self.carry_out(effects);
         if !is_session_kept {

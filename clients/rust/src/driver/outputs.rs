@@ -47,7 +47,7 @@ impl Driver {
         let mut received =
             match decode_downstream(self.settings.protocol.subprotocol().encoding(), kind, &data) {
                 Ok(received) => received,
-                Err(error) => return self.fail(Error::Protocol(error)),
+                Err(error) => return self.request_stop(Error::Protocol(error)),
             };
         let mut token = None;
         match &received {
@@ -122,7 +122,7 @@ impl Driver {
                     );
                 }
                 Output::Outcome { ack_id, outcome } => self.on_outcome(ack_id, outcome),
-                Output::Disconnected { message } => self.connection.farewell = Some(message),
+                Output::Disconnected { message } => self.connection.disconnect_message = Some(message),
                 Output::Response(response) => self.on_response(response),
                 // The driver rejoins groups and decodes frames itself.
                 Output::RejoinFailed { .. } | Output::Undecodable(_) => {}
@@ -150,7 +150,7 @@ impl Driver {
         let is_worth_waiting = error.is_busy() && Duration::from_millis(self.session.now().0) < timeout;
         let is_hopeless = error.is_final() || (self.ready.is_some() && !is_worth_waiting);
         if is_hopeless && self.session.protocol.connection_id().is_none() {
-            self.fail(Error::Connect(Arc::new(error)));
+            self.request_stop(Error::Connect(Arc::new(error)));
         } else {
             self.session.emit(Event::ConnectFailed(Arc::new(error)));
         }
@@ -179,7 +179,7 @@ impl Driver {
         session.is_dirty = true;
         session.emit(Event::SessionLost { connection_id, reason, unknown });
         if self.settings.stop_on_session_loss {
-            self.fail(error);
+            self.request_stop(error);
         }
     }
 
@@ -203,8 +203,8 @@ impl Driver {
         let received = Received { message, frame, watermark: watermark.clone(), position };
         self.inbox.track(&mut self.session, &received, cursor);
         match delivery {
-            // A job is acknowledged on receipt, because its lease protects it. Otherwise a job that crashes its
-            // worker would come back with the session forever, without using up its attempts.
+            // A job is acknowledged on receipt, because its lease protects it. Otherwise a job that crashes
+            // its worker would come back with the session forever, without using up its attempts.
             Some(delivery) => self.workers.on_delivery(&mut self.session, received, delivery),
             None if is_presence || is_repeat => {}
             None => return self.inbox.deliver(&mut self.session, received),

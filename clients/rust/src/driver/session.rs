@@ -15,8 +15,8 @@ use crate::watermark::Watermark;
 
 pub(crate) type EventCallback = Box<dyn FnMut(Event) + Send>;
 
-/// Something that the gateway or the application can observe. It happens only once the state that led to it is
-/// in the store, so that the next process never contradicts it.
+/// An action that the gateway or the application can observe. It happens only once the state that led to it
+/// is in the store, so that the next process never contradicts it.
 pub(super) enum Effect {
     Send(SocketId, Frame),
     /// Hands a message or a result to the application.
@@ -36,14 +36,14 @@ pub(super) enum Origin {
     Rejoin,
     Subscribe,
     Renew,
-    /// The client tidies up after something that the application has dropped.
+    /// The client's own request to leave, unsubscribe or abandon, after the application has dropped a value.
     Cleanup,
 }
 
 pub(super) struct Outstanding {
     pub request: Upstream,
     pub origin: Origin,
-    /// The fields of the latest ack.
+    /// The position and the rewind outcome in the request's latest ack.
     pub position: Option<Box<PositionFields>>,
 }
 
@@ -75,7 +75,8 @@ impl Session {
         on_event: Option<EventCallback>,
         mut capacity_for: impl FnMut(&Upstream) -> Option<Capacity>,
     ) -> Self {
-        // If the limit was lowered, the newest requests get the capacity, so it is free only when all are done.
+        // The stored requests may exceed a limit that has been lowered since. Give the capacity to the
+        // newest, so that `flush` waits for all of them.
         let restore = |request: &Upstream| {
             let origin = Origin::Application { reply: None, input: None, _capacity: capacity_for(request) };
             Some((request.ack_id()?, Outstanding { request: request.clone(), origin, position: None }))

@@ -11,10 +11,10 @@ use prost::Message as _;
 use super::groups::Group;
 use crate::settings::Protocol;
 
-/// Raise it for a change that an older client must not ignore.
+/// The version of the stored format. Raise it for a change that an older client must not ignore.
 const FORMAT_VERSION: u32 = 1;
 
-/// All that a later process needs to continue.
+/// The state that a later process needs to continue the session.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Snapshot {
     pub protocol: Protocol,

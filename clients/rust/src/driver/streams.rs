@@ -100,7 +100,7 @@ impl Streams {
         }
     }
 
-    /// Handles the news that all parts before `next_number` are stored.
+    /// Handles a stream ack, which says that all parts before `next_number` are stored.
     pub fn on_ack(&mut self, session: &mut Session, id: &StreamId, next_number: u64) {
         let Some(stream) = self.0.get_mut(id) else { return };
         let was_waiting = stream.start.is_some() || !stream.parts.is_empty();
@@ -115,7 +115,7 @@ impl Streams {
         }
     }
 
-    /// Handles the news that the part `next_number` is missing.
+    /// Handles a stream nack, which says that the part `next_number` is missing.
     pub fn on_nack(&mut self, session: &mut Session, id: &StreamId, next_number: u64) {
         if let Some(stream) = self.0.get_mut(id)
             && stream.resent_from.replace(next_number) != Some(next_number)

@@ -8,8 +8,8 @@ use tokio::sync::watch;
 use crate::error::Error;
 use crate::roster::Roster;
 
-/// The rosters by companion group. A group that only an earlier process has watched has none, and its messages
-/// are dropped.
+/// The rosters by companion group. A group that only an earlier process has watched has none, and its
+/// messages are dropped.
 pub(super) struct Watchers(BTreeMap<GroupName, Option<watch::Sender<Roster>>>);
 
 impl Watchers {
@@ -40,7 +40,7 @@ impl Watchers {
     }
 
     /// Drops the rosters that nobody reads, and returns their groups, which the session must leave.
-    pub fn sweep(&mut self) -> Vec<GroupName> {
+    pub fn remove_dropped(&mut self) -> Vec<GroupName> {
         let closed = self
             .0
             .iter_mut()

@@ -10,7 +10,7 @@ use super::session::{Origin, Session};
 use crate::command::{Ack, Lease, Received, Reply};
 use crate::error::Error;
 
-/// A lease is renewed after this fraction of its time, which leaves room for a slow renewal and a resume.
+/// A lease is renewed this many times within its duration. That leaves time for a slow renewal and a resume.
 const RENEWALS_PER_LEASE: u64 = 3;
 
 struct Worker {
@@ -27,7 +27,7 @@ struct Worker {
 struct HeldLease {
     delivery: Delivery,
     is_settled: watch::Sender<bool>,
-    /// The job, until the application may have it.
+    /// The job, until it is passed to the application. That waits until its lease is known to be current.
     withheld: Option<Lease>,
     timer: Timer,
 }
@@ -128,7 +128,7 @@ impl Workers {
     pub fn on_delivery(&mut self, session: &mut Session, received: Received, delivery: Delivery) {
         let (is_settled, receiver) = watch::channel(false);
         let job = Lease { received, delivery: delivery.clone(), is_settled: receiver };
-        let timer = Timer::UnclaimedUntil(session.now().plus_ms(wait_ms(&delivery)));
+        let timer = Timer::UnclaimedUntil(session.now().plus_ms(lease_ms(&delivery)));
         let mut lease = HeldLease { delivery, is_settled, withheld: Some(job), timer };
         match self.workers.get(&lease.delivery.subscription) {
             Some(worker) if worker.is_subscribed => {
@@ -154,7 +154,7 @@ impl Workers {
                 lease.timer = timer;
                 match self.workers.get(&lease.delivery.subscription) {
                     Some(worker) => hand_over(session, worker, lease),
-                    None if lease.withheld.is_some() => return self.release(session, id),
+                    None if lease.withheld.is_some() => return self.abandon(session, id),
                     None => {}
                 }
                 self.schedule(timer);
@@ -184,7 +184,8 @@ impl Workers {
                         lease.is_settled.send_replace(true);
                     }
                 }
-                // The error does not say which lease is stale, or whether it is the producer. A renewal does.
+                // The error does not say which lease is stale, and may be about a producer epoch instead.
+                // Renew each lease to find out.
                 Err(error) if error.name() == Some(ErrorName::Stale) => {
                     if let Some(lease @ HeldLease { timer: Timer::RenewAt(_), .. }) = self.leases.get_mut(id)
                     {
@@ -197,14 +198,14 @@ impl Workers {
     }
 
     /// Abandons a job that the application has dropped without settling it.
-    pub fn release(&mut self, session: &mut Session, id: &str) {
+    pub fn abandon(&mut self, session: &mut Session, id: &str) {
         if let Some(lease) = self.leases.remove(id) {
             session.submit(settle_request(&lease.delivery, Outcome::Abandon), Origin::Cleanup);
         }
     }
 
     /// Unsubscribes the workers that the application has dropped.
-    pub fn sweep(&mut self, session: &mut Session) {
+    pub fn remove_dropped(&mut self, session: &mut Session) {
         for (subscription, _) in self.workers.extract_if(.., |_, worker| worker.jobs.is_closed()) {
             session.submit(Upstream::Unsubscribe { subscription, ack_id: None }, Origin::Cleanup);
         }
@@ -267,10 +268,10 @@ fn renew(session: &mut Session, lease: &mut HeldLease) {
 }
 
 fn renew_after(start: ClientTime, delivery: &Delivery) -> Timer {
-    Timer::RenewAt(start.plus_ms(wait_ms(delivery) / RENEWALS_PER_LEASE))
+    Timer::RenewAt(start.plus_ms(lease_ms(delivery) / RENEWALS_PER_LEASE))
 }
 
-fn wait_ms(delivery: &Delivery) -> u64 {
+fn lease_ms(delivery: &Delivery) -> u64 {
     u64::from(delivery.wait_seconds.max(1)) * 1000
 }
 

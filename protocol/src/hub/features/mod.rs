@@ -43,7 +43,7 @@ use ack_floor::AckFloors;
 use audit::EndedCounts;
 use dedup::pending::PendingRequests;
 use history::HistoryUpkeep;
-use message_ids::MessageIdUpkeep;
+use message_ids::PublishStateUpkeep;
 use presence::Presence;
 use retention::RetentionUpkeep;
 use streams::StreamEnds;
@@ -133,7 +133,7 @@ pub struct Features {
     /// The delivery audit's sums over ended sessions.
     pub ended_counts: EndedCounts,
     /// Accounts for the memory of message ids, producers and open streams, and frees expired ids.
-    pub message_ids: MessageIdUpkeep,
+    pub publish_state: PublishStateUpkeep,
     /// Charges history to the memory budget, and has expired messages pruned in an idle hub.
     pub history: HistoryUpkeep,
     /// Ends the streams that are idle, have failed or have lost their session.
@@ -151,7 +151,7 @@ impl Features {
             pending_requests: PendingRequests::default(),
             retention: RetentionUpkeep::new(budget),
             ended_counts: EndedCounts::default(),
-            message_ids: MessageIdUpkeep::new(budget),
+            publish_state: PublishStateUpkeep::new(budget),
             history: HistoryUpkeep::new(budget),
             streams: StreamEnds::default(),
             subscriptions: SubscriptionUpkeep::new(budget),
@@ -273,7 +273,7 @@ impl Features {
             FeatureTimer::AckFloors => self.ack_floors.on_timer(ctx),
             FeatureTimer::History => self.history.on_timer(ctx),
             FeatureTimer::LogStart => self.retention.on_timer(ctx),
-            FeatureTimer::MessageIds => self.message_ids.on_timer(ctx),
+            FeatureTimer::MessageIds => self.publish_state.on_timer(ctx),
             FeatureTimer::Ping(key) => retry_guard::on_timer(ctx, key),
             FeatureTimer::Presence => self.presence.on_timer(ctx),
             FeatureTimer::Pull(id) => self.subscriptions.pulls.end_wait(ctx, id),

@@ -21,7 +21,7 @@ pub fn apply_request(ctx: &mut ApplyContext) {
     let (record, offset) = (ctx.record, ctx.offset);
     let original = match record.body {
         Body::RetrySuppressed { original, .. } => Some(original),
-        // A worker renews a lease with equal requests, so a later one must not pass for a retry.
+        // All renewals of a lease are equal requests, so the guard would mistake a later one for a retry.
         Body::Transaction(ref transaction)
             if transaction.items.is_empty() && transaction.sequence_id.is_none() =>
         {

@@ -74,7 +74,7 @@ pub fn on_orphaned(ctx: &mut LiveContext, key: SessionKey, gone_boot: BootId) {
 pub fn on_taken_over(ctx: &mut LiveContext, key: SessionKey) {
     detach_from_gone_boot(ctx, key, true);
     expiry::start_retention(ctx, key, ctx.state.time());
-    streams::review(ctx, key);
+    streams::run_due_work(ctx, key);
 }
 
 /// Detaches a session whose holder is gone. Doubles its outbox limits (R14), because the outbox may still
@@ -165,7 +165,7 @@ pub fn process_ownership_changes(ctx: &mut LiveContext) {
         if ctx.sessions[key].has_workers && !ctx.sessions[key].outbox.lock().is_attached() {
             subscriptions::sockets::on_socket_ended(ctx, key);
         }
-        streams::review(ctx, key);
+        streams::run_due_work(ctx, key);
         invocations::start_waiting(ctx, key);
         requests::respond_to_resolved(ctx, key);
         expiry::report_lost_socket(ctx, key);

@@ -36,11 +36,12 @@ pub fn resume(ctx: &mut LiveContext, request: ResumeRequest) {
     if ctx.state.is_shared() {
         confirm_attachment(ctx, key);
     }
-    streams::review(ctx, key);
+    streams::run_due_work(ctx, key);
 }
 
 /// Attaches, refuses or defers a resume. Returns the session if the socket was attached immediately.
-/// `is_caught_up` is true if the shard has applied all that any gateway had applied when the socket arrived.
+/// `is_caught_up` is true if the shard has applied every record that any gateway had applied when the socket
+/// arrived.
 fn try_resume(ctx: &mut LiveContext, request: ResumeRequest, is_caught_up: bool) -> Option<SessionKey> {
     let may_lag = |ctx: &LiveContext, key: SessionKey| {
         let is_unknown = |id| !ctx.sessions[key].outbox.lock().may_have_sent(id);

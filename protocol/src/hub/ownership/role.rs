@@ -74,7 +74,7 @@ impl Role {
 
     /// Updates the role for a record that has been validated, but not yet applied to the sessions.
     ///
-    /// Outputs `StartRecordStale` if this boot's start record was ignored, and `Fenced` if the record
+    /// Outputs `StartRecordStale` if this boot's start record was ignored, and `DeclaredGone` if the record
     /// declares this boot gone. Outputs `TooOld` if the hub's feature level is above the record version that
     /// this build can read.
     ///
@@ -114,7 +114,7 @@ impl Role {
         }
         if validated.gone_boot == Some(self.boot) {
             self.is_live = false;
-            outputs.push_back(Output::Fenced);
+            outputs.push_back(Output::DeclaredGone);
         }
         if self.leader_since.is_none() && state.nodes().leader() == Some(self.boot) {
             self.leader_since = Some(validated.offset);

@@ -36,9 +36,9 @@ pub fn release_throttled(ctx: &mut LiveContext, key: SessionKey) -> Backlog {
         // but too late: retries are exempt from the rate limits, so the guard must recognise them now.
         throttle.oldest_arrival().iter().for_each(|arrival| retry_guard.switch_socket(arrival.socket));
     }
-    let (period_ms, mut spoken_for) = (ctx.state.rules().guard_period_ms(), BTreeSet::new());
+    let (period_ms, mut claimed_ahead) = (ctx.state.rules().guard_period_ms(), BTreeSet::new());
     let is_retry =
-        |request: &Upstream, arrival| retry_guard.will_claim(request, arrival, period_ms, &mut spoken_for);
+        |request: &Upstream, arrival| retry_guard.will_claim(request, arrival, period_ms, &mut claimed_ahead);
     let retention_ms = u64::from(ctx.config.session_retention_seconds) * 1_000;
     let rates = (ctx.rate_limits, &*ctx.config.sessions.user_rates, retention_ms);
     let backlog = throttle.release(ctx.now, rates, ctx.config.requests, (ack_window, is_retry), requests);

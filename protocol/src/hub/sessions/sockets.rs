@@ -89,7 +89,8 @@ pub fn attach_first(
     count_outgoing(ctx, key);
     let session = &mut ctx.sessions[key];
     let SessionIdentity { connection_id, user_id, .. } = session.identity.clone();
-    let receipt = session.receipts.as_ref().and_then(|receipts| receipts.other_at(session.opened_offset));
+    let receipt =
+        session.receipts.as_ref().and_then(|receipts| receipts.join_without_ack_at(session.opened_offset));
     // This returns the waker of the socket's writer, but that writer has not started yet.
     let _ = session.outbox.lock().reply_first(Downstream::Connected {
         connection_id,
@@ -206,8 +207,9 @@ pub fn on_closed(ctx: &mut LiveContext, handle: SessionHandle, end: SocketEnd) {
 }
 
 /// Updates a session that has lost its socket and may be resumed. Drops its workers and the rate-limited
-/// requests that the client will resend, and records the disconnect, to detect a client that keeps reconnecting without
-/// progress. Also stops the clock on the time that the client has to retry its failed publishes (R7).
+/// requests that the client will resend, and records the disconnect, to detect a client that keeps
+/// reconnecting without progress. Also stops the clock on the time that the client has to retry its failed
+/// publishes (R7).
 fn on_detached(ctx: &mut LiveContext, key: SessionKey, is_closed_by_client: bool) {
     rate_limit::drop_resendable(ctx, key);
     subscriptions::sockets::on_socket_ended(ctx, key);

@@ -54,8 +54,8 @@ impl Cluster {
         cluster
     }
 
-    /// Creates a single gateway with two shards, each of which is a node here. `alice` belongs to the first and
-    /// `bob` to the second.
+    /// Creates a single gateway with two shards, each of which is a node here. `alice` belongs to the first
+    /// and `bob` to the second.
     pub fn with_two_shards() -> Self {
         let node = |(index, directory)| {
             let mut world = World::before_first_start(settings(), usize::MAX);
@@ -96,7 +96,7 @@ impl Cluster {
         self.boots += 1;
         let boot = self.boots;
         self[node].start_as(boot);
-        self[node].is_fenced = false;
+        self[node].is_declared_gone = false;
         let notify_disconnected = self[node].notify_disconnected;
         self[node].handle(Input::SetNotifyDisconnected(notify_disconnected));
         self[node].handle(Input::SetEpoch(LogEpoch(0)));
@@ -143,7 +143,7 @@ impl Cluster {
         let folds: Vec<_> = self
             .nodes
             .iter()
-            .filter(|node| !node.is_fenced)
+            .filter(|node| !node.is_declared_gone)
             .map(|node| {
                 let (hub, chunks) = node.shard.comparable_state(ShardId::UNSHARDED).unwrap();
                 // The shards of one gateway have different sessions.

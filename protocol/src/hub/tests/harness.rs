@@ -77,7 +77,7 @@ pub(super) struct World {
     pub presence_events: Vec<PresenceNotification>,
     pub ended: Vec<SessionEnded>,
     /// Set once the log has declared this boot gone.
-    pub is_fenced: bool,
+    pub is_declared_gone: bool,
     /// The hub's level, once the shard has reported that it can't read it.
     pub too_old_for: Option<u8>,
     /// The number of times that the shard reported its start record as stale.
@@ -145,7 +145,7 @@ impl World {
             disconnected: Vec::new(),
             presence_events: Vec::new(),
             ended: Vec::new(),
-            is_fenced: false,
+            is_declared_gone: false,
             stale_start_records: 0,
             notify_disconnected: false,
             settings,
@@ -256,7 +256,7 @@ impl World {
                 Output::StartRecordStale => self.stale_start_records += 1,
                 Output::AbortCall(call) => self.aborted_calls.push(call),
                 Output::TooOld(level) => self.too_old_for = Some(level),
-                Output::Fenced => self.is_fenced = true,
+                Output::DeclaredGone => self.is_declared_gone = true,
             }
         }
         self.shard.wake_writers();

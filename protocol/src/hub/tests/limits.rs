@@ -407,7 +407,7 @@ fn the_permission_rule_limit_counts_pending_changes() {
     };
     let commands: Vec<_> = (0..PERMISSION_LITERALS_MAX).map(|n| grant(&mut world, n)).collect();
     let one_more = grant(&mut world, PERMISSION_LITERALS_MAX);
-    let too_many = Err(CommandError::Permission(PermissionError::TooManyRules));
+    let too_many = Err(CommandError::Permission(PermissionError::TooManyPermissionEntries));
     assert_eq!(world.command_results[&one_more], too_many);
     world.commit_all();
     assert!(commands.iter().all(|command| world.command_results[command] == Ok(CommandOutcome::Executed)));

@@ -88,7 +88,7 @@ fn records_of_a_gone_gateway_are_ignored_and_its_sessions_survive() {
     cluster.catch_up_all();
     assert_eq!(frames_of(&cluster[B], &moved), ["1 late", "ack 1"]);
     assert_eq!(frames_of(&cluster[B], &bob), ["1 late"]);
-    assert!(cluster[A].is_fenced);
+    assert!(cluster[A].is_declared_gone);
     assert_eq!(cluster[A].read_frames(&alice), ["cut"], "and acknowledges nothing");
     cluster[A].send(&alice, [publish(2, "g", "zombie")]);
     assert!(cluster[A].appends.is_empty());
@@ -312,7 +312,7 @@ fn a_stale_start_record_is_ignored_and_a_fresh_one_takes_effect() {
     let boot = cluster[A].shard_boot();
     cluster.declare_gone(B, A);
     cluster.commit_all();
-    assert!(cluster[A].is_fenced);
+    assert!(cluster[A].is_declared_gone);
     // A duplicate of the start record of the boot that is gone.
     assert_eq!(cluster[A].stale_start_records, 0);
     let copy = Arc::clone(&cluster.log[0]);

@@ -264,7 +264,7 @@ impl Run {
     fn heal(&mut self) {
         for round in 0..10 {
             for node in 0..NODES {
-                if self.cluster.nodes[node].is_fenced || round == 0 {
+                if self.cluster.nodes[node].is_declared_gone || round == 0 {
                     self.restart(node);
                 }
             }

@@ -61,7 +61,7 @@ pub enum HistoryItem {
 pub struct HistoryCheckpoint {
     /// Stands in for the last pruned message of every group that has no history buffer. Such a group may have
     /// lost messages up to this mark, but none after it.
-    pub floor: Mark,
+    pub default_pruned_mark: Mark,
     /// The mark of the hub's last message, whether or not history has kept it.
     pub last_message: Mark,
     /// The offset of the last message that was pruned to stay within the hub's byte limit.
@@ -75,7 +75,7 @@ impl HistoryCheckpoint {
     /// Returns the stored form, or `None` if there is nothing to store.
     pub(super) fn to_stored(&self) -> Option<stored::History> {
         (*self != Self::default()).then(|| stored::History {
-            floor: Some(self.floor.into()),
+            default_pruned_mark: Some(self.default_pruned_mark.into()),
             last_message: Some(self.last_message.into()),
             evicted_through: self.evicted_through.0,
             page_ids: self.pages.iter().map(|(id, _)| *id).collect(),
@@ -89,7 +89,7 @@ impl HistoryCheckpoint {
             return Err(CheckpointError::Invalid("list of history pages"));
         }
         Ok(Self {
-            floor: history.floor.unwrap_or_default().into(),
+            default_pruned_mark: history.default_pruned_mark.unwrap_or_default().into(),
             last_message: history.last_message.unwrap_or_default().into(),
             evicted_through: Offset(history.evicted_through),
             pages: history

@@ -21,13 +21,13 @@ pub struct ReceiptsCheckpoint {
     /// ack ids.
     pub acks: Vec<(u64, Receipt)>,
     /// The receipts of joins without an ack id.
-    pub others: Vec<Receipt>,
+    pub joins_without_ack: Vec<Receipt>,
 }
 
 impl ReceiptsCheckpoint {
     /// Returns the stored form, or `None` if there are no receipts.
     pub(super) fn to_stored(&self) -> Option<stored::Receipts> {
-        let all = || self.acks.iter().map(|(_, receipt)| receipt).chain(&self.others);
+        let all = || self.acks.iter().map(|(_, receipt)| receipt).chain(&self.joins_without_ack);
         // 0 stands for no rewind. Otherwise the value minus 1 has `is_complete` in its lowest bit, and the
         // number of rewound messages in the others.
         let encode =
@@ -49,6 +49,9 @@ impl ReceiptsCheckpoint {
             offset: Offset(offset),
             rewind: rewind.checked_sub(1).map(decode),
         });
-        Ok(Self { acks: delta_decode(&ack_indexes).zip(&mut all).collect(), others: all.collect() })
+        Ok(Self {
+            acks: delta_decode(&ack_indexes).zip(&mut all).collect(),
+            joins_without_ack: all.collect(),
+        })
     }
 }

@@ -159,7 +159,7 @@ mod tests {
         let refusals = vec![
             Refusal::UnknownConnection,
             Refusal::UnknownUser,
-            Refusal::TooManyRules,
+            Refusal::TooManyPermissionEntries,
             Refusal::TooManyGroups,
         ];
         let refusal = proptest::option::of(select(refusals));
@@ -215,8 +215,10 @@ mod tests {
             &difference,
             &[0x22, 2, 0, 3],
         ];
-        let page =
-            [request(1, 300, Some(900), None), request(3, 301, Some(899), Some(Refusal::TooManyRules))];
+        let page = [
+            request(1, 300, Some(900), None),
+            request(3, 301, Some(899), Some(Refusal::TooManyPermissionEntries)),
+        ];
         assert_eq!(encode_requests(&page), repeatable.concat());
     }
 

@@ -47,7 +47,7 @@ pub struct OpenMessage {
     pub bytes: u32,
     /// The session that got the latest delivery, or `None` if a pull did.
     pub connection_id: Option<ConnectionId>,
-    /// The step that the message waits for.
+    /// The message's state.
     pub state: OpenState,
 }
 
@@ -63,7 +63,7 @@ impl OpenMessage {
     }
 }
 
-/// The step that an open message waits for.
+/// The state of an open message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OpenState {
     /// A worker has it.

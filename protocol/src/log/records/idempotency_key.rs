@@ -74,13 +74,13 @@ pub enum Refusal {
     UnknownConnection,
     /// The user has no session.
     UnknownUser,
-    /// The session has reached its limit of permission rules for individual groups.
-    TooManyRules,
+    /// The session has reached its limit of permission entries, each of which allows or denies one group.
+    TooManyPermissionEntries,
     /// A session would exceed its limit on the number of groups, or on the length of their names.
     TooManyGroups,
 }
 
-stored_enum!(Refusal, "refusal", [UnknownConnection, UnknownUser, TooManyRules, TooManyGroups]);
+stored_enum!(Refusal, "refusal", [UnknownConnection, UnknownUser, TooManyPermissionEntries, TooManyGroups]);
 
 impl IdempotencyKey {
     /// Returns true if the application has asked that every retry get the same response.

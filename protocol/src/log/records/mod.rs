@@ -9,10 +9,10 @@
 //! sequence ids depend on every record.
 //!
 //! Each family of records has one file with its types, conversions and size estimates: `session`, `message`,
-//! `transaction`, `stream`, `presence`, `subscription`, `ack_floor`, `webhook` and `cluster`. Records whose fields need no
-//! validation use the types that are generated from `log.proto`. To add a record, add it to `log.proto`, to
-//! its family and to [`Body`]. The compiler then reports every match that must handle it. A new record also
-//! raises [`RECORD_VERSION`].
+//! `transaction`, `stream`, `presence`, `subscription`, `ack_floor`, `webhook` and `cluster`. Records whose
+//! fields need no validation use the types that are generated from `log.proto`. To add a record, add it to
+//! `log.proto`, to its family and to [`Body`]. The compiler then reports every match that must handle it. A
+//! new record also raises [`RECORD_VERSION`].
 
 #![deny(clippy::wildcard_enum_match_arm, reason = "a new record must not get a default by accident")]
 
@@ -366,8 +366,9 @@ pub struct BodyInfo {
 pub enum ReserveClass {
     /// Refused when the log is full.
     Ordinary,
-    /// May use half of the reserve. Such a record lets workers drain a backlog that fills the log.
-    Draining,
+    /// May use half of the reserve. Such a record delivers or settles a subscription's messages, or adds a
+    /// worker. Without these records, a backlog that fills the log could never shrink.
+    Worker,
     /// Accepted until the log exceeds its size limit by a fixed reserve. Such a record starts a gateway, ends
     /// or moves sessions, ends a stream, revokes a permission, changes the hub's level, rules or producers,
     /// or frees space.
@@ -389,7 +390,7 @@ impl Body {
     /// Returns the record's name, format version, and treatment when the log is full.
     #[inline]
     pub fn info(&self) -> BodyInfo {
-        use ReserveClass::{Draining, Essential, Ordinary, Unconditional};
+        use ReserveClass::{Essential, Ordinary, Unconditional, Worker};
         let join_version = |rewind: &Option<Box<RewindPlan>>| if rewind.is_some() { 4 } else { 1 };
         let (name, version, class) = match self {
             Self::Booted { .. } => ("boots", 1, Essential),
@@ -428,14 +429,14 @@ impl Body {
             Self::Transaction(Transaction { settlements, advanced: None, .. }) if settlements.is_empty() => {
                 ("transactions", 3, Ordinary)
             }
-            Self::Transaction(_) => ("settlements and dead letters", 5, Draining),
+            Self::Transaction(_) => ("settlements and dead letters", 5, Worker),
             Self::HistoryDeleted(_) => ("deletions of history", 4, Essential),
             Self::Streamed(streamed) if streamed.is_end() => ("stream ends", 4, Essential),
             Self::Streamed(_) => ("stream starts and parts", 4, Ordinary),
             Self::Subscription(_) => ("changes of subscriptions", 5, Essential),
-            Self::Worker(WorkerChange::Join { .. }) => ("workers joined", 5, Draining),
+            Self::Worker(WorkerChange::Join { .. }) => ("workers joined", 5, Worker),
             Self::Worker(_) => ("workers left", 5, Essential),
-            Self::Assigned(_) => ("deliveries to workers", 5, Draining),
+            Self::Assigned(_) => ("deliveries to workers", 5, Worker),
             Self::Advanced(_) => ("advances of subscriptions", 5, Essential),
         };
         BodyInfo { name, version, class }

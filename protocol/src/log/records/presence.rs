@@ -91,9 +91,9 @@ pub struct NotificationsSent {
     /// is ignored if the group is in that state already.
     pub changes_suspension: bool,
     /// The notifications to remove from the queue for companion groups.
-    pub for_messages: Vec<NotificationKey>,
+    pub removed_for_watchers: Vec<NotificationKey>,
     /// The notifications to remove from the queue for event handlers.
-    pub for_handlers: Vec<NotificationKey>,
+    pub removed_for_handlers: Vec<NotificationKey>,
 }
 
 /// A message about a watched group's members.
@@ -132,7 +132,7 @@ impl NotificationsSent {
     }
 
     pub(super) fn size(&self) -> Size {
-        let keys = self.for_messages.iter().chain(&self.for_handlers);
+        let keys = self.removed_for_watchers.iter().chain(&self.removed_for_handlers);
         let size = keys.fold(Size::default(), |size, key| {
             size.add_field(key.connection_id.as_str().len() + ENCODED_NUMBERS_BYTES)
                 .add_memory(size_of_val(key))
@@ -164,8 +164,8 @@ impl From<&NotificationsSent> for stored::NotificationsSent {
         Self {
             messages: sent.messages.iter().map(message).collect(),
             changes_suspension: sent.changes_suspension,
-            for_messages: sent.for_messages.iter().map(key).collect(),
-            for_handlers: sent.for_handlers.iter().map(key).collect(),
+            removed_for_watchers: sent.removed_for_watchers.iter().map(key).collect(),
+            removed_for_handlers: sent.removed_for_handlers.iter().map(key).collect(),
         }
     }
 }
@@ -191,8 +191,8 @@ impl TryFrom<stored::NotificationsSent> for NotificationsSent {
         Ok(Self {
             messages: sent.messages.into_iter().map(message).collect::<Result<_, RecordError>>()?,
             changes_suspension: sent.changes_suspension,
-            for_messages: sent.for_messages.iter().map(key).collect(),
-            for_handlers: sent.for_handlers.iter().map(key).collect(),
+            removed_for_watchers: sent.removed_for_watchers.iter().map(key).collect(),
+            removed_for_handlers: sent.removed_for_handlers.iter().map(key).collect(),
         })
     }
 }

@@ -92,7 +92,7 @@ pub struct SubscriptionChange {
     pub name: SubscriptionName,
     /// The new settings, or `None` to delete the subscription.
     pub settings: Option<SubscriptionSettings>,
-    /// Counts only if the record creates the subscription.
+    /// The place at which the subscription starts. Ignored if it exists already.
     pub start: SubscriptionStart,
 }
 
@@ -173,12 +173,12 @@ pub struct QueuedMessage {
 pub struct Advanced {
     /// The subscription.
     pub subscription: SubscriptionName,
-    /// As in [`Assigned`].
+    /// The offset of the leader's last record for the subscription. See [`Assigned::previous`].
     pub previous: Offset,
-    /// The leases that last until this time at most count as abandoned. A renewal that reaches the log first
+    /// The leases that end at or before this time are abandoned. A renewal that reaches the log first
     /// therefore wins.
     pub expired_through: Time,
-    /// Open messages, and then the next waiting messages.
+    /// The messages to remove from the subscription: open ones first, and then the next waiting ones.
     pub ended: Vec<MessageRef>,
     /// The cursor moves at least this far.
     pub cursor: MessageRef,

@@ -1,4 +1,5 @@
-//! Charges state to one of the shares that come on top of the memory budget (R9).
+//! Charges memory to a *share*: a separate allowance, in addition to the memory budget, for hub-wide state,
+//! history or pending notifications (R9).
 
 use std::sync::Arc;
 

@@ -4,9 +4,9 @@
 //! (`webpubsub.sendToGroup`), for one group (`webpubsub.sendToGroup.lobby`), or for a wildcard pattern
 //! (`webpubsub.sendToGroups.room-*`).
 //!
-//! A *literal* rule allows or denies one named group. It comes from a role, or from the application's grant
-//! or revocation at run time. Literal rules take precedence. If a group has no literal rule, a request needs
-//! a role for all groups or a matching wildcard pattern.
+//! A *permission entry*, or *literal*, allows or denies one named group. It comes from a role, or from the
+//! application's grant or revocation at run time. Entries take precedence. If a group has no entry, a
+//! request needs a role for all groups or a matching wildcard pattern.
 
 mod pattern;
 mod subscriptions;
@@ -21,12 +21,12 @@ pub use pattern::GroupPattern;
 use pattern::any_matches;
 use subscriptions::SubscriptionAccess;
 
-/// The error returned when a permission rule cannot be changed.
+/// The error returned when a permission cannot be changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PermissionError {
-    /// The session already has [`PERMISSION_LITERALS_MAX`] literal rules for this permission.
+    /// The session already has [`PERMISSION_LITERALS_MAX`] entries for this permission.
     #[error("the connection has {PERMISSION_LITERALS_MAX} literal rules for this permission")]
-    TooManyRules,
+    TooManyPermissionEntries,
 }
 
 /// A session's rules for the two group permissions (joining or leaving, and sending), and its access to
@@ -42,9 +42,9 @@ pub struct Permissions {
 /// The rules for one permission.
 #[derive(Debug, Default)]
 struct Rules {
-    /// True if a role grants the permission for all groups. A literal rule can still deny a group.
+    /// True if a role grants the permission for all groups. An entry can still deny a group.
     allows_all: bool,
-    /// Boxed, because most sessions have no patterns or literal rules.
+    /// Boxed, because most sessions have no patterns or entries.
     group_rules: Option<Box<GroupRules>>,
 }
 
@@ -58,11 +58,11 @@ struct GroupRules {
     name_bytes: usize,
 }
 
-/// The approximate memory of a literal rule in bytes, excluding the text of its group's name.
+/// The approximate memory of an entry in bytes, excluding the text of its group's name.
 const LITERAL_BYTES: usize = allocation_bytes(2 * size_of::<(GroupName, bool)>());
 
-/// Returns the approximate memory of a literal rule for this group, in bytes.
-pub fn rule_bytes(group: &GroupName) -> usize {
+/// Returns the approximate memory of an entry for this group, in bytes.
+pub fn permission_entry_bytes(group: &GroupName) -> usize {
     LITERAL_BYTES + group.as_str().len()
 }
 
@@ -162,13 +162,13 @@ impl Permissions {
         }
     }
 
-    /// Checks that a grant or revocation stays within the limit on literal rules. `pending` is the number of
-    /// changes to this permission that are not applied yet; each is assumed to add a rule. `allow` is true
+    /// Checks that a grant or revocation stays within the limit on entries. `pending` is the number of
+    /// changes to this permission that are not applied yet; each is assumed to add an entry. `allow` is true
     /// for a grant.
     ///
     /// # Errors
     ///
-    /// Returns `PermissionError::TooManyRules` if the change would add a rule beyond the limit.
+    /// Returns `PermissionError::TooManyPermissionEntries` if the change would add an entry beyond the limit.
     pub fn check_change(
         &self,
         permission: Permission,
@@ -177,20 +177,20 @@ impl Permissions {
         pending: usize,
     ) -> Result<(), PermissionError> {
         let rules = self.rules(permission);
-        let adds_a_rule = rules.literal(group).is_none() && rules.allows(group) != allow;
-        if adds_a_rule && rules.literals().len() + pending >= PERMISSION_LITERALS_MAX {
-            return Err(PermissionError::TooManyRules);
+        let adds_an_entry = rules.literal(group).is_none() && rules.allows(group) != allow;
+        if adds_an_entry && rules.literals().len() + pending >= PERMISSION_LITERALS_MAX {
+            return Err(PermissionError::TooManyPermissionEntries);
         }
         Ok(())
     }
 
-    /// Allows a group: removes any denial, and adds a literal rule unless a role for all groups or a pattern
+    /// Allows a group: removes any denial, and adds an entry unless a role for all groups or a pattern
     /// already allows the group.
     pub fn grant(&mut self, permission: Permission, group: &GroupName) {
         self.rules_mut(permission).set(group, true);
     }
 
-    /// Forbids a group: removes any literal rule, and adds a denial if a role for all groups or a pattern
+    /// Forbids a group: removes any entry, and adds a denial if a role for all groups or a pattern
     /// still allows the group.
     pub fn revoke(&mut self, permission: Permission, group: &GroupName) {
         self.rules_mut(permission).set(group, false);
@@ -247,7 +247,7 @@ impl Rules {
         self.group_rules.as_ref().map_or(&EMPTY, |rules| &rules.literals).iter()
     }
 
-    /// Returns the group's literal rule, if it has one: true allows, false denies.
+    /// Returns the group's entry, if it has one: true allows, false denies.
     fn literal(&self, group: &GroupName) -> Option<bool> {
         self.group_rules.as_ref()?.literals.get(group).copied()
     }
@@ -270,7 +270,7 @@ impl Rules {
         }
     }
 
-    /// Adds or replaces the group's literal rule.
+    /// Adds or replaces the group's entry.
     fn insert(&mut self, group: GroupName, allow: bool) {
         let bytes = group.as_str().len();
         let rules = self.group_rules.get_or_insert_default();
@@ -283,12 +283,12 @@ impl Rules {
         self.literal(group).unwrap_or_else(|| self.roles_allow(group))
     }
 
-    /// Returns true if a role for all groups or a pattern allows the group. Ignores literal rules.
+    /// Returns true if a role for all groups or a pattern allows the group. Ignores entries.
     fn roles_allow(&self, group: &GroupName) -> bool {
         self.allows_all || any_matches(self.patterns(), group.as_str())
     }
 
-    /// Allows or denies a group. A literal rule is kept only if `allow` differs from what `roles_allow`
+    /// Allows or denies a group. An entry is kept only if `allow` differs from what `roles_allow`
     /// returns for the group.
     fn set(&mut self, group: &GroupName, allow: bool) {
         if let Some(rules) = &mut self.group_rules
@@ -399,13 +399,13 @@ mod tests {
         let one_more = group(PERMISSION_LITERALS_MAX);
         assert_eq!(
             permissions.check_change(Permission::SendToGroup, &one_more, true, 0),
-            Err(PermissionError::TooManyRules)
+            Err(PermissionError::TooManyPermissionEntries)
         );
         permissions.revoke(Permission::SendToGroup, &group(0));
         assert_eq!(permissions.check_change(Permission::SendToGroup, &one_more, true, 0), Ok(()));
         assert_eq!(
             permissions.check_change(Permission::SendToGroup, &one_more, true, 1),
-            Err(PermissionError::TooManyRules)
+            Err(PermissionError::TooManyPermissionEntries)
         );
         assert_eq!(permissions.check_change(Permission::SendToGroup, &group(1), false, 1), Ok(()));
         assert_eq!(permissions.check_change(Permission::SendToGroup, &one_more, false, 0), Ok(()));

@@ -6,8 +6,8 @@
 //! publish that is next in order is not retried in time, the client is assumed not to retry, and the order is
 //! forgotten.
 //!
-//! A transaction that settles a delivery has no place in this order. It may be what makes space for the
-//! refused publishes.
+//! A transaction that settles a delivery is exempt from this order, because the refused publishes may be
+//! waiting for it to shrink a full backlog.
 //!
 //! This state is kept in memory only, because it arises when the log can't be written.
 
@@ -92,7 +92,8 @@ impl Attempt {
         Some(Self { ack_id, content_hash, batch_number })
     }
 
-    /// Returns an attempt that only its ack id identifies, for a client that never retries under another.
+    /// Returns this attempt, identified by its ack id alone. Use it for a client that always retries under
+    /// the same ack id.
     pub fn ignoring_content(self) -> Self {
         Self { content_hash: self.ack_id, ..self }
     }

@@ -1,7 +1,7 @@
 //! Validates the requests of a session that works for a subscription, and builds their records (R4).
 //!
-//! Whether a subscription exists or a lease is current is left to the fold. This gateway may lag behind the
-//! one that the client has heard it from.
+//! Whether a subscription exists or a lease is current is left to the fold. The client may have learned of it
+//! from a gateway that has read more of the log than this one.
 
 use crate::log::{Body, DeliveryId, SessionIdentity, Settlement, WorkerChange};
 use crate::session::{OutboxLimits, Permissions};

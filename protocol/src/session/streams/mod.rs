@@ -156,14 +156,18 @@ impl SessionStreams {
         }
     }
 
-    /// Returns true if an end is unconfirmed. A stream that ended before `since`, while another boot held the
-    /// session, is first marked as confirmed, so that its end is not reported.
-    pub fn has_unconfirmed_end(&mut self, since: Time) -> bool {
+    /// Marks the streams that ended before `time`, while another boot held the session, as confirmed, so that
+    /// their ends are not reported.
+    pub fn confirm_old_ends(&mut self, time: Time) {
         for ended in &mut self.ended {
-            if matches!(ended.report, Report::Unknown) && ended.stream.time < since {
+            if matches!(ended.report, Report::Unknown) && ended.stream.time < time {
                 ended.report = Report::Confirmed { repeats_until: None };
             }
         }
+    }
+
+    /// Returns true if a stream has ended, and the client may not have learned of that.
+    pub fn has_unconfirmed_end(&self) -> bool {
         self.ended.iter().any(|ended| !matches!(ended.report, Report::Confirmed { .. }))
     }
 

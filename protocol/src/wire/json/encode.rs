@@ -32,9 +32,9 @@ pub(in crate::wire) fn encode_message(message: &Message) -> SharedBody {
     SharedBody::json(object.content(message).finish())
 }
 
-/// Encodes a message as an element of a REST page of history, or of the response to a pull. `time` is the text
-/// of its publication time.
-pub fn encode_history_entry(message: &Message, time: &str) -> Bytes {
+/// Encodes a message as an element of a REST page of history, or of the response to a pull. `time` is the
+/// text of its publication time.
+pub fn encode_rest_message(message: &Message, time: &str) -> Bytes {
     let mut object = ObjectWriter { out: vec![b'{'] };
     object.string("time", time);
     // A page of history is about one group, whereas a subscription may have many.

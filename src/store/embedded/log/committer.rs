@@ -284,7 +284,7 @@ impl Committer {
         for append in std::mem::take(&mut self.appends) {
             let priority = match ReserveClass::of_all(&append.records) {
                 ReserveClass::Ordinary => Priority::Publish,
-                ReserveClass::Draining => Priority::Worker,
+                ReserveClass::Worker => Priority::Worker,
                 ReserveClass::Essential | ReserveClass::Unconditional => Priority::Essential,
             };
             match space.claim(priority, append.bytes) {

@@ -37,8 +37,8 @@ const BATCH_BYTES_MAX: usize = 256 << 10;
 /// limit of a log or queue.
 pub const RESERVE_BYTES: u64 = 64 << 20;
 
-/// The most bytes by which a subscription's copy of a message, for a worker or as a dead letter, is larger than
-/// the record that published it.
+/// A subscription copies a message into a new record, for a worker or as a dead letter. That record is at
+/// most this many bytes larger than the one that published the message.
 pub const COPY_OVERHEAD_BYTES: usize = 16 << 10;
 
 /// Returns the bytes that a record must leave unused of the largest NATS message. A message whose copy is too
@@ -55,7 +55,7 @@ fn copy_overhead(body: &Body) -> usize {
 pub fn fits_reserve(body: &Body, excess: u64) -> bool {
     match body.info().class {
         ReserveClass::Ordinary => false,
-        ReserveClass::Draining => excess < RESERVE_BYTES / 2,
+        ReserveClass::Worker => excess < RESERVE_BYTES / 2,
         ReserveClass::Essential => excess < RESERVE_BYTES,
         ReserveClass::Unconditional => true,
     }
@@ -116,7 +116,7 @@ impl Append {
         let priority = match ReserveClass::of_all(&self.records) {
             _ if !self.is_unsent() => return Ok(()),
             ReserveClass::Ordinary => Priority::Publish,
-            ReserveClass::Draining => Priority::Worker,
+            ReserveClass::Worker => Priority::Worker,
             ReserveClass::Essential => Priority::Session,
             ReserveClass::Unconditional => return Ok(()),
         };

@@ -255,7 +255,7 @@ mod tests {
                 &repeatable(id, id as u64),
                 Offset(0),
                 Time(id as u64),
-                Some(Refusal::TooManyRules),
+                Some(Refusal::TooManyPermissionEntries),
             );
         }
         let page = |page: RequestPage| window.pages()[page.kind as usize].page(page.number).cloned();
@@ -264,7 +264,7 @@ mod tests {
         assert_eq!(restored.look_up(&key(2, 2), Time(9)), DUPLICATE);
         assert_eq!(
             restored.look_up(&repeatable(2, 2), Time(9)),
-            Lookup::Duplicate(Some(Refusal::TooManyRules))
+            Lookup::Duplicate(Some(Refusal::TooManyPermissionEntries))
         );
         assert_eq!(restored.look_up(&repeatable(1, 1), Time(9)), Lookup::OutcomeUnknown);
     }

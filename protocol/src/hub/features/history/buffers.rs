@@ -58,8 +58,9 @@ pub struct History {
     message_count: usize,
     /// The size of the messages, as counted against `history_bytes_max`.
     message_bytes: usize,
-    /// A group without a buffer may have lost messages up to this mark, but none after it.
-    floor: Mark,
+    /// Stands in for the last pruned message of a group without a buffer. Such a group may have lost messages
+    /// up to this mark, but none after it.
+    default_pruned_mark: Mark,
     /// The mark of the hub's last message, whether or not history has kept it.
     last_message: Mark,
     /// The offset of the last message that was pruned to stay within `history_bytes_max`.
@@ -132,8 +133,8 @@ impl<'a> HistoryView<'a> {
 impl History {
     /// Restores the history from a checkpoint. Returns `None` if a page is missing or inconsistent.
     pub fn restore(stored: &HistoryCheckpoint, pages: &StoredHistoryPages, rules: &HubRules) -> Option<Self> {
-        let HistoryCheckpoint { floor, last_message, evicted_through, .. } = *stored;
-        let mut history = Self { floor, last_message, evicted_through, ..Self::default() };
+        let HistoryCheckpoint { default_pruned_mark, last_message, evicted_through, .. } = *stored;
+        let mut history = Self { default_pruned_mark, last_message, evicted_through, ..Self::default() };
         for (id, removed) in &stored.pages {
             let items = pages.get(id)?.iter().map(|item| (item.clone(), item.as_ref().map_or(0, item_bytes)));
             for (number, item, bytes) in history.pages.restore(*id, removed, items)? {
@@ -158,8 +159,13 @@ impl History {
 
     /// Returns the state in checkpoint form, without the items of the pages.
     pub fn to_checkpoint(&self) -> HistoryCheckpoint {
-        let Self { floor, last_message, evicted_through, .. } = *self;
-        HistoryCheckpoint { floor, last_message, evicted_through, pages: self.pages.to_checkpoint() }
+        let Self { default_pruned_mark, last_message, evicted_through, .. } = *self;
+        HistoryCheckpoint {
+            default_pruned_mark,
+            last_message,
+            evicted_through,
+            pages: self.pages.to_checkpoint(),
+        }
     }
 
     /// Returns the pages, for a checkpoint to share.
@@ -222,7 +228,10 @@ impl History {
                 let pruned = entries.get(expired).map(|(_, oldest)| oldest.previous);
                 (entries.range(expired..), pruned.or(entries.back().map(|(_, last)| last.mark()))?)
             }
-            None => (vec_deque::Iter::default(), self.empty.get(group).map_or(self.floor, |(_, mark)| *mark)),
+            None => (
+                vec_deque::Iter::default(),
+                self.empty.get(group).map_or(self.default_pruned_mark, |(_, mark)| *mark),
+            ),
         };
         let has_evicted = (Offset(1)..=self.evicted_through).contains(&pruned.offset)
             && expiry(pruned.time, rule) > time
@@ -245,7 +254,7 @@ impl History {
             // The payload may share a buffer of unknown size, which `history_bytes_max` does not count.
             message.payload.bytes = unshare(message.payload.bytes, usize::MAX);
             let message_ref = MessageRef { offset: mark.offset, part };
-            let (time, previous) = (mark.time, self.floor);
+            let (time, previous) = (mark.time, self.default_pruned_mark);
             self.push(
                 group,
                 HistoryMessage { message_ref, message, published_at, expires_at, time, previous },
@@ -304,7 +313,7 @@ impl History {
         if patterns(old) != patterns(new) {
             // A group may have just got its first rule. None of its earlier messages were kept, so they count
             // as pruned.
-            self.floor = self.last_message;
+            self.default_pruned_mark = self.last_message;
         }
         if !self.buffers.is_empty() || !self.empty.is_empty() {
             (self.adapt_from, self.last_expiry) = (Some(Bound::Unbounded), Time(0));
@@ -343,7 +352,10 @@ impl History {
         } else if let Some((_, group)) = self.empty_queue.first().cloned()
             && let Some(Mark { offset, time }) = self.remove_empty(&group)
         {
-            self.floor = Mark { offset: self.floor.offset.max(offset), time: self.floor.time.max(time) };
+            self.default_pruned_mark = Mark {
+                offset: self.default_pruned_mark.offset.max(offset),
+                time: self.default_pruned_mark.time.max(time),
+            };
         }
     }
 

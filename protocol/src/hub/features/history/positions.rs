@@ -46,7 +46,7 @@ pub fn outcome(ctx: &LiveContext, body: &Body, offset: Offset) -> CommandOutcome
         && groups.iter().any(has_history)
     {
         let receipts = ctx.sessions.key_of(id).and_then(|key| ctx.sessions[key].receipts.as_ref());
-        receipts.and_then(|receipts| receipts.other_at(offset)?.rewind)
+        receipts.and_then(|receipts| receipts.join_without_ack_at(offset)?.rewind)
     } else if let RecordClass::Delivery(source) = classify(body)
         && source
             .group_parts()

@@ -46,7 +46,10 @@ fn deliver(ctx: &mut ApplyContext, key: SessionKey, plan: &RewindPlan, groups: &
         _ => is_opened && plan.start.is_some(),
     };
     if has_other_receipt {
-        session.receipts.get_or_insert_default().insert_other(Receipt { offset, rewind: Some(outcome) });
+        session
+            .receipts
+            .get_or_insert_default()
+            .insert_join_without_ack(Receipt { offset, rewind: Some(outcome) });
         session.charge_state();
     }
     if record.key.ack.is_some() && outcome.rewound > 0 {

@@ -21,18 +21,19 @@ const SWEEP_DELAY_MS: u64 = 5_000;
 /// The minimum interval between two sweeps, in milliseconds.
 const SWEEP_INTERVAL_MS: u64 = 1_000;
 
-/// Charges a shard's message ids, producers and open streams to the memory budget, and frees the expired ids
-/// of an idle hub by appending empty `Report` records. The fold's time advances only with records, so an idle
-/// hub would otherwise keep those ids forever.
+/// Maintains the hub-wide state that publishes are checked against: message ids, producers and open streams.
+/// Charges it to the memory budget, and frees the expired ids of an idle hub by appending empty `Report`
+/// records. The fold's time advances only with records, so an idle hub would otherwise keep those ids
+/// forever.
 #[derive(Debug)]
-pub struct MessageIdUpkeep {
+pub struct PublishStateUpkeep {
     charge: ShareCharge,
     /// The number of ids evicted before their expiry, as of the last update of the statistics.
     reported_evictions: u64,
     has_timer: bool,
 }
 
-impl MessageIdUpkeep {
+impl PublishStateUpkeep {
     pub fn new(budget: &Arc<MemoryBudget>) -> Self {
         Self { charge: ShareCharge::hub_state(budget), reported_evictions: 0, has_timer: false }
     }

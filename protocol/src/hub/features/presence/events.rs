@@ -51,12 +51,12 @@ impl EventSender {
         if self.is_appending {
             return;
         }
-        let mut for_handlers = self.take_dropped(ctx, queue);
-        let room = NOTIFICATIONS_PER_RECORD_MAX - for_handlers.len();
-        for_handlers.extend(std::iter::from_fn(|| self.done.pop_first()).take(room));
-        if !for_handlers.is_empty() {
+        let mut removed_for_handlers = self.take_dropped(ctx, queue);
+        let room = NOTIFICATIONS_PER_RECORD_MAX - removed_for_handlers.len();
+        removed_for_handlers.extend(std::iter::from_fn(|| self.done.pop_first()).take(room));
+        if !removed_for_handlers.is_empty() {
             self.is_appending = true;
-            let sent = NotificationsSent { for_handlers, ..NotificationsSent::default() };
+            let sent = NotificationsSent { removed_for_handlers, ..NotificationsSent::default() };
             ctx.propose(Body::NotificationsSent(sent), Purpose::Background);
         }
     }

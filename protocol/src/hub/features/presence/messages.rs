@@ -195,7 +195,7 @@ impl RecordBuilder<'_> {
         for entry in entries.take_while(|entry| entry.notification.offset <= self.at) {
             let (key, group, kind) =
                 (entry.notification.key(), &entry.notification.group, entry.notification.kind);
-            let is_first = sent.for_messages.is_empty();
+            let is_first = sent.removed_for_watchers.is_empty();
             let is_suspended = self.ctx.state.suspended_groups().contains(group);
             // A notification is outdated if its group has since been suspended or resumed. The watchers were
             // told of that change, so it needs no message.
@@ -223,14 +223,14 @@ impl RecordBuilder<'_> {
                 lists.insert(group, sent.messages.len());
             }
             sent.messages.extend(message);
-            sent.for_messages.push(key);
+            sent.removed_for_watchers.push(key);
         }
         for PresenceMessage { recipients, .. } in &mut sent.messages {
             // A watcher may be owed the list twice, as when it joins just before the rules change.
             recipients.sort_unstable();
             recipients.dedup();
         }
-        (!sent.for_messages.is_empty()).then_some(sent)
+        (!sent.removed_for_watchers.is_empty()).then_some(sent)
     }
 
     /// Returns the message for a notification. Returns `None` if the message is too large, which only a very

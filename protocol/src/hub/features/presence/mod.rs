@@ -42,24 +42,24 @@ use queue::Queue;
 #[derive(Debug)]
 pub struct Presence {
     /// The notifications for companion groups.
-    for_messages: Queue,
+    watcher_queue: Queue,
     /// The notifications for event handlers.
-    for_handlers: Queue,
+    handler_queue: Queue,
     message_sender: MessageSender,
     event_sender: EventSender,
     /// Set once the shard has had a notification or a presence rule. Until then, `after_batch` does nothing.
     is_used: bool,
-    /// The memory of `for_messages` and of the suspended groups.
+    /// The memory of `watcher_queue` and of the suspended groups.
     hub_state_charge: ShareCharge,
-    /// The memory of `for_handlers`.
+    /// The memory of `handler_queue`.
     notification_charge: ShareCharge,
 }
 
 impl Presence {
     pub fn new(budget: &Arc<MemoryBudget>) -> Self {
         Self {
-            for_messages: Queue::default(),
-            for_handlers: Queue::default(),
+            watcher_queue: Queue::default(),
+            handler_queue: Queue::default(),
             message_sender: MessageSender::default(),
             event_sender: EventSender::default(),
             is_used: false,
@@ -76,11 +76,11 @@ impl Presence {
 
     /// Returns the number of notifications for event handlers.
     pub fn pending_events(&self) -> usize {
-        self.for_handlers.len()
+        self.handler_queue.len()
     }
 
     pub fn is_idle(&self) -> bool {
-        self.for_messages.len() + self.for_handlers.len() == 0
+        self.watcher_queue.len() + self.handler_queue.len() == 0
     }
 
     /// Makes the notifications for the joins and leaves of a record, and for the sessions that it has opened
@@ -116,7 +116,7 @@ impl Presence {
     fn notify(&mut self, ctx: &ApplyContext, subject: &EventSubject, group: &GroupName, kind: PresenceKind) {
         let (rules, is_join) = (ctx.rules(), kind == PresenceKind::Joined);
         if rules.has_presence_event(group.as_str(), is_join) {
-            self.for_handlers.push(notification(ctx, subject.clone(), group, kind), None);
+            self.handler_queue.push(notification(ctx, subject.clone(), group, kind), None);
             self.is_used = true;
         }
         if rules.presence_rule(group.as_str()).is_some() {
@@ -143,7 +143,7 @@ impl Presence {
     ) {
         // Messages don't use the connection state, which may be large.
         let subject = EventSubject { identity: subject.identity.clone(), state: None };
-        self.for_messages.push(notification(ctx, subject, group, kind), members);
+        self.watcher_queue.push(notification(ctx, subject, group, kind), members);
         self.is_used = true;
     }
 
@@ -169,8 +169,8 @@ impl Presence {
     /// notifications. The watchers of a group that it resumes have missed changes, and get a new list.
     pub fn finish_bulk(&mut self, ctx: &ApplyContext) {
         let Body::NotificationsSent(sent) = &ctx.record.body else { return };
-        sent.for_messages.iter().for_each(|key| self.for_messages.remove(key));
-        sent.for_handlers.iter().for_each(|key| self.for_handlers.remove(key));
+        sent.removed_for_watchers.iter().for_each(|key| self.watcher_queue.remove(key));
+        sent.removed_for_handlers.iter().for_each(|key| self.handler_queue.remove(key));
         match sent.messages.first().filter(|_| sent.changes_suspension) {
             // Members may have left while the record was in flight.
             Some(message) if message.is_suspended => self.message_sender.consider_resuming(&message.group),
@@ -190,26 +190,26 @@ impl Presence {
 
     fn charge_and_send(&mut self, ctx: &mut LiveContext, applied: Option<Offset>) {
         self.is_used = true;
-        let hub_state_bytes = self.for_messages.bytes() + ctx.state.suspended_groups().memory_bytes();
+        let hub_state_bytes = self.watcher_queue.bytes() + ctx.state.suspended_groups().memory_bytes();
         self.hub_state_charge.set(hub_state_bytes);
-        self.notification_charge.set(self.for_handlers.bytes());
+        self.notification_charge.set(self.handler_queue.bytes());
         if let Some(applied) = applied.filter(|_| ctx.role.leads(ctx.state)) {
             self.message_sender.on_applied(ctx, applied);
-            self.message_sender.send(ctx, &self.for_messages);
-            self.event_sender.send(ctx, &self.for_handlers);
+            self.message_sender.send(ctx, &self.watcher_queue);
+            self.event_sender.send(ctx, &self.handler_queue);
         }
     }
 
     /// Sends the messages that had to wait for the hub's other shards.
     pub fn on_timer(&mut self, ctx: &mut LiveContext) {
-        self.message_sender.on_timer(ctx, &self.for_messages);
+        self.message_sender.on_timer(ctx, &self.watcher_queue);
     }
 
     /// Continues after the events of these notifications are done: they need no further attempt.
     pub fn on_events_done(&mut self, ctx: &mut LiveContext, keys: Vec<NotificationKey>) {
         if ctx.role.leads(ctx.state) {
-            keys.into_iter().for_each(|key| self.event_sender.on_done(ctx, &self.for_handlers, key));
-            self.event_sender.send(ctx, &self.for_handlers);
+            keys.into_iter().for_each(|key| self.event_sender.on_done(ctx, &self.handler_queue, key));
+            self.event_sender.send(ctx, &self.handler_queue);
         }
     }
 
@@ -218,7 +218,7 @@ impl Presence {
     #[inline]
     pub fn on_resolved(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
         let Body::NotificationsSent(sent) = &validated.record.body else { return };
-        if !sent.for_handlers.is_empty() {
+        if !sent.removed_for_handlers.is_empty() {
             return self.event_sender.on_resolved();
         }
         self.message_sender.on_resolved();
@@ -230,19 +230,19 @@ impl Presence {
 
     /// Returns the chunks that have notifications. A chunk may be repeated.
     pub fn chunks(&self) -> impl Iterator<Item = u16> {
-        self.for_messages.chunks().chain(self.for_handlers.chunks())
+        self.watcher_queue.chunks().chain(self.handler_queue.chunks())
     }
 
     /// Adds the notifications in `chunk` to that chunk's checkpoint.
     pub fn checkpoint(&self, chunk: u16, checkpoint: &mut ChunkCheckpoint) {
-        checkpoint.presence_messages = self.for_messages.in_chunk(chunk).cloned().collect();
-        checkpoint.presence_events = self.for_handlers.in_chunk(chunk).cloned().collect();
+        checkpoint.presence_messages = self.watcher_queue.in_chunk(chunk).cloned().collect();
+        checkpoint.presence_events = self.handler_queue.in_chunk(chunk).cloned().collect();
     }
 
     /// Takes the notifications out of a chunk's checkpoint.
     pub fn restore(&mut self, checkpoint: &mut ChunkCheckpoint) {
-        checkpoint.presence_messages.drain(..).for_each(|stored| self.for_messages.insert(stored, None));
-        checkpoint.presence_events.drain(..).for_each(|stored| self.for_handlers.insert(stored, None));
+        checkpoint.presence_messages.drain(..).for_each(|stored| self.watcher_queue.insert(stored, None));
+        checkpoint.presence_events.drain(..).for_each(|stored| self.handler_queue.insert(stored, None));
         self.is_used |= !self.is_idle();
     }
 }

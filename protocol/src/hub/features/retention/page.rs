@@ -50,14 +50,14 @@ pub struct Cursor {
     /// The position of `progress.next`, which binds the cursor to the log's epoch.
     position: Position,
     progress: Progress,
-    /// The current time of the previous page. The next one may be read at a gateway whose clock is behind,
-    /// and must not list a message that the search for the last messages has passed over as expired.
+    /// The hub's time when the previous page was read. The next page may be read at a gateway whose clock is
+    /// behind. It must not list a message that the backward search has already skipped as expired.
     now: Time,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Progress {
-    /// The next message to look at, which need not exist. While `missing` is not 0, the listing searches
+    /// The next message to look at, which need not exist. While `left_to_find` is not 0, the listing searches
     /// backwards from here for its first message.
     next: MessageRef,
     /// Messages before this time are skipped, until the listing has its first message. `None` after that, and
@@ -65,7 +65,7 @@ struct Progress {
     /// while this is set, and fails otherwise.
     since: Option<Time>,
     /// For [`PageStart::Last`], the number of messages that the backward search must still find. Otherwise 0.
-    missing: u32,
+    left_to_find: u32,
     /// The last offset of the listing.
     until: Offset,
 }
@@ -73,14 +73,15 @@ struct Progress {
 impl Cursor {
     /// Parses the text that `Display` writes.
     pub fn parse(text: &str) -> Option<Self> {
-        let [position, part, since, missing, until, now] = text.split(':').collect::<Vec<_>>()[..] else {
+        let [position, part, since, left_to_find, until, now] = text.split(':').collect::<Vec<_>>()[..]
+        else {
             return None;
         };
         let position = Position::parse(position)?;
         let progress = Progress {
             next: MessageRef { offset: position.revision(), part: part.parse().ok()? },
             since: if since.is_empty() { None } else { Some(Time(since.parse().ok()?)) },
-            missing: missing.parse().ok()?,
+            left_to_find: left_to_find.parse().ok()?,
             until: Offset(until.parse().ok()?),
         };
         Some(Self { position, progress, now: Time(now.parse().ok()?) })
@@ -89,9 +90,9 @@ impl Cursor {
 
 impl fmt::Display for Cursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Progress { next, since, missing, until } = self.progress;
+        let Progress { next, since, left_to_find, until } = self.progress;
         let since = since.map(|time| time.0.to_string()).unwrap_or_default();
-        write!(f, "{}:{}:{since}:{missing}:{}:{}", self.position, next.part, until.0, self.now.0)
+        write!(f, "{}:{}:{since}:{left_to_find}:{}:{}", self.position, next.part, until.0, self.now.0)
     }
 }
 
@@ -131,7 +132,7 @@ pub struct PageReader {
     progress: Progress,
     /// An offset that the log must have reached, or else the page's start is a position that never existed.
     /// For a position of another epoch, it is higher than any real offset.
-    presumed: Offset,
+    required_offset: Offset,
     /// The last offset of this page. The first call of `plan` sets it, so that new records can't keep the
     /// page from ending.
     end: Option<Offset>,
@@ -166,17 +167,17 @@ impl PageReader {
         let all = Progress {
             next: MessageRef::at(Offset(0)),
             since: Some(Time(0)),
-            missing: 0,
+            left_to_find: 0,
             until: Offset(u64::MAX),
         };
-        let (presumed, progress) = match start {
+        let (required_offset, progress) = match start {
             PageStart::After(position) => (
                 offset_of(position),
                 Progress { next: MessageRef::after(offset_of(position)), since: None, ..all },
             ),
             PageStart::Since(time) => (Offset(0), Progress { since: Some(time), ..all }),
-            PageStart::Last(missing) => {
-                (Offset(0), Progress { next: MessageRef::at(all.until), missing, ..all })
+            PageStart::Last(left_to_find) => {
+                (Offset(0), Progress { next: MessageRef::at(all.until), left_to_find, ..all })
             }
             PageStart::Continue(Cursor { position, progress, .. }) => (before(offset_of(position)), progress),
         };
@@ -187,7 +188,7 @@ impl PageReader {
             now,
             messages_max,
             progress,
-            presumed,
+            required_offset,
             end: None,
             first: Offset(0),
             trimmed_before: Offset(0),
@@ -232,7 +233,7 @@ impl PageReader {
         self.first = firsts.min().unwrap_or_default();
         let compacted = PageError::Compacted(Position::new(self.epoch, self.first));
         let applied = state.applied().unwrap_or_default();
-        if self.presumed > applied {
+        if self.required_offset > applied {
             return Err(compacted);
         }
         let end = *self.end.get_or_insert(applied.min(self.progress.until));
@@ -244,22 +245,22 @@ impl PageReader {
         };
 
         let progress = &mut self.progress;
-        if progress.missing > 0 {
+        if progress.left_to_find > 0 {
             (progress.until, progress.next) = (end, progress.next.min(MessageRef::after(end)));
             let top = progress.next;
             let older = buffered().rev().filter(|message| message.message_ref < top);
-            for message in older.take(progress.missing as usize) {
-                (progress.next, progress.missing) = (message.message_ref, progress.missing - 1);
+            for message in older.take(progress.left_to_find as usize) {
+                (progress.next, progress.left_to_find) = (message.message_ref, progress.left_to_find - 1);
             }
         }
-        if progress.missing > 0 {
+        if progress.left_to_find > 0 {
             let to = progress.next.min(buffer_start);
             progress.next = to;
             if let Some(log) = log.filter(|_| to > oldest) {
                 let from = MessageRef::at(log.offset_before(last_offset(to), SCAN_BYTES)).max(oldest);
                 return Ok(self.start_scan(log, from, to));
             }
-            progress.missing = 0;
+            progress.left_to_find = 0;
         }
 
         if let Some(since) = progress.since {
@@ -319,20 +320,20 @@ impl PageReader {
                 let Some((message, _)) = message.filter(|(_, expiry)| !is_expired(*expiry, self.now)) else {
                     continue;
                 };
-                if self.progress.missing > 0 {
+                if self.progress.left_to_find > 0 {
                     self.scan.found.push(message_ref);
                 } else if !self.push(message_ref, message, record.time) {
                     return false;
                 }
             }
         }
-        let Progress { next, missing, .. } = &mut self.progress;
-        if *missing == 0 {
+        let Progress { next, left_to_find, .. } = &mut self.progress;
+        if *left_to_find == 0 {
             *next = MessageRef::after(offset).min(to);
         } else if MessageRef::after(offset) >= to {
             let found = &self.scan.found;
-            *next = found.len().checked_sub(*missing as usize).map_or(from, |index| found[index]);
-            *missing = missing.saturating_sub(found.len() as u32);
+            *next = found.len().checked_sub(*left_to_find as usize).map_or(from, |index| found[index]);
+            *left_to_find = left_to_find.saturating_sub(found.len() as u32);
         }
         MessageRef::after(offset) < to
     }
@@ -362,7 +363,7 @@ impl PageReader {
     pub fn finish(self) -> HistoryPage {
         let Self { epoch, now, progress, messages, scanned_bytes, .. } = self;
         let end = self.end.unwrap_or_default();
-        let has_more = progress.missing > 0 || progress.next < MessageRef::after(end);
+        let has_more = progress.left_to_find > 0 || progress.next < MessageRef::after(end);
         let next =
             has_more.then(|| Cursor { position: Position::new(epoch, progress.next.offset), progress, now });
         let (first, end) = (Position::new(epoch, self.first), Position::new(epoch, end));

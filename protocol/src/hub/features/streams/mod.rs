@@ -96,7 +96,7 @@ impl StreamEnds {
             let open = ctx.state.streams().of(&stream.connection_id).get(&stream.id);
             if open.is_some_and(|open| Some(open.start_offset) == own_end) {
                 ctx.sessions[key].streams.get_or_insert_default().progress(&stream.id).is_ending = false;
-                review(ctx, key);
+                run_due_work(ctx, key);
             }
             return;
         }
@@ -104,7 +104,7 @@ impl StreamEnds {
         match change {
             StreamChange::Parts(_) => {}
             StreamChange::Start => {
-                review(ctx, key);
+                run_due_work(ctx, key);
                 reply(ctx, key, ack());
             }
             StreamChange::End { .. } => {
@@ -117,7 +117,7 @@ impl StreamEnds {
                 if progress.owes_ack && progress.failure.is_none() {
                     reply(ctx, key, ack());
                 }
-                review(ctx, key);
+                run_due_work(ctx, key);
             }
         }
     }
@@ -166,7 +166,7 @@ impl StreamEnds {
             for session in ctx.state.streams().sessions() {
                 let Some(key) = ctx.sessions.key_of(session) else { continue };
                 ctx.sessions[key].streams.get_or_insert_default().reset_idle_timeouts();
-                review(ctx, key);
+                run_due_work(ctx, key);
             }
         }
     }
@@ -194,14 +194,14 @@ impl StreamEnds {
                 propose_end(ctx, open, StreamError::new(ErrorName::IdleTimeout, message));
             }
         }
-        review(ctx, key);
+        run_due_work(ctx, key);
     }
 }
 
 /// Does the work that is due for a session's streams. Tells the client of their ends, proposes the end of
 /// each failed stream, and sets the timer for the next idle timeout or ping. Call it when a stream has
 /// started, ended or failed, and when the session has a new socket, holder or owner.
-pub fn review(ctx: &mut LiveContext, key: SessionKey) {
+pub fn run_due_work(ctx: &mut LiveContext, key: SessionKey) {
     let Some(session) = ctx.sessions.get(key) else { return };
     let open = ctx.state.streams().of(&session.identity.connection_id);
     if open.is_empty() && session.streams.is_none() {
@@ -236,7 +236,8 @@ fn update_socket(ctx: &mut LiveContext, key: SessionKey, has_open_streams: bool)
     let (streams, mut outbox) = (streams.get_or_insert_default(), outbox.lock());
     let socket = outbox.attached_socket()?;
     let retention_start = Time(ctx.now.0.saturating_sub(u64::from(*retention_seconds) * 1_000));
-    let has_streams = streams.has_unconfirmed_end(retention_start) || has_open_streams;
+    streams.confirm_old_ends(retention_start);
+    let has_streams = streams.has_unconfirmed_end() || has_open_streams;
     if let Some(token) = resume_token.take_if(|_| has_streams) {
         let SessionIdentity { connection_id, user_id, .. } = identity.clone();
         let connected = Downstream::Connected {
@@ -314,7 +315,7 @@ fn fail(
         progress.failure = Some(error);
         progress.reported_to = outbox.lock().attached_socket().filter(|_| !is_unconfirmed);
         reply(ctx, key, closed);
-        review(ctx, key);
+        run_due_work(ctx, key);
     }
 }
 

@@ -18,7 +18,8 @@ use crate::hub::apply::messages::MessageSource;
 use crate::log::{BacklogPolicy, Body, Offset, Proposer, Settlement};
 use crate::wire::{AckError, ErrorName, Outcome, SubscriptionName};
 
-/// The sizes of all backlogs are measured again after this many bytes of log, not for each publish (R15).
+/// The backlogs' sizes are measured whenever the log has grown by this many bytes. Measuring them for each
+/// publish would cost too much (R15).
 const MEASURE_INTERVAL_BYTES: u64 = 16 << 10;
 
 /// The refusal of a publish because of a subscription's backlog.
@@ -66,8 +67,9 @@ impl BacklogLimit {
 /// One shard's state for checking the limits.
 #[derive(Debug, Default)]
 pub struct Backpressure {
-    /// The admitted messages that may not be in the fold yet, oldest first. Each has the key counter of its
-    /// append's last record, and the creation offset of a subscription with a `backlog_max` that takes it.
+    /// The admitted messages that may not be in the fold yet, oldest first. There is one entry for each
+    /// message and each subscription with a `backlog_max` that takes it. The entry has the counter in the key
+    /// of the append's last record, and the subscription's id.
     in_flight: VecDeque<(u64, Offset)>,
     /// The subscriptions of the admitted messages whose append has not begun, one entry per message.
     admitted: Vec<Offset>,

@@ -31,7 +31,7 @@ pub struct Buffer {
     /// The first waiting messages, with none left out.
     head: Messages,
     gap: Option<Gap>,
-    /// The open messages that the last scan for them has found, to be delivered again or as dead letters.
+    /// Open messages that a scan has read back, so that they can be delivered again or become dead letters.
     open: Messages,
 }
 
@@ -78,8 +78,8 @@ impl Buffer {
         self.head.bytes + tail.map_or(0, |(_, tail)| tail.bytes) + self.open.bytes
     }
 
-    /// Returns true if the buffer can use a message that has just been published.
-    pub fn follows_log(&self) -> bool {
+    /// Returns true unless a gap reaches to the log's end. A new message would then be part of that gap.
+    pub fn accepts_new_messages(&self) -> bool {
         self.gap.as_ref().is_none_or(|gap| gap.tail.is_some())
     }
 

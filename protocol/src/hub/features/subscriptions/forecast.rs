@@ -1,8 +1,9 @@
 //! Predicts the capacity that this shard's records in flight will add to a subscription.
 //!
-//! The leader appends an `Assigned` record right behind them, without waiting to read them back. A completion
-//! and the next delivery then share one write to the store. A wrong prediction is harmless, because the fold
-//! leases only as many messages as it can.
+//! For example, a record that completes a message frees its worker. The leader appends an `Assigned` record
+//! right behind such records, without waiting to read them back. A completion and the next delivery then
+//! share one write to the store. A wrong prediction is harmless, because the fold leases only as many
+//! messages as it can.
 
 use std::collections::VecDeque;
 
@@ -15,8 +16,8 @@ use crate::wire::Outcome;
 pub struct Capacity {
     /// The number of messages that workers can take.
     pub credit: usize,
-    /// The number of messages that can be opened.
-    pub places: usize,
+    /// The number of further messages that `outstanding_max` allows to be open.
+    pub openable_count: usize,
 }
 
 /// The capacity that each record in flight will add to one subscription, by the counter in the record's key.
@@ -36,7 +37,7 @@ impl Forecast {
     pub fn total(&self) -> Capacity {
         self.0.iter().fold(Capacity::default(), |sum, (_, added)| Capacity {
             credit: sum.credit + added.credit,
-            places: sum.places + added.places,
+            openable_count: sum.openable_count + added.openable_count,
         })
     }
 }
@@ -46,7 +47,7 @@ pub fn predict(body: &Body, subscriptions: &Subscriptions, mut add: impl FnMut(O
     match body {
         Body::Worker(WorkerChange::Join { subscription, credit, .. }) => {
             if let Some(subscription) = subscriptions.get(subscription) {
-                add(subscription.created(), Capacity { credit: *credit as usize, places: 0 });
+                add(subscription.created(), Capacity { credit: *credit as usize, openable_count: 0 });
             }
         }
         // Other outcomes are left out: an abandoned message may have to be delivered before the next one.
@@ -59,7 +60,7 @@ pub fn predict(body: &Body, subscriptions: &Subscriptions, mut add: impl FnMut(O
                 {
                     let is_subscribed =
                         open.connection_id.as_ref().is_some_and(|id| subscription.workers.has_session(id));
-                    add(subscription.created(), Capacity { credit: is_subscribed.into(), places: 1 });
+                    add(subscription.created(), Capacity { credit: is_subscribed.into(), openable_count: 1 });
                 }
             }
         }

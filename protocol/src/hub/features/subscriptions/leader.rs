@@ -23,8 +23,8 @@ const APPENDING_BYTES_MAX: usize = 8 << 20;
 const BUFFER_BYTES_MAX: usize = 1 << 20;
 /// The memory that the buffers of a hub's subscriptions share equally, in bytes.
 const HUB_BUFFER_BYTES_MAX: usize = 8 << 20;
-/// The longest time for which leases don't expire after a start or an outage, in seconds. Workers need that
-/// time to reconnect and renew them.
+/// The maximum *grace period*, in seconds: the time after a start or an outage in which no lease expires.
+/// Workers need that time to reconnect and renew them.
 pub const EXPIRY_GRACE_SECONDS_MAX: u32 = 30;
 /// The backlog limits are checked whenever the log has grown by this many bytes.
 const BACKLOG_CHECK_BYTES: u64 = 64 << 10;
@@ -32,25 +32,25 @@ const BACKLOG_CHECK_BYTES: u64 = 64 << 10;
 /// The leader's state for all subscriptions of a hub. It is derived from the fold.
 #[derive(Debug)]
 pub struct Leader {
-    /// By subscription id.
-    duties: BTreeMap<Offset, Duty>,
+    /// The state for each subscription, by the subscription's id.
+    entries: BTreeMap<Offset, LeaderEntry>,
     /// The subscriptions for which something has changed since they were last planned.
     changed: BTreeSet<Offset>,
     /// The subscriptions that wait for their turn to scan.
     scan_queue: VecDeque<Offset>,
     scans_in_flight: usize,
-    /// The size of each subscription's record in flight, in bytes. The next is planned from the fold that
-    /// includes it.
+    /// The size of each subscription's record in flight, in bytes. A subscription has at most one, because
+    /// the next record is planned from its result.
     appending: BTreeMap<Offset, usize>,
     /// The sum of `appending`.
     appending_bytes: usize,
     /// The subscriptions that wait for `appending_bytes` to fall below its limit.
     append_queue: VecDeque<Offset>,
-    /// The counter in the key of this shard's last record that the forecasts include.
+    /// The forecasts include this shard's records up to this counter of their append keys.
     forecast_through: u64,
     /// This shard's records up to this counter are taken to be no longer in flight.
     resolved_through: u64,
-    /// The sum of the duties' `counted_bytes`.
+    /// The sum of the entries' `counted_bytes`.
     buffered_bytes: usize,
     /// The value of `HubState::applied_bytes` at the last check of the backlog limits.
     checked_bytes: u64,
@@ -58,22 +58,24 @@ pub struct Leader {
 
 /// The leader's state for one subscription.
 #[derive(Debug)]
-struct Duty {
+struct LeaderEntry {
     buffer: Buffer,
     /// The memory of `buffer` when the subscription was last planned, in bytes.
     counted_bytes: usize,
     forecast: Forecast,
-    /// The time at which this boot began to lead, or the log was last unavailable.
+    /// The start of the grace period: the time at which this boot began to lead, or the log was last
+    /// unavailable.
     available_since: Time,
     /// True while the subscription is in `Leader::append_queue`.
     is_queued: bool,
     is_scanning: bool,
     /// After a failed append or scan, the time of the next try.
     paused_until: Time,
+    /// The deadline of the subscription's timer, if it is set.
     deadline: Option<Time>,
 }
 
-impl Duty {
+impl LeaderEntry {
     fn new(subscription: &Subscription, now: Time) -> Self {
         Self {
             buffer: Buffer::new(subscription),
@@ -90,11 +92,11 @@ impl Duty {
 
 impl Leader {
     pub fn new(subscriptions: &Subscriptions, now: Time) -> Self {
-        let duties: BTreeMap<_, _> =
-            subscriptions.iter().map(|found| (found.created(), Duty::new(found, now))).collect();
+        let entries: BTreeMap<_, _> =
+            subscriptions.iter().map(|found| (found.created(), LeaderEntry::new(found, now))).collect();
         Self {
-            changed: duties.keys().copied().collect(),
-            duties,
+            changed: entries.keys().copied().collect(),
+            entries,
             scan_queue: VecDeque::new(),
             scans_in_flight: 0,
             appending: BTreeMap::new(),
@@ -108,7 +110,7 @@ impl Leader {
     }
 
     pub fn memory_bytes(&self) -> usize {
-        self.buffered_bytes + self.duties.len() * size_of::<Duty>()
+        self.buffered_bytes + self.entries.len() * size_of::<LeaderEntry>()
     }
 
     pub fn is_scanning(&self) -> bool {
@@ -118,7 +120,7 @@ impl Leader {
     /// Notes the subscriptions that a record has changed, and buffers its messages for them.
     pub fn on_validated(&mut self, ctx: &LiveContext, validated: &ValidatedRecord) {
         let Some(subscriptions) = ctx.state.subscriptions() else {
-            return self.changed.extend(self.duties.keys());
+            return self.changed.extend(self.entries.keys());
         };
         let (record, effects) = (&validated.record, subscriptions.last_record());
         if ctx.proposer.is_own_key(&record.key.append) {
@@ -128,21 +130,21 @@ impl Leader {
             if self.changed.insert(id)
                 && let Some(subscription) = subscriptions.by_id(id)
             {
-                self.duties.entry(id).or_insert_with(|| Duty::new(subscription, ctx.now));
+                self.entries.entry(id).or_insert_with(|| LeaderEntry::new(subscription, ctx.now));
             }
         }
         // A lease counts from its record's timestamp, so a stalled log may have used up much of it.
         if let Body::Assigned(assigned) = &record.body
             && ctx.now > record.time.plus_ms(u64::from(assigned.wait_seconds) * 1_000 / 2)
-            && let Some(duty) = effects.changed.first().and_then(|id| self.duties.get_mut(id))
+            && let Some(entry) = effects.changed.first().and_then(|id| self.entries.get_mut(id))
         {
-            duty.available_since = ctx.now;
+            entry.available_since = ctx.now;
         }
         let Some(source) = MessageSource::published_by(&record.body) else { return };
         for &(id, part) in &effects.received {
             let origin = MessageRef { offset: validated.offset, part };
-            if let Some(Duty { buffer, .. }) =
-                self.duties.get_mut(&id).filter(|duty| duty.buffer.follows_log())
+            if let Some(LeaderEntry { buffer, .. }) =
+                self.entries.get_mut(&id).filter(|entry| entry.buffer.accepts_new_messages())
                 && let Some(subscription) = subscriptions.by_id(id)
                 && let Some(message) = source.queued_message(origin, record.time)
             {
@@ -151,7 +153,7 @@ impl Leader {
                     && buffer.bytes() + message.memory_bytes() <= buffer_bytes_max(subscriptions);
                 let is_awaited = || {
                     buffer.bytes() == 0
-                        && subscription.free_places() > 0
+                        && subscription.openable_count() > 0
                         && subscription.workers.picker().pick(0).is_some()
                 };
                 let is_kept = fits || is_awaited();
@@ -164,26 +166,27 @@ impl Leader {
     /// a failure, the next record waits until `retry_at`.
     pub fn on_resolved(&mut self, id: Offset, retry_at: Time) {
         self.appending_bytes -= self.appending.remove(&id).unwrap_or(0);
-        if let Some(duty) = self.duties.get_mut(&id) {
-            duty.paused_until = duty.paused_until.max(retry_at);
+        if let Some(entry) = self.entries.get_mut(&id) {
+            entry.paused_until = entry.paused_until.max(retry_at);
             self.changed.insert(id);
         }
     }
 
     pub fn on_timer(&mut self, id: Offset) {
-        if let Some(duty) = self.duties.get_mut(&id) {
-            duty.deadline = None;
+        if let Some(entry) = self.entries.get_mut(&id) {
+            entry.deadline = None;
             self.changed.insert(id);
         }
     }
 
-    /// Starts the time anew in which no lease expires, because workers may have been unable to renew.
+    /// Restarts the *grace period*, in which no lease expires. Call it when workers may have been unable to
+    /// renew their leases.
     pub fn restart_grace(&mut self, now: Time) {
-        self.duties.values_mut().for_each(|duty| duty.available_since = now);
-        self.changed.extend(self.duties.keys());
+        self.entries.values_mut().for_each(|entry| entry.available_since = now);
+        self.changed.extend(self.entries.keys());
     }
 
-    /// Stops counting on the records in flight.
+    /// Drops the forecasts for the records in flight, because those records may have failed.
     pub fn discard_forecasts(&mut self) {
         self.resolved_through = self.resolved_through.max(self.forecast_through);
     }
@@ -191,7 +194,7 @@ impl Leader {
     /// Adds the records that this shard has proposed since the last call to the forecasts.
     fn update_forecasts(&mut self, ctx: &LiveContext) {
         let Some(subscriptions) = ctx.state.subscriptions() else { return };
-        let Self { duties, changed, forecast_through, .. } = self;
+        let Self { entries, changed, forecast_through, .. } = self;
         let known = *forecast_through;
         let newest_first = ctx.outputs.iter().rev().flat_map(|output| match output {
             Output::Append { records, .. } => records.iter().rev(),
@@ -201,7 +204,7 @@ impl Leader {
             let counter = record.key.append.counter;
             *forecast_through = counter.max(*forecast_through);
             forecast::predict(&record.body, subscriptions, |id, capacity| {
-                duties.get_mut(&id).into_iter().for_each(|duty| duty.forecast.add(counter, capacity));
+                entries.get_mut(&id).into_iter().for_each(|entry| entry.forecast.add(counter, capacity));
                 changed.insert(id);
             });
         }
@@ -211,17 +214,17 @@ impl Leader {
         self.scans_in_flight = self.scans_in_flight.saturating_sub(1);
         let id = scan.subscription;
         let subscription = ctx.state.subscriptions().and_then(|subscriptions| subscriptions.by_id(id));
-        let Some((duty, subscription)) = self.duties.get_mut(&id).zip(subscription) else { return };
+        let Some((entry, subscription)) = self.entries.get_mut(&id).zip(subscription) else { return };
         if !scan.is_complete() || (scan.wanted.is_some() && scan.messages.is_empty()) {
-            duty.paused_until = ctx.now.plus_ms(APPEND_RETRY_MS);
+            entry.paused_until = ctx.now.plus_ms(APPEND_RETRY_MS);
         }
         // A subscription that starts in the retained log does not get history that had been deleted by then.
         if let Some(log) = ctx.state.readable_log().filter(|_| scan.wanted.is_none()) {
             scan.messages
                 .retain(|message| !log.is_deleted_between(&message.group, message.origin.offset, id));
         }
-        duty.is_scanning = false;
-        duty.buffer.fill(scan, subscription);
+        entry.is_scanning = false;
+        entry.buffer.fill(scan, subscription);
         self.changed.insert(id);
     }
 
@@ -238,7 +241,7 @@ impl Leader {
         while self.appending_bytes < APPENDING_BYTES_MAX
             && let Some(id) = self.append_queue.pop_front()
         {
-            self.duties.entry(id).and_modify(|duty| duty.is_queued = false);
+            self.entries.entry(id).and_modify(|entry| entry.is_queued = false);
             self.serve(ctx, id, is_isolated);
         }
         while self.scans_in_flight < SCANS_MAX
@@ -254,34 +257,34 @@ impl Leader {
     /// Starts the record and the scan that one subscription needs next, or else sets its timer.
     fn serve(&mut self, ctx: &mut LiveContext, id: Offset, is_isolated: bool) {
         let (state, timer) = (ctx.state, Timer::Feature(FeatureTimer::Subscription(id)));
-        let Some(duty) = self.duties.get_mut(&id) else { return };
-        self.buffered_bytes -= duty.counted_bytes;
+        let Some(entry) = self.entries.get_mut(&id) else { return };
+        self.buffered_bytes -= entry.counted_bytes;
         let found = state.subscriptions().and_then(|all| Some((all, all.by_id(id)?, state.readable_log()?)));
         let Some((subscriptions, subscription, log)) = found else {
-            duty.deadline.into_iter().for_each(|deadline| ctx.timers.cancel(deadline, timer));
-            self.duties.remove(&id);
+            entry.deadline.into_iter().for_each(|deadline| ctx.timers.cancel(deadline, timer));
+            self.entries.remove(&id);
             return;
         };
-        duty.buffer.prune(subscription);
-        duty.forecast.remove_through(self.resolved_through);
-        duty.counted_bytes = duty.buffer.bytes();
-        self.buffered_bytes += duty.counted_bytes;
-        if duty.is_queued || self.appending.contains_key(&id) {
+        entry.buffer.prune(subscription);
+        entry.forecast.remove_through(self.resolved_through);
+        entry.counted_bytes = entry.buffer.bytes();
+        self.buffered_bytes += entry.counted_bytes;
+        if entry.is_queued || self.appending.contains_key(&id) {
             return;
         }
-        if ctx.now < duty.paused_until {
-            return ctx.timers.set_earlier(&mut duty.deadline, duty.paused_until, timer);
+        if ctx.now < entry.paused_until {
+            return ctx.timers.set_earlier(&mut entry.deadline, entry.paused_until, timer);
         }
         if self.appending_bytes >= APPENDING_BYTES_MAX {
-            duty.is_queued = true;
+            entry.is_queued = true;
             return self.append_queue.push_back(id);
         }
 
         let grace = subscription.settings().ack_wait_seconds.min(EXPIRY_GRACE_SECONDS_MAX);
-        let expiry_starts =
-            if is_isolated { Time(u64::MAX) } else { duty.available_since.plus_seconds(grace.into()) };
-        let Plan { record, missing, needs_waiting, deadline } =
-            Planner::new(ctx, subscription, &duty.buffer, duty.forecast.total(), expiry_starts).plan();
+        let grace_end =
+            if is_isolated { Time(u64::MAX) } else { entry.available_since.plus_seconds(grace.into()) };
+        let Plan { record, open_to_read, needs_refill, deadline } =
+            Planner::new(ctx, subscription, &entry.buffer, entry.forecast.total(), grace_end).plan();
         if let Some(body) = record {
             let bytes = body.encoded_bytes();
             self.appending.insert(id, bytes);
@@ -289,30 +292,30 @@ impl Leader {
             ctx.propose(body, Purpose::Subscription(id));
         }
         if let Some(deadline) = deadline.filter(|deadline| *deadline < Time(u64::MAX)) {
-            ctx.timers.set_earlier(&mut duty.deadline, deadline, timer);
+            ctx.timers.set_earlier(&mut entry.deadline, deadline, timer);
         }
 
-        // Even without workers, the first waiting message must be found: its age decides when retention ends
-        // it, and the log before it can be trimmed.
+        // Even without workers, the first waiting message must be found: its age decides when it becomes a
+        // dead letter, and the log before it can be trimmed.
         let bytes_max = buffer_bytes_max(subscriptions) / 2;
-        let is_refill = needs_waiting && duty.buffer.is_low(bytes_max);
-        let is_search = duty.buffer.is_low(1) && duty.buffer.first_published_at().is_none();
-        if duty.is_scanning || (missing.is_empty() && !is_refill && !is_search) {
+        let is_refill = needs_refill && entry.buffer.is_low(bytes_max);
+        let is_search = entry.buffer.is_low(1) && entry.buffer.first_published_at().is_none();
+        if entry.is_scanning || (open_to_read.is_empty() && !is_refill && !is_search) {
             return;
         }
         if self.scans_in_flight >= SCANS_MAX {
             return self.scan_queue.extend(Some(id).filter(|id| !self.scan_queue.contains(id)));
         }
-        let scan = match missing.first().copied().zip(missing.last().copied()) {
+        let scan = match open_to_read.first().copied().zip(open_to_read.last().copied()) {
             Some((first, last)) => {
                 let mut scan = LogScan::new(subscription, log, first, last.offset, bytes_max);
-                scan.wanted = Some(missing);
+                scan.wanted = Some(open_to_read);
                 Some(scan)
             }
-            None => duty.buffer.scan_gap(subscription, log, if is_refill { bytes_max } else { 0 }),
+            None => entry.buffer.scan_gap(subscription, log, if is_refill { bytes_max } else { 0 }),
         };
         if let Some(scan) = scan {
-            duty.is_scanning = true;
+            entry.is_scanning = true;
             self.scans_in_flight += 1;
             ctx.outputs.push_back(Output::Scan(Box::new(scan)));
         }

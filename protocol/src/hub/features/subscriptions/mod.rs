@@ -1,9 +1,9 @@
 //! Durable subscriptions: named queues over groups, with competing workers.
 //!
-//! A subscription stores no messages. It is a *cursor* into the hub's log, which is not trimmed past it (R13),
-//! and a short list of *open* messages. The leader reads the next messages and appends them again in an
-//! `Assigned` record. The fold *leases* each to a *worker*: a subscribed session, or a *pull* over HTTP. The
-//! worker *settles* its lease in a transaction, which is ignored unless the lease is still current.
+//! A subscription stores no messages. It is a *cursor* into the hub's log, which is not trimmed past it
+//! (R13), and a short list of *open* messages. The leader reads the next messages and appends them again in
+//! an `Assigned` record. The fold *leases* each to a *worker*: a subscribed session, or a *pull* over HTTP.
+//! The worker *settles* its lease in a transaction, which is ignored unless the lease is still current.
 //!
 //! The hub-wide state:
 //!
@@ -13,7 +13,8 @@
 //! The live side:
 //!
 //! * [`leader`]: appends the records that `plan` chooses: deliveries, expiries and `dead_letters`. It keeps
-//!   messages in a `buffer`, which a [`scan`] of the log fills. `forecast` saves it a write per delivery.
+//!   messages in a `buffer`, which a [`scan`] of the log fills. `forecast` lets a settlement and the next
+//!   delivery share one write.
 //! * [`pulls`]: answers the application's pulls.
 //! * [`sockets`]: removes a session's workers when its socket ends.
 //! * [`backpressure`]: refuses publishes while a backlog is full.
@@ -62,9 +63,9 @@ pub fn deliver(ctx: &mut ApplyContext, assigned: &Assigned) {
 #[derive(Debug)]
 pub struct SubscriptionUpkeep {
     pub pulls: Pulls,
-    /// Only in the leader's shard 0.
+    /// The leader's state. It exists only in shard 0 of the gateway that leads the hub.
     leader: Option<Box<Leader>>,
-    /// True from the hub's first subscription on. Until then this does no work.
+    /// True once the hub has had a subscription. Until then, records and inputs cause no work here.
     is_used: bool,
     is_isolated: bool,
     /// True once the shard knows the log's epoch, which may be after its start record. The leader waits for
@@ -154,7 +155,8 @@ impl SubscriptionUpkeep {
     pub fn on_append_failed(&mut self, now: Time, certainty: FailureCertainty) {
         let Some(leader) = &mut self.leader else { return };
         leader.discard_forecasts();
-        // A definite failure may just be a full store, which only the end of leases can help to drain.
+        // A definite failure may mean that the store is full. Leases must then still expire, so that the
+        // backlog can shrink.
         if certainty == FailureCertainty::Indefinite {
             leader.restart_grace(now);
         }

@@ -29,7 +29,7 @@ pub struct Planner<'a> {
     /// The capacity that records in flight will add.
     expected: Capacity,
     /// No lease expires before this time.
-    expiry_starts: Time,
+    grace_end: Time,
     /// The messages before this offset are beyond the backlog limit, and must be skipped.
     skip_before: Offset,
 }
@@ -40,10 +40,12 @@ pub struct Plan {
     /// The record to append, if any.
     pub record: Option<Body>,
     /// Open messages that are needed now and must be read from the log.
-    pub missing: BTreeSet<MessageRef>,
-    /// True if waiting messages are being used, so that the buffer should be filled.
-    pub needs_waiting: bool,
-    /// The next time at which work becomes due without any record.
+    pub open_to_read: BTreeSet<MessageRef>,
+    /// True if the buffer should be filled with more waiting messages, because they are being delivered or
+    /// dropped.
+    pub needs_refill: bool,
+    /// The next time at which a lease, a backoff or a message's retention ends. `None` if there is no such
+    /// time, or if `record` is set.
     pub deadline: Option<Time>,
 }
 
@@ -53,7 +55,7 @@ impl<'a> Planner<'a> {
         subscription: &'a Subscription,
         buffer: &'a Buffer,
         expected: Capacity,
-        expiry_starts: Time,
+        grace_end: Time,
     ) -> Self {
         let (settings, is_in_memory) = (subscription.settings(), ctx.config.is_log_in_memory);
         let must_skip = settings.on_backlog_full == BacklogPolicy::Skip
@@ -61,24 +63,25 @@ impl<'a> Planner<'a> {
         let log = ctx.state.readable_log().filter(|_| must_skip);
         let skip_before =
             log.map_or(Offset(0), |log| log.start_within(settings.backlog_bytes_max, is_in_memory));
-        Self { ctx, subscription, buffer, expected, expiry_starts, skip_before }
+        Self { ctx, subscription, buffer, expected, grace_end, skip_before }
     }
 
-    /// Returns the most urgent record. Records that free places come before deliveries, which need them.
+    /// Returns the most urgent record. Records that end open messages come before deliveries, because
+    /// `outstanding_max` limits the number of open messages.
     pub fn plan(&self) -> Plan {
         let has_credit = self.expected.credit > 0 || self.subscription.workers.picker().pick(0).is_some();
         let is_overdue = self.buffer.first_published_at().is_some_and(|time| self.is_past_retention(time))
             || self.subscription.cursor().offset < self.skip_before;
-        let mut missing = BTreeSet::new();
+        let mut open_to_read = BTreeSet::new();
         let record = (self.skip_backlog())
             .or_else(|| self.expire_leases())
-            .or_else(|| self.end_dead_messages(&mut missing))
-            .or_else(|| has_credit.then(|| self.assign(&mut missing)).flatten())
+            .or_else(|| self.end_dead_messages(&mut open_to_read))
+            .or_else(|| has_credit.then(|| self.assign(&mut open_to_read)).flatten())
             .or_else(|| self.move_cursor());
         let deadline = if record.is_none() { self.next_deadline() } else { None };
-        let has_place = self.subscription.free_places() + self.expected.places > 0;
-        let needs_waiting = is_overdue || (has_credit && (has_place || has_spare_memory(self.ctx.budget)));
-        Plan { record, missing, needs_waiting, deadline }
+        let can_open = self.subscription.openable_count() + self.expected.openable_count > 0;
+        let needs_refill = is_overdue || (has_credit && (can_open || has_spare_memory(self.ctx.budget)));
+        Plan { record, open_to_read, needs_refill, deadline }
     }
 
     fn retention_end(&self, published_at: Time) -> Time {
@@ -99,12 +102,14 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Returns the size up to which messages share a record. It also fits a store with a lower limit.
+    /// Returns the size up to which messages share a record, in bytes. It is lower than usual if the store
+    /// accepts only small records.
     fn record_bytes_max(&self) -> usize {
         LEADER_RECORD_BYTES_MAX.min(self.ctx.config.response_bytes_max)
     }
 
-    /// Returns the cursor after `messages`: open messages, and then the first waiting ones.
+    /// Returns the new cursor once `messages` are taken. They must be open messages, followed by the first
+    /// waiting ones.
     fn cursor_after(&self, messages: impl Iterator<Item = MessageRef>) -> MessageRef {
         let waiting = messages.filter(|message| *message >= self.subscription.cursor());
         self.buffer.cursor_after(waiting.count(), self.subscription)
@@ -134,13 +139,13 @@ impl<'a> Planner<'a> {
         let now = self.ctx.now;
         let has_run_out =
             |open: &OpenMessage| matches!(open.state, OpenState::Leased { until } if until <= now);
-        (self.expiry_starts <= now && self.subscription.open().any(has_run_out)).then(|| {
+        (self.grace_end <= now && self.subscription.open().any(has_run_out)).then(|| {
             Body::Advanced(Box::new(Advanced { expired_through: now, ..*self.advanced(Vec::new()) }))
         })
     }
 
     /// Publishes the dead letters, or skips them if nothing would store them.
-    fn end_dead_messages(&self, missing: &mut BTreeSet<MessageRef>) -> Option<Body> {
+    fn end_dead_messages(&self, open_to_read: &mut BTreeSet<MessageRef>) -> Option<Body> {
         let open: Vec<_> =
             self.subscription.open().filter_map(|open| Some((open, self.dead_reason(open)?))).collect();
         let mut waiting = self
@@ -166,7 +171,7 @@ impl<'a> Planner<'a> {
         let record =
             self.publish(open_letters.chain(waiting_letters.map(Some)).map_while(|letter| letter), group);
         if record.is_none() {
-            missing.extend(origins);
+            open_to_read.extend(origins);
         }
         record
     }
@@ -192,7 +197,7 @@ impl<'a> Planner<'a> {
 
     /// Offers the messages that are due for another attempt, and then waiting ones, as far as the workers'
     /// credit goes. If the first is not in memory, the others wait for it.
-    fn assign(&self, missing: &mut BTreeSet<MessageRef>) -> Option<Body> {
+    fn assign(&self, open_to_read: &mut BTreeSet<MessageRef>) -> Option<Body> {
         let is_due = |open: &&OpenMessage| {
             matches!(open.state, OpenState::Backoff { until } if until <= self.ctx.now)
                 && self.dead_reason(open).is_none()
@@ -200,14 +205,15 @@ impl<'a> Planner<'a> {
         let due = || self.subscription.open().filter(is_due);
         let retries =
             due().map(|open| Some((self.buffer.open_message(open.delivery.message)?, open.attempts + 1)));
-        let waiting = self.buffer.waiting().take(self.subscription.free_places() + self.expected.places);
+        let waiting =
+            self.buffer.waiting().take(self.subscription.openable_count() + self.expected.openable_count);
         let waiting = waiting.take_while(|message| !self.is_past_retention(message.published_at));
         let (mut picker, mut messages, mut bytes) = (self.subscription.workers.picker(), Vec::new(), 0);
         let mut expected_credit = 0..self.expected.credit;
         for candidate in retries.chain(waiting.map(|message| Some((message, 1)))) {
             let Some((message, attempt)) = candidate else {
-                if messages.is_empty() && missing.is_empty() {
-                    missing.extend(due().map(|open| open.delivery.message));
+                if messages.is_empty() && open_to_read.is_empty() {
+                    open_to_read.extend(due().map(|open| open.delivery.message));
                 }
                 break;
             };
@@ -242,7 +248,7 @@ impl<'a> Planner<'a> {
 
     fn next_deadline(&self) -> Option<Time> {
         let open = self.subscription.open().flat_map(|open| match open.state {
-            OpenState::Leased { until } => [Some(until.max(self.expiry_starts)), None],
+            OpenState::Leased { until } => [Some(until.max(self.grace_end)), None],
             OpenState::Backoff { until } => [Some(until), Some(self.retention_end(open.published_at))],
             OpenState::Dead(_) => [None, None],
         });

@@ -1,8 +1,9 @@
 //! Pulls: the application's requests for a subscription's next messages.
 //!
 //! A pull is a worker that leaves with its first messages. It is answered from the fold, when messages are
-//! leased to it or when its `Leave` record takes effect. It is never answered by its timer alone, because an
-//! `Assigned` record may be in flight, and that lease would be lost.
+//! leased to it or when its `Leave` record takes effect. Its timer only appends that `Leave` record. If the
+//! timer answered the pull, an `Assigned` record in flight could lease it a message that nobody would
+//! receive.
 
 use std::collections::BTreeMap;
 

@@ -28,8 +28,8 @@ use crate::wire::{ConnectionId, GroupName, Outcome, SubscriptionName};
 const SUBSCRIPTION_BYTES: usize = 1_024;
 /// The approximate memory of an open message, in bytes.
 const OPEN_MESSAGE_BYTES: usize = 200;
-/// The approximate memory for each byte of a pattern, including its parsed form and the index, in bytes.
-const PATTERN_BYTE_BYTES: usize = 8;
+/// The approximate ratio of a pattern's memory, including its parsed form and the index, to its length.
+const PATTERN_SIZE_FACTOR: usize = 8;
 
 /// The parsed patterns of a subscription's groups.
 #[derive(Debug, Clone)]
@@ -71,11 +71,11 @@ pub struct Subscription {
 }
 
 /// Returns the memory that a subscription reserves, in bytes. It covers all the messages that it may open, so
-/// that working off a backlog never needs more.
+/// that processing a backlog never needs more.
 pub fn reserved_bytes(settings: &SubscriptionSettings) -> usize {
     let pattern_bytes: usize = settings.groups.iter().map(String::len).sum();
     SUBSCRIPTION_BYTES
-        + pattern_bytes * PATTERN_BYTE_BYTES
+        + pattern_bytes * PATTERN_SIZE_FACTOR
         + settings.outstanding_max as usize * OPEN_MESSAGE_BYTES
 }
 
@@ -155,7 +155,8 @@ impl Subscription {
         self.created
     }
 
-    /// Returns the offset that the leader's next record must name.
+    /// Returns the offset of the leader's last record for the subscription, or else of the record that
+    /// created it. The leader's next record is ignored unless it names this offset.
     pub fn previous(&self) -> Offset {
         self.previous
     }
@@ -164,7 +165,7 @@ impl Subscription {
         self.cursor
     }
 
-    /// Returns a place that no message of the subscription comes after.
+    /// Returns the place of the newest message, or else of the record that created the subscription.
     pub fn newest(&self) -> MessageRef {
         self.newest
     }
@@ -178,8 +179,8 @@ impl Subscription {
         self.cursor > self.newest
     }
 
-    /// Returns the number of waiting messages, not counting those that are older than the subscription. If
-    /// the cursor has passed a message by mistake, the audit finds that message missing here.
+    /// Returns the number of waiting messages, not counting those that are older than the subscription. It is
+    /// 0 once the cursor is past the newest message, so the audit notices if the cursor has skipped one.
     pub fn waiting(&self) -> u64 {
         if self.is_caught_up() { 0 } else { self.waiting }
     }
@@ -194,8 +195,8 @@ impl Subscription {
         self.open.values()
     }
 
-    /// Returns the number of messages that may still be opened.
-    pub fn free_places(&self) -> usize {
+    /// Returns the number of further messages that `outstanding_max` allows to be open.
+    pub fn openable_count(&self) -> usize {
         (self.settings.outstanding_max as usize).saturating_sub(self.open.len())
     }
 
@@ -235,8 +236,8 @@ impl Subscription {
         self.cursor = message.next();
     }
 
-    /// Applies the `Assigned` record at `offset`, and returns the worker of each message that is leased. These
-    /// are the first of the record's messages.
+    /// Applies the `Assigned` record at `offset`, and returns the worker of each message that is leased.
+    /// These are the first of the record's messages.
     pub(super) fn assign(&mut self, offset: Offset, assigned: &Assigned, time: Time) -> Vec<Lessee> {
         let lessees = self.choose_workers(&assigned.messages);
         let until = time.plus_seconds(assigned.wait_seconds.into());
@@ -266,12 +267,12 @@ impl Subscription {
 
     /// Chooses a worker for each message, up to the first that can't be leased.
     fn choose_workers(&self, messages: &[QueuedMessage]) -> Vec<Lessee> {
-        let (mut picker, mut free_places, mut last) = (self.workers.picker(), self.free_places(), None);
+        let (mut picker, mut openable_count, mut last) = (self.workers.picker(), self.openable_count(), None);
         let choose = |message: &QueuedMessage| {
             let is_available = match self.open.get(&message.origin) {
                 Some(open) => matches!(open.state, OpenState::Backoff { .. }),
                 None => {
-                    free_places = free_places.checked_sub(1)?;
+                    openable_count = openable_count.checked_sub(1)?;
                     message.origin >= self.cursor
                 }
             };

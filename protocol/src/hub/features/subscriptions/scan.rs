@@ -22,7 +22,7 @@ pub struct LogScan {
     pub(super) last: Offset,
     /// The records that the fold has ignored.
     skipped: Vec<OffsetRange>,
-    /// The scan takes further messages while this many bytes of memory are left.
+    /// The memory that further messages may use, in bytes. The last message may exceed it.
     bytes_left: usize,
     /// The messages found so far, in order.
     pub(super) messages: Vec<QueuedMessage>,

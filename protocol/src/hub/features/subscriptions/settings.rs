@@ -11,7 +11,7 @@ pub const SUBSCRIPTION_PATTERNS_MAX: usize = 10;
 pub const OUTSTANDING_MAX: u32 = 1_000;
 /// The highest value of `deliveries_max`.
 pub const DELIVERIES_MAX: u32 = 100;
-/// One minute to 30 days.
+/// The valid values of `retention_seconds`: one minute to 30 days.
 const RETENTION_SECONDS: RangeInclusive<u32> = 60..=30 * 86_400;
 
 /// The reason why a subscription's settings are invalid. Settings are named as in the REST API.

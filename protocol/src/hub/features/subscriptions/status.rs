@@ -14,7 +14,7 @@ pub struct SubscriptionStatus {
     pub settings: SubscriptionSettings,
     /// The offset of the record that created the subscription.
     pub created: Offset,
-    /// All of its messages up to and including this position have ended.
+    /// All of its messages up to and including this position have been completed, dead-lettered or skipped.
     pub position: Position,
     /// The number of messages that no worker has got yet. Those that are older than the subscription are not
     /// counted.

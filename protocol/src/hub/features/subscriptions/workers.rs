@@ -115,7 +115,7 @@ impl Workers {
     }
 }
 
-/// Deals messages to the workers in turn. The leader uses it to predict the fold's choice.
+/// Chooses a worker for each message, round-robin. The leader uses it to predict the fold's choice.
 #[derive(Debug)]
 pub struct Picker<'a> {
     loads: &'a BTreeMap<ConnectionId, Load>,

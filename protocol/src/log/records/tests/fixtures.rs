@@ -425,10 +425,10 @@ fn presence_records() -> Vec<(&'static str, Record)> {
     let messages = NotificationsSent {
         messages: vec![message],
         changes_suspension: true,
-        for_messages: keys.clone(),
-        for_handlers: Vec::new(),
+        removed_for_watchers: keys.clone(),
+        removed_for_handlers: Vec::new(),
     };
-    let events = NotificationsSent { for_handlers: keys, ..NotificationsSent::default() };
+    let events = NotificationsSent { removed_for_handlers: keys, ..NotificationsSent::default() };
     vec![
         ("presence-messages", plain_record(Body::NotificationsSent(messages))),
         ("presence-events", plain_record(Body::NotificationsSent(events))),

@@ -133,7 +133,7 @@ fn stored_numbers_never_change() {
     let refusals = [
         (1, Refusal::UnknownConnection),
         (2, Refusal::UnknownUser),
-        (3, Refusal::TooManyRules),
+        (3, Refusal::TooManyPermissionEntries),
         (4, Refusal::TooManyGroups),
     ];
     for (number, refusal) in refusals {
@@ -169,7 +169,7 @@ fn a_full_log_accepts_only_the_listed_records() {
         "workers left",
     ];
     let draining = ["deliveries to workers", "settlements and dead letters", "workers joined"];
-    assert_eq!(names_of(ReserveClass::Draining), draining.into());
+    assert_eq!(names_of(ReserveClass::Worker), draining.into());
     assert_eq!(names_of(ReserveClass::Essential), essential.into());
     assert_eq!(names_of(ReserveClass::Unconditional), ["gateways gone", "gateways started"].into());
 }
@@ -508,7 +508,7 @@ fn key() -> impl Strategy<Value = Key> {
 
 fn refusal() -> impl Strategy<Value = Refusal> {
     use Refusal::*;
-    select(vec![UnknownConnection, UnknownUser, TooManyRules, TooManyGroups])
+    select(vec![UnknownConnection, UnknownUser, TooManyPermissionEntries, TooManyGroups])
 }
 
 fn node_started() -> impl Strategy<Value = NodeStarted> {

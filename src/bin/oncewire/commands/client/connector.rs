@@ -1,4 +1,5 @@
-//! Opens the session of the `client`, `send` and `listen` commands, and puts its events and errors into words.
+//! Opens the session of the `client`, `send` and `listen` commands, and formats its events and errors for the
+//! user.
 //!
 //! A lost session is an error here. Azure's client SDKs silently open a new one, but a script needs to know
 //! that it may have missed messages.
@@ -15,7 +16,7 @@ use super::output::{escaped_failure, print_notice};
 use super::target::{ConnectionArgs, Target};
 use crate::failure::{Failure, usage_failure};
 
-/// Opens sessions as the connection flags say, and closes the latest.
+/// Opens sessions with the settings from the connection flags. Keeps the newest, so that it can be closed.
 pub struct Connector {
     /// The client URL without its query, which contains the token.
     pub display_url: String,

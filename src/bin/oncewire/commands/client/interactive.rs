@@ -77,13 +77,13 @@ pub fn run(args: &ClientArgs) -> Result<(), Failure> {
     })
 }
 
-/// What the client's callbacks pass to the loop, which alone may print.
+/// An event or frame from the client's callbacks. They pass it to the main loop, because only that may print.
 enum Report {
     Event(Event),
     Frame(Direction, Bytes),
 }
 
-/// What the loop has waited for.
+/// The next item for the main loop to print.
 enum Step {
     Report(Report),
     Message(Result<Message, Error>),
@@ -103,7 +103,7 @@ struct Repl {
     has_quit: bool,
     /// Prints above the prompt. `None` if there is no prompt.
     printer: Option<Box<dyn ExternalPrinter>>,
-    /// Above all ack ids so far, including those that the user has chosen.
+    /// The next ack id. It is higher than all earlier ones, including those that the user has chosen.
     next_ack_id: AckId,
     pending: FuturesUnordered<BoxFuture<'static, Step>>,
     /// The groups that a new session joins again.
@@ -363,7 +363,8 @@ impl Repl {
     }
 }
 
-/// Returns true if the frame responds to an invocation or a stream, which the user has written as JSON.
+/// Returns true if the frame is a response to an invocation or a stream request. The user enters those
+/// requests as raw JSON.
 fn is_response(frame: &Bytes) -> bool {
     use Downstream::{InvokeFailed, InvokeResponse, StreamAck, StreamClosed, StreamNack};
     matches!(

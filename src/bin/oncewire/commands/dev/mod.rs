@@ -118,7 +118,7 @@ fn build_config(args: &DevArgs) -> Result<Config, Failure> {
         admin_listen: args.admin_listen.or(Some((args.listen.ip(), admin_port).into())),
         admin_key: Some(Secret::new(DEVELOPMENT_ADMIN_KEY)),
         demo: Some(true),
-        hubs_like_demo: args.history.iter().map(HubName::to_string).collect(),
+        history_and_presence_hubs: args.history.iter().map(HubName::to_string).collect(),
         retry_guard_seconds: args.rules.retry_guard_seconds(),
         message_id_metadata: args.rules.message_id_metadata.clone(),
         ..args.storage.overrides()

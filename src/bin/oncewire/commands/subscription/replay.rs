@@ -1,7 +1,7 @@
-//! `oncewire subscription replay`: works off a subscription that holds dead letters.
+//! `oncewire subscription replay`: publishes the dead letters that a subscription holds again.
 //!
-//! One transaction publishes a dead letter again and completes it. So whenever the command fails or is killed,
-//! each dead letter has either been replayed once or is still in the subscription.
+//! One transaction publishes a dead letter again and completes it. So whenever the command fails or is
+//! killed, each dead letter has either been replayed once or is still in the subscription.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
