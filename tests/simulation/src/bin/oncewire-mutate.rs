@@ -185,7 +185,7 @@ impl SourceCopy {
     fn refresh(&self) -> Result<()> {
         let root = root();
         fs::create_dir_all(self.tree.join("tests"))?;
-        for name in ["Cargo.toml", "Cargo.lock", "bench", "fuzz", "protocol", "src"] {
+        for name in ["Cargo.toml", "Cargo.lock", "bench", "clients/rust", "fuzz", "protocol", "src"] {
             mirror(&root.join(name), &self.tree.join(name))?;
         }
         for member in paths_in(&root.join("tests"))? {
