@@ -199,6 +199,9 @@ fn a_replay_waits_for_a_full_backlog_and_leaves_other_messages_alone() {
     let (code, stdout, stderr) = dev.subscription("replay mailer");
     assert_eq!((code, stdout.as_str()), (1, ""));
     assert!(stderr.contains("--dead-letter-group"), "{stderr}");
+    dev.subscription_ok("create mixed --group dead --group mail");
+    assert_eq!(dev.subscription("replay mixed").0, 1);
+    dev.subscription_ok("delete mixed");
     // It has never been leased.
     dev.wait_for_count("mailer", "waiting", 1);
 

@@ -257,14 +257,11 @@ async fn check_and_replay(args: &ReplayArgs) -> Result<(), Failure> {
     let Subscription { settings, waiting, outstanding, .. } = parse(&fetch(&client, name).await?)?;
     let patterns: Vec<_> = settings.groups.iter().filter_map(|text| GroupPattern::parse(text)).collect();
     let body = client.call(Method::GET, &["subscriptions"], String::new()).await?.into_body();
-    let takes_dead_letters = parse::<List<Subscription>>(&body)?
-        .value
-        .into_iter()
-        .filter_map(|other| other.settings.dead_letter_group)
-        .any(|group| patterns.iter().any(|pattern| pattern.matches_name(&group)));
-    if !takes_dead_letters {
+    let others = parse::<List<Subscription>>(&body)?.value.into_iter();
+    let dead_letter_groups: Vec<_> = others.filter_map(|other| other.settings.dead_letter_group).collect();
+    if !patterns.iter().all(|pattern| dead_letter_groups.iter().any(|group| pattern.matches_name(group))) {
         return Err(anyhow!(
-            "{name} takes no group that is a subscription's --dead-letter-group. Name the subscription that holds \
+            "{name} takes a group that is no subscription's --dead-letter-group. Name the subscription that holds \
              the dead letters, not the one that they failed in"
         )
         .into());
