@@ -16,6 +16,9 @@ scenarios!(
     content_arrives_unchanged_and_an_id_is_published_once,
     bad_requests_get_typed_errors_and_keep_the_session,
     a_new_session_continues_from_history,
+    a_rejoin_of_a_group_in_the_token_is_not_complete,
+    a_rejoin_after_a_restart_repeats_nothing,
+    a_restart_reports_the_unprocessed_messages_of_a_lost_session,
     presence_survives_a_restart_of_the_watcher,
     a_stream_survives_cuts_at_each_step,
     an_invocation_is_executed_once_across_a_cut,
@@ -127,10 +130,69 @@ async fn a_new_session_continues_from_history(hub: &mut Hub) {
 
     hub.set_refusing(true);
     hub.wipe().await;
-    hub.publish("kept.a", ["after the wipe", "end"]).await;
+    // The new log could be a restored backup, so the client takes nothing from its history.
+    hub.publish("kept.a", ["before the rejoin"]).await;
     hub.cut().await;
-    events.wait_for(|event| matches!(event, Event::Rejoined { is_complete: false, .. })).await;
-    assert_eq!(texts_until_end(&client).await, ["after the wipe"]);
+    assert!(!is_rejoin_complete(&mut events).await);
+    hub.publish("kept.a", ["after the rejoin", "end"]).await;
+    assert_eq!(texts_until_end(&client).await, ["after the rejoin"]);
+}
+
+async fn is_rejoin_complete(events: &mut Events) -> bool {
+    let is_complete = events.find(|event| match event {
+        Event::Rejoined { is_complete, .. } => Some(is_complete),
+        _ => None,
+    });
+    is_complete.await
+}
+
+/// Ends the session, and publishes the text `gap` before the client can open another.
+async fn end_session_with_gap(hub: &Hub, events: &mut Events) {
+    hub.set_refusing(true);
+    hub.end_session(&events.connection_id().await).await;
+    hub.publish("kept.a", ["gap"]).await;
+    hub.cut().await;
+}
+
+async fn a_rejoin_of_a_group_in_the_token_is_not_complete(hub: &mut Hub) {
+    let (client, mut events) = Events::connect(hub.builder_for(&Token::user("ann").group("kept.a"))).await;
+    soon(client.join("kept.a")).await.unwrap();
+    end_session_with_gap(hub, &mut events).await;
+    assert!(!is_rejoin_complete(&mut events).await);
+}
+
+async fn connect_with_store(hub: &Hub) -> (Client, Events) {
+    let store = FileStore::open(hub.path("store")).unwrap();
+    Events::connect(hub.builder().store(store).acknowledge(Acknowledge::Processed)).await
+}
+
+async fn a_rejoin_after_a_restart_repeats_nothing(hub: &mut Hub) {
+    let (client, mut events) = connect_with_store(hub).await;
+    soon(client.join("kept.a")).await.unwrap();
+    hub.publish("kept.a", ["committed to the application's database"]).await;
+    drop(soon(client.next_message()).await.unwrap());
+    soon(client.suspend()).await.unwrap();
+    end_session_with_gap(hub, &mut events).await;
+
+    let (client, mut events) = connect_with_store(hub).await;
+    assert!(!is_rejoin_complete(&mut events).await);
+    hub.publish("kept.a", ["new", "end"]).await;
+    assert_eq!(texts_until_end(&client).await, ["new"]);
+}
+
+async fn a_restart_reports_the_unprocessed_messages_of_a_lost_session(hub: &mut Hub) {
+    let (client, mut events) = connect_with_store(hub).await;
+    soon(client.join("kept.a")).await.unwrap();
+    hub.publish("kept.a", ["unprocessed"]).await;
+    drop(soon(client.next_message()).await.unwrap());
+    end_session_with_gap(hub, &mut events).await;
+    assert!(is_rejoin_complete(&mut events).await);
+    soon(client.suspend()).await.unwrap();
+
+    let (client, mut events) = connect_with_store(hub).await;
+    assert!(!is_rejoin_complete(&mut events).await);
+    hub.publish("kept.a", ["end"]).await;
+    assert_eq!(texts_until_end(&client).await, ["gap"]);
 }
 
 async fn wait_for_members(presence: &mut Presence, count: usize) {

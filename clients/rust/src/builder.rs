@@ -143,7 +143,7 @@ impl Builder {
     }
 
     /// Makes the client stop with [`Error::SessionLost`] when its session is lost. By default it opens a new
-    /// session, and rejoins its groups after the last message that it has received from each.
+    /// session, and rejoins its groups after the last message that this process has received from each.
     pub fn stop_on_session_loss(mut self) -> Self {
         self.settings.stop_on_session_loss = true;
         self

@@ -42,7 +42,9 @@ pub enum Event {
     Rejoined {
         /// The group.
         group: GroupName,
-        /// True if the group's history has supplied all messages that were published in between.
+        /// True if the group's history has supplied all messages that were published in between. False
+        /// means that some may be missing. If the process ends before it has processed the lost session's
+        /// messages, the next one gets this event again, with false.
         is_complete: bool,
     },
     /// A request was refused for now, and will be sent again.

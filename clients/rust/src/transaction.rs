@@ -78,17 +78,15 @@ impl<'a> Transaction<'a> {
         let id_key = &handle.settings.message_id_key;
         let messages = messages.into_iter().map(|(group, content)| content.into_message(&group, id_key));
         let messages: Vec<_> = messages.collect::<Result<_, _>>()?;
-        if input.is_some() {
-            match submit(handle, messages.clone(), settlements.clone(), input).await {
-                Err(Error::SessionLost(_)) if messages.is_empty() && settlements.is_empty() => {
-                    return Ok(Ack::default());
-                }
-                // The transaction was not executed, and its input won't come again.
-                Err(Error::SessionLost(_)) => {}
-                result => return result,
-            }
-        }
-        submit(handle, messages, settlements, None).await
+        let Some(input) = input else { return submit(handle, messages, settlements, None).await };
+        let ack = match submit(handle, messages.clone(), settlements.clone(), Some(input.clone())).await {
+            Err(Error::SessionLost(_)) if messages.is_empty() && settlements.is_empty() => Ack::default(),
+            // The transaction was not executed, and its input won't come again.
+            Err(Error::SessionLost(_)) => submit(handle, messages, settlements, None).await?,
+            result => return result,
+        };
+        handle.send(Command::Processed(input, None));
+        Ok(ack)
     }
 
     fn settle(mut self, settlement: Settle) -> Self {

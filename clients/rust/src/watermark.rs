@@ -12,7 +12,7 @@ use crate::error::Error;
 /// To process each message exactly once, process them in order, and save the watermark of each in the same
 /// database transaction as its effect. After a restart, pass the saved one to
 /// [`Builder::watermark`](crate::Builder::watermark).
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Watermark {
     /// The session. Each session numbers its messages from 1.
     pub connection_id: ConnectionId,

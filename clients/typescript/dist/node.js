@@ -510,6 +510,7 @@ var StoreLockedError = class extends StoreError {
 
 // src/groups.ts
 var KEY_PREFIX = "group/";
+var REPEATS_KEY_PREFIX = "repeats/";
 var EPOCH_KEY = "epoch";
 var Groups = class {
   #journal;
@@ -518,10 +519,10 @@ var Groups = class {
   /** For each joined group, whether it has history. */
   #joined = /* @__PURE__ */ new Map();
   #progress = /* @__PURE__ */ new Map();
-  /** The groups for which the first attempt to rejoin was refused. */
-  #incomplete = /* @__PURE__ */ new Set();
-  /** For each group that is being rejoined, the number of known messages with which its rewind must begin. */
-  #expectedRepeats = /* @__PURE__ */ new Map();
+  /** For each group that is being rejoined, whether the rewind asks for everything that the application lacks. */
+  #rejoins = /* @__PURE__ */ new Map();
+  #repeats = /* @__PURE__ */ new Map();
+  #restoredRequests = /* @__PURE__ */ new WeakSet();
   /** The first half of every position in the hub's log. */
   #epoch;
   constructor(journal, requests, onRejoined) {
@@ -532,7 +533,10 @@ var Groups = class {
   get names() {
     return [...this.#joined.keys()];
   }
-  restore(stored) {
+  restore(stored, requests) {
+    for (const { frame, isRejoin } of requests) if (isRejoin && frame.type === "joinGroup") this.#rejoins.set(frame.group, false);
+    this.#restoredRequests = new WeakSet(requests);
+    this.#repeats = new Map(stored.list(REPEATS_KEY_PREFIX));
     this.#joined = new Map(stored.list(KEY_PREFIX));
     this.#epoch = stored.get(EPOCH_KEY);
   }
@@ -540,17 +544,19 @@ var Groups = class {
     return revision === void 0 || this.#epoch === void 0 ? void 0 : `${this.#epoch}.${revision}`;
   }
   /** Records a message. Returns false if the lost session has delivered it already. */
-  accept({ group: group2, revision }) {
+  accept(frame) {
+    const { group: group2, revision, sequenceId } = frame;
     if (group2 === void 0 || revision === void 0) return true;
-    const last = this.#progress.get(group2);
-    if (last?.revision !== revision) {
-      this.#progress.set(group2, { revision, parts: 1, repeats: 0 });
-    } else if (last.repeats > 0) {
-      last.repeats--;
+    const [checksum2, repeats] = [checksumOf(frame), this.#repeats.get(group2)];
+    const repeat = repeats?.find((one) => one.revision === revision && one.checksum === checksum2 && (one.sequenceId ?? sequenceId) === sequenceId);
+    if (repeat) {
+      repeat.sequenceId = sequenceId;
+      this.#setRepeats(group2, repeats);
       return false;
-    } else {
-      last.parts++;
     }
+    const last = this.#progress.get(group2);
+    if (last?.revision === revision) last.checksums.push(checksum2);
+    else this.#progress.set(group2, { revision, checksums: [checksum2], isExact: last !== void 0 && last.revision < revision });
     return true;
   }
   /** Learns the epoch from a position in any response. */
@@ -569,15 +575,15 @@ var Groups = class {
     if (frame.type === "leaveGroup") return this.#forget(group2);
     const { position, rewound, complete } = response;
     const isNew = request.isRejoin || !this.#joined.has(group2);
-    if (position && !rewound && isNew && !this.#progress.has(group2)) {
-      this.#progress.set(group2, { revision: Number(position.split(".")[1]), parts: 0, repeats: 0 });
+    if (position && !rewound && !this.#restoredRequests.has(request) && isNew && !this.#progress.has(group2)) {
+      this.#progress.set(group2, { revision: Number(position.split(".")[1]), checksums: [], isExact: true });
     }
     this.#joined.set(group2, position !== void 0);
     this.#journal.set(KEY_PREFIX + group2, position !== void 0);
     if (!request.isRejoin) return;
-    const isRewound = frame.rewind?.includes(".") && (rewound ?? 0) >= (this.#expectedRepeats.get(group2) ?? 0);
-    const hasGap = this.#incomplete.delete(group2) || !isRewound;
-    this.#onRejoined({ group: group2, complete: complete === true && !hasGap });
+    const isExact = this.#rejoins.get(group2) === true;
+    this.#rejoins.delete(group2);
+    this.#onRejoined({ group: group2, complete: isExact && complete === true && (rewound ?? 0) > 0 });
   }
   /** With `hasGap`, messages that had arrived were dropped, so the progress no longer says what the application has. */
   onSessionLost(hasGap) {
@@ -585,19 +591,22 @@ var Groups = class {
       progress.epoch ??= this.#epoch;
       if (hasGap || !this.#joined.has(group2)) this.#progress.delete(group2);
     }
+    for (const group2 of this.#repeats.keys()) this.#setRepeats(group2, void 0);
     this.#journal.set(EPOCH_KEY, this.#epoch = void 0);
   }
   /** Joins the lost session's groups again. */
   rejoin() {
     for (const [group2, hasHistory] of this.#joined) {
       const last = this.#progress.get(group2);
-      this.#expectedRepeats.set(group2, last?.parts ?? 0);
+      this.#rejoins.set(group2, last?.epoch !== void 0 && last.isExact && !this.#rejoins.has(group2));
       if (last?.epoch === void 0) {
         this.#progress.delete(group2);
         this.#join(group2, hasHistory ? "0" : void 0);
+      } else if (last.isExact && last.checksums.length > 0) {
+        this.#setRepeats(group2, last.checksums.map((checksum2) => ({ revision: last.revision, checksum: checksum2 })));
+        this.#join(group2, `${last.epoch}.${last.revision - 1}`);
       } else {
-        last.repeats = last.parts;
-        this.#join(group2, `${last.epoch}.${last.parts > 0 ? last.revision - 1 : last.revision}`);
+        this.#join(group2, `${last.epoch}.${last.revision}`);
       }
     }
   }
@@ -607,13 +616,14 @@ var Groups = class {
   /** Asks for less: first for what is still kept, then for no earlier messages, and then as for a group without history. */
   #onRejoinRefused({ result }, group2, rewind, { error: error2, position }) {
     this.#progress.delete(group2);
+    this.#setRepeats(group2, void 0);
     if (this.#requests.filter((frame) => frame.type === "leaveGroup" && frame.group === group2).length > 0) return;
     if (rewind === void 0 || !["Compacted", "BadRequest"].includes(error2.name)) {
       this.#forget(group2);
       return void result.promise.catch((error3) => this.#onRejoined({ group: group2, complete: false, error: error3 }));
     }
-    const canContinue = error2.name === "Compacted" && position?.split(".")[0] === rewind.split(".")[0] && !this.#incomplete.has(group2);
-    this.#incomplete.add(group2);
+    const canContinue = error2.name === "Compacted" && position?.split(".")[0] === rewind.split(".")[0] && this.#rejoins.get(group2);
+    this.#rejoins.set(group2, false);
     this.#join(group2, canContinue ? position : rewind === "0" ? void 0 : "0");
   }
   #join(group2, rewind) {
@@ -622,11 +632,23 @@ var Groups = class {
   #forget(group2) {
     this.#joined.delete(group2);
     this.#progress.delete(group2);
-    this.#incomplete.delete(group2);
-    this.#expectedRepeats.delete(group2);
+    this.#rejoins.delete(group2);
+    this.#setRepeats(group2, void 0);
     this.#journal.set(KEY_PREFIX + group2, void 0);
   }
+  #setRepeats(group2, repeats) {
+    if (repeats) this.#repeats.set(group2, repeats);
+    else if (!this.#repeats.delete(group2)) return;
+    this.#journal.set(REPEATS_KEY_PREFIX + group2, repeats);
+  }
 };
+function checksumOf(frame) {
+  const { text, json, binary, protobuf } = toPayload(frame);
+  const bytes = binary ?? protobuf ?? new TextEncoder().encode(text ?? JSON.stringify(json));
+  let hash = 2166136261;
+  for (const byte of bytes) hash = Math.imul(hash ^ byte, 16777619);
+  return hash >>> 0;
+}
 
 // src/validation.ts
 var GROUP_LENGTH_MAX = 1024;
@@ -975,6 +997,7 @@ var OUTBOX_MESSAGES_MAX = 3e4;
 var OUTBOX_BYTES_MAX = 32 * 1024 * 1024;
 var ACK_DELAY_MS = 25;
 var WATERMARK_KEY = "watermark";
+var ORPHANS_KEY = "orphans";
 function isWatermark(value) {
   return typeof value === "string" && /.:\d+$/.test(value);
 }
@@ -991,6 +1014,8 @@ var Inbox = class {
   #ids = { received: 0, processed: 0, stored: 0 };
   /** The messages that are unread or in the window. */
   #backlog = { messages: 0, bytes: 0 };
+  /** The number of unprocessed messages of lost sessions. */
+  #orphans = 0;
   #hasWarned = false;
   #ackTimer;
   #hold;
@@ -1029,7 +1054,9 @@ var Inbox = class {
     for (const entry of this.#window.splice(0)) {
       entry.turn?.resolve();
       if (entry.isProcessed) this.#count(entry, -1);
+      else this.#orphans++;
     }
+    if (this.#orphans > 0) this.#journal.set(ORPHANS_KEY, true);
     this.#connectionId = "";
     this.#ids = { received: 0, processed: 0, stored: 0 };
     if (!this.#isAbove(1)) return 0;
@@ -1120,6 +1147,7 @@ var Inbox = class {
     entry.isProcessed = true;
     entry.state = state;
     if (this.isCurrent(entry)) return this.#advance(0);
+    if (--this.#orphans === 0) this.#journal.set(ORPHANS_KEY, void 0);
     this.#release(entry);
     return this.#journal.flush();
   }
@@ -1943,11 +1971,15 @@ var OncewireClient = class {
     if (watermark && !isWatermark(watermark)) throw new TypeError("watermark must return a message's watermark, or nothing");
     this.#session = stored.get(SESSION_KEY);
     if (this.#session) this.#inbox.restore(this.#session.connectionId, stored, watermark);
-    this.#groups.restore(stored);
     this.#watchers.restore(stored);
     const streams = this.#streams.restore(stored);
     const requests = this.#requests.restore(stored, this.#session !== void 0);
+    this.#groups.restore(stored, requests);
     this.#subscriptions.restore(stored);
+    if (stored.get(ORPHANS_KEY)) {
+      if (this.#session && !this.#stopped) this.#groups.rejoin();
+      this.#journal.set(ORPHANS_KEY, void 0);
+    }
     const withInput = requests.find(({ frame }) => frame.type === "transaction" && frame.sequenceId !== void 0);
     if (withInput) this.#inbox.holdUntil(withInput.result.promise);
     const pending = requests.map(({ frame, result }) => ({

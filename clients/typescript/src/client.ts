@@ -4,7 +4,7 @@ import { CLOSE_NORMAL, CLOSE_SESSION_ENDED, CLOSE_TO_RESUME, CODECS, Connection,
 import { ClosedError, HandshakeError, OutstandingLimitError, SessionLostError } from "./errors.js";
 import type { ConnectedFrame, Content, Downstream, MessageFrame, Metadata, Publish, Response, Upstream } from "./frames.js";
 import { Groups } from "./groups.js";
-import { type Envelope, Inbox, isWatermark, type Message } from "./inbox.js";
+import { type Envelope, Inbox, isWatermark, type Message, ORPHANS_KEY } from "./inbox.js";
 import { Journal } from "./journal.js";
 import type * as Api from "./options.js";
 import { type Payload, toContent, toPayload } from "./payload.js";
@@ -329,11 +329,16 @@ export class OncewireClient {
     if (watermark && !isWatermark(watermark)) throw new TypeError("watermark must return a message's watermark, or nothing");
     this.#session = stored.get<Session>(SESSION_KEY);
     if (this.#session) this.#inbox.restore(this.#session.connectionId, stored, watermark);
-    this.#groups.restore(stored);
     this.#watchers.restore(stored);
     const streams = this.#streams.restore(stored);
     const requests = this.#requests.restore(stored, this.#session !== undefined);
+    this.#groups.restore(stored, requests);
     this.#subscriptions.restore(stored);
+    if (stored.get(ORPHANS_KEY)) {
+      // Messages have ended with the previous process. A rejoin reports the gap.
+      if (this.#session && !this.#stopped) this.#groups.rejoin();
+      this.#journal.set(ORPHANS_KEY, undefined);
+    }
     const withInput = requests.find(({ frame }) => frame.type === "transaction" && frame.sequenceId !== undefined);
     if (withInput) this.#inbox.holdUntil(withInput.result.promise);
     const pending = requests.map(({ frame, result }) => ({

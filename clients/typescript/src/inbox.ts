@@ -17,6 +17,8 @@ const OUTBOX_BYTES_MAX = 32 * 1024 * 1024;
 const ACK_DELAY_MS = 25;
 
 const WATERMARK_KEY = "watermark";
+/** It is set while messages of a lost session are unprocessed. They exist only in this process. */
+export const ORPHANS_KEY = "orphans";
 
 /** What messages and jobs have in common. */
 export interface Envelope {
@@ -88,6 +90,8 @@ export class Inbox {
   #ids = { received: 0, processed: 0, stored: 0 };
   /** The messages that are unread or in the window. */
   readonly #backlog: Backlog = { messages: 0, bytes: 0 };
+  /** The number of unprocessed messages of lost sessions. */
+  #orphans = 0;
   #hasWarned = false;
   #ackTimer: ReturnType<typeof setTimeout> | undefined;
   #hold: Promise<unknown> | undefined;
@@ -133,7 +137,9 @@ export class Inbox {
     for (const entry of this.#window.splice(0)) {
       entry.turn?.resolve();
       if (entry.isProcessed) this.#count(entry, -1);
+      else this.#orphans++;
     }
+    if (this.#orphans > 0) this.#journal.set(ORPHANS_KEY, true);
     this.#connectionId = "";
     this.#ids = { received: 0, processed: 0, stored: 0 };
     if (!this.#isAbove(1)) return 0;
@@ -235,6 +241,7 @@ export class Inbox {
     entry.isProcessed = true;
     entry.state = state;
     if (this.isCurrent(entry)) return this.#advance(0);
+    if (--this.#orphans === 0) this.#journal.set(ORPHANS_KEY, undefined);
     this.#release(entry);
     return this.#journal.flush();
   }

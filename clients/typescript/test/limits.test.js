@@ -204,3 +204,29 @@ test("a rejoin that gets no rewind is not complete, also if a live message comes
   await until("the event", () => client.events.rejoined.length === 1);
   assert.deepEqual(client.events.rejoined, [{ group: "g", complete: false }]);
 });
+
+test("a restart between a rejoin and its rewind drops exactly the repeats", async (t) => {
+  const store = memoryStore();
+  const { client, peer } = await setUp(t, { store });
+  const deliver = (to, sequenceId, data) => to.say({ type: "message", sequenceId, group: "g", dataType: "text", data, revision: 2 });
+  const acceptJoin = async (count, fields) => {
+    await until("the join", () => peer.ackIds().length === count);
+    peer.say({ type: "ack", ackId: peer.ackIds().at(-1), success: true, complete: true, ...fields });
+  };
+  await Promise.all([client.join("g"), acceptJoin(1, { position: "e.1", rewound: 0 })]);
+  const before = collect(client);
+  deliver(peer, 1, "expires");
+  deliver(peer, 2, "a");
+  await until("the messages", () => before.length === 2);
+  peer.socket.close(1008);
+  await acceptJoin(2, { position: "e.9", rewound: 3 });
+  await until("the event", () => client.events.rejoined.length === 1);
+  await client.suspend();
+
+  const restarted = clientOf(t, undefined, { store, getUrl: () => assert.fail("the session is resumed") });
+  await restarted.start();
+  const messages = collect(restarted);
+  ["a", "a", "b"].forEach((text, index) => deliver(peer, index + 1, text));
+  await until("the last message", () => messages.at(-1)?.data.text === "b");
+  assert.deepEqual(messages.map(({ sequenceId }) => sequenceId), [2, 3]);
+});

@@ -1,7 +1,7 @@
 /** Sockets that are cut, sockets that are dead without saying so, and sessions that are gone. */
 import assert from "node:assert/strict";
 
-import { fileStore, SessionLostError } from "oncewire-client";
+import { fileStore, memoryStore, SessionLostError } from "oncewire-client";
 
 import { clientOf, collect, CONFIG, connect, Deployment, DOWN, numbers, observe, onEachDeployment, PROTOCOLS, publishAll } from "./support/scene.js";
 import { serviceOf, temporaryDirectory, unplug, until, within } from "./support/scene.js";
@@ -107,6 +107,66 @@ onEachDeployment("lost sessions", async (t, deployment) => {
     assert.deepEqual(messages.map(({ data }) => data.json), numbers(30).slice(10));
     assert.deepEqual(client.events.rejoined, [{ group: "kept.long", complete: false }]);
   });
+
+  await t.test("the rejoin of a group in the token is not complete", async (t) => {
+    const route = await deployment.route();
+    const [client, producer] = [await connect(t, route, { claims: { groups: ["kept.token"] } }), await connect(t, deployment.gateways[0])];
+    await client.join("kept.token");
+    await endSession(route, client, () => publishAll(producer, "kept.token", [1]));
+    assert.deepEqual(client.events.rejoined, [{ group: "kept.token", complete: false }]);
+  });
+
+  await t.test("a rejoin tells the messages of a transaction apart", async (t) => {
+    const [route, group] = [await deployment.route(), "kept.echo"];
+    const [client, producer] = [await connect(t, route), await connect(t, deployment.gateways[0])];
+    await client.join(group);
+    const messages = collect(client);
+    await client.transaction((transaction) => numbers(2).forEach((json) => transaction.publish(group, { json }, { noEcho: json === 1 })));
+    await until("the echo", () => messages.length === 1);
+    await endSession(route, client, () => publishAll(producer, group, [3]));
+    await until("the last message", () => messages.at(-1).data.json === 3);
+    assert.deepEqual(messages.map(({ data }) => data.json), [2, 1, 3]);
+  });
+
+  for (const complete of [false, true]) {
+    await t.test(`after a restart within a transaction, a rejoin repeats nothing, and complete is ${complete}`, async (t) => {
+      const [route, group, options] = [await deployment.route(), `kept.restart-${complete}`, { store: memoryStore(), acknowledge: "processed" }];
+      const [first, producer] = [await connect(t, route, options), await connect(t, deployment.gateways[0])];
+      await first.join(group);
+      const before = collect(first);
+      await producer.transaction((transaction) => numbers(3).forEach((json) => transaction.publish(group, { json })));
+      await until("the transaction", () => before.length === 3);
+      await before[0].processed();
+      await first.suspend();
+      const client = await connect(t, route, options);
+      const messages = collect(client);
+      // Only a later revision proves that the client has all of the transaction.
+      if (complete) await publishAll(producer, group, [4]);
+      await until("the rest", () => messages.length === (complete ? 3 : 2));
+      await endSession(route, client, () => publishAll(producer, group, complete ? [5] : [4, 5]));
+      await until("the last message", () => messages.at(-1).data.json === 5);
+      assert.deepEqual([messages.map(({ data }) => data.json), client.events.rejoined], [[2, 3, 4, 5], [{ group, complete }]]);
+    });
+  }
+
+  for (const isProcessed of [false, true]) {
+    await t.test(`a restart after a rejoin ${isProcessed ? "reports no gap" : "reports the lost session's unprocessed message"}`, async (t) => {
+      const [route, group, options] = [await deployment.route(), `kept.orphan-${isProcessed}`, { store: memoryStore(), acknowledge: "processed" }];
+      const [first, producer] = [await connect(t, route, options), await connect(t, deployment.gateways[0])];
+      await first.join(group);
+      const before = collect(first);
+      await publishAll(producer, group, [1]);
+      await until("the message", () => before.length === 1);
+      await endSession(route, first, () => publishAll(producer, group, [2]));
+      if (isProcessed) await before[0].processed();
+      await first.suspend();
+      const client = await connect(t, route, options);
+      const messages = collect(client);
+      await publishAll(client, group, [3]);
+      await until("all acks and messages", () => client.outstanding === 0 && messages.at(-1)?.data.json === 3);
+      assert.deepEqual([messages.map(({ data }) => data.json), client.events.rejoined], [[2, 3], isProcessed ? [] : [{ group, complete: false }]]);
+    });
+  }
 
   await t.test("the input of a lost session acknowledges nothing in the next one", async (t) => {
     const route = await deployment.route();

@@ -20,7 +20,7 @@ impl Driver {
                 session.reply(reply, result);
             }
             Command::Processed(message, state) => {
-                self.inbox.mark_processed(session, &mut self.groups, &message, state);
+                self.inbox.mark_processed(session, &message, state);
             }
             Command::AwaitTurn(message, reply) => self.inbox.await_turn(session, &message, reply),
             Command::Invoke { id, request, capacity, reply } => {

@@ -1,30 +1,42 @@
 //! The groups that the application has joined, and how far it has read each. After a lost session, the next
 //! one joins them again, and continues from their history.
+//!
+//! How far a group was read is kept only in memory. A stored place could be behind what the application has
+//! committed before a crash, so a process rewinds only from a message or a join that it has seen itself.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use oncewire_protocol::wire::{ErrorName, GroupName, Upstream};
+use oncewire_protocol::wire::{ErrorName, GroupName, SequenceId, Upstream};
 
 use super::session::{Origin, Session};
 use crate::command::Ack;
 use crate::error::Error;
 use crate::event::Event;
 
-/// The rewind that asks for no earlier messages.
+/// The rewind that asks for no earlier messages. Without it, a group's `rewind_on_join` could repeat some.
 const NO_MESSAGES: &str = "0";
 
-/// A place in a group's history.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub(super) struct Cursor {
+/// The last revision that has arrived from a group, or that of its join.
+struct Cursor {
+    revision: u64,
+    /// The checksums of the messages with this revision. Those of a transaction share one, so a session can be
+    /// lost between them.
+    checksums: Vec<u32>,
+    /// True if this process has seen an earlier revision, and so has seen this one from its first message.
+    is_exact: bool,
+}
+
+/// A message of the lost session that the rejoin's rewind brings again. Counting them would not do, because a
+/// rewind omits expired messages and adds those that were not echoed.
+#[derive(Clone, PartialEq, prost::Message)]
+struct Repeat {
     #[prost(uint64, tag = 1)]
     revision: u64,
-    /// The number of messages with this revision that were received, or 0 if the place is after all of them.
-    /// The messages of a transaction share a revision, so a session can be lost in the middle of one.
-    #[prost(uint32, tag = 2)]
-    message_count: u32,
-    /// The number of those messages that the rewind of a rejoin has yet to deliver again. They are dropped.
-    #[prost(uint32, tag = 3)]
-    repeats_left: u32,
+    #[prost(fixed32, tag = 2)]
+    checksum: u32,
+    /// Its id in the current session, once it has arrived.
+    #[prost(uint64, optional, tag = 3)]
+    sequence_id: Option<u64>,
 }
 
 /// The stored state of a group.
@@ -35,39 +47,11 @@ pub(super) struct Group {
     is_joined: bool,
     #[prost(bool, tag = 2)]
     needs_rejoin: bool,
-    /// The application's rewind, which a rejoin repeats until there is a cursor.
-    #[prost(string, optional, tag = 3)]
-    rewind: Option<String>,
     /// The `EPOCH` of the group's positions (`EPOCH.REVISION`), if it keeps history.
     #[prost(string, optional, tag = 4)]
     epoch: Option<String>,
-    /// The place after the last message that was processed.
-    #[prost(message, optional, tag = 5)]
-    processed: Option<Cursor>,
-    /// The number of rewinds that the gateway has refused for the current rejoin.
-    #[prost(uint32, tag = 6)]
-    refused_rewinds: u32,
-    /// The number of messages, already received, that the rewind of the current rejoin must deliver again
-    /// first.
-    #[prost(uint32, tag = 7)]
-    expected_repeats: u32,
-}
-
-impl Group {
-    fn rejoin_rewind(&self) -> Option<String> {
-        let Some((epoch, cursor)) = self.epoch.as_ref().zip(self.processed) else {
-            return self.rewind.clone();
-        };
-        Some(format!("{epoch}.{}", cursor.revision.saturating_sub(u64::from(cursor.message_count > 0))))
-    }
-
-    /// Continues after `position`, or without history if there is none.
-    fn restart_at(&mut self, position: Option<&str>) {
-        let parsed = position.and_then(parse_position);
-        self.epoch = parsed.map(|(epoch, _)| epoch.to_owned());
-        self.processed = parsed.map(|(_, revision)| Cursor { revision, message_count: 0, repeats_left: 0 });
-        self.rewind = None;
-    }
+    #[prost(message, repeated, tag = 8)]
+    repeats: Vec<Repeat>,
 }
 
 fn parse_position(position: &str) -> Option<(&str, u64)> {
@@ -75,37 +59,50 @@ fn parse_position(position: &str) -> Option<(&str, u64)> {
     Some((epoch, revision.parse().ok()?))
 }
 
+/// FNV-1a. Checksums are stored, so the function must not change with the compiler.
+fn checksum(data: &[u8]) -> u32 {
+    data.iter().fold(0x811c_9dc5, |hash: u32, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193))
+}
+
 /// The place of a received message in its group's history.
 pub(super) struct Arrival {
     pub position: Option<String>,
-    /// The group's cursor once the message is processed.
-    pub cursor: Cursor,
     /// True if the previous session has delivered the message.
     pub is_repeat: bool,
 }
 
 pub(super) struct Groups {
     groups: BTreeMap<GroupName, Group>,
-    /// The place after the last message that was received, where that is ahead of `Group::processed`.
-    received: BTreeMap<GroupName, Cursor>,
+    cursors: BTreeMap<GroupName, Cursor>,
+    /// The groups whose rejoin asks for everything that the application lacks.
+    exact_rejoins: BTreeSet<GroupName>,
+    /// The groups whose join an earlier process has sent.
+    restored_joins: BTreeSet<GroupName>,
 }
 
 impl Groups {
     pub fn new(groups: BTreeMap<GroupName, Group>) -> Self {
-        Self { groups, received: BTreeMap::new() }
+        let joining = groups.iter().filter(|(_, group)| !group.is_joined);
+        let restored_joins = joining.map(|(name, _)| name.clone()).collect();
+        Self { groups, cursors: BTreeMap::new(), exact_rejoins: BTreeSet::new(), restored_joins }
     }
 
-    pub fn stored(&self) -> BTreeMap<GroupName, Group> {
-        self.groups.clone()
+    /// `has_orphans` is true if messages of a lost session are unprocessed. The next process would lack them,
+    /// so it rejoins each group, which reports the gap.
+    pub fn stored(&self, has_orphans: bool) -> BTreeMap<GroupName, Group> {
+        let mut groups = self.groups.clone();
+        for group in groups.values_mut() {
+            group.needs_rejoin |= has_orphans && group.is_joined;
+        }
+        groups
     }
 
     /// Notes a request before it is sent. After a resume, a group's messages can arrive before the join's
     /// ack.
     pub fn on_request(&mut self, request: &Upstream) {
         match request {
-            Upstream::JoinGroup { group, rewind, .. } => {
-                let new = || Group { rewind: rewind.as_deref().map(str::to_owned), ..Group::default() };
-                self.groups.entry(group.clone()).or_insert_with(new);
+            Upstream::JoinGroup { group, .. } => {
+                self.groups.entry(group.clone()).or_default();
             }
             Upstream::LeaveGroup { group, .. } => self.remove(group),
             _ => {}
@@ -114,49 +111,58 @@ impl Groups {
 
     /// Notes the outcome of the application's join, which is no longer outstanding.
     pub fn on_joined(&mut self, session: &Session, name: &GroupName, result: &Result<Ack, Error>) {
-        let Some(group) = self.groups.get_mut(name) else { return };
+        let Some(group) = self.groups.get(name) else { return };
         let is_joining = || {
             let mut requests = session.outstanding.values().map(|outstanding| &outstanding.request);
             requests.any(|request| matches!(request, Upstream::JoinGroup { group, .. } if group == name))
         };
         match result {
-            Ok(ack) if !group.is_joined => {
-                group.is_joined = true;
-                note_position(group, ack);
-            }
+            Ok(ack) if !group.is_joined => self.on_join_ack(name, ack),
             Err(_) if !group.is_joined && !is_joining() => self.remove(name),
             _ => {}
         }
     }
 
     /// Advances a group's cursor. Returns `None` if the application has not joined the group.
-    pub fn on_message(&mut self, name: &GroupName, revision: u64) -> Option<Arrival> {
-        let group = self.groups.get(name)?;
-        let previous = self.received.get(name).copied().or(group.processed);
-        let (cursor, is_repeat) = match previous.filter(|cursor| cursor.revision == revision) {
-            Some(cursor) if cursor.repeats_left > 0 => {
-                (Cursor { repeats_left: cursor.repeats_left - 1, ..cursor }, true)
-            }
-            Some(cursor) => (Cursor { message_count: cursor.message_count + 1, ..cursor }, false),
-            None => (Cursor { revision, message_count: 1, repeats_left: 0 }, false),
-        };
-        self.received.insert(name.clone(), cursor);
+    pub fn on_message(
+        &mut self,
+        name: &GroupName,
+        revision: u64,
+        sequence_id: SequenceId,
+        data: &[u8],
+    ) -> Option<Arrival> {
+        let (group, checksum) = (self.groups.get_mut(name)?, checksum(data));
         let position = group.epoch.as_ref().map(|epoch| format!("{epoch}.{revision}"));
-        Some(Arrival { position, cursor, is_repeat })
-    }
-
-    pub fn on_processed(&mut self, name: &GroupName, cursor: Cursor) {
-        if let Some(group) = self.groups.get_mut(name) {
-            group.processed = Some(cursor);
+        if let Some(repeat) = group.repeats.iter_mut().find(|repeat| {
+            (repeat.revision, repeat.checksum) == (revision, checksum)
+                && repeat.sequence_id.is_none_or(|id| id == sequence_id)
+        }) {
+            repeat.sequence_id = Some(sequence_id);
+            return Some(Arrival { position, is_repeat: true });
         }
+        match self.cursors.get_mut(name) {
+            Some(cursor) if cursor.revision == revision => cursor.checksums.push(checksum),
+            previous => {
+                let is_exact = previous.is_some_and(|cursor| cursor.revision < revision);
+                self.cursors.insert(name.clone(), Cursor { revision, checksums: vec![checksum], is_exact });
+            }
+        }
+        Some(Arrival { position, is_repeat: false })
     }
 
     /// Continues each group after its last *received* message, since the application still gets those.
     pub fn on_session_lost(&mut self) {
+        self.exact_rejoins.clear();
         for (name, group) in &mut self.groups {
-            let cursor = self.received.remove(name).or(group.processed);
-            group.processed = cursor.map(|cursor| Cursor { repeats_left: cursor.message_count, ..cursor });
-            group.expected_repeats = cursor.map_or(0, |cursor| cursor.message_count);
+            group.repeats.clear();
+            if let Some(Cursor { revision, checksums, is_exact: true }) = self.cursors.get(name) {
+                let repeat = |&checksum: &u32| Repeat { revision: *revision, checksum, sequence_id: None };
+                group.repeats.extend(checksums.iter().map(repeat));
+                // During a rejoin that got no answer, the cursor may have passed a gap.
+                if group.is_joined && !group.needs_rejoin && group.epoch.is_some() {
+                    self.exact_rejoins.insert(name.clone());
+                }
+            }
             group.needs_rejoin = group.is_joined;
         }
     }
@@ -172,7 +178,15 @@ impl Groups {
                         && matches!(&outstanding.request, Upstream::JoinGroup { group, .. } if group == name)
                 });
             if !is_outstanding {
-                submit_rejoin(session, name, group);
+                let rewind = group.epoch.as_ref().map(|epoch| match self.cursors.get(name) {
+                    // The rest of the last revision may be missing, so it is requested again.
+                    Some(cursor) if cursor.is_exact && !cursor.checksums.is_empty() => {
+                        format!("{epoch}.{}", cursor.revision.saturating_sub(1))
+                    }
+                    Some(cursor) => format!("{epoch}.{}", cursor.revision),
+                    None => NO_MESSAGES.to_owned(),
+                });
+                submit_rejoin(session, name, rewind.as_deref());
             }
         }
     }
@@ -181,30 +195,27 @@ impl Groups {
     pub fn on_rejoined(&mut self, session: &mut Session, request: Upstream, result: Result<Ack, Error>) {
         let Upstream::JoinGroup { group: name, rewind, .. } = &request else { return };
         let Some(group) = self.groups.get_mut(name).filter(|group| group.needs_rejoin) else { return };
+        let is_exact = self.exact_rejoins.remove(name);
         match result {
             Ok(ack) => {
-                // A session that is in the group already gets no rewind, so those messages are then missing.
-                let has_all = rewind.is_some()
-                    && ack
-                        .rewind
-                        .is_some_and(|rewind| rewind.is_complete && rewind.rewound >= group.expected_repeats);
-                let is_complete = has_all && group.refused_rewinds == 0;
-                (group.needs_rejoin, group.refused_rewinds) = (false, 0);
-                note_position(group, &ack);
-                session.emit(Event::Rejoined { group: name.clone(), is_complete });
+                // A session that is in the group already, such as by its token, gets no rewind and is not told
+                // so. Only a rewound message proves that there was one.
+                let has_all = ack.rewind.is_some_and(|rewind| rewind.is_complete && rewind.rewound > 0);
+                self.on_join_ack(name, &ack);
+                session.emit(Event::Rejoined { group: name.clone(), is_complete: is_exact && has_all });
             }
             Err(Error::Refused { name: ErrorName::Compacted | ErrorName::BadRequest, position, .. })
                 if rewind.is_some() =>
             {
-                // Try the oldest kept position only once. A busy group may prune it before each rejoin
-                // arrives.
-                group.restart_at(position.as_deref().filter(|_| group.refused_rewinds == 0));
-                // Without a rewind, the group's `rewind_on_join` could repeat messages.
-                if group.epoch.is_none() && rewind.as_deref() != Some(NO_MESSAGES) {
-                    group.rewind = Some(NO_MESSAGES.to_owned());
-                }
-                group.refused_rewinds += 1;
-                submit_rejoin(session, name, group);
+                group.repeats.clear();
+                self.cursors.remove(name);
+                // Try the oldest kept position only once, since a busy group may prune it before each rejoin
+                // arrives. A log with another epoch may be a restored backup, whose messages would be repeats.
+                let oldest = position.as_deref().filter(|position| {
+                    is_exact && parse_position(position).map(|(epoch, _)| epoch) == group.epoch.as_deref()
+                });
+                let empty = (rewind.as_deref() != Some(NO_MESSAGES)).then_some(NO_MESSAGES);
+                submit_rejoin(session, name, oldest.or(empty));
             }
             Err(error @ Error::Refused { .. }) => {
                 self.remove(name);
@@ -215,23 +226,30 @@ impl Groups {
         }
     }
 
+    fn on_join_ack(&mut self, name: &GroupName, ack: &Ack) {
+        let Some(group) = self.groups.get_mut(name) else { return };
+        let position = ack.position.as_deref().and_then(parse_position);
+        (group.is_joined, group.needs_rejoin) = (true, false);
+        group.epoch = position.map(|(epoch, _)| epoch.to_owned());
+        // The join is no cursor if earlier messages follow, or if an earlier process may have had later ones.
+        if !self.restored_joins.remove(name)
+            && let Some((_, revision)) = position
+            && ack.rewind.is_none_or(|rewind| rewind.rewound == 0)
+        {
+            let cursor = Cursor { revision, checksums: Vec::new(), is_exact: true };
+            self.cursors.entry(name.clone()).or_insert(cursor);
+        }
+    }
+
     fn remove(&mut self, name: &GroupName) {
         self.groups.remove(name);
-        self.received.remove(name);
+        self.cursors.remove(name);
+        self.exact_rejoins.remove(name);
     }
 }
 
-/// Takes the epoch from a join's ack. The ack's position is a cursor only if no earlier messages follow.
-fn note_position(group: &mut Group, ack: &Ack) {
-    let Some((epoch, revision)) = ack.position.as_deref().and_then(parse_position) else { return };
-    group.epoch = Some(epoch.to_owned());
-    if ack.rewind.is_none_or(|rewind| rewind.rewound == 0) && group.processed.is_none() {
-        group.processed = Some(Cursor { revision, message_count: 0, repeats_left: 0 });
-    }
-}
-
-fn submit_rejoin(session: &mut Session, name: &GroupName, group: &Group) {
-    let rewind = group.rejoin_rewind().map(Into::into);
+fn submit_rejoin(session: &mut Session, name: &GroupName, rewind: Option<&str>) {
+    let rewind = rewind.map(Into::into);
     session.submit(Upstream::JoinGroup { group: name.clone(), ack_id: None, rewind }, Origin::Rejoin);
 }
 
@@ -250,46 +268,112 @@ mod tests {
         Ack { is_duplicate: false, position: Some(position.into()), rewind }
     }
 
-    /// Starts to rejoin a group whose last message had revision 7.
-    fn rejoining() -> (Groups, Session, mpsc::Receiver<Event>) {
-        let (sender, events) = mpsc::channel();
-        let on_event = Box::new(move |event: Event| drop(sender.send(event)));
-        let mut session = Session::new(&Settings::default(), SavedState::default(), Some(on_event), |_| None);
-        let (mut groups, name) = (Groups::new(BTreeMap::new()), GroupName::new("g").unwrap());
-        groups.on_request(&Upstream::JoinGroup { group: name.clone(), ack_id: None, rewind: None });
-        groups.on_joined(&session, &name, &Ok(joined_at("e.5", 0)));
-        groups.on_message(&name, 7);
-        groups.on_session_lost();
-        groups.rejoin(&mut session);
-        (groups, session, events)
+    struct Fixture {
+        groups: Groups,
+        session: Session,
+        events: mpsc::Receiver<Event>,
     }
 
-    /// Answers the outstanding join, and returns its rewind.
-    fn answer(groups: &mut Groups, session: &mut Session, result: Result<Ack, Error>) -> Option<String> {
-        let request = session.outstanding.pop().unwrap().1.request;
-        let Upstream::JoinGroup { rewind, .. } = request.clone() else { panic!("{request:?}") };
-        groups.on_rejoined(session, request, result);
-        rewind.as_deref().map(str::to_owned)
-    }
+    impl Fixture {
+        /// Joins a group at revision 5.
+        fn new() -> Self {
+            let (sender, events) = mpsc::channel();
+            let on_event = Box::new(move |event: Event| drop(sender.send(event)));
+            let session = Session::new(&Settings::default(), SavedState::default(), Some(on_event), |_| None);
+            let (mut groups, name) = (Groups::new(BTreeMap::new()), GroupName::new("g").unwrap());
+            groups.on_request(&Upstream::JoinGroup { group: name.clone(), ack_id: None, rewind: None });
+            groups.on_joined(&session, &name, &Ok(joined_at("e.5", 0)));
+            Self { groups, session, events }
+        }
 
-    #[test]
-    fn a_rejoin_is_complete_only_if_it_repeats_the_last_message() {
-        for (rewound, expected) in [(0, false), (1, true)] {
-            let (mut groups, mut session, events) = rejoining();
-            answer(&mut groups, &mut session, Ok(joined_at("e.9", rewound)));
-            let event = events.try_recv().unwrap();
+        /// Returns true if the message is for the application.
+        fn receive(&mut self, revision: u64, sequence_id: SequenceId, text: &str) -> bool {
+            let name = GroupName::new("g").unwrap();
+            !self.groups.on_message(&name, revision, sequence_id, text.as_bytes()).unwrap().is_repeat
+        }
+
+        fn restart(&mut self) {
+            self.groups = Groups::new(self.groups.stored(false));
+        }
+
+        fn lose_session(&mut self) {
+            self.groups.on_session_lost();
+            self.groups.rejoin(&mut self.session);
+        }
+
+        /// Answers the outstanding join, and returns its rewind.
+        fn answer(&mut self, result: Result<Ack, Error>) -> Option<String> {
+            let request = self.session.outstanding.pop().unwrap().1.request;
+            let Upstream::JoinGroup { rewind, .. } = request.clone() else { panic!("{request:?}") };
+            self.groups.on_rejoined(&mut self.session, request, result);
+            rewind.as_deref().map(str::to_owned)
+        }
+
+        /// Loses the session, and checks the rejoin's rewind and its report.
+        #[track_caller]
+        fn assert_rejoin(&mut self, rewind: &str, rewound: u32, expected: bool) {
+            self.lose_session();
+            assert_eq!(self.answer(Ok(joined_at("e.20", rewound))).as_deref(), Some(rewind));
+            let event = self.events.try_recv().unwrap();
             assert!(matches!(event, Event::Rejoined { is_complete, .. } if is_complete == expected));
         }
     }
 
     #[test]
+    fn a_rejoin_is_complete_only_if_a_message_is_rewound() {
+        for (rewound, expected) in [(0, false), (1, true)] {
+            let mut fixture = Fixture::new();
+            fixture.assert_rejoin("e.5", rewound, expected);
+            fixture.receive(7, 1, "a");
+            fixture.assert_rejoin("e.6", rewound, expected);
+        }
+    }
+
+    #[test]
+    fn a_rejoin_after_an_unanswered_one_is_not_complete() {
+        let mut fixture = Fixture::new();
+        fixture.lose_session();
+        fixture.receive(9, 1, "a");
+        fixture.answer(Err(Error::SessionLost(String::new())));
+        fixture.assert_rejoin("e.8", 1, false);
+    }
+
+    #[test]
+    fn a_restarted_client_rewinds_only_what_no_earlier_process_can_have_had() {
+        for (revisions, rewind, expected) in [(7..7, "0", false), (7..8, "e.7", false), (7..9, "e.7", true)] {
+            let mut fixture = Fixture::new();
+            fixture.receive(7, 1, "a");
+            fixture.restart();
+            for revision in revisions {
+                fixture.receive(revision, revision, "b");
+            }
+            fixture.assert_rejoin(rewind, 1, expected);
+        }
+    }
+
+    #[test]
+    fn only_repeats_are_dropped_also_after_a_restart() {
+        let mut fixture = Fixture::new();
+        fixture.receive(7, 1, "expires");
+        fixture.receive(7, 2, "a");
+        fixture.assert_rejoin("e.6", 3, true);
+        for _ in 0..2 {
+            let is_new =
+                [(1, "not echoed"), (2, "a"), (3, "a")].map(|(id, text)| fixture.receive(7, id, text));
+            assert_eq!(is_new, [true, false, true]);
+            fixture.restart();
+        }
+    }
+
+    #[test]
     fn a_refused_rewind_is_followed_by_an_empty_one_and_only_then_by_none() {
-        let (mut groups, mut session, _events) = rejoining();
-        for expected in [Some("e.6"), Some("0"), None] {
+        let mut fixture = Fixture::new();
+        fixture.lose_session();
+        for expected in [Some("e.5"), Some("0"), None] {
             let refusal =
                 Error::Refused { name: ErrorName::BadRequest, message: String::new(), position: None };
-            assert_eq!(answer(&mut groups, &mut session, Err(refusal)).as_deref(), expected);
+            assert_eq!(fixture.answer(Err(refusal)).as_deref(), expected);
         }
-        assert!(session.outstanding.is_empty());
+        assert!(fixture.session.outstanding.is_empty());
     }
 }

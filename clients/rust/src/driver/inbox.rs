@@ -1,14 +1,13 @@
 //! Hands messages to the application, and tracks up to where all of them are processed.
 
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use oncewire_protocol::wire::{GroupName, SequenceId};
+use oncewire_protocol::wire::{ConnectionId, SequenceId};
 use tokio::sync::mpsc;
 
-use super::groups::{Cursor, Groups};
 use super::session::Session;
 use crate::command::{Received, Reply, UnreadBytes};
 use crate::error::Error;
@@ -20,7 +19,6 @@ struct Entry {
     sequence_id: SequenceId,
     bytes: usize,
     is_processed: bool,
-    cursor: Option<(GroupName, Cursor)>,
     /// The application's state after this message.
     state: Option<Bytes>,
     /// The transaction that waits for the earlier messages.
@@ -36,6 +34,10 @@ pub(super) struct Inbox {
     entries: VecDeque<Entry>,
     entry_bytes: usize,
     has_warned: bool,
+    /// The unprocessed messages of the last lost session. They exist only in this process.
+    orphans: HashSet<Watermark>,
+    /// True if a session was lost while there were orphans. To bound the memory, those are no longer tracked.
+    has_untracked_orphans: bool,
     /// The current session's messages up to this id are all processed.
     pub processed: SequenceId,
     /// The application's own state, for the store.
@@ -57,9 +59,16 @@ impl Inbox {
             entries,
             entry_bytes: 0,
             has_warned: false,
+            orphans: HashSet::new(),
+            has_untracked_orphans: false,
             processed,
             state,
         }
+    }
+
+    /// Returns true if messages of a lost session may be unprocessed.
+    pub fn has_orphans(&self) -> bool {
+        self.has_untracked_orphans || !self.orphans.is_empty()
     }
 
     pub fn is_full(&self) -> bool {
@@ -70,17 +79,10 @@ impl Inbox {
         self.unread_bytes.load(Ordering::Relaxed) <= self.bytes_max / 2
     }
 
-    /// Notes a new message as unprocessed. `cursor` is its group's place in history after it.
-    pub fn track(&mut self, session: &mut Session, received: &Received, cursor: Option<(GroupName, Cursor)>) {
+    /// Notes a new message as unprocessed.
+    pub fn track(&mut self, session: &mut Session, received: &Received) {
         let (sequence_id, bytes) = (received.watermark.sequence_id, received.backlog_bytes());
-        self.entries.push_back(Entry {
-            sequence_id,
-            bytes,
-            is_processed: false,
-            cursor,
-            state: None,
-            waiter: None,
-        });
+        self.entries.push_back(Entry { sequence_id, bytes, is_processed: false, state: None, waiter: None });
         self.entry_bytes += bytes;
         if self.entry_bytes >= self.bytes_max / 2 && !std::mem::replace(&mut self.has_warned, true) {
             session.emit(Event::Backlog { messages: self.entries.len() });
@@ -94,14 +96,9 @@ impl Inbox {
     }
 
     /// Marks a message as processed, and acknowledges all that are processed without a gap.
-    pub fn mark_processed(
-        &mut self,
-        session: &mut Session,
-        groups: &mut Groups,
-        message: &Watermark,
-        state: Option<Bytes>,
-    ) {
+    pub fn mark_processed(&mut self, session: &mut Session, message: &Watermark, state: Option<Bytes>) {
         let Ok(index) = self.find(session, message) else {
+            session.is_dirty |= self.orphans.remove(message) && self.orphans.is_empty();
             return self.set_state(session, state);
         };
         let entry = &mut self.entries[index];
@@ -110,9 +107,6 @@ impl Inbox {
             self.processed = entry.sequence_id;
             self.entry_bytes -= entry.bytes;
             self.set_state(session, entry.state);
-            if let Some((group, cursor)) = entry.cursor {
-                groups.on_processed(&group, cursor);
-            }
             if let Some(waiter) = entry.waiter {
                 session.reply(waiter, Ok(()));
             }
@@ -152,6 +146,15 @@ impl Inbox {
         }
         let index = self.entries.binary_search_by_key(&message.sequence_id, |entry| entry.sequence_id);
         index.map_err(|_| Error::invalid("transaction", "its message is already acknowledged"))
+    }
+
+    /// Notes which messages of a lost session are unprocessed. Call it before [`Inbox::on_session_lost`].
+    pub fn track_orphans(&mut self, connection_id: &ConnectionId) {
+        self.has_untracked_orphans = self.has_orphans();
+        let unprocessed = self.entries.iter().filter(|entry| !entry.is_processed);
+        self.orphans = unprocessed
+            .map(|entry| Watermark { connection_id: connection_id.clone(), sequence_id: entry.sequence_id })
+            .collect();
     }
 
     /// Forgets the lost session's messages. Those that the application has not taken still reach it.

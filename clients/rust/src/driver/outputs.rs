@@ -173,6 +173,7 @@ impl Driver {
         let mut unknown = std::mem::take(&mut self.unknown);
         unknown.extend(self.invocations.on_session_lost(session, &error));
         self.streams.on_session_lost(session, &error);
+        self.inbox.track_orphans(&connection_id);
         self.inbox.on_session_lost(session, &error);
         self.groups.on_session_lost();
         self.watchers.on_session_lost();
@@ -193,15 +194,13 @@ impl Driver {
         };
         let is_presence =
             group.as_ref().is_some_and(|group| self.watchers.on_message(group, &message.payload.bytes));
-        let arrival = group
-            .as_ref()
-            .zip(message.revision)
-            .and_then(|(group, revision)| self.groups.on_message(group, revision));
+        let arrival = group.as_ref().zip(message.revision).and_then(|(group, revision)| {
+            self.groups.on_message(group, revision, sequence_id, &message.payload.bytes)
+        });
         let is_repeat = arrival.as_ref().is_some_and(|arrival| arrival.is_repeat);
-        let cursor = group.zip(arrival.as_ref().map(|arrival| arrival.cursor));
         let position = arrival.and_then(|arrival| arrival.position);
         let received = Received { message, frame, watermark: watermark.clone(), position };
-        self.inbox.track(&mut self.session, &received, cursor);
+        self.inbox.track(&mut self.session, &received);
         match delivery {
             // A job is acknowledged on receipt, because its lease protects it. Otherwise a job that crashes
             // its worker would come back with the session forever, without using up its attempts.
@@ -209,7 +208,7 @@ impl Driver {
             None if is_presence || is_repeat => {}
             None => return self.inbox.deliver(&mut self.session, received),
         }
-        self.inbox.mark_processed(&mut self.session, &mut self.groups, &watermark, None);
+        self.inbox.mark_processed(&mut self.session, &watermark, None);
     }
 
     fn on_outcome(&mut self, ack_id: AckId, outcome: Outcome) {
@@ -264,7 +263,7 @@ impl Driver {
                 }
                 self.workers.on_outcome(session, &request, &result);
                 if let Some(input) = input.filter(|_| result.is_ok()) {
-                    self.inbox.mark_processed(session, &mut self.groups, &input, None);
+                    self.inbox.mark_processed(session, &input, None);
                 }
                 match (reply.filter(|reply| !reply.is_closed()), result) {
                     (Some(reply), result) => session.reply(reply, result),

@@ -6,6 +6,8 @@ import { type Deferred } from "./async.js";
 import type { Metadata, MessageFrame, StreamPosition } from "./frames.js";
 import type { Journal, Stored } from "./journal.js";
 import { type Payload } from "./payload.js";
+/** It is set while messages of a lost session are unprocessed. They exist only in this process. */
+export declare const ORPHANS_KEY = "orphans";
 /** What messages and jobs have in common. */
 export interface Envelope {
     /** Absent if your server sent the message to the connection, its user or the whole hub. */

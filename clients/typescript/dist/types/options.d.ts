@@ -158,7 +158,7 @@ export interface ClientEvents {
     };
     /** The session can't be resumed, and its undelivered messages are gone. The client opens a new one. */
     sessionLost: SessionLost;
-    /** The new session has joined one of the lost session's groups. */
+    /** The new session has joined one of the lost session's groups. After a restart, it is repeated if messages of that session were unprocessed. */
     rejoined: Rejoined;
     /** The unprocessed messages have reached half of the gateway's default limit: 15,000 messages or 16 MiB. */
     backlog: Backlog;
