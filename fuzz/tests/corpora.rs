@@ -68,6 +68,7 @@ fn random_inputs_pass_the_hub_target_at_level_5() {
 }
 
 /// The eight values of the first byte from `first_byte_min` on select a feature level.
+#[allow(clippy::print_stdout, reason = "the output of a failed test names the seed")]
 fn run_random_inputs(first_byte_min: u8) {
     let count = if std::env::var_os("ONCEWIRE_TEST_FULL").is_some() { 20_000 } else { 300 };
     for seed in 0..count {

@@ -59,7 +59,12 @@ pub fn encode_upstream(encoding: Encoding, message: &Upstream) -> Bytes {
 /// which has no control messages.
 pub fn encode_downstream(encoding: Encoding, message: &Downstream, out: &mut BytesMut) {
     let (opcode, payload) = match encoding {
-        Encoding::Json => (Opcode::Text, json::encode_downstream(message)),
+        Encoding::Json => match message {
+            &Downstream::Ack { ack_id, error: None, position: None } => {
+                return json::write_success_ack(ack_id, out);
+            }
+            _ => (Opcode::Text, json::encode_downstream(message)),
+        },
         Encoding::Protobuf => (Opcode::Binary, protobuf::encode_downstream(message)),
         Encoding::Raw => return,
     };

@@ -22,7 +22,8 @@ use crate::wire::{
 
 /// Decodes a message from a client.
 pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, DecodeError> {
-    let object = Object::parse(frame).ok_or(DecodeError::Malformed)?;
+    let mut object = Object::default();
+    object.parse(frame)?;
     let kind = object.string(Property::Type).ok().flatten().ok_or(DecodeError::Malformed)?;
     match RequestKind::from_type(&kind).ok_or(DecodeError::UnknownType)? {
         RequestKind::JoinGroup => {
@@ -69,7 +70,8 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
 
 /// Decodes a message from the gateway, as a client does.
 pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage, DecodeError> {
-    let object = Object::parse(frame).ok_or(DecodeError::Malformed)?;
+    let mut object = Object::default();
+    object.parse(frame)?;
     let kind = object.string(Property::Type).ok().flatten().ok_or(DecodeError::Malformed)?;
     match &*kind {
         "message" => message(frame, &object),
@@ -184,7 +186,8 @@ fn publish(frame: &Bytes, object: &Object<'_>, group: GroupName) -> Result<Trans
 ///
 /// Fails if `message` is not a JSON object, or one of those properties is invalid.
 pub fn decode_json_content(message: &Bytes) -> Result<(Payload, Metadata, u16), DecodeError> {
-    let object = Object::parse(message).ok_or(DecodeError::Malformed)?;
+    let mut object = Object::default();
+    object.parse(message)?;
     let (payload, metadata) = content(message, &object)?;
     Ok((payload, metadata, ttl_seconds(&object)?))
 }

@@ -2,14 +2,24 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 
 use super::data_type;
 use crate::wire::limits::STREAM_IDLE_MS_DEFAULT;
 use crate::wire::{
-    AckError, AckId, Delivery, Downstream, Message, MessageDetail, Metadata, Payload, PayloadKind,
+    AckError, AckId, Delivery, Downstream, Message, MessageDetail, Metadata, Opcode, Payload, PayloadKind,
     PositionFields, Sender, Settle, SharedBody, StreamAction, StreamError, StreamId, StreamPart, Upstream,
+    write_frame_header,
 };
+
+/// Appends the frame of a successful ack without a position to `out`. Nearly every reply is one, so it gets
+/// no buffer of its own.
+pub(in crate::wire) fn write_success_ack(ack_id: AckId, out: &mut BytesMut) {
+    let mut digits = itoa::Buffer::new();
+    let parts = [r#"{"type":"ack","ackId":"#, digits.format(ack_id), r#","success":true}"#];
+    write_frame_header(Opcode::Text, parts.iter().map(|part| part.len()).sum(), out);
+    parts.iter().for_each(|part| out.extend_from_slice(part.as_bytes()));
+}
 
 /// Encodes the part of a published message that all receivers share, without a sequence id.
 pub(in crate::wire) fn encode_message(message: &Message) -> SharedBody {

@@ -106,26 +106,28 @@ impl Default for Object<'_> {
 }
 
 impl<'a> Object<'a> {
-    /// Parses a whole message. Returns `None` if it is not a single JSON object, or is nested too deeply.
-    pub(super) fn parse(message: &'a [u8]) -> Option<Self> {
-        let text = std::str::from_utf8(message).ok()?;
-        if exceeds_depth(message, JSON_DEPTH_MAX) {
-            return Self::parse_deep_transaction(text);
+    /// Parses a whole message into this empty object, which is too large to be returned cheaply.
+    ///
+    /// # Errors
+    /// Fails if the message is not a single JSON object, or is nested too deeply.
+    pub(super) fn parse(&mut self, message: &'a [u8]) -> Result<(), DecodeError> {
+        let text = std::str::from_utf8(message).map_err(|_| DecodeError::Malformed)?;
+        // A transaction wraps each payload in the `messages` array and in an element of that array. Receivers
+        // don't see those two levels, so they don't count.
+        let must_be_transaction = exceeds_depth(message, JSON_DEPTH_MAX);
+        if must_be_transaction && exceeds_depth(message, JSON_DEPTH_MAX + 2) {
+            return Err(DecodeError::Malformed);
         }
-        serde_json::from_str(text).ok()
+        let mut deserializer = serde_json::Deserializer::from_str(text);
+        let parsed = deserializer.deserialize_map(ObjectVisitor(self)).and_then(|()| deserializer.end());
+        if parsed.is_err() || (must_be_transaction && !self.is_transaction()) {
+            return Err(DecodeError::Malformed);
+        }
+        Ok(())
     }
 
-    /// Parses a message that exceeds the depth limit. Only a transaction may do so, by at most two levels. It
-    /// wraps each payload in the `messages` array and in an element of that array. Receivers don't see those
-    /// two levels, so they don't count.
-    #[cold]
-    fn parse_deep_transaction(text: &'a str) -> Option<Self> {
-        if exceeds_depth(text.as_bytes(), JSON_DEPTH_MAX + 2) {
-            return None;
-        }
-        let object: Self = serde_json::from_str(text).ok()?;
-        let is_transaction = object.string(Property::Type).ok()??.eq_ignore_ascii_case("transaction");
-        is_transaction.then_some(object)
+    fn is_transaction(&self) -> bool {
+        matches!(self.string(Property::Type), Ok(Some(kind)) if kind.eq_ignore_ascii_case("transaction"))
     }
 
     /// Returns the raw JSON text of a property, even if it is `null`.
@@ -269,30 +271,31 @@ const SURROGATE_BYTES: usize = 3;
 
 impl<'de> Deserialize<'de> for Object<'de> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct ObjectVisitor;
+        let mut object = Self::default();
+        deserializer.deserialize_map(ObjectVisitor(&mut object))?;
+        Ok(object)
+    }
+}
 
-        impl<'de> Visitor<'de> for ObjectVisitor {
-            type Value = Object<'de>;
+/// Stores the known properties of a JSON object in an [`Object`].
+struct ObjectVisitor<'o, 'de>(&'o mut Object<'de>);
 
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("an object")
-            }
+impl<'de> Visitor<'de> for ObjectVisitor<'_, 'de> {
+    type Value = ();
 
-            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
-                let mut object = Object([None; Property::COUNT]);
-                while let Some(Name(property)) = map.next_key()? {
-                    match property {
-                        Some(property) => {
-                            object.0[property as usize] = Some(map.next_value::<&RawValue>()?.get())
-                        }
-                        None => drop(map.next_value::<IgnoredAny>()?),
-                    }
-                }
-                Ok(object)
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
+        let Self(Object(texts)) = self;
+        while let Some(Name(property)) = map.next_key()? {
+            match property {
+                Some(property) => texts[property as usize] = Some(map.next_value::<&RawValue>()?.get()),
+                None => drop(map.next_value::<IgnoredAny>()?),
             }
         }
-
-        deserializer.deserialize_map(ObjectVisitor)
+        Ok(())
     }
 }
 
