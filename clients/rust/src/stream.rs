@@ -14,8 +14,8 @@ use crate::handle::Handle;
 /// An open stream, from [`Client::open_stream`](crate::Client::open_stream). Members get each part once and
 /// in order, and then one terminal message.
 ///
-/// Dropping the writer aborts the stream. A stream continues after a resume, but is not in the store: after a
-/// crash, the gateway ends it at its idle timeout.
+/// Dropping the writer aborts the stream. A stream continues after a resume, but the client does not save it
+/// in its own store. If this process crashes, the gateway ends the stream at its idle timeout.
 #[derive(Debug)]
 pub struct StreamWriter {
     id: StreamId,
@@ -40,8 +40,8 @@ impl StreamWriter {
         self.id.as_str()
     }
 
-    /// Sends a part. It counts as an outstanding request until the gateway has stored it, and this waits only
-    /// for capacity.
+    /// Sends a part, without waiting for the gateway to store it. Until it is stored, the part counts against
+    /// the client's limits on outstanding requests and bytes. This call waits only while those are reached.
     ///
     /// # Errors
     /// Fails if the part is invalid or has options of its own, or if the stream has ended.

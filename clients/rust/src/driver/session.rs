@@ -36,7 +36,8 @@ pub(super) enum Origin {
     Rejoin,
     Subscribe,
     Renew,
-    /// The client's own request to leave, unsubscribe or abandon, after the application has dropped a value.
+    /// The client's own request to leave, unsubscribe or abandon, after the application has dropped the
+    /// object that stood for the membership, the subscription or the lease.
     Cleanup,
 }
 
@@ -75,8 +76,9 @@ impl Session {
         on_event: Option<EventCallback>,
         mut capacity_for: impl FnMut(&Upstream) -> Option<Capacity>,
     ) -> Self {
-        // The stored requests may exceed a limit that has been lowered since. Give the capacity to the
-        // newest, so that `flush` waits for all of them.
+        // Each outstanding request holds permits from the limits on outstanding requests and bytes, and
+        // `Client::flush` waits until all are back. If a limit has been lowered, some restored requests get
+        // no permits. Serve the newest first, because they finish last.
         let restore = |request: &Upstream| {
             let origin = Origin::Application { reply: None, input: None, _capacity: capacity_for(request) };
             Some((request.ack_id()?, Outstanding { request: request.clone(), origin, position: None }))

@@ -72,8 +72,9 @@ pub fn run(RulesCommand::Apply(args): &RulesCommand) -> Result<(), Failure> {
     }
 }
 
-/// Sends the request to the gateway, and returns the outcome for each hub. It uses the admin API or, if none
-/// is configured, the Unix socket on which the gateway listens in its data directory.
+/// Sends the request to the gateway, and returns the outcome for each hub. It uses the Unix socket in the
+/// data directory if no admin API is configured, and `--data-dir` is given or that socket exists. Otherwise
+/// it uses the admin API.
 fn request(args: &ApplyArgs) -> Result<Vec<RulesOutcome>, Failure> {
     let config = args.admin.load_config()?;
     let has_admin_api =

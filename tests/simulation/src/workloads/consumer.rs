@@ -341,7 +341,8 @@ impl Workload for Consumer {
         match result {
             Ok(_) => commit.check(link, world, false),
             Err(CommandError::Subscription(SubscriptionError::Stale)) => commit.check(link, world, true),
-            Err(CommandError::Unavailable) => Ok(()),
+            // A gateway that lags may not have read the rise of the level. Both errors mean "try again".
+            Err(CommandError::Unavailable | CommandError::BelowLevel) => Ok(()),
             Err(error) => Err(format!("{:?} was answered {error:?}", commit.settlements)),
         }
     }
