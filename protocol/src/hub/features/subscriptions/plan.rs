@@ -20,6 +20,8 @@ use crate::wire::limits::TRANSACTION_MESSAGES_MAX;
 pub const LEADER_RECORD_BYTES_MAX: usize = 256 << 10;
 /// The approximate encoded size of a dead letter without its payload, metadata and group, in bytes.
 const DEAD_LETTER_BYTES: usize = 128;
+/// The backlog limit divided by this is the room for the records of leases, without their messages' content.
+const LEASE_ROOM_DIVISOR: u64 = 16;
 
 /// The work that is due for one subscription.
 pub struct Planner<'a> {
@@ -59,7 +61,7 @@ impl<'a> Planner<'a> {
     ) -> Self {
         let (settings, is_in_memory) = (subscription.settings(), ctx.config.is_log_in_memory);
         let must_skip = settings.on_backlog_full == BacklogPolicy::Skip
-            && ctx.state.backlog_bytes(subscription, is_in_memory) > settings.backlog_bytes_max;
+            && ctx.state.backlog_bytes(subscription, is_in_memory) > skip_above_bytes(subscription);
         let log = ctx.state.readable_log().filter(|_| must_skip);
         let skip_before =
             log.map_or(Offset(0), |log| log.start_within(settings.backlog_bytes_max, is_in_memory));
@@ -255,4 +257,16 @@ impl<'a> Planner<'a> {
         let waiting = self.buffer.first_published_at().map(|time| self.retention_end(time));
         open.chain([waiting]).flatten().filter(|time| *time > self.ctx.now).min()
     }
+}
+
+/// Returns the size of the backlog above which the policy `skip` drops messages, in bytes.
+///
+/// A lease writes its message to the log again. Without room for that, delivering the oldest message of a
+/// full backlog would be what drops it, and workers could complete nothing.
+fn skip_above_bytes(subscription: &Subscription) -> u64 {
+    let limit = subscription.settings().backlog_bytes_max;
+    let leases = subscription.open().filter(|open| open.is_leased());
+    let leased_bytes = leases.map(|open| u64::from(open.bytes)).reduce(u64::saturating_add);
+    let room = leased_bytes.map_or(0, |bytes| bytes + limit / LEASE_ROOM_DIVISOR);
+    limit.saturating_add(room.min(limit))
 }

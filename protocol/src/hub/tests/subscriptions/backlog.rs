@@ -257,6 +257,17 @@ fn only_the_skip_policy_drops_the_oldest_messages_at_the_byte_limit() {
 }
 
 #[test]
+fn a_delivery_from_a_full_backlog_is_not_skipped_because_of_its_own_copy() {
+    let on_backlog_full = BacklogPolicy::Skip;
+    let settings = SubscriptionSettings { backlog_bytes_max: 2 << 20, on_backlog_full, ..over("g") };
+    let mut world = world_with(settings);
+    (0..200).for_each(|number| world.publish_to("g", &numbered(number, 20 * KIB)));
+    let waiting = world.status("q").waiting;
+    let completed = drain(&mut world, "q").len() as u64;
+    assert!(completed >= waiting * 8 / 10, "{completed} of {waiting}");
+}
+
+#[test]
 fn the_copies_of_a_message_for_many_subscriptions_are_appended_a_few_at_a_time() {
     let mut world = empty_world();
     let names: Vec<_> = (0..30).map(|number| format!("q{number}")).collect();
