@@ -1515,7 +1515,7 @@ components:
         user: { $ref: "#/components/schemas/Id" }
         connection: { $ref: "#/components/schemas/Id" }
         dataType: { type: string, enum: [json, text, binary, protobuf], default: json }
-        data: { description: "By `dataType`: any JSON but `null`, a string, or base64. Required unless there is `metadata`." }
+        data: { description: "By `dataType`: any JSON, a string, or base64. For `null`, `dataType` must be given as `json`. Required unless there is `metadata`." }
         metadata: { type: object, additionalProperties: { type: string } }
         ttlSeconds: { type: integer, minimum: 0, maximum: 300, default: 0 }
     Error:

@@ -154,6 +154,7 @@ fn each_dead_letter_is_replayed_once_and_unchanged() {
     let dev = Dev::with_dead_letters("--outstanding-max 1");
     let contents = [
         r#""dataType":"json","data":{"id":123456789012345678901234567890}"#,
+        r#""dataType":"json","data":null"#,
         r#""dataType":"binary","data":"AAEC/w==""#,
         r#""dataType":"text","data":"é\n""#,
     ];
@@ -161,20 +162,20 @@ fn each_dead_letter_is_replayed_once_and_unchanged() {
     for _ in contents {
         dev.work("mailer", "deadLetter");
     }
-    dev.wait_for_count("dead", "waiting", 3);
-    for (arguments, count) in [("replay dead --count 1", 1), ("replay dead", 2), ("replay dead", 0)] {
+    dev.wait_for_count("dead", "waiting", 4);
+    for (arguments, count) in [("replay dead --count 1", 1), ("replay dead", 3), ("replay dead", 0)] {
         assert_eq!(dev.subscription_ok(arguments), format!("replayed dead letters: {count}\n"));
     }
-    assert_eq!((&dev.show("dead")["completed"], &dev.show("mailer")["waiting"]), (&json!(3), &json!(3)));
+    assert_eq!((&dev.show("dead")["completed"], &dev.show("mailer")["waiting"]), (&json!(4), &json!(4)));
     for content in contents {
         let response = dev.work("mailer", "deadLetter");
         assert!(response.contains(content) && response.contains(r#""metadata":{"trace":"7"}"#), "{response}");
     }
 
-    dev.wait_for_count("dead", "waiting", 3);
+    dev.wait_for_count("dead", "waiting", 4);
     dev.subscription_ok("create retry --group retry");
     dev.subscription_ok("replay dead --to retry");
-    assert_eq!((&dev.show("retry")["waiting"], &dev.show("mailer")["waiting"]), (&json!(3), &json!(0)));
+    assert_eq!((&dev.show("retry")["waiting"], &dev.show("mailer")["waiting"]), (&json!(4), &json!(0)));
 }
 
 #[test]

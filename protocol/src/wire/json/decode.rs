@@ -188,7 +188,16 @@ fn publish(frame: &Bytes, object: &Object<'_>, group: GroupName) -> Result<Trans
 pub fn decode_json_content(message: &Bytes) -> Result<(Payload, Metadata, u16), DecodeError> {
     let mut object = Object::default();
     object.parse(message)?;
-    let (payload, metadata) = content(message, &object)?;
+    // The application can send JSON `null`, so it must be able to publish such a dead letter again.
+    let is_null = object.text(Property::Data) == Some("null")
+        && object.string(Property::DataType)?.and_then(|name| kind_from_name(&name))
+            == Some(PayloadKind::Json);
+    let (payload, metadata) = if is_null {
+        let payload = Payload { kind: PayloadKind::Json, bytes: Bytes::from_static(b"null") };
+        (payload, object.metadata(Property::Metadata)?.unwrap_or_default())
+    } else {
+        content(message, &object)?
+    };
     Ok((payload, metadata, ttl_seconds(&object)?))
 }
 
