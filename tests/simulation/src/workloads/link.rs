@@ -1,7 +1,7 @@
 //! A minimal reliable client: it connects, resumes, resends under the same ack id, and compares each message
 //! with the oracle.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use oncewire_protocol::hub::Action;
 use oncewire_protocol::log::{ProducerEpoch, Rewind};
@@ -55,6 +55,9 @@ pub struct Link {
     last_ack_id: AckId,
     /// The submitted requests without a final ack, each with true if it is in flight on this socket.
     pending: BTreeMap<AckId, (Upstream, bool)>,
+    /// The requests that had no final ack when a socket was lost. A refusal of one may answer its copy on
+    /// that socket, while the copy on the next socket takes effect (R6).
+    pub interrupted: BTreeSet<AckId>,
 }
 
 impl Link {
@@ -77,6 +80,7 @@ impl Link {
             acknowledged: None,
             last_ack_id: 0,
             pending: BTreeMap::new(),
+            interrupted: BTreeSet::new(),
         }
     }
 
@@ -150,6 +154,7 @@ impl Link {
         self.conn.take().into_iter().for_each(|conn| world.client_close(conn, None));
         (self.is_open, self.acknowledged) = (false, None);
         self.pending.values_mut().for_each(|(_, is_sent)| *is_sent = false);
+        self.interrupted.extend(self.pending.keys());
     }
 
     /// Forgets the session, as a process that is killed does.
@@ -161,6 +166,7 @@ impl Link {
 
     pub fn forget_requests(&mut self) {
         self.pending.clear();
+        self.interrupted.clear();
     }
 
     pub fn next_ack_id(&mut self) -> AckId {

@@ -111,6 +111,8 @@ impl Workload for TaskPublisher {
         match error {
             None | Some(ErrorName::Duplicate) => {}
             Some(ErrorName::TooManyRequests) if !is_executed => world.cover(Path::BacklogRefused),
+            Some(ErrorName::TooManyRequests)
+                if request.ack_id().is_some_and(|id| link.interrupted.contains(&id)) => {}
             Some(_) => return Err(format!("{request:?} was answered {error:?}")),
         }
         Ok(())
