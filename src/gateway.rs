@@ -133,8 +133,9 @@ pub async fn bind(config: &Config) -> Result<Listeners, GatewayError> {
     Ok(Listeners { http: http?, https: https?, admin: admin? })
 }
 
-/// Opens the *control socket*, a Unix socket through which the command-line tool asks for backups and changes
-/// of rules. A failure is logged, and the gateway runs without it.
+/// Opens the *control socket*, a Unix socket through which the command-line tool asks for backups and for
+/// changes to a hub's *rules*, the settings that are stored in its log. A failure is logged, and the gateway
+/// runs without it.
 fn bind_control_socket(
     config: &Config,
     store: &Arc<EmbeddedStore>,

@@ -62,7 +62,7 @@ pub enum ReconnectionError {
 }
 
 impl ReconnectionTokens {
-    /// Creates an issuer from `secret`, which must be random.
+    /// Creates an instance that signs tokens with `secret`, which must be random.
     pub fn new(secret: [u8; 32]) -> Self {
         Self { keyed_mac: super::keyed_mac(secret) }
     }

@@ -96,7 +96,9 @@ impl<'a> Query<'a> {
         self.rewind.as_deref().map(Rewind::parse).transpose()
     }
 
-    /// Returns true if no publish of the client may overtake one that a subscription's backlog has refused.
+    /// Returns true for `oncewire_order=strict`. If a publish of such a client is refused because a
+    /// subscription's backlog is full, its later publishes are refused too, so that they can't overtake the
+    /// retry.
     pub(super) fn is_order_strict(&self) -> Result<bool, InvalidParameter> {
         match self.order.as_deref() {
             Some(text) if !text.eq_ignore_ascii_case("strict") => Err(InvalidParameter("oncewire_order")),

@@ -31,7 +31,8 @@ impl Engine {
     ) -> Result<HistoryPage, ReadHistoryError> {
         hub.catch_up_with_publishes().await.map_err(|_| ReadHistoryError::Unavailable)?;
         let mut reader = PageReader::new(group, start, messages_max, hub.epoch(), hub.0.clock.now());
-        // A page keeps its permit between scans, which limits the memory of unfinished pages too.
+        // A page may need several scans. Keep the scanner's permit between them, so that the limit on
+        // concurrent scans also limits the number of unfinished pages in memory.
         let mut permit = None;
         loop {
             let plan = move |shard: &Shard| (shard.plan_page(&mut reader), reader);

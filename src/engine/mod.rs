@@ -272,7 +272,7 @@ pub fn shard_config(config: &Config, name: &HubName) -> ShardConfig {
     let mut response_bytes_max = ShardConfig::default().response_bytes_max;
     if config.store == crate::config::Store::Nats {
         // An event handler's response may be stored in the log, so it must fit the `max_payload` of the NATS
-        // servers. That is only known to hold up to the maximum size of a message.
+        // servers. Only the maximum size of a message is known to fit, so limit responses to that size.
         response_bytes_max = response_bytes_max.min(config.message_bytes_max());
     }
     ShardConfig {

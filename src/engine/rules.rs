@@ -283,7 +283,8 @@ impl Engine {
     /// Fails if the hub is unavailable, its level is too low, or its rules have changed since the plan.
     pub async fn apply_rules_change(&self, name: &HubName, change: &RulesChange) -> Result<(), CommandError> {
         change.hub.execute(change.action.clone(), None).await?;
-        // `update_rules` writes the change to the gateway's log output. If it fails, the periodic check does.
+        // Call `update_rules` to report the change in the gateway's log output. If that call fails,
+        // `run_rules_task` retries it.
         let is_reported = self.update_rules(name, &change.hub).await.is_ok();
         self.0.rules_need_retry.fetch_or(!is_reported, Ordering::Relaxed);
         Ok(())

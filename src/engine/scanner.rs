@@ -18,7 +18,7 @@ pub(super) const GATEWAY_SCANS_MAX: usize = 4;
 /// `GATEWAY_SCANS_MAX` and block the scans of all other hubs.
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The reason why a scan ended before its reader had enough.
+/// The reason why a scan ended before its `read` callback returned false.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ScanError {
     #[error("the records before offset {} have been trimmed", first.0)]
@@ -35,7 +35,8 @@ pub(super) struct Scanner {
     failure_throttle: LogThrottle,
 }
 
-/// The permission to run one scan after another. It counts against `GATEWAY_SCANS_MAX` until it is dropped.
+/// A permit to run any number of scans, one at a time. It counts against `GATEWAY_SCANS_MAX` until it is
+/// dropped.
 pub(super) struct ScanPermit<'a> {
     _permit: Option<SemaphorePermit<'a>>,
 }

@@ -20,8 +20,8 @@ type SubscriptionKey = (HubName, Offset);
 #[derive(Debug, Clone, Copy, Default)]
 struct Observed {
     skipped: u64,
-    /// The backlog's peak size, in whole quarters of its byte limit. It is reset below an eighth of the
-    /// limit.
+    /// The backlog's peak size, in whole quarters of its byte limit. The peak is reset to 0 once the backlog
+    /// falls below an eighth of the limit.
     backlog_quarters: u64,
 }
 

@@ -66,8 +66,9 @@ impl Engine {
             return Err(CommandError::Unavailable.into());
         }
         let _permit = permits.try_acquire().map_err(|_| PullError::TooMany(*count_max))?;
-        // The fold would refuse the pull too, but a worker with a misspelled name would then append a record
-        // with each retry.
+        // Check that the subscription exists: first in the records applied so far, and if it is not there, at
+        // the end of the log. The fold would refuse the pull too, but a worker that misspells the
+        // subscription's name would then append a record with each retry.
         if hub.local_subscription(&subscription).await?.is_none()
             && hub.subscription(&subscription).await?.is_none()
         {

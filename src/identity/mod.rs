@@ -73,8 +73,9 @@ impl Authenticator {
     /// Creates a verifier for the configured issuers. Their tokens are accepted only once
     /// [`Authenticator::fetch_keys`] is running.
     ///
-    /// If `local_auth` is off, a key derived from `store_secret` replaces the access keys, so that all
-    /// gateways in a cluster accept each other's client tokens.
+    /// If `local_auth` is off, a key derived from `store_secret`, the secret for reconnection tokens,
+    /// replaces the access keys. All gateways in a cluster share that secret, so they accept each other's
+    /// client tokens.
     ///
     /// # Errors
     /// Fails if an issuer's URL is invalid or its CA certificates cannot be loaded, or if the key cannot be

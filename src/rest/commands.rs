@@ -34,7 +34,9 @@ pub(super) struct ActionOutcome {
 /// A missing hub is created if there is something to store in it: the outcome of a repeatable request, a
 /// message that can be read again, a message id or a producer.
 ///
-/// The outer error means that the action was not submitted. The inner result is the hub's response.
+/// The inner result is the hub's response, which the caller can still inspect. The outer error is a finished
+/// HTTP error: the action was not submitted, a subscription's full backlog refused it, or the hub became
+/// unavailable while a duplicate was being looked up.
 pub(super) async fn execute(
     api: &RestApi,
     request: &Request,
@@ -67,8 +69,9 @@ pub(super) async fn execute(
     if let CommandTarget::Hub(hub) = &target {
         new_epoch = offset.map(|offset| Position::new(hub.epoch(), offset));
         // A retry of a repeatable request must get exactly the original response, without the duplicate
-        // header. The hub remembers such a request. If it does not, this is a new request that reuses a
-        // message id, and it keeps the header.
+        // header. The outcome is a duplicate both for such a retry and for a new request that reuses a
+        // message id. Only for the retry does the hub remember the request's key, so the other case keeps the
+        // header.
         if let Some(key) = key.filter(|key| is_duplicate && key.is_repeatable()) {
             is_duplicate = !hub.remembers_request(key).await?;
         }

@@ -126,8 +126,7 @@ impl RestError {
         Self::new(status, "Error.ServiceUnavailable", "Hub", message)
     }
 
-    /// Creates the 503 response for a body, filter or page of results that the memory budget has no capacity
-    /// for.
+    /// Creates the 503 response for a body, filter or page of results that the memory budget has no room for.
     pub(super) fn out_of_memory() -> Self {
         let message = "The gateway is short of memory.";
         Self::new(StatusCode::SERVICE_UNAVAILABLE, "Error.ServiceUnavailable", "Request", message)

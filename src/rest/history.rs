@@ -23,8 +23,9 @@ const PAGE_MESSAGES_MAX: u32 = 1000;
 /// because a caller can read the same messages with the parameter `from`. The signature only catches
 /// mistakes.
 ///
-/// The store's secret is not used, because it changes when the store is wiped. An old token would then get
-/// 400 for its signature, instead of the 410 which says that the messages are gone.
+/// The secret for reconnection tokens is not used as the key, because it changes when the stored logs are
+/// wiped. An old token would then get 400 for its signature, instead of the 410 which says that the messages
+/// are gone.
 const TOKEN_KEY: [u8; 32] = [0; 32];
 
 /// The body of a response.

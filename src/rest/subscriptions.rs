@@ -75,7 +75,8 @@ impl From<SubscriptionSettings> for Settings {
 }
 
 impl Settings {
-    /// Validates everything but `from`, and adds the byte limit, which comes from the configuration.
+    /// Validates everything but `from`, and adds `backlog_bytes_max`, the size limit of the subscription's
+    /// backlog, which comes from the gateway's configuration.
     fn validate(self, backlog_bytes_max: u64) -> Result<SubscriptionSettings, RestError> {
         let on_backlog_full = match self.on_backlog_full.as_str() {
             "refuse" => BacklogPolicy::Refuse,
@@ -125,8 +126,9 @@ impl Start {
         }
     }
 
-    /// Returns the start in the log of `epoch`. A position of another epoch becomes an offset that no log
-    /// reaches. The hub then refuses it, but only if the subscription does not exist yet.
+    /// Converts this to a start in the hub's log, whose epoch is `epoch`. A position from another epoch is
+    /// not refused here, because `from` is ignored if the subscription already exists. It becomes an offset
+    /// that no log reaches, which the hub refuses if it has to create the subscription.
     fn in_log(self, epoch: LogEpoch) -> SubscriptionStart {
         match self {
             Self::New => SubscriptionStart::New,
@@ -238,13 +240,15 @@ pub(super) async fn pull(api: &RestApi, request: &Request, body: Body) -> Result
     let Request { call, query, .. } = request;
     let messages_max = query.number("max", 1..=PULL_MESSAGES_MAX)?.unwrap_or(1);
     let wait_seconds = query.number("waitSeconds", 1..=WAIT_SECONDS_MAX)?.unwrap_or(WAIT_SECONDS_MAX);
-    // Leave a third of the request's time for the records that start and end the pull.
+    // Wait for at most two thirds of the request timeout. The rest is for appending the log records that
+    // start and end the pull.
     let wait_max = Duration::from_secs(api.config.request_timeout_seconds) * 2 / 3;
     let wait = Duration::from_secs(wait_seconds.into()).min(wait_max);
     // The server notices that a caller has disconnected only once it has read the request's body. A pull does
     // not use its body, so a failure to read it is ignored.
     drop(api.read_body(request, body).await);
-    // Check the memory now. A refusal after the pull would use up an attempt of each message.
+    // Check the memory budget before pulling. Once messages are leased, refusing the request would use up one
+    // delivery attempt of each.
     MemoryCharge::new(api.engine.memory_budget(), &call.hub).grow_to(PULL_RESPONSE_BYTES)?;
     let CommandTarget::Hub(hub) = api.engine.command_target(&call.hub).await? else {
         return Err(SubscriptionError::NotFound.into());

@@ -74,10 +74,12 @@ pub enum StoreErrorCause {
         /// The log's current first offset.
         first: u64,
     },
-    /// The storage is full. Nothing has changed, and writes succeed again once there is space.
+    /// The storage is full. Writes succeed again once there is space. `StoreError::certainty` says whether
+    /// part of the operation may have been stored.
     #[error("storage is full: {0}")]
     Full(String),
-    /// An I/O operation failed. Nothing has changed.
+    /// An I/O operation failed. `StoreError::certainty` says whether part of the operation may have been
+    /// stored.
     #[error("{0}")]
     Io(String),
     /// An I/O failure left the stored state unknown, or the store found an internal inconsistency.
@@ -160,7 +162,8 @@ pub enum StoreErrorCause {
     /// A record exceeds the store's size limit. Nothing has changed.
     #[error("a record of {bytes} bytes is too large")]
     TooLarge {
-        /// The record's encoded size, in bytes.
+        /// The record's size, in bytes: its encoded size in NATS, and its size in memory in the embedded
+        /// store.
         bytes: usize,
     },
     /// NATS did not respond, a stream has no leader, or NATS returned an error that no other cause covers. A

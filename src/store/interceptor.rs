@@ -1,5 +1,5 @@
-//! A log wrapper that intercepts appends, tails, scans and trims, for fault injection and for tests that delay
-//! appends.
+//! A log wrapper that intercepts appends, tails, scans and trims, for fault injection and for tests that
+//! delay appends.
 
 use std::sync::Arc;
 
@@ -31,7 +31,7 @@ pub trait Interceptor: Send + Sync + 'static {
     }
 }
 
-/// Wraps `log` so that its appends, tails and trims go through `interceptor`.
+/// Wraps `log` so that its appends, tails, scans and trims go through `interceptor`.
 pub fn intercept(log: Arc<dyn Log>, interceptor: impl Interceptor) -> Arc<dyn Log> {
     Arc::new(InterceptedLog { log, interceptor })
 }

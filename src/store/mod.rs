@@ -97,8 +97,7 @@ pub trait Store: Send + Sync + 'static {
 
     /// Closes all persistent logs cleanly. Earlier appends are resolved first, and later ones are refused.
     ///
-    /// Durability does not depend on this call: it also holds if the store is dropped or the process is
-    /// killed.
+    /// Appended records survive without this call, even if the store is dropped or the process is killed.
     fn close(&self) -> BoxFuture<'_, Result<(), StoreError>> {
         ready(Ok(())).boxed()
     }

@@ -74,8 +74,9 @@ impl Builder {
         self
     }
 
-    /// Skips the messages up to and including a watermark that the application has saved itself. It is
-    /// ignored unless it is from the session in the store. It needs [`Acknowledge::Processed`].
+    /// Skips the messages up to and including a watermark that the application has saved itself. The
+    /// watermark is ignored unless it belongs to the session that is saved in the client's store. Using a
+    /// watermark requires [`Acknowledge::Processed`].
     pub fn watermark(mut self, watermark: impl Into<Option<Watermark>>) -> Self {
         (self.watermark, self.uses_watermark) = (watermark.into(), true);
         self
@@ -89,7 +90,8 @@ impl Builder {
 
     /// Sets how many requests may be *outstanding*, that is, accepted by the client but not yet answered. The
     /// range is 1 to [`OUTSTANDING_MAX`]. The default is 100. Their size is limited to
-    /// [`OUTSTANDING_BYTES_MAX`](crate::OUTSTANDING_BYTES_MAX). Requests that settle a job do not count.
+    /// [`OUTSTANDING_BYTES_MAX`](crate::OUTSTANDING_BYTES_MAX). Requests that settle a subscription's job
+    /// count towards neither limit.
     pub fn max_outstanding(mut self, count: u32) -> Self {
         self.settings.max_outstanding = count;
         self
@@ -136,7 +138,8 @@ impl Builder {
     }
 
     /// Limits the retries of a request that fails with `InternalServerError`. They start after 25 ms, and
-    /// slow down to one a second. By default there is no limit, so that no later publish can overtake it.
+    /// slow down to one a second. By default there is no limit, so that no later publish can overtake the
+    /// failed request. An event is retried at most three times in any case.
     pub fn retries_max(mut self, count: u32) -> Self {
         self.settings.retries_max = count;
         self

@@ -47,7 +47,7 @@ impl Client {
     }
 
     /// Returns the last state that an earlier process saved with [`Content::state`] or
-    /// [`Message::processed_with_state`]. It outlives sessions.
+    /// [`Message::processed_with_state`]. The state is kept even if the session is lost.
     pub fn restored_state(&self) -> Option<&Bytes> {
         self.restored_state.as_ref()
     }
@@ -94,7 +94,8 @@ impl Client {
         self.enqueue(group, content).await?.await
     }
 
-    /// Like [`Client::publish`], but waits only for capacity, so that many messages can be in flight at once.
+    /// Like [`Client::publish`], but waits only until the request fits within the limits on outstanding
+    /// requests and bytes, and not for the ack. Many messages can thus be in flight at once.
     ///
     /// # Errors
     /// Fails if the content is invalid or too large.
@@ -106,7 +107,7 @@ impl Client {
     /// Like [`Client::enqueue`], but does not wait.
     ///
     /// # Errors
-    /// Also fails with [`Error::OutstandingLimit`] if there is no capacity.
+    /// Also fails with [`Error::OutstandingLimit`] if the request does not fit within those limits.
     pub fn try_publish(&self, group: &str, content: impl Into<Content>) -> Result<PendingAck, Error> {
         let (request, state) = self.publish_request(group, content.into())?;
         let capacity = self.handle.try_capacity(self.handle.check(&request)?)?;
@@ -130,8 +131,8 @@ impl Client {
     /// Calls the hub's event handler and returns its response. Dropping the future cancels the call.
     ///
     /// After a resume, the call is repeated under its id, and gets the stored response if the handler has
-    /// answered. Calls are not in the store. To get the response after a restart, give the call an
-    /// [id](Content::id) and repeat it.
+    /// answered. Calls are not saved in the client's store. To get the response after a restart, give the
+    /// call an [id](Content::id) and repeat it.
     ///
     /// # Errors
     /// Fails as [`Client::publish`] does, but is not retried. With the name `InternalServerError` the handler
@@ -172,7 +173,8 @@ impl Client {
     }
 
     /// Watches who is in a group for which the hub has a presence rule. This joins the group's companion
-    /// group, `GROUP!presence`, whose messages then go to the result and not to [`Client::next_message`].
+    /// group, `GROUP!presence`, whose messages then update the returned `Presence` and do not go to
+    /// [`Client::next_message`].
     ///
     /// # Errors
     /// Fails as [`Client::join`] does, and if this client already watches the group.
@@ -201,8 +203,8 @@ impl Client {
     /// Waits for the next message. Each message goes to one caller. Cancel safe.
     ///
     /// # Errors
-    /// Fails with the reason why the client has stopped. After a failure, the messages that had arrived come
-    /// first.
+    /// Fails with the reason why the client has stopped. If the client has stopped because of a failure, the
+    /// messages that it had already received are returned before the error.
     pub async fn next_message(&self) -> Result<Message, Error> {
         let entry = self.inbox.lock().await.recv().await;
         let is_closed = matches!(self.handle.stop_reason(), Some(Error::Closed));
@@ -224,7 +226,8 @@ impl Client {
 
     /// Sends a request of the wire protocol as it is, for tools and for debugging. One with an ack id is
     /// stored and resent like any other. One without is sent once, and succeeds when it is queued for the
-    /// socket. After a raw `subscribe`, deliveries arrive as ordinary messages.
+    /// socket. Once a `subscribe` request has been sent this way, the messages of all subscriptions arrive as
+    /// ordinary messages instead of as jobs.
     ///
     /// # Errors
     /// Fails as [`Client::try_publish`] does. The outcome is [`Error::Invalid`] if the ack id is in use, or
@@ -247,7 +250,8 @@ impl Client {
     }
 
     /// Waits until all outstanding requests have an outcome, including those of an earlier process, and then
-    /// does what [`Client::save`] does.
+    /// does what [`Client::save`] does. It does not wait for requests that this process has sent to settle
+    /// jobs.
     ///
     /// # Errors
     /// Fails if the client has stopped. The failures of individual requests are not reported here.

@@ -16,7 +16,8 @@ use crate::watermark::Watermark;
 
 pub(crate) type Reply<T> = oneshot::Sender<Result<T, Error>>;
 
-/// A request's share of the limits on outstanding requests and bytes, which is returned on drop.
+/// The permits that a request holds while it is outstanding: one from the limit on the number of requests,
+/// and its size from the limit on their bytes. Dropping the permits frees them for other requests.
 pub(crate) type Capacity = [OwnedSemaphorePermit; 2];
 
 /// The result of a request that has succeeded.
@@ -25,7 +26,8 @@ pub(crate) type Capacity = [OwnedSemaphorePermit; 2];
 pub struct Ack {
     /// True if an earlier attempt had already been executed, so that this one changed nothing.
     pub is_duplicate: bool,
-    /// The request's place in the hub's log, if its group keeps history.
+    /// The position (`EPOCH.REVISION`) in the hub's log at which the request took effect, if its group keeps
+    /// history.
     pub position: Option<String>,
     /// For a join of a group with history: how many earlier messages follow, and whether any are missing.
     pub rewind: Option<RewindOutcome>,
@@ -54,7 +56,7 @@ pub(crate) enum Command {
     },
     /// Abandons the job with this delivery id, which the application has dropped.
     AbandonJob(String),
-    /// Sends the presence messages of this companion group to a roster.
+    /// Applies the presence messages of this companion group to a roster, the list of a group's members.
     Watch(GroupName, watch::Sender<Roster>, Reply<()>),
     /// Cancels the invocations, workers and rosters whose receivers the application has dropped.
     RemoveDropped,
@@ -72,8 +74,9 @@ pub(crate) struct Submission {
     pub request: Upstream,
     pub ack_id: AckIdSource,
     pub state: Option<Bytes>,
-    /// `None` for a request that settles a job, which must not wait for capacity. The outstanding publishes
-    /// may be waiting for it to shrink a full backlog.
+    /// `None` for a request that settles a job. Such a request must not wait for permits: they may all be
+    /// held by publishes that the gateway refuses until settlements have shrunk a subscription's full
+    /// backlog.
     pub capacity: Option<Capacity>,
     pub reply: Reply<Ack>,
 }
@@ -110,7 +113,7 @@ pub(crate) struct Received {
 }
 
 impl Received {
-    /// Returns the size with which the message counts against the backlog limit, in bytes. The extra 1 KiB
+    /// Returns the size with which the message counts against `backlog_bytes_max`, in bytes. The extra 1 KiB
     /// makes the default limit about 30,000 small messages, like the gateway's outbox.
     pub fn backlog_bytes(&self) -> usize {
         self.frame.len() + 1024
@@ -140,6 +143,7 @@ impl Drop for UnreadBytes {
 pub(crate) struct Lease {
     pub received: Received,
     pub delivery: Delivery,
-    /// The sender is dropped when the lease ends. The value is true if this client has settled it.
+    /// The driver drops this channel's sender when the lease ends. The value is true if this client has
+    /// settled the job.
     pub is_settled: watch::Receiver<bool>,
 }

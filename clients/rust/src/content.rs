@@ -67,8 +67,9 @@ impl Content {
         self
     }
 
-    /// Saves `state` in the same write as this publish or event. The next process gets the latest state from
-    /// [`Client::restored_state`](crate::Client::restored_state), and so knows exactly how far this one got.
+    /// Saves `state` to the client's store, in the same write that saves this publish or event. The next
+    /// process gets the latest state from [`Client::restored_state`](crate::Client::restored_state), and so
+    /// knows exactly how far this one got.
     pub fn state(mut self, state: impl Into<Bytes>) -> Self {
         self.state = Some(state.into());
         self
@@ -86,7 +87,8 @@ impl Content {
         }
         let mut entries = self.metadata;
         if let Some(id) = self.id {
-            // Forwarded metadata may have an id in another spelling, which the gateway could use instead.
+            // Metadata that was copied from a received message may already have an id, under the same key in
+            // different letter case. Remove it, or the gateway could use it instead of the new id.
             entries.retain(|(key, _)| !key.eq_ignore_ascii_case(id_key));
             entries.push((id_key.to_owned(), id));
         }

@@ -1,4 +1,5 @@
-//! The application's connection to the driver: checks requests, waits for capacity, and sends commands.
+//! The application's connection to the driver: checks requests, waits until they fit within the limits on
+//! outstanding requests and bytes (*capacity*), and sends commands.
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -49,7 +50,7 @@ impl Handle {
         self.stop_reason().cloned().unwrap_or(Error::Closed)
     }
 
-    /// Sends a command. If the driver has stopped, the command's reply reports that.
+    /// Sends a command. If the driver has stopped, the command is dropped, which closes its reply channel.
     pub fn send(&self, command: Command) {
         let _ = self.commands.send(command);
     }
@@ -96,7 +97,8 @@ impl Handle {
         request.and_then(|request| Ok([request, bytes?])).map_err(|_| Error::OutstandingLimit)
     }
 
-    /// Waits until no request is outstanding.
+    /// Waits until all requests that hold permits have an outcome. Settlements of jobs and the driver's own
+    /// requests hold none.
     pub async fn wait_for_outstanding(&self) {
         let _turn = self.queue.lock().await;
         let _ = self.requests.acquire_many(self.settings.max_outstanding).await;
@@ -137,8 +139,8 @@ fn permits(bytes: usize) -> u32 {
     u32::try_from(bytes).unwrap_or(u32::MAX).min(OUTSTANDING_BYTES_MAX)
 }
 
-/// When dropped, tells the driver that the application has dropped a receiver. It must be dropped after that
-/// receiver.
+/// When dropped, tells the driver that the application has dropped a receiver. The notifier must be dropped
+/// after that receiver, because the driver looks for channels that are already closed.
 #[derive(Debug)]
 pub(crate) struct DropNotifier(pub Arc<Handle>);
 

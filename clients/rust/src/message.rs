@@ -84,7 +84,7 @@ impl Message {
         self.received.message.stream()
     }
 
-    /// Returns the message's place in its session.
+    /// Returns the message's watermark: the id of its session, and its sequence id in that session.
     pub fn watermark(&self) -> &Watermark {
         &self.received.watermark
     }
@@ -100,8 +100,8 @@ impl Message {
         self.handle.send(Command::Processed(self.received.watermark, None));
     }
 
-    /// Like [`Message::processed`], and saves `state` in the same write. If `state` is all that the message
-    /// changes, it takes effect exactly once: the next process gets
+    /// Like [`Message::processed`], and saves `state` in the same write. If processing the message changes
+    /// nothing but `state`, the message takes effect exactly once: the next process gets
     /// [`Client::restored_state`](crate::Client::restored_state), and the messages after it. That needs
     /// [`Acknowledge::Processed`](crate::Acknowledge::Processed).
     pub fn processed_with_state(self, state: impl Into<Bytes>) {

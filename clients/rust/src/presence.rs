@@ -22,7 +22,8 @@ impl Presence {
         let (sender, roster) = watch::channel(Roster::default());
         let presence = Self { roster, drop_notifier: DropNotifier(Arc::clone(handle)) };
         handle.call(|reply| Command::Watch(group.clone(), sender, reply)).await?;
-        // Only a new watcher gets the full list, and an earlier process may have left this session a watcher.
+        // Leave before joining. The gateway sends the full list of members only when a session joins the
+        // companion group, and an earlier process may have left this session in that group.
         let leave = Upstream::LeaveGroup { group: group.clone(), ack_id: UNASSIGNED };
         for request in [leave, Upstream::JoinGroup { group, ack_id: UNASSIGNED, rewind: None }] {
             handle.enqueue(request, AckIdSource::Counter, None).await?.await?;

@@ -18,7 +18,8 @@ pub enum Acknowledge {
     /// that is being processed, and repeat those that were returned since the last write to the store.
     #[default]
     Received,
-    /// When the application calls [`Message::processed`](crate::Message::processed), or a transaction does so.
+    /// When the application calls [`Message::processed`](crate::Message::processed), or commits a transaction
+    /// that has the message as its input.
     Processed,
 }
 

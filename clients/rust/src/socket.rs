@@ -47,8 +47,8 @@ pub(crate) struct Resume {
     pub recovery: Recovery,
     /// Acknowledges the messages up to this id, so that they are not sent again.
     pub processed: SequenceId,
-    /// The client drops messages up to this id. If the log was rolled back and has not assigned it, the
-    /// gateway ends the session.
+    /// The highest sequence id received. The client drops messages up to this id as duplicates. So if the log
+    /// was rolled back and has not assigned this id, the gateway ends the session.
     pub received: SequenceId,
 }
 
@@ -97,8 +97,8 @@ impl Dialer {
                 .append_pair("awps_reconnection_token", &recovery.reconnection_token.0)
                 .append_pair("oncewire_sequence", &processed.to_string())
                 .append_pair("oncewire_received", &received.to_string())
-                // This client keeps its ack ids, so it needs no retry guard, which could mistake a new
-                // message for a retry.
+                // This client resends a request under its original ack id, so it needs no retry guard, which
+                // could mistake a new message for a retry.
                 .append_pair("oncewire_guard", "off");
         }
         Ok(url)

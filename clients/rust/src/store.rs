@@ -60,7 +60,8 @@ impl FileStore {
 }
 
 impl Drop for FileStore {
-    /// Closing the file is not enough while a child process that is just starting holds a copy of it.
+    /// Unlocks explicitly. Closing the file would not release the lock while a child process that is just
+    /// starting holds a copy of the file descriptor.
     fn drop(&mut self) {
         let _ = self.lock.unlock();
     }

@@ -44,7 +44,7 @@ impl StreamWriter {
     /// the client's limits on outstanding requests and bytes. This call waits only while those are reached.
     ///
     /// # Errors
-    /// Fails if the part is invalid or has options of its own, or if the stream has ended.
+    /// Fails if the part is invalid or has options or metadata of its own, or if the stream has ended.
     pub async fn write(&mut self, part: impl Into<Content>) -> Result<(), Error> {
         let payload = part.into().into_part()?;
         let action = StreamAction::Part { number: u64::from(u32::MAX), payload: payload.clone() };

@@ -61,7 +61,8 @@ impl Drop for Subscription {
 /// A message of a subscription, leased to this worker.
 ///
 /// The client renews the lease until the job is settled, so a job that hangs needs a timeout of its own.
-/// Dropping a job abandons it, and so does the next process that uses the store after a crash.
+/// Dropping a job abandons it. After a crash, the next process that uses the client's store abandons the jobs
+/// that were not settled.
 ///
 /// A message may be processed more than once: its effects happen once if they are
 /// in the [`Transaction`](crate::Transaction) that completes it, or are saved together with [`Job::key`].
@@ -143,7 +144,7 @@ impl Job {
 }
 
 impl Drop for Job {
-    /// The driver ignores this if the lease has ended.
+    /// Abandons the job. The driver ignores the command if the job is settled or its lease is lost.
     fn drop(&mut self) {
         self.message.handle.send(Command::AbandonJob(std::mem::take(&mut self.delivery.id)));
     }

@@ -40,8 +40,8 @@ impl<'a> Transaction<'a> {
     ///
     /// The commit first waits until all earlier messages are processed, because an acknowledgement covers
     /// them too. If an earlier process has committed a transaction for this message, this one changes nothing
-    /// and succeeds as a duplicate. A message of a lost session needs no acknowledgement, so the rest of the
-    /// transaction goes to the new session.
+    /// and succeeds as a duplicate. If `message` belongs to a session that has been lost, it can't be
+    /// acknowledged any more, and the transaction is sent in the new session without an input.
     pub fn processed(mut self, message: &'a Message) -> Self {
         self.inputs.push(message);
         self

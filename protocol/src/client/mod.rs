@@ -44,7 +44,7 @@ pub const INPUT_ACK_ID_BASE: AckId = 1 << 52;
 pub struct SavedState {
     /// The session to resume, if there was one.
     pub recovery: Option<Recovery>,
-    /// The sequence id up to which that session's messages are done. They are not delivered again.
+    /// The sequence id up to which that session's messages are processed. They are not delivered again.
     pub acknowledged: SequenceId,
     /// The next ack id to allocate. It must be higher than all that were allocated before.
     pub next_ack_id: AckId,

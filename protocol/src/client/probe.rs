@@ -59,7 +59,8 @@ impl Probe {
                 (late_at.map_or(idle_at, |late_at| late_at.min(idle_at)), ProbeAction::Ping)
             }
         };
-        // Acks of other requests restart the time: a gateway that limits the rate is slow, but not stuck.
+        // An ack of any request restarts the ack timeout: a gateway that limits the rate is slow, but not
+        // stuck.
         let stuck_at =
             awaits_ack_since.map(|time| time.max(self.last_ack_at).plus_ms(settings.ack_timeout_ms));
         stuck_at.map_or(after_silence, |time| after_silence.min((time, ProbeAction::Reconnect)))

@@ -18,8 +18,9 @@ pub(super) enum RequestKind {
     Leave(GroupName),
     /// An event. Its ack, and those of later requests, wait for the event handler.
     Event,
-    /// A request that settles a delivery. It does not wait for the retries of other requests, because its
-    /// lease may run out, and because they may be waiting for it to shrink a full backlog.
+    /// A request that settles a delivery. It is sent even while other requests wait for a retry. Its lease
+    /// could run out otherwise, and those requests may be refused until settlements have shrunk a
+    /// subscription's full backlog.
     Settlement,
     /// A transaction that names a sequence id, and so is valid only in the current session.
     SessionBound,

@@ -180,7 +180,7 @@ impl ShardDriver {
     }
 
     /// Returns true if the shard accepts more records. It accepts none while earlier ones wait to be applied,
-    /// which limits the backlog.
+    /// which limits the number of records that wait in memory.
     #[inline]
     pub fn accepts_records(&self) -> bool {
         !self.shard.has_pending_records()
@@ -209,8 +209,8 @@ impl ShardDriver {
     }
 
     /// Starts a graceful shutdown. If the log is persistent, the shard appends its ack floors and its pending
-    /// report. Otherwise it ends all its sessions. Checkpointing stops, because writes to a closed store fail
-    /// immediately and would be retried in a busy loop.
+    /// `Report` record. Otherwise it ends all its sessions. Checkpointing stops, because writes to a closed
+    /// store fail immediately and would be retried in a busy loop.
     pub fn drain(&mut self, now: Time) {
         self.is_draining = true;
         let input = if self.is_log_persistent { Input::FlushAckFloors } else { Input::EndAllSessions };

@@ -143,8 +143,9 @@ fn rejection_outcome(ctx: &LiveContext, body: &Body, rejection: Rejection) -> Co
     CommandResult::from(rejection).map(|_| duplicate_outcome(ctx, body, None))
 }
 
-/// Checks the rewind of an action that adds sessions to groups. A rewind may fill half of the free space in a
-/// session's outbox. If the action can select several sessions, their outboxes are assumed to be empty.
+/// Checks the rewind of an action that adds sessions to groups. A rewind may fill at most half of the free
+/// space in a session's outbox. If the action can select several sessions, their outboxes are assumed to be
+/// empty.
 fn plan_rewind(ctx: &LiveContext, action: &Action) -> Result<Option<Box<RewindPlan>>, RewindError> {
     let Action::Add { selection, groups, rewind } = action else { return Ok(None) };
     let session =

@@ -76,10 +76,11 @@ pub enum Input {
     Wakeup,
     /// The process is shutting down and the log does not persist, so every session ends.
     EndAllSessions,
-    /// The process is shutting down and the log persists, so pending ack floors and reports must be appended.
+    /// The process is shutting down and the log persists, so pending ack floors and `Report` records must be
+    /// appended.
     FlushAckFloors,
     /// The next records from the log, in order and without gaps. They queue after any waiting records. To
-    /// limit the backlog, a driver sends none while
+    /// keep that queue short, a driver sends none while
     /// [`Shard::has_pending_records`](super::Shard::has_pending_records) is true.
     Records(Vec<(Offset, Arc<Record>)>),
     /// Continue applying the waiting records, now that other work has been served.
@@ -95,7 +96,7 @@ pub enum Input {
     /// this boot when it stops. Ignored if the boot is already gone or such a record is in flight.
     DeclareGone(BootId),
     /// Sets whether the gateway is isolated from its cluster. No session expires during isolation, because
-    /// clients may be unable to resume. Afterwards every retention period restarts.
+    /// clients may be unable to resume. Afterwards every session's retention period restarts.
     SetIsolated(bool),
     /// The deadline from [`Shard::poll_timeout`](super::Shard::poll_timeout) has passed.
     Timeout,
@@ -292,7 +293,7 @@ pub enum Action {
         selection: Selection,
         /// The groups to join. Not empty.
         groups: Vec<GroupName>,
-        /// The earlier messages to deliver. If `None`, the rules of the groups decide.
+        /// The earlier messages to deliver. If `None`, the history rules of the groups decide.
         rewind: Option<Rewind>,
     },
     /// Delete a group's history: empty its buffer, and hide its earlier messages in the retained log.

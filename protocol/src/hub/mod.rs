@@ -119,7 +119,8 @@ use timer::{Timer, Timers};
 pub struct Shard {
     config: ShardConfig,
     rate_limits: RateLimits,
-    /// The epoch of the hub's log, which is part of every position.
+    /// The epoch of the hub's log. It is part of every `Position` that is given to clients and to the
+    /// application.
     epoch: LogEpoch,
     budget: Arc<MemoryBudget>,
     /// The hub-wide state, which is the same in all shards.
@@ -129,7 +130,7 @@ pub struct Shard {
     features: Features,
     /// The records that have been read but not yet applied.
     scheduler: Scheduler,
-    /// This boot's standing in the hub: joined or not, and leader or not. It limits the decisions that the
+    /// This boot's standing in the hub: joined or not, and leader or not. It determines which decisions the
     /// shard may make.
     role: Role,
     /// Assigns keys and timestamps to the records that this shard *proposes*, that is, submits for appending.
@@ -139,7 +140,8 @@ pub struct Shard {
     timers: Timers,
     /// The unfinished steps of moving sessions to or from this gateway.
     handoffs: PendingHandoffs,
-    /// The facts that wait to be logged in a `Report` record.
+    /// The facts that only this gateway has seen, such as the acks that have reached their clients, while
+    /// they wait to be logged in a `Report` record.
     reports: Reports,
     /// Checks publishes against the backlog limits of subscriptions.
     backpressure: Backpressure,
@@ -309,7 +311,7 @@ impl Shard {
     }
 
     /// Closes all sockets and frees their outboxes without writing to the log. Call it when the log has lost
-    /// history. The shard must not be used afterwards.
+    /// records (R12). The shard must not be used afterwards.
     pub fn abandon(&mut self) {
         for session in self.sessions.values() {
             let mut outbox = session.outbox.lock();

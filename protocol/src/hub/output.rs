@@ -58,15 +58,16 @@ pub enum Output {
     TooOld(u8),
     /// Report the end of a session to logs and metrics. Replaying the log does not report it again.
     Ended(Box<SessionEnded>),
-    /// The result of a pull.
+    /// The result of a pull: an HTTP request for a subscription's next messages.
     Pulled {
         /// The id that the driver assigned to the pull.
         pull: CommandId,
         /// The leased messages, if any.
         outcome: PullResult,
     },
-    /// Pass the log's records from [`LogScan::start`] on to [`LogScan::read`]. Then return the scan with
-    /// [`Input::Scanned`](super::Input::Scanned), even if the log could not be read.
+    /// Read the log for a subscription: starting at the offset [`LogScan::start`], pass the records to
+    /// [`LogScan::read`]. Then return the scan with [`Input::Scanned`](super::Input::Scanned), even if the
+    /// log could not be read.
     Scan(Box<LogScan>),
     /// The result of a command.
     CommandDone {
@@ -180,18 +181,19 @@ pub enum CommandOutcome {
     Duplicate,
     /// A producer has a new epoch.
     NewEpoch {
-        /// The offset of the record that started the epoch. It serves as the epoch's id.
+        /// The offset of the record that started the epoch. The offset serves as the epoch's id.
         offset: Offset,
         /// True if the command repeated the one that started the epoch.
         is_duplicate: bool,
     },
-    /// The command was executed, and its caller is told its position. It published to a group whose messages
-    /// are kept, as history or in the retained log, or it added one session to a group with history.
+    /// The command was executed, and the response includes the position of its record. The command published
+    /// to a group whose messages are kept, as history or in the retained log, or it added one session to a
+    /// group with history.
     Positioned {
         /// The position of the command's record.
         position: Position,
-        /// The outcome of the rewind, for a command that added a session. For a duplicate command, it is set
-        /// only while the session still has the receipt of the original.
+        /// The outcome of the rewind, for a command that added a session. For a duplicate command, this is
+        /// set only while the session still remembers the outcome of the original (its *receipt*).
         rewind: Option<RewindOutcome>,
         /// True if the command repeated the one that has this position.
         is_duplicate: bool,

@@ -18,8 +18,8 @@ pub type Proposals = BTreeMap<u64, Proposal>;
 pub struct Proposal {
     pub record: Arc<Record>,
     pub purpose: Purpose,
-    /// Set once an attempt has failed with an unknown outcome. The record may then be in the log, so a later
-    /// definite failure does not resolve it.
+    /// Set once an attempt has failed with an unknown outcome. That attempt may have stored the record, so
+    /// the record stays unresolved even if a retry definitely fails.
     pub is_in_doubt: bool,
 }
 
@@ -33,20 +33,23 @@ pub enum Purpose {
     /// Makes this gateway the session's holder, or confirms the new socket of a session that it already
     /// holds. The socket, or its requests, wait for the outcome.
     Attach(ConnectionId),
-    /// Executes a waiting command. `_memory` is reserved for the data that the command adds to sessions.
+    /// Executes a command, that is, a request of the application, whose caller waits for the outcome.
+    /// `_memory` is reserved for the data that the command adds to sessions.
     Command { command: CommandId, _memory: Option<Reservation> },
     /// Stores the response to a session's invocation. The `AckKey` identifies the invocation.
     Invoke(SessionKey, AckKey),
-    /// Adds the worker of a waiting pull.
+    /// Registers a pull, an HTTP request that waits for a subscription's messages, as a worker of that
+    /// subscription.
     Pull(CommandId),
     /// The leader's next record for the subscription that was created at this offset. After a failed append,
-    /// the leader plans again.
+    /// the leader builds a new record from the subscription's current state.
     Subscription(Offset),
     /// A background record. No request waits for it, but it is retried until it is stored.
     Background,
 }
 
-/// Capacity reserved for a session until its `Opened` record is resolved. Released on drop.
+/// The memory, and the places within the session limits, that are reserved for a new session until its
+/// `Opened` record is resolved. Released on drop.
 #[derive(Debug)]
 pub struct SessionReservation {
     /// Counts the session towards the process's total while it is opening.

@@ -31,14 +31,14 @@ pub enum Timer {
 pub enum FeatureTimer {
     /// Ack floors are due to be written to the log.
     AckFloors,
-    /// A message in a history buffer may be overdue for pruning.
+    /// A message in a group's history may have reached its maximum age without being pruned.
     History,
     /// The log start may be due to rise.
     LogStart,
     /// An expired message id may be due for removal.
     MessageIds,
-    /// A session with unconfirmed requests may be due for a WebSocket ping. The pong proves that their acks
-    /// have reached the client.
+    /// A WebSocket ping may be due for a session with *unconfirmed* requests: executed ones whose acks may
+    /// not have reached the client. The pong proves that those acks have arrived.
     Ping(SessionKey),
     /// This shard is due to try again to send presence messages. It held them back because the hub's other
     /// shards had not applied the log as far as it has.

@@ -94,8 +94,8 @@ impl Time {
     }
 }
 
-/// Identifies one history of a log. It changes when history may have been lost. Reconnection tokens are bound
-/// to it (R12).
+/// The random identity of a log. It is replaced when the log may have lost records, because offsets and
+/// sequence ids could then be assigned a second time. Reconnection tokens are bound to it (R12).
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct LogEpoch(pub u128);
 

@@ -63,8 +63,8 @@ pub enum RewindError {
     /// The messages exceed half of what is free in the session's outbox, by count or by bytes.
     #[error("the rewind would take more than half of the free space in the connection's outbox")]
     TooLarge,
-    /// The position is older than the history, or is not from this log. Holds the position right before the
-    /// oldest message that is kept.
+    /// The group's history does not reach back to the requested position, or that position is not from this
+    /// log. The value is the position right before the oldest message that is kept.
     #[error("the history does not reach back to this position; it begins after {0}")]
     Compacted(Position),
 }

@@ -2,8 +2,8 @@
 //!
 //! A session's ack floor is the sequence id up to which it needs no redelivery. Writing it to the log is an
 //! *ack floor update*. An outbox *frees* a message when the client acknowledges it or its time-to-live
-//! expires, and the shard is not involved in that. So each outbox counts the messages freed since its last
-//! update, and adds its session once to a queue that the shard drains.
+//! expires. The socket's reader or writer does that, without the shard noticing. So each outbox counts the
+//! messages freed since its last update, and adds its session once to a queue that the shard drains.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -119,8 +119,8 @@ impl AckFloorTracker {
         Self { queue: Some((session, queue)), ..Self::default() }
     }
 
-    /// Counts the payload and metadata bytes of an expired message. The message keeps an empty place in the
-    /// outbox for now, so `on_freed` adds it to the number of messages later.
+    /// Counts the payload and metadata bytes of an expired message. Its entry stays in the outbox for now,
+    /// without the content, so the message itself is counted later, by `on_freed`.
     pub fn on_expired(&mut self, bytes: usize) {
         self.bytes += bytes;
     }

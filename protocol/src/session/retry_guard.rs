@@ -55,7 +55,7 @@ pub struct RetryGuard {
 struct Unconfirmed {
     /// The requests of earlier sockets, by the offset of their record.
     suspects: BTreeMap<Offset, AckKey>,
-    /// The ack ids of the suspects that no request has claimed yet.
+    /// The suspects that no request has claimed yet. Maps a suspect's fingerprint and offset to its ack id.
     unclaimed: BTreeMap<(Fingerprint, Offset), AckId>,
     /// The requests of the current socket, oldest first.
     recent: VecDeque<(Offset, AckKey)>,
@@ -147,7 +147,7 @@ impl RetryGuard {
 
     /// Claims the oldest suspect that `request` is a retry of, and returns its offset. `ack` holds the
     /// request's ack id and fingerprint, and `period_ms` is the length of the guard period. Returns `None` if
-    /// there is none, or if the request arrived after the guard period.
+    /// there is no such suspect, or if the request arrived after the guard period.
     pub fn claim(
         &mut self,
         request: &Upstream,

@@ -34,7 +34,7 @@ pub struct Session {
     pub ownership: Ownership,
     /// The checkpoint chunk that stores the session.
     pub chunk: u16,
-    /// The session's group permissions.
+    /// The session's permissions for groups and subscriptions.
     pub permissions: Permissions,
     /// The groups that the session is in.
     pub groups: Memberships,
@@ -54,7 +54,8 @@ pub struct Session {
     /// the attempt. Only one such cancellation is allowed. Otherwise a client that keeps moving between
     /// gateways could escape eviction and hold any amount of memory.
     pub was_end_cancelled: bool,
-    /// True if the current socket has subscribed, so that the session's workers must leave when it ends.
+    /// True if a `subscribe` request on the current socket has made the session a worker. When that socket
+    /// ends, the session must be removed from the workers of its subscriptions.
     pub has_workers: bool,
     /// The session's lifecycle phase.
     pub phase: Phase,
@@ -460,8 +461,9 @@ impl Session {
                 let ack_key = |ack_id| AckKey { ack_id, fingerprint: Fingerprint::of(message) };
                 let ack = message.ack_id().map(ack_key);
                 if let Upstream::Stream { stream_id, action, ack_id } = message {
-                    // Once a request of the current socket gets here, those of earlier sockets are resolved.
-                    // None of them can still start a stream, so no further `Connected` is needed.
+                    // Once a request of the current socket gets here, those of earlier sockets are resolved,
+                    // and can no longer start a stream. Only a stream from an earlier socket requires a
+                    // second `Connected` message, so its token can be dropped.
                     resume_token.take_if(|_| outbox.lock().is_current(socket));
                     let streams = streams.get_or_insert_default();
                     let batch = stream_batch.get_or_insert_with(|| {
@@ -551,9 +553,10 @@ impl Session {
                 let Err(rejection) = (hub.check)(&body) else {
                     let verdict = hub.check_backlog.as_mut().map(|check| check(&body, ack.is_some()));
                     let Some(Err(error)) = verdict else { return append(ack, body) };
-                    // `backlog_max` applies only to some groups, and many clients don't retry such a refusal.
-                    // So later publishes wait for the retry only if the client asked for strict order, or if
-                    // they are already waiting for one.
+                    // `TooManyRequests` means that a subscription's `backlog_max` was reached. That limit
+                    // blocks only the subscription's groups, and many clients don't retry after this error.
+                    // So in that case, later publishes wait for the retry only if the client asked for strict
+                    // order, or if they are already waiting for one.
                     let holds_order = error.name != ErrorName::TooManyRequests
                         || is_strict()
                         || retry_order.as_ref().is_some_and(|order| !order.is_finished(now, socket));

@@ -44,7 +44,7 @@ impl UserSessions {
         self.counts.lock().get(user_id).is_some_and(|count| *count >= self.max)
     }
 
-    /// Reserves a slot for a new session of the user. Returns `None` if the user is at the limit.
+    /// Counts a new session of the user. Returns `None`, and counts nothing, if the user is at the limit.
     pub fn try_acquire(self: &Arc<Self>, user_id: &UserId) -> Option<UserPermit> {
         let mut counts = self.counts.lock();
         if counts.get(user_id).is_some_and(|count| *count >= self.max) {
@@ -54,7 +54,7 @@ impl UserSessions {
         Some(UserPermit { users: Arc::clone(self), user_id: user_id.clone() })
     }
 
-    /// Takes a slot for an existing session, even if that exceeds the limit.
+    /// Counts an existing session of the user, even if that exceeds the limit.
     pub fn force_acquire(self: &Arc<Self>, user_id: &UserId) -> UserPermit {
         *self.counts.lock().entry(user_id.clone()).or_default() += 1;
         UserPermit { users: Arc::clone(self), user_id: user_id.clone() }

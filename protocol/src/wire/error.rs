@@ -18,12 +18,16 @@ pub enum ErrorName {
     PayloadMismatch,
     /// The request is not supported, or exceeds a limit.
     BadRequest,
-    /// The client is so far above its rate limit that its requests can't be delayed any further, and its
-    /// session ends. Or a subscription's backlog is full: then the session continues, and the publish may be
-    /// retried with the same ack id. An Oncewire extension.
+    /// One of these limits was reached. An Oncewire extension.
+    ///
+    /// * The client is so far above its rate limit that its requests can't be delayed any further. Its
+    ///   session ends.
+    /// * A subscription has `backlog_max` messages in its backlog. The session continues, and the publish may
+    ///   be retried with the same ack id.
+    /// * A subscription has too many workers to accept another.
     TooManyRequests,
-    /// The request depends on something that has been superseded, such as a producer's epoch or a lease, and was not
-    /// executed. A retry can't succeed. An Oncewire extension.
+    /// The request depends on something that has been superseded, such as a producer's epoch or a lease, and
+    /// was not executed. A retry can't succeed. An Oncewire extension.
     Stale,
     /// The invocation was executed, but its response is not stored. An Oncewire extension.
     NotKept,

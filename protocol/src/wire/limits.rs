@@ -23,10 +23,11 @@ pub const METADATA_BYTES_MAX: usize = 8192;
 /// The bytes by which a dead letter's metadata, and each of its values, may exceed their limits. The gateway
 /// adds a percent-encoded group name, with up to 9 bytes per UTF-16 code unit, and four short entries.
 pub const METADATA_ADDED_BYTES_MAX: usize = 9 * GROUP_NAME_UTF16_MAX + 1024;
-/// The maximum length of an invocation id or stream id, in bytes. Responses echo the id, so this limits their
-/// size.
+/// The maximum length of an invocation id or stream id that can be decoded, in bytes. Responses echo the id,
+/// so this limits their size.
 pub const CLIENT_OPERATION_ID_BYTES_MAX: usize = 1024;
-/// The maximum length of the id with which a stream can be started, in bytes.
+/// The maximum length of a new stream's id, in bytes. A start request with a longer id is refused. Above
+/// `CLIENT_OPERATION_ID_BYTES_MAX`, it is a decoding error instead, which ends the session.
 pub const STREAM_ID_BYTES_MAX: usize = 256;
 /// The maximum number of streams that one session may have open.
 pub const OPEN_STREAMS_MAX: usize = 64;
@@ -50,7 +51,8 @@ pub const WEBSOCKET_MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 pub const JSON_DEPTH_MAX: usize = 128;
 /// The maximum length of a close reason, in bytes (RFC 6455: 125 minus 2 for the code).
 pub const CLOSE_REASON_BYTES_MAX: usize = 123;
-/// The maximum number of permission rules that name a group exactly, per session and permission.
+/// The maximum number of permission entries, each of which allows or denies one named group, per session and
+/// permission. Also the maximum number of subscriptions that a session's roles can name.
 pub const PERMISSION_LITERALS_MAX: usize = 1000;
 /// The maximum number of wildcard patterns for group names, such as `room-*`, per session and permission.
 pub const PERMISSION_PATTERNS_MAX: usize = 10;

@@ -225,7 +225,7 @@ pub enum Downstream {
         ack_id: AckId,
         /// The error, or `None` on success.
         error: Option<AckError>,
-        /// Set for a join or a publish in a group with history, and with the error `Compacted`.
+        /// Set for a join or a publish in a group with history. Also set if the error is `Compacted`.
         position: Option<Box<PositionFields>>,
     },
     /// The response to a ping.
@@ -394,7 +394,7 @@ impl Message {
         Self { detail: Some(Box::new(detail)), ..self }
     }
 
-    /// Returns the message's place in its stream, if it belongs to one.
+    /// Returns the message's stream id and part number, if it belongs to a stream.
     pub fn stream(&self) -> Option<&StreamPart> {
         match self.detail.as_deref()? {
             MessageDetail::Stream(part) => Some(part),

@@ -74,8 +74,9 @@ pub(super) fn should_share_frame(payload_bytes: usize, frame_bytes: usize) -> bo
     payload_bytes > COPY_BYTES_MAX && payload_bytes >= frame_bytes / 2
 }
 
-/// Copies `bytes`, a slice of a buffer of `buffer_bytes`, if it would otherwise keep that much larger buffer
-/// allocated. Small slices are returned unchanged, because decoding copies their payloads anyway.
+/// Returns a copy of `bytes` if it is less than half of the buffer that it is a slice of, so that it does not
+/// keep that buffer allocated. `buffer_bytes` is the size of the buffer. Small slices are returned unchanged,
+/// because decoding copies their payloads anyway.
 #[inline]
 pub fn unshare(bytes: Bytes, buffer_bytes: usize) -> Bytes {
     let is_wasteful = bytes.len() > COPY_BYTES_MAX && !should_share_frame(bytes.len(), buffer_bytes);

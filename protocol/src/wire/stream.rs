@@ -50,7 +50,8 @@ impl StreamOptions {
     }
 }
 
-/// The place of a message in its stream.
+/// Identifies the stream that a message belongs to, and the message's number in it. Used for the terminal
+/// message too.
 #[derive(Debug, Clone, PartialEq)]
 pub struct StreamPart {
     /// The publisher's id for the stream.

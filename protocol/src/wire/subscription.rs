@@ -39,7 +39,8 @@ pub enum Outcome {
     Complete,
     /// The attempt failed. The message is delivered again after a delay, unless this was its last attempt.
     Abandon,
-    /// The message can't be processed, and goes to the subscription's dead-letter group.
+    /// The message can't be processed. It goes to the subscription's dead-letter group, or is dropped if
+    /// there is none.
     DeadLetter,
     /// The worker needs more time. The lease starts again.
     Renew,

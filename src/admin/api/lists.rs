@@ -31,7 +31,7 @@ pub(super) const ROWS_MAX: usize = 500;
 const ROWS_DEFAULT: usize = 50;
 /// The timeout for one scan. After it, the list is returned as incomplete.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(10);
-/// The error message for an unknown query parameter. It follows the parameter's name.
+/// The error message for an unknown query parameter, without its start: "The parameter NAME".
 const UNKNOWN_PARAMETER: &str = "is unknown. All lists accept hub, search and limit; connections also accepts \
                                  group and order; ended-sessions also accepts reason";
 

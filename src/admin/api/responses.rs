@@ -19,7 +19,8 @@ pub struct Overview {
     pub uptime_seconds: u64,
     /// The memory that messages, outboxes and pending requests use on the responding gateway, in bytes.
     pub memory_bytes: u64,
-    /// The limit on that memory: the setting `message_memory_bytes_max`.
+    /// The setting `message_memory_bytes_max`. Besides `memory_bytes`, session state and partially received
+    /// messages count against it.
     pub memory_bytes_max: u64,
     /// Sessions of all hubs, with or without a socket. In a cluster, those of all gateways.
     pub sessions: u64,

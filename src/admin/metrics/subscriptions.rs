@@ -35,8 +35,9 @@ impl SubscriptionMetrics {
         )
     }
 
-    /// Keeps the subscriptions that alerts are most likely to be about. The sort is stable and its key is
-    /// coarse, so that series do not come and go with each scrape.
+    /// Keeps up to `LABELLED_SUBSCRIPTIONS_MAX` subscriptions, preferring those that alerts are most likely
+    /// to be about: the fullest backlogs, then those with skipped messages or dead letters. Fill levels are
+    /// compared in steps of 5% and the sort is stable, so that series do not come and go with each scrape.
     fn select(mut labelled: Vec<(HubName, SubscriptionStatus)>) -> Self {
         let total = labelled.len();
         labelled.sort_by_key(|(_, status)| {

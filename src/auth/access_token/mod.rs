@@ -348,7 +348,7 @@ impl OneOrMany {
     }
 }
 
-/// The claims that the gateway puts in a client token.
+/// The claims that the gateway puts in a client token or a REST token.
 #[derive(Serialize)]
 struct SignedClaims<'a> {
     aud: &'a str,

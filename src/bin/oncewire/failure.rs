@@ -16,7 +16,7 @@ pub enum Failure {
     DeclaredGone(String),
     /// The program that reads standard output has closed the pipe: exit code 141, without a message.
     BrokenPipe,
-    /// Exit with this code. The reason has already been printed.
+    /// Exit with this code, without a message. The reason has already been printed, or is a stop signal.
     ExitCode(u8),
 }
 

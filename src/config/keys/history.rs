@@ -10,8 +10,8 @@ use super::{Config, Durability, GIB, MIB, Store};
 
 /// The longest time for which history or the log is kept: 30 days, in seconds.
 pub(super) const KEEP_SECONDS_MAX: u32 = 30 * 24 * 3600;
-/// The retained log may use the space that a hub can store, divided by this number. The rest is for the
-/// records that are not trimmed yet, for checkpoints and for other hubs.
+/// A hub's retained log may use at most the store's capacity in bytes, divided by this number. The rest is
+/// for records that have not been trimmed yet, for checkpoints and for other hubs.
 pub const LOG_RETENTION_DIVISOR: u64 = 8;
 
 /// One history rule.
@@ -67,7 +67,8 @@ impl Config {
         (seconds > 0).then(|| LogRetention { seconds, bytes_max: self.retained_bytes_max(hub) })
     }
 
-    /// Returns a hub's `log_retention_bytes_max`, with its default and its cap on NATS.
+    /// Returns a hub's `log_retention_bytes_max`, or the default if it is unset. With the NATS store, the
+    /// result is at most `hub_log_bytes_max` divided by `LOG_RETENTION_DIVISOR`.
     pub fn retained_bytes_max(&self, hub: &str) -> u64 {
         let own = self.hubs.get(&hub.to_ascii_lowercase()).and_then(|hub| hub.log_retention_bytes_max);
         let default = if self.hub(hub).durability == Durability::Memory { 32 * MIB } else { GIB };
@@ -84,16 +85,18 @@ impl Config {
         history_share_bytes(usize::try_from(self.message_memory_bytes_max).unwrap_or(usize::MAX)) as u64
     }
 
-    /// Returns the same as `file_history_memory_bytes`, plus the history of the demo's hub and of those like
-    /// it.
+    /// Returns the memory that the history of all hubs can fill, in bytes. This is
+    /// `file_history_memory_bytes`, plus the history that `add_demo_rules` gives to the demo's hub and to
+    /// `history_and_presence_hubs`.
     pub(in crate::config) fn history_memory_bytes(&self, unnamed_hubs: u64) -> u64 {
         let demo_bytes: u64 =
             self.hubs_with_demo_history().map(|hub| self.rules(hub).history_bytes_max).sum();
         self.file_history_memory_bytes(unnamed_hubs).saturating_add(demo_bytes * u64::from(self.hub_shards))
     }
 
-    /// Returns the memory that the file's history rules can fill, in bytes, if `unnamed_hubs` hubs exist
-    /// besides those that have their own section in the file.
+    /// Returns the memory that history can fill under the history rules of the configuration file, in bytes.
+    /// Counts the hubs that have their own section in the file, and `unnamed_hubs` further hubs that use the
+    /// top-level settings.
     pub(super) fn file_history_memory_bytes(&self, unnamed_hubs: u64) -> u64 {
         let bytes = |hub: &str| match self.history_rules(hub).as_slice() {
             [] => 0,
@@ -120,7 +123,8 @@ pub(super) fn deserialize_group_pattern<'de, D: Deserializer<'de>>(input: D) -> 
     GroupPattern::parse(&pattern).map(|_| pattern).ok_or_else(|| D::Error::custom(ADVICE))
 }
 
-/// Deserializes `rewind_on_join`. A position is refused, because it names one moment of one hub.
+/// Deserializes `rewind_on_join`. Unlike a client's rewind, it can't be a position (`EPOCH.REVISION`), which
+/// is valid only in the log of one hub.
 fn deserialize_default_rewind<'de, D: Deserializer<'de>>(input: D) -> Result<Option<String>, D::Error> {
     const ADVICE: &str = "must be a number of messages, or a time such as 90s, 15m or 2h";
     let text = String::deserialize(input)?;

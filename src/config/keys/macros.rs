@@ -100,7 +100,7 @@ macro_rules! config_tables {
         }
 
         impl HubSettings {
-            /// Combines the general settings with the overrides of one hub.
+            /// Combines the top-level settings with the overrides of one hub.
             fn resolve(config: &Config, hub: &HubOverrides) -> Self {
                 Self {
                     anonymous: hub.anonymous,

@@ -674,7 +674,7 @@ config_tables! {
 }
 
 impl Config {
-    /// Returns the general settings with the hub's overrides applied. `name` is case-insensitive.
+    /// Returns the top-level settings with the hub's overrides applied. `name` is case-insensitive.
     pub fn hub(&self, name: &str) -> HubSettings {
         let no_overrides = HubOverrides::default();
         HubSettings::resolve(self, self.hubs.get(&name.to_ascii_lowercase()).unwrap_or(&no_overrides))

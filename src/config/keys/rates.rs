@@ -44,7 +44,7 @@ table! {
 }
 
 impl Config {
-    /// Returns the general rate limits with the hub's overrides applied. `hub` is case-insensitive.
+    /// Returns the limits in `[rates]` with the hub's overrides applied. `hub` is case-insensitive.
     pub fn rate_limits(&self, hub: &str) -> RateLimits {
         let hub_rates = self.hubs.get(&hub.to_ascii_lowercase()).map(|overrides| overrides.rates);
         let resolve = |key: fn(Rates) -> Option<u64>| hub_rates.and_then(key).or(key(self.rates));

@@ -56,7 +56,8 @@ impl Config {
         rules
     }
 
-    /// Returns the hubs that get history and presence by default (see `add_demo_rules`).
+    /// Returns the hubs that get history and presence without being configured for it (see `add_demo_rules`):
+    /// those of `oncewire dev --history`, and the demo's hub if the demo is on.
     fn hubs_with_demo_rules(&self) -> impl Iterator<Item = &str> {
         self.history_and_presence_hubs.iter().map(String::as_str).chain(self.demo.then_some(DEMO_HUB))
     }
@@ -66,9 +67,11 @@ impl Config {
         self.hubs_with_demo_rules().filter(|hub| self.history_rules(hub).is_empty())
     }
 
-    /// Gives all groups history if `rules` has no history rule, and presence if it has no presence rule. The
-    /// history is made smaller than `history_bytes_max` if the file's history rules leave less memory, so
-    /// that the demo starts on any machine.
+    /// Gives all groups history if `rules` has no history rule, and presence if it has no presence rule.
+    ///
+    /// The added history is limited to `history_bytes_max`. The limit is lower if the history rules of the
+    /// configuration file leave too little of the memory for history, so that the demo also starts on a small
+    /// machine.
     fn add_demo_rules(&self, rules: &mut Rules, history_bytes_max: u64) {
         let groups = "**".to_owned();
         if rules.history.is_empty() {
@@ -124,7 +127,8 @@ pub fn describe_rule_changes(old: &Rules, new: &Rules) -> String {
     Vec::from_iter(changes).join(", ")
 }
 
-/// Returns the configuration keys that `rules` stand for, with their values. Features that are off have none.
+/// Converts `rules` back to configuration keys with their values. The keys of a feature that is off are left
+/// out, except for `retry_guard_seconds`.
 fn keys_in_effect(rules: &Rules) -> Vec<(String, String)> {
     let Rules {
         retry_guard_seconds,

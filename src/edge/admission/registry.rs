@@ -202,7 +202,8 @@ impl SocketRegistry {
         self.state.lock().is_closing
     }
 
-    /// Closes sockets because this gateway is isolated from its cluster. Clients may reconnect.
+    /// Closes sockets with code 1001 because this gateway is isolated from its cluster. Unlike `close_all`,
+    /// it does not make the registry refuse new sockets.
     ///
     /// Unless `scope` is `All`, only the sockets that were already open at the previous call are closed.
     pub fn evacuate(&self, scope: EvacuationScope) {

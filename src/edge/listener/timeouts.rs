@@ -80,8 +80,8 @@ pub struct TimeoutStream<S> {
     /// The connection's entry in the pool, which holds its stage.
     pool_handle: Arc<PoolHandle>,
     timeouts: Timeouts,
-    /// The read timer, and the `StageVisitId` for which it was started. The `StageVisitId` changes each time the
-    /// connection enters a stage, even the same one again, and the timer then restarts.
+    /// The read timer, and the `StageVisitId` for which it was started. The `StageVisitId` changes each time
+    /// the connection enters a stage, even the same one again, and the timer then restarts.
     read_timer: Option<(StageVisitId, Pin<Box<Sleep>>)>,
     /// The deadline of the write that is currently blocked.
     write_timer: Option<Pin<Box<Sleep>>>,

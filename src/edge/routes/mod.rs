@@ -52,7 +52,8 @@ pub(super) fn router(shared: &Arc<Shared>, http_routes: HttpRoutes) -> Router {
     let HttpRoutes { probes, api, demo } = http_routes;
     let timeout = Duration::from_secs(config.request_timeout_seconds);
     let counters = shared.edge.engine.counters();
-    // Pulls have a limit of their own. If they counted here, idle workers could block all settlements.
+    // Raise the limit by the number of pulls in progress, which have a limit of their own. Otherwise pulls
+    // that wait for messages could use up this limit, and workers could not settle their leases.
     let engine = shared.edge.engine.clone();
     let api_requests_max = move || API_REQUESTS_MAX + engine.pull_count();
     let api = with_limits(api, api_requests_max, timeout, RequestAbort::Api, counters);

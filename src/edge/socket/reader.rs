@@ -222,7 +222,9 @@ impl<R: AsyncRead + Unpin> Reader<R> {
                 return;
             }
         };
-        // A message that follows a larger one shares its buffer, but counts only with its own size.
+        // `data` is a slice of the frame reader's buffer, which an earlier, larger message may have grown.
+        // The slice would keep that whole buffer allocated, while only its own size is charged to the memory
+        // budget. So copy it if the buffer is much larger.
         let data =
             unshare(data, self.boundary.buffer_bytes().max(self.websocket.get_config().read_buffer_size));
         tracing::trace!(connection_id = %self.info.connection_id, bytes = data.len(), "message received");
@@ -258,9 +260,9 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         match notify_order {
             NotifyOrder::Immediately if end == SocketEnd::ClosedWithoutCode => {
                 // `ClosedWithoutCode` shortens the session's retention, because the client has probably
-                // stopped. But a client that misses the gateway's close frame may wait for it, and resume too
-                // late. So report `Closed` first, and `ClosedWithoutCode` only if the client ends the
-                // connection within `CLOSE_TIMEOUT`.
+                // stopped. But a client that misses the gateway's close frame may keep waiting for that
+                // frame, and resume only after the shorter retention has passed. So report `Closed` first,
+                // and `ClosedWithoutCode` only if the client ends the connection within `CLOSE_TIMEOUT`.
                 let writer_deadline = Instant::now() + CLOSE_TIMEOUT;
                 self.socket.report_end(SocketEnd::Closed).await;
                 unless_aborted(&self.link, pin!(drain(&mut self.io))).await;

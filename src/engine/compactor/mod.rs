@@ -4,7 +4,8 @@
 //! An in-memory log needs no checkpoints. Everything that all shards have read can be trimmed, because
 //! sessions hold the messages that they still need.
 //!
-//! With either kind of log, a hub that has log retention is trimmed no further than its log start (R13).
+//! With either kind of log, a hub that has log retention or a subscription is trimmed no further than its log
+//! start (R13).
 
 mod storage_monitor;
 

@@ -162,8 +162,8 @@ impl HubHandle {
                 // which must get the original response, and only the shard can detect duplicates.
                 Ok(Some(refusal)) => Action::Refuse(refusal),
                 Err(error) => {
-                    // Let a duplicate through despite the error. The limit may be reached only because the
-                    // original request was executed.
+                    // Let a duplicate through despite the error. Memory, for example, may be short only
+                    // because the original request was executed.
                     self.remembers_request(idempotency_key.ok_or(error)?)
                         .await?
                         .then_some(action)
@@ -248,7 +248,8 @@ impl HubHandle {
 
     /// Runs the checks that need all shards for an `Add` command, which adds sessions to groups. Returns a
     /// refusal if the user has no session, or if a session would be in too many groups. Fails if the command
-    /// would create too many memberships, memory is short, or the hub is unavailable.
+    /// would create too many memberships, memory is short, or the hub is unavailable. The limits are not
+    /// checked here if the command affects only one shard, because that shard checks them itself.
     async fn check_add(
         &self,
         selection: &Selection,
@@ -271,7 +272,8 @@ impl HubHandle {
     }
 
     /// Returns the shard that appends a command's record: the shard of the target session if the command
-    /// names one, and otherwise a shard that is the same for all duplicates of the request.
+    /// names one, shard 0 if it settles leases, and otherwise a shard that is the same for all duplicates of
+    /// the request.
     fn shard_for(&self, action: &Action, idempotency_key: Option<&IdempotencyKey>) -> &Inbox {
         let connection_id = match action {
             Action::ChangePermission { connection_id, .. } => Some(connection_id),
@@ -279,8 +281,8 @@ impl HubHandle {
             Action::Add { selection, .. }
             | Action::Remove { selection, .. }
             | Action::Close { selection, .. } => connection_of(selection),
-            // Shard 0 assigns the messages of subscriptions. It can append the next assignment together with
-            // a settlement of its own, which saves a sync.
+            // Shard 0 assigns the messages of subscriptions. If it also gets the settlements, it can append a
+            // settlement and the next assignment together, which saves a disk sync.
             Action::Transact { settlements, .. } if !settlements.is_empty() => return &self.0.shards[0],
             Action::Refuse(_) | Action::Transact { .. } | Action::ChangeProducer(_) => None,
             Action::PutSubscription { .. } | Action::DeleteSubscription(_) => None,

@@ -60,9 +60,9 @@ pub(super) struct HubState {
     pub costly_command_lock: Arc<tokio::sync::Mutex<()>>,
     /// The statistics that the hub's shards publish.
     pub counts: Arc<LiveCounts>,
-    /// True if the hub was started before its feature level and rules could be appended, for example because
-    /// storage was full. Until it has them, its shards append only records that free space or keep the hub
-    /// running.
+    /// True while the hub runs without its feature level and rules, because they could not be appended at its
+    /// start, for example because storage was full. Meanwhile its shards append only records that free space
+    /// or keep the hub running.
     pub awaits_rules: Arc<AtomicBool>,
 }
 

@@ -30,7 +30,8 @@ const EVICTION_REASON: &str = "The gateway has too many open hubs.";
 
 impl Engine {
     /// Returns a hub for a request of `principal`. If the hub is not open, waits until the principal may
-    /// start another hub, frees capacity, and then creates or starts the hub and charges it to the principal.
+    /// start another hub, evicts a hub if too many are open, and then creates or starts the hub and charges
+    /// it to the principal.
     ///
     /// `reserve_descriptors` is called before the hub starts, with the number of file descriptors that
     /// opening the hub will take, which is 0 if it is open.
@@ -68,7 +69,9 @@ impl Engine {
         Ok(semaphore.acquire_owned().await.ok())
     }
 
-    /// Records that `principal` has a session in a hub. The caller must hold a handle of the hub.
+    /// Records that `principal` has a session in a hub, so that the hub counts towards that principal's share
+    /// of the limits on hubs. Closing the hub erases the charge against the limit on open hubs. To prevent a
+    /// concurrent close, hold a handle of the hub during the call.
     pub fn charge_hub(&self, name: &HubName, principal: Principal) {
         self.0.hubs.lock().charge(name, principal);
     }
@@ -112,8 +115,8 @@ impl Engine {
     }
 
     /// Refuses a principal that has created many hubs when `hubs_max` is nearly reached. Also fails at
-    /// `hubs_max` and during shutdown. An evicted hub with a persistent log still exists, so eviction is not
-    /// tried for this limit.
+    /// `hubs_max` and during shutdown. Checks nothing if the number of hubs is unlimited. Evicting a hub
+    /// would not help with this limit, because an evicted hub with a persistent log still exists.
     fn check_fair_share(&self, hubs: &HubRegistry, principal: Principal) -> Result<(), HubUnavailable> {
         let config = &self.0.config;
         let max = if self.0.node.is_some() { Some(config.cluster_hubs_max()) } else { config.hubs_max };
@@ -128,9 +131,10 @@ impl Engine {
         if is_allowed { hubs.check_limit() } else { Err(HubUnavailable::TooMany(max)) }
     }
 
-    /// Waits until a stored hub fits under the limit on open hubs, and counts it as open. This is for starts
-    /// that no client has asked for, such as at startup. If no other hub can be closed, it fails, unless
-    /// `may_have_sessions` is true. The hub is then opened beyond the limit.
+    /// Waits until a stored hub fits under the limit on open hubs, and counts it as open. Returns at once if
+    /// the hub already counts as open, as it does when it is started for a new session. If there is no room
+    /// and no other hub can be closed, the hub exceeds the limit if `may_have_sessions` is true, and
+    /// otherwise the call fails.
     pub(super) async fn wait_for_capacity(
         &self,
         name: &HubName,

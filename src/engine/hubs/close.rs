@@ -30,7 +30,7 @@ pub struct HubRetention {
     pub close_after: Duration,
     /// The idle time after which a hub without sessions is removed. The hub is kept longer if its
     /// *idempotency window*, the time for which it recognizes duplicate requests, is longer. A hub that has
-    /// producers, or unexpired message ids, history or retained messages, is not removed.
+    /// producers or subscriptions, or unexpired message ids, history or retained messages, is not removed.
     pub remove_after: Duration,
 }
 
@@ -77,7 +77,7 @@ impl Engine {
                 }
                 let idle_time = entry.last_used_at.elapsed();
                 // A running hub's lasting state may have expired since `has_lasting_state` was set, so clear
-                // it. The next attempt to evict or close the hub checks again.
+                // that flag. The next attempt to evict or close the hub checks again.
                 entry.has_lasting_state &= entry.live_handle().is_none();
                 match &entry.phase {
                     Phase::Live(handle) if handle.has_subscriptions() => {}

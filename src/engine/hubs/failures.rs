@@ -41,8 +41,8 @@ impl Engine {
     }
 
     /// Takes a running hub out of service. `loss` is the error that shows that its log has lost history, and
-    /// `counts` are the statistics of the hub when it got the error. Each start creates new statistics, so if
-    /// the hub now has others, it has been restarted since, and nothing is done.
+    /// `counts` are the statistics of the hub when it got the error. They identify that run of the hub,
+    /// because each start creates a new `LiveCounts`. Does nothing if the hub has been restarted since.
     pub(in crate::engine) async fn mark_hub_lost(
         &self,
         name: &HubName,

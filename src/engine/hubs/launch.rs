@@ -46,8 +46,8 @@ impl Engine {
     /// full to append them or the gateway is shutting down.
     ///
     /// In a cluster, it also spawns the tasks that watch for failed gateways and for this gateway's
-    /// isolation. If another gateway has lost its connection to NATS, it waits for that gateway to be
-    /// declared gone.
+    /// isolation. If other gateways hold sessions and one of the hub's gateways has lost its connection to
+    /// NATS, the launch waits, up to a timeout, for that gateway to be declared gone.
     pub(super) async fn launch_hub(
         &self,
         name: &HubName,

@@ -97,7 +97,7 @@ impl HubRegistry {
         if self.entries.len() < self.hubs_max { Ok(()) } else { Err(HubUnavailable::TooMany(self.hubs_max)) }
     }
 
-    /// Returns the statistics that a hub keeps while it is closed.
+    /// Returns those statistics of a hub that survive when it is closed and reopened.
     pub(super) fn totals(&self, name: &HubName) -> Arc<HubTotals> {
         self.entries.get(name).map(|entry| Arc::clone(&entry.totals)).unwrap_or_default()
     }
@@ -148,13 +148,14 @@ struct Entry {
     /// True until the hub is known to be in the store. A new hub is unregistered if its start fails
     /// transiently.
     is_new: bool,
-    /// The statistics that are kept while the hub is closed.
+    /// The statistics that survive when the hub is closed and reopened.
     totals: Arc<HubTotals>,
     /// The error that keeps the hub out of service, if any. Any sessions that it has are then unavailable.
     failure: Option<HubUnavailable>,
     /// The hub's feature level and rules, once it has been started.
     rules: Option<ObservedRules>,
-    /// True if the hub had lasting state at the last attempt to close it.
+    /// True if the hub had lasting state at the last attempt to close it. Each sweep for idle hubs clears the
+    /// flag if the hub is live, because that state may have expired.
     has_lasting_state: bool,
 }
 

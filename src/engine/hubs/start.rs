@@ -86,7 +86,7 @@ impl Engine {
     }
 
     /// Starts some hubs that are closed or had no space to start, because only an open hub can trim its log.
-    /// A hub that was reopened for this before is skipped, unless it has been used since.
+    /// A closed hub that was reopened for this before is skipped, unless it has been used since.
     pub(in crate::engine) fn reopen_hubs_to_trim(&self) {
         let mut hubs = self.0.hubs.lock();
         if hubs.is_shutting_down {

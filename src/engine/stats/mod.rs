@@ -61,7 +61,7 @@ pub struct HubClusterCounts {
     pub is_connected: bool,
 }
 
-/// The statistics that a hub keeps while it is closed. [`HubCounts`] describes them.
+/// The statistics that survive when a hub is closed and reopened. [`HubCounts`] describes them.
 #[derive(Debug, Default)]
 pub(super) struct HubTotals {
     pub duplicate_requests: AtomicU64,

@@ -34,7 +34,7 @@ const HIGH_WATER_SUFFIX: &str = ".mark";
 /// Marker file that exists while a backup is being written to the directory.
 const BACKUP_MARKER_FILE: &str = "copying";
 /// The name of the Unix socket in the data directory on which a running gateway accepts requests for backups
-/// and for changes of rules.
+/// and for changes to a hub's *rules*, the settings that are stored in its log.
 pub const CONTROL_SOCKET: &str = "control";
 /// The name that `meta.redb`, a hub's checkpoint file, gets while the hub is being removed. A hub that has
 /// this file counts as removed.

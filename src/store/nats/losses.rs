@@ -76,8 +76,8 @@ impl LossTracker {
         })
     }
 
-    /// Returns a hub's stream, if it has one. Fails with `HistoryLost` if a loss is recorded, or is found
-    /// now.
+    /// Returns the state of a hub's stream, or `None` if it has no stream. Fails with `HistoryLost` if a loss
+    /// is recorded, or is found now.
     pub async fn check_hub(&self, hub: &HubName) -> Result<Option<StreamInfo>> {
         if let Some(loss) = self.sync_hub(hub).await? {
             return Err(loss);

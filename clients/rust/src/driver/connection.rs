@@ -28,8 +28,8 @@ pub(super) struct Connection {
     attempts: u32,
     /// Why the last socket or attempt ended, as human-readable text.
     pub reason: String,
-    /// True if `reason` is why the gateway has ended the session. It is then kept, because the refusal of the
-    /// next resume would say less.
+    /// True if `reason` says why the gateway has ended the session. Later failures then don't overwrite
+    /// `reason`, because the refusal of the next resume would be less informative.
     is_reason_final: bool,
     /// The text of the gateway's `disconnected` message on this socket.
     pub disconnect_message: Option<String>,

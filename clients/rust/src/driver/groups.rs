@@ -1,8 +1,9 @@
 //! The groups that the application has joined, and how far it has read each. After a lost session, the next
 //! one joins them again, and continues from their history.
 //!
-//! How far a group was read is kept only in memory. A stored place could be behind what the application has
-//! committed before a crash, so a process rewinds only from a message or a join that it has seen itself.
+//! How far a group was read is kept only in memory. A position in the client's store could be older than what
+//! the application had committed before a crash, and rewinding from there would repeat messages. So a process
+//! rewinds only from a message or a join that it has seen itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,30 +17,33 @@ use crate::event::Event;
 /// The rewind that asks for no earlier messages. Without it, a group's `rewind_on_join` could repeat some.
 const NO_MESSAGES: &str = "0";
 
-/// The last revision that has arrived from a group, or that of its join.
+/// How far the client has read a group: the revision of the last message received, or of the join if no
+/// message has arrived yet. Unrelated to a subscription's cursor.
 struct Cursor {
     revision: u64,
-    /// The checksums of the messages with this revision. Those of a transaction share one, so a session can be
-    /// lost between them.
+    /// The checksums of the received messages that have this revision. The messages of a transaction share
+    /// one revision, so a session can be lost after only some of them have arrived.
     checksums: Vec<u32>,
-    /// True if this process has seen an earlier revision, and so has seen this one from its first message.
+    /// True if `checksums` lists all messages of this revision that the session has received. That is known
+    /// if this process has seen an earlier revision, or if the revision is that of the join.
     is_exact: bool,
 }
 
-/// A message of the lost session that the rejoin's rewind brings again. Counting them would not do, because a
-/// rewind omits expired messages and adds those that were not echoed.
+/// A message that the lost session has already delivered, and that the rewind of the rejoin will deliver
+/// again. It is recognised by its checksum. Skipping a fixed number of messages would not work, because a
+/// rewind omits expired messages, and includes the client's own `no_echo` messages.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Repeat {
     #[prost(uint64, tag = 1)]
     revision: u64,
     #[prost(fixed32, tag = 2)]
     checksum: u32,
-    /// Its id in the current session, once it has arrived.
+    /// The message's sequence id in the current session, once it has arrived again.
     #[prost(uint64, optional, tag = 3)]
     sequence_id: Option<u64>,
 }
 
-/// The stored state of a group.
+/// The state of a group that is saved in the client's store.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct Group {
     /// True once a join has succeeded, in any session.
@@ -74,7 +78,8 @@ pub(super) struct Arrival {
 pub(super) struct Groups {
     groups: BTreeMap<GroupName, Group>,
     cursors: BTreeMap<GroupName, Cursor>,
-    /// The groups whose rejoin asks for everything that the application lacks.
+    /// The groups whose rejoin rewinds to exactly where the lost session stopped, so that it can close the
+    /// gap.
     exact_rejoins: BTreeSet<GroupName>,
     /// The groups whose join an earlier process has sent.
     restored_joins: BTreeSet<GroupName>,
@@ -87,8 +92,10 @@ impl Groups {
         Self { groups, cursors: BTreeMap::new(), exact_rejoins: BTreeSet::new(), restored_joins }
     }
 
-    /// `has_orphans` is true if messages of a lost session are unprocessed. The next process would lack them,
-    /// so it rejoins each group, which reports the gap.
+    /// Returns the groups to save in the client's store. `has_orphans` is true if the application has yet to
+    /// process messages of a lost session. The next process would not get those, so each joined group is
+    /// saved as needing a rejoin. That rejoin's `Event::Rejoined` tells the application that messages may be
+    /// missing.
     pub fn stored(&self, has_orphans: bool) -> BTreeMap<GroupName, Group> {
         let mut groups = self.groups.clone();
         for group in groups.values_mut() {
@@ -97,8 +104,8 @@ impl Groups {
         groups
     }
 
-    /// Notes a request before it is sent. After a resume, a group's messages can arrive before the join's
-    /// ack.
+    /// Starts or stops tracking a group when its join or leave is submitted. This can't wait for the ack,
+    /// because after a resume a group's messages can arrive before the join's ack.
     pub fn on_request(&mut self, request: &Upstream) {
         match request {
             Upstream::JoinGroup { group, .. } => {
@@ -150,7 +157,9 @@ impl Groups {
         Some(Arrival { position, is_repeat: false })
     }
 
-    /// Continues each group after its last *received* message, since the application still gets those.
+    /// Marks each joined group for a rejoin. The rejoin continues after the last message *received*, not the
+    /// last one processed, because the application still gets the messages that the lost session has
+    /// received.
     pub fn on_session_lost(&mut self) {
         self.exact_rejoins.clear();
         for (name, group) in &mut self.groups {
@@ -158,7 +167,8 @@ impl Groups {
             if let Some(Cursor { revision, checksums, is_exact: true }) = self.cursors.get(name) {
                 let repeat = |&checksum: &u32| Repeat { revision: *revision, checksum, sequence_id: None };
                 group.repeats.extend(checksums.iter().map(repeat));
-                // During a rejoin that got no answer, the cursor may have passed a gap.
+                // If the previous rejoin was never answered, its rewind may have been incomplete. Messages
+                // before the cursor may then be missing, so the next rejoin is not exact.
                 if group.is_joined && !group.needs_rejoin && group.epoch.is_some() {
                     self.exact_rejoins.insert(name.clone());
                 }
@@ -179,7 +189,7 @@ impl Groups {
                 });
             if !is_outstanding {
                 let rewind = group.epoch.as_ref().map(|epoch| match self.cursors.get(name) {
-                    // The rest of the last revision may be missing, so it is requested again.
+                    // Some messages of the last revision may not have arrived, so request all of it again.
                     Some(cursor) if cursor.is_exact && !cursor.checksums.is_empty() => {
                         format!("{epoch}.{}", cursor.revision.saturating_sub(1))
                     }
@@ -198,8 +208,9 @@ impl Groups {
         let is_exact = self.exact_rejoins.remove(name);
         match result {
             Ok(ack) => {
-                // A session that is in the group already, such as by its token, gets no rewind and is not told
-                // so. Only a rewound message proves that there was one.
+                // A session that is already in the group, for example through its access token, gets no
+                // rewind, and the ack does not say so. Only a rewound message proves that a rewind took
+                // place.
                 let has_all = ack.rewind.is_some_and(|rewind| rewind.is_complete && rewind.rewound > 0);
                 self.on_join_ack(name, &ack);
                 session.emit(Event::Rejoined { group: name.clone(), is_complete: is_exact && has_all });
@@ -209,8 +220,10 @@ impl Groups {
             {
                 group.repeats.clear();
                 self.cursors.remove(name);
-                // Try the oldest kept position only once, since a busy group may prune it before each rejoin
-                // arrives. A log with another epoch may be a restored backup, whose messages would be repeats.
+                // The refusal names the oldest position that the history still has. Try that only once,
+                // because a busy group may prune it before each rejoin arrives. Don't try it if its epoch
+                // differs: the log may then be a restored backup, whose messages the application has already
+                // seen.
                 let oldest = position.as_deref().filter(|position| {
                     is_exact && parse_position(position).map(|(epoch, _)| epoch) == group.epoch.as_deref()
                 });
@@ -231,7 +244,8 @@ impl Groups {
         let position = ack.position.as_deref().and_then(parse_position);
         (group.is_joined, group.needs_rejoin) = (true, false);
         group.epoch = position.map(|(epoch, _)| epoch.to_owned());
-        // The join is no cursor if earlier messages follow, or if an earlier process may have had later ones.
+        // Start the cursor at the join's position, except in two cases: a rewind is about to deliver earlier
+        // messages, or an earlier process sent the join and may have received later messages.
         if !self.restored_joins.remove(name)
             && let Some((_, revision)) = position
             && ack.rewind.is_none_or(|rewind| rewind.rewound == 0)

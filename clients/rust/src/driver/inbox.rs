@@ -21,7 +21,7 @@ struct Entry {
     is_processed: bool,
     /// The application's state after this message.
     state: Option<Bytes>,
-    /// The transaction that waits for the earlier messages.
+    /// Wakes the transaction that has this message as its input, once all earlier messages are processed.
     waiter: Option<Reply<()>>,
 }
 
@@ -34,9 +34,11 @@ pub(super) struct Inbox {
     entries: VecDeque<Entry>,
     entry_bytes: usize,
     has_warned: bool,
-    /// The unprocessed messages of the last lost session. They exist only in this process.
+    /// The unprocessed messages of the last lost session, called *orphans* here (unrelated to orphaned
+    /// sessions). The gateway won't send them again, so they exist only in this process.
     orphans: HashSet<Watermark>,
-    /// True if a session was lost while there were orphans. To bound the memory, those are no longer tracked.
+    /// True if another session was lost while an earlier one still had orphans. To bound the memory, those
+    /// earlier orphans are no longer tracked.
     has_untracked_orphans: bool,
     /// The current session's messages up to this id are all processed.
     pub processed: SequenceId,
@@ -95,7 +97,7 @@ impl Inbox {
         session.notify(move || drop(messages.send((received, unread))));
     }
 
-    /// Marks a message as processed, and acknowledges all that are processed without a gap.
+    /// Marks a message as processed, and acknowledges all messages before the first unprocessed one.
     pub fn mark_processed(&mut self, session: &mut Session, message: &Watermark, state: Option<Bytes>) {
         let Ok(index) = self.find(session, message) else {
             session.is_dirty |= self.orphans.remove(message) && self.orphans.is_empty();

@@ -54,7 +54,8 @@ impl Invocations {
         }
     }
 
-    /// Fails the calls that were sent, because the next session would execute them again. Returns them.
+    /// Fails the calls that were sent in the lost session, because resending them in the next one could
+    /// execute them twice. Returns their requests.
     pub fn on_session_lost(&mut self, session: &mut Session, error: &Error) -> Vec<Upstream> {
         let fail = |(_, invocation): (_, Invocation)| {
             session.reply(invocation.reply, Err(error.clone().unknown_if(true)));

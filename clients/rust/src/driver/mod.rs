@@ -68,7 +68,8 @@ pub(crate) struct Setup {
     pub commands: mpsc::UnboundedReceiver<Command>,
     pub messages: mpsc::UnboundedSender<(Received, UnreadBytes)>,
     pub stop_reason: Arc<OnceLock<Error>>,
-    /// Gets true if the stored session is resumed, and false if a new one is opened.
+    /// Tells `Builder::connect` that the client has a session: true if the stored session was resumed, and
+    /// false if a new one was opened.
     pub ready: Reply<bool>,
     pub on_event: Option<EventCallback>,
     pub on_frame: Option<FrameCallback>,
@@ -109,7 +110,8 @@ pub(crate) struct Driver {
     /// True if a message on the current socket was ignored because the inbox is full. All later ones must be
     /// ignored too, until a resume brings them again.
     is_ignoring_messages: bool,
-    /// True if the application has sent a `subscribe` itself, and so handles deliveries itself.
+    /// True if the application has sent a `subscribe` itself, with `Client::try_request`. Deliveries of
+    /// subscriptions are then passed on as ordinary messages, not as jobs.
     has_raw_subscription: bool,
     ping_frame: Bytes,
     stop: Option<Stop>,
@@ -117,7 +119,8 @@ pub(crate) struct Driver {
 }
 
 impl Driver {
-    /// `capacity_for` reserves capacity for a stored request.
+    /// Creates the driver. `capacity_for` takes the permits for a request restored from the client's store,
+    /// or returns `None` if the limits on outstanding requests are reached.
     pub fn new(
         setup: Setup,
         snapshot: Snapshot,
@@ -209,7 +212,8 @@ impl Driver {
         self.timer.poll_unpin(context).is_ready()
     }
 
-    /// Starts or finishes a write, or carries out the effects that need none. Returns true if it did.
+    /// Starts or finishes a write to the store, or carries out the queued effects if there is nothing to
+    /// save. Returns true if it did any of these.
     fn poll_store(&mut self, context: &mut Context<'_>) -> bool {
         if let Some(mut write) = self.write.take() {
             match write.done.poll_unpin(context) {
@@ -239,8 +243,8 @@ impl Driver {
         self.store.is_none() || (self.write.is_none() && !self.session.is_dirty)
     }
 
-    /// Saves the current state. `effects` are those that a failed write has left. Returns `None` if there is
-    /// no store.
+    /// Starts to save the current state after `delay`. `effects` were waiting for an earlier write, and now
+    /// wait for this one. Returns `None` if there is no store.
     fn start_write(&mut self, delay: Duration, mut effects: Vec<Effect>) -> Option<Write> {
         let store = self.store.as_ref()?;
         let snapshot = Snapshot {
@@ -252,7 +256,8 @@ impl Driver {
             state: self.inbox.state.clone(),
         };
         effects.append(&mut self.session.effects);
-        // While the store fails, each attempt to connect would leave its effects behind.
+        // Drop the frames for sockets that are gone. Otherwise they would pile up with each reconnect for as
+        // long as writes to the store fail.
         effects.retain(|effect| match effect {
             Effect::Send(socket, _) => self.connection.id() == Some(*socket),
             Effect::Notify(_) | Effect::ConfirmSave(_) => true,
@@ -307,7 +312,8 @@ impl Driver {
             }
         }
         let mut effects = std::mem::take(&mut self.session.effects);
-        // The application gets its outcomes even if the last write has failed. Nothing else may happen then.
+        // The application gets its outcomes even if the last write has failed. After such a failure, no frame
+        // may be sent and no save may be confirmed.
         effects.retain(|effect| result.is_ok() || matches!(effect, Effect::Notify(_)));
         self.carry_out(effects);
         if !is_session_kept {

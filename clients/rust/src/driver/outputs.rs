@@ -96,7 +96,7 @@ impl Driver {
                     let resume = recovery.map(|recovery| Resume { recovery, processed, received });
                     self.connection.dial(socket, resume);
                 }
-                // A slow store must not make the socket look dead.
+                // Pings don't wait for the store, or a slow write would make the socket look dead.
                 Output::Send { socket, frame } if frame.data == self.ping_frame => {
                     self.connection.send(socket, frame)
                 }
@@ -131,7 +131,8 @@ impl Driver {
         has_output
     }
 
-    /// Reports the end of the socket, which `drop_socket` must drop.
+    /// Handles the loss of the current socket, and reports it if the socket was established. The callback
+    /// `drop_socket` must remove the socket from the connection.
     pub(super) fn lose_socket(&mut self, drop_socket: impl FnOnce(&mut Connection)) {
         let was_established = self.connection.is_established();
         drop_socket(&mut self.connection);
@@ -222,11 +223,13 @@ impl Driver {
         let result = match outcome {
             Outcome::Done => success(false),
             Outcome::Duplicate => success(true),
-            // An earlier process has committed other outputs for this input.
+            // An earlier process has committed a transaction with different content for the same input
+            // message. The input is thus processed, so this counts as a duplicate.
             Outcome::Refused { error, .. } if has_input && error.name == ErrorName::PayloadMismatch => {
                 success(true)
             }
-            // The gateway recognises a duplicate before any other refusal, so only a failure leaves doubt.
+            // If an earlier copy of the request had been executed, the gateway would have answered
+            // `Duplicate` instead of refusing this copy. Only `InternalServerError` leaves that open.
             Outcome::Refused { error, may_have_happened } => {
                 let is_in_doubt = may_have_happened && error.name == ErrorName::InternalServerError;
                 Err(Error::Refused { name: error.name, message: error.message, position }

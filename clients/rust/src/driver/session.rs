@@ -78,7 +78,8 @@ impl Session {
     ) -> Self {
         // Each outstanding request holds permits from the limits on outstanding requests and bytes, and
         // `Client::flush` waits until all are back. If a limit has been lowered, some restored requests get
-        // no permits. Serve the newest first, because they finish last.
+        // no permits. Give permits to the newest requests first: they finish last, so `flush` still waits for
+        // all of them.
         let restore = |request: &Upstream| {
             let origin = Origin::Application { reply: None, input: None, _capacity: capacity_for(request) };
             Some((request.ack_id()?, Outstanding { request: request.clone(), origin, position: None }))

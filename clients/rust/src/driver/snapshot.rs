@@ -22,7 +22,7 @@ pub(crate) struct Snapshot {
     pub(super) groups: BTreeMap<GroupName, Group>,
     /// The companion groups whose messages are not for the application.
     pub(super) watched: Vec<GroupName>,
-    /// The subscriptions of the jobs that are not settled, by delivery id.
+    /// Maps the delivery id of each unsettled job to the name of its subscription.
     pub(super) jobs: BTreeMap<String, String>,
     /// The application's own state.
     pub state: Option<Bytes>,
@@ -51,7 +51,8 @@ struct Stored {
     state: Option<Bytes>,
     #[prost(btree_map = "string, string", tag = 10)]
     jobs: BTreeMap<String, String>,
-    /// It has the highest tag, and so is written last. A value that was cut short lacks it.
+    /// The format's version. This field has the highest tag, and so is written last. A value that was cut
+    /// short lacks it.
     #[prost(uint32, tag = 100)]
     version: u32,
 }

@@ -19,8 +19,8 @@ struct Stream {
     parts: VecDeque<(Payload, Capacity)>,
     /// The number of the first of `parts`.
     first_number: u64,
-    /// The number from which the parts were resent after a refusal on this socket. Each part after a gap is
-    /// refused, and one resend answers all those refusals.
+    /// The part number in the last nack on this socket that caused a resend. The gateway sends a nack with
+    /// the same number for each part after a gap, and only the first of those nacks should cause a resend.
     resent_from: Option<u64>,
     end: Option<(Option<Box<StreamError>>, Reply<()>)>,
     failure: Arc<OnceLock<Error>>,
@@ -39,7 +39,8 @@ impl Stream {
         }
     }
 
-    /// Sends the end once all parts are stored. It has no number, so it must not overtake a refused part.
+    /// Sends the end once all parts are stored. The end has no part number, so the gateway could not tell if
+    /// it had overtaken a refused part.
     fn send_end_if_due(&self, session: &mut Session) {
         if let Some((error, _)) = self.end.as_ref().filter(|_| self.start.is_none() && self.parts.is_empty())
         {

@@ -8,8 +8,8 @@ use tokio::sync::watch;
 use crate::error::Error;
 use crate::roster::Roster;
 
-/// The rosters by companion group. A group that only an earlier process has watched has none, and its
-/// messages are dropped.
+/// The rosters by companion group. The value is `None` if only an earlier process has watched the group, or
+/// if the session is about to leave it. The group's messages are then dropped.
 pub(super) struct Watchers(BTreeMap<GroupName, Option<watch::Sender<Roster>>>);
 
 impl Watchers {

@@ -18,9 +18,11 @@ struct Worker {
     jobs: mpsc::UnboundedSender<Result<Lease, Error>>,
     /// Set until the first `subscribe` has an outcome.
     reply: Option<Reply<()>>,
-    /// The latest `subscribe`. An earlier one was for another socket, and ended with it.
+    /// The ack id of the `subscribe` request for the current socket. The outcomes of earlier ones are
+    /// ignored, because a worker's subscription ends with its socket.
     ack_id: Option<AckId>,
-    /// True once that request has succeeded. A job that arrives earlier has waited in the outbox.
+    /// True once the request `ack_id` has succeeded. A job that arrives before then was assigned earlier and
+    /// has waited in the gateway's outbox, so its lease may have run out.
     is_subscribed: bool,
 }
 
@@ -53,7 +55,8 @@ pub(super) struct Workers {
 
 impl Workers {
     /// Abandons the jobs that an earlier process has left, so that they need not wait for their leases to run
-    /// out. A settlement that it had saved is resent first, and wins.
+    /// out. If that process had saved a request to settle a job, the request is resent first, so abandoning
+    /// that job has no effect.
     pub fn restore(session: &mut Session, jobs: BTreeMap<String, String>) -> Self {
         for (delivery, subscription) in jobs {
             let settle = Settle { subscription, delivery, outcome: Outcome::Abandon, delay_seconds: None };
@@ -96,7 +99,8 @@ impl Workers {
         }
     }
 
-    /// Subscribes on a new socket. That needs a new ack id, or it would be taken for a duplicate.
+    /// Subscribes all workers again on a new socket. Each request gets a new ack id, or the gateway would
+    /// take it for a duplicate.
     pub fn resubscribe(&mut self, session: &mut Session) {
         for (name, worker) in &mut self.workers {
             submit_subscribe(session, name, worker);
@@ -135,7 +139,8 @@ impl Workers {
                 lease.timer = renew_after(session.now(), &lease.delivery);
                 hand_over(session, worker, &mut lease);
             }
-            // The lease may have run out in the outbox.
+            // The lease may have run out while the job waited in the gateway's outbox. Renew it before the
+            // application gets the job.
             Some(_) => renew(session, &mut lease),
             None => {}
         }
@@ -162,7 +167,7 @@ impl Workers {
             Err(Error::Refused { name, .. }) if name != ErrorName::InternalServerError => {
                 self.leases.remove(id);
             }
-            // A lease outlives its session, so the next one renews it.
+            // A lease outlives its session, so try again, in the next session if this one is lost.
             Err(_) => {
                 lease.timer = Timer::RenewAt(session.now());
                 self.schedule(Timer::RenewAt(session.now()));
@@ -221,7 +226,7 @@ impl Workers {
             return;
         }
         self.leases.retain(|_, lease| match lease.timer {
-            // The subscription was dropped while the job was on its way to it.
+            // The application dropped its `Subscription` before the job reached it.
             Timer::RenewAt(_) if lease.is_settled.is_closed() => {
                 session.submit(settle_request(&lease.delivery, Outcome::Abandon), Origin::Cleanup);
                 false

@@ -1,8 +1,9 @@
 //! The apply side: validates records and applies them. Live delivery, replay and takeover all use this code
 //! (R11).
 //!
-//! Applying reads no clock, enforces no local limit and refuses nothing (R4, R5). A session that exceeds a
-//! limit is only reported to the *live side*, the code that makes this gateway's decisions.
+//! Applying a record reads no clock and enforces no local limit (R5). It refuses no request, because that
+//! happens before the append, but it may ignore a record (R4). A session that exceeds a limit is only
+//! reported to the *live side*, the code that makes this gateway's decisions.
 
 pub mod bulk;
 pub mod messages;

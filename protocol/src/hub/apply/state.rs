@@ -146,7 +146,8 @@ impl HubState {
         &self.rules
     }
 
-    /// Returns the retained log and its limits, if the hub has log retention.
+    /// Returns the retained log and its limits, if the hub has log retention. Unlike `readable_log`, returns
+    /// `None` if the log is kept only for subscriptions.
     #[inline]
     pub fn retained_log(&self) -> Option<(&RetainedLog, LogRetention)> {
         Some((self.retained_log.as_deref()?, self.rules.current().log_retention?))
@@ -165,7 +166,9 @@ impl HubState {
     }
 
     /// Returns the approximate size of the log that a subscription keeps from being trimmed, in bytes. The
-    /// skip list of that part takes memory, so `SKIPPED_RANGES_MAX` ranges count as half of the limit.
+    /// skip list (the ranges of ignored records) of that part of the log takes memory, so it is limited too:
+    /// the result is at least a size proportional to the number of ranges, such that `SKIPPED_RANGES_MAX`
+    /// ranges equal half of the subscription's `backlog_bytes_max`.
     pub fn backlog_bytes(&self, subscription: &Subscription, is_log_in_memory: bool) -> u64 {
         let Some((log, offset)) = self.readable_log().zip(subscription.first_needed()) else { return 0 };
         let range_bytes = subscription.settings().backlog_bytes_max.div_ceil(2 * SKIPPED_RANGES_MAX as u64);
@@ -237,7 +240,8 @@ impl HubState {
     /// client publishes to a companion group, if the message's id is known and has not expired by `now`, or
     /// if there is no memory for the hub-wide state that the record adds. That state is a message id, a
     /// stream, a subscription, the presence messages of a join, or the retained log's note that a group's
-    /// history was deleted. The fold checks the id again, because another shard or gateway may be appending it too.
+    /// history was deleted. The fold checks the message id again, because another shard or gateway may be
+    /// appending the same id.
     pub fn check_proposal(&self, body: &Body, now: Time, budget: &MemoryBudget) -> Result<(), Rejection> {
         if self.rules.level() < RECORD_VERSION && !self.may_write(body.info().version, body) {
             return Err(Rejection::BelowLevel);
@@ -246,7 +250,8 @@ impl HubState {
             return Err(Rejection::CompanionGroup);
         }
         let needs_memory = match body {
-            // Presence messages are never dropped, so joins must not outrun the leader that sends them.
+            // A join adds presence messages, which stay in memory until the leader has sent them. They are
+            // never dropped, so joins must be refused when that memory is full.
             Body::Joined { .. } | Body::Added { .. } => !self.rules.current().presence.is_empty(),
             Body::Streamed(Streamed { change: StreamChange::Start, .. }) => true,
             Body::Subscription(change) => {
@@ -309,13 +314,15 @@ impl HubState {
         match (&mut self.retained_log, rule.is_some() || self.subscriptions.is_some()) {
             (None, false) => {}
             (Some(log), true) => {
-                // A subscription may keep records for much longer than log retention does.
+                // `period_ms` estimates how long records stay in the log. A subscription may keep them for
+                // much longer than log retention does, so the age of the oldest record counts too.
                 let oldest = log.oldest_time().filter(|_| self.subscriptions.is_some());
                 let age_ms = oldest.map_or(0, |oldest| self.time.0.saturating_sub(oldest.0));
                 let period_ms = age_ms.max(u64::from(rule.unwrap_or_default().seconds) * 1_000);
                 log.add(offset, record, verdict == Verdict::TakesEffect, self.time, period_ms);
             }
-            // The record has made the log readable, or has removed the last reason for that.
+            // The record has turned on log retention or created a subscription, so the retained log starts.
+            // Or the hub now has neither, so the retained log is dropped.
             (log, is_readable) => *log = is_readable.then(|| Box::new(RetainedLog::starting_after(offset))),
         }
         verdict
@@ -397,7 +404,8 @@ impl HubState {
             Body::NotificationsSent(sent) => self.suspended_groups.apply(sent)?,
             Body::HistoryDeleted(group) => {
                 self.history.delete(group);
-                // A subscription that starts in the past may not have read up to the previous deletion yet.
+                // The retained log normally notes only a group's latest deletion. Keep the previous one too,
+                // because a subscription that starts in the past may not have read up to it yet.
                 if let (Some(log), Some(_)) = (&mut self.retained_log, &self.subscriptions) {
                     log.keep_deletion(group);
                 }

@@ -27,9 +27,9 @@ impl ValidatedRecord {
         self.verdict == Verdict::TakesEffect
     }
 
-    /// Returns true if the shard that has `proposer`, its generator of record keys, appended the record and
-    /// may act on the verdict. It may not if the log has declared its boot gone: the session's next owner
-    /// answers the pending requests instead.
+    /// Returns true if this shard appended the record and may act on the verdict. `proposer` is this shard's
+    /// generator of record keys. The shard may not act if the log has declared its boot gone: the session's
+    /// next owner answers the pending requests instead.
     pub fn resolves_append_of(&self, proposer: &Proposer) -> bool {
         proposer.is_own_key(&self.record.key.append)
             && self.verdict != Verdict::Ignored(IgnoreReason::GoneBoot)

@@ -306,7 +306,8 @@ impl Rounds {
             self.writing_shards.insert(shard);
             return step;
         }
-        // Even a write that fails may replace the stored hub part.
+        // Even a write that fails may replace the stored hub part. So from now on, the history pages that the
+        // new hub part lists must not be deleted.
         self.stored.listed_history_pages.extend(&round.history_pages);
         let Some(HubSnapshot { applied, mut state, pages, .. }) = round.hub.take() else {
             return FinalStep::Wait;

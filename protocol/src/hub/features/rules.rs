@@ -116,14 +116,16 @@ impl HubRules {
         first_match(&self.history_patterns, &self.rules.history, group).filter(|_| !self.is_companion(group))
     }
 
-    /// Returns the approximate worst-case cost of [`HubRules::history_rule`], in the scheduler's steps.
-    /// Clients choose the names, and the number of rules has no limit.
+    /// Returns the approximate worst-case cost of [`HubRules::history_rule`], in the scheduler's steps. The
+    /// cost must be counted because it can be high: clients choose the group names, and the number of rules
+    /// has no limit.
     #[inline]
     pub fn history_rule_steps(&self, group: &str) -> usize {
         self.history_patterns.len() * group.len()
     }
 
-    /// Returns the rule by which a group's members are reported to its *companion group*, if any.
+    /// Returns a group's presence rule, if any. With such a rule, the group's joins and leaves are announced
+    /// in its *companion group*.
     #[inline]
     pub fn presence_rule(&self, group: &str) -> Option<&PresenceRule> {
         first_match(&self.presence_patterns, &self.rules.presence, group)

@@ -11,7 +11,8 @@ use crate::log::{NodeCheckpoint, NodeName, SessionIdentity};
 use crate::session::{Phase, Session};
 use crate::wire::{ConnectionId, GroupName, Subprotocol, UserId};
 
-/// The maximum number of sessions or groups that one page examines.
+/// The maximum number of entries that one call of `list_sessions` or `list_groups` examines. `list_members`
+/// has no such limit: each call visits all of the group's members in this shard.
 pub const LIST_PAGE_MAX: usize = 512;
 
 /// One page of a listing.

@@ -70,7 +70,7 @@ impl Shard {
     ///
     /// The caller may trim up to the log start or up to this shard's applied offset, whichever is lower. That
     /// stays safe whatever records follow. The log start never decreases, and if a later record gives the hub
-    /// a log start, that is placed after the record.
+    /// a log start, the log start is after that record.
     #[inline]
     pub fn log_start(&self) -> Option<Offset> {
         self.state.readable_log().map(|log| log.start())
@@ -145,8 +145,8 @@ impl Shard {
         self.state.streams().len()
     }
 
-    /// Returns this shard's share of the delivery audit's counts of published messages and duplicate
-    /// requests. The caller adds up the shares of all shards. Only shard 0 includes the counts from the log,
+    /// Returns this shard's contribution to the delivery audit's counts of published messages and duplicate
+    /// requests. The caller adds up the results of all shards. Only shard 0 includes the counts from the log,
     /// which are equal in all shards. Every shard adds the duplicates that it has not logged yet.
     pub fn audit_hub(&self) -> PublishCounts {
         let logged = if self.id().index == 0 { self.state.counts() } else { PublishCounts::default() };

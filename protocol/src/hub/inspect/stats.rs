@@ -1,7 +1,7 @@
 //! A shard's statistics, for metrics.
 //!
-//! The counters are plain integers that the driver publishes once per turn, so a delivery needs no atomic
-//! operation. The fold does not depend on them.
+//! The counters are plain integers that the driver publishes once per iteration of its loop, so a delivery
+//! needs no atomic operation. The fold does not depend on them.
 
 use crate::hub::{IgnoreReason, Verdict};
 use crate::log::{Body, StreamChange, Streamed};
@@ -24,7 +24,7 @@ impl Traffic {
     }
 }
 
-/// Counts of the steps of streams.
+/// Counts the starts, parts and ends of streams.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct StreamStats {
     /// Streams that were started.
@@ -104,17 +104,18 @@ pub struct Stats {
     pub invocations_replayed: u64,
     /// Invocations that were answered with an error.
     pub invocations_failed: u64,
-    /// Joins with a rewind, whether it was asked for or a rule's default.
+    /// Joins with a rewind, whether the join asked for it or a history rule gave it one by default.
     pub rewinds: u64,
     /// Messages that those joins delivered from history.
     pub rewound_messages: u64,
-    /// Those of the joins whose rewind was not complete.
+    /// The joins counted in `rewinds` whose rewind was incomplete.
     pub rewinds_incomplete: u64,
-    /// Joins that were answered with `Compacted`.
+    /// Joins that were refused with `Compacted`, because the group's history does not reach back to the
+    /// position that they asked for.
     pub rewinds_compacted: u64,
     /// Messages that were pruned from history because of the hub's byte limit. Every gateway counts these.
     pub history_evicted: u64,
-    /// The steps of streams that took effect.
+    /// The starts, parts and ends of streams whose records took effect.
     pub streams: StreamStats,
 }
 

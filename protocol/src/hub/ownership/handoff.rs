@@ -26,8 +26,8 @@ pub fn declare_gone(ctx: &mut LiveContext, boot: BootId) {
 }
 
 /// Reacts to an applied `Attached` record. Counts the session against its user's session limit. Starts the
-/// resume check if the session has moved here from another holder, and cancels it if another gateway holds
-/// the session.
+/// resume check if the session has moved here from another holder, and cancels the check if another gateway
+/// holds the session.
 ///
 /// If the holder has changed, also doubles the outbox limits (R14), cancels the retention timer and queues
 /// the session for `process_ownership_changes`. If the new holder is another gateway, drops the local socket,
@@ -62,8 +62,8 @@ pub fn on_attached(ctx: &mut LiveContext, key: SessionKey, previous_holder: Opti
     ctx.handoffs.mark_changed(key);
 }
 
-/// Detaches a reliable session that has lost its holder in a shared log, and queues it for
-/// `process_ownership_changes`.
+/// Detaches the socket of a reliable session whose holder in a shared log, `gone_boot`, is gone. Queues the
+/// session for `process_ownership_changes`.
 pub fn on_orphaned(ctx: &mut LiveContext, key: SessionKey, gone_boot: BootId) {
     detach_from_gone_boot(ctx, key, !ctx.role.is_concurrent_with(gone_boot));
     ctx.handoffs.mark_changed(key);
@@ -91,8 +91,8 @@ fn detach_from_gone_boot(ctx: &mut LiveContext, key: SessionKey, may_be_rolled_b
 
 /// Handles a record that has been read back:
 ///
-/// * If a session's current holder releases it, the holder has lost the session's socket. This is noted in
-///   the session.
+/// * A `Released` record from a session's current holder means that the holder has lost the session's socket.
+///   This is noted in `Session::lost_attachment`.
 /// * If this shard proposed a `Released` record, its releases are marked as resolved.
 /// * If the record is a request that another boot appended for a session now held here, its ack is sent.
 pub fn after_apply(ctx: &mut LiveContext, validated: &ValidatedRecord) {

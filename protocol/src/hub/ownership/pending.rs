@@ -28,7 +28,7 @@ pub struct PendingAttachment {
     /// The resume that waits for the record. `None` if this boot already held the session and attached the
     /// socket at once. Only the socket's requests and acks then wait for the record.
     pub waiting_resume: Option<ResumeRequest>,
-    /// True if another socket has arrived since the record was proposed.
+    /// True if another socket has resumed the session on this gateway since the record was proposed.
     pub has_newer_socket: bool,
 }
 

@@ -17,7 +17,8 @@
 //! request of the other socket is executed first.
 //!
 //! A lagging gateway may not know a sequence id that the resume's URL names. Such a socket waits for its
-//! `Attached` record even at the holder, because only then is an unknown id proof of a rollback (R12).
+//! `Attached` record even if this gateway is the holder. Once that record is applied, the gateway has caught
+//! up, so an id that is still unknown proves that the log has lost records (R12).
 
 use super::pending::PendingAttachment;
 use crate::hub::apply::verdict::Condition;
@@ -29,8 +30,9 @@ use crate::session::Phase;
 use crate::wire::{ConnectionId, Subprotocol};
 
 /// Resumes a session. If this boot already holds it, the socket is attached without waiting for an append.
-/// Otherwise an `Attached` record decides. An invalid resume is refused. A client that keeps resuming without
-/// acknowledging a message gets `TooEarly`, and its socket must wait before it tries again.
+/// Otherwise the socket waits until its `Attached` record has been applied. An invalid resume is refused. A
+/// client that keeps resuming without acknowledging a message gets `TooEarly`, and its socket must wait
+/// before it tries again.
 pub fn resume(ctx: &mut LiveContext, request: ResumeRequest) {
     let Some(key) = try_resume(ctx, request, !ctx.state.is_shared()) else { return };
     if ctx.state.is_shared() {
@@ -58,8 +60,8 @@ fn try_resume(ctx: &mut LiveContext, request: ResumeRequest, is_caught_up: bool)
     None
 }
 
-/// Validates a resume. Returns the session if the socket can be attached immediately, or `Ok(None)` if an
-/// `Attached` record must decide.
+/// Validates a resume. Returns the session if the socket can be attached immediately, or `Ok(None)` if the
+/// socket must wait for an `Attached` record.
 fn validate_resume(ctx: &mut LiveContext, request: &ResumeRequest) -> Result<Option<SessionKey>, OpenError> {
     if !ctx.role.is_live() {
         return Err(OpenError::Unavailable);

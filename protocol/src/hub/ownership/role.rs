@@ -62,8 +62,8 @@ impl Role {
     }
 
     /// Returns true if `boot` is not gone and has appended since this boot joined the shared log. The two
-    /// boots then ran at the same time, so a session that moves from `boot` to this one can't have been
-    /// affected by a rollback of the log (R12).
+    /// boots then ran at the same time on the same log. So when a session moves from `boot` to this one, its
+    /// client can't have received messages that the log has lost in an unnoticed rollback (R12).
     pub fn is_concurrent_with(&self, boot: BootId) -> bool {
         self.concurrent_boots.contains(&boot)
     }

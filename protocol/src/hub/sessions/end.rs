@@ -84,15 +84,15 @@ pub fn propose_end(
     ctx.propose_with(body, RecordOptions { sequence_ack, ..RecordOptions::default() }, purpose);
 }
 
-/// Revives a session whose client resumed before its `Ended` record was appended. The session has no socket
-/// here afterwards.
+/// Revives an ending session whose `Ended` record was ignored, because its client's resume reached the log
+/// first. The session has no socket here afterwards.
 pub fn on_end_cancelled(ctx: &mut LiveContext, key: SessionKey) {
     let Some(session) = ctx.sessions.get_mut(key) else { return };
     session.was_end_cancelled |= session.phase != Phase::Ending(EndReason::Expired);
     session.phase = Phase::Live;
-    // `end_session` has closed the socket, and the driver may have reported the close already. Such a report
-    // does not fully detach an ending session. So detach the socket from the outbox here, and pause the
-    // timeout for the client's retries of failed publishes (R7).
+    // `end_session` has closed the socket, and the driver may have reported the close already. For an ending
+    // session, `sockets::on_closed` skips the usual handling of a lost socket. So detach the socket from the
+    // outbox here, and pause the timeout for the client's retries of failed publishes (R7).
     session.outbox.lock().release_socket();
     session.on_detach(ctx.now);
     ctx.handoffs.mark_changed(key);

@@ -56,7 +56,8 @@ impl Eviction {
         self.participant.get_or_insert_with(|| ctx.budget.join_eviction_rounds(wakeup.clone()));
     }
 
-    /// Lowers the memory budget to its normal size after `start` has raised it, and checks the limits again.
+    /// Takes back the increase of the memory budget that `start` made, and calls `end_overflowed`, which
+    /// starts an eviction round if the process is now over its budget.
     pub fn reset_budget(&self, ctx: &mut LiveContext) {
         ctx.budget.reset_limit();
         self.end_overflowed(ctx);

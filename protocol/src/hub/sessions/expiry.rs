@@ -63,7 +63,8 @@ impl Expiry {
         }
     }
 
-    /// Stops tracking a session that was removed, or whose client resumed before it ended.
+    /// Stops counting a session's memberships towards `EXPIRING_GROUPS_MAX`. Call it when the session has
+    /// been removed, or when a resume has cancelled its end.
     pub fn remove(&mut self, key: SessionKey) {
         self.ending_memberships -= self.ending.remove(&key).unwrap_or_default();
     }

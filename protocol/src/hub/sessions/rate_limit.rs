@@ -32,8 +32,9 @@ pub fn release_throttled(ctx: &mut LiveContext, key: SessionKey) -> Backlog {
         return Backlog::Empty;
     };
     if requests.is_empty() && ownership.is_held_and_owned_by(ctx.boot) && !is_unconfirmed {
-        // Tell the retry guard which socket the delayed requests came from. The next batch would do that too,
-        // but too late: retries are exempt from the rate limits, so the guard must recognise them now.
+        // Tell the retry guard which socket the delayed requests came from, because it recognises retries
+        // only on a newer socket than the original's. Building the next batch would tell the guard too, but
+        // too late: retries are exempt from the rate limits, so the guard must recognise them now.
         throttle.oldest_arrival().iter().for_each(|arrival| retry_guard.switch_socket(arrival.socket));
     }
     let (period_ms, mut claimed_ahead) = (ctx.state.rules().guard_period_ms(), BTreeSet::new());

@@ -57,8 +57,8 @@ pub fn receive(
 /// was expensive, or close the socket to refuse a request.
 ///
 /// Waiting invocations are started first, since they are not part of a batch. No batch starts while another
-/// is in flight, while the socket is unconfirmed, or while the session is ending, paused or moving between
-/// gateways.
+/// is in flight, while the socket is *unconfirmed* (its `Attached` record has not been applied yet), or while
+/// the session is ending, paused or moving between gateways.
 ///
 /// Once nothing is in flight, this function also releases a session that has moved away, and ends a finishing
 /// session that has no requests left.
@@ -158,9 +158,9 @@ pub fn end_pause(ctx: &mut LiveContext, key: SessionKey) {
     append_next_batch(ctx, key);
 }
 
-/// Resolves the request whose record has been read back. The request fails if the fold rejected the record
-/// for its message id, producer epoch or rewind. If the fold ignored the record as a duplicate of an earlier
-/// one with the same ack id, the request has been executed and counts as applied.
+/// Resolves the request whose record has been read back. The request fails if the fold rejected the record,
+/// for example because of its message id, producer epoch or rewind. If the fold ignored the record as a
+/// duplicate of an earlier one with the same ack id, the request has been executed and counts as applied.
 pub fn on_record_resolved(ctx: &mut LiveContext, validated: &ValidatedRecord) {
     let rewind_error = history::rewind::refusal(ctx, validated);
     let Some((key, session)) = validated.session.and_then(|key| Some((key, ctx.sessions.get_mut(key)?)))
@@ -228,7 +228,7 @@ pub fn on_batch_failed(
 }
 
 /// Answers the resolved requests at the front of the batch. Starts the next batch once all are answered,
-/// unless the socket is unconfirmed.
+/// unless the socket still waits for its `Attached` record.
 pub fn respond_to_resolved(ctx: &mut LiveContext, key: SessionKey) {
     let is_unconfirmed = ctx.is_unconfirmed(key);
     let Some(session) = ctx.sessions.get_mut(key) else { return };

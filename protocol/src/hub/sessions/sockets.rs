@@ -104,7 +104,9 @@ pub fn attach_first(
 }
 
 /// Attaches a socket that resumes a session, replacing the old socket if there is one. Ends the session if
-/// the client has seen a sequence id that the log has lost, so the shard must not lag behind that id.
+/// the resume's URL names a sequence id that this shard has not assigned, because the log must then have lost
+/// records (R12). The caller must therefore make sure that such an id is not unknown merely because the shard
+/// lags behind the log.
 pub fn attach_resumed(ctx: &mut LiveContext, key: SessionKey, request: ResumeRequest) {
     let ResumeRequest { open_id, token, options, .. } = request;
     if ctx.sessions[key].outbox.lock().is_attached() {
@@ -127,8 +129,9 @@ pub fn attach_resumed(ctx: &mut LiveContext, key: SessionKey, request: ResumeReq
     retry_guard::schedule_ping(ctx, key);
 }
 
-/// Handles the sequence ids in a resume's URL. Returns false if they reveal a rollback (R12). Otherwise no
-/// new message needs to wait for the client's first sequence ack.
+/// Handles the sequence ids in a resume's URL, if it has any. Returns false if they reveal a rollback (R12).
+/// Otherwise frees the messages that the URL acknowledges, and cancels the resume check: the URL has shown
+/// how far the client has got, so new messages need not wait for its first sequence ack.
 fn acknowledge_before_redelivery(session: &Session, attach_id: AttachId, options: ResumeOptions) -> bool {
     let Some(last_seen) = options.last_seen() else { return true };
     let mut outbox = session.outbox.lock();
@@ -206,10 +209,10 @@ pub fn on_closed(ctx: &mut LiveContext, handle: SessionHandle, end: SocketEnd) {
     requests::append_next_batch(ctx, key);
 }
 
-/// Updates a session that has lost its socket and may be resumed. Drops its workers and the rate-limited
-/// requests that the client will resend, and records the disconnect, to detect a client that keeps
-/// reconnecting without progress. Also stops the clock on the time that the client has to retry its failed
-/// publishes (R7).
+/// Updates a session that has lost its socket and may be resumed. Removes it as a worker from its
+/// subscriptions, drops the rate-limited requests that the client will resend, and records the disconnect, to
+/// detect a client that keeps reconnecting without progress. Also stops the clock on the time that the client
+/// has to retry its failed publishes (R7).
 fn on_detached(ctx: &mut LiveContext, key: SessionKey, is_closed_by_client: bool) {
     rate_limit::drop_resendable(ctx, key);
     subscriptions::sockets::on_socket_ended(ctx, key);

@@ -217,8 +217,9 @@ impl SessionTable {
         self.insert(Session::restore(stored, find, outbox_limits, request_limits, &self.budget))
     }
 
-    /// Returns the view for applying the record at `offset`. Once `offset` is past everything that the
-    /// restored chunks cover, `is_catching_up` becomes false.
+    /// Returns the sessions that the record at `offset` must be applied to: those whose checkpoint does not
+    /// include it. Once `offset` is past everything that the restored chunks cover, `is_catching_up` becomes
+    /// false.
     pub fn uncovered_at(&mut self, offset: Offset) -> UncoveredSessions<'_> {
         self.coverage.take_if(|coverage| coverage.max_offset < Some(offset));
         UncoveredSessions { table: self, offset }
@@ -306,7 +307,8 @@ pub struct UncoveredSessions<'a> {
 }
 
 impl UncoveredSessions<'_> {
-    /// Returns true if the record applies to the state in `chunk`, because its checkpoint lacks the record.
+    /// Returns true if the record must be applied to the state in `chunk`, because the chunk's restored
+    /// checkpoint, if any, does not include the record.
     pub fn contains_chunk(&self, chunk: u16) -> bool {
         self.table.coverage.as_ref().is_none_or(|coverage| coverage.offset_of(chunk) < Some(self.offset))
     }
@@ -378,7 +380,8 @@ impl UncoveredSessions<'_> {
     }
 
     /// Returns the outboxes of the uncovered sessions among `keys`, in order to deliver one message to each.
-    /// Counts that message as owed to them, and the steps of its delivery.
+    /// Adds that message to each session's `owed` count for the delivery audit, and adds the cost of the
+    /// deliveries to the steps that `take_steps` returns.
     pub fn outboxes(&mut self, keys: &[SessionKey]) -> impl Iterator<Item = (SessionKey, &SharedOutbox)> {
         self.table.steps_used += DELIVERY_STEPS * keys.len();
         for key in keys {

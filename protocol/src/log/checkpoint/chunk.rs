@@ -35,11 +35,11 @@ pub struct ChunkCheckpoint {
 pub struct SessionCheckpoint {
     /// The session's identity.
     pub identity: SessionIdentity,
-    /// The rules for joining and leaving groups.
+    /// The groups that the session is permitted to join and leave.
     pub join_leave: PermissionRulesCheckpoint,
-    /// The rules for publishing to groups.
+    /// The groups that the session is permitted to publish to.
     pub send: PermissionRulesCheckpoint,
-    /// The roles that let the session work for subscriptions.
+    /// The roles that permit the session to be a worker of subscriptions.
     pub subscription_roles: Vec<String>,
     /// The groups that the session is in, sorted.
     pub groups: Vec<GroupName>,
@@ -77,8 +77,9 @@ pub struct SessionCheckpoint {
     /// The stored responses to invocations, oldest first: the hash of the invocation id, and the location of
     /// the body if there is one.
     pub responses: Vec<(u64, Option<MessageRef>)>,
-    /// For each unacknowledged message, true if it has a revision. Empty if none has. A restore can't derive
-    /// this: it depends on the history rules at the time of delivery, which may have changed since.
+    /// For each unacknowledged message, true if it is sent with a *revision*, the offset of its record. Empty
+    /// if none is. A restore can't derive this: it depends on the history rules at the time of delivery,
+    /// which may have changed since.
     pub has_revision: Vec<bool>,
     /// The outcomes of the session's joins and publishes in groups with history.
     pub receipts: ReceiptsCheckpoint,
@@ -101,7 +102,7 @@ impl SessionCheckpoint {
     }
 }
 
-/// A session's rules for one permission.
+/// The groups for which a session has one permission, such as that to publish. Unrelated to the hub's rules.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PermissionRulesCheckpoint {
     /// True if one of the session's *roles*, the permissions that it was opened with, allows all groups.

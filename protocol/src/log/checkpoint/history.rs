@@ -1,4 +1,5 @@
-//! The stored form of a hub's history.
+//! The stored form of a hub's *history*: the last messages of its groups, which are kept for clients that
+//! join later.
 //!
 //! The messages of all groups are stored in order of publication, in parts called *history pages*. A stored
 //! page never changes. The hub part lists the pages in use, and the items that have been removed from each.
@@ -12,8 +13,8 @@ use crate::log::records::fields::decode_group;
 use crate::log::{Offset, Time, generated as stored};
 use crate::wire::{GroupName, Message};
 
-/// The offset and the fold's time of a message. A history buffer keeps the mark of the last message that it
-/// has pruned, to tell whether a rewind is complete.
+/// The offset of a message's record, and the fold's time at that record. A group's history buffer keeps the
+/// mark of the last message that it has pruned, to tell whether a rewind is complete.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct Mark {
     /// The offset of the message's record, or 0 if there is no such message.
@@ -35,8 +36,8 @@ pub struct HistoryMessage {
     pub expires_at: Option<Time>,
     /// The fold's time at the message's record. Unlike `published_at`, it never decreases along the log.
     pub time: Time,
-    /// The mark of the group's previous message. For the oldest message of a buffer, that is the last pruned
-    /// message, so a checkpoint need not store that mark separately.
+    /// The mark of the group's previous message. The oldest message of a buffer thus holds the mark of the
+    /// last pruned message, so a checkpoint need not store that mark separately.
     pub previous: Mark,
 }
 

@@ -19,7 +19,7 @@ use crate::wire::GroupName;
 /// The hub part of a checkpoint: the state that belongs to no session.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HubCheckpoint {
-    /// The latest record timestamp.
+    /// The fold's time: the latest timestamp of the records applied so far.
     pub time: Time,
     /// Lists which records of each *proposer* have been applied. A proposer is one shard in one boot. The
     /// fold uses this to ignore the duplicates that retried appends leave in the log (R8).
@@ -39,8 +39,8 @@ pub struct HubCheckpoint {
     pub suspended_groups: Vec<GroupName>,
     /// The feature level and the rules. `None` at level 2, the lowest, which has no rules.
     pub rules: Option<RulesCheckpoint>,
-    /// The log start, and the data needed to read the retained log, such as its spans and its skip list.
-    /// `None` if the hub has neither log retention nor subscriptions.
+    /// The log start, and the data needed to read the retained log, such as its index and the offsets of the
+    /// records that the fold ignored. `None` if the hub has neither log retention nor subscriptions.
     pub retained_log: Option<RetainedLogCheckpoint>,
     /// The current epoch of each producer, sorted by the hash of its name.
     pub producers: Vec<ProducerEpoch>,
@@ -133,8 +133,8 @@ pub struct AppliedAppends {
     pub boot: BootId,
     /// The shard's index.
     pub shard: u16,
-    /// The outcome of every record with a lower counter is known. If such a record appears later in the log,
-    /// it is a duplicate.
+    /// The shard has resolved every record with a counter below this one: each was read back, or was
+    /// definitely not stored. If such a record appears later in the log, it is a duplicate.
     pub resolved_below: u64,
     /// The applied counters from `resolved_below` upwards, in ascending order.
     pub counters: Vec<u64>,

@@ -18,15 +18,19 @@ pub struct SubscriptionCheckpoint {
     pub settings: SubscriptionSettings,
     /// The offset of the record that created the subscription.
     pub created: Offset,
-    /// The offset of the leader's last record for it, or else `created`.
+    /// The offset of the leader's last record for the subscription, or `created` if there is none. The
+    /// leader's next record is ignored unless it names this offset (R14).
     pub previous: Offset,
-    /// All of its messages before this place are open or have ended.
+    /// The place in the log from which the subscription's messages are *waiting*, that is, have not been
+    /// delivered to any worker. Its messages before this place are in `open` or have ended.
     pub cursor: MessageRef,
-    /// Its newest message, or else the record that created it.
+    /// The place of the newest message published to the subscription since its creation. If there is none,
+    /// the place of the record that created the subscription.
     pub newest: MessageRef,
-    /// The number of waiting messages that were published after its creation.
+    /// The number of waiting messages, not counting those that were published before the subscription was
+    /// created.
     pub waiting: u64,
-    /// The totals since its creation.
+    /// The numbers of messages received, delivered, completed and so on since the subscription was created.
     pub counts: SubscriptionCounts,
     /// The open messages, oldest first.
     pub open: Vec<OpenMessage>,
@@ -34,7 +38,8 @@ pub struct SubscriptionCheckpoint {
     pub workers: Vec<Worker>,
 }
 
-/// A message that has been delivered to a worker, and has not ended.
+/// A message that has been delivered to a worker, and has not *ended*: it has not been completed, published
+/// as a dead letter, or skipped.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OpenMessage {
     /// The id of the latest delivery.
@@ -66,7 +71,7 @@ impl OpenMessage {
 /// The state of an open message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OpenState {
-    /// A worker has it.
+    /// A worker has a lease on the message.
     Leased {
         /// The time from which the leader may end the lease.
         until: Time,
@@ -105,13 +110,13 @@ impl DeadReason {
 /// A session or a pull that waits for a subscription's messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Worker {
-    /// The offset of the record with which it joined.
+    /// The offset of the record with which the worker joined the subscription. It serves as the worker's id.
     pub joined: Offset,
     /// The boot that appended that record. The worker is removed when that boot is gone.
     pub boot: BootId,
     /// The session, or `None` for a pull.
     pub connection_id: Option<ConnectionId>,
-    /// The maximum number of leases.
+    /// The maximum number of leases that the worker may have at a time.
     pub credit: u32,
     /// The maximum size of the leased payloads and metadata, in bytes. The first lease may exceed it.
     pub bytes_max: u64,

@@ -14,8 +14,9 @@ pub struct AckFloor {
     pub session: Offset,
     /// The sequence id just before the session's first unacknowledged message.
     pub sequence_id: SequenceId,
-    /// The number of the session's messages whose time-to-live passed before they were sent. Only the holder
-    /// sees that happen, so it logs the total for the delivery audit of the other gateways.
+    /// The number of the session's messages whose time-to-live passed before they were sent. Only the
+    /// session's holder sees that happen, so the holder logs the total, which the other gateways need for
+    /// their delivery audit.
     pub expired: u64,
 }
 

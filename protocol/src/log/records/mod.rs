@@ -92,13 +92,13 @@ pub const LEVEL_MIN: u8 = 2;
 pub struct Record {
     /// The key that identifies duplicates of this record (R8).
     pub key: Key,
-    /// The time at which the proposer, the gateway that appends the record, created it. It never decreases
-    /// among the records of one shard and boot.
+    /// The time at which the proposer, the shard that appends the record, created it. The time never
+    /// decreases among the records of one shard and boot.
     pub time: Time,
     /// An ack floor for the record's session: its client needs no message up to this sequence id (R14).
     pub sequence_ack: Option<SequenceId>,
     /// The producer epoch under which the publisher claims to publish. A record that publishes is ignored
-    /// unless the epoch is current. On `Opened`, it is the epoch for all of the session's publishes.
+    /// unless the epoch is current. On `Opened`, this field is the epoch for all of the session's publishes.
     pub producer: Option<ProducerEpoch>,
     /// The change itself.
     pub body: Body,
@@ -316,8 +316,8 @@ pub enum Body {
         /// later one, this record is ignored, so nobody replaces rules that they have not seen.
         previous: Option<Offset>,
     },
-    /// The log start rises to this offset: earlier records can't be read any more, and may be trimmed. It
-    /// never falls, and stops at the oldest message that a subscription needs.
+    /// The log start rises to this offset: earlier records can't be read any more, and may be trimmed. The
+    /// log start never falls, and never rises past the oldest message that a subscription needs.
     LogStart(Offset),
     /// A producer starts a new epoch, or the producer is removed. The new epoch is this record's offset.
     Producer(Producer),
@@ -346,7 +346,8 @@ pub enum Body {
     Worker(WorkerChange),
     /// The leader offers messages to a subscription's workers.
     Assigned(Box<Assigned>),
-    /// The leader ends leases and messages of a subscription, and moves its cursor.
+    /// The leader ends a subscription's leases that have run out, removes messages that no worker will get,
+    /// and moves the subscription's cursor.
     Advanced(Box<Advanced>),
 }
 
@@ -361,7 +362,9 @@ pub struct BodyInfo {
     pub class: ReserveClass,
 }
 
-/// Determines whether a full log still accepts a record. A higher class is refused later.
+/// Determines whether a full log still accepts a record. The *reserve* is space beyond the log's size limit
+/// that only some records may use. The higher a record's class, the more the log may grow before the record
+/// is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ReserveClass {
     /// Refused when the log is full.
@@ -369,9 +372,8 @@ pub enum ReserveClass {
     /// May use half of the reserve. Such a record delivers or settles a subscription's messages, or adds a
     /// worker. Without these records, a backlog that fills the log could never shrink.
     Worker,
-    /// Accepted until the log exceeds its size limit by a fixed reserve. Such a record starts a gateway, ends
-    /// or moves sessions, ends a stream, revokes a permission, changes the hub's level, rules or producers,
-    /// or frees space.
+    /// May use all of the reserve. Such a record starts a gateway, ends or moves sessions, ends a stream,
+    /// revokes a permission, changes the hub's level, rules or producers, or frees space.
     Essential,
     /// Exempt from the log's size limit. Such a record changes which gateways share the log. Without it, the
     /// hub might never again get a leader to trim the log.

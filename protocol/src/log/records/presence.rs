@@ -30,9 +30,11 @@ pub enum PresenceKind {
     Joined,
     /// The session has left the group, or has ended.
     Left,
-    /// The session is a watcher that needs the list of the group's members. Never sent to handlers.
+    /// The session is a *watcher*, a member of the companion group, and needs the list of the watched group's
+    /// members. Never sent to handlers.
     Present,
-    /// The session has become a watcher while the group was suspended. Never sent to handlers.
+    /// The session has become a watcher while the group's presence messages were suspended. Never sent to
+    /// handlers.
     Suspended,
 }
 
@@ -86,9 +88,9 @@ impl PresenceNotification {
 pub struct NotificationsSent {
     /// The messages to deliver, in order.
     pub messages: Vec<PresenceMessage>,
-    /// If true, the record has one message, and changes the state of that message's group before delivering
-    /// it. It suspends the group if the message has `is_suspended` set, and resumes it otherwise. The record
-    /// is ignored if the group is in that state already.
+    /// If true, the record has one message, and first suspends or resumes the presence messages of that
+    /// message's group. It suspends them if the message has `is_suspended` set, and resumes them otherwise.
+    /// The record is ignored if the group is in that state already.
     pub changes_suspension: bool,
     /// The notifications to remove from the queue for companion groups.
     pub removed_for_watchers: Vec<NotificationKey>,

@@ -1,13 +1,15 @@
-//! The rewind in a record that makes sessions join groups with history.
+//! The form that a *rewind*, the delivery of a group's earlier messages to a session as it joins, takes in
+//! the record of the join.
 
 use crate::log::generated::{self as stored, rewind_plan::Start};
 use crate::log::{Offset, REWIND_MESSAGES_MAX, Rewind};
 
-/// A rewind that has passed the checks before the append, with its limits. A join that wants no earlier
-/// messages may have a plan too, with limits of 0, so that its response gets a position.
+/// A rewind that has passed the checks before the append, with limits on how much it may deliver. A join that
+/// wants no earlier messages may have a plan too, with limits of 0, so that the response to the join still
+/// includes the position of its record.
 ///
-/// The limits depend on how full the session's outbox is. That differs between gateways, so the fold takes
-/// them from the record (R5).
+/// The limits depend on how full the session's outbox is, which differs between gateways. So the gateway that
+/// proposes the join computes the limits, and the fold takes them from the record (R5).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RewindPlan {
     /// The start that the join asked for. If `None`, each group uses its default: the `rewind_on_join`
@@ -37,7 +39,8 @@ pub enum RewindStart {
     Last(u32),
     /// The messages that are less than this many seconds old at the join, by the fold's time.
     Since(u32),
-    /// The messages after this offset. The record is ignored unless its own offset is higher.
+    /// The messages after this offset. The join's record is ignored unless its own offset is higher, because
+    /// the log had otherwise not reached this offset.
     After(Offset),
 }
 

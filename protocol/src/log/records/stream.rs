@@ -25,8 +25,9 @@ pub struct Stream {
     pub options: StreamOptions,
 }
 
-/// One step of a stream. A start is ignored if the stream is open. Any other step is ignored unless the
-/// stream is open and `number` is its next number.
+/// The record of one *step* of a stream: its start, some of its parts, or its end. A start is ignored if the
+/// stream is already open. Any other step is ignored unless the stream is open and `number` is the number of
+/// the stream's next message.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Streamed {
     /// The stream.
@@ -50,8 +51,9 @@ pub enum StreamChange {
         /// The reason, or `None` if the stream ends normally.
         error: Option<StreamError>,
         /// If set, the record is ignored unless the stream's start is at this offset. An end that a gateway
-        /// decides on is appended outside the session's batches. Without this condition, it could end a later
-        /// stream with the same id.
+        /// decides on, as after an idle timeout, is appended outside the session's batches, so it is not
+        /// ordered with the client's requests. Without this condition, it could end a later stream with the
+        /// same id.
         start_offset: Option<Offset>,
     },
 }

@@ -40,7 +40,8 @@ pub struct SubscriptionSettings {
     pub retention_seconds: u32,
     /// The number of waiting and open messages at which publishes to the groups are refused.
     pub backlog_max: Option<u64>,
-    /// The size of the log that the subscription may keep from being trimmed, in bytes.
+    /// The maximum size of the part of the log that can't be trimmed because the subscription still needs
+    /// messages in it, in bytes.
     pub backlog_bytes_max: u64,
     /// The reaction to reaching `backlog_bytes_max`.
     pub on_backlog_full: BacklogPolicy,
@@ -63,7 +64,7 @@ impl Default for SubscriptionSettings {
     }
 }
 
-/// The reaction to a subscription that keeps too much of the log from being trimmed.
+/// What happens when a subscription reaches its `backlog_bytes_max`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum BacklogPolicy {
     /// The hub refuses new publishes.
@@ -99,8 +100,9 @@ pub struct SubscriptionChange {
 /// A worker joins or leaves a subscription. A worker is identified by the offset of its `Join` record.
 #[derive(Debug, Clone, PartialEq)]
 pub enum WorkerChange {
-    /// A session subscribes, which replaces its earlier worker, or a pull begins. A pull's worker is removed
-    /// by the first record that assigns messages to it.
+    /// A session subscribes, or a *pull* (an HTTP request for the next messages) begins. If the session is
+    /// already a worker of this subscription, the new entry replaces the old one. A pull stops being a worker
+    /// with the first record that assigns messages to it.
     Join {
         /// The subscription.
         subscription: SubscriptionName,
@@ -127,8 +129,9 @@ pub enum WorkerChange {
     },
 }
 
-/// The leader offers messages to a subscription's workers. The fold leases them in order, for as long as a
-/// worker has credit and the subscription may open another message.
+/// The leader offers messages to a subscription's workers. The fold leases the messages in order. It stops at
+/// the first that can't be leased, for example because no worker has credit left, or because the subscription
+/// would exceed `outstanding_max`.
 ///
 /// The record has copies of the messages, so that applying it needs no earlier part of the log.
 #[derive(Debug, Clone, PartialEq)]
@@ -136,7 +139,7 @@ pub struct Assigned {
     /// The subscription.
     pub subscription: SubscriptionName,
     /// The offset of the leader's last record for the subscription, or else of the record that created it.
-    /// This record is ignored if that differs (R14).
+    /// This record is ignored if the subscription's actual last such record is a different one (R14).
     pub previous: Offset,
     /// The upper 64 bits of the log's epoch, for the delivery ids.
     pub epoch_prefix: u64,
@@ -144,7 +147,8 @@ pub struct Assigned {
     pub wait_seconds: u32,
     /// Open messages that are due for another attempt, and then the next waiting messages.
     pub messages: Vec<QueuedMessage>,
-    /// The cursor moves at least this far if all messages are leased.
+    /// If all of `messages` are leased, the subscription's cursor moves at least to this place. The *cursor*
+    /// is the place in the log from which messages have yet to be delivered for the first time.
     pub cursor: MessageRef,
 }
 
@@ -153,7 +157,7 @@ pub struct Assigned {
 pub struct QueuedMessage {
     /// The place at which the message was published.
     pub origin: MessageRef,
-    /// The timestamp of that record.
+    /// The timestamp of the record that published the message.
     pub published_at: Time,
     /// The number of this delivery, starting at 1.
     pub attempt: u32,
@@ -167,32 +171,34 @@ pub struct QueuedMessage {
     pub metadata: Metadata,
 }
 
-/// The leader ends leases that have run out, ends messages that no worker will get, and moves the cursor. In
-/// a transaction, the ended messages count as dead letters. Otherwise they count as skipped.
+/// The leader ends leases that have run out, removes messages that no worker will get, and moves the cursor.
+/// If this is part of a `Transaction`, which publishes the removed messages as dead letters, they are counted
+/// as dead-lettered. As a record of its own, it drops them, and they are counted as skipped.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Advanced {
     /// The subscription.
     pub subscription: SubscriptionName,
     /// The offset of the leader's last record for the subscription. See [`Assigned::previous`].
     pub previous: Offset,
-    /// The leases that end at or before this time are abandoned. A renewal that reaches the log first
-    /// therefore wins.
+    /// The leases that end at or before this time are treated as failed attempts. The record names a time
+    /// rather than the leases, so a lease survives if its renewal reaches the log before this record.
     pub expired_through: Time,
     /// The messages to remove from the subscription: open ones first, and then the next waiting ones.
     pub ended: Vec<MessageRef>,
-    /// The cursor moves at least this far.
+    /// The subscription's cursor moves at least to this place.
     pub cursor: MessageRef,
 }
 
 /// Identifies a lease. Its text is `EPOCH.REVISION.PART.LEASE`. The first three fields are the same in all
-/// deliveries of a message, so they can serve as an idempotency key. The last is a fencing token.
+/// deliveries of a message, so they can serve as an idempotency key. The last is higher in each later
+/// delivery, so it can serve as a fencing token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DeliveryId {
     /// The upper 64 bits of the log's epoch.
     pub epoch_prefix: u64,
     /// The place at which the message was published.
     pub message: MessageRef,
-    /// The offset of the `Assigned` record.
+    /// The offset of the `Assigned` record that granted the lease.
     pub lease: Offset,
 }
 
@@ -201,7 +207,7 @@ pub struct DeliveryId {
 pub struct Settlement {
     /// The subscription.
     pub subscription: SubscriptionName,
-    /// The lease. The whole transaction is ignored unless it is current.
+    /// The lease to settle. The whole transaction is ignored if this lease has already been settled or ended.
     pub delivery: DeliveryId,
     /// The outcome.
     pub outcome: Outcome,
@@ -244,7 +250,7 @@ pub enum SubscriptionError {
     /// The position to start from is before the log start, or the log has not reached it.
     #[error("The hub does not have the messages from this position on.")]
     Compacted,
-    /// Nothing would store the dead letters.
+    /// Dead letters would be lost, because the dead letter group has neither a subscription nor history.
     #[error("The dead letter group needs a subscription or history of its own. Create that first.")]
     DeadLettersNotKept,
     /// The subscription would get its own dead letters back, as dead letters of other subscriptions.

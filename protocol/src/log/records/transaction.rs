@@ -22,7 +22,8 @@ pub struct Transaction {
     pub sequence_id: Option<SequenceId>,
     /// The outcomes of deliveries. The transaction is ignored unless all of their leases are current.
     pub settlements: Vec<Settlement>,
-    /// Set if the leader publishes dead letters. It ends them in their subscription.
+    /// Set if this is the leader's transaction that publishes dead letters. The `Advanced` removes the
+    /// original messages from their subscription.
     pub advanced: Option<Box<Advanced>>,
 }
 

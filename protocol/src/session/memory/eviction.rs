@@ -28,8 +28,8 @@ const VICTIMS_MAX: usize = 1024;
 /// adds up to this many bytes. Removing sessions from their groups stalls the hub for about 5 ms per MiB of
 /// state.
 const VICTIM_STATE_BYTES_MAX: usize = 4 << 20;
-/// A report lists only its shard's largest principals. It may always list this many, plus a share of
-/// [`VICTIMS_MAX`] that is proportional to the shard's share of the memory.
+/// A report lists only the principals that use the most memory in its shard. It may list this many, plus a
+/// fraction of [`VICTIMS_MAX`] that equals the shard's fraction of the process's memory.
 const LISTED_PRINCIPALS_MIN: usize = 16;
 
 /// The thresholds derived from the memory budget.
@@ -44,16 +44,17 @@ impl Thresholds {
     /// Returns the *pressure*: the bytes to compare with the budget. `bytes` is the memory in use, and
     /// `state_bytes` the part of it that is session state.
     ///
-    /// Session state up to a quarter of the budget is not counted. Joins and new sessions are refused once
-    /// state alone fills the budget. The discount ensures that this happens before anything is evicted, and
+    /// Session state up to a quarter of the budget is not counted. Joins and new sessions start to be refused
+    /// once session state alone fills the budget. Because of the uncounted quarter, the pressure is still
+    /// below the budget at that point. So growing state leads to refusals before it leads to evictions, and
     /// leaves space for messages.
     pub fn pressure(self, bytes: usize, state_bytes: usize) -> usize {
         (bytes + self.partial_bytes).saturating_sub(state_bytes.min(self.budget_bytes / 4))
     }
 
     /// Returns the *hard limit*, 1.5 times the budget. Above it, no memory can be reserved for new session
-    /// state. Above it, a gateway also evicts its own sessions instead of relying on other gateways to evict
-    /// theirs.
+    /// state. Above it, a gateway also stops relying on other gateways to evict the sessions that only they
+    /// may end, and evicts its own sessions instead.
     pub fn hard_limit(self) -> usize {
         self.budget_bytes.saturating_add(self.budget_bytes / 2)
     }
@@ -93,8 +94,8 @@ pub struct UsageReport {
     bytes: usize,
     state_bytes: usize,
     principals: BTreeMap<Principal, PrincipalUsage>,
-    /// The most sessions to select from this shard. Once that many are evicted, a principal that `truncate`
-    /// has dropped from the report might use more memory than any listed one.
+    /// The maximum number of sessions that the round may select from this shard. Once that many are evicted,
+    /// a principal that `truncate` has dropped from the report might use more memory than any listed one.
     victims_max: usize,
 }
 
@@ -322,8 +323,8 @@ fn select_victims(reports: Vec<UsageReport>, thresholds: Thresholds) -> Vec<(u64
     let mut candidates = CandidateQueue::new(reports);
     let mut excess = pressure - thresholds.target();
     // A session that only another gateway may end is counted as freed: that gateway holds the same messages
-    // and is expected to select it too. `remote_credit` caps the amount counted this way, so that above the
-    // hard limit this gateway ends its own sessions instead.
+    // and is expected to select it too. `remote_credit` is the number of bytes that may still be counted this
+    // way. It is limited so that above the hard limit this gateway ends its own sessions instead.
     let mut remote_credit = thresholds.hard_limit() - thresholds.target();
     let (mut victims, mut state_bytes) = (Vec::new(), 0);
     for _ in 0..VICTIMS_MAX {

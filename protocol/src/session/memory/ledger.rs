@@ -6,7 +6,8 @@ use std::ops::AddAssign;
 
 use super::account::{Account, HubId, Principal};
 
-/// A principal is dominant if its bytes in all hubs, times this factor, exceed the bytes of the largest hub.
+/// A principal is *dominant* if its bytes in all hubs, times this factor, exceed the bytes of the hub that
+/// uses the most memory. A dominant principal must give memory back first; see `Ledger::largest`.
 const DOMINANCE_FACTOR: usize = 2;
 
 /// An amount of memory.
@@ -64,7 +65,8 @@ impl Ledger {
 
     /// Returns the account that must give memory back next.
     ///
-    /// A dominant principal is selected first, even if it is spread over many hubs. Otherwise it is the
+    /// If the largest principal of the process is dominant (see `DOMINANCE_FACTOR`), the result is that
+    /// principal's largest account, even if its memory is spread over many hubs. Otherwise the result is the
     /// largest principal of the largest hub, so that many small principals in one hub cannot get the sessions
     /// of another hub evicted.
     pub fn largest(&self) -> Option<Account> {

@@ -46,8 +46,8 @@ const NOTIFICATIONS_DIVISOR: usize = 4;
 /// The minimum size of the share for pending notifications, in bytes.
 const NOTIFICATION_BYTES_MIN: usize = 4 * 1024 * 1024;
 
-/// The memory for hub-wide state (message ids and producers) is the budget divided by this number. It comes
-/// on top of the budget, so that such state never causes the eviction of a session.
+/// The memory for hub-wide state, such as message ids, producers and subscriptions, is the budget divided by
+/// this number. It comes on top of the budget, so that such state never causes the eviction of a session.
 const HUB_STATE_DIVISOR: usize = 4;
 /// The minimum memory for hub-wide state, in bytes.
 const HUB_STATE_BYTES_MIN: usize = 32 * 1024 * 1024;
@@ -59,7 +59,8 @@ const SMALL_RESPONSE_BYTES: usize = 4096;
 const SESSION_RESERVATION_BYTES_MIN: usize = 4096;
 
 /// Returns the memory for the history of all hubs and shards, in bytes, given the size of the budget. It
-/// comes on top of the budget. Only the hubs' rules limit history, so they must be configured to fit.
+/// comes on top of the budget. This size is not enforced when messages are added: only the hubs' history
+/// rules limit history, so those rules must be configured to fit within it.
 pub fn history_share_bytes(budget_bytes: usize) -> usize {
     budget_bytes / 2
 }
@@ -84,7 +85,7 @@ pub struct MemoryBudget {
     root: Option<Arc<MemoryBudget>>,
 }
 
-/// The state that exists once per process, not in each part.
+/// The state that exists once per process, and is shared by the root budget and all its parts.
 #[derive(Debug, Default)]
 struct ProcessState {
     /// Session state that in-flight records will add, in bytes.
@@ -104,8 +105,8 @@ struct ProcessState {
     coordinator: Arc<Coordinator>,
 }
 
-/// Bytes of session state, reservations included. The account of a hub's application holds the total of all
-/// accounts in that hub.
+/// The bytes of session state in each account, reservations included. The entry for a hub's application is
+/// special: it holds the total of all accounts in that hub.
 #[derive(Debug, Default)]
 struct StateAccounts(BTreeMap<Account, usize>);
 
@@ -141,8 +142,8 @@ impl MemoryBudget {
         budget
     }
 
-    /// Creates a part whose charges are attributed to `hub`. The hub's shards derive their parts from it with
-    /// `for_shard`.
+    /// Creates a part of the process-wide budget whose charges are attributed to `hub`. The hub's shards
+    /// derive their parts from it with `for_shard`.
     pub fn for_hub(self: &Arc<Self>, hub: HubId) -> Arc<Self> {
         let root = self.root.as_ref().unwrap_or(self);
         Arc::new(Self::with_root(self.bytes_max, hub, Some(Arc::clone(root))))
@@ -222,9 +223,10 @@ impl MemoryBudget {
         self.process.history_bytes.fetch_add(delta as usize, Ordering::Relaxed);
     }
 
-    /// Returns true if an invocation's response of this many bytes may be stored. Responses stay for a long
-    /// time, so large ones leave the last quarter of the budget to messages. A small one is always stored:
-    /// its loss would be permanent, while a shortage of memory is soon ended by eviction.
+    /// Returns true if an invocation's response of this many bytes may be stored. A stored response stays in
+    /// memory for a long time, so a large one is stored only if a quarter of the budget remains free for
+    /// messages. A small one is always stored: a response that is not stored can never be replayed to a
+    /// retry, while eviction soon ends a shortage of memory.
     pub fn has_capacity_for_response(&self, bytes: usize) -> bool {
         let root = self.root();
         bytes <= SMALL_RESPONSE_BYTES
@@ -237,8 +239,8 @@ impl MemoryBudget {
         self.root.iter().for_each(|root| root.adjust_notification_bytes(delta));
     }
 
-    /// Returns true if this many more bytes of session state fit into the budget, in addition to all
-    /// reservations.
+    /// Returns true if the existing session state, all reservations and this many more bytes together fit
+    /// into the budget. The memory of messages is not considered.
     pub fn has_capacity_for_state(&self, bytes: usize) -> bool {
         let root = self.root();
         let committed = root.state_bytes() + self.process.reserved_bytes.load(Ordering::Relaxed);
@@ -290,7 +292,8 @@ impl MemoryBudget {
         account_bytes.saturating_mul(2).saturating_add(hub_bytes / 8) <= free
     }
 
-    /// Returns the number of sessions in this part, including those being opened.
+    /// Returns the number of sessions that are charged to this part of the budget, whichever gateway holds
+    /// them, including those being opened.
     pub fn local_sessions(&self) -> usize {
         self.sessions.load(Ordering::Relaxed)
     }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::account::Account;
 use super::ledger::{Ledger, Usage};
 
-/// Makes the receiver of a partial message drop it.
+/// Tells the task that is reading a partial message to drop the message.
 pub trait Abort: fmt::Debug + Send + Sync {
     /// Aborts the message. Must neither block nor use the memory budget.
     fn abort(&self);

@@ -65,9 +65,9 @@ pub enum CloseRequest {
 /// The approximate memory of a pending request in bytes, excluding its frame.
 const REQUEST_BYTES: usize = 256;
 
-/// Eviction ranks sessions by `Usage::weight`, in which a message counts for less the more outboxes share it.
-/// This is the largest factor of that discount. Without a limit, sessions could avoid eviction by sharing
-/// their messages widely.
+/// Eviction ranks sessions by `Usage::weight`. A shared message's bytes are split among the outboxes that
+/// hold it. For the weight, each outbox's part is divided again by the number of those outboxes, but by at
+/// most this number. Without that cap, sessions could avoid eviction by sharing their messages widely.
 const SHARED_DISCOUNT_MAX: usize = 16;
 
 /// An unacknowledged message. An entry takes 16 bytes.
@@ -91,7 +91,8 @@ enum ReplyContent {
     Message(Downstream),
     /// A WebSocket ping whose pong proves that the client has received the replies before it.
     Ping(Ping),
-    /// Stops the writer until it is removed. See [`Outbox::hold_messages`].
+    /// A marker that the writer does not pass: nothing after it is sent until the marker is removed. See
+    /// [`Outbox::hold_messages`].
     Hold,
 }
 
@@ -149,8 +150,9 @@ pub struct Outbox {
     /// assigned, but messages are not stored.
     is_freed: bool,
     is_attached: bool,
-    /// True once a socket has asked that no publish overtakes one that a subscription's backlog has refused.
-    /// It outlasts that socket, as the socket's queued requests do.
+    /// True once a socket has asked for strict order: after a publish is refused because a subscription's
+    /// backlog is full, later publishes are refused too, so that they can't overtake its retry. The flag
+    /// stays set when that socket is lost, because the socket's queued requests may still be executed.
     pub(crate) is_order_strict: bool,
     subprotocol: Subprotocol,
     request_limits: RequestLimits,
@@ -305,9 +307,10 @@ impl Outbox {
     /// Starts checking the client's next sequence ack for a rollback (R12), unless a check is running
     /// already.
     ///
-    /// Call this once no other gateway or earlier process can send to the client. A valid ack then can't
-    /// exceed the ids that are assigned so far or sent from this outbox. If `should_withhold` is true, new
-    /// messages wait for that ack.
+    /// Call this once no other gateway or earlier process can send to the client. From then on, the client
+    /// can know only the ids that were assigned before this call, and those that this outbox sends later. An
+    /// ack of a higher id reveals a rollback. If `should_withhold` is true, new messages are held back for a
+    /// while until the first ack arrives, except for one that prompts the ack.
     pub fn start_resume_check(&mut self, should_withhold: bool) {
         self.resume_check.get_or_insert_with(|| Box::new(ResumeCheck::new(self.ids.last(), should_withhold)));
     }
@@ -363,8 +366,9 @@ impl Outbox {
         self.insert_reply(self.replies_sent, 0, ReplyContent::Message(message))
     }
 
-    /// Keeps the messages that are delivered from now on from being sent, until `release_messages` is called.
-    /// Replies that are queued meanwhile go before them.
+    /// Holds back the messages that are delivered from now on, until `release_messages` is called. Replies
+    /// that are queued meanwhile are sent before those messages. This lets a join's ack precede the messages
+    /// of its rewind.
     pub fn hold_messages(&mut self) {
         // The writer has nothing new to send, so it keeps waiting.
         let writer = self.writer_waker.take();
@@ -406,7 +410,8 @@ impl Outbox {
         self.limits
     }
 
-    /// Returns the number and size of the messages that fit in addition to the queued ones.
+    /// Returns how many more messages, and how many more bytes, can be queued within the outbox's normal (not
+    /// doubled) limits.
     pub fn free_capacity(&self) -> OutboxLimits {
         OutboxLimits {
             messages_max: self.limits.messages_max.saturating_sub(self.entries.len()),
@@ -559,8 +564,8 @@ impl Outbox {
     }
 
     /// Like `acknowledge`, for a transaction that acknowledges its *input*: the received messages up to `id`.
-    /// If this frees expired messages, it also requests an ack floor update, because only an `Acked` record
-    /// can log their number.
+    /// If expired messages have been freed and the log does not have their number yet, it also requests an
+    /// ack floor update, because only an `Acked` record can log that number.
     pub fn acknowledge_input(&mut self, id: SequenceId) {
         self.acknowledge(id);
         if self.departures.has_unlogged_expiry {

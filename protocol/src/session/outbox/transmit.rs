@@ -128,7 +128,8 @@ impl Outbox {
             return TransmitStatus::Frames;
         }
         if self.cursor > 0 && !self.subprotocol.is_reliable() {
-            // The messages before the cursor were skipped, so no write will follow that frees them.
+            // `out` is empty here, so the messages before the cursor were skipped rather than encoded. The
+            // writer won't call again after a write, which would free them, so free them now.
             self.drop_written();
         }
         self.drop_expired_front();
@@ -181,8 +182,9 @@ impl Outbox {
         Some(entry.message.as_ref()?.body(self.subprotocol.encoding()).message_remainder(id, remaining_bytes))
     }
 
-    /// Requeues the items of the last transmission of which no byte was written. The writer must finish a
-    /// partly written item itself.
+    /// Requeues `unwritten`, the items of the last transmission of which no byte was written. The writer must
+    /// finish a partly written item itself. This is unrelated to the rewind of a join, which delivers
+    /// history.
     pub fn rewind(&mut self, attach_id: AttachId, unwritten: &[SentItem]) {
         if !self.is_current(attach_id) {
             return;

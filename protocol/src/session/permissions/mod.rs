@@ -35,11 +35,12 @@ pub enum PermissionError {
 pub struct Permissions {
     join_leave: Rules,
     send: Rules,
-    /// Boxed, because most sessions have no such role.
+    /// `None` if no role gives access to a subscription. Boxed, because that is the case for most sessions.
     subscriptions: Option<Box<SubscriptionAccess>>,
 }
 
-/// The rules for one permission.
+/// The roles and entries that decide for which groups a session has one permission. Unrelated to a hub's
+/// rules.
 #[derive(Debug, Default)]
 struct Rules {
     /// True if a role grants the permission for all groups. An entry can still deny a group.
@@ -135,7 +136,8 @@ impl Permissions {
         self.rules(permission).allows(group)
     }
 
-    /// Returns the worst-case cost of pattern matching for a request, in steps of about 5 nanoseconds.
+    /// Returns the worst-case cost of pattern matching for a request, in steps of about 5 nanoseconds. `open`
+    /// holds the session's open streams, because a stream's later requests don't name its group.
     pub(super) fn match_cost_steps(&self, request: &Upstream, open: &OpenStreamsById) -> usize {
         let cost = |patterns: &[GroupPattern], group: &GroupName| -> usize {
             patterns.iter().map(|pattern| pattern.cost_steps(group.as_str().len())).sum()

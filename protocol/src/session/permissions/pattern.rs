@@ -63,8 +63,9 @@ impl GroupPattern {
         (asterisks <= PATTERN_ASTERISKS_MAX).then(|| Self { tokens: tokens.into(), fixed_chars })
     }
 
-    /// Returns true if the pattern matches `name`. Most patterns have asterisks only at their end or
-    /// before a dot. Those can match in only one way, and need no index of the name.
+    /// Returns true if the pattern matches `name`. Most patterns have only `*` before a dot, or `*` or `**`
+    /// at their end. Such a pattern can match in only one way, so it is matched without building a
+    /// `NameIndex`.
     pub fn matches_name(&self, name: &str) -> bool {
         let mut chars = name.chars();
         for (index, token) in self.tokens.iter().enumerate() {
@@ -84,8 +85,8 @@ impl GroupPattern {
         chars.next().is_none()
     }
 
-    /// Returns false if no name that ends in `suffix` can match. It compares only the literal characters after
-    /// the last wildcard, so it may return true although none can.
+    /// Returns false if no name that ends in `suffix` can match. It compares only the literal characters
+    /// after the last wildcard, so it may return true although none can.
     pub fn may_match_suffix(&self, suffix: &str) -> bool {
         let mut tokens = self.tokens.iter().rev();
         for wanted in suffix.chars().rev() {

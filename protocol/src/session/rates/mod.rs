@@ -6,7 +6,7 @@
 //!
 //! A request is *charged* by taking tokens for it from the token buckets of its session and user. A
 //! *duplicate* repeats an ack id that was already executed. The *ack window* is the session's list of such
-//! ids. The *backlog* is the queue of delayed requests.
+//! ids. Here, the *backlog* is the queue of delayed requests, not a subscription's backlog.
 
 mod token_bucket;
 
@@ -41,12 +41,13 @@ pub struct Throttle {
     /// The time at which the first request may proceed. Set once that request has been charged to the
     /// buckets.
     ready_at: Option<Time>,
-    /// True if `is_overfull` returned true at the last check. The session must then end, which has to wait
-    /// for its requests in flight. So while the backlog stays overfull, no more requests are passed on,
-    /// except duplicates that are not charged.
+    /// True if too many requests or bytes were delayed at the last check (see `is_overfull`). The session
+    /// must then end, but can't while it has requests in flight. So while the backlog stays overfull, no more
+    /// requests are passed on, except duplicates that are not charged.
     was_overfull: bool,
-    /// The number of duplicates passed on without charge. Each charged request reduces it by one. It is
-    /// capped, so that a client can't bypass the limits by sending only duplicates.
+    /// The number of duplicates passed on without charge. Each charged request reduces it by one. Once it
+    /// reaches `RequestLimits::requests_max`, duplicates are charged too, so that a client can't bypass the
+    /// rate limits by sending only duplicates.
     free_duplicates: usize,
     /// The period for which the client was offline before its last resume, if it has resumed.
     outage: Option<Outage>,
@@ -171,8 +172,8 @@ impl Throttle {
         Backlog::Empty
     }
 
-    /// Takes the tokens for `joins` extra joins. This charges a join that has already been executed for the
-    /// messages that its rewind delivered. The other arguments are as for `release`.
+    /// Takes the tokens for `joins` extra joins. The caller uses this after a rewind, to charge for the
+    /// delivered messages as if they were further joins. The other arguments are as for `release`.
     pub fn charge_joins(
         &mut self,
         now: Time,

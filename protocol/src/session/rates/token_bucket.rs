@@ -31,11 +31,12 @@ const NS_PER_SECOND: u64 = 1_000 * NS_PER_MS;
 /// Rate limits per second. 0 means no limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RatesPerSecond {
-    /// Requests other than joins and leaves.
+    /// Requests that don't count towards `joins`. A transaction counts as its number of messages or of
+    /// settlements, whichever is larger.
     pub messages: u64,
     /// Bytes of all requests on the wire.
     pub bytes: u64,
-    /// Joins and leaves.
+    /// Joins and leaves, and `subscribe` and `unsubscribe` requests.
     pub joins: u64,
 }
 
@@ -242,8 +243,8 @@ impl SessionRates<'_> {
             let mut user_buckets = users.buckets.get(user).copied().unwrap_or_default();
             ready_at = ready_at.max(within_deadline(user_buckets.take(now, cost, user_limits, policy))?);
             // Keep a user's full buckets for one retention period. A new bucket starts with savings for the
-            // whole outage, so if they were dropped sooner, each resuming session of the user could claim
-            // those savings again.
+            // whole outage. So if the buckets were dropped sooner, each resuming session of the user could
+            // claim those savings again.
             users.store(Time(now.0.saturating_sub(self.retention_ms)), user, user_buckets);
         }
         *session_buckets = updated;

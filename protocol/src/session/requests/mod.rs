@@ -97,8 +97,8 @@ pub enum Slot {
     },
     /// The request has the same ack id as an earlier slot, whose outcome determines the response.
     Duplicate(AckKey),
-    /// The request is an event whose handler has been called and has not responded yet. Holds the event's ack
-    /// id and content hash, if it has an ack id.
+    /// The request is a user event whose handler has been called and has not responded yet. Holds the event's
+    /// ack id and fingerprint, if it has an ack id.
     Call(Option<AckKey>),
 }
 
@@ -146,8 +146,8 @@ pub struct RequestQueue {
     queue: QueuedRequests,
     /// The invocations that have not started, oldest first.
     pub invocations: VecDeque<Request>,
-    /// The number of invocations that were queued since the shard last checked the waiting ones. It checks
-    /// for invocation ids that it can answer without a new call.
+    /// The number of invocations at the end of `invocations` that the shard has not checked yet. The shard
+    /// checks each one once, to see if its id is already known, in which case it needs no call of its own.
     pub unchecked_invocations: u32,
     /// The slots of the batch in flight, each with the size of its request on the wire, in bytes.
     batch: VecDeque<(Slot, usize)>,
@@ -159,7 +159,8 @@ pub struct RequestQueue {
     /// True once an attempt to append the batch has had an unknown outcome. A later failure then no longer
     /// proves that the batch is not in the log.
     is_in_doubt: bool,
-    /// True from a failed append until an ordinary record is applied. The log may be full meanwhile.
+    /// True if the log may be full. Set when an append fails. Cleared when a record that a full log would
+    /// have refused (`ReserveClass::Ordinary`) is applied.
     may_be_full: bool,
     /// The steps spent on costly requests since the last pause.
     steps: u32,
@@ -212,16 +213,21 @@ impl RequestQueue {
         self.batch_number
     }
 
-    /// Moves queued requests into the next batch, stopping at a user event or when the session must pause. It
-    /// also stops at a request from another socket than the batch's first, because after a resume the client
-    /// may repeat a request that is in this batch. And it stops after a join with a rewind, because the next
-    /// rewind is limited by the space that this one leaves in the outbox. A record that ends a stream is the
-    /// last of its batch too. While the log may be full, a worker's requests are not mixed with others,
-    /// because a batch fails as a whole and a full log accepts only the former.
+    /// Moves queued requests into the next batch. The batch ends:
     ///
-    /// `steps` returns the cost of validating a request. `classify` returns a request's slot, given its
-    /// arrival time, the ack ids of the records that are already in the batch, and the queue, in which it is
-    /// the first.
+    /// * when the session must pause;
+    /// * before and after a user event, which forms a batch of its own;
+    /// * before a request from another socket than the batch's first request, because after a resume the
+    ///   client may repeat a request that is in this batch;
+    /// * after a join with a rewind, because the next rewind is limited by the space that this one leaves in
+    ///   the outbox;
+    /// * after a record that ends a stream;
+    /// * between a worker's requests and other requests, while the log may be full. A full log still accepts
+    ///   a worker's requests, but a batch fails as a whole if it also has a publish, for example.
+    ///
+    /// `steps` returns the cost of validating a request. `classify` returns a request's slot. Its arguments
+    /// are the request, its arrival time, the ack ids of the records that are already in the batch, and the
+    /// queue, which still has the request at its front.
     pub fn next_batch(
         &mut self,
         steps: impl Fn(&Upstream) -> usize,
@@ -259,7 +265,8 @@ impl RequestQueue {
             if let Slot::Append { record, .. } = &slot {
                 is_last = record.body.rewind().is_some_and(|(plan, _)| plan.is_wanted())
                     || matches!(&record.body, Body::Streamed(streamed) if streamed.is_end());
-                // Most batches have one request, and then need no set.
+                // Only later requests of the batch look at `ack_ids`. Skip the insertion if none is queued,
+                // so that the usual batch of one request allocates no set.
                 ack_ids.extend(record.key.ack.filter(|_| !self.queue.is_empty()).map(|ack| ack.ack_id));
                 records.push(Arc::clone(record));
             }

@@ -22,8 +22,9 @@ use crate::wire::{AckError, AckId, ErrorName};
 /// The time for which later publishes are refused while the retry that is next in order does not arrive, in
 /// milliseconds. The Python client pauses up to 3.2 s between retries.
 pub const RETRY_WAIT_MS: u64 = 4_000;
-/// Replaces [`RETRY_WAIT_MS`] for a client that has asked for strict order. It has promised to retry, so the
-/// wait only keeps it from being blocked for good if it gives up on a publish.
+/// Replaces [`RETRY_WAIT_MS`] for a client that has asked for *strict order*, with `oncewire_order=strict` in
+/// its URL. Such a client has promised to retry, so the timeout only keeps it from being blocked for good if
+/// it gives up on a publish.
 pub const STRICT_RETRY_WAIT_MS: u64 = 60_000;
 /// The maximum number of publishes whose order is remembered. Further publishes are refused too, but their
 /// original order is not enforced.
@@ -44,8 +45,8 @@ pub struct RetryOrder {
     deadline: Time,
     /// Set while the session has no socket. The client can't retry then, so the timeout is paused.
     paused_at: Option<Time>,
-    /// The number of out-of-order retries still allowed: [`EARLY_RETRIES_MAX`] per expected publish, minus
-    /// those seen since the last failed append. Negative once the allowance is exceeded.
+    /// The number of early retries still allowed: [`EARLY_RETRIES_MAX`] per expected publish, minus those
+    /// seen since the last failed append. Negative once the allowance is exceeded.
     early_retries_left: i64,
     /// True if the timeout must restart when the current batch is resolved. It is set when the retry that is
     /// next in order is admitted. Once `early_retries_left` is negative, only a retry with its original ack
@@ -53,8 +54,9 @@ pub struct RetryOrder {
     is_retry_in_flight: bool,
     /// The error of the first expected retry, if a subscription's backlog refused it.
     backlog_error: Option<AckError>,
-    /// The socket of the refused publishes, if its client has asked for strict order. On its next socket,
-    /// that client sends all of them again in order, unless another gateway has executed them meanwhile.
+    /// The socket of the refused publishes, if its client has asked for strict order. The order is enforced
+    /// only for this socket. On its next socket, the client itself resends the publishes in order, and some
+    /// may never arrive here because another gateway has executed them meanwhile.
     strict_socket: Option<AttachId>,
 }
 
@@ -182,7 +184,9 @@ impl RetryOrder {
         self.expected_retries.retain(|attempt| attempt.ack_id != ack_id);
     }
 
-    /// Returns true if no retry is expected any more from `socket`, whose requests are next.
+    /// Returns true if the order can be forgotten: all retries have been admitted, the timeout has passed, or
+    /// a client with strict order has moved on to a new socket. `socket` is the socket that the session's
+    /// next request came from.
     pub fn is_finished(&self, now: Time, socket: AttachId) -> bool {
         self.expected_retries.is_empty()
             || self.strict_socket.is_some_and(|strict| strict != socket)

@@ -84,7 +84,8 @@ impl Rejection {
     }
 }
 
-/// The rewind for a join's record, or `None` if the join involves no history.
+/// The result of checking a join's rewind: the plan to store in the join's record, or `None` if the join
+/// involves no history.
 type CheckedRewind = Result<Option<Box<RewindPlan>>, RewindError>;
 
 /// See [`HubChecks::check_backlog`].
@@ -105,7 +106,8 @@ pub struct HubChecks<'a> {
     pub open_streams: &'a OpenStreamsById,
     /// Checks the rewind of a join, and returns it as the join's record needs it.
     pub plan_rewind: &'a dyn Fn(Join<'_>) -> CheckedRewind,
-    /// Returns the position for the ack of a rejected record, if it repeats a message that has one.
+    /// Given a rejected record that repeats an earlier message, returns that message's position, if it has
+    /// one. The position is sent in the ack.
     pub original_position: &'a dyn Fn(&Body, Rejection) -> Option<Position>,
 }
 
@@ -200,8 +202,8 @@ pub struct RequestValidator<'a> {
 }
 
 impl RequestValidator<'_> {
-    /// Checks for an ack id that was already executed or occurs earlier in this batch. Returns the request's
-    /// entry for the batch, which answers it without executing it, or `None` if the ack id is new.
+    /// Checks for an ack id that was already executed or occurs earlier in this batch. Returns a slot that
+    /// answers the request without executing it, or `None` if the ack id is new.
     pub fn check_reused_ack_id(&self, ack: AckKey, ack_ids_in_batch: &BTreeSet<AckId>) -> Option<Slot> {
         let AckKey { ack_id, fingerprint } = ack;
         match self.ack_window.lookup(ack_id, fingerprint) {
@@ -278,8 +280,8 @@ impl RequestValidator<'_> {
         }
     }
 
-    /// Checks that a transaction is not empty, and its number of messages and its sequence id. The error is
-    /// the text for a `BadRequest` ack.
+    /// Checks that a transaction is not empty, does not have too many messages, and acknowledges only a
+    /// sequence id that the session has assigned. The error is the text for a `BadRequest` ack.
     fn check_transaction(
         &self,
         messages: usize,

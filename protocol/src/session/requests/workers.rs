@@ -1,7 +1,8 @@
 //! Validates the requests of a session that works for a subscription, and builds their records (R4).
 //!
-//! Whether a subscription exists or a lease is current is left to the fold. The client may have learned of it
-//! from a gateway that has read more of the log than this one.
+//! Whether a subscription exists or a lease is current is left to the fold. This gateway can't tell yet,
+//! because the client may have learned of the subscription or lease from a gateway that has read more of the
+//! log.
 
 use crate::log::{Body, DeliveryId, SessionIdentity, Settlement, WorkerChange};
 use crate::session::{OutboxLimits, Permissions};

@@ -117,12 +117,13 @@ impl SessionStreams {
             + self.progress.len() * size_of::<(StreamId, StreamProgress)>()
     }
 
-    /// Forgets an earlier stream with this id. A late report of its end would close the new stream.
+    /// Applies the start of a stream: forgets any ended stream with the same id. Otherwise a late report of
+    /// that end would make the client close the new stream.
     pub fn apply_start(&mut self, id: &StreamId) {
         self.ended.retain(|ended| ended.stream.id != *id);
     }
 
-    /// Remembers an end, and forgets the oldest one at the limit.
+    /// Remembers an ended stream. If `ENDED_STREAMS_MAX` are remembered already, forgets the oldest.
     pub fn apply_end(&mut self, stream: EndedStream) {
         if self.ended.len() >= ENDED_STREAMS_MAX {
             self.ended.pop_front();
@@ -191,8 +192,9 @@ impl SessionStreams {
         sent_times.min()
     }
 
-    /// Confirms the ends that were reported to `socket` before `time`. `repeats_until` is the current time if
-    /// the session has pending requests.
+    /// Confirms the ends that were reported to `socket` before `time`. The caller passes the current time as
+    /// `repeats_until` if the session has pending requests, and otherwise `None`. A start request that
+    /// arrived by that time may still be a retry of an ended stream.
     pub fn confirm_ends(&mut self, socket: AttachId, time: Time, repeats_until: Option<Time>) {
         for ended in &mut self.ended {
             if matches!(ended.report, Report::Sent { socket: sent_to, at } if sent_to == socket && at < time)
@@ -203,7 +205,8 @@ impl SessionStreams {
     }
 
     /// Passes `send` the responses that are due once a batch is resolved: one `StreamAck` for each open
-    /// stream that is owed one, and the error ack of a start that has ended its stream.
+    /// stream that is owed one, and the error ack of a refused request to start a stream that was already
+    /// open.
     pub fn finish_batch(&mut self, open: &OpenStreamsById, mut send: impl FnMut(Downstream)) {
         for (id, progress) in &mut self.progress {
             if std::mem::take(&mut progress.owes_ack) && progress.failure.is_none() {

@@ -12,8 +12,8 @@ use crate::wire::{
     write_frame_header,
 };
 
-/// Appends the frame of a successful ack without a position to `out`. Nearly every reply is one, so it gets
-/// no buffer of its own.
+/// Appends the frame of a successful ack without a position to `out`. Nearly every reply is such an ack, so
+/// it is written directly, without a temporary buffer.
 pub(in crate::wire) fn write_success_ack(ack_id: AckId, out: &mut BytesMut) {
     let mut digits = itoa::Buffer::new();
     let parts = [r#"{"type":"ack","ackId":"#, digits.format(ack_id), r#","success":true}"#];
@@ -47,7 +47,8 @@ pub(in crate::wire) fn encode_message(message: &Message) -> SharedBody {
 pub fn encode_rest_message(message: &Message, time: &str) -> Bytes {
     let mut object = ObjectWriter { out: vec![b'{'] };
     object.string("time", time);
-    // A page of history is about one group, whereas a subscription may have many.
+    // Only a subscription's message, which has a delivery, names its group. A page of history is about one
+    // group, whereas a subscription may have many.
     if let (Sender::Group { group, .. }, Some(_)) = (&message.sender, message.delivery()) {
         object.string("group", group.as_str());
     }

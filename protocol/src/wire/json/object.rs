@@ -106,14 +106,15 @@ impl Default for Object<'_> {
 }
 
 impl<'a> Object<'a> {
-    /// Parses a whole message into this empty object, which is too large to be returned cheaply.
+    /// Parses a whole message into `self`, which must be empty. It works in place because an `Object` is too
+    /// large to be returned cheaply.
     ///
     /// # Errors
     /// Fails if the message is not a single JSON object, or is nested too deeply.
     pub(super) fn parse(&mut self, message: &'a [u8]) -> Result<(), DecodeError> {
         let text = std::str::from_utf8(message).map_err(|_| DecodeError::Malformed)?;
-        // A transaction wraps each payload in the `messages` array and in an element of that array. Receivers
-        // don't see those two levels, so they don't count.
+        // Only a transaction may exceed the depth limit, by two levels. It wraps each payload in the
+        // `messages` array and in an element of that array, and receivers don't see those levels.
         let must_be_transaction = exceeds_depth(message, JSON_DEPTH_MAX);
         if must_be_transaction && exceeds_depth(message, JSON_DEPTH_MAX + 2) {
             return Err(DecodeError::Malformed);

@@ -105,7 +105,7 @@ fn show(args: &ConfigArgs) -> Result<(), Failure> {
         };
         match value {
             Some(value) => print(&format!("{:<59} # {source}", format!("{key} = {value}")))?,
-            // A hub inherits unset keys from the top-level settings, which are printed already.
+            // Skip a hub's unset keys. The hub uses the top-level values, which have been printed already.
             None if key.starts_with("hubs.") => {}
             None => print(&format!("# {key} is not set"))?,
         }

@@ -46,7 +46,8 @@ const LOW_SPACE_SEGMENT_BYTES_MIN: u64 = 128 * 1024;
 pub struct SegmentLimits {
     /// The size at which a segment is full, in bytes.
     pub bytes_max: u64,
-    /// The size from which a mostly trimmed segment is sealed so that its space can be freed, in bytes.
+    /// The size from which a segment is sealed once half of its records are trimmed, so that its space can be
+    /// freed, in bytes. A completely trimmed segment is sealed from an eighth of this size.
     pub trimmed_bytes_min: u64,
 }
 
@@ -208,10 +209,10 @@ impl QueueState {
 
     /// Returns true if the active segment should be sealed: it is full, or enough of it is trimmed.
     ///
-    /// While disk space is low, the segment is sealed as soon as any of it is trimmed. It is also sealed when
-    /// its size reaches a quarter of the *reserve*, the free space that publishes may not use. A segment can
-    /// be deleted only as a whole. With log retention, one that filled the disk would therefore stay until
-    /// its newest record had expired.
+    /// While disk space is low, a segment of at least `LOW_SPACE_SEGMENT_BYTES_MIN` is sealed as soon as any
+    /// of it is trimmed, or when its size reaches a quarter of the *reserve*, the free space that publishes
+    /// may not use. Segments are kept small then because each can be deleted only as a whole. With log
+    /// retention, a segment that filled the disk would stay until its newest record had expired.
     fn should_roll(&self) -> bool {
         let limits = &self.limits;
         let records = self.tail_buffer.end().0 - self.active.base.0;

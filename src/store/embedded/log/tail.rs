@@ -17,7 +17,8 @@ use crate::store::{RecordPage, StoreErrorCause};
 
 /// A reader of a log, as a stream of pages of records.
 pub struct EmbeddedTail {
-    /// The log's queue of appends. The tail uses only the in-memory buffer of new records, which it holds.
+    /// The log's queue of appends. The tail needs the queue only because the in-memory buffer of new records
+    /// is part of the queue's state.
     queue: Arc<AppendQueue>,
     segments: Arc<SegmentList>,
     /// Identifies this tail to the buffer, which tracks its position.

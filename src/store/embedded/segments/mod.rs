@@ -5,7 +5,8 @@
 //! [0 .. 70,000) [70,000 .. 91,000) [91,000 ..
 //! ```
 //! A segment is sealed when it is full, when most of it has been trimmed, or when a commit to it has failed.
-//! Its file never changes after that, except that an empty segment is reused after a failed commit.
+//! Its file never changes after that, except that an empty segment is reused after a failed commit. While
+//! disk space is low, segments are sealed earlier (see `QueueState::should_roll` in `log/committer.rs`).
 
 pub mod record_batch;
 pub mod segment;
@@ -44,8 +45,8 @@ pub struct SegmentList {
     active: RwLock<Option<ActiveSegment>>,
     /// The most recently opened sealed segments with their base offsets, oldest first.
     open_sealed: Mutex<Vec<(Offset, Arc<SealedSegment>)>>,
-    /// Segments from an earlier boot that have not been checked for damage. Each is checked on its first
-    /// read.
+    /// The segments that already existed when the log was opened, and have not been checked for damage since.
+    /// Each is checked on its first read.
     unchecked_bases: Mutex<BTreeSet<Offset>>,
     /// The number of existing [`PinGuard`]s. No segment is removed while it is above zero.
     pin_count: Mutex<usize>,
@@ -254,8 +255,8 @@ impl SegmentList {
         bases.range(..=offset).next_back().copied().ok_or_else(trimmed_error)
     }
 
-    /// Returns the sealed segment at `base`, opening it if necessary. A segment from an earlier boot is first
-    /// checked for damage.
+    /// Returns the sealed segment at `base`, opening it if necessary. A segment that existed before the log
+    /// was opened is checked for damage on its first use.
     fn sealed_segment(&self, base: Offset) -> Result<Arc<SealedSegment>> {
         let mut open_segments = self.open_sealed.lock();
         if let Some((_, segment)) = open_segments.iter().find(|(open_base, _)| *open_base == base) {

@@ -26,8 +26,8 @@ use format::{CheckpointSet, PART_HEADER_BYTES, PIECE_BYTES, PIECE_HEADER_BYTES, 
 
 /// The most bytes by which a set may exceed twice its live size before it is compacted.
 pub const COMPACTION_SLACK_BYTES: usize = 4 << 20;
-/// The compaction slack is at most the store's capacity divided by this, so that the sets of many hubs can't
-/// fill a small store.
+/// The compaction slack is at most the smallest storage limit of NATS divided by this, so that the sets of
+/// many hubs can't use up a small limit.
 const COMPACTION_SLACK_DIVISOR: u64 = 1024;
 /// A write that copies at most this many bytes of sessions' unacknowledged messages (R13) gets
 /// `Priority::Checkpoint`. Larger copies get `Priority::MessageCopy`, which is refused sooner when space is
@@ -62,7 +62,8 @@ struct SetWriter {
     live_bytes: usize,
     /// The size of the set's messages in NATS, including replaced and deleted parts.
     stored_bytes: usize,
-    /// The minimum number of messages that NATS must hold for this set.
+    /// The number of pieces that this writer has produced for the set, counted from its last base if it has
+    /// written one. If NATS holds fewer messages for the set, some were lost.
     messages: u64,
     /// The pieces of the latest write, until it is stored. No later write may overtake it.
     unsent_pieces: Vec<Bytes>,

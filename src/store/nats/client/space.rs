@@ -303,7 +303,8 @@ impl Limit {
             // Requiring its size on top of the reserve would refuse large publishes before `pressure` reports
             // `Full`. Only that report makes the hub's leader trim the log at once.
             Priority::Publish => CONCURRENT_GATEWAYS * in_flight_bytes + reserve.max(bytes + reserve / 2),
-            // Workers stop a little before message copies, without which the log could not be trimmed.
+            // Refuse the records of subscription workers a little earlier than a checkpoint's copies of
+            // messages, because the log can't be trimmed without those copies.
             Priority::Worker => CONCURRENT_GATEWAYS * in_flight_bytes + bytes + reserve / 2 + reserve / 16,
             Priority::MessageCopy => CONCURRENT_GATEWAYS * in_flight_bytes + bytes + reserve / 2,
             Priority::Session => in_flight_bytes + bytes + reserve / 4,

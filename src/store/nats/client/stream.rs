@@ -93,7 +93,7 @@ pub struct StreamState {
     subjects: BTreeMap<String, u64>,
 }
 
-/// Returns true if the leader has heard from `replica` within its lease.
+/// Returns true if the leader has heard from `replica` within `LEADER_LEASE`.
 pub fn is_active(replica: &PeerInfo) -> bool {
     is_active_within(replica, LEADER_LEASE)
 }
@@ -121,8 +121,8 @@ impl StreamInfo {
         self.has_majority_within(LEADER_LEASE)
     }
 
-    /// Returns true if the response is from a leader that has heard from a majority within `period`, and
-    /// within its lease. Always true for a stream with one replica.
+    /// Returns true if the response is from a leader that has heard from a majority within `period` or
+    /// `LEADER_LEASE`, whichever is shorter. Always true for a stream with one replica.
     pub fn has_majority_within(&self, period: Duration) -> bool {
         let followers = self.cluster.replicas.iter().filter(|replica| is_active_within(replica, period));
         let replicas = self.config.num_replicas;

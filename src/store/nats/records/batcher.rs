@@ -34,15 +34,17 @@ pub const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// The size limit of a record batch, in bytes. A larger record is sent alone.
 const BATCH_BYTES_MAX: usize = 256 << 10;
 /// The number of bytes by which essential records, such as those that move or end sessions, may exceed the
-/// limit of a log or queue.
+/// size limit of a log or of the append queue. The records of subscription workers may exceed it by half as
+/// much.
 pub const RESERVE_BYTES: u64 = 64 << 20;
 
 /// A subscription copies a message into a new record, for a worker or as a dead letter. That record is at
 /// most this many bytes larger than the one that published the message.
 pub const COPY_OVERHEAD_BYTES: usize = 16 << 10;
 
-/// Returns the bytes that a record must leave unused of the largest NATS message. A message whose copy is too
-/// large to be stored would block its subscription for ever.
+/// Returns how many bytes a record must stay below the size limit of a NATS message. The margin ensures that
+/// a subscription's copy of a published message also fits. A message whose copy could not be stored would
+/// block its subscription for ever.
 fn copy_overhead(body: &Body) -> usize {
     match body {
         Body::Published(_) | Body::Sent(_) => COPY_OVERHEAD_BYTES,
@@ -284,8 +286,9 @@ impl Batcher {
         }
     }
 
-    /// Fails the unsent appends that exceed NATS's free space or the log's size limit, except those that
-    /// `fits_reserve` allows. Does nothing for a log without a size limit.
+    /// Fails the unsent appends for whose priority NATS has too little free space. If the log has reached its
+    /// size limit, also fails the unsent appends that `fits_reserve` does not allow. Does nothing for a log
+    /// without a size limit.
     fn refuse_if_full(&self, queue: &mut Queue) {
         let Some(bytes_max) = self.bytes_max else { return };
         let space = &self.connection().space;

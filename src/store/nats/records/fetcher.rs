@@ -244,7 +244,8 @@ impl Fetcher {
         }))
     }
 
-    /// Periodically checks the stream with its leader. Fails on a confirmed loss, or if the fetcher is stuck.
+    /// Periodically checks the stream with its leader. Fails on a confirmed loss, or if the leader responds
+    /// but the fetcher keeps failing to read the next message.
     async fn monitor(&self) -> Result<Infallible> {
         let (stream, mut stuck_for) = (&self.source.stream, Duration::ZERO);
         loop {

@@ -123,7 +123,7 @@ impl<'a> HistoryView<'a> {
         self.pruned.offset
     }
 
-    /// Returns the offset right before the oldest record whose messages are all here.
+    /// Returns the offset right before the oldest record from which no message of this group has been pruned.
     pub fn first(&self) -> Offset {
         let oldest = self.messages().next().map_or(0, |oldest| oldest.message_ref.offset.0);
         self.pruned().max(Offset(oldest.saturating_sub(1)))
@@ -195,8 +195,8 @@ impl History {
         self.message_bytes + self.empty_bytes + self.buffers.len() * HISTORY_MESSAGE_BYTES
     }
 
-    /// Returns true if history has kept a message of the record at `offset`. That must be the last record
-    /// that was validated.
+    /// Returns true if a message of the record at `offset` was added to a history buffer. `offset` must be
+    /// that of the last validated record.
     #[inline]
     pub fn has_kept_from(&self, offset: Offset) -> bool {
         self.last_kept == Some(offset)

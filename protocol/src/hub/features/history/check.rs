@@ -26,7 +26,8 @@ impl RewindCheck<'_> {
     /// returns the free space in the session's outbox.
     ///
     /// A position that this gateway's fold has not reached is accepted here, because the gateway may lag. The
-    /// fold decides later: every position that exists is below the offset of the join's own record.
+    /// fold checks the position when it applies the join. By then it has read every earlier record, so it can
+    /// tell whether the position exists.
     pub fn plan(
         self,
         asked: Option<Rewind>,

@@ -5,11 +5,11 @@
 //! The sequence is divided into *pages*. A checkpoint shares the pages instead of copying them, and a page
 //! that changes meanwhile is copied on write.
 //!
-//! Each page has an id, under which it is stored once. Removing an item only sets a bit in a bitmap, which
-//! the hub part stores. Once half of a page's bytes are removed, the page is *compacted*: rebuilt without the
-//! removed items. That bounds both the stored size and how often a message is written again. A page gets a
-//! new id, and so is stored again, when it grows, when it is compacted, and when the application deletes one
-//! of its messages.
+//! Each page has an id, under which it is stored once. Removing an item only sets a bit in a bitmap, which is
+//! stored in the checkpoint's hub part. Once half of a page's bytes are removed, the page is *compacted*:
+//! rebuilt without the removed items. That bounds both the stored size and how often a message is written
+//! again. A page gets a new id, and so is stored again, when it grows, when it is compacted, and when the
+//! application deletes one of its messages.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

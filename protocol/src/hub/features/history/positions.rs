@@ -27,8 +27,9 @@ pub fn add_to_ack(
     }
 }
 
-/// Returns the position for the ack of a client's rejected record: that of the original, if the record
-/// repeats the id of a message to a group with history.
+/// Returns the position to put in the ack of a client's publish that was rejected for repeating a message id:
+/// the position of the earlier message with that id. Returns `None` for other rejections, and if none of the
+/// publish's groups has a history rule.
 pub fn of_original(state: &HubState, epoch: LogEpoch, body: &Body, rejection: Rejection) -> Option<Position> {
     let (Rejection::DuplicateMessage, Body::Published(published)) = (rejection, body) else { return None };
     published.groups.iter().find_map(|group| state.rules().history_rule(group.as_str()))?;

@@ -85,8 +85,8 @@ impl MessageIds {
         self.remove_expired(rules, time, EXPIRED_PER_REPORT_MAX);
     }
 
-    /// Forgets all ids. Later entries do not reuse their numbers, because an entry in a stored checkpoint
-    /// page must never change.
+    /// Forgets all ids. The numbering of entries continues instead of restarting at 0, because an entry in a
+    /// stored checkpoint page must never change.
     pub fn clear(&mut self) {
         (0..self.len()).for_each(|_| self.pop_oldest());
     }

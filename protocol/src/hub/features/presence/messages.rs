@@ -234,8 +234,9 @@ impl RecordBuilder<'_> {
     }
 
     /// Returns the message for a notification. Returns `None` if the message is too large, which only a very
-    /// long user id can cause. That session has left the group already: as a member, it would have caused a
-    /// suspension.
+    /// long user id can cause. That happens only if the session with that user id has already left the group.
+    /// If it were still a member, the list of members would be too large too, and the group would be
+    /// suspended.
     fn message(&self, entry: &Entry, companion: GroupName) -> Option<PresenceMessage> {
         let Entry { notification, members } = entry;
         let (group, identity, event) =

@@ -20,12 +20,14 @@ use retained_log::RetainedLog;
 
 const TIMER: Timer = Timer::Feature(FeatureTimer::LogStart);
 
-/// In a hub with subscriptions, every completed message may allow a higher log start. To save records, it is
-/// raised this many milliseconds after a change, or once the log has grown by `CHECK_BYTES`.
+/// In a hub with subscriptions, every completed message may allow a higher log start. To write fewer
+/// `LogStart` records, the leader checks the log start only this many milliseconds after a record is applied,
+/// or once the log has grown by `CHECK_BYTES`.
 const CHECK_DELAY_MS: u64 = 5_000;
 const CHECK_BYTES: u64 = 1 << 20;
 
-/// Charges the state of the retained log to the memory budget, and raises the log start when that is due.
+/// Charges the retained log's in-memory bookkeeping to the memory budget, and raises the log start when that
+/// is due.
 #[derive(Debug)]
 pub struct RetentionUpkeep {
     charge: ShareCharge,

@@ -114,7 +114,7 @@ pub struct HistoryPage {
 /// The reason why a page can't be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PageError {
-    /// The group has no history rule, and the hub retains no log.
+    /// The group has no history rule, and the hub has no log retention.
     NotKept,
     /// Messages after the page's start may be gone, or the log never had that position. Contains the position
     /// right before the oldest message that is kept.
@@ -154,7 +154,7 @@ struct Scan {
     /// The scan covers the messages `from..to`.
     from: MessageRef,
     to: MessageRef,
-    /// The ignored records in that part.
+    /// The offsets of the records in that part which the fold has ignored.
     skipped: Vec<OffsetRange>,
     /// In a backward search, the group's messages so far.
     found: Vec<MessageRef>,
@@ -224,9 +224,9 @@ impl PageReader {
         });
         let oldest =
             log_start.map(MessageRef::at).into_iter().chain(buffer_start).min().ok_or(PageError::NotKept)?;
-        // Ignore an empty buffer for `first` if there is a retained log. The buffer could give a position
-        // before the log start. That position would be refused as soon as the buffer pruned a message, even
-        // though the log still had all later messages.
+        // If there is a retained log, leave a buffer without messages out of the computation of `first`. Such
+        // a buffer could give a position before the log start. That position would be refused as soon as the
+        // buffer pruned a message, even though the log still had all later messages.
         let counts = |buffer: &&HistoryView| log_start.is_none() || buffer.messages().next().is_some();
         let buffer_first = buffer.as_ref().filter(counts).map(HistoryView::first);
         let firsts = log_start.map(before).into_iter().chain(buffer_first);
@@ -339,7 +339,8 @@ impl PageReader {
     }
 
     /// Ends the current scan because the store has trimmed the records before `first`. That happens if the
-    /// log start has risen since the scan was planned, or if this gateway has yet to read that it has.
+    /// log start has risen since the scan was planned, or if this gateway has not yet read the record that
+    /// raised it.
     pub fn on_trimmed(&mut self, first: Offset) {
         // Advance past the scan's first offset in any case, so that the same scan is never tried twice.
         self.trimmed_before = first.max(MessageRef::after(self.scan.from.offset).offset);

@@ -41,7 +41,7 @@ pub struct RetainedLog {
     spans: VecDeque<LogSpan>,
     /// The sum of the spans' sizes.
     bytes: u64,
-    /// For each span, the value of `total_bytes` before its first record.
+    /// For each span, the value that `total_bytes` had before the span's first record was added.
     totals: VecDeque<u64>,
     /// The size of all spans since this state was created or restored, including those that are gone.
     total_bytes: u64,
@@ -49,9 +49,11 @@ pub struct RetainedLog {
     skipped: VecDeque<OffsetRange>,
     /// For each group whose history was deleted since the log start, the offset of the latest deletion.
     deletions: BTreeMap<String, u64>,
-    /// The groups of the deletions that were followed by another while the hub had subscriptions, by offset.
+    /// Older deletions of history, as a map from the deletion's offset to its group. A deletion moves here
+    /// from `deletions` if the group's history is deleted again while the hub has subscriptions. A
+    /// subscription that starts in the past may still need it, to leave out the deleted messages.
     earlier_deletions: BTreeMap<u64, String>,
-    /// The approximate memory of both lists of deletions, in bytes.
+    /// The approximate memory of `deletions` and `earlier_deletions`, in bytes.
     deletion_bytes: usize,
     /// The offset of the last message for a group, or 0 if there was none.
     last_message: Offset,
@@ -114,7 +116,8 @@ impl RetainedLog {
         self.start_of_span(self.span_index(offset))
     }
 
-    /// Returns the size of the spans from the one that contains `offset` on, as `start_within` counts it.
+    /// Returns the size of the log from the start of the span that contains `offset` to its end, in bytes.
+    /// This is the records' encoded size, plus an overhead for each offset if the log `is_in_memory`.
     pub fn bytes_from(&self, offset: Offset, is_in_memory: bool) -> u64 {
         let index = self.span_index(offset);
         let bytes = self.totals.get(index).map_or(0, |before| self.total_bytes - before);
@@ -235,7 +238,8 @@ impl RetainedLog {
         Offset(self.deletions.get(group.as_str()).map_or(0, |offset| offset.saturating_add(1)))
     }
 
-    /// Keeps the latest deletion of a group's history for `is_deleted_between`. Call it before the next one.
+    /// Copies the latest deletion of a group's history to `earlier_deletions`, so that `is_deleted_between`
+    /// still finds it. Call this before `add` records another deletion for the group.
     pub fn keep_deletion(&mut self, group: &GroupName) {
         if let Some(&offset) = self.deletions.get(group.as_str()) {
             self.earlier_deletions.insert(offset, group.to_string());
@@ -243,7 +247,8 @@ impl RetainedLog {
         }
     }
 
-    /// Returns true if the latest or a kept deletion of a group's history lies between two offsets.
+    /// Returns true if a group's history was deleted at an offset in `after..before`. Only the group's latest
+    /// deletion and those saved by `keep_deletion` are considered.
     pub fn is_deleted_between(&self, group: &GroupName, after: Offset, before: Offset) -> bool {
         let range = after.0..before.0;
         match self.deletions.get(group.as_str()) {

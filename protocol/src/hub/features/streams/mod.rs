@@ -9,7 +9,8 @@
 //! epoch is no longer current. The leader ends the streams of a session that has ended.
 //!
 //! The official JavaScript client continues its streams after a resume only once it gets `Connected` again.
-//! So a session gets that message on a new socket if it has an open stream or an unconfirmed end.
+//! So a session gets that message on a new socket if it has an open stream or an *unconfirmed end*: the end
+//! of a stream that its client may not have learned of.
 
 pub mod open;
 
@@ -32,8 +33,8 @@ use crate::wire::{ConnectionId, Downstream, ErrorName, StreamError};
 /// The time from sending a `StreamClosed` to the ping whose pong confirms it, in milliseconds. Also the
 /// interval between such pings.
 pub const STREAM_PING_INTERVAL_MS: u64 = 1_000;
-/// The delay before an idle stream is checked again, if requests that arrived in time are still pending, in
-/// milliseconds.
+/// The delay before a stream that is past its idle deadline is checked again, in milliseconds. Such a stream
+/// stays open while its session has pending requests that arrived before the deadline.
 const IDLE_RECHECK_MS: u64 = 100;
 
 /// Delivers the record's messages from number `next_part` on, until `steps`, the work left in this batch,
@@ -160,7 +161,7 @@ impl StreamEnds {
         }
     }
 
-    /// Stops the idle timeouts while the gateway is isolated, and restarts them afterwards.
+    /// Suspends the streams' idle timeouts while the gateway is isolated, and restarts them afterwards.
     pub fn set_isolated(&mut self, ctx: &mut LiveContext, is_isolated: bool) {
         if std::mem::replace(&mut self.is_isolated, is_isolated) && !is_isolated {
             for session in ctx.state.streams().sessions() {
@@ -328,7 +329,8 @@ pub fn is_still_valid(open: &OpenStreamsById, response: &Downstream) -> bool {
     open.get(stream_id).is_some_and(|open| open.next_number == *next_number)
 }
 
-/// Sends a response to the session's socket, unless that is unconfirmed (R6).
+/// Sends a response to the session's socket, unless the socket's `Attached` record has not been applied yet
+/// (R6).
 fn reply(ctx: &mut LiveContext, key: SessionKey, response: Downstream) {
     if !ctx.is_unconfirmed(key) {
         ctx.wakers.extend(ctx.sessions[key].outbox.lock().reply(response));

@@ -6,8 +6,10 @@
 //! | `backlog_bytes_max` | the log that the subscription keeps from being trimmed | all publishes of the hub |
 //!
 //! Both are checked only before the append (R4). A shard counts its own appends in flight against
-//! `backlog_max`, so only those of other shards and gateways can exceed it. A publish is refused and never
-//! held back, because it would block the settlements that its session sends after it.
+//! `backlog_max`, but can't see those of other shards and gateways, so the backlog may exceed that limit.
+//! Some records are also exempt: see `Admission::admit`. `backlog_bytes_max` refuses publishes only under
+//! `BacklogPolicy::Refuse`. A publish is refused instead of being delayed, because a delayed publish would
+//! block the settlements that its session sends after it.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -67,25 +69,28 @@ impl BacklogLimit {
 /// One shard's state for checking the limits.
 #[derive(Debug, Default)]
 pub struct Backpressure {
-    /// The admitted messages that may not be in the fold yet, oldest first. There is one entry for each
-    /// message and each subscription with a `backlog_max` that takes it. The entry has the counter in the key
-    /// of the append's last record, and the subscription's id.
+    /// The messages that have passed `Admission::admit` and are being appended, oldest first. The fold may
+    /// not count them yet. There is one entry for each message and each subscription with a `backlog_max`
+    /// that takes it. An entry is a pair: the counter from the key of the append's last record, and the
+    /// subscription's id.
     in_flight: VecDeque<(u64, Offset)>,
-    /// The subscriptions of the admitted messages whose append has not begun, one entry per message.
+    /// Like `in_flight`, for the admitted messages whose append has not begun. Each entry is a subscription's
+    /// id.
     admitted: Vec<Offset>,
     /// The number of entries in `in_flight` and `admitted` for each subscription.
     counts: BTreeMap<Offset, u64>,
-    /// The value of `HubState::applied_bytes` from which the backlogs' sizes must be measured again.
+    /// The backlogs' sizes are measured again once `HubState::applied_bytes` reaches this value.
     measure_at_bytes: u64,
     /// The subscription that was at its byte limit at the last measurement, if any.
     oversized: Option<SubscriptionName>,
 }
 
-/// Checks the records of one append.
+/// Checks the records of one append against the subscriptions' backlog limits.
 pub struct Admission<'a, 'b> {
     backpressure: &'b mut Backpressure,
     subscriptions: &'a Subscriptions,
-    /// A subscription that is at its byte limit, so that the hub refuses all publishes.
+    /// A subscription that has reached its `backlog_bytes_max`, if any. The hub then refuses all publishes,
+    /// except transactions with settlements.
     pub oversized: Option<&'a Subscription>,
 }
 
@@ -150,7 +155,9 @@ impl Backpressure {
 impl<'a> Admission<'a, '_> {
     /// Checks a record that is otherwise ready to be appended, and counts its messages if it is admitted.
     /// `can_refuse` is false if its sender would not learn of a refusal, which exempts it from `backlog_max`.
-    /// Subscriptions take no stream parts, so streams are not checked here.
+    /// A transaction with settlements is exempt from `backlog_bytes_max`, and also from the `backlog_max` of
+    /// each subscription in which it completes a delivery. Subscriptions take no stream parts, so streams are
+    /// not checked here.
     pub fn admit(&mut self, body: &Body, can_refuse: bool) -> Result<(), (&'a Subscription, BacklogLimit)> {
         let settlements = match body {
             Body::Published(_) | Body::Sent(_) => &[][..],
@@ -180,8 +187,9 @@ impl<'a> Admission<'a, '_> {
     }
 }
 
-/// Returns true if a settlement completes a delivery of `subscription`. Its transaction may then publish to
-/// the full subscription, or a worker that queues follow-up work could never finish.
+/// Returns true if a settlement completes a delivery of `subscription`. The transaction may then publish to
+/// that subscription even if its backlog is full. Otherwise a worker that queues follow-up work could never
+/// finish.
 fn completes(settlements: &[Settlement], subscription: &Subscription) -> bool {
     let completes = |settlement: &Settlement| {
         settlement.outcome == Outcome::Complete && settlement.subscription == *subscription.name()

@@ -1,7 +1,8 @@
 //! The leader's copies of a subscription's messages.
 //!
-//! The leader keeps each message as it folds it, so workers that keep up cause no read of the log. Once the
-//! buffer is full, further messages form a *gap*, which scans fill later:
+//! The leader copies each message into the buffer when it applies the message's record, so it need not read
+//! the log again for workers that keep up. Once the buffer is full, further messages form a *gap*, which
+//! scans fill later:
 //!
 //! ```text
 //! cursor                                                      newest message
@@ -19,8 +20,9 @@ use crate::hub::features::retention::retained_log::RetainedLog;
 use crate::log::{MessageRef, Offset, QueuedMessage, Time};
 use crate::session::MemoryBudget;
 
-/// Returns true if buffers may take messages that are not needed yet. They must not use up the memory that
-/// requests need.
+/// Returns true if buffers may take messages that no worker can get yet. Buffers are charged to the memory
+/// share for hub-wide state, which requests need too, so they do this only while less than half of that share
+/// is used.
 pub fn has_spare_memory(budget: &MemoryBudget) -> bool {
     budget.hub_state_bytes() < budget.hub_state_bytes_max() / 2
 }
@@ -28,7 +30,7 @@ pub fn has_spare_memory(budget: &MemoryBudget) -> bool {
 /// Messages of one subscription that the leader has in memory.
 #[derive(Debug)]
 pub struct Buffer {
-    /// The first waiting messages, with none left out.
+    /// All waiting messages from the cursor up to the gap, or up to the newest message if there is no gap.
     head: Messages,
     gap: Option<Gap>,
     /// Open messages that a scan has read back, so that they can be delivered again or become dead letters.
@@ -41,7 +43,8 @@ struct Gap {
     start: MessageRef,
     /// Set if a message is known to be at `start`: the time at which it was published.
     published_at: Option<Time>,
-    /// The last offset of the gap and all messages after it, or `None` if the gap reaches to the log's end.
+    /// A pair: the gap's last offset, and all of the subscription's messages after that offset. `None` if the
+    /// gap reaches to the log's end.
     tail: Option<(Offset, Messages)>,
 }
 
@@ -78,12 +81,14 @@ impl Buffer {
         self.head.bytes + tail.map_or(0, |(_, tail)| tail.bytes) + self.open.bytes
     }
 
-    /// Returns true unless a gap reaches to the log's end. A new message would then be part of that gap.
+    /// Returns false if a gap reaches to the log's end. A new message is then part of that gap, and need not
+    /// be passed to `push`.
     pub fn accepts_new_messages(&self) -> bool {
         self.gap.as_ref().is_none_or(|gap| gap.tail.is_some())
     }
 
-    /// Adds a message that has just been published. If `is_kept` is false, it becomes part of the gap.
+    /// Adds a message that has just been published. If `is_kept` is false, the message is not held in memory:
+    /// the gap is opened or extended to cover it, and any tail is dropped.
     pub fn push(&mut self, message: QueuedMessage, is_kept: bool) {
         match &mut self.gap {
             None if is_kept => self.head.extend([message]),
@@ -104,7 +109,7 @@ impl Buffer {
         }
     }
 
-    /// Returns the first waiting messages, with none left out.
+    /// Iterates over the waiting messages that are in memory, from the cursor up to the gap, if any.
     pub fn waiting(&self) -> impl Iterator<Item = &QueuedMessage> {
         self.head.list.iter()
     }
@@ -126,7 +131,7 @@ impl Buffer {
         self.open.list.get(self.open.list.binary_search_by_key(&origin, |message| message.origin).ok()?)
     }
 
-    /// Returns true if there is a gap, and the messages before it have less than `bytes` of memory.
+    /// Returns true if there is a gap, and the messages before it use less than `bytes` of memory.
     pub fn is_low(&self, bytes: usize) -> bool {
         self.gap.is_some() && self.head.bytes < bytes
     }
@@ -147,7 +152,8 @@ impl Buffer {
         Some(scan)
     }
 
-    /// Takes the messages that a scan has found, even if it is incomplete.
+    /// Adds the messages that a scan has found, even if the scan is incomplete. A scan for open messages
+    /// replaces the buffered open messages. A scan of the gap shrinks or closes the gap.
     pub fn fill(&mut self, scan: LogScan, subscription: &Subscription) {
         if scan.wanted.is_some() {
             self.open = Messages::default();

@@ -12,8 +12,9 @@ pub struct DeadLetter<'a> {
 }
 
 impl DeadLetter<'_> {
-    /// Returns the message for the dead letter group. Its metadata also says where it came from, and why.
-    /// These entries replace the publisher's, so that it can't forge them.
+    /// Returns the message for the dead letter group. Entries are added to its metadata that say where the
+    /// original came from and why it is a dead letter. They replace any entries with the same keys, so that
+    /// the publisher can't forge them.
     pub fn to_item(
         self,
         subscription: &SubscriptionName,

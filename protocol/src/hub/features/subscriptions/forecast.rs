@@ -1,4 +1,5 @@
-//! Predicts the capacity that this shard's records in flight will add to a subscription.
+//! Predicts how many more messages a subscription can lease once this shard's records in flight have been
+//! applied. That gain is called *capacity* here.
 //!
 //! For example, a record that completes a message frees its worker. The leader appends an `Assigned` record
 //! right behind such records, without waiting to read them back. A completion and the next delivery then
@@ -11,7 +12,7 @@ use super::table::Subscriptions;
 use crate::log::{Body, Offset, WorkerChange};
 use crate::wire::Outcome;
 
-/// Capacity for further leases.
+/// The number of further messages that can be leased, under each of the two limits on leases.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Capacity {
     /// The number of messages that workers can take.
@@ -42,7 +43,8 @@ impl Forecast {
     }
 }
 
-/// Passes the capacity that a record will add, if it takes effect, to `add` with the subscription's id.
+/// Predicts the capacity that a record will add if it takes effect. Calls `add` with a subscription's id and
+/// the capacity, for each worker that the record adds and each delivery that it completes.
 pub fn predict(body: &Body, subscriptions: &Subscriptions, mut add: impl FnMut(Offset, Capacity)) {
     match body {
         Body::Worker(WorkerChange::Join { subscription, credit, .. }) => {
@@ -50,7 +52,8 @@ pub fn predict(body: &Body, subscriptions: &Subscriptions, mut add: impl FnMut(O
                 add(subscription.created(), Capacity { credit: *credit as usize, openable_count: 0 });
             }
         }
-        // Other outcomes are left out: an abandoned message may have to be delivered before the next one.
+        // Only completions count. After another outcome, such as `abandon`, the same message may have to be
+        // delivered again before the next waiting one.
         Body::Transaction(transaction) => {
             for settlement in
                 transaction.settlements.iter().filter(|settlement| settlement.outcome == Outcome::Complete)

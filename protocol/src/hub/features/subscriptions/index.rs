@@ -28,7 +28,8 @@ impl PrefixIndex {
         }
     }
 
-    /// Returns the subscriptions that have a pattern whose prefix starts `group`, sorted and each once.
+    /// Returns the subscriptions that may match `group`, because its name begins with the prefix of one of
+    /// their patterns. Their ids are sorted and have no duplicates.
     pub fn candidates(&self, group: &str) -> Vec<Offset> {
         let found =
             self.0.range(..=group.len()).filter_map(|(len, by_prefix)| by_prefix.get(group.get(..*len)?));

@@ -19,14 +19,16 @@ pub const SCANS_MAX: usize = 4;
 /// No further record is appended while the leader's records in flight have this size, in bytes. One message
 /// may be copied for a thousand subscriptions, which would otherwise fill the store's queue for all writers.
 const APPENDING_BYTES_MAX: usize = 8 << 20;
-/// The memory for one subscription's buffer, in bytes. Scans may exceed it by half, and by one message.
+/// The memory for one subscription's buffer, in bytes. A scan may take the buffer beyond this by half as much
+/// again, plus one message.
 const BUFFER_BYTES_MAX: usize = 1 << 20;
 /// The memory that the buffers of a hub's subscriptions share equally, in bytes.
 const HUB_BUFFER_BYTES_MAX: usize = 8 << 20;
 /// The maximum *grace period*, in seconds: the time after a start or an outage in which no lease expires.
-/// Workers need that time to reconnect and renew them.
+/// Workers need that time to reconnect and renew their leases.
 pub const EXPIRY_GRACE_SECONDS_MAX: u32 = 30;
-/// The backlog limits are checked whenever the log has grown by this many bytes.
+/// Subscriptions with `BacklogPolicy::Skip` are checked against their `backlog_bytes_max` whenever the log
+/// has grown by this many bytes.
 const BACKLOG_CHECK_BYTES: u64 = 64 << 10;
 
 /// The leader's state for all subscriptions of a hub. It is derived from the fold.
@@ -46,13 +48,16 @@ pub struct Leader {
     appending_bytes: usize,
     /// The subscriptions that wait for `appending_bytes` to fall below its limit.
     append_queue: VecDeque<Offset>,
-    /// The forecasts include this shard's records up to this counter of their append keys.
+    /// The counter, from the append key, of this shard's newest record that has been added to the forecasts.
+    /// A *forecast* predicts the further leases that records in flight will make possible.
     forecast_through: u64,
-    /// This shard's records up to this counter are taken to be no longer in flight.
+    /// This shard's records up to this counter are taken to be no longer in flight, and are removed from the
+    /// forecasts.
     resolved_through: u64,
     /// The sum of the entries' `counted_bytes`.
     buffered_bytes: usize,
-    /// The value of `HubState::applied_bytes` at the last check of the backlog limits.
+    /// The value of `HubState::applied_bytes` at the last check of the subscriptions with
+    /// `BacklogPolicy::Skip`.
     checked_bytes: u64,
 }
 
@@ -133,7 +138,8 @@ impl Leader {
                 self.entries.entry(id).or_insert_with(|| LeaderEntry::new(subscription, ctx.now));
             }
         }
-        // A lease counts from its record's timestamp, so a stalled log may have used up much of it.
+        // A lease runs from its record's timestamp. If the log stalled and more than half of the lease has
+        // passed already, restart the grace period, so that the worker still has time to settle or renew.
         if let Body::Assigned(assigned) = &record.body
             && ctx.now > record.time.plus_ms(u64::from(assigned.wait_seconds) * 1_000 / 2)
             && let Some(entry) = effects.changed.first().and_then(|id| self.entries.get_mut(id))
@@ -218,7 +224,8 @@ impl Leader {
         if !scan.is_complete() || (scan.wanted.is_some() && scan.messages.is_empty()) {
             entry.paused_until = ctx.now.plus_ms(APPEND_RETRY_MS);
         }
-        // A subscription that starts in the retained log does not get history that had been deleted by then.
+        // A subscription may start at an offset before its own creation. Leave out the messages whose group's
+        // history was deleted after they were published and before the subscription was created.
         if let Some(log) = ctx.state.readable_log().filter(|_| scan.wanted.is_none()) {
             scan.messages
                 .retain(|message| !log.is_deleted_between(&message.group, message.origin.offset, id));
@@ -254,7 +261,8 @@ impl Leader {
         }
     }
 
-    /// Starts the record and the scan that one subscription needs next, or else sets its timer.
+    /// Proposes the record and starts the scan that one subscription needs next, if any. If no record is due,
+    /// sets the subscription's timer.
     fn serve(&mut self, ctx: &mut LiveContext, id: Offset, is_isolated: bool) {
         let (state, timer) = (ctx.state, Timer::Feature(FeatureTimer::Subscription(id)));
         let Some(entry) = self.entries.get_mut(&id) else { return };

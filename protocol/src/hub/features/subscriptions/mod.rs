@@ -1,9 +1,10 @@
 //! Durable subscriptions: named queues over groups, with competing workers.
 //!
-//! A subscription stores no messages. It is a *cursor* into the hub's log, which is not trimmed past it
-//! (R13), and a short list of *open* messages. The leader reads the next messages and appends them again in
-//! an `Assigned` record. The fold *leases* each to a *worker*: a subscribed session, or a *pull* over HTTP.
-//! The worker *settles* its lease in a transaction, which is ignored unless the lease is still current.
+//! A subscription stores no messages. It consists of a *cursor* into the hub's log, and a short list of
+//! *open* messages: those that have been delivered and have not ended. The log is not trimmed past either
+//! (R13). The leader reads the next messages and appends them again in an `Assigned` record. The fold
+//! *leases* each to a *worker*: a subscribed session, or a *pull* over HTTP. The worker *settles* its lease
+//! in a transaction, which is ignored unless the lease is still current.
 //!
 //! The hub-wide state:
 //!
@@ -68,8 +69,8 @@ pub struct SubscriptionUpkeep {
     /// True once the hub has had a subscription. Until then, records and inputs cause no work here.
     is_used: bool,
     is_isolated: bool,
-    /// True once the shard knows the log's epoch, which may be after its start record. The leader waits for
-    /// it, because delivery ids and dead letters contain it.
+    /// True once the shard knows the log's epoch, which may be only after this boot's start record. The
+    /// leader does no work until then, because delivery ids and dead letters contain the epoch.
     pub has_epoch: bool,
     charge: ShareCharge,
 }
@@ -92,8 +93,9 @@ impl SubscriptionUpkeep {
         self.pulls.is_empty() && !self.leader.as_ref().is_some_and(|leader| leader.is_scanning())
     }
 
-    /// Reacts to a record right after its validation. A transaction is applied in batches, and in between the
-    /// leader must not plan from a state whose newest messages it has not seen.
+    /// Reacts to a record right after its validation. This can't wait until the record is fully applied.
+    /// Validation has already added the record's messages to the subscriptions, and the leader may plan
+    /// between two batches of a transaction, so its buffers must have those messages by then.
     #[inline]
     pub fn on_validated(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
         if self.is_used || ctx.state.subscriptions().is_some() {
@@ -151,12 +153,13 @@ impl SubscriptionUpkeep {
         }
     }
 
-    /// Notes that any of this shard's appends has failed.
+    /// Notes that an append of this shard has failed, whether or not it concerned a subscription.
     pub fn on_append_failed(&mut self, now: Time, certainty: FailureCertainty) {
         let Some(leader) = &mut self.leader else { return };
         leader.discard_forecasts();
-        // A definite failure may mean that the store is full. Leases must then still expire, so that the
-        // backlog can shrink.
+        // After an indefinite failure, workers may have been unable to renew, so leases get a grace period in
+        // which they don't expire. A definite failure may mean that the store is full. Leases must then still
+        // expire, so that the backlog can shrink.
         if certainty == FailureCertainty::Indefinite {
             leader.restart_grace(now);
         }

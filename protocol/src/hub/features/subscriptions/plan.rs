@@ -23,16 +23,17 @@ const DEAD_LETTER_BYTES: usize = 128;
 /// The backlog limit divided by this is the room for the records of leases, without their messages' content.
 const LEASE_ROOM_DIVISOR: u64 = 16;
 
-/// The work that is due for one subscription.
+/// Determines the work that is due for one subscription.
 pub struct Planner<'a> {
     ctx: &'a LiveContext<'a>,
     subscription: &'a Subscription,
     buffer: &'a Buffer,
-    /// The capacity that records in flight will add.
+    /// The further leases that this shard's records in flight are expected to make possible.
     expected: Capacity,
     /// No lease expires before this time.
     grace_end: Time,
-    /// The messages before this offset are beyond the backlog limit, and must be skipped.
+    /// The messages before this offset must be dropped to bring the backlog within `backlog_bytes_max`. It is
+    /// 0 unless the subscription has `BacklogPolicy::Skip` and exceeds that limit.
     skip_before: Offset,
 }
 
@@ -68,8 +69,8 @@ impl<'a> Planner<'a> {
         Self { ctx, subscription, buffer, expected, grace_end, skip_before }
     }
 
-    /// Returns the most urgent record. Records that end open messages come before deliveries, because
-    /// `outstanding_max` limits the number of open messages.
+    /// Returns the plan, which has only the most urgent record. Records that end open messages come before
+    /// deliveries, because `outstanding_max` limits the number of open messages.
     pub fn plan(&self) -> Plan {
         let has_credit = self.expected.credit > 0 || self.subscription.workers.picker().pick(0).is_some();
         let is_overdue = self.buffer.first_published_at().is_some_and(|time| self.is_past_retention(time))
@@ -130,7 +131,7 @@ impl<'a> Planner<'a> {
         (!ended.is_empty()).then(|| Body::Advanced(self.advanced(ended)))
     }
 
-    /// Drops the messages that are beyond the backlog limit, leased ones too.
+    /// Returns the record that drops the messages before `skip_before`, even leased ones, if there are any.
     fn skip_backlog(&self) -> Option<Body> {
         let open = self.subscription.open().map(|open| open.delivery.message);
         let messages = open.chain(self.buffer.waiting().map(|message| message.origin));
@@ -146,7 +147,9 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// Publishes the dead letters, or skips them if nothing would store them.
+    /// Returns the record that publishes the dead letters. The record drops them instead if there is no dead
+    /// letter group, or if neither a subscription nor history keeps that group's messages. If the first dead
+    /// letter is not in memory, returns `None` and adds the open ones to `open_to_read`.
     fn end_dead_messages(&self, open_to_read: &mut BTreeSet<MessageRef>) -> Option<Body> {
         let open: Vec<_> =
             self.subscription.open().filter_map(|open| Some((open, self.dead_reason(open)?))).collect();
@@ -178,7 +181,8 @@ impl<'a> Planner<'a> {
         record
     }
 
-    /// Returns the transaction that publishes the first of `letters` and ends them, unless there are none.
+    /// Returns a transaction that publishes as many of `letters` as one record can take, and removes them
+    /// from the subscription. Returns `None` if `letters` is empty.
     fn publish(&self, letters: impl Iterator<Item = DeadLetter<'a>>, group: &GroupName) -> Option<Body> {
         let mut letters = letters.take(TRANSACTION_MESSAGES_MAX).peekable();
         // All messages of a transaction have the same user.
@@ -197,8 +201,10 @@ impl<'a> Planner<'a> {
         Some(Body::Transaction(Transaction { user_id, items, advanced, ..Transaction::default() }))
     }
 
-    /// Offers the messages that are due for another attempt, and then waiting ones, as far as the workers'
-    /// credit goes. If the first is not in memory, the others wait for it.
+    /// Returns an `Assigned` record with the messages that are due for another attempt, and then waiting
+    /// ones, as far as the workers' credit goes. The record ends before the first message that is not in
+    /// memory. If that leaves it empty, returns `None`, and asks in `open_to_read` for the due messages to be
+    /// read.
     fn assign(&self, open_to_read: &mut BTreeSet<MessageRef>) -> Option<Body> {
         let is_due = |open: &&OpenMessage| {
             matches!(open.state, OpenState::Backoff { until } if until <= self.ctx.now)
@@ -238,8 +244,9 @@ impl<'a> Planner<'a> {
         })
     }
 
-    /// Moves the cursor over a stretch of the log that has no message for the subscription, so that the
-    /// stretch can be trimmed. The log start rises by whole spans, so a shorter move is not worth a record.
+    /// Returns a record that moves the cursor over a stretch of the log that has no message for the
+    /// subscription, so that the stretch can be trimmed. The log start rises by whole spans, so a move within
+    /// one span is not worth a record, unless it passes the newest message.
     fn move_cursor(&self) -> Option<Body> {
         let cursor = self.buffer.cursor_after(0, self.subscription);
         let (log, old) = (self.ctx.state.readable_log()?, self.subscription.cursor());

@@ -1,9 +1,9 @@
 //! Pulls: the application's requests for a subscription's next messages.
 //!
-//! A pull is a worker that leaves with its first messages. It is answered from the fold, when messages are
-//! leased to it or when its `Leave` record takes effect. Its timer only appends that `Leave` record. If the
-//! timer answered the pull, an `Assigned` record in flight could lease it a message that nobody would
-//! receive.
+//! A pull is a worker that is removed from its subscription as soon as a record leases messages to it. It is
+//! answered from the fold, when messages are leased to it or when its `Leave` record takes effect. Its timer
+//! only appends that `Leave` record. If the timer answered the pull, an `Assigned` record in flight could
+//! lease it a message that nobody would receive.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ pub const PULL_MESSAGES_MAX: u32 = 100;
 #[derive(Debug, Default)]
 pub struct Pulls {
     by_id: BTreeMap<CommandId, Pull>,
-    /// The pulls whose `Join` record has taken effect, by its offset.
+    /// The pulls whose `Join` record has taken effect, by the offset of that record.
     by_worker: BTreeMap<Offset, CommandId>,
 }
 
@@ -59,7 +59,8 @@ impl Pulls {
         if !ctx.role.is_live() {
             return answer(ctx, id, Err(CommandError::Unavailable));
         }
-        // A pull gets the messages of one record, which limits their size.
+        // A pull needs no `bytes_max`: its messages all come from one `Assigned` record, whose size is
+        // limited.
         let body = Body::Worker(WorkerChange::Join {
             subscription: subscription.clone(),
             connection_id: None,
@@ -91,7 +92,8 @@ impl Pulls {
         }
     }
 
-    /// Ends a pull's wait. It is answered once it has left its subscription.
+    /// Ends a pull's wait. The pull is answered only later, when a record removes its worker from the
+    /// subscription.
     pub fn end_wait(&mut self, ctx: &mut LiveContext, id: CommandId) {
         if let Some(pull) = self.by_id.get_mut(&id)
             && let Some(deadline) = pull.deadline.take()

@@ -11,7 +11,8 @@
 //!    `---- retention ------+--------------------------------> dead-lettered or skipped
 //! ```
 //!
-//! Waiting messages are only counted: they are the matching messages in the log from the *cursor* on.
+//! Waiting messages are not stored here, only counted. They are the matching messages in the log from the
+//! *cursor* on.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -174,13 +175,16 @@ impl Subscription {
         self.counts
     }
 
-    /// Returns true if no message waits. The cursor then follows the log without records of its own.
+    /// Returns true if no message waits. No record is then needed to advance the cursor: it jumps to the next
+    /// matching message when that is published.
     pub fn is_caught_up(&self) -> bool {
         self.cursor > self.newest
     }
 
-    /// Returns the number of waiting messages, not counting those that are older than the subscription. It is
-    /// 0 once the cursor is past the newest message, so the audit notices if the cursor has skipped one.
+    /// Returns the number of waiting messages, not counting those that were published before the subscription
+    /// was created. The result is 0 once the cursor is past the newest message, whatever the stored count
+    /// says. If the cursor has wrongly passed over a message, `SubscriptionStatus::imbalance` therefore shows
+    /// it.
     pub fn waiting(&self) -> u64 {
         if self.is_caught_up() { 0 } else { self.waiting }
     }
@@ -226,7 +230,8 @@ impl Subscription {
         self.counts.received += 1;
     }
 
-    /// Moves the cursor past the first waiting message.
+    /// Moves the cursor past `message`, the first waiting message. A message that was published before the
+    /// subscription was created has not been counted yet, so it counts as received now.
     fn take_waiting(&mut self, message: MessageRef) {
         if message.offset > self.created {
             self.waiting = self.waiting.saturating_sub(1);
@@ -237,7 +242,8 @@ impl Subscription {
     }
 
     /// Applies the `Assigned` record at `offset`, and returns the worker of each message that is leased.
-    /// These are the first of the record's messages.
+    /// Leasing stops at the first message that can't be leased, so the result corresponds to a prefix of the
+    /// record's messages.
     pub(super) fn assign(&mut self, offset: Offset, assigned: &Assigned, time: Time) -> Vec<Lessee> {
         let lessees = self.choose_workers(&assigned.messages);
         let until = time.plus_seconds(assigned.wait_seconds.into());
@@ -297,8 +303,9 @@ impl Subscription {
         }
     }
 
-    /// Applies the leader's record at `offset`. `is_dead_lettered` is true if it has published the messages
-    /// that it ends.
+    /// Applies the leader's record at `offset`, which expires leases, ends messages and moves the cursor.
+    /// `is_dead_lettered` is true if the record also publishes the ended messages as dead letters. Otherwise
+    /// they count as skipped.
     pub(super) fn advance(
         &mut self,
         offset: Offset,
@@ -324,7 +331,8 @@ impl Subscription {
         self.previous = offset;
     }
 
-    /// Ends a failed attempt.
+    /// Ends a failed attempt. The message waits for its next attempt, or becomes a dead letter if it has had
+    /// `deliveries_max` attempts.
     fn abandon(&mut self, message: MessageRef, delay_seconds: Option<u32>, time: Time) {
         let Some(&OpenMessage { attempts, .. }) = self.open.get(&message) else { return };
         let state = if attempts >= self.settings.deliveries_max {

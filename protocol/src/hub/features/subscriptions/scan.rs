@@ -7,7 +7,7 @@ use crate::hub::apply::messages::MessageSource;
 use crate::hub::features::retention::retained_log::{RetainedLog, SCAN_BYTES};
 use crate::log::{MessageRef, Offset, OffsetRange, QueuedMessage, Record, Time};
 
-/// A request to read a part of the log, which collects its result.
+/// A request to read a part of the log. It also collects the messages that are found there.
 ///
 /// It covers only records that the shard has validated, and has its own copy of their skip list. So it stays
 /// correct however the hub changes meanwhile.
@@ -33,8 +33,9 @@ pub struct LogScan {
 }
 
 impl LogScan {
-    /// Plans a scan from `start` up to the record at `last`, or less if that is far. It takes messages until
-    /// they have `bytes_max` of memory. With 0 it only finds the first message.
+    /// Plans a scan from `start` up to the record at `last`, but of no more than about `SCAN_BYTES` of the
+    /// log. The scan collects messages until they use `bytes_max` of memory. If `bytes_max` is 0, it collects
+    /// none, and only finds the place and time of the first message.
     pub(super) fn new(
         subscription: &Subscription,
         log: &RetainedLog,

@@ -34,7 +34,7 @@ pub enum SettingsError {
     /// There are more delays than a message can have attempts.
     #[error("'backoffSeconds' may have at most {DELIVERIES_MAX} delays.")]
     BackoffCount,
-    /// The backlog limit is 0, which would refuse every publish.
+    /// `backlog_max` is 0, which would refuse every publish.
     #[error("'backlogMax' must be at least 1.")]
     EmptyBacklog,
     /// The subscription would get its own dead letters.

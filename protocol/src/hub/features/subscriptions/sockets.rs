@@ -1,8 +1,8 @@
 //! Ties the workers of a session to its socket. A worker leaves when the socket that subscribed ends, so that
-//! an absent client uses up no attempts. Its leases stay.
+//! no delivery attempts are wasted on an absent client. The leases that the worker already has stay valid.
 //!
-//! The gateway that appended a worker's `Join` record also makes it leave. If that gateway is gone, the fold
-//! removes its workers.
+//! The gateway that appended a worker's `Join` record also appends its `Leave` record. If that gateway is
+//! gone, the fold removes its workers.
 
 use crate::hub::{LiveContext, Purpose, SessionKey, ValidatedRecord};
 use crate::log::{Body, Offset, WorkerChange};
@@ -39,7 +39,7 @@ pub fn on_socket_ended(ctx: &mut LiveContext, key: SessionKey) {
     }
 }
 
-/// Makes the workers leave that this gateway has added for a session.
+/// Proposes a `Leave` record for each of a session's workers that this boot has added.
 pub fn remove_workers(ctx: &mut LiveContext, id: &ConnectionId) {
     let Some(subscriptions) = ctx.state.subscriptions() else { return };
     for (subscription, worker) in subscriptions.workers_of(id) {

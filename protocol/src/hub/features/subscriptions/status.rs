@@ -16,8 +16,8 @@ pub struct SubscriptionStatus {
     pub created: Offset,
     /// All of its messages up to and including this position have been completed, dead-lettered or skipped.
     pub position: Position,
-    /// The number of messages that no worker has got yet. Those that are older than the subscription are not
-    /// counted.
+    /// The number of messages that no worker has got yet. Those that were published before the subscription
+    /// was created are not counted.
     pub waiting: u64,
     /// The number of open messages: `leased`, `dead`, and those that wait for their next attempt.
     pub outstanding: u64,

@@ -43,7 +43,8 @@ pub struct RecordEffects {
     pub changed: Vec<Offset>,
     /// The messages that it has added: the subscription, and the message's index in the record.
     pub received: Vec<(Offset, u32)>,
-    /// For an `Assigned` record, the workers of its first messages. Its other messages were not leased.
+    /// For an `Assigned` record, the worker that each message was leased to, in order. If the list is shorter
+    /// than the record's messages, the remaining messages were not leased.
     pub lessees: Vec<Lessee>,
 }
 
@@ -100,7 +101,8 @@ impl Subscriptions {
             .filter_map(move |subscription| Some((subscription.name(), subscription.workers.of_session(id)?)))
     }
 
-    /// Returns true if a subscription or history stores a group's messages.
+    /// Returns true if a group's messages are kept, because a subscription takes them or the group has a
+    /// history rule.
     pub fn is_stored(&self, group: &GroupName, rules: &HubRules) -> bool {
         self.matching(group).next().is_some() || rules.history_rule(group.as_str()).is_some()
     }
@@ -203,7 +205,8 @@ impl Subscriptions {
     }
 
     /// Returns true if a subscription with these settings could get its own dead letters back. They would
-    /// circle for ever, and multiply wherever two subscriptions take them, because no limit refuses them.
+    /// circle for ever, and multiply wherever two subscriptions take them, because the backlog limits don't
+    /// apply to the publishing of dead letters.
     fn has_dead_letter_cycle(&self, settings: &SubscriptionSettings) -> bool {
         let (patterns, mut seen) = (Patterns::new(settings), BTreeSet::new());
         let mut groups: Vec<&GroupName> = settings.dead_letter_group.iter().collect();
@@ -278,7 +281,7 @@ impl Subscriptions {
         Ok(())
     }
 
-    /// Removes the workers of the boots that are gone. Their leases stay.
+    /// Removes the workers that were added by boots which are gone. The workers' leases stay valid.
     pub fn remove_workers(&mut self, is_gone: impl Fn(BootId) -> bool) {
         self.by_id.values_mut().for_each(|found| found.workers.remove_where(|worker| is_gone(worker.boot)));
         self.worker_count = self.iter().map(|subscription| subscription.workers.len()).sum();

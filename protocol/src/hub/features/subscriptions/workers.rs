@@ -12,12 +12,12 @@ pub const WORKERS_MAX: usize = 1_000;
 /// A subscription's workers, and the leases that count against their credit.
 #[derive(Debug, Default)]
 pub struct Workers {
-    /// Starts with the worker that has waited longest.
+    /// The workers, starting with the one that has waited longest for a message.
     queue: VecDeque<Worker>,
     /// The sessions in `queue`.
     sessions: BTreeSet<ConnectionId>,
-    /// The leases of each session that has any. They outlive its worker, and count again if the session
-    /// subscribes again.
+    /// The leases of each session that has any. Leases stay when the session's worker leaves, and count
+    /// against its credit again if the session subscribes again.
     loads: BTreeMap<ConnectionId, Load>,
 }
 
@@ -33,6 +33,8 @@ impl Load {
         Self { leases: self.leases + 1, bytes: self.bytes + u64::from(bytes) }
     }
 
+    /// Returns true if these leases are within the worker's `credit` and `bytes_max`. A single lease may
+    /// exceed `bytes_max`.
     fn fits(self, worker: &Worker) -> bool {
         self.leases <= worker.credit && (self.leases == 1 || self.bytes <= worker.bytes_max)
     }
@@ -115,7 +117,8 @@ impl Workers {
     }
 }
 
-/// Chooses a worker for each message, round-robin. The leader uses it to predict the fold's choice.
+/// Chooses a worker for each message, round-robin. The fold uses it to lease messages, and the leader to
+/// predict the fold's choice.
 #[derive(Debug)]
 pub struct Picker<'a> {
     loads: &'a BTreeMap<ConnectionId, Load>,

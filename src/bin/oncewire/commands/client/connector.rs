@@ -16,7 +16,8 @@ use super::output::{escaped_failure, print_notice};
 use super::target::{ConnectionArgs, Target};
 use crate::failure::{Failure, usage_failure};
 
-/// Opens sessions with the settings from the connection flags. Keeps the newest, so that it can be closed.
+/// Opens sessions with the settings from the connection flags. Keeps the client of the newest session, so
+/// that `close` can end that session.
 pub struct Connector {
     /// The client URL without its query, which contains the token.
     pub display_url: String,
@@ -27,10 +28,10 @@ pub struct Connector {
 }
 
 impl Connector {
-    /// Checks the flags.
+    /// Creates a connector from the connection flags. Does not connect yet.
     ///
     /// # Errors
-    /// Fails if they are invalid.
+    /// Fails if the flags are invalid.
     pub fn new(args: &ConnectionArgs) -> Result<Self, Failure> {
         let target = Arc::new(Target::new(args)?);
         let url = target.url()?;
@@ -59,10 +60,11 @@ impl Connector {
             .acknowledge(Acknowledge::Processed)
             .stop_on_session_loss()
             .reconnect_timeout(Duration::from_secs(self.retry_seconds.into()))
-            // Retries slow down to one a second.
+            // This limit is a number of retries. The client slows down to one retry a second, so it retries a
+            // request for about `retry_seconds`.
             .retries_max(self.retry_seconds)
             .max_outstanding(OUTSTANDING_MAX)
-            // Only the gateway knows its limit.
+            // The gateway's maximum message size is not known here, so leave that check to the gateway.
             .message_bytes_max(usize::MAX)
             .on_event(move |event| notices.describe(&event).iter().for_each(|text| print_notice(text)));
         if let Some(tls) = &self.tls {
@@ -75,7 +77,7 @@ impl Connector {
         Ok(self.client.insert(client).clone())
     }
 
-    /// Ends the session. Without an open socket, it is left to expire.
+    /// Ends the newest session. If its socket is not open, the session stays on the gateway until it expires.
     pub async fn close(self) {
         if let Some(client) = self.client {
             // This fails only if the session is lost, which the command has reported.

@@ -26,7 +26,8 @@ use super::runner::{self, OnSignal};
 use super::target::ConnectionArgs;
 use crate::failure::{Failure, print, usage_failure};
 
-/// The maximum number of waiting messages that are printed before an ack, so that a flood can't hide it.
+/// The maximum number of received messages that are printed ahead of a request's ack. Without this limit, a
+/// flood of messages could keep the ack from ever being printed.
 const MESSAGES_BEFORE_ACK_MAX: usize = 100;
 
 /// Arguments of `client`.
@@ -77,7 +78,8 @@ pub fn run(args: &ClientArgs) -> Result<(), Failure> {
     })
 }
 
-/// An event or frame from the client's callbacks. They pass it to the main loop, because only that may print.
+/// An event or frame that a callback of the client has received. The callbacks send it to the main loop,
+/// because only the main loop may print.
 enum Report {
     Event(Event),
     Frame(Direction, Bytes),
@@ -106,11 +108,12 @@ struct Repl {
     /// The next ack id. It is higher than all earlier ones, including those that the user has chosen.
     next_ack_id: AckId,
     pending: FuturesUnordered<BoxFuture<'static, Step>>,
-    /// The groups that a new session joins again.
+    /// The groups that the user has joined and not left. If the session is lost, the next one joins them.
     groups: BTreeSet<GroupName>,
     notices: Notices,
     report_sender: mpsc::UnboundedSender<Report>,
-    /// While printing blocks, nothing is acknowledged, so the gateway's outbox limit bounds this queue.
+    /// The channel is unbounded, but can't grow forever. While the main loop is blocked in printing, it
+    /// acknowledges no messages, so the gateway ends the session once the session's outbox is full.
     reports: mpsc::UnboundedReceiver<Report>,
 }
 
@@ -182,7 +185,8 @@ impl Repl {
         input::stdin_lines()
     }
 
-    /// Runs the lines of an entry, up to the first that fails.
+    /// Runs the lines of `entry`, up to the first that fails. An entry has several lines if the user has
+    /// pasted them at the prompt.
     async fn execute_all(&mut self, entry: &str, connector: &mut Connector) -> Result<(), Failure> {
         for line in entry.lines().filter(|line| !line.trim().is_empty()) {
             if !self.has_quit {
@@ -230,7 +234,8 @@ impl Repl {
     async fn next_step(&mut self) -> Step {
         let message = OptionFuture::from(self.client.as_ref().map(Client::next_message));
         tokio::select! {
-            // The outcomes of a lost session's requests come before the loss.
+            // When the session is lost, return the outcomes of its pending requests before the error that
+            // reports the loss.
             biased;
             Some(step) = self.pending.next() => step,
             Some(result) = message => Step::Message(result),
@@ -239,7 +244,7 @@ impl Repl {
         }
     }
 
-    /// Fails if the session is lost, a request has failed, or printing fails.
+    /// Prints `step`. Fails if it reports a lost session or a failed request, or if printing fails.
     fn print_step(&mut self, step: Step) -> Result<(), Failure> {
         if !matches!(step, Step::Report(_)) {
             self.print_reports()?;
@@ -252,7 +257,8 @@ impl Repl {
                 Err(escaped_failure(describe_stop(&error)))
             }
             Step::Outcome(request, result) => {
-                // Keep the order on the wire: a publisher gets its own message before the ack.
+                // Print the messages that have already arrived first. The gateway sends a publisher its own
+                // message before the ack, and the output should keep that order.
                 for _ in 0..MESSAGES_BEFORE_ACK_MAX {
                     let next = self.client.as_ref().and_then(|client| client.next_message().now_or_never());
                     let Some(Ok(message)) = next else { break };

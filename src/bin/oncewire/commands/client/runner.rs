@@ -32,8 +32,9 @@ pub fn run(
     on_signal: OnSignal,
     command: impl AsyncFnOnce(&mut Connector) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    // The workers keep the session alive and handle signals, even while this thread is blocked on a full pipe.
-    // One of them may be blocked too, by printing a notice.
+    // The runtime's worker threads keep the session alive and handle signals, even while this thread is
+    // blocked writing to a full pipe. There are two, because one of them may block too, when it prints a
+    // notice to standard error.
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let outcome = runtime.block_on(async {
         let mut connector = Connector::new(args)?;
@@ -53,8 +54,8 @@ pub fn run(
     outcome
 }
 
-/// Waits for a signal, and sends its exit code to `run`, which interrupts the command. If the process is still
-/// running after `CLOSE_TIMEOUT`, for example because printing blocks, this function exits it.
+/// Waits for a signal, and sends its exit code to `run`, which interrupts the command. If the process is
+/// still running after `CLOSE_TIMEOUT`, for example because printing blocks, this function exits it.
 async fn exit_on_signal(mut signals: StopSignals, interrupt_tx: oneshot::Sender<u8>) {
     let code = 128 + signals.next().await.as_raw() as u8;
     if interrupt_tx.send(code).is_ok() {

@@ -59,7 +59,8 @@ pub fn run(args: &SendArgs) -> Result<(), Failure> {
         let client = connector.connect(|builder| builder.message_id_key(&args.id_key)).await?;
         let mut sent_count = 0;
         let error = tokio::select! {
-            // If the session is lost during a publish, that error says more.
+            // If the session is lost during a publish, both branches are ready. Prefer the error from `send`,
+            // which names the message that failed.
             biased;
             result = send(&client, args, &mut sent_count) => return result,
             error = discard_messages(&client) => describe_stop(&error),
@@ -108,8 +109,8 @@ async fn send(
     Ok(())
 }
 
-/// Acknowledges incoming messages, which would otherwise fill the session's outbox. Returns the reason why the
-/// client has stopped.
+/// Acknowledges and drops incoming messages, which would otherwise fill the session's outbox. Runs until the
+/// client stops, and returns the reason.
 async fn discard_messages(client: &Client) -> Error {
     loop {
         match client.next_message().await {

@@ -61,7 +61,7 @@ fn restore(
     end: Offset,
     progress: &ProgressBar,
 ) -> Result<RestoredHub, CheckpointError> {
-    // The default settings suffice, because a fold enforces no limits (R5).
+    // The default configuration suffices, because applying a record enforces no configured limit (R5).
     let (config, budget) = (shard_config(&Config::default(), hub), Arc::new(MemoryBudget::new(usize::MAX)));
     let into_resolver = |loader: CheckpointLoader| loader.into_resolver(&config, 1, BootId(0), &budget, end);
     let (mut loader, mut resolver, mut outcome) = (CheckpointLoader::default(), None, Ok(()));

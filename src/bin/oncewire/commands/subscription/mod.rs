@@ -243,15 +243,19 @@ async fn show(ShowArgs { name, json, rest }: &ShowArgs) -> Result<(), Failure> {
 
 async fn delete(DeleteArgs { name, rest }: &DeleteArgs) -> Result<(), Failure> {
     let client = RestClient::new(rest)?;
-    // The API also reports success for a subscription that does not exist, which would hide a wrong hub or name.
+    // Fetch the subscription first, which fails if it does not exist. `DELETE` succeeds even then, and would
+    // hide a wrong hub or name.
     let Subscription { waiting, outstanding, .. } = parse(&fetch(&client, name).await?)?;
     client.call(Method::DELETE, &["subscriptions", name.as_str()], String::new()).await?;
     let unfinished = HumanCount(waiting + outstanding);
     print(&format!("deleted subscription {name} in hub {}; unfinished messages: {unfinished}", client.hub))
 }
 
-/// Refuses a subscription that takes no dead-letter group. A pull from it would cost a live message an attempt,
-/// which may be its last.
+/// Checks that the subscription holds dead letters, and then replays them. Each of its group patterns must
+/// match the dead-letter group of some subscription.
+///
+/// The check comes before the first pull, because pulling an ordinary message would use up one of that
+/// message's delivery attempts, possibly the last.
 async fn check_and_replay(args: &ReplayArgs) -> Result<(), Failure> {
     let (client, name) = (RestClient::new(&args.rest)?, &args.name);
     let Subscription { settings, waiting, outstanding, .. } = parse(&fetch(&client, name).await?)?;

@@ -1,4 +1,5 @@
-//! `oncewire subscription replay`: publishes the dead letters that a subscription holds again.
+//! `oncewire subscription replay`: takes dead letters from the subscription that collects them, and publishes
+//! them again.
 //!
 //! One transaction publishes a dead letter again and completes it. So whenever the command fails or is
 //! killed, each dead letter has either been replayed once or is still in the subscription.
@@ -29,8 +30,9 @@ const SOURCE_GROUP_KEY: &str = "source-group";
 const OTHER_KEYS: [&str; 4] = ["subscription", "attempts", "position", "reason"];
 /// How long a pull waits for the next dead letter, in seconds.
 const PULL_SECONDS: &str = "10";
-/// The pause before a transaction is sent again because the backlog of its group is full. It is below the
-/// shortest lease.
+/// The pause before a transaction is retried, after it was refused because a subscription of the target group
+/// has a full backlog. The pause is shorter than any lease, so the dead letter's lease, which is renewed
+/// before each pause, does not expire.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// The maximum number of such pauses for one dead letter.
 const RETRIES_MAX: u32 = 120;
@@ -90,8 +92,9 @@ struct Message<'a> {
     metadata: BTreeMap<&'a str, &'a str>,
 }
 
-/// Replays dead letters and prints their number. `backlog` is the number of messages in the subscription. It
-/// limits the command, which would otherwise never end if the replayed messages fail again.
+/// Replays dead letters and prints their number. `backlog` is the number of messages in the subscription at
+/// the start. Without `--count`, at most that many are replayed. Otherwise the command would never end if
+/// replayed messages kept coming back as dead letters.
 pub async fn run(client: &RestClient, args: &ReplayArgs, backlog: u64) -> Result<(), Failure> {
     let (mut replayed, mut outcome) = (0, Ok(true));
     while replayed < args.count.unwrap_or(backlog) && matches!(outcome, Ok(true)) {
@@ -115,13 +118,15 @@ async fn replay_next(client: &RestClient, args: &ReplayArgs) -> Result<bool, Fai
     let Some(letter) = value.first() else { return Ok(false) };
     let outcome = republish(client, args, letter).await;
     if outcome.is_err() {
-        // If this fails too, the lease runs out by itself, or the transaction did take effect.
+        // Give the dead letter back to the subscription. An error here is harmless: either the lease will
+        // expire by itself, or the transaction has completed the dead letter after all.
         let _ = settle(client, args, json!({"delivery": letter.delivery.id, "outcome": "abandon"})).await;
     }
     outcome.map(|()| true)
 }
 
-/// Publishes and completes a dead letter. Waits while the backlog of its group is full.
+/// Publishes and completes a dead letter in one transaction. Retries up to `RETRIES_MAX` times while a
+/// subscription of the target group has a full backlog.
 async fn republish(client: &RestClient, args: &ReplayArgs, letter: &DeadLetter) -> Result<(), Failure> {
     let (DeadLetter { delivery, data_type, data, metadata }, name) = (letter, args.name.as_str());
     let source_group = metadata.get(SOURCE_GROUP_KEY).with_context(|| {
