@@ -117,7 +117,8 @@ impl Health {
             // to be trimmed.
             return (code, Some(HealthReport { status: "full", ..report.unwrap_or_default() }));
         }
-        // The store has no space for heartbeats. Report that cause rather than `isolated`.
+        // If the gateway is isolated because NATS has no space for its heartbeats, report that cause (`full`)
+        // rather than `isolated`.
         if engine.is_isolated_by_full_storage() {
             return (code, report.map(|report| HealthReport { status: "full", ..report }));
         }

@@ -40,7 +40,8 @@ pub(super) struct RulesRequest {
 }
 
 impl RulesRequest {
-    /// Makes the changes, and records each in the audit log. Returns their outcomes, sorted by hub.
+    /// Changes the hubs' rules and records each change in the audit log, unless this is a dry run. Returns
+    /// the outcomes, sorted by hub.
     pub(super) async fn run(&self, engine: &Engine) -> Vec<RulesOutcome> {
         // Reload the configuration file first. The operator may have edited it since the last periodic
         // reload, and expects its current content to be applied.

@@ -34,8 +34,9 @@ const TOKEN_BYTES: usize = 1 + EXPIRY_BYTES + MAC_BYTES;
 /// token (base64, URL-safe, unpadded):  version u8 | expiry u64, Unix seconds | MAC 32 bytes
 /// MAC = HMAC-SHA256(secret, domain | version | expiry | epoch u128 | hub length u64 | hub | connection id)
 /// ```
-/// Integers are big-endian. Every part except the last has a fixed or explicit length, so the MAC input is
-/// unambiguous.
+/// In the formula, `hub` is the hub's name converted to ASCII lower case, so a token is valid however the
+/// name is capitalised. The connection id is used unchanged. Integers are big-endian. Every part except the
+/// last has a fixed or explicit length, so the MAC input is unambiguous.
 #[derive(Clone)]
 pub struct ReconnectionTokens {
     keyed_mac: Hmac<Sha256>,

@@ -147,9 +147,10 @@ impl Shared {
 
 /// Serves client sockets and `http_routes` until `shutdown` completes, then shuts down gracefully.
 ///
-/// Service continues as usual for [`Config::drain_delay_seconds`]. Then pulls end, upgrades are
-/// refused, and all sockets are closed with 1001, spread over [`Config::drain_duration`]. Finally the
-/// listeners close, and the function returns when all sockets have ended, or after a few seconds.
+/// After `shutdown` completes, service continues as usual for [`Config::drain_delay_seconds`]. Then pulls
+/// (HTTP requests that wait for a subscription's messages) end, upgrades are refused, and all sockets are
+/// closed with 1001, spread over [`Config::drain_duration`]. Finally the listeners close, and the function
+/// returns when all sockets have ended, or after a few seconds.
 pub async fn serve(
     edge: Edge,
     listeners: Listeners,

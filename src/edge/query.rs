@@ -37,9 +37,10 @@ pub(super) struct Query<'a> {
     sequence: Option<Cow<'a, str>>,
     /// The `oncewire_received` of a resume: the highest sequence id that the client has received.
     received: Option<Cow<'a, str>>,
-    /// The `oncewire_guard` of a resume: `on` or `off`.
+    /// The `oncewire_guard` of a resume: `on` or `off`. With `off`, the client says that it retries requests
+    /// only under their original ack ids, and so needs no retry guard.
     guard: Option<Cow<'a, str>>,
-    /// The `oncewire_order` parameter, whose only value is `strict`.
+    /// The `oncewire_order` parameter, whose only valid value is `strict`. See `is_order_strict`.
     order: Option<Cow<'a, str>>,
 }
 

@@ -1,4 +1,4 @@
-//! Warns in the gateway's log about subscriptions that skip messages, or whose backlog nears its limit.
+//! Logs warnings about subscriptions that skip messages, or whose backlog nears its limit.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -19,6 +19,8 @@ type SubscriptionKey = (HubName, Offset);
 /// A subscription's values at one check. A warning is logged when one of them rises.
 #[derive(Debug, Clone, Copy, Default)]
 struct Observed {
+    /// The total number of messages that the subscription has dropped: dead letters that nothing would store,
+    /// and messages beyond its backlog limit.
     skipped: u64,
     /// The backlog's peak size, in whole quarters of its byte limit. The peak is reset to 0 once the backlog
     /// falls below an eighth of the limit.

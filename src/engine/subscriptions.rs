@@ -47,7 +47,8 @@ impl Pulls {
 
 impl Engine {
     /// Leases up to `messages_max` messages of a subscription, each with the time at which it was published.
-    /// Returns as soon as there are any. Returns none after `wait`, or when the gateway starts to drain.
+    /// Returns as soon as there are any. Returns an empty list if there are none after `wait`, or when the
+    /// gateway starts to drain.
     ///
     /// Dropping the future ends the pull. If messages were already assigned to it, their leases run out.
     ///

@@ -171,14 +171,14 @@ impl Handler {
         self.settings.accepts_presence_event(event.kind, event.group.as_str())
     }
 
-    /// Reserves capacity for an event of size `bytes` that a client waits for. Reports a failure and returns
-    /// `None` if there is no capacity.
+    /// Reserves a concurrency permit and memory for an event of size `bytes` that a client waits for. Reports
+    /// a failure and returns `None` if either is unavailable.
     pub(super) fn try_reserve(&self, event: &str, bytes: usize) -> Option<EventPermit> {
         self.try_reserve_from(&self.request_permits, event, bytes, "requests_max events are in flight")
     }
 
-    /// Reserves capacity for a `connected` notification. Reports a failure and returns `None` if there is
-    /// none.
+    /// Reserves memory and a place among the pending `connected` notifications for one of size `bytes`.
+    /// Reports a failure and returns `None` if either is unavailable.
     pub(super) fn try_reserve_connected(&self, bytes: usize) -> Option<EventPermit> {
         let event = SystemEvent::Connected.name();
         self.try_reserve_from(
@@ -217,7 +217,9 @@ impl Handler {
         self.deliver(event, &self.retry_delays).await.map_err(|failure| {
             self.report_failure(event.kind.name(), failure.label(), &failure);
             match failure.label() {
-                // These failures come from reading the body, and only the body of a 2xx response is kept.
+                // Here `Busy` means that the memory budget had no room for the body. Both failures come from
+                // collecting or decompressing the body. That is done only for a 2xx response, so the handler
+                // has processed the event.
                 EventFailure::Busy | EventFailure::InvalidResponse => EventError::UnusableResponse,
                 _ => EventError::Failed,
             }

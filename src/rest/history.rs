@@ -57,7 +57,8 @@ pub(super) async fn read(api: &RestApi, request: &Request) -> Result<Response, R
         start = PageStart::Continue(cursor.as_deref().and_then(Cursor::parse).ok_or_else(invalid)?);
     }
     let messages_max = page_size.unwrap_or(PAGE_MESSAGES_MAX).min(top.unwrap_or(u32::MAX));
-    // Even an empty page contains positions, and a position needs the epoch of the hub's log.
+    // If the hub does not exist but is configured to keep messages, create it. Even an empty page contains
+    // positions, and a position needs the epoch of the hub's log.
     let would_keep_messages = || {
         let rules = api.engine.current_config().get().rules(call.hub.as_str());
         !rules.history.is_empty() || rules.log_retention.is_some()

@@ -87,7 +87,8 @@ pub struct RestApi {
     pub config: Arc<Config>,
     /// Verifies and signs access tokens.
     pub identity: Authenticator,
-    /// Issues and verifies pagination tokens.
+    /// Issues and verifies the pagination tokens for listing a group's connections. `history.rs` signs its
+    /// tokens with a different key.
     pub continuation_tokens: ContinuationTokens,
     /// The engine that executes the operations.
     pub engine: Engine,

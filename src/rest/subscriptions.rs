@@ -104,10 +104,12 @@ impl Settings {
     }
 }
 
-/// The parsed form of `from`.
+/// The parsed form of `from`: the point in the log at which a new subscription starts.
 #[derive(Clone, Copy)]
 enum Start {
+    /// With the messages that are published after the subscription is created.
     New,
+    /// At the log start, the oldest offset that the hub keeps readable.
     First,
     After(Position),
 }
@@ -140,13 +142,16 @@ impl Start {
     }
 }
 
-/// The JSON form of a subscription: its settings and its counters.
+/// The JSON form of a subscription: its settings and its counters. `SubscriptionStatus` and
+/// `SubscriptionCounts` describe the counters.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Subscription {
     name: String,
     #[serde(flatten)]
     settings: Settings,
+    /// The log position up to which all of the subscription's messages have been completed, dead-lettered or
+    /// skipped.
     position: String,
     waiting: u64,
     outstanding: u64,
@@ -186,7 +191,8 @@ struct List<T> {
     value: Vec<T>,
 }
 
-/// Creates a subscription and its hub, or replaces the subscription's settings. Responds like [`get`].
+/// Creates a subscription, and its hub if necessary, or replaces the subscription's settings. Responds like
+/// [`get`], but with status 201 if the subscription was created.
 pub(super) async fn put(
     api: &RestApi,
     request: &Request,

@@ -43,7 +43,8 @@ pub(super) fn generate(api: &RestApi, request: &Request) -> Result<Response, Res
         groups: &groups,
         validity_seconds: u64::from(minutes) * 60,
     };
-    // Date a repeatable request's token at the time it was first sent, so that a retry gets the same token.
+    // For a repeatable request, the token's issue time is the time at which the request was first sent, so
+    // that a retry gets the same token.
     let first_sent = repeatability.as_ref().map(|headers| headers.first_sent);
     let issued_at = first_sent.unwrap_or_else(|| engine::wall_clock().unix_seconds());
     let token = api.identity.local_keys().sign_client_token(&grant, issued_at);

@@ -111,7 +111,7 @@ async fn concurrent_appends_keep_each_callers_order(store: &dyn Store) {
     let writers = (0..8).map(|writer| {
         let log = Arc::clone(&log);
         tokio::spawn(async move {
-            // Called in order, awaited together.
+            // Start all appends before awaiting any, so that only the order of the calls orders them.
             let appends: Vec<_> = (0..50).map(|n| log.append(vec![record(writer * 1000 + n)])).collect();
             futures_util::future::try_join_all(appends).await.unwrap();
         })

@@ -6,8 +6,8 @@
 //! further ones:     only counted
 //! a quiet minute:   a warning with the count and the duration
 //! ```
-//! The log's writer thread checks at least once a second for episodes that have ended. Episodes that are
-//! still active are logged at shutdown.
+//! The thread that writes the log lines checks at least once a second for episodes that have ended. Episodes
+//! that are still active are logged at shutdown.
 
 use std::collections::HashMap;
 use std::hash::Hash;

@@ -73,6 +73,7 @@ pub(crate) enum Command {
 pub(crate) struct Submission {
     pub request: Upstream,
     pub ack_id: AckIdSource,
+    /// The application's own state, to be saved in the same write as the request (`Content::state`).
     pub state: Option<Bytes>,
     /// `None` for a request that settles a job. Such a request must not wait for permits: they may all be
     /// held by publishes that the gateway refuses until settlements have shrunk a subscription's full
@@ -100,6 +101,7 @@ pub(crate) enum StreamCommand {
     },
     Write(Payload, Capacity),
     KeepAlive,
+    /// Ends the stream. With an error, the stream is aborted.
     End(Option<Box<StreamError>>, Reply<()>),
 }
 
@@ -109,6 +111,7 @@ pub(crate) struct Received {
     pub message: wire::Message,
     pub frame: Bytes,
     pub watermark: Watermark,
+    /// The message's position (`EPOCH.REVISION`), if its group keeps history and this client has joined it.
     pub position: Option<String>,
 }
 

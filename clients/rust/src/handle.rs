@@ -23,7 +23,9 @@ pub(crate) struct Handle {
     pub settings: Settings,
     commands: mpsc::UnboundedSender<Command>,
     stop_reason: Arc<OnceLock<Error>>,
+    /// One permit for each further request that may be outstanding.
     requests: Arc<Semaphore>,
+    /// One permit for each further byte of requests that may be outstanding.
     bytes: Arc<Semaphore>,
     /// Keeps the callers that wait for capacity in order.
     queue: Mutex<()>,
@@ -135,6 +137,8 @@ impl Handle {
     }
 }
 
+/// Returns the number of byte permits for a request of this size. A request above the limit takes all of
+/// them, and so is sent alone.
 fn permits(bytes: usize) -> u32 {
     u32::try_from(bytes).unwrap_or(u32::MAX).min(OUTSTANDING_BYTES_MAX)
 }

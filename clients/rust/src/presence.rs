@@ -18,6 +18,7 @@ pub struct Presence {
 }
 
 impl Presence {
+    /// Starts to watch. `group` is the companion group, that is, the watched group's name with the suffix.
     pub(crate) async fn start(handle: &Arc<Handle>, group: GroupName) -> Result<Self, Error> {
         let (sender, roster) = watch::channel(Roster::default());
         let presence = Self { roster, drop_notifier: DropNotifier(Arc::clone(handle)) };

@@ -23,10 +23,8 @@ pub struct Member {
 #[derive(Deserialize)]
 #[serde(tag = "event", rename_all = "camelCase")]
 enum Notification {
-    Present {
-        at: u64,
-        members: Vec<Member>,
-    },
+    /// The full list of members.
+    Present { at: u64, members: Vec<Member> },
     Joined {
         at: u64,
         #[serde(flatten)]
@@ -37,6 +35,7 @@ enum Notification {
         #[serde(flatten)]
         member: Member,
     },
+    /// The gateway has stopped sending the group's presence messages for now, so the list is no longer valid.
     Suspended,
 }
 

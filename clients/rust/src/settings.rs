@@ -93,7 +93,8 @@ impl Settings {
             connect_timeout_ms: response_timeout_ms.saturating_mul(2).max(10_000),
             confirm_resume: true,
             acknowledge_on_receipt: false,
-            // Short enough that a fast consumer never fills its outbox.
+            // Sequence acks are sent soon enough that a fast consumer never fills its session's outbox on the
+            // gateway.
             sequence_ack_ms: 50,
             first_retry_ms: Some(25),
             // The gateway keeps the order of failed publishes only if they are retried within 4 s.
@@ -109,7 +110,8 @@ impl Settings {
             ack_timeout_ms: None,
             ping_interval_ms: None,
             idle_timeout_ms: None,
-            // Callers wait for capacity before they submit a request.
+            // The state machine needs no limits of its own: `Handle` enforces the limits on outstanding
+            // requests and bytes before a request is submitted.
             pending_requests_max: usize::MAX,
             pending_bytes_max: usize::MAX,
             // The driver rejoins groups itself, with a rewind.

@@ -45,7 +45,7 @@ type Stream = WebSocketStream<Either<WatchedTcp, TlsStream<WatchedTcp>>>;
 /// The parameters of a resume.
 pub(crate) struct Resume {
     pub recovery: Recovery,
-    /// Acknowledges the messages up to this id, so that they are not sent again.
+    /// The sequence id up to which the resume acknowledges messages, so that they are not sent again.
     pub processed: SequenceId,
     /// The highest sequence id received. The client drops messages up to this id as duplicates. So if the log
     /// was rolled back and has not assigned this id, the gateway ends the session.
@@ -85,7 +85,7 @@ impl Dialer {
             Ok(url) => last_url.insert(url).clone(),
             Err(error) => last_url.clone().filter(|_| resume.is_some()).ok_or(ConnectError::Url(error))?,
         };
-        // After `TooManyRequests`, later publishes must not overtake the refused one.
+        // Ask the gateway not to let later publishes overtake one that it has refused with `TooManyRequests`.
         url.query_pairs_mut().append_pair("oncewire_order", "strict");
         if let Some(Resume { recovery, processed, received }) = resume {
             let pairs: Vec<_> =
@@ -154,7 +154,7 @@ fn system_tls_config() -> io::Result<Arc<ClientConfig>> {
     Ok(Arc::new(builder.with_root_certificates(roots).with_no_client_auth()))
 }
 
-/// What happened on a socket. It must be dropped after `Failed` or `Closed`.
+/// What happened on a socket. The `Socket` must be dropped after `Failed` or `Closed`.
 pub(crate) enum SocketEvent {
     Opened,
     Failed(ConnectError),
@@ -276,7 +276,8 @@ impl AsyncWrite for WatchedTcp {
     ) -> Poll<io::Result<usize>> {
         let result = Pin::new(&mut self.stream).poll_write(context, data);
         self.has_traffic |= self.is_write_blocked && result.is_ready();
-        // tokio also returns `Pending` to make a busy task yield.
+        // tokio also returns `Pending` to make a task yield that has used up its cooperative budget. Such a
+        // write does not count as blocked.
         self.is_write_blocked = result.is_pending() && tokio::task::coop::has_budget_remaining();
         result
     }

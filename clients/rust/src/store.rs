@@ -32,7 +32,8 @@ const NEW_VALUE_FILE: &str = "session.new";
 #[derive(Debug)]
 pub struct FileStore {
     directory: PathBuf,
-    /// The operating system releases the lock after a crash.
+    /// The file whose lock keeps other clients out of the directory. The operating system releases the lock
+    /// after a crash.
     lock: File,
 }
 

@@ -81,7 +81,8 @@ impl<'a> Transaction<'a> {
         let Some(input) = input else { return submit(handle, messages, settlements, None).await };
         let ack = match submit(handle, messages.clone(), settlements.clone(), Some(input.clone())).await {
             Err(Error::SessionLost(_)) if messages.is_empty() && settlements.is_empty() => Ack::default(),
-            // The transaction was not executed, and its input won't come again.
+            // The transaction was not executed, and the lost session's input won't come again. So send the
+            // transaction in the new session, without an input.
             Err(Error::SessionLost(_)) => submit(handle, messages, settlements, None).await?,
             result => return result,
         };

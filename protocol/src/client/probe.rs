@@ -4,6 +4,8 @@
 use super::ClientTime;
 use super::settings::ProbeSettings;
 
+/// What to do about a socket that may be dead. The order of the variants matters: if both are due at the same
+/// time, `Reconnect` wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ProbeAction {
     Reconnect,
@@ -43,8 +45,8 @@ impl Probe {
         self.pinged_at.get_or_insert(now);
     }
 
-    /// Returns what to do next and when, unless traffic comes first. `awaits_ack_since` is the time at which
-    /// the request was sent whose ack is due next.
+    /// Returns what to do next and when, unless traffic comes first. `awaits_ack_since` is the send time of
+    /// the first request that is waiting for its ack.
     pub(super) fn next_action(
         &self,
         settings: ProbeSettings,

@@ -31,7 +31,8 @@ pub struct ClientSettings {
     /// The timeout after which an unacknowledged request is resent with the same ack id. `None` waits
     /// forever.
     pub ack_timeout_ms: Option<u64>,
-    /// Pause before a request that failed with `InternalServerError` is sent again under the same ack id.
+    /// The pause before a request is sent again under the same ack id, after `InternalServerError` or, with
+    /// `retry_too_many_requests`, after `TooManyRequests`. With `first_retry_ms`, this is the longest pause.
     pub request_retry_ms: u64,
     /// If set, a request's first retry comes after this pause, which then doubles up to `request_retry_ms`.
     pub first_retry_ms: Option<u64>,

@@ -16,7 +16,7 @@ use super::{SUBJECTS_MAX, Subject};
 /// is measured.
 const BYTES_PER_STEP: usize = 16;
 
-/// The state of one evaluation. Each `u64` is a bitmask over `subjects`.
+/// The state of one evaluation. Each `u64` is a bitmask in which bit `i` stands for `subjects[i]`.
 pub struct Evaluator<'p, S> {
     program: &'p Program,
     /// The connections to evaluate the filter for.

@@ -54,7 +54,9 @@ pub struct ShardConfig {
     /// client's session always ends in that case.
     pub closes_on_event_failure: bool,
     /// The largest payload of an invocation's response or a presence message that is stored, in bytes. The
-    /// record that stores it must not exceed the log's limit on a record's size.
+    /// record that stores it must not exceed the log's limit on a record's size. For the same reason, this
+    /// value also limits the size up to which presence messages, or a subscription's messages, share one
+    /// record.
     pub response_bytes_max: usize,
 }
 

@@ -155,8 +155,8 @@ impl Dispatcher<'_> {
         let Self { ctx, features, .. } = self;
         let Some(proposal) = ctx.proposals.get_mut(&counter) else { return true };
         proposal.is_in_doubt |= certainty == FailureCertainty::Indefinite;
-        // Never give up a background record (one that no request waits for), or an `Ended` or `Attached`
-        // record that a session still waits for.
+        // Never give up a record with `Purpose::Background`, or an `Ended` or `Attached` record that a
+        // session still waits for.
         let must_retry = match &proposal.purpose {
             Purpose::End(key) => ctx.sessions.get(*key).is_some(),
             Purpose::Attach(connection_id) => ctx.sessions.key_if_held_by(connection_id, ctx.boot).is_some(),

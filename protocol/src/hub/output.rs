@@ -119,8 +119,9 @@ impl Attachment {
         }
     }
 
-    /// Handles a WebSocket pong. Returns the ping that it answers, for [`Input::Pong`](super::Input::Pong),
-    /// if the shard sent that ping.
+    /// Handles a WebSocket pong. Returns the ping that it answers, for [`Input::Pong`](super::Input::Pong).
+    /// Returns `None` if the payload does not have the form of the shard's pings, or if this socket has no
+    /// unanswered ping from the shard.
     pub fn receive_pong(&self, payload: &[u8]) -> Option<Ping> {
         Ping::from_bytes(payload).filter(|_| self.outbox.lock().on_pong(self.session.attach_id))
     }

@@ -107,7 +107,8 @@ pub struct AckFloorTracker {
     /// True while the session is in the shard's queue.
     is_queued: bool,
     is_urgent: bool,
-    /// The number of messages freed since the last update.
+    /// The number of messages freed since the last update. `on_update_lost` also adds 1, so that an update
+    /// becomes pending.
     messages: usize,
     /// The size of the freed messages' payload and metadata, in bytes.
     bytes: usize,

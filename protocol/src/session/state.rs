@@ -32,7 +32,8 @@ pub struct Session {
     /// The session's holder (the gateway that it last connected to) and owner (the gateway that appends its
     /// requests).
     pub ownership: Ownership,
-    /// The checkpoint chunk that stores the session.
+    /// The session's *chunk*: one of a fixed number of sets into which connection ids are hashed. A
+    /// checkpoint stores the sessions of a chunk together.
     pub chunk: u16,
     /// The session's permissions for groups and subscriptions.
     pub permissions: Permissions,
@@ -461,9 +462,9 @@ impl Session {
                 let ack_key = |ack_id| AckKey { ack_id, fingerprint: Fingerprint::of(message) };
                 let ack = message.ack_id().map(ack_key);
                 if let Upstream::Stream { stream_id, action, ack_id } = message {
-                    // Once a request of the current socket gets here, those of earlier sockets are resolved,
-                    // and can no longer start a stream. Only a stream from an earlier socket requires a
-                    // second `Connected` message, so its token can be dropped.
+                    // `resume_token` is kept for a second `Connected` message, which is needed only if an
+                    // earlier socket started a stream. Once a request of the current socket gets here, those
+                    // of earlier sockets are resolved and can't start one any more, so drop the token.
                     resume_token.take_if(|_| outbox.lock().is_current(socket));
                     let streams = streams.get_or_insert_default();
                     let batch = stream_batch.get_or_insert_with(|| {
@@ -648,7 +649,7 @@ pub struct NextBatch {
     pub records: Vec<Arc<Record>>,
     /// The event whose handler is to be called.
     pub call: Option<EventCall>,
-    /// Set if a frame was refused and no ack can report that, so the socket must be closed. The batch
-    /// contains nothing that the client sent after that frame.
+    /// Set if a frame was refused and no ack can report that, so the socket must be closed. The batch's
+    /// requests after that frame are dropped: they get neither a record nor a response.
     pub close: Option<Close>,
 }

@@ -351,7 +351,8 @@ pub struct Message {
     pub payload: Payload,
     /// Key-value pairs sent with the payload.
     pub metadata: Metadata,
-    /// The offset of the message's record in the hub's log. Set only if the message's group keeps history. An
+    /// The offset of the record that published the message, in the hub's log. Set if the message's group
+    /// keeps history, if the message comes from a subscription, or if it is read from the retained log. An
     /// Oncewire extension.
     pub revision: Option<u64>,
     /// Set if the message belongs to a stream or comes from a subscription. Boxed, because most don't.

@@ -190,7 +190,8 @@ pub struct MetadataBuilder {
     entries: BTreeMap<Box<str>, Box<str>>,
     /// The total length of the keys and values so far.
     bytes: usize,
-    /// The bytes by which a value and the total may exceed their limits.
+    /// The number of bytes by which each value, and the total length, may exceed the limits for a publisher's
+    /// metadata. It is 0 except in a builder from `MetadataBuilder::delivered`.
     extra_bytes: usize,
 }
 

@@ -88,7 +88,7 @@ impl StreamError {
         Self { name, message: message.into(), user_error_code: None }
     }
 
-    /// Returns the error as the publisher receives it.
+    /// Returns the error as the publisher receives it: with its name and message, but no `user_error_code`.
     pub fn to_ack_error(&self) -> AckError {
         AckError { name: self.name, message: self.message.clone() }
     }

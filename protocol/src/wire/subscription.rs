@@ -7,8 +7,10 @@
 /// The lease that comes with a message from a subscription.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Delivery {
-    /// The id that settles this delivery: `EPOCH.REVISION.PART.LEASE`. All attempts of one message have the
-    /// same first three components, so those can serve as an idempotency key.
+    /// The id with which the worker settles this delivery: `EPOCH.REVISION.PART.LEASE`. The first three
+    /// components are the upper 64 bits of the log's epoch, the offset of the message's record, and the
+    /// message's index in that record. They are the same for all attempts of one message, so they can serve
+    /// as an idempotency key.
     pub id: String,
     /// The subscription's name.
     pub subscription: String,

@@ -66,7 +66,8 @@ async fn close_session(engine: &Engine, hub: &str, id: ConnectionId) -> Result<(
     hub.execute(close, None).await.map(drop).map_err(|_| AdminError::Unavailable)
 }
 
-/// Returns the hub, or `NoSuchConnection` if it is closed or does not exist.
+/// Returns the hub. Fails with `NoSuchConnection` if the hub does not exist, or is *closed*: stored but not
+/// running.
 async fn find_hub(engine: &Engine, name: &HubName) -> Result<HubHandle, AdminError> {
     let hub = engine.hub_with_sessions(name).await.map_err(|_| AdminError::Unavailable)?;
     hub.ok_or(AdminError::NoSuchConnection)

@@ -152,7 +152,8 @@ pub(super) async fn ended_sessions(
     }))
 }
 
-/// Runs a scan. Returns true if it succeeded within `SCAN_TIMEOUT`.
+/// Runs `scan`, which yields `None` if it could not query a hub. Returns true if the scan succeeded within
+/// `SCAN_TIMEOUT`.
 async fn scan_with_timeout(scan: impl Future<Output = Option<()>>) -> bool {
     tokio::time::timeout(SCAN_TIMEOUT, scan).await == Ok(Some(()))
 }
@@ -239,7 +240,8 @@ impl ListQuery {
     }
 }
 
-/// Counts rows, and keeps those with the smallest keys. Keys are unique within a hub.
+/// Counts rows, and keeps the `limit` rows with the smallest sort keys. No two rows of a hub may have the
+/// same key.
 struct TopRows<Key, Item> {
     items: BTreeMap<(Key, HubName), Item>,
     limit: usize,

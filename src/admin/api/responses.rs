@@ -178,7 +178,7 @@ pub struct Subscription {
     pub skipped: u64,
     /// The size of the log that is kept for the subscription, in bytes. It includes other groups' messages.
     pub backlog_bytes: u64,
-    /// The size at which `on_backlog_full` applies, in bytes.
+    /// The value of `backlog_bytes` at which the backlog is full and `on_backlog_full` applies.
     pub backlog_bytes_max: u64,
     /// `refuse` (the hub refuses publishes) or `skip` (the oldest messages are dropped).
     pub on_backlog_full: String,

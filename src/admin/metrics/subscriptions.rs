@@ -23,7 +23,9 @@ type SubscriptionFamily<M> = Family<[(&'static str, String); 2], M>;
 /// The subscriptions of the running hubs.
 #[derive(Debug, Default)]
 pub(super) struct SubscriptionMetrics {
+    /// The number of subscriptions, including those that are not in `labelled`.
     total: usize,
+    /// The subscriptions that get their own series, each with the name of its hub.
     labelled: Vec<(HubName, SubscriptionStatus)>,
 }
 

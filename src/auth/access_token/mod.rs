@@ -270,7 +270,8 @@ impl ClientGrant<'_> {
     }
 }
 
-/// Checks the expiry (`exp`), which is required, and the start (`nbf`), allowing for clock skew.
+/// Checks the expiry (`exp`), which is required, and the start (`nbf`), allowing for clock skew. Both are in
+/// seconds since the Unix epoch.
 pub(super) fn check_validity_period(
     exp: Option<f64>,
     nbf: Option<f64>,

@@ -14,6 +14,9 @@
 //!    | response sent        next request starts          |
 //!    +----------------> Idle ---------------------> ReadingHead
 //! ```
+//!
+//! An `Exempt` upgrade that succeeds also gets HTTP 101 and leaves the pool, which the diagram omits.
+//!
 //! There are three more stages. A connection whose resume was refused with a close frame is `Closing` until
 //! its client closes too. `Handling` becomes `ReadingBody` while it waits for the request's body, and
 //! `Stalled` while the client does not read.
@@ -299,7 +302,8 @@ pub struct PoolHandle {
     signals: Arc<Signals>,
 }
 
-/// A guard for the `Upgrading` stage. Dropping it moves the connection to `Exempt`, which frees its slot.
+/// A guard for the `Upgrading` stage. If the connection is still in that stage, dropping the guard moves it
+/// to `Exempt`, which frees its slot.
 pub struct UpgradingGuard(Arc<PoolHandle>);
 
 /// A guard for the `ReadingBody` stage. Dropping it moves the connection back to `Handling`.
@@ -328,8 +332,8 @@ impl PoolHandle {
         }
     }
 
-    /// Records a request that is not an upgrade. Returns false if the pool is at capacity or has evicted
-    /// this connection.
+    /// Records a request that is not an upgrade. Returns false if the HTTP connection limit is reached and no
+    /// connection can be evicted, or if this connection was evicted.
     pub fn start_request(&self) -> bool {
         self.set_stage(Stage::Handling)
     }
@@ -376,8 +380,8 @@ impl PoolHandle {
         }
     }
 
-    /// Moves a refused resume to [`Stage::Closing`]. Returns false if the pool is at capacity or has evicted
-    /// this connection.
+    /// Moves a refused resume to [`Stage::Closing`]. Returns false if the connection needs a handshake slot
+    /// and none can be freed, or if this connection was evicted.
     pub fn start_closing(&self) -> bool {
         self.set_stage(Stage::Closing)
     }
@@ -397,7 +401,9 @@ impl PoolHandle {
         self.signals.close_reason.get().copied()
     }
 
-    /// Moves to the stage `to`. Returns false if its class is at capacity or the connection was evicted.
+    /// Moves the connection to the stage `to`. If that stage counts against another limit than the current
+    /// one, another connection may be evicted to free a slot. Returns false if no slot can be freed, or if
+    /// this connection was evicted.
     fn set_stage(&self, to: Stage) -> bool {
         let mut state = self.pool.state.lock();
         let Some(from) = state.entries.get(self.key).map(|entry| entry.stage) else { return false };

@@ -39,6 +39,7 @@ impl<K: Ord + Copy, V: Copy> RankedGroups<K, V> {
         }
     }
 
+    /// Returns the number of items of all keys together.
     pub(super) fn len(&self) -> usize {
         self.items.len()
     }

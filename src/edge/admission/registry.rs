@@ -283,7 +283,8 @@ impl SocketSlot {
         (0..evictions_needed).all(|_| self.sockets.evict_above(own_slots + hub_descriptors))
     }
 
-    /// Like [`SocketSlot::confirm`], for a resume. Only the file descriptor limit applies.
+    /// Like [`SocketSlot::confirm`], for a resume. `sockets_max` does not apply, and the sockets may exceed
+    /// their descriptor budget by `SocketBudget::resume_reserve` before one is evicted.
     pub fn confirm_resume(&mut self, principal: Principal) -> bool {
         let Some((own_slots, used_slots, _)) = self.charge(principal) else { return false };
         let resume_reserve = self.sockets.budget.as_ref().map_or(0, |budget| budget.resume_reserve);

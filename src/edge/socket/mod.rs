@@ -158,8 +158,9 @@ impl SocketSetup<'_> {
 /// Sends the close frame that tells a client that its session can't be resumed, and waits up to
 /// `CLOSE_TIMEOUT` for the client to disconnect.
 ///
-/// The client is not authenticated, so it must not keep others out. The wait ends early if the listener needs
-/// room for another connection, which it signals through `pool_handle`.
+/// The client is not authenticated, so its connection must not keep other clients from connecting. The wait
+/// therefore ends early if the listener needs room for another connection, which it signals through
+/// `pool_handle`.
 pub(super) async fn refuse_resume(stream: Stream, pool_handle: &PoolHandle) {
     match stream {
         Stream::Plain(stream) => refuse_resume_on(stream, pool_handle).await,

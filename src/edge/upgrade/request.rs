@@ -34,7 +34,8 @@ pub(super) struct UpgradeRequest {
     pub selection: SubprotocolSelection,
     /// A new session or a resume.
     pub kind: UpgradeKind,
-    /// True if the URL has `oncewire_order=strict`.
+    /// True if the URL has `oncewire_order=strict`. Once a subscription's full backlog has refused one of the
+    /// client's publishes, later ones are then refused too, so that they can't overtake its retry.
     pub is_order_strict: bool,
 }
 

@@ -14,8 +14,8 @@ const SILENT_AFTER_MS: u64 = 4 * HEARTBEAT_INTERVAL_MS;
 /// measured by `Roster::listened_ms`.
 const FINGERPRINT_TTL_MS: u64 = 15 * HEARTBEAT_INTERVAL_MS;
 /// A gateway's feature level and rules count in `Roster::common_level_and_rules` for this many milliseconds
-/// after its last heartbeat, as measured by `Roster::listened_ms`. That is also the time after which a silent
-/// gateway is declared gone.
+/// after its last heartbeat, as measured by `Roster::listened_ms`. A gateway that sends no heartbeat for that
+/// long is also declared gone.
 const REPORT_VALID_MS: u64 = SILENT_HEARTBEATS * HEARTBEAT_INTERVAL_MS;
 /// A gateway is removed from the roster after this many milliseconds without a heartbeat, as measured by
 /// `Roster::listened_ms`.

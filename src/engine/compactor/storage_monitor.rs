@@ -36,15 +36,17 @@ pub(crate) struct StorageMonitor {
 #[derive(Default)]
 struct State {
     hubs: Vec<RegisteredHub>,
-    /// Set when the whole store is full. All hubs trim early until then.
+    /// The time until which all hubs trim early. It is set whenever the whole store is found full.
     trim_early_until: Option<Instant>,
-    /// Set when the store or any one log is full. Storage is reported as full until then.
+    /// The time until which storage is reported as full. It is set whenever the store or any one log is found
+    /// full.
     report_full_until: Option<Instant>,
 }
 
 struct RegisteredHub {
     compactor: Weak<Compactor>,
-    /// Set when this hub's log is at its own size limit. The hub trims early until then.
+    /// The time until which this hub trims early. It is set whenever a write fails because the hub's log is
+    /// at its own size limit.
     trim_early_until: Option<Instant>,
 }
 

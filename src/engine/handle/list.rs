@@ -1,5 +1,6 @@
 //! Scans a hub's sessions or groups for an operator. Shards return one page at a time, and the scan pauses
-//! between pages so that it does not slow down clients.
+//! between pages so that it does not slow down clients. Here a *scan* is such a listing of shard state, not a
+//! read of the log.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -176,7 +176,9 @@ impl Engine {
         }
     }
 
-    /// Stops the shards of an empty hub, and then closes its log or removes it, as far as [`Keep`] allows.
+    /// Stops the shards of an empty hub, and closes its log. Removes the hub instead if `should_remove` is
+    /// true and the hub has no lasting state. If [`Keep::Open`] applies, the hub stays in service and its
+    /// idle time restarts.
     pub(super) async fn close_empty_hub(
         self,
         name: HubName,

@@ -550,7 +550,8 @@ impl ShardTask {
         }
     }
 
-    /// Reports that the log has declared this boot gone. A gateway that is shutting down expects this, and no
+    /// Raises a fatal error because the log has declared this boot gone, and makes the task end. A gateway
+    /// that is shutting down declares itself gone. The error then has no effect, because that gateway no
     /// longer listens for fatal errors.
     fn on_declared_gone(&mut self) {
         self.is_gone = true;

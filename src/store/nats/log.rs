@@ -169,6 +169,7 @@ impl Log for NatsLog {
             // Keep the last message, because the log's end offset is derived from it.
             let before = sequence_of(before).min(fetcher.state.lock().last_sequence);
             fetcher.source.stream.purge(None, Some(before)).await?;
+            // Ask the leader again, which updates the stream's first sequence and size in the fetcher.
             last_sequence(&fetcher).await.map(drop)
         }
         .boxed()

@@ -123,7 +123,8 @@ impl Connection {
         self.id.filter(|_| self.socket.as_mut().is_some_and(Socket::take_traffic))
     }
 
-    /// Ends the session, if there is a socket.
+    /// Closes the socket with code 1000, which makes the gateway end the session. Does nothing if no socket
+    /// is open.
     pub async fn close(&mut self) {
         if let Some(socket) = self.socket.take() {
             socket.close().await;

@@ -49,6 +49,7 @@ pub(super) struct Group {
     /// True once a join has succeeded, in any session.
     #[prost(bool, tag = 1)]
     is_joined: bool,
+    /// True from the loss of a session until a new session has joined the group again.
     #[prost(bool, tag = 2)]
     needs_rejoin: bool,
     /// The `EPOCH` of the group's positions (`EPOCH.REVISION`), if it keeps history.
@@ -78,8 +79,8 @@ pub(super) struct Arrival {
 pub(super) struct Groups {
     groups: BTreeMap<GroupName, Group>,
     cursors: BTreeMap<GroupName, Cursor>,
-    /// The groups whose rejoin rewinds to exactly where the lost session stopped, so that it can close the
-    /// gap.
+    /// The groups whose rejoin rewinds to exactly where the lost session stopped, so that the rewind can
+    /// supply every message that was missed.
     exact_rejoins: BTreeSet<GroupName>,
     /// The groups whose join an earlier process has sent.
     restored_joins: BTreeSet<GroupName>,
@@ -234,7 +235,8 @@ impl Groups {
                 self.remove(name);
                 session.emit(Event::Failed { request: Box::new(request), error });
             }
-            // The next session tries again.
+            // The session was lost or the outcome is unknown. `needs_rejoin` stays set, so the rejoin is sent
+            // again when the next socket is established.
             Err(_) => {}
         }
     }

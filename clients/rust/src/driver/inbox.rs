@@ -17,6 +17,7 @@ use crate::watermark::Watermark;
 /// A message that is not acknowledged.
 struct Entry {
     sequence_id: SequenceId,
+    /// The size with which the message counts against `backlog_bytes_max`.
     bytes: usize,
     is_processed: bool,
     /// The application's state after this message.
@@ -29,10 +30,13 @@ pub(super) struct Inbox {
     messages: mpsc::UnboundedSender<(Received, UnreadBytes)>,
     /// The size of the messages that the application has not taken, including those of lost sessions.
     unread_bytes: Arc<AtomicUsize>,
+    /// The setting `backlog_bytes_max`. The inbox is full while `unread_bytes` exceeds it.
     bytes_max: usize,
     /// The current session's messages after `processed`. The gateway's outbox limit bounds their number.
     entries: VecDeque<Entry>,
     entry_bytes: usize,
+    /// True once `Event::Backlog` has been reported. Cleared when `entry_bytes`, the total size of `entries`,
+    /// falls below a quarter of `bytes_max`.
     has_warned: bool,
     /// The unprocessed messages of the last lost session, called *orphans* here (unrelated to orphaned
     /// sessions). The gateway won't send them again, so they exist only in this process.
@@ -40,7 +44,7 @@ pub(super) struct Inbox {
     /// True if another session was lost while an earlier one still had orphans. To bound the memory, those
     /// earlier orphans are no longer tracked.
     has_untracked_orphans: bool,
-    /// The current session's messages up to this id are all processed.
+    /// The current session's messages up to and including this sequence id are all processed.
     pub processed: SequenceId,
     /// The application's own state, for the store.
     pub state: Option<Bytes>,

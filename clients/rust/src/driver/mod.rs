@@ -293,7 +293,8 @@ impl Driver {
 
         let mut effects = Vec::new();
         if let Some(write) = self.write.take() {
-            // The last write replaces this one, but must not overtake it.
+            // Wait for the write in flight, or it could overwrite the final write below. Its result does not
+            // matter, because the final write saves the whole state again.
             let _ = write.done.await;
             effects = write.effects;
         }

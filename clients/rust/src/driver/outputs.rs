@@ -143,8 +143,8 @@ impl Driver {
         }
     }
 
-    /// Stops the client if another attempt is pointless. A session is never given up here: only the gateway
-    /// knows that it has ended (R10).
+    /// Handles a failed attempt to connect. Stops the client if it has no session and another attempt is
+    /// pointless. A session is never given up here: only the gateway knows that it has ended (R10).
     fn on_connect_failed(&mut self, error: ConnectError) {
         self.lose_socket(|connection| connection.drop_socket(&error.to_string()));
         let timeout = self.settings.reconnect_timeout.unwrap_or(FIRST_SESSION_TIMEOUT);

@@ -27,14 +27,14 @@ pub(super) enum Effect {
 
 /// The part of the client that wants a request's outcome.
 pub(super) enum Origin {
-    /// `reply` is `None` for a request of an earlier process.
-    Application {
-        reply: Option<Reply<Ack>>,
-        input: Option<Watermark>,
-        _capacity: Option<Capacity>,
-    },
+    /// A request of the application, or one restored from the client's store, for which `reply` is `None`.
+    /// `input` is the received message that a transaction marks as processed.
+    Application { reply: Option<Reply<Ack>>, input: Option<Watermark>, _capacity: Option<Capacity> },
+    /// A join that restores a group membership after a lost session.
     Rejoin,
+    /// A worker's `subscribe` request, which is sent again on each new socket.
     Subscribe,
+    /// The renewal of a job's lease.
     Renew,
     /// The client's own request to leave, unsubscribe or abandon, after the application has dropped the
     /// object that stood for the membership, the subscription or the lease.
@@ -110,7 +110,8 @@ impl Session {
         self.protocol.handle(self.now(), input);
     }
 
-    /// Sends a request that has no ack id. Returns false if there is no socket.
+    /// Sends a request that has no ack id. Returns false, and sends nothing, unless the gateway has accepted
+    /// the session on the current socket.
     pub fn send(&mut self, request: Upstream) -> bool {
         self.protocol.request(self.now(), request).is_ok()
     }
@@ -127,7 +128,8 @@ impl Session {
         if let Some(slot) = request.ack_id_mut() {
             *slot = Some(ack_id);
         }
-        // This can't fail: the id is free, and the protocol's own limits are off.
+        // This can't fail: the id is free, and the state machine's limits on pending requests are disabled
+        // (see `Settings::for_protocol`).
         let _ = self.protocol.request(self.now(), request.clone());
         // A transaction with an input changes neither the stored requests nor the ack id counter.
         self.is_dirty |= !matches!(origin, Origin::Application { input: Some(_), .. });
@@ -150,6 +152,8 @@ impl Session {
         }
     }
 
+    /// Returns the session's part of the snapshot. `acknowledged` is the sequence id up to which all messages
+    /// are processed.
     pub fn saved_state(&self, acknowledged: SequenceId) -> SavedState {
         let durable = self.outstanding.values().filter(|outstanding| outstanding.is_durable());
         SavedState {

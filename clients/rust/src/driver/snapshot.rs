@@ -1,4 +1,4 @@
-//! The value in the store, and its encoding.
+//! The value that the client saves in its `Store`, and its encoding.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,7 +20,10 @@ pub(crate) struct Snapshot {
     pub protocol: Protocol,
     pub session: SavedState,
     pub(super) groups: BTreeMap<GroupName, Group>,
-    /// The companion groups whose messages are not for the application.
+    /// All companion groups that the client has joined, or is joining, to keep a roster (`Client::watch`),
+    /// and has not left yet. These are the names with the suffix, not those of the watched groups. They are
+    /// saved so that the next process does not pass their presence messages to the application as ordinary
+    /// messages.
     pub(super) watched: Vec<GroupName>,
     /// Maps the delivery id of each unsettled job to the name of its subscription.
     pub(super) jobs: BTreeMap<String, String>,
@@ -28,6 +31,7 @@ pub(crate) struct Snapshot {
     pub state: Option<Bytes>,
 }
 
+/// The protobuf form of a `Snapshot`.
 #[derive(prost::Message)]
 struct Stored {
     #[prost(bool, tag = 1)]
@@ -36,6 +40,7 @@ struct Stored {
     connection_id: Option<String>,
     #[prost(string, tag = 3)]
     reconnection_token: String,
+    /// A sequence id, not a count: the session's messages up to and including this id are all processed.
     #[prost(uint64, tag = 4)]
     processed: u64,
     #[prost(uint64, tag = 5)]
@@ -45,6 +50,7 @@ struct Stored {
     requests: Vec<Bytes>,
     #[prost(btree_map = "string, message", tag = 7)]
     groups: BTreeMap<String, Group>,
+    /// The names of all companion groups that were joined for a roster. See `Snapshot::watched`.
     #[prost(string, repeated, tag = 8)]
     watched: Vec<String>,
     #[prost(bytes = "bytes", optional, tag = 9)]

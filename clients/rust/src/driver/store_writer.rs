@@ -18,8 +18,8 @@ impl StoreWriter {
         Self(Arc::new(Mutex::new(store)))
     }
 
-    /// Reads the snapshot. It also writes it back, which reveals a store that can't be written, and makes
-    /// durable what a crashed process had written but not synced.
+    /// Reads the snapshot from the store, and writes the same value back. The write reveals a store that
+    /// can't be written, and makes durable what a crashed process had written but not synced.
     pub async fn load(&self) -> io::Result<Snapshot> {
         let store = Arc::clone(&self.0);
         let load = move || {

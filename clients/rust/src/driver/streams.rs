@@ -15,14 +15,16 @@ struct Stream {
     id: StreamId,
     /// Set until the gateway has confirmed the start.
     start: Option<(Box<StreamOptions>, Reply<()>)>,
-    /// The parts that are not stored yet.
+    /// The parts that the gateway has not yet confirmed as stored.
     parts: VecDeque<(Payload, Capacity)>,
     /// The number of the first of `parts`.
     first_number: u64,
     /// The part number in the last nack on this socket that caused a resend. The gateway sends a nack with
     /// the same number for each part after a gap, and only the first of those nacks should cause a resend.
     resent_from: Option<u64>,
+    /// Set once the application has asked to end the stream. Holds the error if the end is an abort.
     end: Option<(Option<Box<StreamError>>, Reply<()>)>,
+    /// Receives the reason if the stream fails. Shared with the application's `StreamWriter`.
     failure: Arc<OnceLock<Error>>,
 }
 

@@ -30,7 +30,8 @@ impl Watchers {
         Ok(())
     }
 
-    /// Applies a message of `group`. Returns false if the group is not watched.
+    /// Applies a message that was sent to `group` to that group's roster, if it has one. Returns false if
+    /// `group` is not one of these companion groups, so that the message is for the application.
     pub fn on_message(&self, group: &GroupName, data: &[u8]) -> bool {
         let Some(roster) = self.0.get(group) else { return false };
         if let Some(roster) = roster {
@@ -39,7 +40,7 @@ impl Watchers {
         true
     }
 
-    /// Drops the rosters that nobody reads, and returns their groups, which the session must leave.
+    /// Drops the rosters that nobody reads, and returns their companion groups, which the session must leave.
     pub fn remove_dropped(&mut self) -> Vec<GroupName> {
         let closed = self
             .0
@@ -48,7 +49,7 @@ impl Watchers {
         closed.collect()
     }
 
-    /// Forgets a group that the session has left, unless it is watched again.
+    /// Forgets a companion group that the session has left, unless it has a roster again.
     pub fn on_left(&mut self, group: &GroupName) {
         if self.0.get(group).is_some_and(Option::is_none) {
             self.0.remove(group);

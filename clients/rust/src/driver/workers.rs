@@ -28,14 +28,17 @@ struct Worker {
 
 struct HeldLease {
     delivery: Delivery,
+    /// Set to true when this client has settled the job. Dropping the sender before that cancels the job.
     is_settled: watch::Sender<bool>,
-    /// The job, until it is passed to the application. That waits until its lease is known to be current.
+    /// The job, until it is passed to the application. It is held back until its lease is known not to have
+    /// run out.
     withheld: Option<Lease>,
     timer: Timer,
 }
 
 #[derive(Clone, Copy)]
 enum Timer {
+    /// The lease is to be renewed at this time.
     RenewAt(ClientTime),
     /// A renewal that was submitted at this time has no outcome yet.
     RenewingSince(ClientTime),
@@ -65,6 +68,7 @@ impl Workers {
         Self::default()
     }
 
+    /// Returns the jobs to save in the client's store: a map from delivery id to subscription name.
     pub fn stored(&self) -> BTreeMap<String, String> {
         self.leases.iter().map(|(id, lease)| (id.clone(), lease.delivery.subscription.clone())).collect()
     }

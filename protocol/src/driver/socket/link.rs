@@ -68,12 +68,13 @@ impl Link {
     /// Creates the link for a newly attached socket.
     #[expect(clippy::new_without_default, reason = "a new link starts with activity recorded")]
     pub fn new() -> Self {
-        // The upgrade itself was a sign of life.
+        // The client's WebSocket handshake counts as its first sign of life.
         let state = State { has_activity: AtomicBool::new(true), ..State::default() };
         Self(Arc::new(state))
     }
 
-    // Methods for the memory budget. When memory is short, it makes readers drop partly received messages.
+    // Methods for the memory budget. When memory is short, the budget makes readers drop partly received
+    // messages.
 
     /// Returns a weak reference to this link.
     pub fn downgrade(&self) -> WeakLink {

@@ -34,7 +34,8 @@ pub struct BulkProgress {
     groups: BTreeSet<GroupName>,
     /// True if the sessions join `groups`, false if they leave them.
     is_join: bool,
-    /// Set if the sessions end: the message for their clients, and true if the application is notified.
+    /// Set if the sessions end. Holds the message for their clients, and a flag that is true if the
+    /// application is notified.
     close: Option<(String, bool)>,
     /// The index in `ApplyContext::recipients` of the next session to change.
     next_recipient: usize,

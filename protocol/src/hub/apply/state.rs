@@ -28,6 +28,7 @@ use crate::wire::GroupName;
 /// The hub-wide part of the fold.
 #[derive(Debug, Default)]
 pub struct HubState {
+    /// The offset of the last validated record, even if that record was ignored.
     applied: Option<Offset>,
     applied_bytes: u64,
     time: Time,

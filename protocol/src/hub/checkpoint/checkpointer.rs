@@ -138,14 +138,9 @@ struct Progress {
 #[derive(Debug)]
 enum PendingWrite {
     /// Chunks, each with its index in `ShardState::chunks`, and message copies.
-    Chunks {
-        chunks: Vec<(usize, StoredChunk)>,
-        messages: Vec<MessageRef>,
-    },
-    Deletes {
-        messages: Vec<MessageRef>,
-        pages: Vec<RequestPage>,
-    },
+    Chunks { chunks: Vec<(usize, StoredChunk)>, messages: Vec<MessageRef> },
+    /// The message copies and request pages that are deleted.
+    Deletes { messages: Vec<MessageRef>, pages: Vec<RequestPage> },
     /// Request pages, each with its number of requests.
     Pages(Vec<(RequestPage, usize)>),
     /// The ids of the history pages that are written.

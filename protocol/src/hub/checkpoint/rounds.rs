@@ -356,6 +356,8 @@ impl Rounds {
         }
     }
 
+    /// Records the result of writing request pages. Each page is paired with the number of requests in it.
+    /// `is_stored` is true if the write succeeded.
     pub fn on_pages_written(&mut self, pages: Vec<(RequestPage, usize)>, is_stored: bool) {
         self.stored.pages.extend(pages.into_iter().map(|(page, len)| (page, is_stored.then_some(len))));
     }
@@ -372,9 +374,10 @@ impl Rounds {
         ids.iter().for_each(|id| _ = self.stored.history_pages.remove(id));
     }
 
-    /// Completes the round after the hub part is stored. Returns the offset before which the log may be
-    /// trimmed. That is one past the offset of the previous round's hub part, so trimming lags one round
-    /// behind. Returns `None` if there was no previous round.
+    /// Completes the round after its hub part, as of offset `applied`, is stored. Returns the offset before
+    /// which the log may be trimmed. That is one past the offset of the previous round's hub part, so
+    /// trimming lags one round behind. In a new leader's first round, its term takes the place of that
+    /// offset. Otherwise, returns `None` if there was no previous round.
     pub fn complete(&mut self, now: Time, applied: Offset) -> Option<Offset> {
         if let Some(round) = self.round.take() {
             self.stored.first_needed_pages = round.first_needed_pages;

@@ -145,8 +145,8 @@ pub fn on_call_done(ctx: &mut LiveContext, call: CallId, response: Result<Handle
     ctx.propose(Body::Invoked(invoked), Purpose::Invoke(call.session, invocation));
 }
 
-/// Answers an invocation whose `Invoked` record was applied or, if `is_stored` is false, definitely failed to
-/// append.
+/// Answers an invocation whose `Invoked` record is resolved. `is_stored` is true if the record took effect,
+/// and false if the fold ignored it or its append definitely failed.
 pub fn on_resolved(ctx: &mut LiveContext, key: SessionKey, invocation: AckKey, is_stored: bool) {
     let not_stored = "The response could not be stored. The invocation may be repeated with the same id.";
     let outcome = if is_stored { Ok(()) } else { Err(error(ErrorName::InternalServerError, not_stored)) };

@@ -14,14 +14,16 @@ use crate::session::Ping;
 /// The interval between a session's pings while it has unconfirmed requests, in milliseconds.
 pub const GUARD_PING_INTERVAL_MS: u64 = 1_000;
 
-/// Lists the record's request as unconfirmed, if it is a publish, transaction or event with an ack id, or the
-/// retry of one. A retry that the guard has recognised is not executed, and is logged as `RetrySuppressed`.
-/// It replaces its original in the list, because the retry's ack can be lost too.
+/// Adds the record's request to a reliable session's list of unconfirmed requests, if it has an ack id and is
+/// a publish, transaction or event while the guard is on, or is the retry of one. A retry that the guard has
+/// recognised is not executed, and is logged as `RetrySuppressed`. The retry replaces its original in the
+/// list, because the retry's ack can be lost too.
 pub fn apply_request(ctx: &mut ApplyContext) {
     let (record, offset) = (ctx.record, ctx.offset);
     let original = match record.body {
         Body::RetrySuppressed { original, .. } => Some(original),
-        // All renewals of a lease are equal requests, so the guard would mistake a later one for a retry.
+        // Don't track a transaction that only settles leases. Every renewal of a lease has the same content,
+        // so the guard would mistake a later renewal for a retry of an earlier one.
         Body::Transaction(ref transaction)
             if transaction.items.is_empty() && transaction.sequence_id.is_none() =>
         {

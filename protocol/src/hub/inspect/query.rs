@@ -37,8 +37,8 @@ impl Shard {
         self.is_live() && self.session_count() == 0 && has_no_work
     }
 
-    /// Returns true if the hub has producers or subscriptions, or has message ids, history or retained messages
-    /// that have not expired by `now`. Its log must not be removed then, even if it has no sessions.
+    /// Returns true if the hub has producers or subscriptions, or has message ids, history or retained
+    /// messages that have not expired by `now`. Its log must not be removed then, even if it has no sessions.
     pub fn has_lasting_state(&self, now: Time) -> bool {
         let last_expiry =
             self.state.rules().message_ids().and_then(|rules| self.state.message_ids().last_expiry(rules));

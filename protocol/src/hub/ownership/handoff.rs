@@ -146,7 +146,8 @@ pub fn process_ownership_changes(ctx: &mut LiveContext) {
             }
             session.on_detach(ctx.now);
             end::drop_queued_requests(session);
-            // The response to a handler call in flight is ignored. The client's retry gets the same event id.
+            // Stop waiting for an event handler call in flight, so its response will be ignored. If the
+            // client resends the event with the same ack id, the new call has the same event id.
             if let Some(bytes) = session.requests.drop_call() {
                 session.outbox.lock().resolve_requests(1, bytes);
             }

@@ -124,7 +124,8 @@ pub fn expire_early(ctx: &mut LiveContext, connection_id: &ConnectionId) {
     if ctx.role.is_responsible_for(session) {
         return end::end_session(ctx, key, EndReason::Expired, None);
     }
-    // The record is ignored if the client resumes first.
+    // This boot is not responsible for the session, and the client may be resuming elsewhere. Name the
+    // current attachment, so that the `Ended` record is ignored if a resume reaches the log first.
     let attach_offset = Some(session.ownership.attach_offset);
     end::propose_end(ctx, key, EndReason::Expired, attach_offset, Purpose::Background);
 }

@@ -35,8 +35,8 @@ use crate::wire::{GroupName, Metadata, Payload, PayloadKind, Settle, StreamActio
 pub struct Fingerprint(u64);
 
 impl Fingerprint {
-    /// Returns the fingerprint of a request. The ack id is excluded, because fingerprints are only compared
-    /// between requests with the same ack id.
+    /// Returns the fingerprint of a request. The ack id is excluded, so a request that is resent under a new
+    /// ack id has the same fingerprint. The retry guard relies on that.
     pub fn of(request: &Upstream) -> Self {
         let mut head = Head(Vec::with_capacity(64));
         match request {

@@ -41,7 +41,8 @@ pub struct IdempotencyKey {
     pub is_strict: bool,
 }
 
-/// The hashes that identify an application request.
+/// The hashes that identify an application request. The type also identifies a message that has a message id;
+/// `of_message` describes what the hashes cover then.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RequestDigest {
     /// The hash of the request id, and of the client id if there is one.

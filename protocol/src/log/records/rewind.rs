@@ -39,8 +39,8 @@ pub enum RewindStart {
     Last(u32),
     /// The messages that are less than this many seconds old at the join, by the fold's time.
     Since(u32),
-    /// The messages after this offset. The join's record is ignored unless its own offset is higher, because
-    /// the log had otherwise not reached this offset.
+    /// The messages after this offset. The join's record is ignored if it is itself at or before this offset,
+    /// because the client then asked for a position that the log had not reached.
     After(Offset),
 }
 

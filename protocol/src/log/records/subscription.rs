@@ -80,7 +80,7 @@ pub enum SubscriptionStart {
     /// After the record that creates it.
     #[default]
     New,
-    /// At the log start.
+    /// At the *log start*: the first offset of the part of the log that the hub keeps readable.
     First,
     /// After the record at this offset.
     After(Offset),

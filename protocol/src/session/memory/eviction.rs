@@ -90,6 +90,7 @@ pub struct UsageReport {
     /// The id that the coordinator has given the shard, unique in the process.
     shard: u64,
     hub: HubId,
+    /// The number of sessions counted, including those that `principals` does not list.
     sessions: usize,
     bytes: usize,
     state_bytes: usize,

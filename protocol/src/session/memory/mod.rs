@@ -76,6 +76,7 @@ pub struct MemoryBudget {
     /// Ended sessions whose notification to the application is pending.
     notification_bytes: AtomicUsize,
     sessions: AtomicUsize,
+    /// The size of the process-wide budget, in bytes. A part has the same value: it has no limit of its own.
     bytes_max: usize,
     /// A temporary increase of the budget (see `raise_limit`). At most `bytes_max` of it takes effect.
     extra_bytes: AtomicUsize,

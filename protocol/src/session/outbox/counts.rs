@@ -6,7 +6,8 @@ use crate::log::DeliveryCounts;
 /// The numbers of messages that have left an outbox.
 #[derive(Debug, Default)]
 pub(super) struct Departures {
-    /// Messages that were acknowledged or had expired.
+    /// Messages that were acknowledged or had expired. An unreliable session has no sequence acks, so its
+    /// messages are counted here once they have been written to the socket, or skipped.
     pub removed: u64,
     /// The expired messages among `removed`. Only the holder sees a message expire. To other gateways it
     /// looks acknowledged until they read this number in an `Acked` record.

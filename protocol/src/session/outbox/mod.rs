@@ -171,6 +171,7 @@ pub struct Outbox {
     /// The number of requests that have been read but not resolved.
     requests: usize,
     request_bytes: usize,
+    /// The id of the newest socket, even if it is no longer attached.
     attach_id: AttachId,
     closing: Option<CloseRequest>,
     /// The waker of a reader that has stopped at one of the `request_limits`.
@@ -349,8 +350,9 @@ impl Outbox {
         self.writer_waker.take()
     }
 
-    /// Queues a reply after all messages delivered so far. The reply is dropped if no socket is attached, or
-    /// if the socket is closing or belongs to a raw client. Returns the writer to wake, if any.
+    /// Queues a reply after all messages delivered so far, except those that `hold_messages` holds back. The
+    /// reply is dropped if no socket is attached, or if the socket is closing or belongs to a raw client.
+    /// Returns the writer to wake, if any.
     pub fn reply(&mut self, message: Downstream) -> Option<Waker> {
         let (index, after_deliveries) = match self.replies.back() {
             Some(&Reply { after_deliveries, content: ReplyContent::Hold }) => {
@@ -370,7 +372,8 @@ impl Outbox {
     /// that are queued meanwhile are sent before those messages. This lets a join's ack precede the messages
     /// of its rewind.
     pub fn hold_messages(&mut self) {
-        // The writer has nothing new to send, so it keeps waiting.
+        // `insert_reply` takes the writer's waker, for its caller to wake. The marker gives the writer
+        // nothing to send, so save the waker and put it back.
         let writer = self.writer_waker.take();
         self.insert_reply(self.replies.len(), self.delivery_count, ReplyContent::Hold);
         self.writer_waker = writer;
@@ -591,8 +594,9 @@ impl Outbox {
         true
     }
 
-    /// Returns true if an ack that failed [`Outbox::check_sequence_ack`] still fails the resume check, which
-    /// may have been cancelled meanwhile.
+    /// Returns true if the resume check is running and rejects an ack of `id` (R12). The check then rejects
+    /// all later acks of the socket too. Unlike [`Outbox::check_sequence_ack`], an ack that passes does not
+    /// end the check.
     pub fn rejects_sequence_ack(&mut self, id: SequenceId) -> bool {
         self.resume_check.as_mut().is_some_and(|check| !check.accepts(id))
     }
@@ -615,8 +619,9 @@ impl Outbox {
         self.ack_floor_tracker.on_freed(freed_messages, freed_bytes, &self.limits);
     }
 
-    /// Queues a pong for this socket, ahead of queued messages but after the session's `Connected` message.
-    /// Returns the writer to wake, if any.
+    /// Queues the response to this socket's `ping` request: a `pong` message, not a WebSocket pong frame. It
+    /// goes ahead of queued messages, but after the session's `Connected` message. Returns the writer to
+    /// wake, if any.
     pub fn pong(&mut self, attach_id: AttachId) -> Option<Waker> {
         if !self.is_current(attach_id) {
             return None;
@@ -626,8 +631,8 @@ impl Outbox {
         self.insert_reply(index, 0, ReplyContent::Message(Downstream::Pong))
     }
 
-    /// Counts a pong that answers a ping queued by `ping`. Returns false if this socket has no unanswered
-    /// ping, so that a client can't make work for the shard with unsolicited pongs.
+    /// Counts a WebSocket pong frame that answers a ping queued by `ping`. Returns false if this socket has
+    /// no unanswered ping, so that a client can't make work for the shard with unsolicited pongs.
     pub fn on_pong(&mut self, attach_id: AttachId) -> bool {
         let is_expected = self.is_current(attach_id) && self.unanswered_pings > 0;
         self.unanswered_pings -= u32::from(is_expected);

@@ -128,8 +128,9 @@ impl Outbox {
             return TransmitStatus::Frames;
         }
         if self.cursor > 0 && !self.subprotocol.is_reliable() {
-            // `out` is empty here, so the messages before the cursor were skipped rather than encoded. The
-            // writer won't call again after a write, which would free them, so free them now.
+            // An unreliable session gets here only if `out` is empty, so the messages before the cursor were
+            // skipped rather than encoded. Normally the next call to `transmit` frees such messages. But
+            // there is nothing to write, so that call may not come for a long time. Free them now.
             self.drop_written();
         }
         self.drop_expired_front();

@@ -136,7 +136,7 @@ impl AckWindow {
         entries.get(position.ok()?)
     }
 
-    /// Remembers an executed request. An id that is already known keeps its position and fingerprint.
+    /// Remembers an executed request. An id that is already known keeps its insertion number and fingerprint.
     pub fn insert(&mut self, ack_id: AckId, fingerprint: Fingerprint) {
         if self.capacity == 0 || self.contains(ack_id) {
             return;

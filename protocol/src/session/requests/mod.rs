@@ -127,7 +127,7 @@ pub struct ResolvedRequest {
     pub stream_response: Option<Box<Downstream>>,
     /// The request's size on the wire, in bytes.
     pub bytes: usize,
-    /// True if a record was appended for the request.
+    /// True if the request had a record to append, even if the append failed or the fold ignored the record.
     pub has_record: bool,
 }
 

@@ -52,7 +52,8 @@ pub struct RetryOrder {
     /// next in order is admitted. Once `early_retries_left` is negative, only a retry with its original ack
     /// id sets it.
     is_retry_in_flight: bool,
-    /// The error of the first expected retry, if a subscription's backlog refused it.
+    /// Set if the latest failure was a refusal because of a subscription's backlog. The publishes that
+    /// `admit` refuses then get this same error.
     backlog_error: Option<AckError>,
     /// The socket of the refused publishes, if its client has asked for strict order. The order is enforced
     /// only for this socket. On its next socket, the client itself resends the publishes in order, and some

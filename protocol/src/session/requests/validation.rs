@@ -35,8 +35,8 @@ pub enum Rejection {
     NoMemory,
     /// The hub's feature level is too low for the request's record. This is checked only before the append.
     BelowLevel,
-    /// A client publishes to a companion group, where its message could pass for a presence message. This is
-    /// checked only before the append.
+    /// A client publishes to a *companion group*, which carries the presence messages of another group. The
+    /// client's message could pass for one of those. This is checked only before the append.
     CompanionGroup,
     /// The record concerns a subscription, and one of its conditions does not hold.
     Subscription(SubscriptionError),

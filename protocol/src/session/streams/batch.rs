@@ -98,7 +98,8 @@ impl<'a> StreamBatch<'a> {
             return respond_closed(id, Some(failure), ack(ack_id, Some(failure.to_ack_error())));
         }
         let change = match action {
-            // Numbers start at 1, so part 0 was never published and must not be acknowledged.
+            // This part was accepted before, so only acknowledge it again. Numbers start at 1, so part 0 is
+            // not such a duplicate: the next arm refuses it.
             StreamAction::Part { number, .. } if (1..next_number).contains(number) => {
                 progress.owes_ack = true;
                 return StreamStep::Respond(Slot::Response(None));

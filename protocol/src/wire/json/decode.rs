@@ -188,7 +188,9 @@ fn publish(frame: &Bytes, object: &Object<'_>, group: GroupName) -> Result<Trans
 pub fn decode_json_content(message: &Bytes) -> Result<(Payload, Metadata, u16), DecodeError> {
     let mut object = Object::default();
     object.parse(message)?;
-    // The application can send JSON `null`, so it must be able to publish such a dead letter again.
+    // `content` refuses a JSON payload of `null`, which clients may not publish. The application may, so a
+    // dead letter can have that payload. Accept it here, so that the application can publish the dead letter
+    // again.
     let is_null = object.text(Property::Data) == Some("null")
         && object.string(Property::DataType)?.and_then(|name| kind_from_name(&name))
             == Some(PayloadKind::Json);

@@ -191,7 +191,8 @@ impl<'a> Object<'a> {
         self.build_metadata(property, MetadataBuilder::default())
     }
 
-    /// Like `metadata`, with the limits of [`Metadata::delivered`].
+    /// Like `metadata`, for a message that a client receives. It has the higher size limits of
+    /// [`Metadata::delivered`], because the gateway adds entries to the metadata of a dead letter.
     pub(super) fn delivered_metadata(&self, property: Property) -> Result<Option<Metadata>, DecodeError> {
         self.build_metadata(property, MetadataBuilder::delivered())
     }

@@ -325,7 +325,8 @@ fn message(frame: &Bytes, data: schema::DataMessage) -> Result<ServerMessage, De
     Ok(ServerMessage::Message { message, sequence_id: data.sequence_id })
 }
 
-/// Checks that an id is not empty or too long. `property` names it in the error.
+/// Returns `id`, a client's id for an invocation or a stream, unless it is empty or too long. `property` is
+/// the name of its field, for the error.
 fn operation_id(id: String, property: &'static str) -> Result<String, DecodeError> {
     if id.is_empty() || id.len() > CLIENT_OPERATION_ID_BYTES_MAX {
         return Err(DecodeError::Property(property));

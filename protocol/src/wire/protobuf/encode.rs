@@ -217,6 +217,8 @@ fn stream_request(id: &StreamId, action: &StreamAction, ack_id: Option<AckId>) -
     }
 }
 
+/// Converts a message's stream id and its number in that stream to protobuf. The schema calls these a
+/// `StreamPosition`, which is unrelated to a position in the log.
 fn stream_position(part: &StreamPart) -> schema::StreamPosition {
     schema::StreamPosition {
         stream_id: part.stream_id.to_string(),

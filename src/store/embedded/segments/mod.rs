@@ -4,9 +4,10 @@
 //!   sealed, only read            active, written
 //! [0 .. 70,000) [70,000 .. 91,000) [91,000 ..
 //! ```
-//! A segment is sealed when it is full, when most of it has been trimmed, or when a commit to it has failed.
-//! Its file never changes after that, except that an empty segment is reused after a failed commit. While
-//! disk space is low, segments are sealed earlier (see `QueueState::should_roll` in `log/committer.rs`).
+//! A segment is sealed when it is full, when it has reached a minimum size and at least half of its records
+//! have been trimmed, or when a commit to it has failed. Its file never changes after that, except that an
+//! empty segment is reused after a failed commit. While disk space is low, segments are sealed earlier (see
+//! `QueueState::should_roll` in `log/committer.rs`).
 
 pub mod record_batch;
 pub mod segment;

@@ -36,6 +36,7 @@ pub enum BatchError {
     Checksum,
     #[error("the data is truncated")]
     Truncated,
+    /// A record in the batch can't be decoded. The text gives its offset and the reason.
     #[error("{0}")]
     Record(String),
 }

@@ -68,10 +68,17 @@ impl Failover {
         }
     }
 
-    /// Moves the main connection if a standby reaches more of the leaders of `streams`. `failing_for` is the
-    /// time since the failure was reported. Returns false if a leader is unreachable and no server does
-    /// better. In that case, also reconnects the standby if it is the only one and is on the same server as
-    /// the main connection: its URL may also lead to other servers.
+    /// Moves the main connection if a standby on another server reaches more of the leaders of `streams`.
+    /// `failing_for` is the time since the failure was reported. Returns true if no further comparison is
+    /// needed: the main connection reaches all leaders, is being moved, or is reconnecting or has reconnected
+    /// by itself.
+    ///
+    /// Returns false if a leader is unreachable and no other server does better. In that case, also
+    /// reconnects the standby if it is the only one and is on the same server as the main connection: the
+    /// standby's URL may also lead to other servers.
+    ///
+    /// Also returns false, without reconnecting anything, if a standby did better at first, but the main
+    /// connection reaches at least as many leaders when it is asked again.
     async fn compare(&self, streams: &[String], failing_for: Duration) -> bool {
         if self.main_client.connection_state() != State::Connected {
             // The main connection is already reconnecting, so there is nothing to move.

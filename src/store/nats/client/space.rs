@@ -88,7 +88,7 @@ struct State {
     is_rejecting: bool,
 }
 
-/// The owner of a storage limit.
+/// What a storage limit applies to: the NATS account, or one server.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Scope {
     Account,
@@ -197,7 +197,7 @@ impl SpaceTracker {
         self.state.lock().is_rejecting = is_rejecting;
     }
 
-    /// Returns the smallest limit, or `u64::MAX` if none is known.
+    /// Returns the size of the smallest storage limit, used or free, or `u64::MAX` if no limit is known.
     pub fn capacity(&self) -> u64 {
         self.state.lock().limits.values().map(|limit| limit.reported_usage.capacity).min().unwrap_or(u64::MAX)
     }

@@ -48,6 +48,7 @@ pub const COPY_OVERHEAD_BYTES: usize = 16 << 10;
 fn copy_overhead(body: &Body) -> usize {
     match body {
         Body::Published(_) | Body::Sent(_) => COPY_OVERHEAD_BYTES,
+        // A transaction with `advanced` publishes dead letters, which are such copies already.
         Body::Transaction(transaction) if transaction.advanced.is_none() => COPY_OVERHEAD_BYTES,
         _ => 0,
     }

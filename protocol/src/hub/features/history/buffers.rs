@@ -53,6 +53,7 @@ pub struct History {
     /// The groups in `empty`, ordered by the offset of their mark. Above `EMPTY_BYTES_MAX`, the first is
     /// forgotten.
     empty_queue: BTreeSet<(Offset, GroupName)>,
+    /// The size of the empty buffers, as counted against `EMPTY_BYTES_MAX`.
     empty_bytes: usize,
     pages: Pages,
     message_count: usize,
@@ -75,6 +76,7 @@ pub struct History {
     last_expiry: Time,
     /// The number of messages that were pruned to stay within `history_bytes_max`.
     pub(super) evicted_count: u64,
+    /// The work done since the last call of `take_steps`, in the scheduler's steps.
     steps_used: usize,
 }
 

@@ -69,7 +69,9 @@ pub struct Pages {
     /// The pages, oldest first. A page's key is greater than every item number in earlier pages, and at most
     /// the number of its own first item.
     pages: BTreeMap<u64, Arc<Page>>,
+    /// The number that the next item gets.
     next_number: u64,
+    /// The page id that was assigned last.
     last_id: u64,
     /// No message has a lower number. The search for the oldest message starts here, so that it does not pass
     /// the same marks of empty buffers each time.

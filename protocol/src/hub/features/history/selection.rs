@@ -22,7 +22,8 @@ pub struct Selected<'a> {
 
 /// Selects the messages that `plan` asks for. If they exceed its limits on number or size, keeps the newest.
 /// `views` has the history of each group at `time`, paired with true if the session is not in that group yet.
-/// Only the groups marked true contribute messages, but a gap in any group makes the result incomplete.
+/// Only the groups marked true contribute messages. But the result is marked incomplete if any group, marked
+/// or not, may have pruned a message that `plan` asks for.
 pub fn select<'a>(plan: &RewindPlan, views: &[(HistoryView<'a>, bool)], time: Time) -> Selected<'a> {
     let visited = std::cell::Cell::new(0);
     let mut is_complete = views.len() >= plan.group_count as usize;

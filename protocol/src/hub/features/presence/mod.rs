@@ -132,7 +132,8 @@ impl Presence {
         }
     }
 
-    /// Queues a notification for the watchers of `group`.
+    /// Queues a notification for the watchers of `group`. For a join or a leave, `members` is the group's
+    /// number of members afterwards, if this shard knows it.
     fn push_for_message(
         &mut self,
         ctx: &ApplyContext,

@@ -21,6 +21,7 @@ type Place = (u16, NotificationKey);
 #[derive(Debug, Default)]
 pub struct Queue {
     by_number: BTreeMap<u64, Entry>,
+    /// The number under which each notification is stored in `by_number`.
     numbers: BTreeMap<Place, u64>,
     next_number: u64,
     bytes: usize,

@@ -66,7 +66,8 @@ struct Progress {
     since: Option<Time>,
     /// For [`PageStart::Last`], the number of messages that the backward search must still find. Otherwise 0.
     left_to_find: u32,
-    /// The last offset of the listing.
+    /// The last offset that the listing may include. It is `u64::MAX`, except that a listing which begins
+    /// with `PageStart::Last` sets it to the newest offset at that time.
     until: Offset,
 }
 
@@ -103,7 +104,9 @@ pub struct HistoryPage {
     pub messages: Vec<(Message, Time)>,
     /// The position right before the oldest message that is kept.
     pub first: Position,
-    /// The position up to which the listing reaches once all its pages have been read.
+    /// The end of the listing as of this page: the position of the newest record that had been applied when
+    /// the page was started. A later page may have a later end, except in a listing that began with
+    /// `PageStart::Last`, whose end is fixed by its first page.
     pub end: Position,
     /// The start of the next page, or `None` if this page is the last.
     pub next: Option<Cursor>,

@@ -40,6 +40,7 @@ pub struct Buffer {
 /// The part of the log that may have waiting messages which are not in memory.
 #[derive(Debug)]
 struct Gap {
+    /// The first place in the log that belongs to the gap. There need not be a message at it.
     start: MessageRef,
     /// Set if a message is known to be at `start`: the time at which it was published.
     published_at: Option<Time>,

@@ -7,6 +7,7 @@ use crate::wire::{GroupName, Metadata, SubscriptionName};
 #[derive(Debug, Clone, Copy)]
 pub struct DeadLetter<'a> {
     pub message: &'a QueuedMessage,
+    /// The number of times that the message was delivered to a worker.
     pub attempts: u32,
     pub reason: DeadReason,
 }

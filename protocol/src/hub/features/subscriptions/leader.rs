@@ -34,7 +34,7 @@ const BACKLOG_CHECK_BYTES: u64 = 64 << 10;
 /// The leader's state for all subscriptions of a hub. It is derived from the fold.
 #[derive(Debug)]
 pub struct Leader {
-    /// The state for each subscription, by the subscription's id.
+    /// The state for each subscription, by the subscription's id: the offset of the record that created it.
     entries: BTreeMap<Offset, LeaderEntry>,
     /// The subscriptions for which something has changed since they were last planned.
     changed: BTreeSet<Offset>,
@@ -157,6 +157,8 @@ impl Leader {
                 buffer.prune(subscription);
                 let fits = has_spare_memory(ctx.budget)
                     && buffer.bytes() + message.memory_bytes() <= buffer_bytes_max(subscriptions);
+                // Even without enough memory, keep a message if the buffer is empty and a worker can take the
+                // message now.
                 let is_awaited = || {
                     buffer.bytes() == 0
                         && subscription.openable_count() > 0

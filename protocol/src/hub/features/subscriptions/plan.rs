@@ -1,5 +1,5 @@
-//! Decides the leader's next record for a subscription. The decision depends only on the fold, the buffered
-//! messages and the time, so a new leader needs no handover.
+//! Decides the leader's next record for a subscription. The decision uses the fold, the time, and state that
+//! any leader builds for itself, such as the buffered messages. So a new leader needs no handover.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,9 @@ use crate::wire::limits::TRANSACTION_MESSAGES_MAX;
 pub const LEADER_RECORD_BYTES_MAX: usize = 256 << 10;
 /// The approximate encoded size of a dead letter without its payload, metadata and group, in bytes.
 const DEAD_LETTER_BYTES: usize = 128;
-/// The backlog limit divided by this is the room for the records of leases, without their messages' content.
+/// While messages are leased, a backlog may exceed `backlog_bytes_max` by their size, plus
+/// `backlog_bytes_max` divided by this number. The second amount allows for the other bytes of the records
+/// that lease them. See `skip_above_bytes`.
 const LEASE_ROOM_DIVISOR: u64 = 16;
 
 /// Determines the work that is due for one subscription.
@@ -33,7 +35,7 @@ pub struct Planner<'a> {
     /// No lease expires before this time.
     grace_end: Time,
     /// The messages before this offset must be dropped to bring the backlog within `backlog_bytes_max`. It is
-    /// 0 unless the subscription has `BacklogPolicy::Skip` and exceeds that limit.
+    /// 0 unless the subscription has `BacklogPolicy::Skip` and its backlog is larger than `skip_above_bytes`.
     skip_before: Offset,
 }
 
@@ -118,6 +120,8 @@ impl<'a> Planner<'a> {
         self.buffer.cursor_after(waiting.count(), self.subscription)
     }
 
+    /// Builds the body of an `Advanced` record that removes the messages in `ended` from the subscription,
+    /// and moves its cursor as far as possible. The record expires no leases.
     fn advanced(&self, ended: Vec<MessageRef>) -> Box<Advanced> {
         let (subscription, previous) = (self.subscription.name().clone(), self.subscription.previous());
         let cursor = self.cursor_after(ended.iter().copied());
@@ -268,8 +272,10 @@ impl<'a> Planner<'a> {
 
 /// Returns the size of the backlog above which the policy `skip` drops messages, in bytes.
 ///
-/// A lease writes its message to the log again. Without room for that, delivering the oldest message of a
-/// full backlog would be what drops it, and workers could complete nothing.
+/// That size is `backlog_bytes_max` plus an allowance for leased messages, because the `Assigned` record that
+/// leases a message writes it to the log again. Without the allowance, delivering the oldest message of a
+/// full backlog would take the backlog over its limit. That very message would then be dropped, and workers
+/// could complete nothing.
 fn skip_above_bytes(subscription: &Subscription) -> u64 {
     let limit = subscription.settings().backlog_bytes_max;
     let leases = subscription.open().filter(|open| open.is_leased());

@@ -146,6 +146,7 @@ impl Pulls {
 }
 
 impl Pull {
+    /// Proposes the pull's `Leave` record, if its wait has ended and its `Join` record has taken effect.
     fn leave_if_ended(&self, ctx: &mut LiveContext) {
         if let (Some(worker), None) = (self.worker, self.deadline) {
             let leave = WorkerChange::Leave { subscription: self.subscription.clone(), worker };

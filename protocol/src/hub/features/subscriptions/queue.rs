@@ -322,7 +322,8 @@ impl Subscription {
             if message >= self.cursor {
                 self.take_waiting(message);
             } else if !self.close(message) {
-                // Its worker completed it while the leader's record was in flight.
+                // The message is no longer open: its worker completed it while the leader's record was in
+                // flight.
                 continue;
             }
             *if is_dead_lettered { &mut self.counts.dead_lettered } else { &mut self.counts.skipped } += 1;

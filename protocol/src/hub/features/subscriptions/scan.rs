@@ -13,7 +13,7 @@ use crate::log::{MessageRef, Offset, OffsetRange, QueuedMessage, Record, Time};
 /// correct however the hub changes meanwhile.
 #[derive(Debug)]
 pub struct LogScan {
-    /// The id of the subscription.
+    /// The subscription's id: the offset of the record that created it.
     pub(super) subscription: Offset,
     patterns: Patterns,
     /// The open messages to look for, or `None` to collect waiting messages.
@@ -91,7 +91,8 @@ impl LogScan {
         !self.is_complete()
     }
 
-    /// Returns false if the driver has stopped early, because the log could not be read.
+    /// Returns true once the scan has read through `last`, or has stopped at a message that did not fit. The
+    /// driver returns an incomplete scan only if the log could not be read.
     pub(super) fn is_complete(&self) -> bool {
         self.next_published_at.is_some() || self.next.offset > self.last
     }

@@ -28,11 +28,13 @@ const WORKER_BYTES: usize = 160;
 pub struct Subscriptions {
     by_id: BTreeMap<Offset, Subscription>,
     ids: BTreeMap<SubscriptionName, Offset>,
+    /// Finds the subscriptions whose patterns may match a group's name.
     index: PrefixIndex,
     reserved_bytes: usize,
     worker_count: usize,
     last_record: RecordEffects,
-    /// The work since the last call of `take_steps`.
+    /// The work of matching group names against patterns since the last call of `take_steps`, in the
+    /// scheduler's steps.
     steps: usize,
 }
 
@@ -41,7 +43,8 @@ pub struct Subscriptions {
 pub struct RecordEffects {
     /// The subscriptions that it has created, deleted or changed in any way. One may be listed repeatedly.
     pub changed: Vec<Offset>,
-    /// The messages that it has added: the subscription, and the message's index in the record.
+    /// The messages that the record has added to subscriptions. Each entry is a subscription's id and the
+    /// message's index in the record.
     pub received: Vec<(Offset, u32)>,
     /// For an `Assigned` record, the worker that each message was leased to, in order. If the list is shorter
     /// than the record's messages, the remaining messages were not leased.
@@ -287,7 +290,9 @@ impl Subscriptions {
         self.worker_count = self.iter().map(|subscription| subscription.workers.len()).sum();
     }
 
-    /// Checks that the leader has planned a record from the subscription's current state (R14).
+    /// Checks that the subscription exists, and that `previous`, which a record of the leader names, is still
+    /// its `Subscription::previous`. If it is not, the leader planned the record from an outdated state, and
+    /// the record must be ignored (R14).
     fn check_previous(&self, name: &SubscriptionName, previous: Offset) -> Result<(), IgnoreReason> {
         let is_current = self.get(name).is_some_and(|subscription| subscription.previous() == previous);
         if is_current { Ok(()) } else { Err(IgnoreReason::ConditionFailed) }

@@ -41,6 +41,7 @@ impl Load {
 }
 
 impl Workers {
+    /// Restores the workers without their leases. The caller must add those with `add_lease`.
     pub fn restore(queue: &[Worker]) -> Self {
         let sessions = queue.iter().filter_map(|worker| worker.connection_id.clone()).collect();
         Self { queue: queue.iter().cloned().collect(), sessions, loads: BTreeMap::new() }
@@ -87,6 +88,7 @@ impl Workers {
     }
 
     /// Moves the workers that have got a message to the back of the queue, and removes the pulls among them.
+    /// `served` has their ids, the offsets of their `Join` records.
     pub fn mark_served(&mut self, served: impl Iterator<Item = Offset>) {
         for joined in served {
             let index = self.queue.iter().position(|worker| worker.joined == joined);
@@ -122,7 +124,10 @@ impl Workers {
 #[derive(Debug)]
 pub struct Picker<'a> {
     loads: &'a BTreeMap<ConnectionId, Load>,
+    /// The workers that `pick` has not tried yet, in queue order.
     unserved: vec_deque::Iter<'a, Worker>,
+    /// The workers that `pick` has chosen, each with its load including the messages it was chosen for. They
+    /// get further turns once `unserved` is exhausted.
     served: VecDeque<(&'a Worker, Load)>,
 }
 

@@ -60,8 +60,8 @@ impl Connector {
             .acknowledge(Acknowledge::Processed)
             .stop_on_session_loss()
             .reconnect_timeout(Duration::from_secs(self.retry_seconds.into()))
-            // This limit is a number of retries. The client slows down to one retry a second, so it retries a
-            // request for about `retry_seconds`.
+            // `retries_max` takes a number of retries, not a time. The client slows down to one retry a
+            // second, so it retries a request for about `retry_seconds`.
             .retries_max(self.retry_seconds)
             .max_outstanding(OUTSTANDING_MAX)
             // The gateway's maximum message size is not known here, so leave that check to the gateway.
@@ -106,8 +106,10 @@ impl Connector {
 /// Turns events into notices for the user, with one notice for each series of retries.
 #[derive(Default)]
 pub struct Notices {
+    /// True if the user has been told that the client is trying to connect or resume, and it has not
+    /// succeeded yet. Further failed attempts get no notice.
     is_connecting: bool,
-    /// The error of the last request that was retried.
+    /// The error message of the last request that was retried. A retry after the same message gets no notice.
     last_refusal: String,
 }
 

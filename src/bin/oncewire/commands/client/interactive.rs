@@ -26,8 +26,8 @@ use super::runner::{self, OnSignal};
 use super::target::ConnectionArgs;
 use crate::failure::{Failure, print, usage_failure};
 
-/// The maximum number of received messages that are printed ahead of a request's ack. Without this limit, a
-/// flood of messages could keep the ack from ever being printed.
+/// Before a request's outcome is printed, the messages that have already arrived are printed, up to this
+/// many. Without this limit, a flood of messages could keep the outcome from ever being printed.
 const MESSAGES_BEFORE_ACK_MAX: usize = 100;
 
 /// Arguments of `client`.
@@ -107,13 +107,15 @@ struct Repl {
     printer: Option<Box<dyn ExternalPrinter>>,
     /// The next ack id. It is higher than all earlier ones, including those that the user has chosen.
     next_ack_id: AckId,
+    /// The requests that have been sent and have no outcome yet. Each future yields a `Step::Outcome`.
     pending: FuturesUnordered<BoxFuture<'static, Step>>,
     /// The groups that the user has joined and not left. If the session is lost, the next one joins them.
     groups: BTreeSet<GroupName>,
     notices: Notices,
     report_sender: mpsc::UnboundedSender<Report>,
-    /// The channel is unbounded, but can't grow forever. While the main loop is blocked in printing, it
-    /// acknowledges no messages, so the gateway ends the session once the session's outbox is full.
+    /// Receives the events and frames from the client's callbacks. The channel is unbounded, but can't grow
+    /// forever. While the main loop is blocked in printing, it acknowledges no messages, so the gateway ends
+    /// the session once the session's outbox is full.
     reports: mpsc::UnboundedReceiver<Report>,
 }
 

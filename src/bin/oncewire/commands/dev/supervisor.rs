@@ -32,8 +32,9 @@ const START_INTERVAL_MIN: Duration = Duration::from_millis(300);
 /// The supervisor gives up after this many children in a row are killed before they are ready.
 const FAILED_STARTS_MAX: u32 = 5;
 
-/// Runs child processes until one exits, and returns its exit code. Returns 0 if a stop signal arrives
-/// between two children.
+/// Runs the gateway in a child process, and starts a new child whenever SIGKILL ends one. Returns the exit
+/// code of the first child that exits by itself. Returns 0 if a stop signal arrives between two children, or
+/// ends a child that has not installed its signal handlers yet.
 ///
 /// `build_command` builds the command from the listen addresses of the last child that became ready, if any.
 ///

@@ -54,8 +54,8 @@ pub(super) async fn in_nats(config: &Config, hub_filter: Option<&HubName>) -> Re
     finish(&results)
 }
 
-/// Prints the sums of a hub's delivery audit. Returns false if they do not balance, or the hub could not be
-/// folded.
+/// Prints the sums of a hub's delivery audit. `shards` is the result of folding the hub. Returns false if the
+/// fold failed or the sums do not balance.
 fn print_audit(hub: &HubName, shards: anyhow::Result<Vec<Shard>>) -> Result<bool, Failure> {
     let (is_ok, text) = match shards.map(|shards| (DeliveryAudit::of_shards(&shards), shards)) {
         Err(error) => (false, format!("can't be read: {error}")),

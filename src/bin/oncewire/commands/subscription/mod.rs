@@ -166,14 +166,26 @@ struct Subscription {
     name: String,
     #[serde(flatten)]
     settings: Settings,
+    /// The position (`EPOCH.REVISION`) up to which all messages have been completed, dead-lettered or
+    /// skipped.
     position: String,
+    /// The number of messages that no worker has received yet, not counting those that were published before
+    /// the subscription was created.
     waiting: u64,
+    /// The number of messages that are leased, wait for their next attempt, or are about to be published as
+    /// dead letters.
     outstanding: u64,
+    /// The total of messages that workers have completed.
     completed: u64,
+    /// The total of deliveries other than a message's first.
     redelivered: u64,
+    /// The total of messages that were published to the dead-letter group.
     dead_lettered: u64,
+    /// The total of messages that were dropped without being completed or published as dead letters.
     skipped: u64,
+    /// The number of subscribed sessions and waiting pulls.
     workers: u64,
+    /// The approximate size of the hub's log from `position` on.
     backlog_bytes: u64,
 }
 

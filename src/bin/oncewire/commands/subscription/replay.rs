@@ -80,6 +80,7 @@ struct Delivery {
 #[derive(Serialize)]
 struct Transaction<'a> {
     messages: [Message<'a>; 1],
+    /// The settlement that completes the dead letter.
     settle: [serde_json::Value; 1],
 }
 
@@ -92,9 +93,9 @@ struct Message<'a> {
     metadata: BTreeMap<&'a str, &'a str>,
 }
 
-/// Replays dead letters and prints their number. `backlog` is the number of messages in the subscription at
-/// the start. Without `--count`, at most that many are replayed. Otherwise the command would never end if
-/// replayed messages kept coming back as dead letters.
+/// Replays dead letters and prints their number. `backlog` is the number of waiting and outstanding messages
+/// that the subscription reported at the start. It is the default for `--count`, so that the command ends
+/// even if replayed messages keep coming back as dead letters.
 pub async fn run(client: &RestClient, args: &ReplayArgs, backlog: u64) -> Result<(), Failure> {
     let (mut replayed, mut outcome) = (0, Ok(true));
     while replayed < args.count.unwrap_or(backlog) && matches!(outcome, Ok(true)) {
