@@ -25,8 +25,8 @@ const SCAN_COPIES_MAX: usize = 4096;
 const DELETE_PAGES_MAX: usize = 4096;
 /// The approximate size of a request in a page, in bytes.
 const REQUEST_BYTES: usize = 36;
-/// The longest delay between rounds under *storage pressure*, that is, while the store is short of space. In
-/// milliseconds.
+/// The limit on `idle_delay_ms` and `retry_ms` under *storage pressure*, that is, while the store is short of
+/// space. In milliseconds.
 const PRESSURE_DELAY_MS: u64 = 1000;
 /// In a shared log, rounds are `shared_pause_ms` apart, so that the other gateways can read records before
 /// they are trimmed. While storage is full, that pause is divided by this number. No publishes are stored

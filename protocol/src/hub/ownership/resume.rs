@@ -29,7 +29,8 @@ use crate::log::{Body, SessionIdentity};
 use crate::session::Phase;
 use crate::wire::{ConnectionId, Subprotocol};
 
-/// Resumes a session. If this boot already holds it, the socket is attached without waiting for an append.
+/// Resumes a session. If this boot already holds it, the socket is attached without waiting for an append,
+/// unless the log is shared and the resume names a sequence id that this gateway does not know.
 /// Otherwise the socket waits until its `Attached` record has been applied. An invalid resume is refused. A
 /// client that keeps resuming without acknowledging a message gets `TooEarly`, and its socket must wait
 /// before it tries again.

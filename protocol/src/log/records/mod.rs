@@ -334,7 +334,8 @@ pub enum Body {
     },
     /// An event handler has answered an invocation.
     Invoked(Invoked),
-    /// A client or the application publishes several messages, all or nothing.
+    /// A client or the application publishes messages, acknowledges their input or settles leases, all or
+    /// nothing. The leader also uses this record to publish a subscription's dead letters.
     Transaction(Transaction),
     /// The application deletes a group's history.
     HistoryDeleted(GroupName),
@@ -373,7 +374,8 @@ pub enum ReserveClass {
     /// worker. Without these records, a backlog that fills the log could never shrink.
     Worker,
     /// May use all of the reserve. Such a record starts a gateway, ends or moves sessions, ends a stream,
-    /// revokes a permission, changes the hub's level, rules or producers, or frees space.
+    /// revokes a permission, changes the hub's level, rules, producers or subscriptions, reports confirmed
+    /// acks, or frees space.
     Essential,
     /// Exempt from the log's size limit. Such a record changes which gateways share the log. Without it, the
     /// hub might never again get a leader to trim the log.
@@ -450,7 +452,7 @@ impl Body {
     }
 
     /// Returns the number of messages and their bytes of payload and metadata, if a client or the application
-    /// publishes with this record. Returns `None` for other records.
+    /// publishes with this record, or if it is any other transaction. Returns `None` for other records.
     #[inline]
     pub fn published(&self) -> Option<(usize, usize)> {
         match self {

@@ -23,7 +23,8 @@ pub struct Selected<'a> {
 /// Selects the messages that `plan` asks for. If they exceed its limits on number or size, keeps the newest.
 /// `views` has the history of each group at `time`, paired with true if the session is not in that group yet.
 /// Only the groups marked true contribute messages. But the result is marked incomplete if any group, marked
-/// or not, may have pruned a message that `plan` asks for.
+/// or not, may have pruned a message that `plan` asks for. `RewindStart::Last` asks only for messages that
+/// the group's rule would keep, so for it, only pruning by the hub's byte limit counts.
 pub fn select<'a>(plan: &RewindPlan, views: &[(HistoryView<'a>, bool)], time: Time) -> Selected<'a> {
     let visited = std::cell::Cell::new(0);
     let mut is_complete = views.len() >= plan.group_count as usize;

@@ -29,7 +29,8 @@ use crate::wire::{ConnectionId, GroupName, Outcome, SubscriptionName};
 const SUBSCRIPTION_BYTES: usize = 1_024;
 /// The approximate memory of an open message, in bytes.
 const OPEN_MESSAGE_BYTES: usize = 200;
-/// The approximate ratio of a pattern's memory, including its parsed form and the index, to its length.
+/// The approximate ratio of a group pattern's memory to the length of its text. The memory includes the
+/// parsed pattern, and its entry in the `PrefixIndex` that finds subscriptions by group name.
 const PATTERN_SIZE_FACTOR: usize = 8;
 
 /// The parsed patterns of a subscription's groups.
