@@ -139,7 +139,7 @@ pub struct PageReader {
     /// The last offset of this page. The first call of `plan` sets it, so that new records can't keep the
     /// page from ending.
     end: Option<Offset>,
-    /// The offset right before the oldest message that is kept, as of the last call of `plan`.
+    /// The offset right before the oldest message that is kept: the highest that any call of `plan` has seen.
     first: Offset,
     /// The store is known to have trimmed the records before this offset.
     trimmed_before: Offset,
@@ -233,8 +233,11 @@ impl PageReader {
         let counts = |buffer: &&HistoryView| log_start.is_none() || buffer.messages().next().is_some();
         let buffer_first = buffer.as_ref().filter(counts).map(HistoryView::first);
         let firsts = log_start.map(before).into_iter().chain(buffer_first);
-        self.first = firsts.min().unwrap_or_default();
-        let compacted = PageError::Compacted(Position::new(self.epoch, self.first));
+        let first = firsts.min().unwrap_or_default();
+        // If the retention period grows during the page, expired records become readable again. The page may
+        // already have passed over them, so it must not report them as kept.
+        self.first = self.first.max(first);
+        let compacted = PageError::Compacted(Position::new(self.epoch, first));
         let applied = state.applied().unwrap_or_default();
         if self.required_offset > applied {
             return Err(compacted);
