@@ -44,6 +44,10 @@ pub fn on_attached(ctx: &mut LiveContext, key: SessionKey, previous_holder: Opti
     } else if let Some(previous_holder) = previous_holder.filter(|holder| *holder != ctx.boot) {
         outbox.start_resume_check(!ctx.role.is_concurrent_with(previous_holder));
     }
+    if is_held_here {
+        // The socket may have acknowledged messages from the previous holder before they were applied here.
+        outbox.apply_early_ack();
+    }
     if session.ownership.holder == previous_holder {
         return;
     }

@@ -185,6 +185,9 @@ pub struct Outbox {
     /// The *resume check*, which detects a rollback from the client's first sequence ack after a restart or a
     /// move (R12). Set while that ack is awaited.
     resume_check: Option<Box<ResumeCheck>>,
+    /// The attached socket's latest sequence ack of an id that was not assigned here yet. The client may have
+    /// received that id from a gateway that is further ahead in the log.
+    early_ack: Option<SequenceId>,
 }
 
 impl Outbox {
@@ -219,6 +222,7 @@ impl Outbox {
             charge: MemoryCharge::default(),
             observers: None,
             resume_check: None,
+            early_ack: None,
         }
     }
 
@@ -473,6 +477,7 @@ impl Outbox {
         self.replies_sent = 0;
         self.reply_bytes = 0;
         self.unanswered_pings = 0;
+        self.early_ack = None;
         self.closing = None;
         self.update_charge();
         let wakers = [self.writer_waker.take(), self.reader_waker.take(), self.blocked_writer_waker.take()];
@@ -576,13 +581,28 @@ impl Outbox {
         }
     }
 
+    /// Handles a sequence ack that arrived before this gateway had applied the acknowledged messages, if it
+    /// has applied them now (R14). Call it when the log attaches the session to this gateway.
+    pub fn apply_early_ack(&mut self) {
+        if let Some(id) = self.early_ack
+            && self.may_have_sent(id)
+        {
+            self.early_ack = None;
+            self.sequence_ack(self.attach_id, id);
+        }
+    }
+
     // Methods called by the socket.
 
     /// Checks a sequence ack from this socket before it is handled. Returns false if it is the first ack
     /// after a restart or a move, and has an id that the client can't have received from this log (R12). An
-    /// ack that passes ends the resume check and wakes the writer.
+    /// ack that passes ends the resume check and wakes the writer. An id that is not assigned yet is kept for
+    /// [`Outbox::apply_early_ack`].
     pub fn check_sequence_ack(&mut self, attach_id: AttachId, id: SequenceId) -> bool {
         let is_current = self.is_current(attach_id);
+        if is_current && id > self.ids.last() {
+            self.early_ack = Some(id);
+        }
         let Some(check) = self.resume_check.as_mut().filter(|_| is_current) else { return true };
         if !check.accepts(id) {
             return false;
