@@ -89,8 +89,8 @@ pub struct Queue {
     /// The counter of each shard's first record since the settings were changed. Once that is resolved, the
     /// shard knows the settings.
     first_counters: BTreeMap<Proposer, u64>,
-    /// The messages that a shard has let pass although it knew the settings.
-    admitted: BTreeMap<MessageRef, Proposer>,
+    /// The messages that a shard has let pass although it knew the settings, with their records' counters.
+    admitted: BTreeMap<MessageRef, (Proposer, u64)>,
 }
 
 /// Returns true if a group's name matches a pattern. The only wildcard in these tests is a final `?`.
@@ -602,10 +602,14 @@ impl Queue {
         let limit = self.settings.backlog_max.filter(|_| knows_settings && can_be_refused);
         let messages: Vec<_> = messages.iter().filter(|message| self.takes(&message.group)).collect();
         if let Some(limit) = limit.filter(|_| !messages.is_empty()) {
-            let own = self.admitted.values().filter(|by| **by == proposer).count() as u64;
+            self.admitted.extend(messages.iter().map(|message| (message.origin, (proposer, key.counter))));
+            // A shard admits records in the order of their counters, but a retried append can land after a
+            // later one. So check the record that was admitted last, which need not be this one.
+            let counters = self.admitted.values().filter(|it| it.0 == proposer).map(|it| it.1);
+            let last = counters.clone().fold(key.counter, u64::max);
+            let own = counters.filter(|counter| *counter < last).count() as u64;
             ensure(own < limit, "a publish has passed a full backlog")?;
             events.extend((own + 1 == limit).then_some(Event::BacklogFilled));
-            self.admitted.extend(messages.iter().map(|message| (message.origin, proposer)));
         }
         for message in messages {
             if self.is_read() {
