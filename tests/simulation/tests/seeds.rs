@@ -60,6 +60,22 @@ fn a_resume_may_be_accepted_in_the_turn_that_applies_the_end_of_its_session() {
     assert_eq!(failure.map(|failure| failure.to_string()), None);
 }
 
+#[test]
+fn a_lagging_gateway_keeps_a_sequence_ack_until_it_has_applied_the_messages() {
+    for seed in [4_055, 4_755] {
+        let failure = run(CLUSTER_SEEDS_FROM + LEVEL_5_SEEDS_FROM + seed, Trace::default()).failure;
+        assert_eq!(failure.map(|failure| failure.to_string()), None, "{seed}");
+    }
+}
+
+#[test]
+fn a_page_does_not_report_messages_as_kept_that_it_passed_over_before_the_retention_grew() {
+    for seed in [7_985, 8_088] {
+        let failure = run(CLUSTER_SEEDS_FROM + LEVEL_5_SEEDS_FROM + seed, Trace::default()).failure;
+        assert_eq!(failure.map(|failure| failure.to_string()), None, "{seed}");
+    }
+}
+
 fn run_worker(next: &AtomicUsize, total: &Mutex<Total>) {
     let seeds: Vec<u64> = RANGES.iter().flat_map(|&(first, count)| first..first + count).collect();
     while let Some(&seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed)) {
