@@ -202,19 +202,29 @@ async fn a_retained_log_is_readable_on_a_full_disk_and_never_fills_it() {
 #[ignore = "needs root, to mount a file system"]
 async fn a_worker_drains_a_backlog_on_a_full_disk() {
     let disk = SmallDisk::mount();
+    // Leave so little space that the disk is full before the backlog reaches its own limit.
+    std::fs::write(disk.ballast(), vec![1; 12 << 20]).unwrap();
     let data_dir = disk.0.path().join("data");
     let gateway = GatewayProcess::start_on(None, "disk", &["--data-dir", data_dir.to_str().unwrap()]).await;
     let api = Api::new([gateway.address]);
     api.create("jobs", json!({"groups": ["jobs"]})).await;
     api.publish("jobs", &["a", "b", "c"]).await;
-    let mut publisher = gateway.reliable("p").await.unwrap();
+    let mut publishers = Vec::new();
+    for bytes in [100_000, 5_000, 100] {
+        publishers.push((gateway.reliable("p").await.unwrap(), bytes));
+    }
 
-    // Leave three quarters of the reserve, which is 4 MiB until the gateway next measures its own files.
-    let gap = disk.0.path().join("gap");
-    std::fs::write(&gap, vec![1; 3 << 20]).unwrap();
-    std::fs::write(disk.ballast(), vec![1; 16 << 20]).unwrap_err();
-    std::fs::remove_file(gap).unwrap();
-    publish_until(&mut publisher, 1, false).await;
+    // The waiting messages keep the log from being trimmed. Fill it until even a small record is refused.
+    // Each size has its own session, because a session refuses further publishes until one is retried.
+    for (mut publisher, bytes) in publishers {
+        for ack_id in 1.. {
+            let ack = publisher.request_ack(publish("g", ack_id, &"x".repeat(bytes))).await;
+            if ack["success"] == false {
+                assert!(!ack.to_string().contains("subscription"), "{ack}");
+                break;
+            }
+        }
+    }
 
     for text in ["a", "b", "c"] {
         let message = api.take_one("jobs").await;
