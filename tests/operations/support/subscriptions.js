@@ -29,7 +29,7 @@ export class Worker {
 
   /** Waits for the next delivery, settles it, and returns its message. */
   async settleNext(outcome, options) {
-    const message = await until("a delivery", () => this.client.of("message")[this.#settled]);
+    const message = await until("a delivery", () => this.client.of("message").filter(({ delivery }) => delivery)[this.#settled]);
     this.#settled++;
     await this.#request({ type: "settle", delivery: message.delivery.id, outcome, ...options });
     return message;

@@ -269,6 +269,10 @@ fn model_fold(log: &Log) -> Outcome {
         refused.extend(request.filter(|_| body.refusal().is_some()).map(|request| request.digest));
         let name = body.connection_id().map(ToString::to_string).unwrap_or_default();
         let is_guarded = match body {
+            // A transaction that can only settle leases is exempt.
+            Body::Transaction(settling) if settling.items.is_empty() && settling.sequence_id.is_none() => {
+                false
+            }
             Body::Published(_) | Body::Transaction(_) | Body::Handled { .. } => {
                 hub.rules.retry_guard_seconds > 0
             }
