@@ -81,7 +81,8 @@ describe("streams", { concurrency: 3 }, () => {
       const deployment = await Deployment.start(t, gatewayCount);
       const route = await deployment.route();
       const subscriber = await receiver(t, route, { token: { groups: ["answers", "end"] } });
-      await route.cutAtRandom(0, 4_000);
+      // The SDK acknowledges once a second. A socket must outlast the redelivery of a second's messages.
+      await route.cutAtRandom(0, IS_FULL_SIZE ? 60_000 : 4_000);
       await route.proxy.strike("cut_rst");
       // A stream of three parts has more than this many bytes in each direction.
       const cuts = Object.entries({ [UP]: 420, [DOWN]: 280 }).flatMap(([direction, bytes]) =>
