@@ -1,4 +1,4 @@
-//! What the client saves, and that nothing happens before it is saved.
+//! The client's saved state. Nothing is sent or acknowledged before it is saved.
 
 use std::io;
 use std::sync::Arc;

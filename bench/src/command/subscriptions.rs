@@ -77,7 +77,7 @@ enum Store {
     Nats,
 }
 
-/// What a rate is measured on.
+/// The operation whose rate is measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Load {
     Publishes,

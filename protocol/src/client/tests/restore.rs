@@ -1,4 +1,4 @@
-//! What a client needs to outlive its process: a saved state, acks after processing, and exact outcomes.
+//! A client that outlives its process: the saved state, acks after processing, and exact outcomes.
 
 use super::*;
 use crate::client::{INPUT_ACK_ID_BASE, Recovery, SavedState};

@@ -1,4 +1,4 @@
-//! What a subscription asks of its hub: that it stays open, keeps its log, and survives errors of the store.
+//! A hub with a subscription stays open, keeps its log, and survives errors of the store.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
