@@ -1,6 +1,6 @@
 //! The baseline: a minimal server that the gateway is measured against.
 //!
-//! It uses one thread, and epoll without a library. Each publish is encoded once. For each subscriber, the
+//! It uses one thread, and no async runtime. Each publish is encoded once. For each subscriber, the
 //! frame header, the sequence id and that body are copied into a reused buffer and sent with one nonblocking
 //! write. All publishes of one read share that write. It has no queue, log, redelivery or token check, and
 //! parses only what the load generator sends. Sequence acks are read and ignored.
@@ -11,13 +11,12 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use memchr::memmem;
-use rustix::net::SocketFlags;
 use slab::Slab;
 
 use crate::frame::{self, Opcode, Sender};
 use crate::handshake;
 use crate::message::GROUP;
-use crate::poll::{Poller, ReadBuffer, Received, is_peer_gone};
+use crate::poll::{Poller, ReadBuffer, Ready, Received, is_peer_gone};
 use crate::token;
 
 /// Run the baseline server. It prints its connection string, and serves until the first error.
@@ -56,7 +55,7 @@ pub fn serve(listener: TcpListener) -> Result<Infallible> {
     let poller = Poller::new()?;
     poller.add(&listener, LISTENER)?;
     let mut baseline = Baseline {
-        listener,
+        listener: mio::net::TcpListener::from_std(listener),
         poller,
         connections: Slab::new(),
         buffer: ReadBuffer::new(),
@@ -66,10 +65,10 @@ pub fn serve(listener: TcpListener) -> Result<Infallible> {
     let mut ready = Vec::new();
     loop {
         baseline.poller.wait(None, &mut ready)?;
-        for &token in &ready {
-            match token {
+        for &event in &ready {
+            match event.token {
                 LISTENER => baseline.accept()?,
-                key => baseline.read(key)?,
+                _ => baseline.read(event)?,
             }
         }
     }
@@ -78,7 +77,7 @@ pub fn serve(listener: TcpListener) -> Result<Infallible> {
 const LISTENER: usize = usize::MAX;
 
 struct Baseline {
-    listener: TcpListener,
+    listener: mio::net::TcpListener,
     poller: Poller,
     connections: Slab<Connection>,
     buffer: ReadBuffer,
@@ -112,11 +111,10 @@ struct Batch {
 impl Baseline {
     fn accept(&mut self) -> Result<()> {
         loop {
-            let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
-            let socket = match rustix::net::accept_with(&self.listener, flags) {
-                Ok(socket) => TcpStream::from(socket),
-                Err(rustix::io::Errno::AGAIN) => return Ok(()),
-                Err(rustix::io::Errno::CONNABORTED) => continue,
+            let socket = match self.listener.accept() {
+                Ok((socket, _)) => TcpStream::from(socket),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
+                Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => continue,
                 Err(error) => return Err(error.into()),
             };
             socket.set_nodelay(true)?;
@@ -126,16 +124,18 @@ impl Baseline {
         }
     }
 
-    fn read(&mut self, key: usize) -> Result<()> {
+    fn read(&mut self, ready: Ready) -> Result<()> {
+        let key = ready.token;
         let connection = &mut self.connections[key];
-        let bytes = match self.buffer.receive(&connection.socket, &mut connection.remainder)? {
-            Received::Bytes(bytes) => bytes,
-            Received::Nothing => return Ok(()),
-            Received::Closed => {
-                self.connections.remove(key);
-                return Ok(());
-            }
-        };
+        let bytes =
+            match self.buffer.receive(&self.poller, ready, &connection.socket, &mut connection.remainder)? {
+                Received::Bytes(bytes) => bytes,
+                Received::Nothing => return Ok(()),
+                Received::Closed => {
+                    self.connections.remove(key);
+                    return Ok(());
+                }
+            };
         if matches!(connection.stage, Stage::Upgrading) {
             return connection.upgrade(bytes);
         }

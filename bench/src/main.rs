@@ -4,7 +4,7 @@
 //! measured on the same machine within the same minute. The main results are the server's CPU time per
 //! operation and its ratio to the baseline's, which depend less on other load than rates and latencies do.
 //!
-//! Linux only: it uses epoll, `/proc` and CPU affinity.
+//! Measuring needs Linux, for `/proc` and CPU affinity. On other systems, only the baseline server runs.
 
 mod baseline;
 mod command;
@@ -21,7 +21,7 @@ mod report;
 mod stats;
 mod token;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::{Parser, Subcommand};
 
 /// Benchmarks the gateway against a baseline: a minimal server that does the least possible work for the same
@@ -62,7 +62,12 @@ enum Command {
 }
 
 fn main() -> Result<()> {
-    match Cli::parse().command {
+    let command = Cli::parse().command;
+    ensure!(
+        cfg!(target_os = "linux") || matches!(command, Command::Baseline(_)),
+        "the benchmarks need Linux: they read CPU time and memory from /proc, and pin processes to cores"
+    );
+    match command {
         Command::Fanout(args) => command::fanout::run(&args),
         Command::Publish(args) => command::publish::run(&args),
         Command::Accept(args) => command::accept::run(&args),

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use rustix::process::{Pid, Resource, Signal, getrlimit, kill_process, setrlimit};
+#[cfg(target_os = "linux")]
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 use crate::endpoint::Endpoint;
@@ -129,6 +130,7 @@ impl Drop for ScratchDirectory {
 ///
 /// # Errors
 /// There is no such core, or this process may not use it.
+#[cfg(target_os = "linux")]
 pub fn pin(core: usize) -> Result<()> {
     let mut cores = CpuSet::new();
     if core >= CpuSet::MAX_CPU {
@@ -136,6 +138,12 @@ pub fn pin(core: usize) -> Result<()> {
     }
     cores.set(core);
     sched_setaffinity(None, &cores).with_context(|| format!("cannot use core {core}"))
+}
+
+/// Fails, because only Linux can pin a thread to a core.
+#[cfg(not(target_os = "linux"))]
+pub fn pin(core: usize) -> Result<()> {
+    bail!("cannot use core {core}: pinning needs Linux")
 }
 
 /// Raises the limit on open files to at least `count`, for this process and its future children.
@@ -156,9 +164,11 @@ pub fn allow_descriptors(count: u64) -> Result<()> {
 /// Spawns `command` on `core`. A child inherits its parent thread's affinity, so that is changed briefly.
 fn spawn_on(core: Option<usize>, command: &mut Command) -> Result<Child> {
     let Some(core) = core else { return Ok(command.spawn()?) };
+    #[cfg(target_os = "linux")]
     let own = sched_getaffinity(None)?;
     pin(core)?;
     let child = command.spawn();
+    #[cfg(target_os = "linux")]
     sched_setaffinity(None, &own)?;
     Ok(child?)
 }

@@ -137,6 +137,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg(target_os = "linux")]
     fn this_process_uses_cpu_time_and_memory() {
         let pid = std::process::id();
         let before = CpuTime::of_process(pid).unwrap();

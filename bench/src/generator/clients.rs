@@ -13,19 +13,20 @@ use crate::endpoint::Endpoint;
 use crate::frame::{self, Opcode, Sender};
 use crate::handshake;
 use crate::message::Downstream;
-use crate::poll::{Poller, ReadBuffer, Received};
+use crate::poll::{Poller, ReadBuffer, Ready, Received};
 
 /// The benchmark fails if the server makes no progress for this long.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum number of concurrent handshakes while the clients are opened.
 const HANDSHAKES_IN_FLIGHT_MAX: usize = 64;
 /// The number of loopback addresses to connect from. Each has only about 28,000 ports by default.
-pub const SOURCE_ADDRESSES: usize = 8;
+/// Only Linux has more than one.
+pub const SOURCE_ADDRESSES: usize = if cfg!(target_os = "linux") { 8 } else { 1 };
 
 /// The clients of a benchmark. Their keys count up from 0 for as long as none is closed.
 pub struct Clients {
     poller: Poller,
-    ready: Vec<usize>,
+    ready: Vec<Ready>,
     buffer: ReadBuffer,
     clients: Slab<Client>,
     replies: Vec<u8>,
@@ -125,13 +126,15 @@ impl Clients {
         mut each: impl FnMut(usize, &[u8]) -> Result<()>,
     ) -> Result<()> {
         self.poller.wait(Some(timeout), &mut self.ready)?;
-        for &key in &self.ready {
+        for &ready in &self.ready {
+            let key = ready.token;
             let client = &mut self.clients[key];
-            let mut bytes = match self.buffer.receive(&client.socket, &mut client.remainder)? {
-                Received::Bytes(bytes) => bytes,
-                Received::Nothing => continue,
-                Received::Closed => bail!("the server cut client {key} off"),
-            };
+            let mut bytes =
+                match self.buffer.receive(&self.poller, ready, &client.socket, &mut client.remainder)? {
+                    Received::Bytes(bytes) => bytes,
+                    Received::Nothing => continue,
+                    Received::Closed => bail!("the server cut client {key} off"),
+                };
             if !client.upgraded {
                 match handshake::parse_response(bytes, client.subprotocol)? {
                     Some(head_bytes) => bytes = &mut bytes[head_bytes..],
@@ -184,7 +187,7 @@ impl Clients {
 /// # Errors
 /// Fails if the server is not listening, or if ports or file descriptors run out.
 pub fn connect_from(source: usize, server: SocketAddr) -> Result<TcpStream> {
-    let socket = Socket::new(Domain::for_address(server), Type::STREAM.cloexec(), None)?;
+    let socket = Socket::new(Domain::for_address(server), Type::STREAM, None)?;
     if server.ip() == IpAddr::V4(Ipv4Addr::LOCALHOST) {
         // The cast is lossless, because there are few source addresses.
         socket.bind(&SocketAddr::from(([127, 0, 0, 1 + source as u8], 0)).into())?;

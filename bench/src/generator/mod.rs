@@ -109,5 +109,6 @@ impl<'a> Meter<'a> {
     }
 }
 
-#[cfg(test)]
+// The loads read CPU time from `/proc`.
+#[cfg(all(test, target_os = "linux"))]
 mod tests;
