@@ -55,7 +55,7 @@ fn corpora() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus")
 }
 
-/// Random bytes reach most of the features of levels 4 and 5, so those need no corpus. `ONCEWIRE_TEST_FULL` runs
+/// Random bytes reach most of the features of levels 4 and 5, so those need no corpus. `ONCEWIRE_FULL_SIZE` runs
 /// more.
 #[test]
 fn random_inputs_pass_the_hub_target_at_level_4() {
@@ -70,7 +70,7 @@ fn random_inputs_pass_the_hub_target_at_level_5() {
 /// The eight values of the first byte from `first_byte_min` on select a feature level.
 #[allow(clippy::print_stdout, reason = "the output of a failed test names the seed")]
 fn run_random_inputs(first_byte_min: u8) {
-    let count = if std::env::var_os("ONCEWIRE_TEST_FULL").is_some() { 20_000 } else { 300 };
+    let count = if std::env::var_os("ONCEWIRE_FULL_SIZE").is_some() { 20_000 } else { 300 };
     for seed in 0..count {
         let mut state: u64 = seed;
         let random_bytes = std::iter::repeat_with(|| {

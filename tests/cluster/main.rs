@@ -1,6 +1,6 @@
 //! End-to-end tests of several gateway processes on NATS, using the helpers of `tests/gateway`.
 //!
-//! With `ONCEWIRE_TEST_FULL=1`, scaled tests use three NATS servers instead of one and run their full counts.
+//! With `ONCEWIRE_FULL_SIZE=1`, scaled tests use three NATS servers instead of one and run their full counts.
 //! `--nocapture` shows their timings.
 
 // Test helpers panic on failure, like the tests themselves.

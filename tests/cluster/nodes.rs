@@ -250,9 +250,9 @@ pub fn publish_no_echo(ack_id: u64, text: &str) -> serde_json::Value {
     request
 }
 
-/// Returns `full` if `ONCEWIRE_TEST_FULL` is set, and `usual` otherwise.
+/// Returns `full` if `ONCEWIRE_FULL_SIZE` is set, and `usual` otherwise.
 pub fn scaled_count(usual: usize, full: usize) -> usize {
-    if std::env::var_os("ONCEWIRE_TEST_FULL").is_some() { full } else { usual }
+    if std::env::var_os("ONCEWIRE_FULL_SIZE").is_some() { full } else { usual }
 }
 
 /// Prints the elapsed time, for information only.

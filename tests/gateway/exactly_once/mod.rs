@@ -1,6 +1,6 @@
 //! Message ids, the retry guard, invocations, transactions, streams and workers, through gateway processes.
 //!
-//! Each scenario runs in JSON and in protobuf. With `ONCEWIRE_TEST_FULL=1`, clients are killed hundreds of times.
+//! Each scenario runs in JSON and in protobuf. With `ONCEWIRE_FULL_SIZE=1`, clients are killed hundreds of times.
 
 /// Defines a module with one test of `$scenario` for each store.
 macro_rules! on_every_store {
@@ -44,7 +44,7 @@ mod streams;
 mod transactions;
 mod workers;
 
-/// Returns `full` if `ONCEWIRE_TEST_FULL` is set, and `usual` otherwise.
+/// Returns `full` if `ONCEWIRE_FULL_SIZE` is set, and `usual` otherwise.
 pub fn scaled_count(usual: u64, full: u64) -> u64 {
-    if std::env::var_os("ONCEWIRE_TEST_FULL").is_some() { full } else { usual }
+    if std::env::var_os("ONCEWIRE_FULL_SIZE").is_some() { full } else { usual }
 }

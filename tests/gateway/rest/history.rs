@@ -1,6 +1,6 @@
 //! Reading and deleting a group's history, through gateway processes on each store.
 //!
-//! With `ONCEWIRE_TEST_FULL=1`, the test of trimming runs until NATS and the disk have deleted records too.
+//! With `ONCEWIRE_FULL_SIZE=1`, the test of trimming runs until NATS and the disk have deleted records too.
 
 use std::cell::Cell;
 use std::path::PathBuf;
@@ -216,7 +216,7 @@ on_every_store!(pages_have_every_retained_message_once_while_the_log_is_trimmed)
 
 async fn pages_have_every_retained_message_once_while_the_log_is_trimmed(store: Store) {
     let site = Site::start(store, &format!("log_retention_bytes_max = 1048576\n{RETENTION}{BUFFER}")).await;
-    let is_full_size = std::env::var_os("ONCEWIRE_TEST_FULL").is_some();
+    let is_full_size = std::env::var_os("ONCEWIRE_FULL_SIZE").is_some();
     let deadline = Instant::now() + Duration::from_secs(if is_full_size { 150 } else { 0 });
     let padding = "x".repeat(50_000);
     let oldest = site.send(&format!("0 {padding}")).await;

@@ -1,4 +1,4 @@
-//! Joins that race with publishes and with kills. With `ONCEWIRE_TEST_FULL=1`, there are 500 of them.
+//! Joins that race with publishes and with kills. With `ONCEWIRE_FULL_SIZE=1`, there are 500 of them.
 
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
