@@ -49,7 +49,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of response lines queued for the client. The backup pauses while the queue is full.
 const QUEUED_RESPONSES_MAX: usize = 64;
 /// Longest socket path used directly, in bytes, a little below the system's limit. Longer paths are reached
-/// through `/proc/self/fd`.
+/// through a link to their directory.
 const ADDRESS_BYTES_MAX: usize = 100;
 
 /// An error from a request to a running gateway.
@@ -352,15 +352,32 @@ fn exchange(
 }
 
 /// Calls `operation` with the address of the control socket in `directory`. If the path is too long for a
-/// socket address, it opens the directory and goes through `/proc/self/fd`.
+/// socket address, it goes through a link to the directory.
 fn with_address<T>(directory: &Path, operation: impl FnOnce(&SockAddr) -> io::Result<T>) -> io::Result<T> {
     let path = directory.join(CONTROL_SOCKET);
     if path.as_os_str().len() <= ADDRESS_BYTES_MAX {
         return operation(&SockAddr::unix(&path)?);
     }
+    if !cfg!(target_os = "linux") {
+        return with_temporary_link(directory, operation);
+    }
+    // This link needs no writable `/tmp`, which a container may lack.
     let open_dir = fs::File::open(directory)?;
     let path = Path::new("/proc/self/fd").join(open_dir.as_raw_fd().to_string()).join(CONTROL_SOCKET);
     operation(&SockAddr::unix(path)?)
+}
+
+/// Like [`with_address`], through a symbolic link that exists during the call.
+fn with_temporary_link<T>(
+    directory: &Path,
+    operation: impl FnOnce(&SockAddr) -> io::Result<T>,
+) -> io::Result<T> {
+    // Not in `TMPDIR`, which may itself be too long.
+    let link = PathBuf::from(format!("/tmp/oncewire-{}", uuid::Uuid::new_v4()));
+    std::os::unix::fs::symlink(fs::canonicalize(directory)?, &link)?;
+    let result = SockAddr::unix(link.join(CONTROL_SOCKET)).and_then(|address| operation(&address));
+    let _ = fs::remove_file(&link);
+    result
 }
 
 #[cfg(test)]
@@ -430,6 +447,16 @@ mod tests {
             });
             assert!(client_task.await.unwrap().join("format").exists());
         }
+    }
+
+    #[tokio::test]
+    async fn a_temporary_link_reaches_a_long_socket_path_and_is_removed() {
+        let server = serve(200);
+        let socket = socket2::Socket::new(Domain::UNIX, Type::STREAM, None).unwrap();
+        let connect = |address: &SockAddr| socket.connect(address).map(|()| address.clone());
+        let address = with_temporary_link(&server.directory, connect).unwrap();
+        assert!(!address.as_pathname().unwrap().parent().unwrap().is_symlink());
+        assert!(server.directory.join(CONTROL_SOCKET).exists());
     }
 
     #[tokio::test]

@@ -1,5 +1,7 @@
 //! Creating hubs, closing idle ones, restarting them, and removing them.
 
+use std::path::PathBuf;
+
 use oncewire_protocol::hub::CheckpointConfig;
 use oncewire_protocol::log::{Audience, IdempotencyKey, RequestDigest, RequestParts, Selection, Sent};
 use oncewire_protocol::wire::UserId;
@@ -38,9 +40,21 @@ async fn engine(directory: &TempDir, boot: u128, config: Config, retention: HubR
 /// Counts the files in the `hubs` directory that this process has open.
 pub(super) fn open_files(directory: &TempDir) -> usize {
     let hubs_dir = std::fs::canonicalize(directory.path()).unwrap().join("hubs");
+    open_paths().iter().filter(|path| path.starts_with(&hubs_dir)).count()
+}
+
+#[cfg(target_os = "linux")]
+fn open_paths() -> Vec<PathBuf> {
     let open = std::fs::read_dir("/proc/self/fd").unwrap();
-    let targets = open.filter_map(|entry| std::fs::read_link(entry.unwrap().path()).ok());
-    targets.filter(|target| target.starts_with(&hubs_dir)).count()
+    open.filter_map(|entry| std::fs::read_link(entry.unwrap().path()).ok()).collect()
+}
+
+#[cfg(not(target_os = "linux"))]
+fn open_paths() -> Vec<PathBuf> {
+    let pid = std::process::id().to_string();
+    let output = std::process::Command::new("lsof").args(["-nP", "-Fn", "-p", &pid]).output().unwrap();
+    let text = String::from_utf8_lossy(&output.stdout);
+    text.lines().filter_map(|line| line.strip_prefix('n')).map(PathBuf::from).collect()
 }
 
 /// Sweeps the hubs until `condition` holds.

@@ -54,6 +54,7 @@
 //! | a sync fails | the state on disk is unknown, so the store accepts no more writes ([`StoreError::is_fatal`]) |
 
 mod backup;
+mod boot_id;
 mod directory;
 mod disk;
 mod errors;
@@ -85,6 +86,7 @@ use super::error::{Result, definite};
 use super::{Log, MemoryStore, Store, StoreErrorCause};
 use crate::config::Durability;
 use backup::Backup;
+use boot_id::kernel_boot_id;
 use directory::DataDirectory;
 use disk::{Disk, SystemDisk};
 use log::committer::SegmentLimits;
@@ -145,12 +147,6 @@ impl Environment {
             thread_idle_timeout: THREAD_IDLE_TIMEOUT,
         }
     }
-}
-
-/// Returns the kernel's boot id, or `None` if the system does not provide one.
-fn kernel_boot_id() -> Option<String> {
-    let text = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
-    Some(text.trim().to_owned()).filter(|id| !id.is_empty())
 }
 
 impl EmbeddedStore {

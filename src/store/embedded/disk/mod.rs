@@ -207,7 +207,9 @@ impl DiskFile for SystemFile {
         // redb grows a file by doubling its size. On a small volume, preallocating the added half would take
         // the space that is reserved for other writes, so leave the file sparse.
         let free_bytes = || rustix::fs::fstatvfs(&self.0).map_or(Volume::UNLIMITED, Volume::from).available;
-        if len <= old_len || len - old_len > free_bytes() / PREALLOCATION_DIVISOR {
+        // On macOS, `fallocate` would allocate all of `len` again at each growth, not only the added part.
+        if cfg!(target_os = "macos") || len <= old_len || len - old_len > free_bytes() / PREALLOCATION_DIVISOR
+        {
             return self.0.set_len(len);
         }
         loop {
@@ -227,6 +229,7 @@ impl DiskFile for SystemFile {
 
     fn sync(&self) -> io::Result<()> {
         let started_at = Instant::now();
+        // On macOS this is `F_FULLFSYNC`. A plain `fsync` there would leave the data in the drive's cache.
         let outcome = self.0.sync_data();
         sync_duration_histogram().observe(started_at.elapsed().as_secs_f64());
         outcome

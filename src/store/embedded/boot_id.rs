@@ -1,0 +1,21 @@
+//! The kernel's boot id, which changes when the machine restarts.
+
+use std::process::Command;
+use std::sync::LazyLock;
+
+/// Returns the kernel's boot id, or `None` if the system does not provide one.
+pub fn kernel_boot_id() -> Option<String> {
+    static ID: LazyLock<Option<String>> =
+        LazyLock::new(|| Some(read()?.trim().to_owned()).filter(|id| !id.is_empty()));
+    ID.clone()
+}
+
+fn read() -> Option<String> {
+    if cfg!(target_os = "macos") {
+        // The system call would need unsafe code.
+        let output = Command::new("/usr/sbin/sysctl").args(["-n", "kern.bootsessionuuid"]).output().ok()?;
+        String::from_utf8(output.stdout).ok().filter(|_| output.status.success())
+    } else {
+        std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()
+    }
+}
