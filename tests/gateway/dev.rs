@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
+use rustix::process::{Pid, test_kill_process};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader, Lines};
 use tokio::net::TcpStream;
@@ -89,6 +90,13 @@ fn dev(directory: &Path) -> Command {
     command
 }
 
+#[cfg(not(target_os = "linux"))]
+fn children_of(process: u32) -> Vec<u32> {
+    let output = std::process::Command::new("pgrep").args(["-P", &process.to_string()]).output().unwrap();
+    String::from_utf8(output.stdout).unwrap().lines().map(|id| id.parse().unwrap()).collect()
+}
+
+#[cfg(target_os = "linux")]
 fn children_of(process: u32) -> Vec<u32> {
     let processes = std::fs::read_dir("/proc").unwrap().filter_map(|entry| {
         let id: u32 = entry.ok()?.file_name().to_str()?.parse().ok()?;
@@ -105,8 +113,9 @@ fn signal(name: &str, process: u32) {
 }
 
 async fn wait_for_exit(process: u32) {
+    let pid = Pid::from_raw(process.try_into().unwrap()).unwrap();
     with_timeout(async {
-        while std::fs::exists(format!("/proc/{process}")).unwrap() {
+        while test_kill_process(pid).is_ok() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     })

@@ -6,6 +6,10 @@
 // Test helpers panic on failure, like the tests themselves.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
+#[cfg_attr(
+    not(target_os = "linux"),
+    allow(dead_code, reason = "some helpers serve only tests that need Linux")
+)]
 mod support;
 
 mod ack_floors;
@@ -19,7 +23,6 @@ mod conversions;
 mod crashes;
 mod delivery;
 mod demo;
-#[cfg(target_os = "linux")]
 mod dev;
 mod diagnostics;
 mod exactly_once;
@@ -29,11 +32,13 @@ mod fairness;
 mod faults;
 #[cfg(target_os = "linux")]
 mod floods;
+#[cfg(target_os = "linux")]
 mod full_disk;
 mod handshake;
 mod hubs;
 mod limits;
 mod lost_history;
+#[cfg(target_os = "linux")]
 mod memory;
 mod metrics;
 mod ordering;

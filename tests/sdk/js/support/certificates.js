@@ -16,8 +16,10 @@ export function certificate(name, { by, isAuthority = false, usage = "clientAuth
   const openssl = (words, ...more) => execFileSync("openssl", [...words.split(" "), ...more], { cwd: own, stdio: "pipe" });
   const extensions = isAuthority ? "basicConstraints=critical,CA:true" : `subjectAltName=IP:127.0.0.1\nextendedKeyUsage=${usage}`;
   writeFileSync(path.join(own, "extensions"), extensions);
-  openssl(`req -new -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=${name} -keyout key.pem -out request`);
+  // The curve's encoding and the digest are named for LibreSSL, which macOS has.
+  const key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -pkeyopt ec_param_enc:named_curve";
+  openssl(`req -new ${key} -nodes -subj /CN=${name} -keyout key.pem -out request`);
   const signer = by ? ["-CA", by.file, "-CAkey", by.keyFile, "-CAcreateserial"] : ["-signkey", keyFile];
-  openssl("x509 -req -in request -extfile extensions -days 2 -out cert.pem", ...signer);
+  openssl("x509 -req -sha256 -in request -extfile extensions -days 2 -out cert.pem", ...signer);
   return { file, keyFile, cert: readFileSync(file, "utf8"), key: readFileSync(keyFile, "utf8") };
 }
