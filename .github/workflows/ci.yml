@@ -64,8 +64,24 @@ jobs:
 
   macos:
     runs-on: macos-15
-    timeout-minutes: 30
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
-      - run: rustup toolchain install "$RUST_VERSION" --profile minimal
-      - run: cargo "+$RUST_VERSION" check --locked -p oncewire
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 20
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.12"
+      - run: rustup toolchain install "$RUST_VERSION" --profile minimal && rustup default "$RUST_VERSION"
+      - run: cargo check --locked --workspace --all-targets --features fault-injection
+        env:
+          RUSTFLAGS: -Dwarnings
+      # The tests have never run on macOS. Remove `continue-on-error` once they pass.
+      - name: Run the default tests with the system's bash 3.2
+        run: /bin/bash tests/run
+        continue-on-error: true
+      - uses: actions/upload-artifact@v4
+        with:
+          name: test-logs-macos
+          path: target/test-logs/*.log
