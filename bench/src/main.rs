@@ -14,6 +14,8 @@ mod frame;
 mod generator;
 mod handshake;
 mod message;
+#[allow(dead_code, reason = "no command draws yet")]
+mod plot;
 mod poll;
 mod process;
 mod procfs;
