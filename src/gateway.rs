@@ -164,6 +164,8 @@ pub struct Gateway {
     boot: BootId,
     /// True if a supervisor restarts this process when it is killed.
     is_supervised: bool,
+    /// The fault injector of a test's gateway.
+    faults: Option<Arc<FaultInjector>>,
     readiness: Readiness,
     engine: Engine,
     /// Sends events to the configured event handlers.
@@ -223,6 +225,7 @@ impl Gateway {
             storage,
             boot,
             is_supervised: false,
+            faults: None,
             readiness: Readiness::default(),
             engine,
             events,
@@ -233,6 +236,11 @@ impl Gateway {
     /// Tells the built-in demo page whether a supervisor process restarts this one when it is killed.
     pub fn with_supervisor(self, is_supervised: bool) -> Self {
         Self { is_supervised, ..self }
+    }
+
+    /// Lets `faults` break this gateway's sockets. It is for tests, and adds no route.
+    pub fn with_faults(self, faults: Arc<FaultInjector>) -> Self {
+        Self { faults: Some(faults), ..self }
     }
 
     /// Enables reloading when the configuration file or a secret file changes. `file` and `overrides` are the
@@ -328,6 +336,7 @@ impl Gateway {
             })
         });
         let routes = HttpRoutes { probes, api, demo: demo.unwrap_or_default() };
+        let faults = faults.or(self.faults);
         let edge = Edge { config, identity, reconnection_tokens, engine: engine.clone(), faults };
         let https = listeners.https.zip(self.tls);
         let listeners = edge::Listeners { http: listeners.http, https, admission };

@@ -163,7 +163,7 @@ pub(super) async fn stall(
     inject_fault(&demo, &connection_id, Fault::Stall(Duration::from_millis(milliseconds)))
 }
 
-/// `POST /demo/faults/lose-next-ack`: executes the next publish, then drops the socket instead of sending the
+/// `POST /demo/faults/lose-next-ack`: executes the next request, then drops the socket instead of sending the
 /// ack.
 pub(super) async fn lose_next_ack(
     State(demo): State<Arc<Demo>>,

@@ -57,7 +57,7 @@ use tokio_util::task::TaskTracker;
 pub use admission::Admission;
 pub use listener::listen;
 pub use routes::HttpRoutes;
-pub use socket::{Fault, FaultInjector};
+pub use socket::{Fault, FaultInjector, SocketFilter};
 pub use tls::{CertificateError, SELF_SIGNED_CERTIFICATE_FILE, Tls, TlsError};
 
 use crate::auth::ReconnectionTokens;

@@ -239,12 +239,12 @@ async fn check_lost_ack(gateway: Gateway) {
     publisher.request_ok(publish("g", 1, "before")).await;
     assert_eq!(lose_next_ack(address, &publisher).await, 204);
     assert_eq!(lose_next_ack(address, &publisher).await, 204, "arming the fault twice has no further effect");
-    // The fault ignores other requests, publishes without an ack id, and refused publishes.
-    publisher.request_ok(join("h", 2)).await;
+    // The fault ignores requests without an ack id, and refused requests.
     publisher.request_refused(publish("forbidden", 3, "x"), "Forbidden").await;
     publisher.request_refused(publish("g", 1, "before"), "Duplicate").await;
     publisher.send(json!({"type": "sendToGroup", "group": "g", "dataType": "text", "data": "no ack"})).await;
-    publisher.expect_quiet().await;
+    publisher.send(json!({"type": "ping"})).await;
+    publisher.expect(json!({"type": "pong"})).await;
     let identity = publisher.identity();
     publisher.send(publish("g", 4, "lost ack")).await;
     publisher.expect_cut().await;
@@ -363,11 +363,11 @@ async fn an_ack_in_protobuf_is_lost_too() {
     assert_eq!((connected[0], connected[2], connected[4]), (3 << 3 | 2, 1 << 3 | 2, 1 << 3 | 2));
     let id = &connected[6..6 + usize::from(connected[5])];
     let body = json!({"connectionId": std::str::from_utf8(id).unwrap()});
-    assert_eq!(fault(address, "lose-next-ack", body).await, 204);
     // JoinGroupMessage 6, SendToGroupMessage 1 with MessageData of a text.
     let join = embedded(6, &[field(1, b"h"), integer(2, 1)]);
     publisher.send_binary(&join).await;
     publisher.expect_frame(RawFrame::binary(&embedded(1, &[integer(1, 1), integer(2, 1)]))).await;
+    assert_eq!(fault(address, "lose-next-ack", body).await, 204);
     let text = embedded(3, &[field(1, b"once")]);
     publisher.send_binary(&embedded(1, &[field(1, b"g"), integer(2, 2), text])).await;
     publisher.expect_cut().await;

@@ -36,7 +36,7 @@ use super::tls;
 use crate::engine;
 use crate::telemetry::Counters;
 use faults::FaultSocket;
-pub use faults::{Fault, FaultInjector};
+pub use faults::{Fault, FaultInjector, SocketFilter};
 use halves::{TcpWriteHalf, split_tls};
 pub(super) use partial_messages::PartialMessages;
 use reader::Reader;
@@ -125,6 +125,7 @@ impl SocketSetup<'_> {
         let attachment = self.socket.attachment();
         let socket = FaultSocket {
             connection_id: self.info.connection_id.clone(),
+            user_id: self.socket.user_id().cloned(),
             outbox: Arc::clone(&attachment.outbox),
             link: link.clone(),
             encoding: self.settings.encoding,

@@ -32,6 +32,7 @@ use oncewire_protocol::wire::{ConnectionId, HubName};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::admission::{Permit, PoolHandle, SocketSlot, UpgradingGuard};
 use super::listener::TimeoutStream;
@@ -75,7 +76,8 @@ async fn respond(shared: Arc<Shared>, path_hub: Option<&str>, request: Request) 
     };
     match handshake.accept(head, path_hub).await {
         Ok((response, on_upgrade, outcome)) => {
-            shared.tasks.spawn(handshake.complete(on_upgrade, outcome));
+            let fault_guard = shared.edge.faults.as_ref().map(|faults| faults.track_upgrade());
+            shared.tasks.spawn(handshake.complete(on_upgrade, outcome, fault_guard));
             response
         }
         Err(refusal) => {
@@ -192,8 +194,8 @@ impl Handshake {
 
     /// Waits for the upgraded connection and starts the socket's tasks on it, or closes it with 1008 if the
     /// resume was refused. On any failure the engine's `AttachedSocket` is dropped, which counts as a lost
-    /// socket.
-    async fn complete(self, on_upgrade: OnUpgrade, outcome: Outcome) {
+    /// socket. `_fault_guard` makes injected faults wait for this socket.
+    async fn complete(self, on_upgrade: OnUpgrade, outcome: Outcome, _fault_guard: Option<TaskTrackerToken>) {
         let Self { shared, config, request_info: RequestInfo { peer, .. }, deadline, pool_slot, permit } =
             self;
         let Ok(Ok(upgraded)) = timeout_at(deadline, on_upgrade).await else {

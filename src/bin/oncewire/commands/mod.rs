@@ -10,6 +10,7 @@ mod client;
 mod cluster;
 mod config;
 mod dev;
+mod fixture;
 mod health;
 mod log;
 mod rules;
@@ -39,6 +40,7 @@ pub fn run() -> Result<(), Failure> {
     match Cli::parse_or_exit().command {
         Command::Dev(args) => dev::run(&args),
         Command::Serve(args) => serve::run(&args),
+        Command::Fixture(args) => fixture::run(&args),
         Command::Client(args) => interactive::run(&args),
         Command::Send(args) => send::run(&args),
         Command::Listen(args) => listen::run(&args),
@@ -78,6 +80,9 @@ enum Command {
                             Flags override environment variables, which override the configuration file."
     )]
     Serve(Box<serve::ServeArgs>),
+    /// Run a gateway for one test. The Python and npm packages call this.
+    #[command(hide = true)]
+    Fixture(fixture::FixtureArgs),
     /// Connect to a gateway, then join groups and send messages at a prompt.
     Client(interactive::ClientArgs),
     /// Send messages to a group.

@@ -10,6 +10,7 @@ use oncewire::config::{
     AllowedOrigin, ClusterOverrides, Config, Overrides, Secret, parse_listen_address, parse_public_url,
     variable_advice,
 };
+use oncewire::gateway::Gateway;
 use oncewire::telemetry;
 use url::Url;
 
@@ -201,7 +202,8 @@ pub fn run(args: &ServeArgs) -> Result<(), Failure> {
     let reload_source = Some((args.config.as_deref(), args.overrides()));
     // By default, print the key only to a terminal. Other output, such as a container log, is usually stored.
     let shows_key = args.print_connection_string || std::io::stdout().is_terminal();
-    lifecycle::run(config, reload_source, args.demo_kill, |addresses, config| {
+    let prepare = |gateway: Gateway| gateway.with_supervisor(args.demo_kill);
+    lifecycle::run(config, reload_source, prepare, |addresses, config| {
         let endpoint = endpoint(addresses, config)?;
         let ready_line =
             if shows_key { connection_string(&endpoint, &access_key) } else { format!("ready: {endpoint}") };

@@ -1,4 +1,4 @@
-//! Startup, signal handling and shutdown, shared by `serve` and `dev`.
+//! Startup, signal handling and shutdown, shared by `serve`, `dev` and `fixture`.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -30,12 +30,12 @@ const SHUTDOWN_GRACE: Duration = Duration::from_secs(40);
 /// `reload_source` is the path of the configuration file, if any, and the settings from flags and environment
 /// variables that override it. `None` disables reloading the configuration and secrets.
 ///
-/// `is_supervised` is true if this process is restarted when killed, which allows the demo page to kill it.
+/// `prepare` sets the options of the opened gateway that depend on the command.
 /// `on_ready` is called with the bound addresses once the gateway is ready.
 pub fn run(
     config: Config,
     reload_source: Option<(Option<&Path>, Overrides)>,
-    is_supervised: bool,
+    prepare: impl FnOnce(Gateway) -> Gateway,
     on_ready: impl FnOnce(&[(Scheme, SocketAddr)], &Config) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let runtime = tokio::runtime::Runtime::new().context("can't start the runtime")?;
@@ -54,7 +54,7 @@ pub fn run(
             error = listeners.serve_probes(&config), if config.store == Store::Nats => return Err(error.into()),
         };
         traces::start(&config, gateway.engine().counters()).map_err(usage_failure)?;
-        let gateway = gateway.with_supervisor(is_supervised);
+        let gateway = prepare(gateway);
         let gateway = match reload_source {
             Some((file, overrides)) => gateway.with_config_reload(file, overrides),
             None => gateway,

@@ -1,7 +1,7 @@
 //! Finds the ack to drop for the `lose-next-ack` *fault*, a simulated network failure. That fault lets the
-//! client's next publish execute, and then breaks the connection instead of sending the ack.
+//! client's next request execute, and then breaks the connection instead of sending the ack.
 //!
-//! The inbound stream is scanned for publishes that start after the fault was injected, and the outbound
+//! The inbound stream is scanned for requests that start after the fault was injected, and the outbound
 //! stream for their acks. Frame boundaries are tracked from the start of the socket, so that scanning can
 //! start at any time, but payloads are decoded only while the fault is pending.
 
@@ -9,7 +9,7 @@ use std::io::{Cursor, ErrorKind};
 
 use bytes::Bytes;
 use oncewire_protocol::wire::{
-    AckId, Downstream, Encoding, FrameKind, ServerMessage, Upstream, decode_downstream, decode_upstream,
+    AckId, Downstream, Encoding, FrameKind, ServerMessage, decode_downstream, decode_upstream,
 };
 use tokio_tungstenite::tungstenite::protocol::frame::FrameHeader;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
@@ -18,20 +18,20 @@ use tokio_tungstenite::tungstenite::{Error, Message, WebSocket};
 use crate::edge::socket::boundary::BoundaryTracker;
 use crate::edge::socket::inbound::{InboundBuffer, frame_reader};
 
-/// The initial buffer size of the frame reader that scans for publishes.
+/// The initial buffer size of the frame reader that scans for requests.
 const READ_BUFFER_BYTES: usize = 1024;
 
-/// The publishes read since the fault was injected whose acks have not been written yet. The socket's limits
+/// The requests read since the fault was injected whose acks have not been written yet. The socket's limits
 /// on pending requests also limit this list.
 #[derive(Default)]
-pub(super) struct UnackedPublishes {
+pub(super) struct UnackedRequests {
     ack_ids: Vec<AckId>,
-    /// The error acks that the current write contains for these publishes: the byte offset of each in the
+    /// The error acks that the current write contains for these requests: the byte offset of each in the
     /// write, and its ack id. These ids have been taken out of `ack_ids`.
     error_acks: Vec<(usize, AckId)>,
 }
 
-impl UnackedPublishes {
+impl UnackedRequests {
     /// Removes `ack_id` from the list. Returns true if it was there.
     fn remove(&mut self, ack_id: AckId) -> bool {
         let position = self.ack_ids.iter().position(|pending| *pending == ack_id);
@@ -39,8 +39,8 @@ impl UnackedPublishes {
     }
 }
 
-/// Scans the client's bytes for publishes.
-pub(super) struct PublishScanner {
+/// Scans the client's bytes for requests.
+pub(super) struct RequestScanner {
     boundary: BoundaryTracker,
     /// The parser for the client's frames, created when scanning starts.
     reader: Option<Box<WebSocket<InboundBuffer>>>,
@@ -50,7 +50,7 @@ pub(super) struct PublishScanner {
     message_bytes_max: usize,
 }
 
-impl PublishScanner {
+impl RequestScanner {
     /// Creates a scanner. `read_ahead` contains the bytes that were already received.
     pub(super) fn new(read_ahead: &[u8], encoding: Encoding, message_bytes_max: usize) -> Self {
         let mut boundary = BoundaryTracker::default();
@@ -59,8 +59,8 @@ impl PublishScanner {
     }
 
     /// Advances over the next bytes from the client. `unacked` is `Some` while the fault is pending. In that
-    /// case, adds to it the ack id of each publish that these bytes complete.
-    pub(super) fn advance(&mut self, mut bytes: &[u8], unacked: Option<&mut UnackedPublishes>) {
+    /// case, adds to it the ack id of each request that these bytes complete.
+    pub(super) fn advance(&mut self, mut bytes: &[u8], unacked: Option<&mut UnackedRequests>) {
         if self.has_ended {
             return;
         }
@@ -88,11 +88,8 @@ impl PublishScanner {
                     return;
                 }
             };
-            if let Ok(Upstream::SendToGroup { ack_id: Some(ack_id), .. }) =
-                decode_upstream(self.encoding, kind, &data)
-            {
-                unacked.ack_ids.push(ack_id);
-            }
+            let request = decode_upstream(self.encoding, kind, &data).ok();
+            unacked.ack_ids.extend(request.and_then(|request| request.ack_id()));
         }
         reader.get_mut().clear();
     }
@@ -111,7 +108,7 @@ impl AckScanner {
     }
 
     /// Returns the number of bytes that may be written before the ack to drop, which is the first success ack
-    /// for a publish in `unacked`. Returns the length of `bytes` if they contain no such ack. An error ack on
+    /// for a request in `unacked`. Returns the length of `bytes` if they contain no such ack. An error ack on
     /// the way is not dropped: its id moves to `unacked.error_acks`.
     ///
     /// # Errors
@@ -119,7 +116,7 @@ impl AckScanner {
     pub(super) fn bytes_before_lost_ack(
         &self,
         bytes: &[u8],
-        unacked: Option<&mut UnackedPublishes>,
+        unacked: Option<&mut UnackedRequests>,
     ) -> Result<usize, AckId> {
         let Some(unacked) = unacked.filter(|_| self.boundary.is_at_boundary()) else {
             return Ok(bytes.len());
@@ -145,9 +142,9 @@ impl AckScanner {
 
     /// Records that `bytes` were written. The ids of error acks that were not written return to
     /// `unacked.ack_ids`, because those frames will be scanned again.
-    pub(super) fn advance(&mut self, bytes: &[u8], unacked: Option<&mut UnackedPublishes>) {
+    pub(super) fn advance(&mut self, bytes: &[u8], unacked: Option<&mut UnackedRequests>) {
         self.boundary.advance(bytes);
-        if let Some(UnackedPublishes { ack_ids, error_acks }) = unacked {
+        if let Some(UnackedRequests { ack_ids, error_acks }) = unacked {
             let unwritten = error_acks.drain(..).filter(|(offset, _)| *offset >= bytes.len());
             ack_ids.extend(unwritten.map(|(_, ack_id)| ack_id));
         }
@@ -206,9 +203,9 @@ mod tests {
     /// Returns the ack ids recorded when the fault is injected `injected_at` bytes into `messages`.
     fn scanned_ack_ids(messages: &[Vec<u8>], injected_at: usize, chunk_bytes: usize) -> Vec<AckId> {
         let bytes = messages.concat();
-        let mut publishes = PublishScanner::new(&bytes[..injected_at.min(3)], Encoding::Json, 1000);
+        let mut publishes = RequestScanner::new(&bytes[..injected_at.min(3)], Encoding::Json, 1000);
         publishes.advance(&bytes[injected_at.min(3)..injected_at], None);
-        let mut unacked = UnackedPublishes::default();
+        let mut unacked = UnackedRequests::default();
         for bytes in bytes[injected_at..].chunks(chunk_bytes) {
             publishes.advance(bytes, Some(&mut unacked));
         }
@@ -216,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn only_publishes_that_start_after_the_injection_are_recorded() {
+    fn only_requests_that_start_after_the_injection_are_recorded() {
         let (message, remainder) = (publish(3), publish(3).split_off(20));
         let messages = [
             client_frame(0x81, &publish(1)),
@@ -228,7 +225,7 @@ mod tests {
         ];
         let mut offsets = Vec::new();
         let mut offset = 0;
-        for (message, ack_id) in messages.iter().zip([Some(1), None, Some(3), None, Some(4)]) {
+        for (message, ack_id) in messages.iter().zip([Some(1), Some(2), Some(3), None, Some(4)]) {
             offsets.push((offset, ack_id));
             offset += message.len();
         }
@@ -249,8 +246,8 @@ mod tests {
     fn scanning_stops_after_a_message_that_ends_the_socket() {
         let too_long = b"\x81\xff\x00\x00\x00\x01\x00\x00\x00\x00\0\0\0\0".to_vec();
         for end in [too_long, client_frame(0x88, ""), client_frame(0x83, "x")] {
-            let mut publishes = PublishScanner::new(&[], Encoding::Json, 1000);
-            let mut unacked = UnackedPublishes::default();
+            let mut publishes = RequestScanner::new(&[], Encoding::Json, 1000);
+            let mut unacked = UnackedRequests::default();
             publishes.advance(&client_frame(0x81, &publish(1)), Some(&mut unacked));
             publishes.advance(&end, Some(&mut unacked));
             for _ in 0..3 {
@@ -278,7 +275,7 @@ mod tests {
     /// Writes frames like the real writer, to a connection that alternately accepts no bytes and up to
     /// `chunk_bytes` bytes.
     fn write(frames: &[Vec<u8>], publishes: &[AckId], chunk_bytes: usize) -> (Vec<u8>, Result<(), AckId>) {
-        let mut unacked = UnackedPublishes { ack_ids: publishes.to_vec(), error_acks: Vec::new() };
+        let mut unacked = UnackedRequests { ack_ids: publishes.to_vec(), error_acks: Vec::new() };
         let mut scanner = AckScanner::new(Encoding::Json);
         let (mut out, mut partial_frame, mut next) = (Vec::new(), Vec::new(), 0);
         let mut accepts_bytes = false;

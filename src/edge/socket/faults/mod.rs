@@ -1,4 +1,4 @@
-//! Fault injection on the sockets of some hubs, to demonstrate how clients recover.
+//! Fault injection on the sockets of some hubs, to demonstrate and test how clients recover.
 //!
 //! Unless the gateway is given a [`FaultInjector`], no socket is registered and no fault can be injected.
 
@@ -12,6 +12,9 @@ use std::time::Duration;
 use oncewire_protocol::session::AttachId;
 use oncewire_protocol::wire::{ConnectionId, HubName};
 use parking_lot::Mutex;
+use serde::Deserialize;
+use tokio_util::task::TaskTracker;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
 pub(super) use stream::FaultSocket;
 use stream::FaultTarget;
@@ -23,15 +26,27 @@ pub enum Fault {
     Cut,
     /// Suspends all reads and writes, including pings, for this duration. A second stall replaces the first.
     Stall(Duration),
-    /// Executes the next publish that has an ack id, then drops the socket instead of sending the ack.
-    /// Refused publishes don't trigger the fault, and their acks are sent as usual.
+    /// Executes the next request that has an ack id, then drops the socket instead of sending the ack.
+    /// Refused requests don't trigger the fault, and their acks are sent as usual.
     LoseNextAck,
+}
+
+/// Selects the sockets that match all of its fields that are set.
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub struct SocketFilter {
+    /// The session's user id.
+    pub user: Option<String>,
+    /// The session's connection id.
+    pub connection_id: Option<String>,
 }
 
 /// The fault injector for the sockets of some hubs.
 pub struct FaultInjector {
-    /// The names of the hubs whose sockets accept faults.
-    hubs: &'static [&'static str],
+    /// The names of the hubs whose sockets accept faults. `None` stands for all hubs.
+    hubs: Option<&'static [&'static str]>,
+    /// The accepted upgrades whose sockets are not registered yet.
+    upgrades: TaskTracker,
     /// The newest socket of each session.
     sockets: Mutex<HashMap<ConnectionId, RegisteredSocket>>,
 }
@@ -46,7 +61,33 @@ struct RegisteredSocket {
 impl FaultInjector {
     /// Creates a fault injector for `hubs`, whose names must be in lower case.
     pub fn new(hubs: &'static [&'static str]) -> Arc<Self> {
-        Arc::new(Self { hubs, sockets: Mutex::default() })
+        Arc::new(Self { hubs: Some(hubs), upgrades: TaskTracker::new(), sockets: Mutex::default() })
+    }
+
+    /// Creates a fault injector for every hub.
+    pub fn for_all_hubs() -> Arc<Self> {
+        Arc::new(Self { hubs: None, upgrades: TaskTracker::new(), sockets: Mutex::default() })
+    }
+
+    /// Injects a fault into every intact socket that matches `filter`. Returns false if there is none.
+    pub fn inject_matching(&self, filter: &SocketFilter, fault: Fault) -> bool {
+        let targets = self.targets();
+        targets.iter().filter(|target| target.matches(filter, fault) && target.inject(fault)).count() > 0
+    }
+
+    /// Returns true while a client may see its socket as open, although a fault would miss that socket, or
+    /// would keep the client from learning how to resume.
+    pub fn has_opening_sockets(&self) -> bool {
+        !self.upgrades.is_empty() || self.targets().iter().any(|target| target.is_opening())
+    }
+
+    fn targets(&self) -> Vec<Arc<FaultTarget>> {
+        self.sockets.lock().values().map(|socket| Arc::clone(&socket.target)).collect()
+    }
+
+    /// Returns a guard to hold from before an upgrade's response is sent until its socket is registered.
+    pub(in crate::edge) fn track_upgrade(&self) -> TaskTrackerToken {
+        self.upgrades.token()
     }
 
     /// Injects a fault into a session's socket. Returns false if the session has no socket on this gateway.
@@ -62,7 +103,7 @@ impl FaultInjector {
 
     /// Returns true if this injector is for `hub`.
     pub(in crate::edge) fn applies_to(&self, hub: &HubName) -> bool {
-        self.hubs.contains(&hub.as_str())
+        self.hubs.is_none_or(|hubs| hubs.contains(&hub.as_str()))
     }
 
     /// Registers a socket until the returned guard is dropped, or a newer socket of the session (one with a

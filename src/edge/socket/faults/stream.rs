@@ -6,7 +6,7 @@
 //! - `cut` breaks the connection, and is logged at once.
 //! - `stall` blocks reads and writes for its duration, and is logged when it ends. As on a dead network, a
 //!   disconnect by the client is noticed only afterwards.
-//! - `lose-next-ack` breaks the connection just before the ack of an executed publish, and is logged then.
+//! - `lose-next-ack` breaks the connection just before the ack of an executed request, and is logged then.
 //!
 //! Each fault is logged as one event with the fields `fault`, `connection_id` and `effect`, even if the
 //! socket ends before the fault takes effect. Injecting the same fault twice before it is logged produces
@@ -20,13 +20,13 @@ use std::time::Duration;
 
 use oncewire_protocol::driver::socket::Link;
 use oncewire_protocol::session::{AttachId, SharedOutbox};
-use oncewire_protocol::wire::{AckId, ConnectionId, Encoding};
+use oncewire_protocol::wire::{AckId, ConnectionId, Encoding, UserId};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use super::lost_ack::{AckScanner, PublishScanner, UnackedPublishes};
-use super::{Fault, FaultInjector, Registration};
+use super::lost_ack::{AckScanner, RequestScanner, UnackedRequests};
+use super::{Fault, FaultInjector, Registration, SocketFilter};
 
 type ReadHalf = Box<dyn AsyncRead + Unpin + Send + Sync>;
 type WriteHalf = Box<dyn AsyncWrite + Unpin + Send>;
@@ -35,6 +35,8 @@ type WriteHalf = Box<dyn AsyncWrite + Unpin + Send>;
 pub struct FaultSocket {
     /// The id by which fault requests address the socket.
     pub connection_id: ConnectionId,
+    /// The session's user, by which fault requests can also address the socket.
+    pub user_id: Option<UserId>,
     /// The session's outbox, used to log the number of unacknowledged messages.
     pub outbox: SharedOutbox,
     /// The state shared by the socket's tasks, used to prevent a ping timeout during a stall.
@@ -57,13 +59,13 @@ impl FaultSocket {
         faults: &Arc<FaultInjector>,
         attach_id: AttachId,
     ) -> (FaultReadHalf, FaultWriteHalf) {
-        let publish_scanner = PublishScanner::new(read_ahead, self.encoding, self.message_bytes_max);
+        let request_scanner = RequestScanner::new(read_ahead, self.encoding, self.message_bytes_max);
         let ack_scanner = AckScanner::new(self.encoding);
         let target = Arc::new(FaultTarget { socket: self, state: Mutex::default() });
         let registration =
             Some(faults.register(&target.socket.connection_id, attach_id, Arc::clone(&target)));
         (
-            FaultReadHalf { io: read_half, target: Arc::clone(&target), publish_scanner, stall_timer: None },
+            FaultReadHalf { io: read_half, target: Arc::clone(&target), request_scanner, stall_timer: None },
             FaultWriteHalf { io: write_half, target, ack_scanner, stall_timer: None, registration },
         )
     }
@@ -80,10 +82,12 @@ pub(super) struct FaultTarget {
 struct State {
     cut: CutState,
     stall: Option<Stall>,
-    /// The publishes whose ack may be dropped. `Some` while a `lose-next-ack` fault is pending.
-    unacked: Option<UnackedPublishes>,
+    /// The requests whose ack may be dropped. `Some` while a `lose-next-ack` fault is pending.
+    unacked: Option<UnackedRequests>,
     reader_waker: Option<Waker>,
     writer_waker: Option<Waker>,
+    /// Set by the first write, which carries the `connected` message if the client has a subprotocol.
+    has_written: bool,
     /// Set once the write half has been dropped.
     has_ended: bool,
 }
@@ -108,6 +112,23 @@ struct Stall {
 type StallTimer = Option<Pin<Box<Sleep>>>;
 
 impl FaultTarget {
+    /// Returns true if `filter` selects this socket, and `fault` can have an effect on it.
+    pub(super) fn matches(&self, filter: &SocketFilter, fault: Fault) -> bool {
+        let FaultSocket { connection_id, user_id, encoding, .. } = &self.socket;
+        filter.connection_id.as_deref().is_none_or(|id| id == connection_id.as_str())
+            && filter
+                .user
+                .as_deref()
+                .is_none_or(|user| user_id.as_ref().is_some_and(|id| id.as_str() == user))
+            && (fault != Fault::LoseNextAck || *encoding != Encoding::Raw)
+            && self.state.lock().cut == CutState::Intact
+    }
+
+    /// Returns true until the `connected` message is written. Without it, a client can't resume.
+    pub(super) fn is_opening(&self) -> bool {
+        self.socket.encoding != Encoding::Raw && !self.state.lock().has_written
+    }
+
     /// Injects a fault. Returns false if the socket has already ended.
     pub(super) fn inject(&self, fault: Fault) -> bool {
         let mut state = self.state.lock();
@@ -201,7 +222,7 @@ impl FaultTarget {
 pub struct FaultReadHalf {
     io: ReadHalf,
     target: Arc<FaultTarget>,
-    publish_scanner: PublishScanner,
+    request_scanner: RequestScanner,
     stall_timer: StallTimer,
 }
 
@@ -211,13 +232,13 @@ impl AsyncRead for FaultReadHalf {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let Self { io, target, publish_scanner, stall_timer } = self.get_mut();
+        let Self { io, target, request_scanner, stall_timer } = self.get_mut();
         let state = &mut *target.state.lock();
         register_waker(&mut state.reader_waker, context);
         ready!(target.poll_ready(state, stall_timer, context))?;
         let filled_before = buffer.filled().len();
         ready!(Pin::new(io).poll_read(context, buffer))?;
-        publish_scanner.advance(&buffer.filled()[filled_before..], state.unacked.as_mut());
+        request_scanner.advance(&buffer.filled()[filled_before..], state.unacked.as_mut());
         Poll::Ready(Ok(()))
     }
 }
@@ -248,6 +269,7 @@ impl AsyncWrite for FaultWriteHalf {
         };
         let result = Pin::new(io).poll_write(context, &bytes[..writable_bytes]);
         let count = if let Poll::Ready(Ok(count)) = result { count } else { 0 };
+        state.has_written |= count > 0;
         ack_scanner.advance(&bytes[..count], state.unacked.as_mut());
         result
     }
@@ -312,6 +334,7 @@ mod tests {
             let (faults, link) = (FaultInjector::new(&["demo"]), Link::new());
             let socket = FaultSocket {
                 connection_id: ConnectionId::new("c"),
+                user_id: None,
                 outbox,
                 link: link.clone(),
                 encoding: Encoding::Json,
@@ -327,6 +350,20 @@ mod tests {
         fn inject(&self, fault: Fault) -> bool {
             self.faults.inject("c", fault)
         }
+    }
+
+    #[tokio::test]
+    async fn a_socket_is_opening_until_its_first_write_and_matches_until_it_is_cut() {
+        let mut fixture = Fixture::new();
+        let (faults, all) = (Arc::clone(&fixture.faults), SocketFilter::default());
+        assert!(faults.has_opening_sockets(), "nothing was written");
+        fixture.writer.write_all(b"\x81\x00").await.unwrap();
+        let upgrade = faults.track_upgrade();
+        assert!(faults.has_opening_sockets(), "another socket is about to register");
+        drop(upgrade);
+        assert!(!faults.has_opening_sockets());
+        assert!(faults.inject_matching(&all, Fault::Cut));
+        assert!(!faults.inject_matching(&all, Fault::LoseNextAck));
     }
 
     #[tokio::test(start_paused = true)]

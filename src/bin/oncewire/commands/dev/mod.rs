@@ -15,6 +15,7 @@ use oncewire::auth::DEVELOPMENT_KEY;
 use oncewire::config::{
     Config, DEVELOPMENT_ADMIN_KEY, DEVELOPMENT_ADMIN_PORT, Overrides, Secret, Store, parse_listen_address,
 };
+use oncewire::gateway::Gateway;
 use oncewire::telemetry;
 use oncewire_protocol::wire::HubName;
 
@@ -143,7 +144,8 @@ fn run_gateway(mut config: Config, args: &DevArgs) -> Result<(), Failure> {
         }
     }
     telemetry::init(args.logging.format, &config.log).map_err(usage_failure)?;
-    lifecycle::run(config, None, true, |addresses, config| {
+    let prepare = |gateway: Gateway| gateway.with_supervisor(true);
+    lifecycle::run(config, None, prepare, |addresses, config| {
         let mut listeners: Vec<_> =
             addresses.iter().map(|(scheme, address)| format!("{scheme}={address}")).collect();
         listeners.extend(config.admin_listen.map(|address| format!("admin={address}")));
