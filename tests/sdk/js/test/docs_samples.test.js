@@ -555,7 +555,7 @@ test("the commands of the Rust guide give a client URL and a subscription with a
 });
 
 test("every code block is tested; docs/architecture/testing.md has the rules", () => {
-  // tests/sdk/go and tests/sdk/java check the same for their pages.
-  const elsewhere = [page("docs/start/go.md"), page("docs/start/java.md")];
+  // tests/sdk/go, tests/sdk/java and tests/packages check the same for their pages.
+  const elsewhere = [page("docs/start/go.md"), page("docs/start/java.md"), page("docs/start/testing.md")];
   assert.deepEqual(pages.filter((one) => !elsewhere.includes(one)).flatMap((one) => one.leftOut()), []);
 });

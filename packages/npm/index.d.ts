@@ -1,0 +1,64 @@
+/// <reference lib="esnext.disposable" />
+
+/** The path of the `oncewire` program in this package. */
+export const binaryPath: string;
+
+/**
+ * Starts a gateway on a free loopback port, with a new access key and a temporary data directory. Resolves when it is ready.
+ * It ends, and its data is removed, at {@link Gateway.stop} or when this process ends in any way.
+ *
+ * @param settings The keys of the configuration file, such as `{ hubs: { chat: { anonymous: true } } }`, except for `listen`,
+ * `data_dir` and `demo`.
+ * @throws {GatewayError} If the settings are invalid or the gateway can't start.
+ */
+export function startGateway(settings?: Record<string, unknown>): Promise<Gateway>;
+
+/** A call failed. The message ends with the gateway's output. */
+export class GatewayError extends Error {}
+
+/** Who a client is, and what it may do. */
+export interface ClientOptions {
+  /** Default: `chat`. */
+  hub?: string;
+  /** Default: no user id. */
+  user?: string;
+  /** Default: the roles to join and send to every group. */
+  roles?: readonly string[];
+  /** The groups that the client joins when it connects. */
+  groups?: readonly string[];
+}
+
+/**
+ * Selects the open sockets that match all given fields. A fault waits up to 10 s for the first such socket, and then rejects
+ * with a {@link GatewayError}.
+ */
+export interface SocketFilter {
+  user?: string;
+  connectionId?: string;
+}
+
+/** A gateway for one test. Calls take effect in the order in which they are made. */
+export interface Gateway extends AsyncDisposable {
+  /** Such as `http://127.0.0.1:41234`. */
+  readonly endpoint: string;
+  /** For a server SDK. That of JavaScript also needs the option `allowInsecureConnection: true`. */
+  readonly connectionString: string;
+  /** The end of the gateway's log so far, up to a million characters. */
+  readonly log: string;
+
+  /** Returns a URL for a client SDK, with a token that is valid for an hour. */
+  clientUrl(options?: ClientOptions): string;
+  /** Drops sockets without a close frame, by default all. Once it resolves, no more bytes pass through them. */
+  dropSocket(filter?: SocketFilter): Promise<void>;
+  /**
+   * Arms sockets, by default all: each one's next successful request is executed, and then the socket drops in place of the ack.
+   * It leaves out clients without a subprotocol, which get no acks.
+   */
+  loseNextAck(filter?: SocketFilter): Promise<void>;
+  /** Kills the gateway with SIGKILL. It stays down until {@link restart}. */
+  crash(): Promise<void>;
+  /** Kills the gateway if it runs, and starts it with the same port, key and data. Resolves when it is ready. */
+  restart(): Promise<void>;
+  /** Ends the gateway and removes its data. Further calls of it do nothing. */
+  stop(): Promise<void>;
+}

@@ -1,0 +1,22 @@
+"""The fixtures that pytest finds once this package is installed."""
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from ._gateway import Gateway, start_gateway
+
+
+@pytest.fixture
+def oncewire_settings() -> dict[str, Any]:
+    """The settings of `oncewire_gateway`, with the keys of the configuration file. Override or parametrize it."""
+    return {}
+
+
+@pytest.fixture
+def oncewire_gateway(request: pytest.FixtureRequest, oncewire_settings: dict[str, Any]) -> Iterator[Gateway]:
+    """An Oncewire gateway for this test alone. If the test fails, the report shows the gateway's log."""
+    with start_gateway(oncewire_settings) as gateway:
+        yield gateway
+    request.node.add_report_section("teardown", "oncewire log", gateway.log)

@@ -1,0 +1,121 @@
+/**
+ * Packages the debug binary, installs each package in an empty folder with no Rust on the PATH, and follows the documentation.
+ * Then it runs the tests in javascript/ and python/ there. ONCEWIRE_PACKAGES_DIR names packages that are already built.
+ */
+import assert from "node:assert/strict";
+import { execFile } from "node:child_process";
+import { cp, mkdir, mkdtemp, readdir, readFile, rm, symlink, writeFile } from "node:fs/promises";
+import os from "node:os";
+import path from "node:path";
+import { after, before, describe, test } from "node:test";
+import { promisify } from "node:util";
+
+import { page } from "../sdk/js/support/pages.js";
+import { binary, repositoryFile } from "../sdk/js/support/processes.js";
+
+const [README, INSTALL, GUIDE] = ["README.md", "docs/start/install.md", "docs/start/testing.md"].map(page);
+const VERSION_LINE = /^oncewire \d+\.\d+\.\d+/m;
+const here = (name) => path.join(import.meta.dirname, name);
+
+const home = await mkdtemp(path.join(os.tmpdir(), "oncewire-packages-"));
+const env = {
+  ...process.env,
+  NODE_TEST_CONTEXT: undefined,
+  PATH: path.join(home, "commands"),
+  PIP_CONSTRAINT: repositoryFile("tests/sdk/python/requirements.txt"),
+  PIP_DISABLE_PIP_VERSION_CHECK: "1",
+  npm_config_audit: "false",
+  npm_config_prefer_offline: "true",
+  npm_config_update_notifier: "false",
+};
+
+/** Runs shell commands, and returns their output. A failure includes it. */
+async function shell(commands, options) {
+  try {
+    return (await promisify(execFile)("/bin/sh", ["-euc", commands], options)).stdout;
+  } catch ({ code, stdout, stderr }) {
+    throw new Error(`exit code ${code} of\n${commands}\n${stdout}${stderr}`);
+  }
+}
+
+/** A folder beside the clone that the documentation assumes. */
+function folder(name) {
+  const cwd = path.join(home, name);
+  return {
+    cwd,
+    run: (commands) => shell(commands, { cwd, env }),
+    paste: (file, text) => writeFile(path.join(cwd, file), text),
+    read: (file) => readFile(path.join(cwd, file), "utf8"),
+  };
+}
+
+describe("the packages", { concurrency: true }, () => {
+  before(async () => {
+    const command = README.block("sh", "scripts/package").split("\n")[0].replace(/#.*/, "");
+    const [built, packages] = [process.env.ONCEWIRE_PACKAGES_DIR, `${home}/oncewire/target/packages`];
+    if (built) await cp(built, packages, { recursive: true });
+    else await shell(`${command} --binary "${binary("oncewire")}" --out "${packages}"`, { cwd: repositoryFile(".") });
+    await mkdir(env.PATH);
+    const python = `"\${PYTHON:-python3}" -c 'import sys; print(sys.executable)'`;
+    await shell(`ln -s "$(${python})" python3; for name in sh node npm npx; do ln -s "$(command -v $name)" .; done`, { cwd: env.PATH });
+    // The other test runners are found from the parent folder, where tests/run has installed them once.
+    await symlink(here("node_modules"), path.join(home, "node_modules"));
+    await assert.rejects(shell("command -v cargo || command -v rustc", { env }));
+  });
+  after(() => rm(home, { recursive: true, force: true }));
+
+  test("npm", async (t) => {
+    const { cwd, run, paste, read } = folder("javascript");
+    await mkdir(cwd);
+    const sample = GUIDE.block("js");
+    const commands = GUIDE.block("sh", "chat.test.mjs");
+
+    await t.test("a first test passes", async () => {
+      assert.match(await run(INSTALL.block("sh", "npm install")), VERSION_LINE);
+      assert.deepEqual((await readdir(`${cwd}/node_modules`)).filter((name) => !name.startsWith(".")), ["oncewire"]);
+      await paste("chat.test.mjs", sample);
+      const version = JSON.parse(await readFile(here("package.json"))).dependencies["@azure/web-pubsub-client"];
+      assert.match(await run(commands.replace("web-pubsub-client", `$&@${version}`)), /pass 1$/m);
+    });
+    await t.test("it fails without the retry guard", async () => {
+      await paste("chat.test.mjs", sample.replace("{ retry_guard_seconds: 30 }", ""));
+      await assert.rejects(run(commands.split("\n")[1]), /'first',\n.*'first',/);
+    });
+    await t.test("it has the licences", async () => {
+      assert.match(await read("node_modules/oncewire/LICENSE"), /Apache License/);
+      assert.match(await read("node_modules/oncewire/THIRD-PARTY-LICENSES"), /^==== tokio v.*\n\n.*MIT License/m);
+    });
+    await cp(here("javascript"), cwd, { recursive: true });
+    await t.test("node:test", () => run("node --test --test-force-exit faults.node.mjs lifecycle.node.mjs"));
+    await t.test("Jest", () => run("node ../node_modules/jest/bin/jest.js --no-cache --testMatch '**/*.jest.cjs'"));
+    await t.test("Vitest", () => run("node ../node_modules/vitest/vitest.mjs run --no-cache vitest.spec"));
+    await t.test("types", () => run("node ../node_modules/typescript/bin/tsc --noEmit --strict --module nodenext --target es2022 types.mts types.cts"));
+  });
+
+  test("wheel", async (t) => {
+    const { cwd, run, paste } = folder("python");
+    await mkdir(cwd);
+
+    await t.test("a first test passes", async () => {
+      assert.match(await run(INSTALL.block("sh", "pip install")), VERSION_LINE);
+      await paste("test_chat.py", GUIDE.block("python", "survives_a_crash"));
+      assert.match(await run(GUIDE.block("sh", "test_chat.py")), /1 passed/);
+    });
+    await t.test("python -m oncewire is the command", async () => {
+      assert.match(await run(".venv/bin/python -m oncewire --version"), VERSION_LINE);
+      await assert.rejects(run(".venv/bin/python -m oncewire nonsense"), /exit code 2/);
+    });
+    await t.test("pytest-xdist", async () => {
+      await cp(here("python"), cwd, { recursive: true });
+      await paste("test_handler.py", GUIDE.block("python", "oncewire_settings"));
+      await run(`.venv/bin/pip install --no-compile --requirement "${here("requirements.txt")}"`);
+      await run(".venv/bin/pytest --numprocesses 2 --ignore test_chat.py");
+    });
+  });
+});
+
+test("every code block of the guide is tested, and the README has the same commands", () => {
+  assert.deepEqual(GUIDE.leftOut(), []);
+  const installed = INSTALL.blocks.map(({ text }) => text).join("");
+  for (const line of README.block("sh", "scripts/package").trim().split("\n")) assert.ok(installed.includes(line.replace(/ *#.*/, "")), line);
+});
