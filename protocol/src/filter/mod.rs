@@ -53,11 +53,11 @@ pub const FILTER_BYTES_MAX: usize = 16 * 1024;
 ///
 /// A function call costs one for each `connectionId`, `userId` and `protocol` in the string that it
 /// processes, and so does a comparison of two non-literal strings. A comparison counts only one of its two
-/// strings, and a search (`contains`, `startswith`, `endswith` or `indexof`) only the first. A numeric
-/// comparison, or a test for a computed group name, costs one. The cost of computing the operands is added.
-/// Identical conditions count once. Comparing a string with any number of literals counts once. Tests for a
-/// literal group name are free. In a string operation, every 256 bytes of a literal cost as much as one
-/// `userId`.
+/// strings, and a search (`contains`, `startswith`, `endswith` or `indexof`) only the first. Either costs
+/// at least one. A numeric comparison, or a test for a computed group name, costs one. The cost of computing
+/// the operands is added. Identical conditions count once. Comparing a string with any number of literals
+/// counts once. Tests for a literal group name are free. In a string operation, every 256 bytes of a literal
+/// cost as much as one `userId`.
 pub const FILTER_COST_MAX: usize = 100;
 /// The maximum number of connections that [`Filter::select`] evaluates at once.
 pub const SUBJECTS_MAX: usize = 64;

@@ -201,15 +201,21 @@ impl Program {
             BoolNode::TextEquals(a, b)
             | BoolNode::Contains(a, b)
             | BoolNode::StartsWith(a, b)
-            | BoolNode::EndsWith(a, b) => self.width(*a) + self.text_cost(*a) + self.text_cost(*b),
+            | BoolNode::EndsWith(a, b) => self.string_pair_cost(*a, *b),
         }
+    }
+
+    /// Returns the cost of comparing the string `a` with `b`, or of searching it for `b`. A short literal has
+    /// no width, but the operation still runs for each connection.
+    fn string_pair_cost(&self, a: TextId, b: TextId) -> usize {
+        self.width(a).max(1) + self.text_cost(a) + self.text_cost(b)
     }
 
     fn number_cost(&self, id: NumberId) -> usize {
         match self.numbers[id] {
             NumberNode::Literal(_) | NumberNode::GroupCount => 0,
             NumberNode::Length(text) => self.width(text) + self.text_cost(text),
-            NumberNode::IndexOf(a, b) => self.width(a) + self.text_cost(a) + self.text_cost(b),
+            NumberNode::IndexOf(a, b) => self.string_pair_cost(a, b),
         }
     }
 

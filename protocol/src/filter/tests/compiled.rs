@@ -262,6 +262,17 @@ fn the_cost_per_connection_is_limited() {
     assert!(Filter::parse(&exactly(FILTER_COST_MAX + 1)).is_err());
 }
 
+#[test]
+fn a_search_in_a_short_literal_is_not_free() {
+    for function in ["contains", "startswith", "endswith"] {
+        let parse = |count| Filter::parse(&or_clauses(&format!("{function}('"), "',userId)", count));
+        assert_eq!(parse(FILTER_COST_MAX).unwrap().cost(), FILTER_COST_MAX, "{function}");
+        assert_eq!(parse(FILTER_COST_MAX + 1).unwrap_err().kind, FilterErrorKind::TooCostly, "{function}");
+    }
+    let cost = |text| Filter::parse(text).unwrap().cost();
+    assert_eq!(cost("indexof('a',userId) gt 0"), cost("indexof(userId,'a') gt 0"));
+}
+
 fn or_clauses(prefix: &str, suffix: &str, count: usize) -> String {
     (0..count).map(|n| format!("{prefix}{n}{suffix}")).collect::<Vec<_>>().join(" or ")
 }
