@@ -341,10 +341,10 @@ impl Rounds {
         self.stored.messages.extend(messages.into_iter().map(|message_ref| (message_ref, is_stored)));
     }
 
-    /// Records the result of deleting message copies and pages. `is_stored` is true if the deletion
-    /// succeeded. After a failure, they may or may not still be stored.
-    pub fn on_deleted(&mut self, messages: Vec<MessageRef>, pages: Vec<RequestPage>, is_stored: bool) {
-        if !is_stored {
+    /// Records the result of deleting message copies and pages. After a failure, they may or may not still be
+    /// stored.
+    pub fn on_deleted(&mut self, messages: Vec<MessageRef>, pages: Vec<RequestPage>, is_deleted: bool) {
+        if !is_deleted {
             self.on_copies_written(messages, false);
             return self.stored.pages.extend(pages.into_iter().map(|page| (page, None)));
         }
