@@ -88,6 +88,9 @@ pub(super) fn response_error(request: &Request, error: CommandError) -> RestErro
             REPEATABILITY_ID_HEADER,
             "Another request had this request id.",
         ),
+        CommandError::UnknownConnection | CommandError::UnknownUser => {
+            RestError::from(error).with_name(request.call.addressee())
+        }
         error => error.into(),
     }
 }

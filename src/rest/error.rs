@@ -5,13 +5,15 @@
 use std::borrow::Cow;
 
 use axum::Json;
-use axum::http::header::{ALLOW, HeaderName, RETRY_AFTER, WWW_AUTHENTICATE};
+use axum::http::header::{ALLOW, CONTENT_TYPE, HeaderName, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
+use oncewire_protocol::filter::{FilterError, FilterErrorKind};
 use oncewire_protocol::hub::{BacklogLimit, PRODUCERS_MAX, PageError, SUBSCRIPTIONS_MAX, WORKERS_MAX};
 use oncewire_protocol::log::{Position, RewindError, SubscriptionError};
 use oncewire_protocol::wire::SubscriptionName;
 use serde::Serialize;
+use serde_json::json;
 
 use super::{CLIENT_REQUEST_ID_HEADER, FIRST_SENT_HEADER, REJECTED, REPEATABILITY_RESULT_HEADER};
 use crate::auth::TokenError;
@@ -21,8 +23,14 @@ use crate::engine::{
 };
 use crate::identity::Forbidden;
 
-/// An error response. The body is an `ErrorDetail`, as Azure's API specifies it. The code is repeated in the
-/// `x-ms-error-code` header, because a response to `HEAD` has no body.
+/// The `target` of errors about a filter.
+const FILTER_TARGET: &str = "filter";
+/// The maximum number of characters of a filter that an error quotes.
+const QUOTED_FILTER_CHARS_MAX: usize = 1024;
+
+/// An error response. The body is an `ErrorDetail`, as Azure's API specifies it, or a validation problem if
+/// the error is about a filter. The code is repeated in the `x-ms-error-code` header, because a response to
+/// `HEAD` has no body.
 #[derive(Debug)]
 pub(super) struct RestError {
     pub(super) status: StatusCode,
@@ -78,8 +86,36 @@ impl RestError {
         Self::bad_request("Request", format!("The request body is invalid: {reason}."))
     }
 
+    /// Creates the 400 response to the invalid filter `text`. The message has Azure's wording where that is
+    /// known.
+    pub(super) fn invalid_filter(text: &str, error: &FilterError) -> Self {
+        let quoted = match text.char_indices().nth(QUOTED_FILTER_CHARS_MAX) {
+            Some((end, _)) => format!("{}...", &text[..end]),
+            None => text.to_owned(),
+        };
+        let reason = match &error.kind {
+            FilterErrorKind::MissingOperator { token_end } => {
+                format!("Syntax error at position {token_end} in '{quoted}'.")
+            }
+            // Azure quotes only the mistyped part. We quote the whole filter, so a later part needs its position.
+            FilterErrorKind::TypeMismatch { actual, expected } if error.position == 0 => {
+                format!("Type '{actual}', expect '{expected}'.")
+            }
+            FilterErrorKind::Unsupported(token) => format!("Token '{token}' is not supported."),
+            _ => error.to_string(),
+        };
+        Self::bad_request(
+            FILTER_TARGET,
+            format!("Invalid syntax for '{quoted}': {reason} (Parameter 'filter')"),
+        )
+    }
+
     pub(super) fn no_such_operation() -> Self {
         Self::new(StatusCode::NOT_FOUND, "Error.NotFound", "Request", "There is no such operation.")
+    }
+
+    pub(super) fn no_chat_service() -> Self {
+        Self { message: "Azure's chat service is not supported.".into(), ..Self::no_such_operation() }
     }
 
     pub(super) fn method_not_allowed(allowed: &str) -> Self {
@@ -149,6 +185,12 @@ impl RestError {
     /// Creates a 404 response. `code` identifies the missing resource even in a response without a body.
     pub(super) fn not_found(code: &'static str, target: &'static str) -> Self {
         Self::new(StatusCode::NOT_FOUND, code, target, format!("{target} is not found."))
+    }
+
+    /// Names the missing resource in the message of a [`Self::not_found`] error, as Azure does.
+    pub(super) fn with_name(self, name: Option<&str>) -> Self {
+        let Some(name) = name else { return self };
+        Self { message: format!("{} `{name}` is not found.", self.target).into(), ..self }
     }
 
     /// Creates a response with `Repeatability-Result: rejected`, for a repeatable request that is refused
@@ -296,7 +338,7 @@ impl From<CommandError> for RestError {
         match error {
             CommandError::BacklogFull(full) => Self::backlog_full(full.limit, None),
             CommandError::UnknownConnection => Self::not_found("Error.Connection.NotExisted", "Connection"),
-            CommandError::UnknownUser => Self::not_found("Error.User.NotExisted", "User"),
+            CommandError::UnknownUser => Self::not_found("Warning.User.NotExisted", "User"),
             CommandError::Permission(error) => Self::conflict(error.to_string()),
             CommandError::TooManyGroups => Self::conflict(
                 "A connection would be in more than twice groups_per_session_max groups, or in groups whose names take more than 2 MiB.",
@@ -354,12 +396,34 @@ impl From<CommandError> for RestError {
 impl IntoResponse for RestError {
     fn into_response(self) -> Response {
         let Self { status, code, target, message, header, first } = self;
-        let first = first.map(|position| position.to_string());
-        let detail = ErrorDetail { code, message: &message, target, details: [], first };
-        let mut response = (status, Json(detail)).into_response();
+        let mut response = if target == FILTER_TARGET {
+            validation_problem(status, code, target, &message)
+        } else {
+            let first = first.map(|position| position.to_string());
+            (status, Json(ErrorDetail { code, message: &message, target, details: [], first }))
+                .into_response()
+        };
         response.headers_mut().extend(header.map(|header| *header));
         response.headers_mut().insert("x-ms-error-code", HeaderValue::from_static(code));
         response.extensions_mut().insert(ErrorSummary { code, target });
         response
     }
+}
+
+/// Builds the problem details (RFC 9457) with which Azure refuses a filter. Applications depend on the content
+/// type: the JavaScript SDK does not parse it, and so passes on the whole body as the error's `message`.
+fn validation_problem(status: StatusCode, code: &str, target: &str, message: &str) -> Response {
+    let problem = json!({
+        "code": code,
+        "message": message,
+        "target": target,
+        "errors": { target: [message] },
+        "type": null,
+        "title": "One or more validation errors occurred.",
+        "status": status.as_u16(),
+        "detail": null,
+        "instance": null,
+        "extensions": {},
+    });
+    (status, [(CONTENT_TYPE, "application/problem+json; charset=utf-8")], Json(problem)).into_response()
 }

@@ -53,7 +53,7 @@ paths:
       requestBody: { $ref: "#/components/requestBodies/Message" }
       responses:
         "202": { $ref: "#/components/responses/Done" }
-        "400": { $ref: "#/components/responses/BadRequest" }
+        "400": { $ref: "#/components/responses/BadRequestOrFilter" }
         "401": { $ref: "#/components/responses/Unauthorized" }
         "403": { $ref: "#/components/responses/Forbidden" }
         "409": { $ref: "#/components/responses/Conflict" }
@@ -85,7 +85,7 @@ paths:
       requestBody: { $ref: "#/components/requestBodies/Message" }
       responses:
         "202": { $ref: "#/components/responses/Done" }
-        "400": { $ref: "#/components/responses/BadRequest" }
+        "400": { $ref: "#/components/responses/BadRequestOrFilter" }
         "401": { $ref: "#/components/responses/Unauthorized" }
         "403": { $ref: "#/components/responses/Forbidden" }
         "409": { $ref: "#/components/responses/Conflict" }
@@ -116,7 +116,7 @@ paths:
       requestBody: { $ref: "#/components/requestBodies/Message" }
       responses:
         "202": { $ref: "#/components/responses/Done" }
-        "400": { $ref: "#/components/responses/BadRequest" }
+        "400": { $ref: "#/components/responses/BadRequestOrFilter" }
         "401": { $ref: "#/components/responses/Unauthorized" }
         "403": { $ref: "#/components/responses/Forbidden" }
         "409": { $ref: "#/components/responses/Conflict" }
@@ -449,7 +449,7 @@ paths:
       requestBody: { $ref: "#/components/requestBodies/Selection" }
       responses:
         "200": { $ref: "#/components/responses/Done" }
-        "400": { $ref: "#/components/responses/BadRequest" }
+        "400": { $ref: "#/components/responses/BadRequestOrFilter" }
         "401": { $ref: "#/components/responses/Unauthorized" }
         "403": { $ref: "#/components/responses/Forbidden" }
         "409": { $ref: "#/components/responses/Conflict" }
@@ -474,7 +474,7 @@ paths:
       requestBody: { $ref: "#/components/requestBodies/Selection" }
       responses:
         "200": { $ref: "#/components/responses/Done" }
-        "400": { $ref: "#/components/responses/BadRequest" }
+        "400": { $ref: "#/components/responses/BadRequestOrFilter" }
         "401": { $ref: "#/components/responses/Unauthorized" }
         "403": { $ref: "#/components/responses/Forbidden" }
         "412": { $ref: "#/components/responses/TooOld" }
@@ -656,7 +656,7 @@ paths:
       requestBody: { $ref: "#/components/requestBodies/Transaction" }
       responses:
         "202": { $ref: "#/components/responses/Done" }
-        "400": { $ref: "#/components/responses/BadRequest" }
+        "400": { $ref: "#/components/responses/BadRequestOrFilter" }
         "401": { $ref: "#/components/responses/Unauthorized" }
         "403": { $ref: "#/components/responses/Forbidden" }
         "409": { $ref: "#/components/responses/Conflict" }
@@ -1042,7 +1042,7 @@ components:
     clientType:
       name: clientType
       in: query
-      description: Azure's other type, `MQTT`, gets 501.
+      description: Azure's other types, `MQTT` and `SocketIO`, get 501.
       schema: { type: string, enum: [Default] }
     requestId:
       name: x-ms-client-request-id
@@ -1319,6 +1319,15 @@ components:
       content:
         application/json:
           schema: { $ref: "#/components/schemas/Error" }
+    BadRequestOrFilter:
+      description: A name, parameter, header or body is invalid. An error about the filter is `application/problem+json`.
+      headers:
+        x-ms-error-code: { $ref: "#/components/headers/ErrorCode" }
+      content:
+        application/json:
+          schema: { $ref: "#/components/schemas/Error" }
+        application/problem+json:
+          schema: { $ref: "#/components/schemas/FilterProblem" }
     Unauthorized:
       description: The token is missing or refused.
       headers:
@@ -1372,7 +1381,7 @@ components:
         application/json:
           schema: { $ref: "#/components/schemas/Error" }
     NotImplemented:
-      description: MQTT clients are not supported.
+      description: MQTT and Socket.IO clients are not supported.
       headers:
         x-ms-error-code: { $ref: "#/components/headers/ErrorCode" }
       content:
@@ -1527,3 +1536,21 @@ components:
         target: { type: string, description: What the error is about. }
         details: { type: array, items: { type: object } }
         first: { type: string, description: "With `Error.History.Compacted`: the position right before the oldest kept message." }
+    FilterProblem:
+      type: object
+      required: [code, message, target, errors, title, status]
+      properties:
+        code: { type: string, enum: [Error.BadRequest] }
+        message: { type: string, description: For people. It may change. }
+        target: { type: string, enum: [filter] }
+        errors:
+          type: object
+          required: [filter]
+          properties:
+            filter: { type: array, items: { type: string }, description: The message again. }
+        title: { type: string }
+        status: { type: integer, enum: [400] }
+        type: { type: string, nullable: true, description: Always null. }
+        detail: { type: string, nullable: true, description: Always null. }
+        instance: { type: string, nullable: true, description: Always null. }
+        extensions: { type: object, description: Always empty. }

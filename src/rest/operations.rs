@@ -181,7 +181,7 @@ async fn change_permission(api: &RestApi, request: &Request, allow: bool) -> Res
         // Revoking a permission from an unknown connection succeeds.
         Err(CommandError::UnknownConnection) if !allow => Ok(call.operation.success_status.into_response()),
         Err(CommandError::UnknownConnection) => {
-            Err(RestError::not_found("Info.Connection.NotExisted", "Connection"))
+            Err(RestError::not_found("Info.Connection.NotExisted", "Connection").with_name(call.addressee()))
         }
         outcome => build_response(request, outcome),
     }

@@ -95,7 +95,7 @@ impl Query {
 
 /// Parses a filter expression.
 pub(super) fn parse_filter(text: &str) -> Result<Filter, RestError> {
-    Filter::parse(text).map_err(|error| RestError::bad_request("Request", error.to_string()))
+    Filter::parse(text).map_err(|error| RestError::invalid_filter(text, &error))
 }
 
 #[cfg(test)]

@@ -202,6 +202,9 @@ pub(super) fn find<'a>(method: &Method, path: &'a str) -> Result<RouteMatch<'a>,
         }
         allowed.push(operation.method.as_str());
     }
+    if operation_path.first().is_some_and(|segment| matches_literal(segment, "chat")) {
+        return Err(RestError::no_chat_service());
+    }
     if allowed.is_empty() {
         return Err(RestError::no_such_operation());
     }
@@ -303,6 +306,11 @@ fn parse_permission(name: &str) -> Result<Permission, RestError> {
 }
 
 impl Call {
+    /// Returns the connection id or user id in the path, if it has one.
+    pub(super) fn addressee(&self) -> Option<&str> {
+        self.connection_id.as_ref().map(ConnectionId::as_str).or(self.user_id.as_ref().map(UserId::as_str))
+    }
+
     /// Returns the sessions that the path addresses. A connection or a user takes precedence over a group.
     pub(super) fn audience(&self) -> Audience {
         match (&self.connection_id, &self.user_id, &self.group) {

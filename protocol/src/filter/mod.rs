@@ -144,6 +144,12 @@ pub enum FilterErrorKind {
     /// A syntax error, with a description of the expected token.
     #[error("{0} is expected")]
     Expected(&'static str),
+    /// An operand is followed by a token that is not an operator.
+    #[error("an operator or the end is expected")]
+    MissingOperator {
+        /// The position right after that token, in characters from 0.
+        token_end: usize,
+    },
     /// An unknown identifier, literal or function.
     #[error("'{0}' is not supported")]
     Unsupported(String),

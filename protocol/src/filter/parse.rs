@@ -47,9 +47,12 @@ impl ParserError<Input<'_>> for ParseError {
 
 /// Parses a complete filter.
 pub fn parse(text: &str) -> Result<Expression, FilterError> {
-    let to_filter_error = |ParseError { offset, kind }: ParseError| {
-        let position = text.get(..offset).map_or(0, |prefix| prefix.chars().count());
-        FilterError { position, kind }
+    let to_filter_error = |ParseError { offset, mut kind }: ParseError| {
+        let position_of = |offset: usize| text.get(..offset).map_or(0, |prefix: &str| prefix.chars().count());
+        if let FilterErrorKind::MissingOperator { token_end } = &mut kind {
+            *token_end = position_of(*token_end);
+        }
+        FilterError { position: position_of(offset), kind }
     };
     if text.len() > FILTER_BYTES_MAX {
         return Err(to_filter_error(error_at(0, FilterErrorKind::TooLong)));
@@ -61,7 +64,7 @@ pub fn parse(text: &str) -> Result<Expression, FilterError> {
 fn complete_filter(input: &mut Input<'_>) -> ParseResult<Expression> {
     let filter = or_expression(input)?;
     if peek(input).is_some() {
-        return Err(error_here(input, FilterErrorKind::Expected("an operator or the end")));
+        return Err(missing_operator_error(input));
     }
     Ok(filter.expect_type(Type::Bool)?.expression)
 }
@@ -199,6 +202,8 @@ fn word_expression(input: &mut Input<'_>, offset: usize) -> ParseResult<(Express
         "null" => (Expression::Null, Type::Null),
         name => match Identifier::from_name(name) {
             Some(identifier) => (Expression::Identifier(identifier), identifier.result_type()),
+            // Azure checks the syntax before the names, so two words in a row are a syntax error.
+            None if is_operand_word(next_word(input)) => return Err(missing_operator_error(input)),
             None => return Err(error_at(offset, FilterErrorKind::Unsupported(truncate_name(name)))),
         },
     })
@@ -354,6 +359,25 @@ fn position(input: &mut Input<'_>) -> ParseResult<usize> {
 
 fn is_word_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || c == '_'
+}
+
+/// Returns true if `word` is neither empty nor a binary operator.
+fn is_operand_word(word: &str) -> bool {
+    !matches!(word, "" | "and" | "or" | "in") && Comparison::from_name(word).is_none()
+}
+
+/// Consumes the next token, which is where an operator should be, and returns the error for it. Its
+/// `token_end` is a byte offset, which [`parse`] converts.
+fn missing_operator_error(input: &mut Input<'_>) -> ParseError {
+    let first_char = peek(input);
+    let offset = input.current_token_start();
+    // The token only has to be skipped, so it does not matter if it is invalid itself.
+    match first_char {
+        Some('\'') => _ = string(input),
+        Some(c) if is_word_char(c) => _ = word(input),
+        _ => _ = input.next_token(),
+    }
+    error_at(offset, FilterErrorKind::MissingOperator { token_end: input.current_token_start() })
 }
 
 /// Truncates a name for an error message, because names have no length limit of their own.

@@ -164,6 +164,7 @@ const INVALID_FILTERS: &[(&str, usize, &str)] = &[
     ("userId eq 'ann", 10, "a closing quote is expected"),
     ("userId eq 'ann''", 10, "a closing quote is expected"),
     ("groups/any(g: g eq 'red')", 6, "an operator or the end is expected"),
+    ("invalid filter", 8, "an operator or the end is expected"),
     ("userName eq 'x'", 0, "'userName' is not supported"),
     ("length(userId) add 1 gt 3", 15, "an operator or the end is expected"),
     ("length(userId) eq 3L", 18, "the number is not a 32-bit integer"),

@@ -142,8 +142,9 @@ async fn an_invalid_filter_is_refused_with_its_position_before_the_body_is_read(
         let answer = rest_request(&gateway, "POST", &path).header("content-type", "text/html").send().await;
         assert_eq!(answer.status, 400, "{filter}");
         let detail = answer.json();
-        assert_eq!((&detail["code"], &detail["target"]), (&json!("Error.BadRequest"), &json!("Request")));
-        assert!(detail["message"].as_str().unwrap().contains("position"), "{detail}");
+        assert_eq!((&detail["code"], &detail["target"]), (&json!("Error.BadRequest"), &json!("filter")));
+        let message = detail["message"].as_str().unwrap();
+        assert!(message.starts_with(&format!("Invalid syntax for '{filter}': ")), "{message}");
     }
     let nested = format!(":send?filter={}true{}", "(".repeat(12), ")".repeat(12));
     expect(&gateway, "POST", &nested, 202).await;
@@ -175,4 +176,39 @@ async fn groups_and_users_are_filtered_too_and_so_is_bulk_membership() {
         rest_request(&four.gateway, "POST", ":removeFromGroups").header("content-type", "application/json");
     assert_eq!(ask.body(body).send().await.status, 200);
     assert_eq!(four.selected("'new' in groups").await, "B");
+}
+
+/// Sends `filter` to `:addToGroups`, and returns the message of the error.
+async fn filter_error(gateway: &Gateway, filter: &str) -> String {
+    let request = rest_request(gateway, "POST", ":addToGroups").header("content-type", "application/json");
+    let response = request.body(json!({"groups": ["g"], "filter": filter}).to_string()).send().await;
+    assert_eq!(response.header("content-type"), "application/problem+json; charset=utf-8");
+    response.json()["message"].as_str().unwrap().to_owned()
+}
+
+#[tokio::test]
+async fn a_filter_error_has_azures_wording() {
+    let gateway = Gateway::start().await;
+    for (filter, reason) in [
+        ("not a filter at all", "Syntax error at position 12 in 'not a filter at all'."),
+        ("userId = 'a'", "Syntax error at position 8 in 'userId = 'a''."),
+        ("userId eq 'é' 'ü' ", "Syntax error at position 17 in 'userId eq 'é' 'ü' '."),
+        ("userId lt 1", "Type 'string', expect 'int'."),
+        ("true and 1", "Invalid filter at position 9: type 'int', expected 'bool'."),
+        ("ab eq 1", "Token 'ab' is not supported."),
+        ("(true", "Invalid filter at position 5: ')' is expected."),
+    ] {
+        let expected = format!("Invalid syntax for '{filter}': {reason} (Parameter 'filter')");
+        assert_eq!(filter_error(&gateway, filter).await, expected);
+    }
+}
+
+#[tokio::test]
+async fn an_error_quotes_only_the_start_of_a_long_filter() {
+    let gateway = Gateway::start().await;
+    let longest = "é".repeat(1024);
+    assert!(filter_error(&gateway, &longest).await.contains(&format!("'{longest}':")));
+    for length in [1025, 100_000] {
+        assert!(filter_error(&gateway, &"é".repeat(length)).await.contains(&format!("'{longest}...':")));
+    }
 }

@@ -156,13 +156,50 @@ test("closed clients receive the reason", async (t) => {
 test("bad requests and bad keys return errors", async (t) => {
   const gateway = await Gateway.start(t);
   const service = serviceOf(gateway);
-  await refused(service.sendToAll("x", { filter: "userId" }), 400, "Error.BadRequest");
   await refused(service.sendToAll("x", { messageTtlSeconds: 301 }), 400, "Error.BadRequest");
   await refused(serviceOf(gateway, { hub: "9chat" }).sendToAll("x"), 400, "Error.BadRequest");
   await refused(service.group(" ").sendToAll("x"), 400, "Error.BadRequest");
   await refused(serviceOf(gateway, { key: "another-access-key-0123456789abcdefgh" }).sendToAll("x"), 401);
   await refused(serviceOf(gateway, { key: "another-access-key-0123456789abcdefgh" }).userExists("u"), 401);
   await serviceOf(gateway, { key: SECONDARY_ACCESS_KEY, hub: "Chat" }).sendToAll("x");
+});
+
+test("an invalid filter gets Azure's problem details, as JSON in the error's message", async (t) => {
+  const service = serviceOf(await Gateway.start(t));
+  const filter = "invalid filter";
+  const message = "Invalid syntax for 'invalid filter': Syntax error at position 14 in 'invalid filter'. (Parameter 'filter')";
+  for (const call of [
+    () => service.sendToAll("x", { filter }),
+    () => service.sendToUser("ann", "x", { filter }),
+    () => service.group("g").sendToAll("x", { filter }),
+    () => service.addConnectionsToGroups(["g"], filter),
+    () => service.removeConnectionsFromGroups(["g"], filter),
+  ]) {
+    const error = await call().then(() => assert.fail("it was accepted"), (error) => error);
+    assert.equal(error.statusCode, 400);
+    assert.equal(error.response.headers.get("content-type"), "application/problem+json; charset=utf-8");
+    assert.equal(error.response.headers.get("x-ms-error-code"), "Error.BadRequest");
+    assert.deepEqual(JSON.parse(error.message), {
+      code: "Error.BadRequest",
+      message,
+      target: "filter",
+      errors: { filter: [message] },
+      type: null,
+      title: "One or more validation errors occurred.",
+      status: 400,
+      detail: null,
+      instance: null,
+      extensions: {},
+    });
+  }
+});
+
+test("a missing connection or user gets Azure's code and message", async (t) => {
+  const service = serviceOf(await Gateway.start(t));
+  const message = "Connection `c` is not found.";
+  await assert.rejects(service.group("g").addConnection("c"), { code: "Error.Connection.NotExisted", message });
+  await assert.rejects(service.grantPermission("c", "sendToGroup", { targetName: "g" }), { code: "Info.Connection.NotExisted", message });
+  await assert.rejects(service.group("g").addUser("u"), { code: "Warning.User.NotExisted", message: "User `u` is not found." });
 });
 
 test("a send whose answer is lost is retried by the SDK and arrives once", async (t) => {

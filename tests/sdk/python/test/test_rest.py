@@ -163,6 +163,17 @@ async def test_close_operations_disconnect_clients(gateway, service, connect):
     await service.call("close_all_connections", excluded=["nobody"])
 
 
+async def test_an_invalid_filter_gets_azures_problem_details(service):
+    message = "Invalid syntax for 'invalid filter': Syntax error at position 14 in 'invalid filter'. (Parameter 'filter')"
+    for call in [["send_to_all"], ["send_to_group", "g"], ["send_to_user", "ann"]]:
+        with pytest.raises(HttpResponseError) as refused:
+            await service.call(*call, "x", filter="invalid filter")
+        error, response = refused.value.error, refused.value.response
+        assert (error.code, error.target, error.message) == ("Error.BadRequest", "filter", message)
+        assert response.headers["content-type"] == "application/problem+json; charset=utf-8"
+        assert response.json()["errors"] == {"filter": [message]}
+
+
 async def test_invalid_requests_return_errors(gateway, open_service):
     service = open_service(gateway)
     for options in [{"filter": "userId"}, {"params": {"messageTtlSeconds": 301}}]:
