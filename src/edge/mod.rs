@@ -36,6 +36,7 @@ mod query;
 mod routes;
 mod socket;
 mod tls;
+mod unsupported;
 mod upgrade;
 
 use std::io;

@@ -24,7 +24,10 @@ pub(super) fn generate(api: &RestApi, request: &Request) -> Result<Response, Res
         None => {}
         Some(kind) if kind.eq_ignore_ascii_case("default") => {}
         Some(kind) if kind.eq_ignore_ascii_case("mqtt") => {
-            return Err(RestError::not_implemented("clientType", "MQTT clients are not served."));
+            return Err(RestError::not_implemented("clientType", "MQTT clients are not supported."));
+        }
+        Some(kind) if kind.eq_ignore_ascii_case("socketio") => {
+            return Err(RestError::not_implemented("clientType", "Socket.IO clients are not supported."));
         }
         Some(_) => return Err(RestError::bad_request("clientType", "Invalid client type.")),
     }

@@ -221,6 +221,8 @@ label_values! {
     UpgradeRefusal {
         /// The request is not a WebSocket upgrade.
         NotAnUpgrade = "not_an_upgrade",
+        /// The request is from a Socket.IO, MQTT or tunnel client.
+        UnsupportedProtocol = "unsupported_protocol",
         /// The request's origin is not allowed.
         Origin = "origin",
         /// The hub name is missing or invalid.

@@ -381,10 +381,9 @@ async fn requests_with_a_wrong_access_key_log_one_warning_per_endpoint_and_get_t
     assert_eq!((answer.status, &answer.json()["message"]), (401, &json!("The access token has expired.")));
     assert_eq!(send(address, "Basic x").await.json()["message"], "An access token is needed.");
     assert_eq!(send(address, &rest_token(address, ACCESS_KEY)).await.status, 202);
-    let unknown =
-        HttpRequest::new(address, "GET", "/clients/mqtt/hubs/chat?access_token=s3cret").send().await;
+    let unknown = HttpRequest::new(address, "GET", "/client/hub/chat?access_token=s3cret").send().await;
     assert_eq!(unknown.status, 404);
-    assert!(String::from_utf8(unknown.body).unwrap().contains("MQTT"));
+    assert!(String::from_utf8(unknown.body).unwrap().contains("/client/hubs/{hub}"));
     gateway.wait_for_metric("oncewire_tokens_refused_total{reason=\"wrong_key\"} 6").await;
     gateway.wait_for_metric("oncewire_tokens_refused_total{reason=\"wrong_audience\"} 1").await;
     gateway.wait_for_metric("oncewire_tokens_refused_total{reason=\"missing\"} 1").await;
@@ -406,7 +405,7 @@ async fn requests_with_a_wrong_access_key_log_one_warning_per_endpoint_and_get_t
     let statuses: Vec<_> = calls.iter().map(|call| call["status"].as_u64().unwrap()).collect();
     assert_eq!(statuses, [401, 401, 401, 401, 401, 401, 202]);
     assert!(calls.iter().all(|call| call["path"] == "/api/hubs/chat/:send" && call["elapsed_ms"].is_u64()));
-    assert_eq!(lines.find_one("DEBUG", "path not found")["path"], "/clients/mqtt/hubs/chat");
+    assert_eq!(lines.find_one("DEBUG", "path not found")["path"], "/client/hub/chat");
     assert!(!lines.0.iter().any(|line| line.to_string().contains("s3cret")));
 }
 

@@ -26,15 +26,6 @@ pub(super) async fn not_found(request: Request) -> Response {
 fn not_found_text(path: &str) -> &'static str {
     let path = path.to_ascii_lowercase();
     match () {
-        () if path.contains("/clients/mqtt/") => {
-            "MQTT clients are not supported: this gateway implements only the Web PubSub protocols."
-        }
-        () if path.contains("/clients/socketio/") => {
-            "Socket.IO clients are not supported: this gateway implements only the Web PubSub protocols."
-        }
-        () if path.contains("/server/tunnel") => {
-            "Tunnels are not supported: the gateway calls event handlers directly over HTTP."
-        }
         () if path.contains("/client/") => "Not found: clients connect to /client/hubs/{hub}.",
         () if path.contains("/api/") || path.ends_with("/api") => {
             "Not found: the REST API is at /api/hubs/{hub}."
@@ -87,14 +78,9 @@ mod tests {
 
     #[tokio::test]
     async fn an_unknown_path_gets_a_404_with_an_explanation() {
-        for (path, expected) in [
-            ("/clients/mqtt/hubs/chat", "MQTT"),
-            ("/wps/clients/socketio/hubs/chat?EIO=4", "Socket.IO"),
-            ("/server/tunnel?hub=chat", "Tunnels"),
-            ("/client/hub/chat", "/client/hubs/{hub}"),
-            ("/wps/other", "Not found"),
-            ("/", "Not found"),
-        ] {
+        for (path, expected) in
+            [("/client/hub/chat", "/client/hubs/{hub}"), ("/wps/other", "Not found"), ("/", "Not found")]
+        {
             let (status, text) = send_request("GET", path).await;
             assert!(status == 404 && text.contains(expected), "{path}: {status} {text}");
         }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::extract::{Request, State};
+use axum::handler::Handler as _;
 use axum::http::{HeaderValue, Method, Uri, request};
 use axum::middleware::{Next, from_fn_with_state, map_response};
 use axum::response::{IntoResponse, Response};
@@ -59,10 +60,15 @@ pub(super) fn router(shared: &Arc<Shared>, http_routes: HttpRoutes) -> Router {
     let api = with_limits(api, api_requests_max, timeout, RequestAbort::Api, counters);
     let demo_timeout = DEMO_TIMEOUT.min(timeout);
     let demo = with_limits(demo, || DEMO_REQUESTS_MAX, demo_timeout, RequestAbort::Demo, counters);
+    // The demo page is at `/`, which is also the default path of some MQTT clients.
+    let refuse_unsupported = from_fn_with_state(Arc::clone(shared), upgrade::refuse_unsupported);
+    let demo = demo.layer(refuse_unsupported.clone());
     let cors = from_fn_with_state(shared.edge.engine.current_config().clone(), apply_cors);
     let http_router = probes.merge(api).merge(demo).layer(cors);
     let routes = with_prefixes(upgrade::router(shared).merge(http_router), &config.public_urls);
-    routes.fallback(fallback::not_found).layer(map_response(fallback::add_error_body))
+    routes
+        .fallback(fallback::not_found.layer(refuse_unsupported))
+        .layer(map_response(fallback::add_error_body))
 }
 
 /// CORS middleware for `allowed_origins`. Credentials such as cookies are not allowed, because pages send

@@ -22,6 +22,7 @@ use axum::extract::{Path, Request, State};
 use axum::http::header::{CONNECTION, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_PROTOCOL, UPGRADE};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
 use bytes::Bytes;
@@ -36,6 +37,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::admission::{Permit, PoolHandle, SocketSlot, UpgradingGuard};
 use super::listener::TimeoutStream;
+use super::unsupported::{UnsupportedProtocol, is_socket_io, offers_mqtt};
 use super::{Shared, socket, tls};
 use crate::config::Config;
 use crate::engine::{self, AttachedSocket};
@@ -59,6 +61,21 @@ pub(super) fn router(shared: &Arc<Shared>) -> Router {
         .route("/client", hub_in_query.clone())
         .route("/client/", hub_in_query)
         .with_state(Arc::clone(shared))
+}
+
+/// Middleware that refuses clients of an unsupported protocol, for paths outside the client endpoint and the
+/// REST API.
+pub(super) async fn refuse_unsupported(
+    State(shared): State<Arc<Shared>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let Some(protocol) = UnsupportedProtocol::detect(request.uri(), request.headers()) else {
+        return next.run(request).await;
+    };
+    let refusal = Refusal::Unsupported(protocol);
+    shared.refusals.report(&refusal, &RequestInfo::from_request(&request, None));
+    refusal.into_response()
 }
 
 /// Responds to an upgrade request. `path_hub` is the hub name from the path, if the route has one.
@@ -131,6 +148,9 @@ impl Handshake {
         mut head: Parts,
         path_hub: Option<&str>,
     ) -> Result<(Response, OnUpgrade, Outcome), Refusal> {
+        if is_socket_io(&head.uri) {
+            return Err(Refusal::Unsupported(UnsupportedProtocol::SocketIo));
+        }
         let now = engine::wall_clock().unix_seconds();
         let validation = validate(&head, path_hub, &self.shared.edge.identity, &self.config, now);
         let UpgradeRequest { websocket_key, mut selection, kind, is_order_strict } =
@@ -167,6 +187,10 @@ impl Handshake {
         let mut session = self.with_deadline(session).await?;
         if session.has_connect_handler() {
             session = self.without_limits(session.call_connect_handler(head)).await?;
+        }
+        // This comes after the `connect` handler, which may choose `mqtt` as a custom subprotocol.
+        if !session.has_subprotocol() && offers_mqtt(&head.headers) {
+            return Err(Refusal::Unsupported(UnsupportedProtocol::Mqtt));
         }
         // A reload may have disabled anonymous access since the request was validated. It may also have
         // removed the `connect` handler, so that nothing has checked this client. Refuse, so that the client

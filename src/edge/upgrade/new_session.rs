@@ -100,6 +100,11 @@ impl PendingSession {
         self.shared.edge.engine.event_handlers().has_connect_handler(&self.params.hub)
     }
 
+    /// Returns true if one of the subprotocols that the client offered has been selected.
+    pub(super) fn has_subprotocol(&self) -> bool {
+        self.selection.offered_name.is_some()
+    }
+
     /// Calls the `connect` handler, and applies the user, roles, groups, subprotocol and state that it
     /// returns.
     pub(super) async fn call_connect_handler(self, request: &request::Parts) -> Result<Self, Refusal> {

@@ -14,6 +14,7 @@ use oncewire_protocol::wire::{ConnectionId, HubName};
 
 use crate::auth::{TokenError, TokenRefusalReporter};
 use crate::edge::query::Query;
+use crate::edge::unsupported::UnsupportedProtocol;
 use crate::engine::{ConnectError, HubUnavailable, TOO_MANY_HUBS_RETRY_SECONDS};
 use crate::telemetry::{
     Counters, EventFailure, KeyedLogThrottle, LogThrottle, RecoveryDelay, RecoveryRefusal, UpgradeRefusal,
@@ -32,6 +33,8 @@ const HUB_CHARS_MAX: usize = 128;
 pub(super) enum Refusal {
     #[error("expected a WebSocket upgrade request, version 13")]
     NotAnUpgrade,
+    #[error("{}", .0.explanation())]
+    Unsupported(UnsupportedProtocol),
     #[error("this origin is not allowed")]
     ForeignOrigin,
     #[error("a query parameter is not valid UTF-8")]
@@ -81,6 +84,8 @@ impl Refusal {
                 StatusCode::BAD_REQUEST
             }
             Self::NoHub | Self::BadHub | Self::BadGroup | Self::TooManyGroups => StatusCode::BAD_REQUEST,
+            // Not 501, which a proxy may treat as a failure of the gateway.
+            Self::Unsupported(_) => StatusCode::NOT_FOUND,
             Self::Rewind(RewindError::Compacted(_)) => StatusCode::GONE,
             Self::Rewind(_) => StatusCode::BAD_REQUEST,
             Self::ForeignOrigin | Self::BadToken(TokenError::HubNotAllowed) => StatusCode::FORBIDDEN,
@@ -162,8 +167,8 @@ impl RequestInfo {
 
 /// Reports refused upgrades. Each gets a debug line and is counted. Refusals caused by a limit on sockets,
 /// sessions, memory or hubs also log a throttled warning, and so do those caused by a missing or invalid
-/// access token. Also reports delayed resumes, dropped `disconnected` events, and `connect` handlers that
-/// choose a subprotocol that the client did not offer.
+/// access token or by an unsupported protocol. Also reports delayed resumes, dropped `disconnected` events,
+/// and `connect` handlers that choose a subprotocol that the client did not offer.
 pub struct RefusalReporter {
     counters: Arc<Counters>,
     /// Reports the refusals that are caused by a missing or invalid access token.
@@ -171,6 +176,7 @@ pub struct RefusalReporter {
     connections_max_throttle: LogThrottle,
     hubs_max_throttle: LogThrottle,
     at_capacity_throttle: LogThrottle,
+    unsupported_throttle: KeyedLogThrottle<UnsupportedProtocol>,
     /// Throttles warnings about clients that keep resuming without acknowledging anything.
     reconnect_loop_throttle: KeyedLogThrottle<HubName>,
     dropped_disconnect_throttle: LogThrottle,
@@ -187,6 +193,7 @@ impl RefusalReporter {
             connections_max_throttle: throttle("refusing clients at the socket limit"),
             hubs_max_throttle: throttle("refusing clients at the hub limit"),
             at_capacity_throttle: throttle("refusing clients at the session or memory limit"),
+            unsupported_throttle: KeyedLogThrottle::new("refusing clients of an unsupported protocol"),
             reconnect_loop_throttle: KeyedLogThrottle::new("delaying clients in a reconnect loop"),
             dropped_disconnect_throttle: throttle("dropping disconnected events of unopened sessions"),
             subprotocol_throttle: KeyedLogThrottle::new("a connect handler chose a subprotocol not on offer"),
@@ -202,6 +209,9 @@ impl RefusalReporter {
         match refusal {
             Refusal::NoToken => self.tokens.report(None, &hub.escape_debug()),
             Refusal::BadToken(error) => self.tokens.report(Some(error), &hub.escape_debug()),
+            Refusal::Unsupported(protocol) if self.unsupported_throttle.should_log(protocol, now) => {
+                tracing::warn!(%protocol, peer = peer.map(tracing::field::display), "{refusal}");
+            }
             Refusal::SocketLimit if self.connections_max_throttle.should_log(now) => {
                 tracing::warn!(
                     "refusing clients: connections_max or the open file limit (ulimit -n) is reached"
@@ -280,6 +290,7 @@ fn refusal_text(refusal: RecoveryRefusal) -> &'static str {
 fn metric_label(refusal: &Refusal) -> UpgradeRefusal {
     match refusal {
         Refusal::NotAnUpgrade => UpgradeRefusal::NotAnUpgrade,
+        Refusal::Unsupported(_) => UpgradeRefusal::UnsupportedProtocol,
         Refusal::ForeignOrigin => UpgradeRefusal::Origin,
         Refusal::NoHub | Refusal::BadHub => UpgradeRefusal::Hub,
         Refusal::NoToken | Refusal::BadToken(_) => UpgradeRefusal::Token,

@@ -25,7 +25,7 @@ async fn a_token_opens_a_session_with_its_user_roles_and_groups() {
 }
 
 #[tokio::test]
-async fn an_empty_user_is_none_and_mqtt_is_not_implemented() {
+async fn an_empty_user_is_none_and_mqtt_and_socket_io_are_not_implemented() {
     let gateway = Gateway::start().await;
     for query in ["", "userId=", "clientType=DEFAULT", "minutesToExpire=2147483647"] {
         let answer = generate(&gateway, query).await;
@@ -38,7 +38,9 @@ async fn an_empty_user_is_none_and_mqtt_is_not_implemented() {
     for (query, status) in [
         ("clientType=mqtt", 501),
         ("clientType=MQTT", 501),
-        ("clientType=SocketIO", 400),
+        ("clientType=SocketIO", 501),
+        ("clientType=socketio", 501),
+        ("clientType=other", 400),
         ("clientType=", 400),
         ("group=%20", 400),
         // The gateway would refuse these tokens.
