@@ -135,13 +135,13 @@ async fn each_filter_selects_these_clients() {
 }
 
 #[tokio::test]
-async fn an_invalid_filter_is_refused_with_its_position_before_the_body_is_read() {
+async fn an_invalid_filter_is_refused_before_the_body_is_read() {
     let gateway = Gateway::start().await;
     for filter in INVALID_FILTERS {
         let path = format!(":send?filter={}", utf8_percent_encode(filter, NON_ALPHANUMERIC));
         let answer = rest_request(&gateway, "POST", &path).header("content-type", "text/html").send().await;
         assert_eq!(answer.status, 400, "{filter}");
-        let detail = answer.json();
+        let detail = problem(&answer);
         assert_eq!((&detail["code"], &detail["target"]), (&json!("Error.BadRequest"), &json!("filter")));
         let message = detail["message"].as_str().unwrap();
         assert!(message.starts_with(&format!("Invalid syntax for '{filter}': ")), "{message}");
@@ -178,12 +178,17 @@ async fn groups_and_users_are_filtered_too_and_so_is_bulk_membership() {
     assert_eq!(four.selected("'new' in groups").await, "B");
 }
 
+/// Parses the body of a response, which must be problem details.
+fn problem(response: &HttpResponse) -> Value {
+    assert_eq!(response.header("content-type"), "application/problem+json; charset=utf-8");
+    serde_json::from_slice(&response.body).unwrap()
+}
+
 /// Sends `filter` to `:addToGroups`, and returns the message of the error.
 async fn filter_error(gateway: &Gateway, filter: &str) -> String {
     let request = rest_request(gateway, "POST", ":addToGroups").header("content-type", "application/json");
     let response = request.body(json!({"groups": ["g"], "filter": filter}).to_string()).send().await;
-    assert_eq!(response.header("content-type"), "application/problem+json; charset=utf-8");
-    response.json()["message"].as_str().unwrap().to_owned()
+    problem(&response)["message"].as_str().unwrap().to_owned()
 }
 
 #[tokio::test]
