@@ -8,11 +8,10 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hmac::{Hmac, Mac};
 use sha2::Sha256;
 
-/// Lifetime of a reconnection token, in seconds: 365 days.
+/// The lifetime that is written into a reconnection token, in seconds: 365 days.
 ///
-/// A session gets its token once, when it opens, so a session older than this cannot resume. The protocol
-/// requires only a week, but a longer lifetime is harmless, because the token is useless once its session
-/// ends or the log's epoch changes.
+/// Only older releases enforce it. A token is useless once its session ends or the log's epoch changes, and a
+/// check would let a wrong wall clock end sessions.
 pub const RECONNECTION_TOKEN_VALIDITY_SECONDS: u64 = 365 * 24 * 60 * 60;
 
 /// The version of the token format.
@@ -57,9 +56,6 @@ pub enum ReconnectionError {
     /// Forged, or issued for another hub, session or log epoch, or under another secret.
     #[error("the reconnection token does not belong to this session")]
     Mismatch,
-    /// Genuine, but older than [`RECONNECTION_TOKEN_VALIDITY_SECONDS`].
-    #[error("the reconnection token has expired")]
-    Expired,
 }
 
 impl ReconnectionTokens {
@@ -100,14 +96,13 @@ impl ReconnectionTokens {
     /// Verifies that `token` was issued for this session. The MAC is compared in constant time.
     ///
     /// # Errors
-    /// Fails if the token is malformed, mismatched or expired. See [`ReconnectionError`] for the response.
+    /// Fails if the token is malformed or mismatched. See [`ReconnectionError`] for the response.
     pub fn verify(
         &self,
         token: &str,
         hub: &str,
         connection_id: &str,
         log_epoch: u128,
-        now_unix_seconds: u64,
     ) -> Result<(), ReconnectionError> {
         let bytes = URL_SAFE_NO_PAD.decode(token).map_err(|_| ReconnectionError::Malformed)?;
         let Some((&VERSION, body)) = bytes.split_first() else { return Err(ReconnectionError::Malformed) };
@@ -120,11 +115,7 @@ impl ReconnectionTokens {
         let expiry = u64::from_be_bytes(*expiry);
         self.compute_mac(hub, connection_id, log_epoch, expiry)
             .verify_slice(mac)
-            .map_err(|_| ReconnectionError::Mismatch)?;
-        if now_unix_seconds > expiry {
-            return Err(ReconnectionError::Expired);
-        }
-        Ok(())
+            .map_err(|_| ReconnectionError::Mismatch)
     }
 
     fn compute_mac(&self, hub: &str, connection_id: &str, log_epoch: u128, expiry: u64) -> Hmac<Sha256> {
@@ -152,7 +143,6 @@ mod tests {
     use super::*;
 
     const NOW: u64 = 1_900_000_000;
-    const WEEK_SECONDS: u64 = 7 * 24 * 60 * 60;
 
     fn tokens() -> ReconnectionTokens {
         ReconnectionTokens::new([7; 32])
@@ -162,15 +152,15 @@ mod tests {
     fn a_token_verifies_for_its_session_any_number_of_times() {
         let token = tokens().issue("chat", "c1", 5, NOW);
         for _ in 0..3 {
-            assert_eq!(tokens().verify(&token, "chat", "c1", 5, NOW), Ok(()));
+            assert_eq!(tokens().verify(&token, "chat", "c1", 5), Ok(()));
         }
     }
 
     #[test]
     fn hub_names_are_case_insensitive_but_connection_ids_are_not() {
         let token = tokens().issue("Chat", "c1", 5, NOW);
-        assert_eq!(tokens().verify(&token, "cHAT", "c1", 5, NOW), Ok(()));
-        assert_eq!(tokens().verify(&token, "chat", "C1", 5, NOW), Err(ReconnectionError::Mismatch));
+        assert_eq!(tokens().verify(&token, "cHAT", "c1", 5), Ok(()));
+        assert_eq!(tokens().verify(&token, "chat", "C1", 5), Err(ReconnectionError::Mismatch));
     }
 
     #[test]
@@ -178,33 +168,24 @@ mod tests {
         let tokens = tokens();
         let token = tokens.issue("chat", "c1", 5, NOW);
         for (hub, id, epoch) in [("chat", "c2", 5), ("other", "c1", 5), ("chat", "c1", 6), ("chat", "", 5)] {
-            assert_eq!(tokens.verify(&token, hub, id, epoch, NOW), Err(ReconnectionError::Mismatch));
+            assert_eq!(tokens.verify(&token, hub, id, epoch), Err(ReconnectionError::Mismatch));
         }
         let foreign = ReconnectionTokens::new([8; 32]);
-        assert_eq!(foreign.verify(&token, "chat", "c1", 5, NOW), Err(ReconnectionError::Mismatch));
+        assert_eq!(foreign.verify(&token, "chat", "c1", 5), Err(ReconnectionError::Mismatch));
     }
 
     #[test]
     fn the_boundary_between_hub_and_connection_id_is_authenticated() {
         let token = tokens().issue("ab", "cd", 5, NOW);
-        assert_eq!(tokens().verify(&token, "abc", "d", 5, NOW), Err(ReconnectionError::Mismatch));
-        assert_eq!(tokens().verify(&token, "a", "bcd", 5, NOW), Err(ReconnectionError::Mismatch));
+        assert_eq!(tokens().verify(&token, "abc", "d", 5), Err(ReconnectionError::Mismatch));
+        assert_eq!(tokens().verify(&token, "a", "bcd", 5), Err(ReconnectionError::Mismatch));
     }
 
     #[test]
-    fn a_token_expires_exactly_after_its_validity_period() {
-        let tokens = tokens();
-        let token = tokens.issue("chat", "c1", 5, NOW);
-        let last = NOW + RECONNECTION_TOKEN_VALIDITY_SECONDS;
-        assert_eq!(tokens.verify(&token, "chat", "c1", 5, NOW + WEEK_SECONDS), Ok(()));
-        assert_eq!(tokens.verify(&token, "chat", "c1", 5, last), Ok(()));
-        assert_eq!(tokens.verify(&token, "chat", "c1", 5, last + 1), Err(ReconnectionError::Expired));
-    }
-
-    #[test]
-    fn a_token_stays_valid_when_the_clock_goes_back() {
-        let token = tokens().issue("chat", "c1", 5, NOW);
-        assert_eq!(tokens().verify(&token, "chat", "c1", 5, NOW - 3600), Ok(()));
+    fn a_token_is_valid_whatever_the_clock_showed_when_it_was_issued() {
+        for now in [0, u64::MAX] {
+            assert_eq!(tokens().verify(&tokens().issue("chat", "c1", 5, now), "chat", "c1", 5), Ok(()));
+        }
     }
 
     #[test]
@@ -216,7 +197,7 @@ mod tests {
             forged[bit / 8] ^= 1 << (bit % 8);
             let expected = if bit < 8 { ReconnectionError::Malformed } else { ReconnectionError::Mismatch };
             let forged = URL_SAFE_NO_PAD.encode(forged);
-            assert_eq!(tokens.verify(&forged, "chat", "c1", 5, NOW), Err(expected), "bit {bit}");
+            assert_eq!(tokens.verify(&forged, "chat", "c1", 5), Err(expected), "bit {bit}");
         }
     }
 
@@ -230,11 +211,7 @@ mod tests {
             URL_SAFE_NO_PAD.encode(bytes)
         };
         for bad in ["", "x", "AQ", "not base64!", &token[..token.len() - 4], &longer, &format!("{token}=")] {
-            assert_eq!(
-                tokens.verify(bad, "chat", "c1", 5, NOW),
-                Err(ReconnectionError::Malformed),
-                "{bad:?}"
-            );
+            assert_eq!(tokens.verify(bad, "chat", "c1", 5), Err(ReconnectionError::Malformed), "{bad:?}");
         }
     }
 

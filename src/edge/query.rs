@@ -117,6 +117,7 @@ impl<'a> Query<'a> {
             _ => false,
         };
         Ok(ResumeOptions {
+            acknowledges_slowly: false,
             acknowledged: id(self.sequence.as_deref(), "oncewire_sequence")?,
             received: id(self.received.as_deref(), "oncewire_received")?,
             is_guard_off,

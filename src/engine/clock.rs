@@ -117,6 +117,17 @@ impl HubClock {
         }
     }
 
+    /// Returns the time from `last_log_time`, the latest timestamp in the log, to the start of this process, in
+    /// milliseconds. Only the wall clock vouches for it. It is 0 for a new log, and once this process has
+    /// written to the log.
+    pub(super) fn downtime_ms(&self, last_log_time: Time) -> u64 {
+        if last_log_time == Time::default() {
+            0
+        } else {
+            self.0.boot.0.start_time.0.saturating_sub(last_log_time.0)
+        }
+    }
+
     /// Returns a clock that belongs to no real hub.
     #[cfg(test)]
     pub(crate) fn for_test() -> Self {

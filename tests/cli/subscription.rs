@@ -214,6 +214,20 @@ fn a_replay_waits_for_a_full_backlog_and_leaves_other_messages_alone() {
 }
 
 #[test]
+fn a_replay_drops_no_message_that_is_not_a_dead_letter() {
+    let dev = Dev::with_dead_letters("");
+    for (name, pattern, group) in [("wide", "dead*", "deadline"), ("exact", "dead", "dead")] {
+        dev.subscription_ok(&format!(
+            "create {name} --group {pattern} --deliveries-max 1 --backoff-seconds 0 --ack-wait-seconds 600"
+        ));
+        dev.publish(&[format!(r#"{{"group":"{group}","data":"live"}}"#)]);
+        assert_eq!(dev.subscription(&format!("replay {name}")).0, 1);
+        assert!(dev.work(name, "complete").contains("live"));
+    }
+    assert_eq!(dev.show("wide")["redelivered"], 0);
+}
+
+#[test]
 fn the_stored_log_of_a_subscription_is_inspected_verified_and_audited() {
     let dev = Dev::with_dead_letters("");
     dev.publish(&[1, 2, 3].map(|number| mail(&format!(r#""data":{number}"#))));

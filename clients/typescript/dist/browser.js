@@ -500,6 +500,7 @@ var StoreLockedError = class extends StoreError {
 // src/groups.ts
 var KEY_PREFIX = "group/";
 var REPEATS_KEY_PREFIX = "repeats/";
+var FLOOR_KEY_PREFIX = "floor/";
 var EPOCH_KEY = "epoch";
 var Groups = class {
   #journal;
@@ -511,6 +512,11 @@ var Groups = class {
   /** For each group that is being rejoined, whether the rewind asks for everything that the application lacks. */
   #rejoins = /* @__PURE__ */ new Map();
   #repeats = /* @__PURE__ */ new Map();
+  /**
+   * For each group, the first revision that earlier sessions have not delivered in full. A session that starts in the group, such
+   * as by its token, may get older ones through `rewind_on_join` or its URL.
+   */
+  #floors = /* @__PURE__ */ new Map();
   #restoredRequests = /* @__PURE__ */ new WeakSet();
   /** The first half of every position in the hub's log. */
   #epoch;
@@ -526,6 +532,7 @@ var Groups = class {
     for (const { frame, isRejoin } of requests) if (isRejoin && frame.type === "joinGroup") this.#rejoins.set(frame.group, false);
     this.#restoredRequests = new WeakSet(requests);
     this.#repeats = new Map(stored.list(REPEATS_KEY_PREFIX));
+    this.#floors = new Map(stored.list(FLOOR_KEY_PREFIX));
     this.#joined = new Map(stored.list(KEY_PREFIX));
     this.#epoch = stored.get(EPOCH_KEY);
   }
@@ -536,6 +543,7 @@ var Groups = class {
   accept(frame) {
     const { group: group2, revision, sequenceId } = frame;
     if (group2 === void 0 || revision === void 0) return true;
+    if (revision < (this.#floors.get(group2) ?? 0)) return false;
     const [checksum, repeats] = [checksumOf(frame), this.#repeats.get(group2)];
     const repeat = repeats?.find((one) => one.revision === revision && one.checksum === checksum && (one.sequenceId ?? sequenceId) === sequenceId);
     if (repeat) {
@@ -553,6 +561,20 @@ var Groups = class {
     const epoch = position?.split(".")[0];
     if (epoch !== void 0 && epoch !== this.#epoch) this.#journal.set(EPOCH_KEY, this.#epoch = epoch);
   }
+  /** Prepares to drop what a new session's own rewind repeats. Revisions of another epoch can't be compared. */
+  onNewSession(position) {
+    this.onPosition(position);
+    for (const [group2, { epoch, revision, checksums, isExact }] of this.#progress) {
+      if (epoch === void 0 || epoch !== this.#epoch) {
+        if (!this.#joined.has(group2)) this.#progress.delete(group2);
+      } else if (isExact && checksums.length > 0) {
+        this.#setFloor(group2, revision);
+        this.#setRepeats(group2, checksums.map((checksum) => ({ revision, checksum })));
+      } else {
+        this.#setFloor(group2, revision + 1);
+      }
+    }
+  }
   onOutcome(request, response) {
     const { frame } = request;
     if (frame.type !== "joinGroup" && frame.type !== "leaveGroup") return;
@@ -563,6 +585,10 @@ var Groups = class {
     }
     if (frame.type === "leaveGroup") return this.#forget(group2);
     const { position, rewound, complete } = response;
+    if (rewound && !request.isRejoin) {
+      this.#setFloor(group2, void 0);
+      this.#setRepeats(group2, void 0);
+    }
     const isNew = request.isRejoin || !this.#joined.has(group2);
     if (position && !rewound && !this.#restoredRequests.has(request) && isNew && !this.#progress.has(group2)) {
       this.#progress.set(group2, { revision: Number(position.split(".")[1]), checksums: [], isExact: true });
@@ -578,9 +604,10 @@ var Groups = class {
   onSessionLost(hasGap) {
     for (const [group2, progress] of this.#progress) {
       progress.epoch ??= this.#epoch;
-      if (hasGap || !this.#joined.has(group2)) this.#progress.delete(group2);
+      if (hasGap) this.#progress.delete(group2);
     }
     for (const group2 of this.#repeats.keys()) this.#setRepeats(group2, void 0);
+    for (const group2 of this.#floors.keys()) this.#setFloor(group2, void 0);
     this.#journal.set(EPOCH_KEY, this.#epoch = void 0);
   }
   /** Joins the lost session's groups again. */
@@ -623,7 +650,13 @@ var Groups = class {
     this.#progress.delete(group2);
     this.#rejoins.delete(group2);
     this.#setRepeats(group2, void 0);
+    this.#setFloor(group2, void 0);
     this.#journal.set(KEY_PREFIX + group2, void 0);
+  }
+  #setFloor(group2, revision) {
+    if (revision !== void 0) this.#floors.set(group2, revision);
+    else if (!this.#floors.delete(group2)) return;
+    this.#journal.set(FLOOR_KEY_PREFIX + group2, revision);
   }
   #setRepeats(group2, repeats) {
     if (repeats) this.#repeats.set(group2, repeats);
@@ -2088,7 +2121,7 @@ var OncewireClient = class {
     this.#session = { connectionId, reconnectionToken, userId: userId || void 0, endpoint: this.#endpoint, protocol: this.#settings.protocol };
     this.#journal.set(SESSION_KEY, this.#session);
     this.#inbox.onSession(connectionId);
-    this.#groups.onPosition(position);
+    this.#groups.onNewSession(position);
     if (this.#hasStarted) this.#groups.rejoin();
     else this.#groups.clear();
     this.#greeting = { position, rewound, complete };

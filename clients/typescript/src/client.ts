@@ -473,7 +473,7 @@ export class OncewireClient {
     this.#session = { connectionId, reconnectionToken, userId: userId || undefined, endpoint: this.#endpoint, protocol: this.#settings.protocol };
     this.#journal.set(SESSION_KEY, this.#session);
     this.#inbox.onSession(connectionId);
-    this.#groups.onPosition(position);
+    this.#groups.onNewSession(position);
     // After `start`, the application joins its groups itself. A rewind would bring nothing if the session were a member already.
     if (this.#hasStarted) this.#groups.rejoin();
     else this.#groups.clear();

@@ -11,6 +11,7 @@ import type { Request, Requests } from "./requests.js";
 
 const KEY_PREFIX = "group/";
 const REPEATS_KEY_PREFIX = "repeats/";
+const FLOOR_KEY_PREFIX = "floor/";
 const EPOCH_KEY = "epoch";
 
 /** The last revision that has arrived from a group with history, or that of its join. */
@@ -53,6 +54,11 @@ export class Groups {
   /** For each group that is being rejoined, whether the rewind asks for everything that the application lacks. */
   readonly #rejoins = new Map<string, boolean>();
   #repeats = new Map<string, Repeat[]>();
+  /**
+   * For each group, the first revision that earlier sessions have not delivered in full. A session that starts in the group, such
+   * as by its token, may get older ones through `rewind_on_join` or its URL.
+   */
+  #floors = new Map<string, number>();
   #restoredRequests = new WeakSet<Request>();
   /** The first half of every position in the hub's log. */
   #epoch: string | undefined;
@@ -71,6 +77,7 @@ export class Groups {
     for (const { frame, isRejoin } of requests) if (isRejoin && frame.type === "joinGroup") this.#rejoins.set(frame.group, false);
     this.#restoredRequests = new WeakSet(requests);
     this.#repeats = new Map(stored.list<Repeat[]>(REPEATS_KEY_PREFIX));
+    this.#floors = new Map(stored.list<number>(FLOOR_KEY_PREFIX));
     this.#joined = new Map(stored.list<boolean>(KEY_PREFIX));
     this.#epoch = stored.get(EPOCH_KEY);
   }
@@ -83,6 +90,7 @@ export class Groups {
   accept(frame: MessageFrame): boolean {
     const { group, revision, sequenceId } = frame;
     if (group === undefined || revision === undefined) return true;
+    if (revision < (this.#floors.get(group) ?? 0)) return false;
     const [checksum, repeats] = [checksumOf(frame), this.#repeats.get(group)];
     const repeat = repeats?.find((one) => one.revision === revision && one.checksum === checksum && (one.sequenceId ?? sequenceId) === sequenceId);
     if (repeat) {
@@ -102,6 +110,21 @@ export class Groups {
     if (epoch !== undefined && epoch !== this.#epoch) this.#journal.set(EPOCH_KEY, (this.#epoch = epoch));
   }
 
+  /** Prepares to drop what a new session's own rewind repeats. Revisions of another epoch can't be compared. */
+  onNewSession(position: string | undefined): void {
+    this.onPosition(position);
+    for (const [group, { epoch, revision, checksums, isExact }] of this.#progress) {
+      if (epoch === undefined || epoch !== this.#epoch) {
+        if (!this.#joined.has(group)) this.#progress.delete(group);
+      } else if (isExact && checksums.length > 0) {
+        this.#setFloor(group, revision);
+        this.#setRepeats(group, checksums.map((checksum) => ({ revision, checksum })));
+      } else {
+        this.#setFloor(group, revision + 1);
+      }
+    }
+  }
+
   onOutcome(request: Request, response: Response): void {
     const { frame } = request;
     if (frame.type !== "joinGroup" && frame.type !== "leaveGroup") return;
@@ -112,6 +135,11 @@ export class Groups {
     }
     if (frame.type === "leaveGroup") return this.#forget(group);
     const { position, rewound, complete } = response;
+    if (rewound && !request.isRejoin) {
+      // The application has asked for these messages.
+      this.#setFloor(group, undefined);
+      this.#setRepeats(group, undefined);
+    }
     const isNew = request.isRejoin || !this.#joined.has(group);
     // The join is no place to continue from if earlier messages follow, or if an earlier process may have had later ones.
     if (position && !rewound && !this.#restoredRequests.has(request) && isNew && !this.#progress.has(group)) {
@@ -131,9 +159,10 @@ export class Groups {
   onSessionLost(hasGap: boolean): void {
     for (const [group, progress] of this.#progress) {
       progress.epoch ??= this.#epoch;
-      if (hasGap || !this.#joined.has(group)) this.#progress.delete(group);
+      if (hasGap) this.#progress.delete(group);
     }
     for (const group of this.#repeats.keys()) this.#setRepeats(group, undefined);
+    for (const group of this.#floors.keys()) this.#setFloor(group, undefined);
     this.#journal.set(EPOCH_KEY, (this.#epoch = undefined));
   }
 
@@ -185,7 +214,14 @@ export class Groups {
     this.#progress.delete(group);
     this.#rejoins.delete(group);
     this.#setRepeats(group, undefined);
+    this.#setFloor(group, undefined);
     this.#journal.set(KEY_PREFIX + group, undefined);
+  }
+
+  #setFloor(group: string, revision: number | undefined): void {
+    if (revision !== undefined) this.#floors.set(group, revision);
+    else if (!this.#floors.delete(group)) return;
+    this.#journal.set(FLOOR_KEY_PREFIX + group, revision);
   }
 
   #setRepeats(group: string, repeats: Repeat[] | undefined): void {

@@ -116,6 +116,21 @@ onEachDeployment("lost sessions", async (t, deployment) => {
     assert.deepEqual(client.events.rejoined, [{ group: "kept.token", complete: false }]);
   });
 
+  for (const isJoined of [false, true]) {
+    await t.test(`rewind_on_join repeats nothing in a token's group that is ${isJoined ? "also" : "not"} joined`, async (t) => {
+      const [route, group] = [await deployment.route(), `lobby.${isJoined}`];
+      const [client, producer] = [await connect(t, route, { claims: { groups: [group] } }), await connect(t, deployment.gateways[0])];
+      await client.join(isJoined ? group : "other");
+      const messages = collect(client);
+      await publishAll(producer, group, [1, 2, 3]);
+      await until("the messages", () => messages.length === 3);
+      await endSession(route, client, () => publishAll(producer, group, [4]));
+      await publishAll(producer, group, [5]);
+      await until("the last message", () => messages.at(-1).data.json === 5);
+      assert.deepEqual(messages.map(({ data }) => data.json), numbers(5));
+    });
+  }
+
   await t.test("a rejoin tells the messages of a transaction apart", async (t) => {
     const [route, group] = [await deployment.route(), "kept.echo"];
     const [client, producer] = [await connect(t, route), await connect(t, deployment.gateways[0])];

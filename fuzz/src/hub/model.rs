@@ -353,7 +353,7 @@ impl Model {
                     named.into_iter().for_each(|session| session.raise_ack_floor(mark.sequence_id));
                 }
             }
-            Body::Booted { notify_disconnected: wants_disconnected, ends_all_sessions: ends_all } => {
+            Body::Booted { notify_disconnected: wants_disconnected, ends_all_sessions: ends_all, .. } => {
                 for session in self.sessions.values_mut() {
                     session.boots += 1;
                 }

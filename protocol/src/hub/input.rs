@@ -191,7 +191,7 @@ pub struct ResumeRequest {
     pub options: ResumeOptions,
 }
 
-/// The optional parameters of a resume. All are Oncewire extensions.
+/// What a resume's request says about the client. Its URL parameters are Oncewire extensions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ResumeOptions {
     /// A sequence ack, which takes effect before any message is sent again.
@@ -201,6 +201,8 @@ pub struct ResumeOptions {
     /// True if the client retries only under its original ack ids. It then needs no retry guard, which could
     /// mistake a new request for a retry.
     pub is_guard_off: bool,
+    /// True if the client is known to take several seconds to send a sequence ack.
+    pub acknowledges_slowly: bool,
 }
 
 impl ResumeOptions {

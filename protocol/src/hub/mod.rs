@@ -189,12 +189,26 @@ impl Shard {
     /// input. `now` is the hub's time (see [`HubTime`](crate::log::HubTime)). If `notify_disconnected` is
     /// true, the application is notified of the sessions that the record ends.
     pub fn booted_record(boot: BootId, now: Time, notify_disconnected: bool) -> Record {
-        start_record(boot, now, Body::Booted { notify_disconnected, ends_all_sessions: false })
+        Self::booted_record_after(boot, now, notify_disconnected, 0, None)
     }
 
-    /// Returns the start record for a log restored from a backup. The record ends all sessions.
-    pub fn booted_from_backup_record(boot: BootId, now: Time, notify_disconnected: bool) -> Record {
-        start_record(boot, now, Body::Booted { notify_disconnected, ends_all_sessions: true })
+    /// Like [`Shard::booted_record`], after a downtime or a restore. `downtime_ms` is the time from the log's
+    /// last record to the start of the process. If the log was restored from a backup, `backup_epoch` is the
+    /// backup's epoch, and the record ends all sessions.
+    pub fn booted_record_after(
+        boot: BootId,
+        now: Time,
+        notify_disconnected: bool,
+        downtime_ms: u64,
+        backup_epoch: Option<LogEpoch>,
+    ) -> Record {
+        let (ends_all_sessions, ended_epoch_prefix) =
+            (backup_epoch.is_some(), backup_epoch.map(LogEpoch::prefix));
+        start_record(
+            boot,
+            now,
+            Body::Booted { notify_disconnected, ends_all_sessions, downtime_ms, ended_epoch_prefix },
+        )
     }
 
     /// Returns the start record with which a boot joins a shared log.

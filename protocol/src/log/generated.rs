@@ -178,6 +178,11 @@ pub struct Booted {
     pub notify_disconnected: bool,
     #[prost(bool, tag = "2")]
     pub ends_all_sessions: bool,
+    /// Has no effect below feature level 5.
+    #[prost(uint64, tag = "3")]
+    pub downtime_ms: u64,
+    #[prost(fixed64, optional, tag = "4")]
+    pub ended_epoch_prefix: ::core::option::Option<u64>,
 }
 /// A session starts.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1144,6 +1149,9 @@ pub struct HubPart {
     /// In the order of their creation. Requires checkpoint version 5.
     #[prost(message, repeated, tag = "27")]
     pub subscriptions: ::prost::alloc::vec::Vec<Subscription>,
+    /// The sum of the downtimes in `Booted` records. Requires checkpoint version 5.
+    #[prost(uint64, tag = "40")]
+    pub downtime_ms: u64,
 }
 /// The state of a hub's history, apart from the items of its pages.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1240,6 +1248,25 @@ pub struct RetainedLogCheckpoint {
         u64,
         ::prost::alloc::string::String,
     >,
+    /// The upper 64 bits of each epoch that a restore has ended, by the offset of the first record after it.
+    #[prost(btree_map = "uint64, fixed64", tag = "7")]
+    pub ended_epochs: ::prost::alloc::collections::BTreeMap<u64, u64>,
+    /// The downtimes since `start`, oldest first.
+    #[prost(message, repeated, tag = "8")]
+    pub downtimes: ::prost::alloc::vec::Vec<Downtime>,
+}
+/// A period before a start of the gateway, which does not count towards the age of a subscription's messages.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Downtime {
+    /// The offset of the `Booted` record.
+    #[prost(uint64, tag = "1")]
+    pub offset: u64,
+    /// The hub's time at that record, in milliseconds since 1970.
+    #[prost(uint64, tag = "2")]
+    pub end: u64,
+    /// The length of the period, in milliseconds.
+    #[prost(uint64, tag = "3")]
+    pub duration_ms: u64,
 }
 /// Consecutive records of the log.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -7,7 +7,8 @@
 //!
 //! Without this correction, one timestamp from a wall clock that was briefly ahead would stall all timeouts
 //! until the clock caught up with the log, even after a restart. The opposite case is not corrected: a clock
-//! that is ahead of the log is indistinguishable from a long downtime.
+//! that is ahead of the log is indistinguishable from a long downtime. Instead, the `Booted` record names the
+//! downtime, and the fold leaves it out wherever an early expiry would lose or duplicate a message.
 
 use super::Time;
 

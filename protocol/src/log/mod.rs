@@ -28,7 +28,7 @@ pub use generated::{
     Confirmation, DeliveryCounts, HistoryRule, LogRetention, MessageIdRules, NodeStatus, PresenceEventRule,
     PresenceRule, Producer, ProducerEpoch, PublishCounts, Report, Rules, RulesCheckpoint,
 };
-pub use generated::{LogSpan, OffsetRange, RetainedLogCheckpoint, SubscriptionCounts};
+pub use generated::{Downtime, LogSpan, OffsetRange, RetainedLogCheckpoint, SubscriptionCounts};
 pub use hub_time::HubTime;
 pub use ownership::Ownership;
 pub use position::Position;

@@ -166,7 +166,10 @@ impl Handshake {
                 selection = client.selection.clone();
                 Outcome::Attached(Box::new(client))
             }
-            UpgradeKind::Resume(params) => resume::resume(self, &params, &selection).await?,
+            UpgradeKind::Resume(mut params) => {
+                params.options.acknowledges_slowly = resume::acknowledges_slowly(&head.headers);
+                resume::resume(self, &params, &selection).await?
+            }
             UpgradeKind::MalformedResume => resume::refuse_malformed(self),
         };
         if is_order_strict && let Outcome::Attached(client) = &outcome {

@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use axum::http::HeaderMap;
+use axum::http::header::USER_AGENT;
 use oncewire_protocol::hub::OpenError;
 use oncewire_protocol::wire::ReconnectionToken;
 
@@ -12,7 +14,7 @@ use super::refusal::Refusal;
 use super::request::{ResumeParams, SubprotocolSelection};
 use super::{AttachedClient, Handshake, Outcome};
 use crate::auth::ReconnectionError;
-use crate::engine::{self, Principal};
+use crate::engine::Principal;
 use crate::telemetry::{RecoveryRefusal, RecoveryResult};
 
 /// Resumes a session and counts the result. A client in a *reconnect loop*, which keeps resuming without
@@ -38,6 +40,14 @@ pub(super) async fn resume(
     };
     handshake.shared.edge.engine.counters().recoveries.inc(label);
     result
+}
+
+/// Returns true for Azure's Java client, which sends sequence acks only every five seconds.
+pub(super) fn acknowledges_slowly(headers: &HeaderMap) -> bool {
+    headers
+        .get(USER_AGENT)
+        .and_then(|value| value.to_str().ok())
+        .is_some_and(|text| text.contains("azsdk-java-"))
 }
 
 /// Logs and counts a resume whose request is malformed.
@@ -72,8 +82,7 @@ async fn try_resume(
     };
     let handle = edge.engine.hub_for_resume(hub).await.map_err(|_| Refusal::Unavailable)?;
     let Some(handle) = handle else { return refuse(RecoveryRefusal::UnknownSession) };
-    let now = engine::wall_clock().unix_seconds();
-    match edge.reconnection_tokens.verify(token, hub.as_str(), id.as_str(), handle.epoch().0, now) {
+    match edge.reconnection_tokens.verify(token, hub.as_str(), id.as_str(), handle.epoch().0) {
         Ok(()) => {}
         // The token may be valid on another gateway of the cluster, which signs tokens with a different
         // secret.

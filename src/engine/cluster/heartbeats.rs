@@ -165,7 +165,10 @@ impl ClusterTask<'_> {
         while node.liveness.lock().heartbeats() == 0 {
             sleep(TICK).await;
         }
-        let skew_ms = node.clock_skew_ms();
+        // Hubs use the boot clock, which keeps its error if the wall clock was corrected after the start. All
+        // other gateways would follow it into the future.
+        let boot_clock_lead_ms = engine.0.clock.now().0.wrapping_sub(wall_clock().0).cast_signed();
+        let skew_ms = node.clock_skew_ms().saturating_add(boot_clock_lead_ms);
         if skew_ms.unsigned_abs() > CLOCK_SKEW_MS_MAX {
             return Err(FatalError::ClockSkew(skew_ms));
         }

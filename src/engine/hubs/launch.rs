@@ -66,7 +66,8 @@ impl Engine {
         let has_capacity = pending_notifications < PENDING_NOTIFICATIONS_MAX
             && self.memory_budget().has_capacity_for_notification();
         let notify_disconnected = has_capacity && self.0.event_handlers.has_disconnected_handler(name);
-        let now = clock.start(summaries.iter().map(|summary| summary.time).max().unwrap_or_default());
+        let last_log_time = summaries.iter().map(|summary| summary.time).max().unwrap_or_default();
+        let now = clock.start(last_log_time);
         let (epoch, session_counts) = match &self.0.node {
             Some(node) => {
                 self.wait_until_joined().await;
@@ -88,7 +89,8 @@ impl Engine {
                 (epoch, self.join_shared_log(&*log, start_record, seen_offset, live_replies).await?)
             }
             None => {
-                append_boot_record(name, &*log, boot, now, notify_disconnected).await?;
+                let downtime_ms = clock.downtime_ms(last_log_time);
+                append_boot_record(name, &*log, boot, now, downtime_ms, notify_disconnected).await?;
                 (log.epoch().await?, collect_replies(live_replies).await?)
             }
         };
@@ -244,10 +246,12 @@ async fn append_boot_record(
     log: &dyn Log,
     boot: BootId,
     now: Time,
+    downtime_ms: u64,
     notify_disconnected: bool,
 ) -> Result<(), StoreError> {
-    let boot_record = if log.is_backup() { Shard::booted_from_backup_record } else { Shard::booted_record };
-    log.append(vec![Arc::new(boot_record(boot, now, notify_disconnected))]).await?;
+    let backup_epoch = if log.is_backup() { Some(log.epoch().await?) } else { None };
+    let record = Shard::booted_record_after(boot, now, notify_disconnected, downtime_ms, backup_epoch);
+    log.append(vec![Arc::new(record)]).await?;
     if log.is_backup() {
         // The log comes from a backup. Change the epoch only after its sessions are ended, so that a crash in
         // between makes the next start end them again.

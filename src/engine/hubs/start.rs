@@ -141,7 +141,12 @@ impl Engine {
             Ok((handle, empty_since)) => {
                 entry.is_new = false;
                 entry.failure = None;
-                entry.last_used_at = to_instant(handle.0.clock.now(), empty_since.filter(|_| !is_used));
+                // The idle time may be an error of the wall clock. So the hub is not removed, with the requests
+                // that it remembers, before another idempotency window has passed.
+                let window = self.0.config.hub(name.as_str()).idempotency_window_seconds;
+                let idle_max = self.removal_delay(&name).saturating_sub(Duration::from_secs(window));
+                entry.last_used_at =
+                    to_instant(handle.0.clock.now(), empty_since.filter(|_| !is_used), idle_max);
                 entry.phase = Phase::Live(handle);
                 Ok(())
             }
@@ -195,9 +200,10 @@ impl Entry {
 }
 
 /// Converts `since`, a time on the hub's clock, to an `Instant`. `now` is that clock's current time, and is
-/// used if `since` is `None`.
-fn to_instant(now: Time, since: Option<Time>) -> Instant {
-    let elapsed = Duration::from_millis(since.map_or(0, |since| now.0.saturating_sub(since.0)));
+/// used if `since` is `None`. The result is at most `elapsed_max` ago.
+fn to_instant(now: Time, since: Option<Time>, elapsed_max: Duration) -> Instant {
+    let elapsed =
+        Duration::from_millis(since.map_or(0, |since| now.0.saturating_sub(since.0))).min(elapsed_max);
     let instant_now = Instant::now();
     // The subtraction can fail if the machine's uptime is shorter than `elapsed`.
     instant_now.checked_sub(elapsed).unwrap_or(instant_now)

@@ -322,6 +322,24 @@ async fn the_idle_time_of_a_hub_survives_a_restart() {
 }
 
 #[tokio::test]
+async fn a_clock_that_is_ahead_at_a_start_neither_removes_a_hub_nor_expires_its_requests() {
+    let directory = TempDir::new().unwrap();
+    for (boot, expected) in [(1, CommandOutcome::Executed), (2, CommandOutcome::Duplicate)] {
+        let start_time = wall_clock().plus_seconds(boot * 1_000_000);
+        let options =
+            EngineOptions { hub_retention: CLOSE_IMMEDIATELY, start_time, ..EngineOptions::default() };
+        let store = Arc::new(store(directory.path()).await);
+        let engine = Engine::with_options(Arc::default(), store, BootId(boot.into()), options);
+        engine.start_stored_hubs().await.unwrap().wait().await;
+        sweep_until(&engine, || open_files(&directory) == 0).await;
+        run_one_session(&engine, &boot.to_string()).await;
+        assert_eq!(execute(&engine, send_to_all(), idempotency_key("once")).await, Ok(expected));
+        sweep_until(&engine, || open_files(&directory) == 0).await;
+        engine.close().await.unwrap();
+    }
+}
+
+#[tokio::test]
 async fn a_hub_with_a_pending_disconnected_event_stays_open() {
     let mut application = super::handler_calls::FakeApplication::new(true);
     let directory = TempDir::new().unwrap();
@@ -439,9 +457,15 @@ async fn starting_from_a_backup_ends_sessions_and_keeps_hub_state() {
     let log = interrupted.open(&hub_name()).await.unwrap();
     assert!(log.is_backup());
     assert_eq!(log.epoch().await.unwrap(), epoch);
-    log.append(vec![Arc::new(Shard::booted_from_backup_record(BootId(7), wall_clock(), true))])
-        .await
-        .unwrap();
+    log.append(vec![Arc::new(Shard::booted_record_after(
+        BootId(7),
+        wall_clock(),
+        true,
+        0,
+        Some(oncewire_protocol::log::LogEpoch(0)),
+    ))])
+    .await
+    .unwrap();
     drop((log, interrupted));
 
     for boot in [8, 9] {
@@ -488,9 +512,15 @@ async fn an_interrupted_start_from_a_backup_finishes_the_remaining_hubs() {
     back_up(&original, backup_dir.path()).await;
     let partly_started = store(backup_dir.path()).await;
     let log = partly_started.open(&other).await.unwrap();
-    log.append(vec![Arc::new(Shard::booted_from_backup_record(BootId(7), wall_clock(), false))])
-        .await
-        .unwrap();
+    log.append(vec![Arc::new(Shard::booted_record_after(
+        BootId(7),
+        wall_clock(),
+        false,
+        0,
+        Some(oncewire_protocol::log::LogEpoch(0)),
+    ))])
+    .await
+    .unwrap();
     log.start_epoch().await.unwrap();
     let epoch = log.epoch().await.unwrap();
     drop((log, partly_started));

@@ -205,7 +205,13 @@ async fn a_hub_on_disk_is_kept_until_its_ids_expire_whatever_the_configuration()
     engine.close().await.unwrap();
     drop(engine);
 
-    let engine = start(store(directory.path()).await, with_ids(), REMOVE_IMMEDIATELY, 301).await;
+    // A clock that is ahead at the start expires no id. They expire in running time.
+    let engine = start(store(directory.path()).await, with_ids(), REMOVE_IMMEDIATELY, 1_000_000).await;
+    sweep_often(&engine).await;
+    assert!(is_duplicate(&engine).await);
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(301)).await;
+    tokio::time::resume();
     sweep_until(&engine, || !directory.path().join("hubs/chat").exists()).await;
 }
 

@@ -73,7 +73,7 @@ async fn defaults_and_urls(deployment: &mut Deployment) {
     // The groups of a token each get their own rewind, merged in the order of publishing.
     let token = token.group("lobby").group("room.1").group("no-rule");
     let mut client = deployment.open(&token).await;
-    assert!(client.connected["position"].is_null());
+    assert_eq!(summary(&client.connected), (2, true));
     assert_eq!(numbers(&mut client).await, [2, 5]);
     let (subprotocol, name) = (deployment.encoding.reliable(), "oncewire_rewind");
     let socket =

@@ -57,6 +57,13 @@ pub(super) struct Group {
     epoch: Option<String>,
     #[prost(message, repeated, tag = 8)]
     repeats: Vec<Repeat>,
+    /// The first revision that earlier sessions have not delivered in full. A session that starts in the group,
+    /// such as by its token, may get older ones through `rewind_on_join` or its URL.
+    #[prost(uint64, tag = 9)]
+    floor: u64,
+    /// True if the application has not asked to join. The group is tracked only to drop repeats.
+    #[prost(bool, tag = 10)]
+    is_implicit: bool,
 }
 
 fn parse_position(position: &str) -> Option<(&str, u64)> {
@@ -84,13 +91,21 @@ pub(super) struct Groups {
     exact_rejoins: BTreeSet<GroupName>,
     /// The groups whose join an earlier process has sent.
     restored_joins: BTreeSet<GroupName>,
+    /// The log's epoch, if the current session began with a rewind of its initial groups.
+    initial_epoch: Option<String>,
 }
 
 impl Groups {
     pub fn new(groups: BTreeMap<GroupName, Group>) -> Self {
-        let joining = groups.iter().filter(|(_, group)| !group.is_joined);
+        let joining = groups.iter().filter(|(_, group)| !group.is_joined && !group.is_implicit);
         let restored_joins = joining.map(|(name, _)| name.clone()).collect();
-        Self { groups, cursors: BTreeMap::new(), exact_rejoins: BTreeSet::new(), restored_joins }
+        Self {
+            groups,
+            cursors: BTreeMap::new(),
+            exact_rejoins: BTreeSet::new(),
+            restored_joins,
+            initial_epoch: None,
+        }
     }
 
     /// Returns the groups to save in the client's store. `has_orphans` is true if the application has yet to
@@ -110,7 +125,9 @@ impl Groups {
     pub fn on_request(&mut self, request: &Upstream) {
         match request {
             Upstream::JoinGroup { group, .. } => {
-                self.groups.entry(group.clone()).or_default();
+                if std::mem::take(&mut self.groups.entry(group.clone()).or_default().is_implicit) {
+                    self.cursors.remove(group);
+                }
             }
             Upstream::LeaveGroup { group, .. } => self.remove(group),
             _ => {}
@@ -119,19 +136,46 @@ impl Groups {
 
     /// Notes the outcome of the application's join, which is no longer outstanding.
     pub fn on_joined(&mut self, session: &Session, name: &GroupName, result: &Result<Ack, Error>) {
-        let Some(group) = self.groups.get(name) else { return };
+        let Some(group) = self.groups.get_mut(name).filter(|group| !group.is_implicit) else { return };
         let is_joining = || {
             let mut requests = session.outstanding.values().map(|outstanding| &outstanding.request);
             requests.any(|request| matches!(request, Upstream::JoinGroup { group, .. } if group == name))
         };
         match result {
-            Ok(ack) if !group.is_joined => self.on_join_ack(name, ack),
+            Ok(ack) => {
+                let is_first = !group.is_joined;
+                if ack.rewind.is_some_and(|rewind| rewind.rewound > 0) {
+                    // The application has asked for these messages.
+                    group.floor = 0;
+                    group.repeats.clear();
+                }
+                if is_first {
+                    self.on_join_ack(name, ack);
+                }
+            }
             Err(_) if !group.is_joined && !is_joining() => self.remove(name),
-            _ => {}
+            Err(_) => {}
         }
     }
 
-    /// Advances a group's cursor. Returns `None` if the application has not joined the group.
+    /// Prepares to drop what the rewind of a new session's initial groups repeats. `position` is from its
+    /// `connected` message. Revisions of another epoch can't be compared.
+    pub fn on_initial_rewind(&mut self, position: &str) {
+        self.initial_epoch = parse_position(position).map(|(epoch, _)| epoch.to_owned());
+        for (name, group) in &mut self.groups {
+            if group.epoch != self.initial_epoch {
+                group.repeats.clear();
+                if group.is_implicit {
+                    group.epoch.clone_from(&self.initial_epoch);
+                    self.cursors.remove(name);
+                }
+            } else if let Some(cursor) = self.cursors.get(name) {
+                group.floor = cursor.revision.saturating_add(group.repeats.is_empty().into());
+            }
+        }
+    }
+
+    /// Advances a group's cursor. Returns `None` if the group is not tracked.
     pub fn on_message(
         &mut self,
         name: &GroupName,
@@ -139,8 +183,16 @@ impl Groups {
         sequence_id: SequenceId,
         data: &[u8],
     ) -> Option<Arrival> {
+        if self.initial_epoch.is_some() && !self.groups.contains_key(name) {
+            let group = Group { is_implicit: true, epoch: self.initial_epoch.clone(), ..Group::default() };
+            self.groups.insert(name.clone(), group);
+        }
         let (group, checksum) = (self.groups.get_mut(name)?, checksum(data));
-        let position = group.epoch.as_ref().map(|epoch| format!("{epoch}.{revision}"));
+        let position =
+            group.epoch.as_ref().filter(|_| !group.is_implicit).map(|epoch| format!("{epoch}.{revision}"));
+        if revision < group.floor {
+            return Some(Arrival { position, is_repeat: true });
+        }
         if let Some(repeat) = group.repeats.iter_mut().find(|repeat| {
             (repeat.revision, repeat.checksum) == (revision, checksum)
                 && repeat.sequence_id.is_none_or(|id| id == sequence_id)
@@ -163,7 +215,10 @@ impl Groups {
     /// received.
     pub fn on_session_lost(&mut self) {
         self.exact_rejoins.clear();
+        self.initial_epoch = None;
+        self.groups.retain(|name, group| !group.is_implicit || self.cursors.contains_key(name));
         for (name, group) in &mut self.groups {
+            group.floor = 0;
             group.repeats.clear();
             if let Some(Cursor { revision, checksums, is_exact: true }) = self.cursors.get(name) {
                 let repeat = |&checksum: &u32| Repeat { revision: *revision, checksum, sequence_id: None };
@@ -378,6 +433,24 @@ mod tests {
                 [(1, "not echoed"), (2, "a"), (3, "a")].map(|(id, text)| fixture.receive(7, id, text));
             assert_eq!(is_new, [true, false, true]);
             fixture.restart();
+        }
+    }
+
+    #[test]
+    fn the_rewind_of_a_new_sessions_initial_groups_repeats_nothing_of_the_same_epoch() {
+        for (is_joined, epoch) in [(true, "e"), (false, "e"), (true, "other"), (false, "other")] {
+            let mut fixture = Fixture::new();
+            if !is_joined {
+                fixture.groups = Groups::new(BTreeMap::new());
+                fixture.groups.on_initial_rewind("e.5");
+            }
+            assert!(fixture.receive(6, 1, "a") && fixture.receive(7, 2, "b"));
+            fixture.lose_session();
+            fixture.groups.on_initial_rewind(&format!("{epoch}.20"));
+            fixture.restart();
+            let rewound = [(6, 1, "a"), (7, 2, "b"), (7, 3, "c"), (8, 4, "d")];
+            let is_new = rewound.map(|(revision, id, text)| fixture.receive(revision, id, text));
+            assert_eq!(is_new, [epoch != "e", epoch != "e", true, true]);
         }
     }
 

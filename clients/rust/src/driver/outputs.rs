@@ -56,7 +56,10 @@ impl Driver {
                 self.is_ignoring_messages = true;
                 received = ServerMessage::Unknown;
             }
-            ServerMessage::Control(Downstream::Connected { reconnection_token, .. }) => {
+            ServerMessage::Control(Downstream::Connected { reconnection_token, position, .. }) => {
+                if let Some(fields) = position {
+                    self.groups.on_initial_rewind(&fields.position);
+                }
                 token = reconnection_token.clone();
                 self.session.is_dirty = true;
             }

@@ -24,6 +24,8 @@ export declare class Groups {
     accept(frame: MessageFrame): boolean;
     /** Learns the epoch from a position in any response. */
     onPosition(position: string | undefined): void;
+    /** Prepares to drop what a new session's own rewind repeats. Revisions of another epoch can't be compared. */
+    onNewSession(position: string | undefined): void;
     onOutcome(request: Request, response: Response): void;
     /** With `hasGap`, messages that had arrived were dropped, so the progress no longer says what the application has. */
     onSessionLost(hasGap: boolean): void;

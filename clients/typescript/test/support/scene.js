@@ -34,6 +34,9 @@ message_id_metadata = "message-id"
 [[hubs."chat".history]]
 groups = "kept.**"
 messages_max = 20
+[[hubs."chat".history]]
+groups = "lobby.**"
+rewind_on_join = "20"
 [[hubs."chat".presence]]
 groups = "room.**"
 `;

@@ -13,7 +13,7 @@ use crate::hub::features::message_ids::window::MessageIds;
 use crate::hub::features::presence::suspended::SuspendedGroups;
 use crate::hub::features::producers::Producers;
 use crate::hub::features::retention::retained_log::{RetainedLog, SKIPPED_RANGES_MAX};
-use crate::hub::features::rules::HubRules;
+use crate::hub::features::rules::{HubRules, LEVEL_SUBSCRIPTIONS};
 use crate::hub::features::streams::open::OpenStreams;
 use crate::hub::features::subscriptions::queue::{Subscription, reserved_bytes};
 use crate::hub::features::subscriptions::table::Subscriptions;
@@ -53,7 +53,7 @@ pub struct HubState {
 impl HubState {
     /// Returns the state before the first record, for a shard of `boot`.
     pub fn new(boot: BootId) -> Self {
-        Self { message_ids: MessageIds::restore(RequestPages::default(), boot), ..Self::default() }
+        Self { message_ids: MessageIds::restore(RequestPages::default(), 0, boot), ..Self::default() }
     }
 
     /// Restores the state from the hub part of a checkpoint taken at `applied`. `pages` holds the application
@@ -78,6 +78,7 @@ impl HubState {
             rules,
             message_ids: MessageIds::restore(
                 RequestPages::restore(stored.requests.message_ids, id_page)?,
+                stored.requests.downtime_ms,
                 boot,
             ),
             suspended_groups: stored.suspended_groups.iter().collect(),
@@ -424,6 +425,9 @@ impl HubState {
                 self.subscriptions.take_if(|subscriptions| subscriptions.len() == 0);
                 result?;
             }
+            &Body::Booted { downtime_ms, ended_epoch_prefix, .. } => {
+                self.apply_booted(offset, downtime_ms, ended_epoch_prefix);
+            }
             Body::RetrySuppressed { .. } => self.count(0, 1),
             Body::Report(report) => {
                 self.count(0, report.suppressed);
@@ -438,6 +442,23 @@ impl HubState {
         let stored_offset = if self.rules.has_exactly_once_features() { offset } else { Offset(0) };
         self.dedup.remember_request(record, stored_offset, self.time);
         Ok(())
+    }
+
+    /// Notes the downtime and the epoch that the `Booted` record at `offset` ends.
+    #[cold]
+    fn apply_booted(&mut self, offset: Offset, downtime_ms: u64, ended_epoch_prefix: Option<u64>) {
+        if let Some((log, prefix)) = self.retained_log.as_mut().zip(ended_epoch_prefix) {
+            log.restarts.end_epoch(offset, prefix);
+        }
+        // Below this level, an older release may fold the log, and must reach the same verdicts.
+        if downtime_ms > 0 && self.rules.level() >= LEVEL_SUBSCRIPTIONS {
+            self.dedup.add_downtime(downtime_ms);
+            self.message_ids.add_downtime(downtime_ms);
+            self.subscriptions.iter_mut().for_each(|all| all.extend_leases(downtime_ms));
+            if let Some(log) = &mut self.retained_log {
+                log.restarts.add_downtime(offset, self.time, downtime_ms);
+            }
+        }
     }
 
     /// Checks the conditions that a transaction has on subscriptions. Other records have none.

@@ -181,7 +181,7 @@ impl Features {
             }
             Body::Published(published) => sessions::apply_published(ctx, published),
             Body::Sent(sent) => ctx.deliver(MessageSource::Sent(sent), 0, ctx.recipients),
-            Body::Booted { notify_disconnected, ends_all_sessions } => {
+            Body::Booted { notify_disconnected, ends_all_sessions, .. } => {
                 sessions::apply_booted(ctx, *notify_disconnected, *ends_all_sessions);
             }
             Body::NodeStarted(NodeStarted { notify_disconnected, .. })

@@ -121,6 +121,9 @@ pub fn attach_resumed(ctx: &mut LiveContext, key: SessionKey, request: ResumeReq
     count_outgoing(ctx, key);
     let session = &mut ctx.sessions[key];
     session.retry_guard.is_off = options.is_guard_off;
+    if options.acknowledges_slowly {
+        session.outbox.lock().expect_slow_ack();
+    }
     ctx.stats.redelivered += session.outbox.lock().message_count() as u64;
     let first_unacked_id = session.outbox.lock().first_unacknowledged().map(|(id, _)| id);
     session.reconnect_loop.on_resume(ctx.now, first_unacked_id);

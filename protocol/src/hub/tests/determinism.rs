@@ -282,7 +282,7 @@ fn model_fold(log: &Log) -> Outcome {
             session.unconfirmed.push(offset_of(index).0);
         }
         match body {
-            Body::Booted { notify_disconnected, ends_all_sessions: ends_all } => {
+            Body::Booted { notify_disconnected, ends_all_sessions: ends_all, .. } => {
                 sessions.retain(|name, session| {
                     let survives = session.is_reliable && !ends_all;
                     if !survives && *notify_disconnected {

@@ -195,7 +195,7 @@ fn a_boot_from_a_backup_ends_all_sessions_and_queues_their_notifications() {
     world.notify_disconnected = true;
     let alice = world.open_in("alice", &["g"]);
     world.round_trip(&alice, publish(None, "g", "hi"));
-    let boot = Shard::booted_from_backup_record(BootId(77), world.now, true);
+    let boot = Shard::booted_record_after(BootId(77), world.now, true, 0, Some(crate::log::LogEpoch(0)));
     world.log.push(boot.into());
     world.apply();
     assert_eq!((world.shard.session_count(), world.shard.pending_notifications()), (0, 1));

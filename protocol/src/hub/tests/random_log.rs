@@ -355,9 +355,10 @@ impl LogWriter {
                 self.boot = BootId(self.boot.0 + 1);
                 self.first_of_boot = self.log.len();
                 self.proposers = [Proposer::new(self.boot, 0), Proposer::new(self.boot, 1)];
-                let booted =
-                    if n.is_multiple_of(7) { Shard::booted_from_backup_record } else { Shard::booted_record };
-                return self.log.push(Arc::new(booted(self.boot, Time(n * STEP_MS), n.is_multiple_of(3))));
+                let (time, backup) =
+                    (Time(n * STEP_MS), n.is_multiple_of(7).then_some(crate::log::LogEpoch(0)));
+                let booted = Shard::booted_record_after(self.boot, time, n.is_multiple_of(3), 0, backup);
+                return self.log.push(Arc::new(booted));
             }
             // Appends of an earlier boot are never stored after a boot record.
             Step::DuplicateAppend(_) if self.log.len() == self.first_of_boot => return,

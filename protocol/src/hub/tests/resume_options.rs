@@ -5,7 +5,8 @@ use super::harness::*;
 use crate::hub::{GUARD_PING_INTERVAL_MS, OpenId, ResumeOptions};
 use crate::wire::Subprotocol;
 
-const GUARD_OFF: ResumeOptions = ResumeOptions { acknowledged: None, received: None, is_guard_off: true };
+const GUARD_OFF: ResumeOptions =
+    ResumeOptions { acknowledged: None, received: None, is_guard_off: true, acknowledges_slowly: false };
 
 fn acknowledging(id: u64) -> ResumeOptions {
     ResumeOptions { acknowledged: Some(id), ..ResumeOptions::default() }

@@ -57,7 +57,8 @@ pub struct HubCheckpoint {
 impl HubCheckpoint {
     /// Encodes the hub part. `applied` is the offset of the last record that it includes.
     pub fn encode(&self, applied: Offset) -> Bytes {
-        let RequestsCheckpoint { plain, repeatable, message_ids, evicted_first_sent_at } = self.requests;
+        let RequestsCheckpoint { plain, repeatable, message_ids, evicted_first_sent_at, downtime_ms } =
+            self.requests;
         let hub = stored::HubPart {
             time: self.time.0,
             proposers: self.proposers.iter().map(Into::into).collect(),
@@ -66,6 +67,7 @@ impl HubCheckpoint {
             repeatable_first: repeatable.first,
             repeatable_next: repeatable.next,
             evicted_first_sent_at,
+            downtime_ms,
             // Store each chunk offset as its difference from `applied`. The differences are small, so they
             // take less space.
             chunk_offsets: self.chunk_offsets.iter().map(|offset| offset.0.wrapping_sub(applied.0)).collect(),
@@ -109,6 +111,7 @@ impl HubCheckpoint {
                 repeatable: RequestRange { first: hub.repeatable_first, next: hub.repeatable_next },
                 message_ids: RequestRange { first: hub.message_id_first, next: hub.message_id_next },
                 evicted_first_sent_at: hub.evicted_first_sent_at,
+                downtime_ms: hub.downtime_ms,
             },
             chunk_offsets: chunk_offsets.collect(),
             chunk_hashes: hub.chunk_hashes,

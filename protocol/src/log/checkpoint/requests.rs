@@ -93,6 +93,9 @@ pub struct RequestsCheckpoint {
     /// The latest [`first_sent_at`](crate::log::IdempotencyKey::first_sent_at) of any forgotten repeatable
     /// request. An unknown request that was first sent no later than this may have been executed already.
     pub evicted_first_sent_at: Option<u64>,
+    /// The sum of the hub's downtimes, in milliseconds. The times of remembered requests and message ids are
+    /// the fold's time less the downtime until then.
+    pub downtime_ms: u64,
 }
 
 /// The encoded size of a `RequestDigest`, in bytes.

@@ -228,6 +228,7 @@ fn hub() -> impl Strategy<Value = HubCheckpoint> {
             repeatable,
             evicted_first_sent_at,
             message_ids: Default::default(),
+            downtime_ms: 0,
         },
     );
     let parts = (any::<u64>(), vec(proposer, 0..3), requests, chunk_offsets, vec(node(), 0..3));
@@ -432,6 +433,7 @@ fn hub_encoding_is_stable() {
             repeatable: RequestRange { first: 0, next: 2 },
             evicted_first_sent_at: Some(5),
             message_ids: Default::default(),
+            downtime_ms: 0,
         },
         chunk_hashes: Vec::new(),
         chunk_offsets: vec![Offset(7); usize::from(CHUNKS)],

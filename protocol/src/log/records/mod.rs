@@ -181,6 +181,13 @@ pub enum Body {
         /// If true, all sessions end: the log was restored from a backup, so their clients may have received
         /// messages that it lacks (R12).
         ends_all_sessions: bool,
+        /// The time from the log's previous record to the start of the process, in milliseconds. It may be an
+        /// error of the wall clock, so it does not count towards deduplication windows, leases or the
+        /// retention of a subscription's messages. It has no effect below feature level 5.
+        downtime_ms: u64,
+        /// If the log was restored from a backup, the upper 64 bits of the epoch that ends here. Earlier
+        /// messages keep it in their idempotency keys.
+        ended_epoch_prefix: Option<u64>,
     },
     /// A session starts.
     Opened(Opened),
@@ -608,8 +615,13 @@ impl Body {
 
     fn to_stored(&self) -> StoredBody {
         match self {
-            &Self::Booted { notify_disconnected, ends_all_sessions } => {
-                StoredBody::Booted(stored::Booted { notify_disconnected, ends_all_sessions })
+            &Self::Booted { notify_disconnected, ends_all_sessions, downtime_ms, ended_epoch_prefix } => {
+                StoredBody::Booted(stored::Booted {
+                    notify_disconnected,
+                    ends_all_sessions,
+                    downtime_ms,
+                    ended_epoch_prefix,
+                })
             }
             Self::Opened(opened) => StoredBody::Opened(opened.into()),
             Self::Joined { connection_id, groups, rewind } => {
@@ -684,8 +696,13 @@ impl Body {
 
     fn from_stored(body: StoredBody) -> Result<Self, RecordError> {
         match body {
-            StoredBody::Booted(stored::Booted { notify_disconnected, ends_all_sessions }) => {
-                Ok(Self::Booted { notify_disconnected, ends_all_sessions })
+            StoredBody::Booted(stored::Booted {
+                notify_disconnected,
+                ends_all_sessions,
+                downtime_ms,
+                ended_epoch_prefix,
+            }) => {
+                Ok(Self::Booted { notify_disconnected, ends_all_sessions, downtime_ms, ended_epoch_prefix })
             }
             StoredBody::Opened(opened) => opened.try_into().map(Self::Opened),
             StoredBody::Joined(membership) => membership.into_joined(),

@@ -141,7 +141,7 @@ pub struct Assigned {
     /// The offset of the leader's last record for the subscription, or else of the record that created it.
     /// This record is ignored if the subscription's actual last such record is a different one (R14).
     pub previous: Offset,
-    /// The upper 64 bits of the log's epoch, for the delivery ids.
+    /// The upper 64 bits of the epoch in which the messages were published, for the delivery ids.
     pub epoch_prefix: u64,
     /// The duration of the leases, in seconds.
     pub wait_seconds: u32,
@@ -194,7 +194,7 @@ pub struct Advanced {
 /// delivery, so it can serve as a fencing token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DeliveryId {
-    /// The upper 64 bits of the log's epoch.
+    /// The upper 64 bits of the log's epoch when the message was published.
     pub epoch_prefix: u64,
     /// The place at which the message was published.
     pub message: MessageRef,

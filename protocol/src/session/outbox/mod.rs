@@ -320,6 +320,11 @@ impl Outbox {
         self.resume_check.get_or_insert_with(|| Box::new(ResumeCheck::new(self.ids.last(), should_withhold)));
     }
 
+    /// Makes the resume check, if there is one, wait longer for the client's first sequence ack.
+    pub fn expect_slow_ack(&mut self) {
+        self.resume_check.iter_mut().for_each(|check| check.expect_slow_ack());
+    }
+
     /// Cancels the resume check, because another gateway or process may have sent messages to the client.
     pub fn cancel_resume_check(&mut self) {
         self.resume_check = None;

@@ -17,6 +17,8 @@ use crate::wire::SequenceId;
 /// The longest time that new messages wait for the first ack, in milliseconds. The JavaScript and Python
 /// clients acknowledge within one second.
 pub const FIRST_ACK_WAIT_MS: u64 = 1_500;
+/// The same for a client that is known to acknowledge slowly. The Java client does so every five seconds.
+const SLOW_FIRST_ACK_WAIT_MS: u64 = 7_500;
 
 /// Validates a session's first sequence ack after a resume, and may withhold new messages while waiting for
 /// it.
@@ -25,6 +27,8 @@ pub(super) struct ResumeCheck {
     /// The highest id that an honest client can have seen.
     valid_id_max: SequenceId,
     state: State,
+    /// The longest time that new messages wait for the first ack, in milliseconds.
+    wait_ms: u64,
 }
 
 /// The progress of the check.
@@ -51,7 +55,13 @@ impl ResumeCheck {
     /// Starts a check. `valid_id_max` is the last id assigned so far. `should_withhold` is false if the log
     /// can't have been rolled back unnoticed.
     pub(super) fn new(valid_id_max: SequenceId, should_withhold: bool) -> Self {
-        Self { valid_id_max, state: if should_withhold { State::Unsent } else { State::Passive } }
+        let state = if should_withhold { State::Unsent } else { State::Passive };
+        Self { valid_id_max, state, wait_ms: FIRST_ACK_WAIT_MS }
+    }
+
+    /// Waits longer for the first ack.
+    pub(super) fn expect_slow_ack(&mut self) {
+        self.wait_ms = SLOW_FIRST_ACK_WAIT_MS;
     }
 
     /// Restarts the check for a new socket, unless the check is already `Passive`.
@@ -65,7 +75,7 @@ impl ResumeCheck {
     /// if the outbox is half full or closing, which ends the wait.
     pub(super) fn try_send(&mut self, now: Time, id: SequenceId, is_urgent: bool) -> bool {
         match self.state {
-            State::Unsent => self.state = State::Waiting(now.plus_ms(FIRST_ACK_WAIT_MS)),
+            State::Unsent => self.state = State::Waiting(now.plus_ms(self.wait_ms)),
             State::Waiting(until) if is_urgent || now >= until => self.state = State::Passive,
             State::Waiting(_) | State::Failed if id > self.valid_id_max => return false,
             State::Waiting(_) | State::Failed | State::Passive => {}

@@ -85,6 +85,11 @@ impl GroupPattern {
         chars.next().is_none()
     }
 
+    /// Returns true if the pattern can match more than one name.
+    pub fn has_wildcard(&self) -> bool {
+        self.tokens.iter().any(|token| !matches!(token, Token::Literal(_)))
+    }
+
     /// Returns false if no name that ends in `suffix` can match. It compares only the literal characters
     /// after the last wildcard, so it may return true although none can.
     pub fn may_match_suffix(&self, suffix: &str) -> bool {

@@ -5,11 +5,14 @@ import assert from "node:assert/strict";
 import { cp, rename, rm } from "node:fs/promises";
 import { test } from "node:test";
 
+import WebSocket from "ws";
+
 import { Client, clientUrl } from "../support/client.js";
 import { Gateway } from "../support/gateway.js";
 import { JsonClient } from "../support/json_client.js";
+import { start } from "../support/processes.js";
 import { ProxyProcess } from "../support/proxy.js";
-import { serviceOf } from "../support/service.js";
+import { fetchRest, serviceOf } from "../support/service.js";
 import { sleep, until } from "../support/waiting.js";
 
 async function publish(gateway, prefix, count) {
@@ -59,4 +62,52 @@ test("after a restart, a client that never acknowledges still gets every new mes
   await client.recover();
   await publish(gateway, "new", 3);
   assert.deepEqual((await client.received("message", 3)).map(({ data }) => data), ["new 0", "new 1", "new 2"]);
+});
+
+test("after a restart, new messages wait for as long as the Java SDK takes to acknowledge", async (t) => {
+  const gateway = await Gateway.start(t, { disk: true });
+  const client = await JsonClient.connect(t, await clientUrl(gateway.endpoint, { groups: ["g"] }));
+  const { connectionId, reconnectionToken } = await client.connected();
+  await gateway.kill();
+  await gateway.launch();
+  await publish(gateway, "new", 3);
+  const url = new URL("/client/hubs/chat", gateway.endpoint.replace("http", "ws"));
+  url.search = new URLSearchParams({ awps_connection_id: connectionId, awps_reconnection_token: reconnectionToken });
+  const headers = { "user-agent": "azsdk-java-azure-messaging-webpubsub-client/1.1.0" };
+  const startedAt = performance.now();
+  const socket = new WebSocket(url, "json.reliable.webpubsub.azure.v1", { headers });
+  t.after(() => socket.terminate());
+  const arrivals = [];
+  socket.on("message", () => arrivals.push(performance.now() - startedAt));
+  await until("the withheld messages", () => arrivals.length === 3);
+  // A lower bound, which a slow machine can't break.
+  assert.ok(arrivals[1] > 5_000, `${arrivals}`);
+});
+
+test("a restore keeps the idempotency keys of the backup's messages, and reuses none", async (t) => {
+  const gateway = await Gateway.start(t, { disk: true });
+  const call = async (method, path, json) => {
+    const { status, body } = await fetchRest(gateway, method, `chat/subscriptions/${path}`, { json });
+    assert.ok(status < 300, `${path}: ${status}`);
+    return body;
+  };
+  const nextEpochAndKey = async () => {
+    let delivery;
+    await until("a delivery", async () => (delivery = (await call("POST", "q/:pull?max=1")).value[0]?.delivery));
+    await call("POST", "q/:settle", { delivery: delivery.id, outcome: "complete" });
+    return [delivery.id.split(".")[0], delivery.id.split(".").slice(0, 3).join(".")];
+  };
+  await call("PUT", "q", { groups: ["g"], ackWaitSeconds: 600 });
+  await publish(gateway, "old", 1);
+  const backup = `${gateway.dataFolder}.backup`;
+  const command = start("oncewire", ["log", "backup", "--data-dir", gateway.dataFolder, "--to", backup], { onLine() {} });
+  assert.equal((await command.ended).code, 0);
+  const [epoch, key] = await nextEpochAndKey();
+  await gateway.kill();
+  await rm(gateway.dataFolder, { recursive: true });
+  await rename(backup, gateway.dataFolder);
+  await gateway.launch();
+  await publish(gateway, "new", 1);
+  assert.deepEqual(await nextEpochAndKey(), [epoch, key]);
+  assert.notEqual((await nextEpochAndKey())[0], epoch);
 });

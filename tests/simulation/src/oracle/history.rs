@@ -48,6 +48,8 @@ pub enum EntryState {
 pub struct Rewound {
     /// The start in the join's record.
     pub start: Option<RewindStart>,
+    /// True if the join asked for a rewind, or a rule gave it one.
+    pub is_wanted: bool,
     pub count: usize,
     /// The value that `complete` must have. `None` if nothing is missing, but a gateway can't be sure of
     /// that.
@@ -169,7 +171,15 @@ impl History {
         let messages =
             wanted[wanted.len() - count..].iter().map(|index| self.entries[*index].delivery.clone());
         let is_complete = if has_gap { Some(false) } else { is_certain.then_some(true) };
-        (messages.collect(), Rewound { start: plan.start, count, is_complete })
+        (
+            messages.collect(),
+            Rewound {
+                start: plan.start,
+                is_wanted: plan.start.is_some() || plan.messages_max > 0,
+                count,
+                is_complete,
+            },
+        )
     }
 }
 

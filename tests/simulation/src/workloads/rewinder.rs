@@ -183,8 +183,9 @@ impl Workload for Rewinder {
         match &response {
             Downstream::Connected { position, .. } => {
                 let session = link.history(world).ok_or("it has no session")?;
-                let expected = session.rewinds.get(&session.opened_at).filter(|it| it.start.is_some());
-                if link.received_count() > 0 || expected.is_some() != link.rewind.is_some() {
+                let expected = session.rewinds.get(&session.opened_at).filter(|it| it.is_wanted);
+                let was_asked = expected.is_some_and(|it| it.start.is_some());
+                if link.received_count() > 0 || was_asked != link.rewind.is_some() {
                     return Err(format!("{response:?} is late, or is not for {:?}", link.rewind));
                 }
                 let path = check_fields(position.as_deref(), session.opened_at, expected)?;

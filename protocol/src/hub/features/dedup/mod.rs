@@ -74,6 +74,11 @@ impl Dedup {
         }
     }
 
+    /// Extends the window of all remembered requests.
+    pub fn add_downtime(&mut self, downtime_ms: u64) {
+        self.requests.add_downtime(downtime_ms);
+    }
+
     /// Forgets the appends of a boot that is gone. Its late records are ignored anyway.
     pub fn remove_boot(&mut self, gone_boot: BootId) {
         self.appends.retain_boots(|boot| boot != gone_boot);

@@ -27,6 +27,8 @@ pub struct RequestWindow {
     repeatable: RequestSet,
     /// The latest `first_sent_at` of any evicted repeatable request.
     evicted_first_sent: Option<u64>,
+    /// The sum of the hub's downtimes, in milliseconds. Requests don't age during a downtime.
+    downtime_ms: u64,
 }
 
 /// The remembered requests of one kind, plain or repeatable.
@@ -61,7 +63,17 @@ impl RequestWindow {
             repeatable: self.repeatable.pages.numbers(),
             message_ids: RequestRange::default(),
             evicted_first_sent_at: self.evicted_first_sent,
+            downtime_ms: self.downtime_ms,
         }
+    }
+
+    /// Extends the window of all remembered requests.
+    pub fn add_downtime(&mut self, downtime_ms: u64) {
+        self.downtime_ms = self.downtime_ms.saturating_add(downtime_ms);
+    }
+
+    fn without_downtime(&self, time: Time) -> Time {
+        Time(time.0.saturating_sub(self.downtime_ms))
     }
 
     /// Returns the current pages of plain and of repeatable requests, which are cheap to clone.
@@ -90,6 +102,7 @@ impl RequestWindow {
             plain: restore_set(RequestKind::Plain, stored.plain)?,
             repeatable: restore_set(RequestKind::Repeatable, stored.repeatable)?,
             evicted_first_sent: stored.evicted_first_sent_at,
+            downtime_ms: stored.downtime_ms,
         })
     }
 
@@ -99,7 +112,8 @@ impl RequestWindow {
         let set = if key.is_repeatable() { &self.repeatable } else { &self.plain };
         let unexpired = |number: &u64| {
             let request = set.pages.get(*number)?;
-            (key.is_repeatable() || !has_expired(request.time, key, time)).then_some(request)
+            (key.is_repeatable() || !has_expired(request.time, key, self.without_downtime(time)))
+                .then_some(request)
         };
         if let Some(request) = set.by_digest.get(&key.digest).and_then(unexpired) {
             return Lookup::Duplicate(request.refusal);
@@ -115,6 +129,7 @@ impl RequestWindow {
 
     /// Inserts a new request, and evicts those of its kind that are outside the age and size limits in `key`.
     pub fn insert(&mut self, key: &IdempotencyKey, offset: Offset, time: Time, refusal: Option<Refusal>) {
+        let time = self.without_downtime(time);
         let request =
             RememberedRequest { digest: key.digest, time, first_sent_at: key.first_sent_at, refusal, offset };
         if key.is_repeatable() {

@@ -40,10 +40,11 @@ fn deliver(ctx: &mut ApplyContext, key: SessionKey, plan: &RewindPlan, groups: &
     let outcome =
         RewindOutcome { rewound: selected.messages.len() as u32, is_complete: selected.is_complete };
     // Store a receipt for two kinds of join that have no ack id: the application adds one session to groups,
-    // or a new session asks for a rewind of its initial groups.
+    // or a new session's initial groups are rewound. A client needs the epoch in that receipt to recognise
+    // messages that it got in an earlier session.
     let has_other_receipt = match &record.body {
         Body::Added { selection, .. } => matches!(selection.audience, Audience::Connection(_)),
-        _ => is_opened && plan.start.is_some(),
+        _ => is_opened && plan.is_wanted(),
     };
     if has_other_receipt {
         session

@@ -1,5 +1,5 @@
 //! The message ids that a hub remembers. An id *expires* `MessageIdRules::window_seconds` after its message
-//! was published.
+//! was published, not counting the hub's downtime.
 
 use super::index::QueueIndex;
 use crate::hub::features::dedup::pages::RequestPages;
@@ -25,15 +25,22 @@ pub struct MessageIds {
     /// The number of ids that were evicted before they expired, to stay within
     /// `MessageIdRules::messages_max`. Not stored in checkpoints.
     pub(super) evicted_early: u64,
+    /// The sum of the hub's downtimes, in milliseconds. An entry's time excludes the downtime before it.
+    downtime_ms: u64,
 }
 
 impl MessageIds {
     /// Indexes the ids in `pages`. `boot` seeds the index's hash function. It is random, so clients can't
     /// choose ids that collide.
-    pub fn restore(pages: RequestPages, boot: BootId) -> Self {
+    pub fn restore(pages: RequestPages, downtime_ms: u64, boot: BootId) -> Self {
         let mut index = QueueIndex::new(boot.0 as u64);
         pages.iter().for_each(|(_, entry)| index.push(entry.digest.id as u64));
-        Self { pages, index, evicted_early: 0 }
+        Self { pages, index, evicted_early: 0, downtime_ms }
+    }
+
+    /// Extends the window of all remembered ids.
+    pub fn add_downtime(&mut self, downtime_ms: u64) {
+        self.downtime_ms = self.downtime_ms.saturating_add(downtime_ms);
     }
 
     pub fn pages(&self) -> &RequestPages {
@@ -48,7 +55,7 @@ impl MessageIds {
     /// Returns the time at which the newest id expires, if there is one.
     pub fn last_expiry(&self, rules: &MessageIdRules) -> Option<Time> {
         let last = self.len().checked_sub(1)? as u64;
-        Some(expiry(self.pages.get(self.pages.numbers().first + last)?, rules))
+        Some(self.expiry(self.pages.get(self.pages.numbers().first + last)?, rules))
     }
 
     /// Returns the newest entry, even an expired one, whose id hash has the same low 64 bits as `id`.
@@ -62,7 +69,7 @@ impl MessageIds {
     /// message's id and content. The error says whether the earlier message had the same content.
     pub fn check(&self, digest: RequestDigest, rules: &MessageIdRules, time: Time) -> Result<(), Rejection> {
         match self.find(digest.id) {
-            Some(entry) if entry.digest.id != digest.id || expiry(entry, rules) <= time => Ok(()),
+            Some(entry) if entry.digest.id != digest.id || self.expiry(entry, rules) <= time => Ok(()),
             Some(entry) if entry.digest == digest => Err(Rejection::DuplicateMessage),
             Some(_) => Err(Rejection::MessageIdConflict),
             None => Ok(()),
@@ -71,7 +78,14 @@ impl MessageIds {
 
     /// Remembers the id of the message that the record at `offset` publishes.
     pub fn insert(&mut self, digest: RequestDigest, rules: &MessageIdRules, offset: Offset, time: Time) {
-        self.pages.push(RememberedRequest { digest, time, first_sent_at: None, refusal: None, offset });
+        let published_at = Time(time.0.saturating_sub(self.downtime_ms));
+        self.pages.push(RememberedRequest {
+            digest,
+            time: published_at,
+            first_sent_at: None,
+            refusal: None,
+            offset,
+        });
         self.index.push(digest.id as u64);
         self.remove_expired(rules, time, EXPIRED_PER_INSERT_MAX);
         while self.len() > rules.messages_max as usize {
@@ -102,7 +116,7 @@ impl MessageIds {
 
     /// Returns the time at which the oldest id expires, if there is one.
     pub(super) fn first_expiry(&self, rules: &MessageIdRules) -> Option<Time> {
-        Some(expiry(self.pages.get(self.pages.numbers().first)?, rules))
+        Some(self.expiry(self.pages.get(self.pages.numbers().first)?, rules))
     }
 
     fn pop_oldest(&mut self) {
@@ -110,8 +124,8 @@ impl MessageIds {
             self.index.pop();
         }
     }
-}
 
-fn expiry(entry: &RememberedRequest, rules: &MessageIdRules) -> Time {
-    entry.time.plus_seconds(rules.window_seconds.into())
+    fn expiry(&self, entry: &RememberedRequest, rules: &MessageIdRules) -> Time {
+        entry.time.plus_ms(self.downtime_ms).plus_seconds(rules.window_seconds.into())
+    }
 }

@@ -8,6 +8,7 @@
 //! * [`page`]: reads a page of a group's messages from the retained log and the group's history buffer.
 
 pub mod page;
+pub mod restarts;
 pub mod retained_log;
 
 use std::sync::Arc;

@@ -10,6 +10,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use super::restarts::Restarts;
 use crate::hub::{RecordClass, classify};
 use crate::log::{Body, LogRetention, LogSpan, Offset, OffsetRange, Record, RetainedLogCheckpoint, Time};
 use crate::wire::GroupName;
@@ -57,6 +58,7 @@ pub struct RetainedLog {
     deletion_bytes: usize,
     /// The offset of the last message for a group, or 0 if there was none.
     last_message: Offset,
+    pub restarts: Restarts,
 }
 
 impl RetainedLog {
@@ -82,6 +84,7 @@ impl RetainedLog {
             earlier_deletions: stored.earlier_deletions,
             deletions: stored.deletions,
             last_message: Offset(stored.last_message),
+            restarts: Restarts { ended_epochs: stored.ended_epochs, downtimes: stored.downtimes },
         }
     }
 
@@ -93,6 +96,8 @@ impl RetainedLog {
             deletions: self.deletions.clone(),
             earlier_deletions: self.earlier_deletions.clone(),
             last_message: self.last_message.0,
+            ended_epochs: self.restarts.ended_epochs.clone(),
+            downtimes: self.restarts.downtimes.clone(),
         }
     }
 
@@ -186,6 +191,7 @@ impl RetainedLog {
             self.totals.pop_front();
         }
         self.skipped.drain(..self.skipped.partition_point(|range| range.end <= start));
+        self.restarts.raise_start(start);
         self.deletions.retain(|_, offset| *offset >= start);
         self.earlier_deletions = self.earlier_deletions.split_off(&start);
         self.deletion_bytes = deletion_bytes(self.deletions.keys().chain(self.earlier_deletions.values()));

@@ -89,8 +89,19 @@ impl<'a> Planner<'a> {
         Plan { record, open_to_read, needs_refill, deadline }
     }
 
+    /// Returns the time at which a message expires. Downtime doesn't count: no worker could take the message
+    /// then, and a wall clock that is ahead at a start looks the same.
     fn retention_end(&self, published_at: Time) -> Time {
-        published_at.plus_seconds(self.subscription.settings().retention_seconds.into())
+        let log = self.ctx.state.readable_log();
+        let downtime_ms = log.map_or(0, |log| log.restarts.downtime_ms_since(published_at));
+        published_at.plus_ms(downtime_ms).plus_seconds(self.subscription.settings().retention_seconds.into())
+    }
+
+    /// Returns the epoch in a message's idempotency key: the one in which it was published.
+    fn epoch_prefix_of(&self, message: &QueuedMessage) -> u64 {
+        let log = self.ctx.state.readable_log();
+        let ended = log.and_then(|log| log.restarts.ended_epoch_of(message.origin.offset));
+        ended.unwrap_or(self.ctx.epoch.prefix())
     }
 
     fn is_past_retention(&self, published_at: Time) -> bool {
@@ -208,7 +219,7 @@ impl<'a> Planner<'a> {
     /// Returns an `Assigned` record with the messages that are due for another attempt, and then waiting
     /// ones, as far as the workers' credit goes. The record ends before the first message that is not in
     /// memory. If that leaves it empty, returns `None`, and asks in `open_to_read` for the due messages to be
-    /// read.
+    /// read. All messages of a record have the same epoch.
     fn assign(&self, open_to_read: &mut BTreeSet<MessageRef>) -> Option<Body> {
         let is_due = |open: &&OpenMessage| {
             matches!(open.state, OpenState::Backoff { until } if until <= self.ctx.now)
@@ -221,7 +232,7 @@ impl<'a> Planner<'a> {
             self.buffer.waiting().take(self.subscription.openable_count() + self.expected.openable_count);
         let waiting = waiting.take_while(|message| !self.is_past_retention(message.published_at));
         let (mut picker, mut messages, mut bytes) = (self.subscription.workers.picker(), Vec::new(), 0);
-        let mut expected_credit = 0..self.expected.credit;
+        let (mut expected_credit, mut epoch_prefix) = (0..self.expected.credit, None);
         for candidate in retries.chain(waiting.map(|message| Some((message, 1)))) {
             let Some((message, attempt)) = candidate else {
                 if messages.is_empty() && open_to_read.is_empty() {
@@ -229,6 +240,10 @@ impl<'a> Planner<'a> {
                 }
                 break;
             };
+            let prefix = self.epoch_prefix_of(message);
+            if *epoch_prefix.get_or_insert(prefix) != prefix {
+                break;
+            }
             bytes += message.encoded_bytes();
             let fits = bytes <= self.record_bytes_max() || messages.is_empty();
             if !fits || (picker.pick(lease_bytes(message)).is_none() && expected_credit.next().is_none()) {
@@ -236,11 +251,11 @@ impl<'a> Planner<'a> {
             }
             messages.push(QueuedMessage { attempt, ..message.clone() });
         }
-        (!messages.is_empty()).then(|| {
+        epoch_prefix.filter(|_| !messages.is_empty()).map(|epoch_prefix| {
             Body::Assigned(Box::new(Assigned {
                 subscription: self.subscription.name().clone(),
                 previous: self.subscription.previous(),
-                epoch_prefix: self.ctx.epoch.prefix(),
+                epoch_prefix,
                 wait_seconds: self.subscription.settings().ack_wait_seconds,
                 cursor: self.cursor_after(messages.iter().map(|message| message.origin)),
                 messages,

@@ -221,6 +221,14 @@ impl Subscription {
         self.settings = settings;
     }
 
+    pub(super) fn extend_leases(&mut self, extra_ms: u64) {
+        for open in self.open.values_mut() {
+            if let OpenState::Leased { until } = &mut open.state {
+                *until = until.plus_ms(extra_ms);
+            }
+        }
+    }
+
     /// Counts a message that has been published to one of the subscription's groups.
     pub(super) fn receive(&mut self, message: MessageRef) {
         if self.is_caught_up() {

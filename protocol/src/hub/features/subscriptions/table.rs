@@ -290,6 +290,11 @@ impl Subscriptions {
         self.worker_count = self.iter().map(|subscription| subscription.workers.len()).sum();
     }
 
+    /// Makes all current leases last longer.
+    pub fn extend_leases(&mut self, extra_ms: u64) {
+        self.by_id.values_mut().for_each(|found| found.extend_leases(extra_ms));
+    }
+
     /// Checks that the subscription exists, and that `previous`, which a record of the leader names, is still
     /// its `Subscription::previous`. If it is not, the leader planned the record from an outdated state, and
     /// the record must be ignored (R14).

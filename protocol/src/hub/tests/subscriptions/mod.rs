@@ -5,6 +5,7 @@ mod dead_letters;
 mod leases;
 mod model;
 mod races;
+mod restarts;
 
 use std::sync::Arc;
 

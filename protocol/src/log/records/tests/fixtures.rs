@@ -99,7 +99,12 @@ fn client_records() -> Vec<(&'static str, Record)> {
                 0,
                 None,
                 None,
-                Body::Booted { notify_disconnected: false, ends_all_sessions: false },
+                Body::Booted {
+                    notify_disconnected: false,
+                    ends_all_sessions: false,
+                    downtime_ms: 0,
+                    ended_epoch_prefix: None,
+                },
             ),
         ),
         ("opened", opened),
@@ -252,7 +257,12 @@ fn event_handler_records() -> Vec<(&'static str, Record)> {
                 0,
                 None,
                 None,
-                Body::Booted { notify_disconnected: true, ends_all_sessions: false },
+                Body::Booted {
+                    notify_disconnected: true,
+                    ends_all_sessions: false,
+                    downtime_ms: 0,
+                    ended_epoch_prefix: None,
+                },
             ),
         ),
         ("opened-with-state", plain_record(Body::Opened(opened))),
@@ -282,7 +292,12 @@ fn event_handler_records() -> Vec<(&'static str, Record)> {
 fn other_records() -> Vec<(&'static str, Record)> {
     let ack_floor = |session, sequence_id| AckFloor { session: Offset(session), sequence_id, expired: 0 };
     let ack_floors = vec![ack_floor(3, 17), ack_floor(300, 0), ack_floor(301, 1 << 40)];
-    let booted = Body::Booted { notify_disconnected: true, ends_all_sessions: true };
+    let booted = Body::Booted {
+        notify_disconnected: true,
+        ends_all_sessions: true,
+        downtime_ms: 0,
+        ended_epoch_prefix: None,
+    };
     let mut refused = fixture_record(2, 1, None, None, Body::Refused(Refusal::UnknownUser));
     refused.key.request = Some(IdempotencyKey {
         digest: RequestDigest {

@@ -524,10 +524,14 @@ fn node_started() -> impl Strategy<Value = NodeStarted> {
 
 fn body() -> impl Strategy<Value = Body> {
     prop_oneof![
-        any::<(bool, bool)>().prop_map(|(notify_disconnected, ends_all_sessions)| Body::Booted {
-            notify_disconnected,
-            ends_all_sessions
-        }),
+        any::<(bool, bool, u64, Option<u64>)>().prop_map(
+            |(notify_disconnected, ends_all_sessions, downtime_ms, ended_epoch_prefix)| Body::Booted {
+                notify_disconnected,
+                ends_all_sessions,
+                downtime_ms,
+                ended_epoch_prefix
+            }
+        ),
         opened().prop_map(Body::Opened),
         (connection_id(), groups()).prop_map(|(connection_id, groups)| Body::Joined {
             connection_id,

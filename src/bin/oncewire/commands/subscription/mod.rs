@@ -3,6 +3,7 @@
 
 mod replay;
 mod rest_client;
+mod settings;
 
 use anyhow::{Context as _, anyhow};
 use axum::http::{Method, StatusCode};
@@ -19,6 +20,7 @@ use crate::failure::{Failure, print};
 use crate::process::block_on;
 use replay::ReplayArgs;
 use rest_client::{RestArgs, RestClient};
+use settings::Settings;
 
 /// The last section of `subscription --help`.
 pub const EXAMPLES: &str = "\
@@ -95,59 +97,6 @@ pub struct DeleteArgs {
 
     #[command(flatten)]
     rest: RestArgs,
-}
-
-/// A subscription's settings, as flags and as JSON.
-#[derive(Debug, Args, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Settings {
-    /// A group whose messages are queued, or a pattern such as 'orders.**'; can be repeated. The groups of an
-    /// existing subscription can't be changed
-    #[arg(long = "group", value_name = "PATTERN", required = true)]
-    groups: Vec<String>,
-
-    /// Time that a worker has to settle a message or to renew its lease [default: 30]
-    #[arg(long, value_name = "SECONDS")]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    ack_wait_seconds: Option<u32>,
-
-    /// Number of attempts after which a message is a dead letter [default: 10]
-    #[arg(long, value_name = "COUNT")]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    deliveries_max: Option<u32>,
-
-    /// Delays before the second and later attempts, such as 30,120. The last one repeats [default: 1,5,30]
-    #[arg(long, value_name = "SECONDS", value_delimiter = ',')]
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    backoff_seconds: Vec<u32>,
-
-    /// Number of messages that may be leased or in backoff at once. 1 keeps their order [default: 100]
-    #[arg(long, value_name = "COUNT")]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    outstanding_max: Option<u32>,
-
-    /// The group that dead letters are published to. It needs a subscription or history of its own [default:
-    /// they are skipped]
-    #[arg(long, value_name = "GROUP")]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    dead_letter_group: Option<String>,
-
-    /// Age at which a waiting message becomes a dead letter [default: 604800]
-    #[arg(long, value_name = "SECONDS")]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    retention_seconds: Option<u32>,
-
-    /// Number of waiting and outstanding messages at which publishes to the groups are refused [default: no
-    /// limit]
-    #[arg(long, value_name = "COUNT")]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    backlog_max: Option<u64>,
-
-    /// What happens when the backlog is twice log_retention_bytes_max: the hub refuses all publishes, or the
-    /// subscription skips its oldest messages [default: refuse]
-    #[arg(long, value_name = "POLICY", value_parser = ["refuse", "skip"])]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    on_backlog_full: Option<String>,
 }
 
 /// The body of a request that creates a subscription.
@@ -264,7 +213,7 @@ async fn delete(DeleteArgs { name, rest }: &DeleteArgs) -> Result<(), Failure> {
 }
 
 /// Checks that the subscription holds dead letters, and then replays them. Each of its group patterns must
-/// match the dead-letter group of some subscription.
+/// name the dead-letter group of some subscription, without a wildcard, which could match live groups too.
 ///
 /// The check comes before the first pull, because pulling an ordinary message would use up one of that
 /// message's delivery attempts, possibly the last.
@@ -279,6 +228,13 @@ async fn check_and_replay(args: &ReplayArgs) -> Result<(), Failure> {
         return Err(anyhow!(
             "{name} takes a group that is no subscription's --dead-letter-group. Name the subscription that holds \
              the dead letters, not the one that they failed in"
+        )
+        .into());
+    }
+    if patterns.iter().any(GroupPattern::has_wildcard) {
+        return Err(anyhow!(
+            "{name} has a wildcard in its groups, so it may hold messages that are not dead letters, and a replay \
+             would use up their attempts. Replay from a subscription that names each dead-letter group"
         )
         .into());
     }

@@ -17,6 +17,7 @@ use serde_json::json;
 use serde_json::value::RawValue;
 
 use super::rest_client::{RestArgs, RestClient};
+use super::settings::Settings;
 use crate::failure::{Failure, print};
 
 /// The last section of `subscription replay --help`.
@@ -75,6 +76,7 @@ struct DeadLetter {
 #[derive(Deserialize)]
 struct Delivery {
     id: String,
+    attempt: u32,
 }
 
 #[derive(Serialize)]
@@ -119,11 +121,25 @@ async fn replay_next(client: &RestClient, args: &ReplayArgs) -> Result<bool, Fai
     let Some(letter) = value.first() else { return Ok(false) };
     let outcome = republish(client, args, letter).await;
     if outcome.is_err() {
+        keep_one_attempt(client, args, letter.delivery.attempt).await?;
         // Give the dead letter back to the subscription. An error here is harmless: either the lease will
         // expire by itself, or the transaction has completed the dead letter after all.
         let _ = settle(client, args, json!({"delivery": letter.delivery.id, "outcome": "abandon"})).await;
     }
     outcome.map(|()| true)
+}
+
+/// Raises the subscription's `deliveriesMax` if `attempt` is the last one, whose failure would end the message.
+async fn keep_one_attempt(client: &RestClient, args: &ReplayArgs, attempt: u32) -> Result<(), Failure> {
+    let path = ["subscriptions", args.name.as_str()];
+    let response = client.call(Method::GET, &path, String::new()).await?;
+    let mut settings: Settings = serde_json::from_slice(response.body())?;
+    if settings.deliveries_max > Some(attempt) {
+        return Ok(());
+    }
+    settings.deliveries_max = Some(attempt + 1);
+    client.call(Method::PUT, &path, serde_json::to_string(&settings)?).await?;
+    print(&format!("raised deliveries-max to {}, to keep the message that was not replayed", attempt + 1))
 }
 
 /// Publishes and completes a dead letter in one transaction. Retries up to `RETRIES_MAX` times while a
